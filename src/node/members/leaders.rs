@@ -159,7 +159,11 @@ impl Leaders {
             }
         }
         self.raft.transfer_leadership(to).await?;
-        Ok(self.raft.leadership().borrow().leader.unwrap_or(to))
+        // The leadership follows Raft's metrics a moment later, and may still name this node.
+        let mut leadership = self.raft.leadership();
+        let followed = leadership.wait_for(|now| to == self.me || now.leader != Some(self.me));
+        let _ = tokio::time::timeout(CALL_TIMEOUT, followed).await;
+        Ok(leadership.borrow().leader.unwrap_or(to))
     }
 
     /// Another node, which leads, announces that it hands over.
