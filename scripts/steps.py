@@ -226,7 +226,9 @@ def pytest_step(name: str, *arguments: str) -> Step:
     """Tests of real processes, with what `cargo test` has built."""
     command = [str(VENV / "pytest"), "-q", "-ra", junit_option(name), *arguments]
     program = {"LITEFS_PY": str(ROOT / "target" / "debug" / "litefs-py")}
-    return Step(name, [["cargo", "build", "--locked"], command], count_pytest, program)
+    # `cargo build` would compile most dependencies again, without the features that those of the tests add.
+    build = ["cargo", "test", "--locked", "--no-run", "--test=dev"]
+    return Step(name, [build, command], count_pytest, program)
 
 
 def demo_step() -> Step:
