@@ -93,18 +93,24 @@ groups:
           summary: "{{ $labels.instance }} set a database aside."
           description: It is in aside/ of the data folder, and stays there until somebody has looked at it.
       - alert: LitefsPyBackupBehind
-        expr: litefs_py_backup_behind_seconds > 600
+        expr: max by (cluster, target) (litefs_py_backup_behind_seconds) > 600
         labels: { severity: critical }
         annotations:
-          summary: "The backup of {{ $labels.instance }} has stood still for ten minutes."
+          summary: "The backup to {{ $labels.target }} is more than ten minutes behind."
           description: litefs-py backup status says why. Nothing is lost while the cluster has its majority.
-      - alert: LitefsPyBackupUnchecked
-        expr: litefs_py_backup_targets > 0 and time() - litefs_py_backup_check_timestamp_seconds > 2 * 86400
+      - alert: LitefsPyBackupDrillFailed
+        expr: max by (cluster, target) (litefs_py_backup_drill_failed) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "A drill could not restore the backup in {{ $labels.target }}."
+          description: litefs-py backup status says why. The leader sends damaged databases anew; their earlier states may be lost.
+      - alert: LitefsPyBackupUnproven
+        expr: time() - max by (cluster, target) (litefs_py_backup_proven_timestamp_seconds) > 2 * 86400
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: "No backup of {{ $labels.instance }} was restored for a check for two days."
-          description: The leader does it every backup.check_interval, and logs what fails. litefs-py backup check does it now.
+          summary: "No drill has restored the backup in {{ $labels.target }} for two days."
+          description: Look at backup.drill_interval, and at the leader's log.
       - alert: LitefsPyDiskFull
         expr: litefs_py_disk_free_bytes < 0.1 * litefs_py_disk_bytes
         for: 5m

@@ -68,7 +68,7 @@ PROMISES = [
     "converges",
     "no-open-door",
 ]
-RULES = [f"Rule {number}" for number in range(1, 23)]
+RULES = [f"Rule {number}" for number in range(1, 31)]
 HEAD = """\
 # Mutants
 
@@ -178,7 +178,8 @@ def command(test: str) -> list[str]:
 def build(test: str) -> list[str]:
     target = test.split()[0]
     if target in PYTHON:
-        return ["cargo", *QUICK, "build", "--locked"]
+        # The program, with the dependencies as all other tests have them.
+        return ["cargo", *QUICK, "test", "--locked", "--no-run", "--test", "dev"]
     if target == "model":
         return ["cargo", "test", "--no-run", *MODEL]
     which = ["--lib"] if target == "lib" else ["--test", target]

@@ -24,6 +24,7 @@ METHODS = [
     "status",
     "switchover",
     "check",
+    "backup",
     "history",
     "ask",
     "_send",

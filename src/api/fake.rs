@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use crate::core::config::{ChangeError, ConfigView, Overlay, example};
 use crate::core::engine::{
-    BarrierPassed, CheckedDatabase, Copy, DatabaseStatus, Disk, Engine, JournalMode, Latency,
-    Later, Machine, MemberRole, MemberStatus, Metrics, Quorum, RaftRole, Role, Status, Switchover,
-    SwitchoverError, Unavailable, Writer,
+    BackupRefusal, BackupStatus, BarrierPassed, CheckedDatabase, Copy, DatabaseStatus, Disk,
+    Engine, JournalMode, Latency, Later, Machine, MemberRole, MemberStatus, Metrics, Quorum,
+    RaftRole, Role, Status, Switchover, SwitchoverError, Unavailable, Writer,
 };
 use crate::core::history::{Cause, LeaderChange};
 use crate::core::members::{CaStep, NotDone, Told, Wish};
@@ -212,6 +212,10 @@ impl Engine for FakeEngine {
                 Wish::RotateCa => Ok(Told::Accepted { what: "it goes on".into() }),
             }
         })
+    }
+
+    fn back_up(&self, _: bool, _: Duration) -> Later<'_, Result<Vec<BackupStatus>, BackupRefusal>> {
+        Box::pin(async { Ok(self.status().backups) })
     }
 
     fn check(&self, database: DatabaseName, _: Duration) -> Later<'_, CheckedDatabase> {

@@ -17,7 +17,7 @@ use prometheus_client::registry::Registry;
 
 use super::answer::error;
 use super::process::{Process, to_float};
-use crate::core::engine::{DatabaseStatus, Engine, Latency, RaftRole, Role};
+use crate::core::engine::{BackupStatus, DatabaseStatus, Engine, Latency, RaftRole, Role};
 
 const OPENMETRICS: &str = "application/openmetrics-text";
 const OPENMETRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -186,20 +186,28 @@ fn cluster(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
         MetricType::Gauge,
         reachable,
     )?;
-    let backups = s.backups.iter();
-    gauge(to, "backup_targets", "Targets of the backup, on the leader", s.backups.len() as u64)?;
-    let behind = backups.clone().map(|backup| backup.behind_ms).max().unwrap_or_default();
-    seconds(to, "backup_behind_seconds", "For how long a target lacks something", behind)?;
-    let checked = backups.map(|backup| backup.checked_ms.unwrap_or_default()).min();
-    let checked = u64::try_from(checked.unwrap_or_default() / 1000).unwrap_or_default();
-    gauge(
-        to,
-        "backup_check_timestamp_seconds",
-        "When all databases were last restored for a check, since 1970",
-        checked,
-    )?;
+    backups(to, &s.backups)?;
     let build = [([("version", s.version.as_str())], 1)];
     family(to, "build_info", "The program; always 1", MetricType::Gauge, build)
+}
+
+fn backups(to: &mut DescriptorEncoder, targets: &[BackupStatus]) -> fmt::Result {
+    let mut each = |name, help, value: fn(&BackupStatus) -> u64| {
+        let series =
+            targets.iter().map(|target| ([("target", target.url.as_str())], value(target)));
+        family(to, name, help, MetricType::Gauge, series)
+    };
+    each("backup_behind_seconds", "For how long a target has lacked something", |target| {
+        target.behind_ms / 1000
+    })?;
+    each(
+        "backup_proven_timestamp_seconds",
+        "When a drill last restored all databases, since 1970",
+        |target| target.proven_ms.unwrap_or_default().unsigned_abs() / 1000,
+    )?;
+    each("backup_drill_failed", "1 if the last drill found something wrong", |target| {
+        target.drill_failure.is_some().into()
+    })
 }
 
 fn databases(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {

@@ -188,6 +188,7 @@ fn router(engine: &Arc<dyn Engine>, guards: &Guard) -> Router {
     let change = Router::new()
         .route("/config", patch(config::change))
         .route("/switchover", post(admin::switchover))
+        .route("/backup", post(admin::backup))
         .route("/check", post(admin::check))
         .route("/members", post(members::add))
         .route("/members/{name}", delete(members::remove))

@@ -7,6 +7,9 @@ use crate::core::DatabaseName;
 use crate::ltx::LtxError;
 use crate::store::StoreError;
 
+const TAKE_OVER: &str =
+    "give this cluster a target of its own, or run litefs-py backup now --take-over";
+
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     #[error("{what} {} failed: {source}", path.display())]
@@ -23,42 +26,86 @@ pub enum BackupError {
          name a file that has them (`credentials` of the target)"
     )]
     NoCredentials { place: String },
+    #[error("{} holds no key: {why}; make one with: head -c 32 /dev/urandom | base64", path.display())]
+    KeyFile { path: PathBuf, why: String },
+    #[error("{place} {why}")]
+    Key { place: String, why: &'static str },
     #[error("{} is not there; is its disk mounted?", path.display())]
     NoFolder { path: PathBuf },
     #[error(
-        "{place} has the backup of the cluster {found:?}; give this cluster a folder of its own"
+        "{place} has the backup of another cluster, named {name:?}, or this one was set back; {TAKE_OVER}"
     )]
-    OtherCluster { place: String, found: String },
-    #[error("{place} cannot be used: {source}")]
-    Ltx { place: String, source: LtxError },
+    OtherCluster { place: String, name: String },
     #[error(
-        "{} has no room for a copy of {bytes} bytes: it needs twice that, so that the node keeps its own", path.display()
+        "{place} has transactions that this cluster lacks, so it is a clone or was set back; {TAKE_OVER}"
     )]
-    NoRoom { path: PathBuf, bytes: u64 },
+    Fork { place: String },
+    #[error("{place} holds a backup by Litestream {version}; litefs-py needs a folder of its own")]
+    Litestream { place: String, version: &'static str },
+    #[error("{place} has no backup by litefs-py; check the URL")]
+    NoCatalog { place: String },
+    #[error("{place} was written by a later version of litefs-py; upgrade this one")]
+    Newer { place: String },
+    #[error("another node has claimed {place}, or its catalog is gone")]
+    Displaced { place: String },
+    #[error("the backup waits for a majority of the nodes: {0}")]
+    NoMajority(String),
+    #[error("no majority of the nodes has clocks within 10 s of each other; set the clocks (NTP)")]
+    ClocksApart,
+    #[error(
+        "{place} was last written at {written}, and the clock says {now}; set the clocks (NTP), or use \
+         a new target if the earlier time is the true one"
+    )]
+    ClockBehind { place: String, written: String, now: String },
+    #[error("{} has {free} bytes free, and {needed} are needed; make room there", path.display())]
+    NoRoom { path: PathBuf, needed: u64, free: u64 },
+    #[error("{0} cannot be read yet: a program locks it, or this node does not have all of it")]
+    Busy(DatabaseName),
+    #[error("page {pgno} of {name} is damaged on this node; the backup goes on when it is mended")]
+    CorruptPage { name: DatabaseName, pgno: u32 },
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error("there is no backup of {0} here; litefs-py backup list shows what there is")]
     NoBackup(DatabaseName),
-    #[error("{name} was deleted at {at}; --at restores what it was before")]
+    #[error("{name} was deleted or excluded at {at}; --at restores what it was before")]
     Deleted { name: DatabaseName, at: String },
     #[error("the backup of {name} begins at {begins}")]
     TooEarly { name: DatabaseName, begins: String },
     #[error(
-        "{place} is missing files after transaction {after}; was something removed by hand, or by a \
-         rule of the storage?"
+        "the backup has all databases only from {horizon} on; some may reach further back, one by one"
+    )]
+    Expired { horizon: String },
+    #[error("the backup has no state of {name} at this position; the nearest one is {nearest}")]
+    NoPosition { name: DatabaseName, nearest: String },
+    #[error(
+        "{place} is missing files after transaction {after:016x}; was something removed by hand, or by \
+         a rule of the storage?"
     )]
     Gap { place: String, after: u64 },
-    #[error(
-        "what {place} leads to has the checksum {found:016x} instead of {expected:016x}: the backup \
-         is damaged"
-    )]
-    Checksum { place: String, expected: u64, found: u64 },
+    #[error("{place} is damaged: {why}")]
+    Damaged { place: String, why: String },
 }
 
 impl BackupError {
-    /// Another try in a moment may succeed, and nobody needs to hear of it.
-    pub fn is_passing(&self) -> bool {
-        matches!(self, Self::Store(StoreError::Busy { .. } | StoreError::Unpublished { .. }))
+    /// The target holds something wrong, so another try would fail in the same way.
+    pub fn is_damage(&self) -> bool {
+        matches!(self, Self::Gap { .. } | Self::Damaged { .. })
+    }
+
+    /// A file could not be read to its end.
+    pub(super) fn reading(place: String, error: &io::Error) -> Self {
+        let why = error.to_string();
+        match error.kind() {
+            io::ErrorKind::InvalidData => Self::Damaged { place, why },
+            _ => Self::Storage { what: "reading", place, why },
+        }
+    }
+
+    pub(super) fn decoding(place: String, error: &LtxError) -> Self {
+        match error {
+            LtxError::Read { source, .. } => Self::reading(place, source),
+            error => Self::Damaged { place, why: error.to_string() },
+        }
     }
 }
 

@@ -1,33 +1,35 @@
 //! Continuous backup of all databases to a folder or to S3, in Litestream's layout, and the way back.
 //!
-//! The leader does it. A second after a database has changed, it reads the changed pages in one read transaction, and
-//! writes them to the target as an LTX file ([`line`]). The files of a database form *lines*. A line begins with the
-//! whole database, and has one writer only: each leader begins its own. So whatever becomes of a leader that was paused,
-//! cut off or cloned, no two histories ever meet in one line. Litestream's `restore` reads a line, and so does
-//! [`restore`]. From time to time the leader restores everything for a [`check`].
+//! The leader reads the pages of a database that have changed, and writes them to the [`target`] as an LTX file
+//! ([`upload`]). The files of a database form *lines*. A line is a folder with one whole copy and what followed it, and
+//! one process writes it. The *catalog* in the target says which lines count ([`layout`]). A leader *claims* the
+//! catalog before it writes, and from then on no earlier leader can change it. [`restore`] reads a line, and so does
+//! Litestream. A [`drill`] restores everything, to prove that it can be done.
 //!
-//! May know: `commit` for the databases, `store`, `ltx`, `core`; `mesh` for the provider of its cryptography.
+//! Everything here blocks. The node gives it threads, and a [`Cluster`].
+//!
+//! May know: `store`, `ltx`, `core`; `mesh` for the provider of its cryptography.
 
-mod base;
-mod bucket;
-mod check;
+mod claims;
+mod clock;
+mod cluster;
+mod drill;
 mod error;
-mod folder;
-mod line;
-mod names;
-mod patterns;
-mod plan;
+mod layout;
 mod restore;
-mod retention;
-mod signature;
-mod storage;
+mod scratch;
 mod target;
-mod uploader;
+#[cfg(test)]
+mod tests;
+mod upload;
 
-pub use check::check;
+pub use claims::{Claim, Claims};
+pub use clock::agreed_offset_ms;
+pub use cluster::{Cluster, Committed, Image, Version, Watch};
+pub use drill::{Findings, drill};
 pub use error::BackupError;
-pub use names::{LineName, databases_of, lines_of};
-pub use restore::{Restored, Wanted, restore};
-pub use storage::Storage;
-pub use target::{Target, open};
-pub use uploader::Backup;
+pub use layout::Catalog;
+pub use restore::{Plan, Wanted, download};
+pub use scratch::check_room;
+pub use target::Target;
+pub use upload::{Progress, Uploader};

@@ -48,8 +48,11 @@ impl std::fmt::Display for Address {
 }
 
 impl Address {
-    /// From `http://host:port`.
+    /// From `http://host:port`, or `unix:/path/of/api.sock`.
     pub fn from_url(url: &str) -> Result<Self, Failure> {
+        if let Some(path) = url.strip_prefix("unix:").filter(|path| path.starts_with('/')) {
+            return Ok(Address::Socket(path.into()));
+        }
         let wrong = |why: &str| Failure::new(Exit::Usage, format!("--api {url}: {why}"));
         let uri: Uri =
             url.parse().map_err(|_| wrong("this is not a URL; write http://host:port"))?;

@@ -89,9 +89,8 @@ pub struct NewFile {
 }
 
 impl NewFile {
-    /// # Errors
-    /// The name is taken, or a file cannot be made there.
-    pub fn begin(path: &Path, force: bool) -> Result<Self, Failure> {
+    /// Fails if a database cannot have this name.
+    pub fn check_name(path: &Path, force: bool) -> Result<(), Failure> {
         if !force && path.exists() {
             return Err(taken(path));
         }
@@ -106,6 +105,13 @@ impl NewFile {
                 return Err(Failure::new(Exit::CannotCreate, why));
             }
         }
+        Ok(())
+    }
+
+    /// # Errors
+    /// The name is taken, or a file cannot be made there.
+    pub fn begin(path: &Path, force: bool) -> Result<Self, Failure> {
+        Self::check_name(path, force)?;
         let making = beside(path, &format!(".{}.part", std::process::id()));
         let file = File::options().read(true).write(true).create_new(true).open(&making);
         let file = file.map_err(|error| cannot(Exit::CannotCreate, "make", &making, &error))?;
@@ -113,8 +119,11 @@ impl NewFile {
         Ok(Self { path, making, file, force, bytes: 0, kept: false })
     }
 
-    pub fn file(&self) -> &File {
-        &self.file
+    /// For a file that was written under another name.
+    pub fn adopt(making: PathBuf, path: &Path, force: bool) -> Result<Self, Failure> {
+        let file =
+            File::open(&making).map_err(|error| cannot(Exit::Io, "open", &making, &error))?;
+        Ok(Self { path: path.to_owned(), making, file, force, bytes: 0, kept: false })
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {

@@ -6,6 +6,7 @@ use std::io::{BufRead, IsTerminal, Read};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
+use super::backup::new_cluster::RestoreArgs;
 use super::config_file::load_config;
 use super::output::{print, tell};
 use super::{CONFIG_PATH, Exit, Failure, block_on};
@@ -52,6 +53,8 @@ pub struct InitArgs {
     cluster: String,
     #[command(flatten)]
     place: Place,
+    #[command(flatten)]
+    backup: RestoreArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -90,10 +93,14 @@ pub fn init(args: &InitArgs) -> Result<(), Failure> {
     let ca_key = tls.ca.with_file_name("ca.key");
     let ca = Ca::create(&args.cluster).map_err(|error| certificate(&error))?;
     let identity = ca.issue(&place.name).map_err(|error| certificate(&error))?;
+    let restored = args.backup.download(&config)?;
     // Last: from here on, only the disk can fail.
     let kept = DataFolder::vacate(data_dir).map_err(failed)?;
     if let Some(kept) = kept {
         tell(&format!("the old data is kept in {}", kept.display()));
+    }
+    if let Some(restored) = restored {
+        restored.found(&config)?;
     }
     if Reach::of(&place.address) == Reach::ThisMachine {
         tell(&format!(

@@ -30,7 +30,6 @@ mod member;
 mod node;
 mod output;
 mod recover;
-mod restore;
 mod runtime;
 mod status;
 mod supervision;
@@ -93,10 +92,10 @@ enum Command {
     Import(import::Args),
     /// Write a database to an SQLite file, while it is used.
     Export(export::Args),
-    /// Show the backup, and what can be restored from it.
-    Backup(backup::Args),
-    /// Restore a database from the backup to an SQLite file.
-    Restore(restore::Args),
+    /// Show the backup, bring it up to date, or prove that it can be restored.
+    Backup(backup::commands::Args),
+    /// Restore a database from the backup, to a file or into the cluster.
+    Restore(backup::restore::Args),
     /// Convert a stopped node's data from one engine to the other; the original is kept.
     Convert(convert::Args),
     /// List, export and remove data that was set aside on a node because another history replaced it.
@@ -147,8 +146,8 @@ impl Cli {
             Command::Check(args) => check::run(&args),
             Command::Import(args) => import::run(&args),
             Command::Export(args) => export::run(&args),
-            Command::Backup(args) => backup::run(&args),
-            Command::Restore(args) => restore::run(&args),
+            Command::Backup(args) => backup::commands::run(&args),
+            Command::Restore(args) => backup::restore::run(&args),
             Command::Convert(args) => convert::run(&args),
             Command::Diverged(args) => diverged::run(&args),
             Command::Doctor(args) => doctor::run(&args),

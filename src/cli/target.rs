@@ -14,7 +14,7 @@ pub struct Target {
     /// The node's configuration, which names its Unix socket.
     #[arg(long, value_name = "FILE", default_value = CONFIG_PATH, env = "LITEFS_PY_CONFIG")]
     pub config: PathBuf,
-    /// Ask at this URL instead, such as `http://10.0.0.1:8008`.
+    /// Ask at this URL instead, such as `http://10.0.0.1:8008` or `unix:/run/litefs-py/api.sock`.
     #[arg(long, value_name = "URL", conflicts_with = "dir")]
     pub api: Option<String>,
     /// File of the bearer token, for --api.

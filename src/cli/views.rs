@@ -2,9 +2,9 @@
 
 use std::fmt::Write as _;
 
-use super::output::{or_dash, size, table, time};
+use super::output::{or_dash, size, table, time, utc};
 use crate::core::engine::{
-    DatabaseStatus, JournalMode, Role, SnapshotProgress, SnapshotStage, Status,
+    BackupStatus, DatabaseStatus, JournalMode, Role, SnapshotProgress, SnapshotStage, Status,
 };
 
 /// A write lock that is held for longer is shown with the program that holds it.
@@ -17,12 +17,13 @@ pub fn role(role: Role) -> &'static str {
     }
 }
 
-/// The node, its members, and databases that are being sent.
+/// The node, its members, the backup, and databases that are being sent.
 pub fn cluster(status: &Status) -> String {
     let mut text = summary(status) + "\n" + &members(status);
-    if !status.snapshots.is_empty() {
+    if !status.snapshots.is_empty() || !status.backups.is_empty() {
         text.push('\n');
     }
+    text.extend(status.backups.iter().map(backup));
     for snapshot in &status.snapshots {
         let _ = writeln!(text, "{}", progress(snapshot));
     }
@@ -73,6 +74,23 @@ pub fn members(status: &Status) -> String {
         })
         .collect();
     table(["NAME", "ROLE", "STATE", "ADDRESS", ">MATCHED", ">LAG"], &rows)
+}
+
+/// A line about a target of the backup, and one for each thing that is wrong with it.
+pub fn backup(target: &BackupStatus) -> String {
+    let state = match (target.behind_ms / 1000, &target.failure) {
+        (0, None) => "up to date".to_owned(),
+        (seconds, _) => format!("{} behind", time(seconds)),
+    };
+    let proven = target.proven_ms.map_or("not proven by a drill yet".to_owned(), |ms| {
+        format!("proven by a drill at {}", utc(ms))
+    });
+    let mut lines = vec![format!("backup to {}: {state}, {proven}\n", target.url)];
+    lines.extend(target.failure.as_ref().map(|why| format!("  it fails: {why}\n")));
+    lines.extend(
+        target.drill_failure.as_ref().map(|why| format!("  the last drill failed: {why}\n")),
+    );
+    lines.concat()
 }
 
 /// `app.db to n4: sending, 2.1 of 5.0 GiB (41 %), 180 MiB/s, 17 s left; 1.2 GiB were there`

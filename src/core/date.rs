@@ -24,10 +24,25 @@ pub fn utc(ms: i64) -> String {
     format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}.{ms:03}Z")
 }
 
-/// The moment that a text names, in milliseconds since 1970: a date, or a date and a time, in UTC.
+/// The moment that a text names, in milliseconds since 1970: a date, or a date and a time. It is in UTC unless it ends
+/// in an offset, such as `+02:00`.
 #[must_use]
 pub fn parse_utc(text: &str) -> Option<i64> {
     let text = text.trim().trim_end_matches(['Z', 'z']);
+    let time = text.find(':').unwrap_or(text.len());
+    let Some(sign) = text.rfind(['+', '-']).filter(|at| *at > time) else {
+        return parse_without_zone(text);
+    };
+    let (text, zone) = text.split_at(sign);
+    let digits = format!("{:0<4}", zone.get(1..).filter(|rest| rest.len() >= 2)?.replace(':', ""));
+    let hours: i64 =
+        digits.get(..2)?.parse().ok().filter(|hours| *hours < 24 && digits.len() == 4)?;
+    let minutes: i64 = digits.get(2..)?.parse().ok().filter(|minutes| *minutes < 60)?;
+    let offset_ms = (hours * 60 + minutes) * if zone.starts_with('-') { -60_000 } else { 60_000 };
+    Some(parse_without_zone(text.trim_end())? - offset_ms)
+}
+
+fn parse_without_zone(text: &str) -> Option<i64> {
     let is_part = |c: char| c.is_ascii_digit() || matches!(c, '-' | ':' | '.' | ' ' | 'T' | 't');
     if !text.chars().all(is_part) {
         return None;
@@ -35,7 +50,9 @@ pub fn parse_utc(text: &str) -> Option<i64> {
     let parts: Vec<&str> = text.split(|c: char| !c.is_ascii_digit()).collect();
     let [year, month, day, time @ ..] = &parts[..] else { return None };
     let date = [year, month, day].map(|part| part.parse::<i64>().ok());
-    let [Some(year), Some(month @ 1..=12), Some(day @ 1..=31)] = date else { return None };
+    let [Some(year @ 1970..=9999), Some(month @ 1..=12), Some(day @ 1..=31)] = date else {
+        return None;
+    };
     // An hour alone could be a zone.
     if time.len() == 1 || time.len() > 4 {
         return None;
@@ -50,7 +67,9 @@ pub fn parse_utc(text: &str) -> Option<i64> {
     let (era, year) = (year.div_euclid(400), year.rem_euclid(400));
     let days = 365 * year + year / 4 - year / 100 + (153 * month + 2) / 5 + day - 1;
     let days = era * 146_097 + days - DAYS_TO_1970;
-    Some(days * DAY_MS + ((hour * 60 + minute) * 60 + second) * 1000 + ms)
+    // The 30th of February would be a day in March.
+    let is_in_month = utc(days * DAY_MS).get(8..10)?.parse() == Ok(day);
+    is_in_month.then_some(days * DAY_MS + ((hour * 60 + minute) * 60 + second) * 1000 + ms)
 }
 
 #[cfg(test)]
@@ -69,12 +88,21 @@ mod tests {
     #[test]
     fn people_write_it_in_several_ways() {
         let noon = Some(1_795_953_600_000);
-        for text in ["2026-11-29T12:00:00Z", "2026-11-29 12:00", " 2026-11-29 12:00:00.000 "] {
+        for text in [
+            "2026-11-29T12:00:00Z",
+            "2026-11-29 12:00",
+            " 2026-11-29 12:00:00.000 ",
+            "2026-11-29T14:00:00+02:00",
+            "2026-11-29 06:30 -0530",
+            "2026-11-29T07:00-05",
+        ] {
             assert_eq!(parse_utc(text), noon, "{text}");
         }
         assert_eq!(parse_utc("2026-11-29"), noon.map(|noon| noon - DAY_MS / 2));
         assert_eq!(parse_utc("2026-11-29T12:00:00.5Z"), noon.map(|noon| noon + 500));
-        for text in ["", "now", "2026-11", "2026-13-01", "2026-11-29T12:00:00+02:00", "12:00"] {
+        for text in
+            ["", "now", "2026-11", "2026-13-01", "2026-02-30", "2026-11-29T12:00+2", "12:00"]
+        {
             assert_eq!(parse_utc(text), None, "{text}");
         }
     }

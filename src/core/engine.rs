@@ -58,6 +58,14 @@ pub trait Engine: Transfers {
     /// Changes the members of the cluster. Any node can do this.
     fn administer(&self, wish: Wish, timeout: Duration) -> Later<'_, Result<Told, NotDone>>;
 
+    /// Waits until every target of the backup has all that was committed before the call. `takes_over`: also a target
+    /// that belongs to another cluster or history.
+    fn back_up(
+        &self,
+        takes_over: bool,
+        timeout: Duration,
+    ) -> Later<'_, Result<Vec<BackupStatus>, BackupRefusal>>;
+
     /// Reads a database byte by byte on every node, and compares the copies. Writers can go on.
     fn check(&self, database: DatabaseName, timeout: Duration) -> Later<'_, CheckedDatabase>;
 }

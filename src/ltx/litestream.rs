@@ -4,7 +4,7 @@
 //! [`super::Encoder`] writes them, from 0.5.16 on. The checksum of the database after the file stands in the header's
 //! node id, which Litestream neither sets nor reads (LTX spec: `Header`).
 
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 
 use lz4_flex::frame::{BlockSize, FrameDecoder, FrameEncoder, FrameInfo};
 
@@ -88,11 +88,26 @@ impl<W: Write> LitestreamEncoder<W> {
 /// Reads one file page by page. Use a buffered reader. Do not use the pages before [`LitestreamDecoder::finish`] has
 /// succeeded.
 pub struct LitestreamDecoder<R: Read> {
-    reader: R,
+    frames: FrameDecoder<Counted<R>>,
     header: Header,
     order: PageOrder,
     file: Crc,
+    is_resumed: bool,
+}
+
+/// A reader that knows its offset in the file.
+struct Counted<R> {
+    reader: R,
     offset: u64,
+    has_failed: bool,
+}
+
+impl<R: Read> Read for Counted<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let len = self.reader.read(buffer).inspect_err(|_| self.has_failed = true)?;
+        self.offset += len as u64;
+        Ok(len)
+    }
 }
 
 impl<R: Read> LitestreamDecoder<R> {
@@ -106,22 +121,28 @@ impl<R: Read> LitestreamDecoder<R> {
         let header = Header::from_bytes_without_checksums(bytes)?;
         let mut file = Crc::new();
         file.update(&bytes);
-        Ok(Self {
-            reader,
+        Ok(Self { file, is_resumed: false, ..Self::resume(reader, header, Header::SIZE as u64, 0) })
+    }
+
+    /// Goes on after the page `pgno`, at the [`LitestreamDecoder::offset`] that another decoder had reached. Then only
+    /// the pages are checked, not the file as a whole.
+    pub fn resume(reader: R, header: Header, offset: u64, pgno: u32) -> Self {
+        Self {
+            frames: FrameDecoder::new(Counted { reader, offset, has_failed: false }),
             header,
-            order: PageOrder::new(&header),
-            file,
-            offset: Header::SIZE as u64,
-        })
+            order: PageOrder::after(&header, pgno),
+            file: Crc::new(),
+            is_resumed: true,
+        }
+    }
+
+    /// Where the next page begins in the file.
+    pub fn offset(&self) -> u64 {
+        self.frames.get_ref().offset
     }
 
     pub fn header(&self) -> &Header {
         &self.header
-    }
-
-    /// The checksum of the database after this file.
-    pub fn post_apply(&self) -> Checksum {
-        Checksum(self.header.node_id)
     }
 
     /// Reads the next page into `page`, and returns its number. `None` after the last page.
@@ -129,9 +150,9 @@ impl<R: Read> LitestreamDecoder<R> {
     /// # Errors
     /// The file is damaged or cut short, or reading failed. The decoder cannot be used any more.
     pub fn next_page(&mut self, page: &mut Vec<u8>) -> Result<Option<u32>, LtxError> {
-        let offset = self.offset;
+        let offset = self.offset();
         let mut head = [0; PAGE_HEADER];
-        read_exact(&mut self.reader, &mut head, offset, "a page's number")?;
+        read_exact(self.frames.get_mut(), &mut head, offset, "a page's number")?;
         self.file.update(&head);
         if head == END_OF_PAGES {
             self.order.end()?;
@@ -144,7 +165,7 @@ impl<R: Read> LitestreamDecoder<R> {
             return Err(LtxError::PageFlags { pgno, offset, flags });
         }
         page.resize(self.header.page_size as usize, 0);
-        let mut frame = FrameDecoder::new(&mut self.reader);
+        let frame = &mut self.frames;
         // The second read finds the end of the frame, and its checksum.
         let read = frame.read_exact(page).and_then(|()| frame.read(&mut [0]));
         match read {
@@ -153,12 +174,14 @@ impl<R: Read> LitestreamDecoder<R> {
                 let reason = "it holds more than a page".to_owned();
                 return Err(LtxError::Block { pgno, offset, reason });
             }
+            Err(source) if frame.get_ref().has_failed => {
+                return Err(LtxError::Read { what: "a page", offset, source });
+            }
             Err(error) => {
                 return Err(LtxError::Block { pgno, offset, reason: error.to_string() });
             }
         }
         self.file.update(page);
-        self.offset += page.len() as u64;
         Ok(Some(pgno))
     }
 
@@ -170,8 +193,8 @@ impl<R: Read> LitestreamDecoder<R> {
         // The last 8 bytes are the checksum of all that stands before them.
         let (mut last, mut chunk) = (Vec::new(), vec![0; 1 << 16]);
         loop {
-            let (what, offset) = ("the trailer", self.offset);
-            let read = self.reader.read(&mut chunk);
+            let (what, offset) = ("the trailer", self.offset());
+            let read = self.frames.get_mut().read(&mut chunk);
             let read = read.map_err(|source| LtxError::Read { what, offset, source })?;
             last.extend_from_slice(chunk.get(..read).unwrap_or_default());
             let known = last.len().saturating_sub(8);
@@ -180,7 +203,7 @@ impl<R: Read> LitestreamDecoder<R> {
             if read == 0 {
                 let said = last.first_chunk().ok_or(LtxError::Truncated { what, offset })?;
                 let (said, computed) = (Checksum(u64::from_be_bytes(*said)), self.file.checksum());
-                return if said == computed {
+                return if said == computed || self.is_resumed {
                     Ok(())
                 } else {
                     Err(LtxError::FileChecksum { said, computed })
@@ -216,7 +239,7 @@ mod tests {
 
     fn read(bytes: &[u8]) -> Result<Vec<(u32, u8)>, LtxError> {
         let mut decoder = LitestreamDecoder::new(bytes)?;
-        assert_eq!(decoder.post_apply(), Checksum(Checksum::FLAG | 7));
+        assert_eq!(decoder.header().node_id, Checksum::FLAG | 7);
         let (mut pages, mut page) = (Vec::new(), Vec::new());
         while let Some(pgno) = decoder.next_page(&mut page)? {
             pages.push((pgno, page[65_535]));

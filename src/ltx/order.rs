@@ -23,6 +23,11 @@ impl PageOrder {
         }
     }
 
+    /// For a file of which the pages up to this one were read before.
+    pub(super) fn after(header: &Header, previous: u32) -> Self {
+        Self { previous, ..Self::new(header) }
+    }
+
     /// Accepts the number of the next page, or says why it is wrong.
     pub(super) fn next(&mut self, pgno: u32) -> Result<(), LtxError> {
         if pgno == 0 {

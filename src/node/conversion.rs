@@ -169,7 +169,10 @@ fn to_embedded(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     durable::make_folder(into).map_err(io("make", into))?;
     let mut unfinished = Unfinished { path: into.join(CONVERTING), kept: false };
     let part = if config.bootstrap { Part::Founder } else { Part::Newcomer };
-    let (state, records) = state_of(part, NodeId(config.node.id), &sources)?;
+    let shapes = sources
+        .iter()
+        .map(|one| (&one.name, one.position, one.opened.page_size(), one.opened.pages()));
+    let (state, records) = state_of(part, NodeId(config.node.id), shapes)?;
     let mut done = Vec::new();
     for (slot, (source, record)) in (1_u64..).zip(sources.iter().zip(&records)) {
         let folder = unfinished.path.join("dbs").join(slot.to_string());
@@ -233,7 +236,7 @@ fn to_litefs(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
         if group.path.exists() {
             fs::remove_dir_all(&group.path).map_err(io("remove", &group.path))?;
         }
-        let (state, _) = state_of(Part::Founder, NodeId(config.node.id), &[])?;
+        let (state, _) = state_of(Part::Founder, NodeId(config.node.id), [])?;
         found_group(config, &group.path, &state)?;
     }
     let place = into.join("dbs");
@@ -293,29 +296,25 @@ fn copy_log(raft: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The state that the new log begins with, and a record for each database.
-fn state_of(
+/// The state that the new log begins with, and a record for each database: its name, position, page size and pages.
+pub(super) fn state_of<'a>(
     part: Part,
     me: NodeId,
-    sources: &[Source],
+    shapes: impl IntoIterator<Item = (&'a DatabaseName, Position, u32, u32)>,
 ) -> Result<(State, Vec<Record>), ConvertError> {
     let term = unix_seconds();
     // Groups that two nodes found in the same second still get different numbers.
     let begin = term * 1024 + me.0 % 1024;
     let (mut databases, mut records) = (BTreeMap::new(), Vec::new());
-    for (index, source) in (begin + 1..).zip(sources) {
-        let (page_size, pages) = (source.opened.page_size(), source.opened.pages());
-        let position = source.position;
+    for (index, (name, position, page_size, pages)) in (begin + 1..).zip(shapes) {
         let incarnation = Incarnation(index);
-        databases.insert(
-            source.name.clone(),
-            DatabaseState { incarnation, position, page_size, pages, index },
-        );
+        databases
+            .insert(name.clone(), DatabaseState { incarnation, position, page_size, pages, index });
         let (incarnation, applied) = match part {
             Part::Founder => (incarnation, EntryId { term, index }),
             Part::Newcomer => (Incarnation::UNNAMED, EntryId::default()),
         };
-        let name = source.name.clone();
+        let name = name.clone();
         let incarnation = Some(incarnation);
         records.push(Record {
             name,
@@ -327,25 +326,29 @@ fn state_of(
             pinned: None,
         });
     }
-    let last = EntryId { term, index: begin + sources.len() as u64 };
+    let last = EntryId { term, index: begin + records.len() as u64 };
     let state = State::founded(last, databases).ok_or(ConvertError::Impossible)?;
     Ok((state, records))
 }
 
 /// Begins a group with the members that the cluster had last, or else with those of the configuration.
 fn found_group(config: &Config, folder: &Path, state: &State) -> Result<(), ConvertError> {
-    let member = |member: &crate::core::config::Member| {
-        let (name, address) = (member.name.clone(), member.address.clone());
-        (NodeId(member.id), Member { name, address })
-    };
     let (members, voters): (Members, BTreeSet<NodeId>) = if let Some(known) = remembered(config) {
         (known.as_members(), known.voters)
     } else {
-        let members: Members = config.members.iter().map(member).collect();
+        let members = configured_members(config);
         let voters = members.keys().copied().collect();
         (members, voters)
     };
     Ok(found(folder, NodeId(config.node.id), &members, &voters, state)?)
+}
+
+pub(super) fn configured_members(config: &Config) -> Members {
+    let member = |member: &crate::core::config::Member| {
+        let (name, address) = (member.name.clone(), member.address.clone());
+        (NodeId(member.id), Member { name, address })
+    };
+    config.members.iter().map(member).collect()
 }
 
 impl Source {
@@ -445,7 +448,7 @@ fn keep_out(folders: &[&Path]) -> Result<Vec<File>, ConvertError> {
     Ok(locks)
 }
 
-fn io(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> ConvertError {
+pub(super) fn io(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> ConvertError {
     let path = path.to_owned();
     move |source| ConvertError::Io { what, path, source }
 }

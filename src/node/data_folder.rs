@@ -18,6 +18,9 @@
 //!   newcomer     the number that a new node was given, until its first start: JSON
 //!   removed      why this node is no member any more: JSON
 //!   converting/  while `litefs-py convert` fills the folder
+//!   restoring/   while `litefs-py init --restore` fetches the databases
+//!   backup/      files on their way to or from the backup
+//!   backup-claims   by which the cluster knows its own backup: JSON
 //!   imports/     databases that are being uploaded
 //!   aside/       data that would have been overwritten (nothing-discarded)
 //! ```
@@ -39,7 +42,7 @@ use crate::store::durable;
 const FORMAT: u32 = 1;
 
 /// The parts of the folder that belong to one history.
-const HISTORY: [&str; 9] = [
+const HISTORY: [&str; 10] = [
     "identity",
     "boot",
     "raft",
@@ -49,6 +52,7 @@ const HISTORY: [&str; 9] = [
     "address",
     "history",
     "config-changes.json",
+    "backup-claims",
 ];
 
 pub const NEWCOMER: &str = "newcomer";

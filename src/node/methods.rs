@@ -33,3 +33,6 @@ pub const HAND_OVER: u8 = 80;
 
 /// Who led, and when?
 pub const HISTORY: u8 = 81;
+
+/// A question about the backup; JSON. Earlier versions do not know this call.
+pub const BACKUP: u8 = 82;

@@ -12,6 +12,7 @@
 //! May know: every room below it. It decides nothing about data.
 
 mod accounts;
+mod backup;
 mod conversion;
 mod data_folder;
 mod engines;
@@ -22,6 +23,7 @@ mod methods;
 mod mount_keeper;
 mod parts;
 mod recovery;
+mod restoration;
 mod rpc;
 mod runtime_config;
 mod sd_status;
@@ -47,6 +49,7 @@ pub use members::{file_of as founding_file, known_members};
 pub use mount_keeper::{MOUNT_DESCRIPTOR, is_followed};
 use parts::Parts;
 pub use recovery::{Recovered, recover, who_answers};
+pub use restoration::{FirstDatabase, found_with};
 use runtime_config::RuntimeConfig;
 pub use signals::Hangup;
 use signals::StopSignals;
@@ -201,11 +204,22 @@ async fn start(
         databases,
         fetching: Fetching::default(),
     };
-    let handlers = rpc::handlers(&raft, service, &membership, litefs.clone());
+    let backups = backup::Backups::new(&membership);
+    let handlers = rpc::handlers(&raft, service, &membership, Arc::clone(&backups), litefs.clone());
     let listening = mesh.listen_on(&config.mesh.listen.to_string(), handlers).await?;
     membership.check_for_duplicate().await?;
     spawn_tasks(&membership, time_left.is_some(), &failure);
-    Ok(Parts { folder, group, membership, listening, paused_mount, litefs, failure: failed, tasks })
+    Ok(Parts {
+        folder,
+        group,
+        membership,
+        backups,
+        listening,
+        paused_mount,
+        litefs,
+        failure: failed,
+        tasks,
+    })
 }
 
 /// Opens the databases: as the last daemon left them, if applications still have them open.

@@ -11,6 +11,7 @@ use serde::Serialize;
 use super::data_folder::DataFolder;
 use super::error::NodeError;
 use super::members::{self, Certificates, Known, MEMBERS_FILE, Named, Roster, make_mesh};
+use crate::backup::Claims;
 use crate::core::NodeId;
 use crate::core::config::Config;
 use crate::mesh::PeerEventKind;
@@ -119,6 +120,8 @@ pub async fn who_answers(
 }
 
 fn record(folder: &DataFolder, recovered: &Recovered, known: &Known) -> std::io::Result<()> {
+    // The backup goes on from here, although it may have transactions that only the lost nodes had.
+    Claims::update(folder.path(), Claims::abandon_all).map_err(std::io::Error::other)?;
     let mut line = serde_json::to_vec(recovered)?;
     line.push(b'\n');
     let mut file = File::options().create(true).append(true).open(folder.part("recoveries"))?;

@@ -7,9 +7,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
+use super::backup::Backups;
 use super::members::Membership;
 use super::methods::{
-    ADMINISTER, CHECK, HAND_OVER, HERE, HISTORY, IDENTITY, JOIN, LEAVE, PAGE, RENEW, SWITCHOVER,
+    ADMINISTER, BACKUP, CHECK, HAND_OVER, HERE, HISTORY, IDENTITY, JOIN, LEAVE, PAGE, RENEW,
+    SWITCHOVER,
 };
 use crate::commit::{METHOD as COMMIT_METHOD, Service};
 use crate::core::config::check_member;
@@ -24,6 +26,7 @@ struct Calls {
     raft: RaftHandlers,
     writes: Service,
     membership: Arc<Membership>,
+    backups: Arc<Backups>,
 }
 
 impl RpcHandler for Calls {
@@ -43,6 +46,7 @@ impl RpcHandler for Calls {
                 let why = format!("there is no method {method}: the engine is embedded");
                 Box::pin(std::future::ready(Err(why)))
             }
+            BACKUP => Box::pin(async move { self.backups.answer(&request).await.map(Bytes::from) }),
             SWITCHOVER..=HERE | HAND_OVER | HISTORY => Box::pin(self.answer(from, method, request)),
             _ => self.raft.call(from, method, request),
         }
@@ -116,6 +120,7 @@ pub fn handlers(
     raft: &Arc<RaftNode>,
     writes: Service,
     membership: &Arc<Membership>,
+    backups: Arc<Backups>,
     litefs: Option<Arc<Litefs>>,
 ) -> Handlers {
     let parts = raft.handlers();
@@ -125,6 +130,12 @@ pub fn handlers(
         bulk: parts.bulk(),
         litefs: streams,
         joins: Arc::new(Joins(Arc::clone(membership))),
-        rpc: Arc::new(Calls { litefs, raft: parts, writes, membership: Arc::clone(membership) }),
+        rpc: Arc::new(Calls {
+            litefs,
+            raft: parts,
+            writes,
+            membership: Arc::clone(membership),
+            backups,
+        }),
     }
 }

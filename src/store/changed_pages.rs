@@ -4,6 +4,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
+use super::old_pages::OldPages;
 use crate::core::Checksum;
 
 /// A set of page numbers, with one bit for each page.
@@ -41,6 +42,11 @@ impl PageSet {
 pub struct PageWatch(Arc<Mutex<PageSet>>);
 
 impl PageWatch {
+    /// Whether the page has changed since the pages were last taken.
+    pub(super) fn has(&self, pgno: u32) -> bool {
+        self.0.lock().0.get((pgno / 64) as usize).is_some_and(|word| word >> (pgno % 64) & 1 == 1)
+    }
+
     /// The pages since the last call.
     pub(super) fn take(&self) -> PageSet {
         std::mem::take(&mut self.0.lock())
@@ -49,17 +55,31 @@ impl PageWatch {
 
 /// Those who watch one database.
 #[derive(Default)]
-pub struct PageWatches(Vec<Weak<Mutex<PageSet>>>);
+pub struct PageWatches {
+    sets: Vec<Weak<Mutex<PageSet>>>,
+    /// Those who read the file without a lock at the moment.
+    readers: Vec<Weak<OldPages>>,
+}
 
 impl PageWatches {
+    pub(super) fn add_reader(&mut self, reader: &Arc<OldPages>) {
+        self.readers.retain(|reader| reader.strong_count() > 0);
+        self.readers.push(Arc::downgrade(reader));
+    }
+
+    pub(super) fn readers(&self) -> Vec<Arc<OldPages>> {
+        self.readers.iter().filter_map(Weak::upgrade).collect()
+    }
+
     pub(super) fn begin(&mut self) -> PageWatch {
         let set = Arc::new(Mutex::default());
-        self.0.push(Arc::downgrade(&set));
+        self.sets.retain(|set| set.strong_count() > 0);
+        self.sets.push(Arc::downgrade(&set));
         PageWatch(set)
     }
 
     pub(super) fn note(&mut self, pages: &[(u32, Checksum)]) {
-        self.0.retain(|watch| {
+        self.sets.retain(|watch| {
             let Some(set) = watch.upgrade() else { return false };
             let mut set = set.lock();
             for (pgno, _) in pages {
@@ -87,6 +107,6 @@ mod tests {
         assert_eq!(all.iter().collect::<Vec<_>>(), [1, 63, 64, 5000]);
         drop((first, second));
         watches.note(&[1].map(|pgno| (pgno, Checksum(0))));
-        assert!(watches.0.is_empty(), "nobody watches");
+        assert!(watches.sets.is_empty(), "nobody watches");
     }
 }

@@ -56,6 +56,7 @@ pub mod fuzzing;
 mod journal_choice;
 mod kept_sums;
 mod live;
+mod old_pages;
 mod points;
 mod read;
 mod record;
@@ -71,7 +72,7 @@ pub use error::StoreError;
 pub use external::bare;
 pub use external::error::SqliteFileError;
 pub use external::replace::replace;
-pub use external::sqlite_check::{beside, play_back, quick_check};
+pub use external::sqlite_check::{beside, find_corruption, play_back, quick_check};
 pub use external::sqlite_file::{Encoded, SqliteFile};
 pub use files::durable;
 pub use files::live_file::Inherited;
@@ -80,9 +81,9 @@ pub use files::page_file::PageFile;
 pub use files::periodic_sync::PeriodicSync;
 pub use folder::{
     Aside, ForeignDatabase, Kept, KeptDatabase, PagesAside, Recovered, Start, StoppedDatabase,
-    Store, make_slot,
+    Store, make_slot, move_into_slot,
 };
-pub use read::{Image, Scrubbed, Snapshot};
+pub use read::{Image, Reading, Scrubbed, Snapshot};
 pub use record::Record;
 
 pub use crate::core::JournalMode;

@@ -38,7 +38,7 @@ BLOCKS = [block for page in PAGES if page not in OTHERS for block in blocks(page
 # By how a block begins.
 SHOWN = [
     *("Status: ", "INFO the connection"),
-    *("application (anything", "data_dir/", "/mnt/backup/app.db/"),
+    *("application (anything", "data_dir/", "/mnt/backup/app/"),
 ]
 ELSEWHERE = {
     "make demo": "the step demo runs it, and `make test` runs this",
@@ -158,8 +158,10 @@ def is_typed(block):
     return block.language in ("", "sh") and not any(text.startswith(key) for key in known)
 
 
+BACKUP = "docs/backup.md"
 FOUNDING = sorted(
     {block.page for block in BLOCKS if "litefs-py init" in block.text and is_typed(block)}
+    - {BACKUP}
 )
 
 
@@ -169,6 +171,23 @@ def test_a_page_leads_from_nothing_to_three_nodes(places, page):
     for place in places.values():
         assert place.is_ready()
     assert page != "docs/deployment.md" or said.endswith("\nhello\n")
+
+
+def test_the_page_about_backups_from_top_to_bottom(cluster):
+    """Its last block is for a new machine, when all three are lost."""
+    *blocks, last = [one for one in BLOCKS if one.page == BACKUP and is_typed(one)]
+    n1 = cluster["n1"]
+    shell = "sqlite3 -cmd '.timeout 5000' /litefs/app.db"
+    n1.sh(f"{shell} 'create table orders(x); insert into orders values (7)'")
+    for place in cluster.values():
+        type_in(place, blocks[0].text)
+    for block in blocks[1:]:
+        type_in(n1, block.text)
+    assert n1.sh(f"{shell} 'select x from orders'").stdout == "7\n"
+    for place in cluster.values():
+        place.renew()
+    type_in(n1, last.text)
+    assert n1.sh(f"{shell} 'select x from orders'").stdout == "7\n"
 
 
 def test_a_rolling_restart_fails_no_statement(cluster):
@@ -186,7 +205,7 @@ def test_a_rolling_restart_fails_no_statement(cluster):
 
 
 @pytest.mark.parametrize(
-    "block", [b for b in BLOCKS if is_typed(b) and b.page not in FOUNDING], ids=str
+    "block", [b for b in BLOCKS if is_typed(b) and b.page not in [*FOUNDING, BACKUP]], ids=str
 )
 def test_a_block_is_typed(cluster, block):
     type_in(cluster[block.machine or "n1"], block.text)

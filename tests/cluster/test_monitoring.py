@@ -13,6 +13,7 @@ import pytest
 import yaml
 
 from harness import ROOT, die_with_parent, end_process, wait_for
+from harness.backups import Target, back_up, backing_up
 
 DOCS = ROOT / "docs"
 
@@ -32,7 +33,7 @@ NOT_BASE = (
     "percent",
 )
 # Labels and what they may say; a database's name is cut off at a thousand of them.
-LABELS = {"outcome", "role", "member", "version", "database", "certificate", "le"}
+LABELS = {"outcome", "role", "member", "version", "database", "certificate", "target", "le"}
 
 
 class Metrics:
@@ -71,10 +72,12 @@ def scrape(node):
 
 
 @pytest.fixture
-def metrics(cluster, db):
+def metrics(cluster, db, tmp_path):
     """Of a leader that has done something."""
     cluster.create(db, "CREATE TABLE t(x)", "INSERT INTO t VALUES (1)")
-    return scrape(cluster.leader())
+    with backing_up(cluster.nodes, Target.in_folder(tmp_path / "backup")):
+        back_up(cluster.leader())
+        return scrape(cluster.leader())
 
 
 def test_the_conventions_of_prometheus(metrics):

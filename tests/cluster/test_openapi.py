@@ -6,7 +6,8 @@ import json
 import pytest
 from jsonschema import Draft202012Validator
 
-from harness import ROOT
+from harness import ROOT, wait_for
+from harness.backups import Target, backing_up
 
 # OpenAPI 3.1's own schema, by the OpenAPI Initiative (Apache License 2.0).
 SPECIFICATION = json.loads((ROOT / "tests/fixtures/openapi-3.1.json").read_text())
@@ -63,7 +64,7 @@ class Node:
         return code
 
 
-def test_what_nodes_answer_is_what_is_described(cluster, db, document):
+def test_what_nodes_answer_is_what_is_described(cluster, db, document, tmp_path):
     cluster.create(db, "CREATE TABLE t(x)", "INSERT INTO t VALUES (1)")
     nodes = [Node(node, document) for node in (cluster.leader(), cluster.followers()[0])]
     for node in nodes:
@@ -90,6 +91,9 @@ def test_what_nodes_answer_is_what_is_described(cluster, db, document):
         other = next(n for n in cluster.nodes if n is not leader)
         assert node.ask("POST", "/switchover?timeout=10s", {"to": other.name}) == 200
         assert node.ask("GET", "/history") == 200
+    assert nodes[0].ask("POST", "/backup") == 412
+    with backing_up(cluster.nodes, Target.in_folder(tmp_path / "backup")):
+        wait_for(lambda: nodes[0].ask("POST", "/backup", {"take_over": False}) == 200, 30)
     databases_in_and_out(nodes[0], db)
     members_and_tokens(nodes[0], cluster)
     good = (200, 202)

@@ -26,6 +26,8 @@ OWN = [
     "/var/lib/litefs",
     "/tmp/cluster",
 ]
+# A network share: all machines have the same folder there.
+SHARE = "/mnt/backup"
 
 
 class Place:
@@ -38,6 +40,8 @@ class Place:
         for own in (*OWN, "/work"):
             (self.folder / own.lstrip("/")).mkdir(parents=True)
         binds = "".join(f"mount --bind {self.folder}{own} {own} && " for own in OWN)
+        (folder / "share").mkdir(exist_ok=True)
+        binds += f"mount --bind {folder}/share {SHARE} && "
         own_bin = self.folder / "bin"
         own_bin.mkdir()
         (own_bin / "litefs-py").symlink_to(PROGRAM.resolve())
@@ -116,7 +120,7 @@ def three_places(folder):
     network = Network(["n1", "n2", "n3"], f"places-{os.getpid()}-", "10.0.0")
     made = []
     # Mount points for each machine's own folders.
-    missing = [Path(own) for own in OWN if not Path(own).exists()]
+    missing = [Path(own) for own in (*OWN, SHARE) if not Path(own).exists()]
     try:
         for own in missing:
             own.mkdir()

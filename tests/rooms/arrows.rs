@@ -15,7 +15,7 @@ const ROOMS: [(&str, &[&str]); 17] = [
     ("store", &["sqlite", "ltx"]),
     ("raft", &["store", "mesh", "cluster"]),
     ("commit", &["raft", "store", "cluster", "capture", "locks"]),
-    ("backup", &["commit", "store", "ltx", "mesh"]),
+    ("backup", &["store", "ltx", "mesh"]),
     ("litefs", &["raft", "mesh", "cluster"]),
     ("mount", &["fuse", "commit", "store", "capture", "locks"]),
     ("api", &["cluster"]),

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use crate::source::rooms;
 
 /// Who alone may name a crate. A crate that several rooms need is not here.
-const CRATES: [(&str, &[&str]); 11] = [
+const CRATES: [(&str, &[&str]); 12] = [
+    ("ring", &["backup"]),
     ("ureq", &["backup"]),
     ("openraft", &["raft"]),
     ("rusqlite", &["store"]),

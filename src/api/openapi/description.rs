@@ -8,11 +8,13 @@ use serde_json::{Map, Value, json};
 use super::operation::{Operation, Paths, timeout};
 use super::{members, transfers};
 use crate::api::access::Access;
-use crate::api::admin::{CheckBody, SwitchoverBody};
+use crate::api::admin::{BackupBody, CheckBody, SwitchoverBody};
 use crate::api::answer::ErrorBody;
 use crate::api::health::Health;
 use crate::core::config::ConfigView;
-use crate::core::engine::{BarrierPassed, CheckedDatabase, DatabaseStatus, Status, Switchover};
+use crate::core::engine::{
+    BackupStatus, BarrierPassed, CheckedDatabase, DatabaseStatus, Status, Switchover,
+};
 use crate::core::history::LeaderChange;
 
 pub async fn serve() -> Json<Value> {
@@ -247,6 +249,21 @@ fn changing(paths: &mut Paths) {
         parameters: vec![timeout()],
         body: Some(asked),
         answers: vec![(200, "What each node has.", Some(checked))],
+    });
+    let (asked, targets) = (paths.schema::<BackupBody>(), paths.schema::<Vec<BackupStatus>>());
+    paths.add(Operation {
+        path: "/backup",
+        method: "post",
+        id: "backup".to_owned(),
+        summary: "Wait until every target of the backup has all that is committed",
+        access: Access::Change,
+        parameters: vec![timeout()],
+        body: Some(asked),
+        answers: vec![
+            (200, "They have it.", Some(targets)),
+            told(412, "There is no target, or one fails."),
+            told(503, "The backup is still under way, or there is no leader."),
+        ],
     });
     let view = paths.schema::<ConfigView>();
     let patch = json!({

@@ -233,7 +233,21 @@ fn check_paths(config: &Config, problems: &mut Problems) {
 
 fn check_backup(config: &Config, problems: &mut Problems) {
     let backup = &config.backup;
-    for BackupTarget { url, .. } in &backup.targets {
+    problems.unless(
+        backup.targets.is_empty() || config.engine == EngineKind::Embedded,
+        "backup.targets needs engine: embedded",
+    );
+    for (at, BackupTarget { url, .. }) in backup.targets.iter().enumerate() {
+        let is_same =
+            |other: &BackupTarget| other.url.trim_end_matches('/') == url.trim_end_matches('/');
+        problems.unless(
+            !backup.targets.iter().take(at).any(is_same),
+            format!("backup.targets: {url} is named twice"),
+        );
+        problems.unless(
+            !url.starts_with("s3://") || !url.contains('@'),
+            "backup.targets: a URL is shown in logs and metrics; put credentials into the file that `credentials` names",
+        );
         let path = url.strip_prefix("file://").map(Path::new);
         let is_bucket = url.strip_prefix("s3://").is_some_and(|rest| !rest.is_empty());
         problems.unless(
@@ -244,8 +258,10 @@ fn check_backup(config: &Config, problems: &mut Problems) {
             ),
         );
         problems.unless(
-            path.is_none_or(|path| !path.starts_with(&config.mount.path)),
-            format!("backup.targets: {url} is inside the mount"),
+            path.is_none_or(|path| {
+                !path.starts_with(&config.mount.path) && !path.starts_with(&config.data_dir)
+            }),
+            format!("backup.targets: {url} is inside the mount or the data folder"),
         );
     }
     problems

@@ -12,6 +12,7 @@ pub mod fuzzing;
 mod manual;
 mod overlay;
 mod parse;
+mod patterns;
 mod types;
 mod units;
 

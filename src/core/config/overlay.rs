@@ -17,7 +17,7 @@ use super::{Config, show};
 /// The settings that can be changed while the node runs. The others are read only at the start.
 pub const LIVE: [&str; 12] = [
     "api.expose_metrics",
-    "backup.check_interval",
+    "backup.drill_interval",
     "backup.exclude",
     "backup.interval",
     "backup.keep",
@@ -283,7 +283,7 @@ mod tests {
         let values = json!({
             "api": {"expose_metrics": true},
             "backup": {
-                "check_interval": "1h", "exclude": ["cache*"], "interval": "5s", "keep": "1h",
+                "drill_interval": "1h", "exclude": ["cache*"], "interval": "5s", "keep": "1h",
                 "targets": [{"url": "file:///mnt/backup"}],
             },
             "log": {"level": "trace"},

@@ -8,7 +8,9 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 
+use super::patterns::fits;
 use super::units::{self, DurationText, Mode, SizeText};
+use crate::core::DatabaseName;
 
 /// The whole of `/etc/litefs-py/config.yml`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -312,10 +314,10 @@ pub struct BackupSettings {
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub interval: Duration,
-    /// How often every database is restored from each target, into nowhere, to prove that it can be. `0s`: never.
+    /// How often a follower restores every database from each target, to prove that it can be done. `0s`: never.
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
-    pub check_interval: Duration,
+    pub drill_interval: Duration,
     /// For how long every state can be restored, also of databases that were deleted.
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
@@ -336,6 +338,22 @@ pub struct BackupTarget {
     /// `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY` in the node's environment.
     #[serde(default)]
     pub credentials: Option<PathBuf>,
+    /// A file with one line of at least 32 random characters. Everything is encrypted with it before it leaves the
+    /// machine, and only litefs-py can restore it then.
+    #[serde(default)]
+    pub key_file: Option<PathBuf>,
+}
+
+impl BackupSettings {
+    pub fn excludes(&self, database: &DatabaseName) -> bool {
+        self.exclude.iter().any(|pattern| fits(pattern, database.as_str()))
+    }
+}
+
+impl BackupTarget {
+    pub fn at(url: &str) -> Self {
+        Self { url: url.to_owned(), credentials: None, key_file: None }
+    }
 }
 
 /// What the node says about itself.
@@ -454,7 +472,7 @@ impl Default for BackupSettings {
         Self {
             targets: Vec::new(),
             interval: Duration::from_secs(1),
-            check_interval: Duration::from_hours(24),
+            drill_interval: Duration::from_hours(24),
             keep: Duration::from_hours(7 * 24),
             exclude: Vec::new(),
         }

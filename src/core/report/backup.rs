@@ -3,17 +3,31 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// A target of the backup. The leader alone reports it.
+/// A target of the backup. A follower reports what the leader said a second ago.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct BackupStatus {
     pub url: String,
-    /// For how long something new has not got there; 0 if it has everything.
+    /// For how long it has lacked something; 0 if it has everything.
     pub behind_ms: u64,
-    /// Why; null if it works.
+    /// Why something does not get there; null if it works.
     pub failure: Option<String>,
-    /// When something got there last: milliseconds since 1970; null if nothing has, since this node leads.
+    /// The time of its newest state: milliseconds since 1970; null if that is not known.
     pub stored_ms: Option<i64>,
-    /// When all databases were last restored from there for a check, without an error: milliseconds since 1970; null if
-    /// never.
-    pub checked_ms: Option<i64>,
+    /// When a drill last restored all databases from there: milliseconds since 1970; null if never.
+    pub proven_ms: Option<i64>,
+    /// The node that did the last drill.
+    pub drill_node: Option<String>,
+    /// What the last drill found wrong; null if nothing.
+    pub drill_failure: Option<String>,
+}
+
+/// Why the backup does not have everything.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum BackupRefusal {
+    /// There is no target, or one fails.
+    #[error("{0}")]
+    Failed(String),
+    /// Another try may succeed.
+    #[error("{0}")]
+    Unavailable(String),
 }

@@ -58,7 +58,7 @@ pub struct Status {
     /// Databases that are being sent from or to this node.
     #[serde(default)]
     pub snapshots: Vec<SnapshotProgress>,
-    /// The targets of the backup; on the leader.
+    /// The targets of the backup.
     #[serde(default)]
     pub backups: Vec<BackupStatus>,
 }

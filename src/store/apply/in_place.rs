@@ -87,6 +87,12 @@ impl Database {
         self.sync_mark()?;
         self.keep_that_file_changes();
         let files = self.files()?;
+        let readers = self.state().watches.readers();
+        for reader in readers {
+            for (offset, len) in overlay.ranges().into_iter().chain([(overlay.size(), u64::MAX)]) {
+                reader.keep(&files.main, offset, len);
+            }
+        }
         overlay.write_down(&files.main).map_err(|e| self.io("writing", "database", e))
     }
 

@@ -12,16 +12,27 @@ use super::error::SqliteFileError;
 /// Between two tries while others use the database.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Does it in one transaction, as any program would. `into` is made if it is missing.
+/// Does it in one transaction, as any program would. `into` is made if it is missing. `before` runs when the transaction
+/// has the write lock; if it fails, nothing is replaced.
 ///
 /// # Errors
-/// Others use the database past `patience`, or SQLite fails. Nothing has changed then.
-pub fn replace(from: &Path, into: &Path, patience: Duration) -> Result<(), SqliteFileError> {
-    try_replace(from, into, patience)
+/// Others use the database past `patience`, or SQLite fails.
+pub fn replace<T, E>(
+    from: &Path,
+    into: &Path,
+    patience: Duration,
+    before: impl Fn() -> Result<T, E>,
+) -> Result<Result<T, E>, SqliteFileError> {
+    try_replace(from, into, patience, before)
         .map_err(|error| SqliteFileError::Replace { path: into.to_owned(), why: error.to_string() })
 }
 
-fn try_replace(from: &Path, into: &Path, patience: Duration) -> rusqlite::Result<()> {
+fn try_replace<T, E>(
+    from: &Path,
+    into: &Path,
+    patience: Duration,
+    before: impl Fn() -> Result<T, E>,
+) -> rusqlite::Result<Result<T, E>> {
     let source = Connection::open(from)?;
     let mut database = Connection::open(into)?;
     database.busy_timeout(patience)?;
@@ -29,23 +40,39 @@ fn try_replace(from: &Path, into: &Path, patience: Duration) -> rusqlite::Result
         of.pragma_query_value(None, pragma, |row| row.get::<_, rusqlite::types::Value>(0))
     };
     // SQLite refuses another page size in WAL mode (`sqlite3_backup_step`, backup.c).
-    let is_resized = text(&source, "page_size")? != text(&database, "page_size")?;
-    let leaves_wal = is_resized && text(&database, "journal_mode")? == "wal".to_owned().into();
+    let is_wal = text(&database, "journal_mode")? == "wal".to_owned().into();
+    let leaves_wal = is_wal && text(&source, "page_size")? != text(&database, "page_size")?;
     if leaves_wal {
         database.pragma_update(None, "journal_mode", "delete")?;
     }
-    let copied = copy(&source, &mut database, Instant::now() + patience);
+    let copied = copy(&source, &mut database, patience, before);
     if leaves_wal {
         database.pragma_update(None, "journal_mode", "wal")?;
     }
     copied
 }
 
-fn copy(source: &Connection, into: &mut Connection, deadline: Instant) -> rusqlite::Result<()> {
+fn copy<T, E>(
+    source: &Connection,
+    into: &mut Connection,
+    patience: Duration,
+    before: impl Fn() -> Result<T, E>,
+) -> rusqlite::Result<Result<T, E>> {
     let copy = Backup::new(source, into)?;
+    // A step of no pages takes the write lock, and keeps it (`sqlite3_backup_step`).
+    step(&copy, 0, patience)?;
+    let outcome = before();
+    if outcome.is_ok() {
+        step(&copy, -1, patience)?;
+    }
+    Ok(outcome)
+}
+
+fn step(copy: &Backup<'_, '_>, pages: i32, patience: Duration) -> rusqlite::Result<()> {
+    let deadline = Instant::now() + patience;
     loop {
-        match copy.step(-1)? {
-            StepResult::Done => return Ok(()),
+        match copy.step(pages)? {
+            StepResult::Done | StepResult::More => return Ok(()),
             _ if Instant::now() >= deadline => {
                 let busy = rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_BUSY);
                 return Err(rusqlite::Error::SqliteFailure(busy, None));

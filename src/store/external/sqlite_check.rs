@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-use rusqlite::{Connection, OpenFlags};
+use rusqlite::{Connection, ErrorCode, OpenFlags};
 
 use super::error::SqliteFileError;
 use crate::store::files::bytes::read_full;
@@ -21,20 +21,32 @@ const CHECK_CACHE_KIB: u32 = 16 << 10;
 /// What SQLite found.
 pub fn quick_check(path: &Path) -> Result<(), SqliteFileError> {
     let damaged = |why: String| SqliteFileError::Damaged { path: path.to_owned(), why };
-    let failed = |error: rusqlite::Error| damaged(error.to_string());
+    let found = run_quick_check(path).map_err(|error| damaged(error.to_string()))?;
+    found.map(damaged).map_or(Ok(()), Err)
+}
+
+/// What [`quick_check`] finds. SQLite cannot check a database that needs a collation or a function of its application,
+/// and says `SQLITE_ERROR` then: that is no corruption.
+pub fn find_corruption(path: &Path) -> Option<String> {
+    run_quick_check(path).unwrap_or_else(|error| {
+        let is_unchecked = matches!(error.sqlite_error_code(), None | Some(ErrorCode::Unknown));
+        (!is_unchecked).then(|| error.to_string())
+    })
+}
+
+fn run_quick_check(path: &Path) -> rusqlite::Result<Option<String>> {
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY
         | OpenFlags::SQLITE_OPEN_URI
         | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    let connection = Connection::open_with_flags(immutable_uri(path), flags).map_err(failed)?;
+    let connection = Connection::open_with_flags(immutable_uri(path), flags)?;
     // A CHECK constraint may call a function that only the application defines.
     let settings = format!(
         "PRAGMA cache_size = -{CHECK_CACHE_KIB}; PRAGMA ignore_check_constraints = ON; \
          PRAGMA trusted_schema = OFF;"
     );
-    connection.execute_batch(&settings).map_err(failed)?;
-    let found: String =
-        connection.query_row("PRAGMA quick_check(1)", [], |row| row.get(0)).map_err(failed)?;
-    if found == "ok" { Ok(()) } else { Err(damaged(found.replace('\n', " "))) }
+    connection.execute_batch(&settings)?;
+    let found: String = connection.query_row("PRAGMA quick_check(1)", [], |row| row.get(0))?;
+    Ok((found != "ok").then(|| found.replace('\n', " ")))
 }
 
 /// Rolls back the unfinished transaction of a hot journal, if there is one. Both files must have

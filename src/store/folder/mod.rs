@@ -23,6 +23,6 @@ pub use aside_list::{Aside, Kept, KeptDatabase};
 pub use recovery::Start;
 pub use set_aside_copy::ForeignDatabase;
 pub use set_aside_pages::PagesAside;
-pub use slot_writer::make_slot;
+pub use slot_writer::{make_slot, move_into_slot};
 pub use stopped::StoppedDatabase;
 pub use store::{Recovered, Store};

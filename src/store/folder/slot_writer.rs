@@ -1,4 +1,4 @@
-//! Writes a database into the data folder of a node that does not run (`litefs-py convert`).
+//! Writes a database into the data folder of a node that does not run (`litefs-py convert`, `init --restore`).
 
 use std::fs;
 use std::io;
@@ -23,9 +23,20 @@ pub fn make_slot(
 ) -> Result<Checksum, SqliteFileError> {
     fs::create_dir_all(folder).map_err(SqliteFileError::io("make", folder))?;
     let sum = database.copy_to(&folder.join("database"), record.position.checksum, check)?;
-    let path = folder.join("record");
-    let failed = |error| SqliteFileError::io("write", &path)(error);
-    let bytes = record.encode().map_err(|error| failed(io::Error::other(error)))?;
-    durable::write(&path, &bytes).map_err(failed)?;
+    write_record(folder, record).map_err(SqliteFileError::io("write the record in", folder))?;
     Ok(sum)
+}
+
+/// Makes the folder of a slot, and moves into it a file that is at the record's position.
+///
+/// # Errors
+/// The disk's.
+pub fn move_into_slot(file: &Path, folder: &Path, record: &Record) -> io::Result<()> {
+    durable::make_folder(folder)?;
+    durable::take(file, &folder.join("database"))?;
+    write_record(folder, record)
+}
+
+fn write_record(folder: &Path, record: &Record) -> io::Result<()> {
+    durable::write(&folder.join("record"), &record.encode().map_err(io::Error::other)?)
 }

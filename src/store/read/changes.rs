@@ -1,12 +1,28 @@
 //! Copies a database piece by piece: a whole one first, then the pages that have changed since.
+//!
+//! In WAL mode that is an ordinary read transaction. With a rollback journal, one would keep writers waiting, and could
+//! never begin beside a program that has the database to itself. So the file is read without a lock. It holds committed
+//! pages only (Rule 8), transactions leave the reader what they overwrite ([`OldPages`]), and each page is compared
+//! with the checksum that it had at the beginning.
 
 use std::sync::Arc;
 
-use super::reader::ATTEMPTS;
-use super::snapshot::Snapshot;
+use super::reader::{ATTEMPTS, PageLocations, ReadPoint};
+use crate::core::{Incarnation, JournalMode, Position};
+use crate::ltx::page_checksum;
 use crate::store::changed_pages::{PageSet, PageWatch};
 use crate::store::database::Database;
 use crate::store::error::StoreError;
+use crate::store::old_pages::OldPages;
+
+/// The database at one position.
+pub struct Reading<'a> {
+    database: &'a Database,
+    watch: &'a PageWatch,
+    point: ReadPoint,
+    /// Without a lock: the checksum of each page, and the pages that were overwritten since.
+    unlocked: Option<(Vec<u64>, Arc<OldPages>)>,
+}
 
 impl Database {
     /// Notes from now on which pages change.
@@ -14,29 +30,93 @@ impl Database {
         self.state().watches.begin()
     }
 
-    /// Begins to read what new readers see, and adds to `changed` the pages that have changed up to there since the
-    /// last call with this watch. `sums`: takes the checksum of each page, if they are wanted.
+    /// Begins to read what is committed, and adds to `changed` the pages that have changed up to there since the last
+    /// call with this watch. `sums`: takes the checksum of each page, if they are wanted.
     ///
     /// # Errors
     /// `Busy` or `Unpublished`: try again in a moment. What was added stays right.
-    pub fn read_changed(
-        self: &Arc<Self>,
-        watch: &PageWatch,
+    pub fn read_changed<'a>(
+        &'a self,
+        watch: &'a PageWatch,
         changed: &mut PageSet,
         sums: Option<&mut Vec<u64>>,
-    ) -> Result<Snapshot, StoreError> {
+    ) -> Result<Reading<'a>, StoreError> {
         for _ in 0..ATTEMPTS {
-            let snapshot = self.snapshot(0, 0)?;
+            let reading = match self.journal_mode()? {
+                JournalMode::Wal => {
+                    Reading { database: self, watch, point: self.begin_read()?, unlocked: None }
+                }
+                JournalMode::Rollback => self.read_unlocked(watch)?,
+            };
             let state = self.state();
             changed.add(&watch.take());
             // Otherwise the set has pages of a transaction that the reader does not see, and would lack them next time.
-            if state.head.position == snapshot.position {
+            if state.head.position == reading.position() {
                 if let Some(sums) = sums {
                     sums.extend_from_slice(state.table.sums());
                 }
-                return Ok(snapshot);
+                return Ok(reading);
             }
         }
         Err(self.busy("transactions are applied too fast to copy what has changed"))
+    }
+
+    fn read_unlocked<'a>(&'a self, watch: &'a PageWatch) -> Result<Reading<'a>, StoreError> {
+        let files = self.files()?;
+        // No COMMIT of this node is half written.
+        let _overlay = self.overlay.lock();
+        let mut state = self.state();
+        let (head, page_size) = (state.head, state.table.page_size());
+        let point = ReadPoint {
+            locations: PageLocations { files, page_size, frames: None },
+            position: head.position,
+            entry: head.entry,
+            incarnation: state.incarnation,
+            pages: head.pages,
+            locks: Vec::new(),
+        };
+        let old = Arc::new(OldPages::new(page_size, head.pages));
+        state.watches.add_reader(&old);
+        Ok(Reading {
+            database: self,
+            watch,
+            point,
+            unlocked: Some((state.table.sums().to_vec(), old)),
+        })
+    }
+}
+
+impl Reading<'_> {
+    pub fn position(&self) -> Position {
+        self.point.position
+    }
+
+    pub fn incarnation(&self) -> Option<Incarnation> {
+        self.point.incarnation
+    }
+
+    pub fn pages(&self) -> u32 {
+        self.point.pages
+    }
+
+    pub fn page_size(&self) -> u32 {
+        self.point.locations.page_size
+    }
+
+    /// Reads a page. Returns false if it does not have its checksum: the disk has changed it, or, without a lock, a
+    /// transaction. [`Database::is_rotten`] tells them apart.
+    ///
+    /// # Errors
+    /// The disk's.
+    pub fn page(&self, pgno: u32, page: &mut Vec<u8>) -> Result<bool, StoreError> {
+        self.database.read_page(&self.point.locations, pgno, page)?;
+        if let Some((sums, old)) = &self.unlocked {
+            old.restore(pgno, page);
+            return Ok(sums.get(pgno as usize - 1) == Some(&page_checksum(pgno, page).0));
+        }
+        let found = page_checksum(pgno, page);
+        let state = self.database.state();
+        // A page that a transaction has changed since cannot be judged.
+        Ok(state.table.get(pgno) == found || pgno > state.table.pages() || self.watch.has(pgno))
     }
 }

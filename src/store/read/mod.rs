@@ -9,6 +9,7 @@ pub mod reader;
 mod scrub;
 mod snapshot;
 
+pub use changes::Reading;
 pub use image::Image;
 pub use scrub::Scrubbed;
 pub use snapshot::Snapshot;

@@ -24,6 +24,7 @@ from litefs_py.domain.errors import (
     NotPrimaryError,
     QuorumLost,
     Refused,
+    RestoreFailed,
     SerializationFailure,
     SettingsError,
     Unavailable,
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
     from litefs_py.adapters.http.async_client import AsyncClient
     from litefs_py.adapters.http.client import Client
     from litefs_py.adapters.mount import Mount
+    from litefs_py.adapters.restoring import restore
 
 __version__ = "0.1.0"
 
@@ -59,6 +61,7 @@ __all__ = [
     "Position",
     "QuorumLost",
     "Refused",
+    "RestoreFailed",
     "SerializationFailure",
     "SettingsError",
     "Token",
@@ -67,6 +70,7 @@ __all__ = [
     "WaitTimeout",
     "connect",
     "find_program",
+    "restore",
     "run_in_transaction",
 ]
 
@@ -78,6 +82,7 @@ _LATER = {
     "Mount": "litefs_py.adapters.mount",
     "connect": "litefs_py.adapters.connection",
     "find_program": "litefs_py.adapters.binary",
+    "restore": "litefs_py.adapters.restoring",
 }
 
 

@@ -6,18 +6,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use super::lag_watch::LAG_MAX_MS;
-use crate::backup::Backup;
 use crate::commit::{AllDatabases, Arbiter, Uploads};
 use crate::core::config::{ChangeError, Config, ConfigView};
 use crate::core::engine::{
-    BarrierPassed, CheckedDatabase, Copy, DatabaseStatus, Engine, JournalMode, Later, MemberRole,
-    MemberStatus, Metrics, Quorum, RaftRole, Role, SnapshotStage, Status, Switchover,
-    SwitchoverError, Unavailable, Writer,
+    BackupRefusal, BackupStatus, BarrierPassed, CheckedDatabase, Copy, DatabaseStatus, Engine,
+    JournalMode, Later, MemberRole, MemberStatus, Metrics, Quorum, RaftRole, Role, SnapshotStage,
+    Status, Switchover, SwitchoverError, Unavailable, Writer,
 };
 use crate::core::history::LeaderChange;
 use crate::core::members::{NotDone, Told, Wish};
 use crate::core::{DatabaseName, NodeId};
 use crate::mesh::PeerEventKind;
+use crate::node::backup::Backups;
 use crate::node::machine::MachineWatch;
 use crate::node::members::{Membership, Named, NodeGroup};
 use crate::node::methods::CHECK;
@@ -41,7 +41,7 @@ pub struct EmbeddedEngine {
     pub uploads: Arc<Uploads>,
     machine: Arc<MachineWatch>,
     runtime_config: Arc<RuntimeConfig>,
-    pub backup: Arc<Backup>,
+    backups: Arc<Backups>,
 }
 
 impl EmbeddedEngine {
@@ -51,10 +51,9 @@ impl EmbeddedEngine {
         group: Arc<NodeGroup>,
         runtime_config: Arc<RuntimeConfig>,
         uploads: Arc<Uploads>,
+        backups: Arc<Backups>,
     ) -> Arc<Self> {
         let machine = MachineWatch::new(config);
-        let making = config.data_dir.join("backup");
-        let backup = Backup::new(&membership.databases, &config.cluster, making);
         membership.tasks.spawn(Arc::clone(&machine).run());
         Arc::new(Self {
             cluster: config.cluster.clone(),
@@ -69,7 +68,7 @@ impl EmbeddedEngine {
             uploads,
             machine,
             runtime_config,
-            backup,
+            backups,
         })
     }
 
@@ -195,7 +194,7 @@ impl Engine for EmbeddedEngine {
             members: self.members(raft.leader),
             indeterminate: self.databases.shared().proposer.open_outcomes(),
             snapshots,
-            backups: self.backup.status(),
+            backups: self.backups.status(),
         }
     }
 
@@ -337,6 +336,14 @@ impl Engine for EmbeddedEngine {
 
     fn administer(&self, wish: Wish, timeout: Duration) -> Later<'_, Result<Told, NotDone>> {
         Box::pin(self.membership.ask(wish, timeout))
+    }
+
+    fn back_up(
+        &self,
+        takes_over: bool,
+        timeout: Duration,
+    ) -> Later<'_, Result<Vec<BackupStatus>, BackupRefusal>> {
+        Box::pin(self.backups.now(takes_over, timeout))
     }
 
     fn check(&self, database: DatabaseName, timeout: Duration) -> Later<'_, CheckedDatabase> {

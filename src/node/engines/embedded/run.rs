@@ -32,6 +32,9 @@ const DURABLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a daemon that makes way for the next one waits for verdicts. That one can learn them, too.
 const VERDICTS_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// How long a leader that stops waits for the backup.
+const BACKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// How long the API may take to answer the requests that it has.
 const API_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -69,7 +72,7 @@ pub async fn run(
     let options = api::Options::new(&config.api, socket_group);
     let expose_metrics = Arc::clone(&options.expose_metrics);
     let (raft, writes) = (Arc::clone(&parts.membership.raft), databases.shared().settings.clone());
-    let backup = Arc::clone(&engine.backup);
+    let backup = Arc::clone(&parts.backups);
     parts.tasks.spawn(Arc::clone(&backup).run());
     runtime_config.follow(move |config| {
         set_level(config.log.level);
@@ -131,6 +134,10 @@ pub async fn run(
             "an application keeps a transaction open, or its COMMIT has no verdict; it is cut off"
         );
     }
+    if parts.membership.leads() {
+        // There may be no next leader to send the last transactions. The backup logs its own failures.
+        let _ = parts.backups.now_as_leader(false, BACKUP_TIMEOUT).await;
+    }
     parts.hand_over().await;
     api.stop(API_TIMEOUT).await;
     let unmounted = run_blocking(move || mount.stop()).await?;
@@ -153,7 +160,14 @@ fn start_engine(
     let uploads = Uploads::open(&parts.folder.part("imports"), intake);
     let uploads = uploads.map_err(NodeError::io("make the folder of imports"))?;
     let (membership, group) = (Arc::clone(&parts.membership), Arc::clone(&parts.group));
-    Ok(EmbeddedEngine::new(config, membership, group, Arc::clone(runtime_config), uploads))
+    Ok(EmbeddedEngine::new(
+        config,
+        membership,
+        group,
+        Arc::clone(runtime_config),
+        uploads,
+        Arc::clone(&parts.backups),
+    ))
 }
 
 /// Where the process has to stop at once, its mount is ended first.

@@ -17,8 +17,8 @@ use crate::cluster::Tenure;
 use crate::commit::Uploads;
 use crate::core::config::{ChangeError, Config, ConfigView, JournalPolicy};
 use crate::core::engine::{
-    BarrierPassed, CheckedDatabase, DatabaseStatus, Engine, JournalMode, Later, Metrics, Role,
-    Status, Switchover, SwitchoverError, Unavailable,
+    BackupRefusal, BackupStatus, BarrierPassed, CheckedDatabase, DatabaseStatus, Engine,
+    JournalMode, Later, Metrics, Role, Status, Switchover, SwitchoverError, Unavailable,
 };
 use crate::core::history::LeaderChange;
 use crate::core::members::{NotDone, Told, Wish};
@@ -62,7 +62,14 @@ impl LitefsEngine {
         let uploads = uploads.map_err(NodeError::io("make the folder of imports"))?;
         let (membership, group) = (Arc::clone(&parts.membership), Arc::clone(&parts.group));
         let engine = Arc::new(Self {
-            common: EmbeddedEngine::new(config, membership, group, runtime_config, uploads),
+            common: EmbeddedEngine::new(
+                config,
+                membership,
+                group,
+                runtime_config,
+                uploads,
+                Arc::clone(&parts.backups),
+            ),
             litefs,
             tasks: parts.tasks.clone(),
             shapes: Mutex::default(),
@@ -241,6 +248,10 @@ impl Engine for LitefsEngine {
 
     fn administer(&self, wish: Wish, timeout: Duration) -> Later<'_, Result<Told, NotDone>> {
         self.common.administer(wish, timeout)
+    }
+
+    fn back_up(&self, _: bool, _: Duration) -> Later<'_, Result<Vec<BackupStatus>, BackupRefusal>> {
+        Box::pin(async { Err(BackupRefusal::Failed("the backup needs engine: embedded".into())) })
     }
 
     fn check(&self, database: DatabaseName, timeout: Duration) -> Later<'_, CheckedDatabase> {

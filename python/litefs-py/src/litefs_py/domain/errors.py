@@ -21,6 +21,10 @@ class BinaryNotFound(LitefsError):
     """There is no `litefs-py` program for this platform here. What needs none goes on working."""
 
 
+class RestoreFailed(LitefsError):
+    """A database could not be restored from the backup."""
+
+
 class NodeDown(LitefsError, sqlite3.OperationalError):
     """The node's daemon does not answer, or its mount is not there. Nothing was committed."""
 

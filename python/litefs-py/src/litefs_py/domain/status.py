@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from datetime import datetime, timezone
 from typing import Literal
 
 from litefs_py.domain.position import Position
@@ -60,7 +61,34 @@ class Backup:
     behind_ms: int
     failure: str | None = None
     stored_ms: int | None = None
-    checked_ms: int | None = None
+    proven_ms: int | None = None
+    drill_node: str | None = None
+    drill_failure: str | None = None
+
+    @property
+    def stored(self) -> datetime | None:
+        """The time of its newest state."""
+        return _time(self.stored_ms)
+
+    @property
+    def proven(self) -> datetime | None:
+        """When a drill last restored all databases from there."""
+        return _time(self.proven_ms)
+
+
+def _time(ms: int | None) -> datetime | None:
+    return None if ms is None else datetime.fromtimestamp(ms / 1000, timezone.utc)
+
+
+@dataclass(frozen=True)
+class Restored:
+    """A state from the backup. A restore to `undo_position` brings back what it has replaced."""
+
+    database: str
+    position: Position
+    time_ms: int
+    file: str
+    undo_position: Position | None
 
 
 @dataclass(frozen=True)

@@ -43,6 +43,10 @@ class BackupTarget(Section):
         default=None,
         description="For S3: a file as `~/.aws/credentials`, of which the section `default` counts. Without it: `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY` in the node's environment.",
     )
+    key_file: str | None = Field(
+        default=None,
+        description="A file with one line of at least 32 random characters. Everything is encrypted with it before it leaves the machine, and only litefs-py can restore it then.",
+    )
     url: str = Field(
         description="A folder on another disk, or one that is mounted over the network: `file:///mnt/backup`. Or a bucket of S3: `s3://BUCKET/FOLDER?region=eu-central-1`; of another service that speaks S3, with its address: `s3://BUCKET/FOLDER?endpoint=https://HOST:9000`. It belongs to this cluster alone."
     )
@@ -51,9 +55,9 @@ class BackupTarget(Section):
 class Backup(Section):
     """Continuous backup of all databases."""
 
-    check_interval: Annotated[str, Field(pattern="^[0-9]+ ?(us|ms|s|m|h)$")] = Field(
+    drill_interval: Annotated[str, Field(pattern="^[0-9]+ ?(us|ms|s|m|h)$")] = Field(
         default="24h",
-        description="How often every database is restored from each target, into nowhere, to prove that it can be. `0s`: never.",
+        description="How often a follower restores every database from each target, to prove that it can be done. `0s`: never.",
     )
     exclude: list[str] = Field(
         default_factory=list,

@@ -17,7 +17,7 @@ from litefs_py.adapters.http import calls, wire
 from litefs_py.adapters.http.client import DEFAULT_ENDPOINT
 from litefs_py.domain.errors import QuorumLost, Unavailable, WaitTimeout
 from litefs_py.domain.position import Position, Token
-from litefs_py.domain.status import Checked, Database, Health, Status, Switchover
+from litefs_py.domain.status import Backup, Checked, Database, Health, Status, Switchover
 from litefs_py.usecases.endpoints import Answer, Call, Endpoints, Reach, Unreached
 from litefs_py.usecases.waiting import wait_plan
 
@@ -118,6 +118,10 @@ class AsyncClient:
     async def check(self, database: str, timeout: float = 10.0) -> Checked:
         """Reads a database byte by byte on every node. Needs the token, or the Unix socket."""
         return await self.ask(calls.check(database, timeout))
+
+    async def backup(self, timeout: float = 60.0) -> list[Backup]:
+        """Waits until the backup has all that is committed. Needs the token, or the Unix socket."""
+        return await self.ask(calls.backup(timeout))
 
     async def history(self) -> list[dict[str, Any]]:
         """Who led when, and why that changed; the newest last."""

@@ -7,7 +7,7 @@ from typing import Any
 from urllib.parse import quote
 
 from litefs_py.adapters.http import decode
-from litefs_py.domain.status import Checked, Database, Health, Imported, Status, Switchover
+from litefs_py.domain.status import Backup, Checked, Database, Health, Imported, Status, Switchover
 from litefs_py.usecases.endpoints import Call, Reach
 
 HEALTH_CHECKS = ("primary", "replica", "read-only", "health", "liveness", "readiness")
@@ -51,6 +51,12 @@ def check(database: str, seconds: float) -> Call[Checked]:
     """POST /check."""
     query, body = {"timeout": duration(seconds)}, {"database": database}
     return Call("POST", "/check", decode.check, Reach.ANY_NODE, query, body, patience=seconds)
+
+
+def backup(seconds: float) -> Call[list[Backup]]:
+    """POST /backup."""
+    query = {"timeout": duration(seconds)}
+    return Call("POST", "/backup", decode.backups, Reach.ANY_NODE, query, patience=seconds)
 
 
 def history() -> Call[list[dict[str, Any]]]:

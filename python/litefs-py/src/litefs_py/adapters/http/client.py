@@ -16,7 +16,7 @@ import httpx
 from litefs_py.adapters.http import calls, wire
 from litefs_py.domain.errors import QuorumLost, Unavailable, WaitTimeout
 from litefs_py.domain.position import Position, Token
-from litefs_py.domain.status import Checked, Database, Health, Status, Switchover
+from litefs_py.domain.status import Backup, Checked, Database, Health, Status, Switchover
 from litefs_py.usecases.endpoints import Answer, Call, Endpoints, Reach, Unreached
 from litefs_py.usecases.waiting import wait_plan
 
@@ -115,6 +115,10 @@ class Client:
     def check(self, database: str, timeout: float = 10.0) -> Checked:
         """Reads a database byte by byte on every node. Needs the token, or the Unix socket."""
         return self.ask(calls.check(database, timeout))
+
+    def backup(self, timeout: float = 60.0) -> list[Backup]:
+        """Waits until the backup has all that is committed. Needs the token, or the Unix socket."""
+        return self.ask(calls.backup(timeout))
 
     def history(self) -> list[dict[str, Any]]:
         """Who led when, and why that changed; the newest last."""

@@ -11,6 +11,7 @@ from pydantic import TypeAdapter, ValidationError
 from litefs_py.domain.errors import ApiError, of_code
 from litefs_py.domain.position import Position
 from litefs_py.domain.status import (
+    Backup,
     Checked,
     Database,
     Health,
@@ -82,6 +83,7 @@ def _position(value: Any) -> Any:
 
 status: Callable[[Answer], Status] = _reader(Status, 200)
 databases: Callable[[Answer], list[Database]] = _reader(list[Database], 200)
+backups: Callable[[Answer], list[Backup]] = _reader(list[Backup], 200)
 check: Callable[[Answer], Checked] = _reader(Checked, 200)
 imported: Callable[[Answer], Imported] = _reader(Imported, 200)
 

@@ -1,0 +1,82 @@
+//! How a cluster knows its own backup (Rule 26).
+//!
+//! A leader draws a random number, stores it on a majority of the nodes, and only then writes it into the catalog. So
+//! every later leader of this cluster knows the claim that it finds there. Another cluster does not, whatever its name
+//! and certificates are. The claims are not in the log, so that nodes of an earlier version can still read that.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use super::error::{BackupError, io_at};
+use crate::store::durable;
+
+/// In the data folder.
+const FILE: &str = "backup-claims";
+
+/// How many claims a node remembers. It forgets those of the earliest terms.
+const CLAIMS_MAX: usize = 256;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Claim {
+    pub term: u64,
+    pub random: u64,
+}
+
+/// The claims of this cluster's leaders.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claims {
+    known: BTreeSet<Claim>,
+    /// Those from before `litefs-py recover`. Their backup may have transactions that the operator gave up.
+    abandoned: BTreeSet<Claim>,
+}
+
+impl Claims {
+    pub fn of(claim: Claim) -> Self {
+        Self { known: [claim].into(), abandoned: BTreeSet::new() }
+    }
+
+    pub fn knows(&self, claim: Claim) -> bool {
+        self.known.contains(&claim)
+    }
+
+    pub fn is_abandoned(&self, claim: Claim) -> bool {
+        self.abandoned.contains(&claim)
+    }
+
+    pub fn abandon_all(&mut self) {
+        self.abandoned.clone_from(&self.known);
+    }
+
+    pub fn merge(&mut self, other: &Self) {
+        self.known.extend(&other.known);
+        self.abandoned.extend(&other.abandoned);
+        while self.known.len() > CLAIMS_MAX {
+            self.known.pop_first();
+        }
+        self.abandoned.retain(|claim| self.known.contains(claim));
+    }
+
+    /// Changes the claims in a data folder, durably, and returns them.
+    pub fn update(data_dir: &Path, change: impl FnOnce(&mut Self)) -> Result<Self, BackupError> {
+        let path = data_dir.join(FILE);
+        let old: Self = match std::fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Self::default(),
+            // The other nodes have what a damaged file had.
+            bytes => {
+                serde_json::from_slice(&bytes.map_err(io_at("reading", &path))?).unwrap_or_default()
+            }
+        };
+        let mut new = old.clone();
+        change(&mut new);
+        if new != old {
+            let bytes = serde_json::to_vec(&new).map_err(io::Error::from);
+            bytes
+                .and_then(|bytes| durable::write(&path, &bytes))
+                .map_err(io_at("writing", &path))?;
+        }
+        Ok(new)
+    }
+}

@@ -1,0 +1,74 @@
+//! What the backup needs of the cluster, as its leader sees it in one term. The node brings the real one, and the
+//! simulation its own.
+
+use std::collections::BTreeMap;
+
+use super::claims::{Claim, Claims};
+use super::error::BackupError;
+use crate::core::{DatabaseName, Incarnation, Position};
+use crate::store::PageSet;
+
+/// One state of a database.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Version {
+    pub incarnation: Incarnation,
+    pub position: Position,
+    pub page_size: u32,
+    pub pages: u32,
+}
+
+impl Version {
+    /// Whether this is the same state, or a later one of the same database.
+    pub fn covers(&self, other: &Self) -> bool {
+        self.incarnation == other.incarnation && self.position.txid >= other.position.txid
+    }
+}
+
+/// The databases that have pages, as of an entry of the log.
+#[derive(Debug, Clone, Default)]
+pub struct Committed {
+    pub index: u64,
+    pub databases: BTreeMap<DatabaseName, Version>,
+}
+
+pub trait Cluster: Send + Sync {
+    fn name(&self) -> String;
+
+    /// The last entry that this node has applied.
+    fn index(&self) -> u64;
+
+    /// What this node has applied.
+    fn committed(&self) -> Committed;
+
+    /// Milliseconds since 1970, by the clocks of the majority as [`Cluster::compare_clocks`] last found them.
+    fn now_ms(&self) -> i64;
+
+    fn compare_clocks(&self) -> Result<(), BackupError>;
+
+    /// Asks a majority whether this node still leads, and waits until it has applied all that is committed. Returns the
+    /// claims that they know.
+    fn confirm(&self) -> Result<Claims, BackupError>;
+
+    /// Draws a claim, and stores it on a majority.
+    fn new_claim(&self) -> Result<Claim, BackupError>;
+
+    /// Notes from now on which pages of a database change.
+    fn watch(&self, name: &DatabaseName) -> Result<Box<dyn Watch>, BackupError>;
+}
+
+pub trait Watch: Send {
+    /// Begins a read transaction. Adds to `changed` the pages that have changed since the last call, also if it fails.
+    /// `sums` takes the checksum of every page. `None`: the files were replaced, and need a new watch.
+    fn read(
+        &self,
+        changed: &mut PageSet,
+        sums: Option<&mut Vec<u64>>,
+    ) -> Result<Option<Box<dyn Image + '_>>, BackupError>;
+}
+
+/// A read transaction. It ends when this is dropped.
+pub trait Image {
+    fn version(&self) -> Version;
+
+    fn page(&self, pgno: u32, page: &mut Vec<u8>) -> Result<(), BackupError>;
+}

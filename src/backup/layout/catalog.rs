@@ -1,0 +1,222 @@
+//! The catalog of a target: who writes it, and which lines count.
+//!
+//! It is a series of numbered JSON files, its *revisions*. A writer creates the number after the one that it knows, and
+//! the storage refuses that if the name is taken. So a leader that was paused or cut off changes nothing once another
+//! one has written (Rule 25). Every 32nd revision lists all databases, and the others those that have changed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::history::{History, LineRecord};
+use crate::backup::claims::Claim;
+use crate::backup::error::{BackupError, io_at};
+use crate::backup::target::Target;
+use crate::core::DatabaseName;
+use crate::core::date::utc;
+
+const FOLDER: &str = ".catalog";
+
+/// The version of all that lies in a target.
+const FORMAT: u32 = 1;
+
+/// From one revision with all databases to the next. The simulation sees more of them with a short period.
+const FULL_PERIOD: u64 = if cfg!(test) { 2 } else { 32 };
+
+/// In how many folders of a target without a catalog the files of Litestream are looked for.
+const FOLDERS_SEARCHED: usize = 20;
+
+/// What each revision says of the whole backup.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Summary {
+    pub cluster: String,
+    pub claim: Claim,
+    /// A random number that changes whenever a cluster takes the backup from another one by force.
+    pub lineage: u64,
+    /// The entry of the log that the writer had applied.
+    pub index: u64,
+    /// No time in the catalog is later.
+    pub time_ms: i64,
+    /// Lines that counted before this time may have expired.
+    pub horizon_ms: i64,
+    pub drill: Option<Drill>,
+    /// When the last drill ended that found nothing wrong.
+    pub proven_ms: Option<i64>,
+}
+
+/// The last drill.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Drill {
+    pub ended_ms: i64,
+    pub node: String,
+    pub failure: Option<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Revision {
+    format: u32,
+    /// The last revision up to this one that lists all databases.
+    full: u64,
+    summary: Summary,
+    databases: BTreeMap<DatabaseName, History>,
+}
+
+#[derive(Deserialize)]
+struct Format {
+    format: u32,
+}
+
+#[derive(Debug, Default)]
+pub struct Catalog {
+    pub summary: Summary,
+    databases: BTreeMap<DatabaseName, History>,
+    /// The number of the next revision.
+    next: u64,
+    /// The databases that have changed since the last one.
+    unwritten: BTreeSet<DatabaseName>,
+}
+
+impl Catalog {
+    /// Fails with `NoCatalog` if nobody has written one.
+    pub fn read(target: &Target) -> Result<Self, BackupError> {
+        let Some(&last) = revisions(target)?.last() else {
+            check_for_litestream(target)?;
+            return Err(BackupError::NoCatalog { place: target.place("") });
+        };
+        target.check_key(&path(last))?;
+        let newest = read_revision(target, last)?;
+        let mut databases = BTreeMap::new();
+        for number in newest.full..last {
+            databases.extend(read_revision(target, number)?.databases);
+        }
+        databases.extend(newest.databases);
+        Ok(Self { summary: newest.summary, databases, next: last + 1, unwritten: BTreeSet::new() })
+    }
+
+    pub fn databases(&self) -> &BTreeMap<DatabaseName, History> {
+        &self.databases
+    }
+
+    /// The databases that were not deleted, each with its newest line.
+    pub fn live(&self) -> impl Iterator<Item = (&DatabaseName, &LineRecord)> {
+        self.databases.iter().filter_map(|(name, history)| Some((name, history.live()?)))
+    }
+
+    pub fn live_line(&self, name: &DatabaseName) -> Option<&LineRecord> {
+        self.databases.get(name)?.live()
+    }
+
+    /// Fails unless the catalog still knows all databases that were there at this time.
+    pub fn check_horizon(&self, at_ms: i64) -> Result<(), BackupError> {
+        if at_ms < self.summary.horizon_ms {
+            return Err(BackupError::Expired { horizon: utc(self.summary.horizon_ms) });
+        }
+        Ok(())
+    }
+
+    /// The change goes into the next revision.
+    pub(in crate::backup) fn change(&mut self, name: &DatabaseName) -> &mut History {
+        self.unwritten.insert(name.clone());
+        self.databases.entry(name.clone()).or_default()
+    }
+
+    /// Changes the newest line of a database.
+    pub(in crate::backup) fn change_line(
+        &mut self,
+        name: &DatabaseName,
+        change: impl FnOnce(&mut LineRecord),
+    ) {
+        if let Some(line) = self.change(name).lines.last_mut() {
+            change(line);
+        }
+    }
+
+    /// Fails with `Displaced` if somebody else has written since, or the catalog is gone.
+    pub(in crate::backup) fn check_claim(&mut self, target: &Target) -> Result<(), BackupError> {
+        while target.has(&path(self.next))? {
+            // It may be a write of our own, whose answer was lost.
+            if read_revision(target, self.next)?.summary.claim != self.summary.claim {
+                return Err(displaced(target));
+            }
+            self.next += 1;
+        }
+        match self.next.checked_sub(1) {
+            Some(last) if !target.has(&path(last))? => Err(displaced(target)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Writes the next revision. After an error, the changes go into a later one.
+    pub(in crate::backup) fn write(&mut self, target: &Target) -> Result<(), BackupError> {
+        // This also covers most of what a storage without conditional writes lets through.
+        self.check_claim(target)?;
+        let (name, full) = (path(self.next), self.next - self.next % FULL_PERIOD);
+        let listed = self
+            .databases
+            .iter()
+            .filter(|(name, _)| full == self.next || self.unwritten.contains(name));
+        let databases = listed.map(|(name, history)| (name.clone(), history.clone())).collect();
+        let revision = Revision { format: FORMAT, full, summary: self.summary.clone(), databases };
+        let json = serde_json::to_vec(&revision)
+            .map_err(|error| io_at("encoding", name.as_ref())(error.into()))?;
+        if !target.storage.create(&name, &target.seal(&name, &json)?)? {
+            return Err(displaced(target));
+        }
+        // The name was also free if a later leader had used it, and removed it since.
+        let numbers = revisions(target)?;
+        if numbers.last() > Some(&self.next) {
+            return Err(displaced(target));
+        }
+        self.next += 1;
+        self.unwritten.clear();
+        self.databases.retain(|_, history| *history != History::default());
+        // A reader may still be at the period before this one.
+        let old = numbers.into_iter().filter(|number| number + FULL_PERIOD < full);
+        if let Err(error) = target.storage.remove(&old.map(path).collect::<Vec<_>>()) {
+            tracing::warn!(%error, "old revisions of the backup's catalog stay");
+        }
+        Ok(())
+    }
+}
+
+fn path(number: u64) -> String {
+    format!("{FOLDER}/{number:016x}")
+}
+
+fn displaced(target: &Target) -> BackupError {
+    BackupError::Displaced { place: target.place("") }
+}
+
+fn revisions(target: &Target) -> Result<Vec<u64>, BackupError> {
+    let names = target.storage.list(FOLDER, "")?;
+    let names = names.iter().filter(|name| name.len() == 16);
+    Ok(names.filter_map(|name| u64::from_str_radix(name, 16).ok()).collect())
+}
+
+fn read_revision(target: &Target, number: u64) -> Result<Revision, BackupError> {
+    let name = path(number);
+    let json = target.read_all(&name)?;
+    if serde_json::from_slice(&json).is_ok_and(|Format { format }| format > FORMAT) {
+        return Err(BackupError::Newer { place: target.place("") });
+    }
+    serde_json::from_slice(&json).map_err(|error| BackupError::Damaged {
+        place: target.place(&name),
+        why: error.to_string(),
+    })
+}
+
+/// Fails if Litestream has written to the target itself, or to a folder for each database.
+fn check_for_litestream(target: &Target) -> Result<(), BackupError> {
+    let mut names = target.storage.list("", "")?;
+    for folder in names.clone().iter().take(FOLDERS_SEARCHED) {
+        // Somebody else's folder, such as lost+found, need not be readable.
+        names.extend(target.storage.list(folder, "").unwrap_or_default());
+    }
+    let version = names.iter().find_map(|name| match name.as_str() {
+        "generations" => Some("0.3"),
+        "ltx" | "0009" => Some("0.5"),
+        _ => None,
+    });
+    version
+        .map_or(Ok(()), |version| Err(BackupError::Litestream { place: target.place(""), version }))
+}

@@ -1,0 +1,18 @@
+//! What lies in a target.
+//!
+//! ```text
+//! .catalog/<number>                                which lines count
+//! <database>/<line>/<level>/<first>-<last>.ltx     as Litestream names them
+//! <database>/<line>/sums                           the checksum of each page of the whole copy
+//! ```
+//! Level 9 has the whole copy, level 0 a file for each upload, and levels 1 to 3 one for a longer time.
+
+mod catalog;
+mod history;
+mod names;
+
+pub use catalog::{Catalog, Drill};
+pub use history::{History, LineRecord};
+pub use names::{
+    FileName, LEVELS, began_ms_of, files_of, header_of, new_line_name, position_after,
+};

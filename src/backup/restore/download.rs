@@ -1,0 +1,158 @@
+//! Applies the files of a plan to a local file, and compares the result with the checksum that the cluster had.
+//!
+//! Now and then it notes beside the file how far it is. After a break it goes on from there. Neither is synced: if the
+//! checksum is wrong at the end, the restore begins again with an empty file.
+
+use std::fs;
+use std::io::BufReader;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::partial::Partial;
+use super::plan::Plan;
+use crate::backup::error::{BackupError, io_at};
+use crate::backup::layout::header_of;
+use crate::backup::scratch::check_room;
+use crate::backup::target::{ALL, Reader, Target};
+use crate::ltx::LitestreamDecoder;
+use crate::store::beside;
+
+/// The pages between two bookmarks.
+const BOOKMARK_PERIOD_BYTES: usize = 8 << 20;
+
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// Where a restore goes on: in this file of the target, after this page, which ends at this offset.
+#[derive(Serialize, Deserialize)]
+struct Bookmark {
+    file: String,
+    pgno: u32,
+    offset: u64,
+}
+
+struct Download<'a> {
+    target: &'a Target,
+    plan: &'a Plan,
+    path: &'a Path,
+    bookmark_path: PathBuf,
+    partial: Partial,
+    progress: &'a dyn Fn(u64),
+}
+
+/// Restores into the file at `path`, and does not sync it. `progress` hears how many bytes the file has. Returns how
+/// many were there from an earlier try. After an error the file stays only if another try can go on with it.
+pub fn download(
+    target: &Target,
+    plan: &Plan,
+    path: &Path,
+    progress: &dyn Fn(u64),
+) -> Result<u64, BackupError> {
+    let partial = Partial::open(path, plan.page_size).map_err(io_at("opening", path))?;
+    let bookmark_path = beside(path, ".bookmark");
+    let mut download = Download { target, plan, path, bookmark_path, partial, progress };
+    let done = download.resume_or_begin();
+    let can_resume =
+        done.as_ref().is_err_and(|error| !error.is_damage()) && download.bookmark_path.exists();
+    if !can_resume {
+        // Best effort: what is left does no harm.
+        let _ = fs::remove_file(&download.bookmark_path);
+        if done.is_err() {
+            let _ = fs::remove_file(path);
+        }
+    }
+    done
+}
+
+impl Download<'_> {
+    fn resume_or_begin(&mut self) -> Result<u64, BackupError> {
+        self.partial.scan().map_err(io_at("reading", self.path))?;
+        let there = self.partial.bytes();
+        if there == self.plan.bytes && self.partial.checksum() == self.plan.position.checksum {
+            return self
+                .partial
+                .resize((there / u64::from(self.plan.page_size)) as u32)
+                .map(|()| there)
+                .map_err(io_at("writing", self.path));
+        }
+        let folder = self.path.parent().filter(|folder| folder.is_dir());
+        check_room(folder.unwrap_or(".".as_ref()), self.plan.bytes.saturating_sub(there))?;
+        let bookmark = fs::read(&self.bookmark_path).ok();
+        if let Some(bookmark) =
+            bookmark.and_then(|json| serde_json::from_slice::<Bookmark>(&json).ok())
+            && let Some(at) = self.plan.files.iter().position(|file| *file == bookmark.file)
+        {
+            match self.resume(&bookmark).and_then(|()| self.apply_from(at + 1)) {
+                Err(error) if error.is_damage() => {}
+                done => return done.map(|()| there),
+            }
+        }
+        self.partial.resize(0).map_err(io_at("writing", self.path))?;
+        self.apply_from(0).map(|()| 0)
+    }
+
+    fn resume(&mut self, Bookmark { file, pgno, offset }: &Bookmark) -> Result<(), BackupError> {
+        let header = header_of(self.target, file)?;
+        let reader =
+            BufReader::with_capacity(BUFFER_BYTES, self.target.read(file, *offset..ALL.end)?);
+        self.apply(file, LitestreamDecoder::resume(reader, header, *offset, *pgno))
+    }
+
+    /// Applies the rest of the plan, and checks the result.
+    fn apply_from(&mut self, first: usize) -> Result<(), BackupError> {
+        let (target, plan) = (self.target, self.plan);
+        for file in plan.files.iter().skip(first) {
+            let decoder = LitestreamDecoder::new(BufReader::with_capacity(
+                BUFFER_BYTES,
+                target.read(file, ALL)?,
+            ));
+            self.apply(
+                file,
+                decoder.map_err(|error| BackupError::decoding(target.place(file), &error))?,
+            )?;
+        }
+        let (found, expected) = (self.partial.checksum().0, plan.position.checksum.0);
+        if found != expected {
+            return Err(BackupError::Damaged {
+                place: target.place(plan.files.last().map_or("", String::as_str)),
+                why: format!(
+                    "it leads to the checksum {found:016x}, and the cluster had {expected:016x}"
+                ),
+            });
+        }
+        Ok(())
+    }
+
+    fn apply(
+        &mut self,
+        file: &str,
+        mut decoder: LitestreamDecoder<BufReader<Reader>>,
+    ) -> Result<(), BackupError> {
+        let decoding = |error| BackupError::decoding(self.target.place(file), &error);
+        let writing = io_at("writing", self.path);
+        let (mut page, mut unmarked_bytes) = (Vec::new(), 0);
+        while let Some(pgno) = decoder.next_page(&mut page).map_err(decoding)? {
+            self.partial.write(pgno, &page).map_err(&writing)?;
+            unmarked_bytes += page.len();
+            if unmarked_bytes >= BOOKMARK_PERIOD_BYTES {
+                unmarked_bytes = 0;
+                self.partial.flush().map_err(&writing)?;
+                let bookmark = Bookmark { file: file.to_owned(), pgno, offset: decoder.offset() };
+                write_bookmark(&self.bookmark_path, &bookmark).map_err(&writing)?;
+                (self.progress)(self.partial.bytes());
+            }
+        }
+        let pages = decoder.header().commit;
+        decoder.finish().map_err(decoding)?;
+        self.partial.resize(pages).map_err(&writing)
+    }
+}
+
+/// Overwrites the last one in place, so that a kill never leaves an empty file. Spaces cover a longer one's end.
+fn write_bookmark(path: &Path, bookmark: &Bookmark) -> std::io::Result<()> {
+    let mut options = fs::File::options();
+    options.write(true).create(true).truncate(false).custom_flags(libc::O_NOFOLLOW);
+    let json = format!("{:1024}", serde_json::to_string(bookmark)?);
+    options.open(path)?.write_all_at(json.as_bytes(), 0)
+}

@@ -1,0 +1,8 @@
+//! Makes an SQLite file of what a database was: a [`Plan`] names the files, and [`download`] applies them.
+
+mod download;
+mod partial;
+mod plan;
+
+pub use download::download;
+pub use plan::{Plan, Wanted};

@@ -1,0 +1,138 @@
+//! Which files a restore needs: a line's whole copy, then from each level the files that join on, the highest level
+//! first. A missing file is an error, never an older state.
+
+use crate::backup::error::BackupError;
+use crate::backup::layout::{
+    Catalog, FileName, LEVELS, LineRecord, files_of, header_of, position_after,
+};
+use crate::backup::target::Target;
+use crate::core::date::utc;
+use crate::core::{Checksum, DatabaseName, Position, Txid};
+
+/// What is to be restored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Wanted {
+    Newest,
+    /// The last state before or at this moment, in milliseconds since 1970.
+    At(i64),
+    /// Exactly this state. Without a checksum, the newest one with this number.
+    Position(Txid, Option<Checksum>),
+}
+
+#[derive(Debug, Clone)]
+pub struct Plan {
+    /// In the target, in the order in which they are applied.
+    pub files: Vec<String>,
+    /// Where they lead.
+    pub position: Position,
+    /// When that state was backed up: milliseconds since 1970.
+    pub time_ms: i64,
+    pub page_size: u32,
+    pub bytes: u64,
+}
+
+impl Plan {
+    pub fn new(
+        target: &Target,
+        catalog: &Catalog,
+        database: &DatabaseName,
+        wanted: Wanted,
+    ) -> Result<Self, BackupError> {
+        let name = database.clone();
+        let lines = catalog.databases().get(database).map_or(&[][..], |history| &history.lines);
+        let Some(oldest) = lines.first() else { return Err(BackupError::NoBackup(name)) };
+        let until_ms = match wanted {
+            Wanted::Newest => i64::MAX,
+            Wanted::At(ms) => ms,
+            Wanted::Position(txid, checksum) => {
+                let mut nearest = None;
+                for line in lines.iter().rev().filter(|line| line.first <= txid) {
+                    let plan = Self::in_line(target, database, line, wanted)?;
+                    let found = plan.position;
+                    if found.txid == txid && checksum.is_none_or(|sum| sum == found.checksum) {
+                        return Ok(plan);
+                    }
+                    nearest = nearest.max(Some(found));
+                }
+                let nearest =
+                    nearest.map_or_else(|| format!("{:016x}", oldest.first.0), |at| at.to_string());
+                return Err(BackupError::NoPosition { name, nearest });
+            }
+        };
+        let Some(line) = lines.iter().rfind(|line| line.began_ms <= until_ms) else {
+            return Err(BackupError::TooEarly { name, begins: utc(oldest.began_ms) });
+        };
+        if let Some(ended_ms) = line.ended_ms.filter(|ms| *ms <= until_ms) {
+            return Err(BackupError::Deleted { name, at: utc(ended_ms) });
+        }
+        Self::in_line(target, database, line, wanted)
+    }
+
+    fn in_line(
+        target: &Target,
+        database: &DatabaseName,
+        line: &LineRecord,
+        wanted: Wanted,
+    ) -> Result<Self, BackupError> {
+        let folder = line.folder(database);
+        let files = match chain(target, &folder, line, wanted) {
+            // The listing of a folder may skip a file that is added meanwhile, and show the next (readdir(3)).
+            Err(BackupError::Gap { .. }) => chain(target, &folder, line, wanted),
+            files => files,
+        }?;
+        let header = header_of(target, files.last().map_or("", String::as_str))?;
+        Ok(Self {
+            files,
+            position: position_after(&header),
+            time_ms: header.timestamp_ms.max(line.began_ms),
+            page_size: header.page_size,
+            bytes: u64::from(header.commit) * u64::from(header.page_size),
+        })
+    }
+}
+
+fn chain(
+    target: &Target,
+    folder: &str,
+    line: &LineRecord,
+    wanted: Wanted,
+) -> Result<Vec<String>, BackupError> {
+    let is_wanted = |file: &FileName| match wanted {
+        Wanted::Newest => Ok(true),
+        Wanted::Position(txid, _) => Ok(file.last <= txid),
+        Wanted::At(ms) => Ok(header_of(target, &file.path(target, folder))?.timestamp_ms <= ms),
+    };
+    let mut chain = vec![FileName::whole(line.whole).path(target, folder)];
+    let (mut reached, mut end, mut goes_on) = (line.whole, line.position.txid, false);
+    for level in (0..LEVELS).rev() {
+        let files = files_of(target, folder, level, reached)?;
+        end = end.max(files.last().map_or(end, |file| file.last));
+        let (early, late) = files.split_at(partition_point(&files, is_wanted)?);
+        // An upload that seemed to fail is made again, from the same transaction to a later one.
+        let mut begin = reached;
+        for file in early.chunk_by(|a, b| a.first == b.first).filter_map(<[_]>::last) {
+            if file.follows(reached) {
+                chain.push(file.path(target, folder));
+                (begin, reached) = (reached, file.last);
+            }
+        }
+        goes_on = late.first().is_some_and(|file| file.follows(reached) || file.follows(begin));
+    }
+    let is_exact = matches!(wanted, Wanted::Position(txid, _) if txid == reached);
+    if reached < end && !goes_on && !is_exact {
+        return Err(BackupError::Gap { place: target.place(folder), after: reached.0 });
+    }
+    Ok(chain)
+}
+
+/// How many of the first files are wanted. Times rise with transactions.
+fn partition_point(
+    files: &[FileName],
+    is_wanted: impl Fn(&FileName) -> Result<bool, BackupError>,
+) -> Result<usize, BackupError> {
+    let mut failure = None;
+    let count = files.partition_point(|file| {
+        failure.is_none() && is_wanted(file).map_err(|error| failure = Some(error)).unwrap_or(false)
+    });
+    failure.map_or(Ok(count), Err)
+}

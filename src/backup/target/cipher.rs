@@ -1,0 +1,205 @@
+//! Encrypts files before they leave the machine.
+//!
+//! A file is `LFPYENC1`, a random salt of 32 bytes, and chunks of 64 KiB that are sealed with ChaCha20-Poly1305 (RFC
+//! 8439). Its key comes by HKDF-SHA256 (RFC 5869) from the key file's text, the salt, and the last part of the file's
+//! name. The nonce is the chunk's number. The last chunk is shorter than the others, and may be empty: so a reader
+//! notices a file that was cut short.
+
+use std::io::{self, Read, Write};
+use std::ops::Range;
+use std::path::Path;
+
+use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce};
+use ring::hkdf::{HKDF_SHA256, Salt};
+use ring::rand::{SecureRandom, SystemRandom};
+
+use crate::backup::error::{BackupError, io_at};
+use crate::core::text;
+
+pub const MAGIC: &[u8; 8] = b"LFPYENC1";
+const SALT_BYTES: usize = 32;
+pub const HEADER_BYTES: u64 = (MAGIC.len() + SALT_BYTES) as u64;
+const CHUNK_BYTES: u64 = 64 << 10;
+const SEALED_CHUNK_BYTES: u64 = CHUNK_BYTES + 16;
+
+/// HKDF does not slow down somebody who guesses, so a password is not enough.
+const KEY_CHARACTERS_MIN: usize = 32;
+
+#[derive(Clone)]
+pub struct Key(String);
+
+impl Key {
+    pub fn read(path: &Path) -> Result<Self, BackupError> {
+        let wrong = |why: String| BackupError::KeyFile { path: path.to_owned(), why };
+        let bytes = std::fs::read(path).map_err(io_at("reading", path))?;
+        let text = text::token(&bytes).map_err(|_| wrong("it is not one line of ASCII".into()))?;
+        if text.len() < KEY_CHARACTERS_MIN {
+            return Err(wrong(format!("it has fewer than {KEY_CHARACTERS_MIN} characters")));
+        }
+        Ok(Self(text))
+    }
+
+    /// The folder is left out, because the storage copies files from one line to the next.
+    fn of_file(&self, name: &str, salt: &[u8]) -> io::Result<LessSafeKey> {
+        let info = [name.rsplit('/').next().unwrap_or(name).as_bytes()];
+        let secret = Salt::new(HKDF_SHA256, salt).extract(self.0.as_bytes());
+        let key = secret.expand(&info, &CHACHA20_POLY1305).map_err(|_| failed())?;
+        Ok(LessSafeKey::new(key.into()))
+    }
+}
+
+fn failed() -> io::Error {
+    io::Error::other("the cipher failed")
+}
+
+fn nonce(chunk: u64) -> Nonce {
+    let mut bytes = [0; NONCE_LEN];
+    bytes[4..].copy_from_slice(&chunk.to_be_bytes());
+    Nonce::assume_unique_for_key(bytes)
+}
+
+/// The chunks of an encrypted file that hold a range of its content.
+pub fn sealed_range(range: &Range<u64>) -> Range<u64> {
+    let offset = |chunk: u64| chunk.saturating_mul(SEALED_CHUNK_BYTES).saturating_add(HEADER_BYTES);
+    offset(range.start / CHUNK_BYTES)..offset(range.end.div_ceil(CHUNK_BYTES))
+}
+
+/// Writes a file in chunks, and encrypts them if there is a key.
+pub struct Sealer<W: Write> {
+    file: W,
+    key: Option<LessSafeKey>,
+    number: u64,
+    chunk: Vec<u8>,
+}
+
+impl<W: Write> Sealer<W> {
+    pub fn new(mut file: W, name: &str, key: Option<&Key>) -> io::Result<Self> {
+        let begin = |key: &Key| {
+            let mut salt = [0; SALT_BYTES];
+            SystemRandom::new().fill(&mut salt).map_err(|_| failed())?;
+            file.write_all(&[MAGIC.as_slice(), &salt].concat())?;
+            key.of_file(name, &salt)
+        };
+        let key = key.map(begin).transpose()?;
+        Ok(Self { file, key, number: 0, chunk: Vec::new() })
+    }
+
+    fn write_chunk(&mut self) -> io::Result<()> {
+        if let Some(key) = &self.key {
+            key.seal_in_place_append_tag(nonce(self.number), Aad::empty(), &mut self.chunk)
+                .map_err(|_| failed())?;
+        }
+        self.number += 1;
+        let written = self.file.write_all(&self.chunk);
+        self.chunk.clear();
+        written
+    }
+
+    pub fn finish(mut self) -> io::Result<W> {
+        self.write_chunk()?;
+        Ok(self.file)
+    }
+}
+
+impl<W: Write> Write for Sealer<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let len = bytes.len().min(CHUNK_BYTES as usize - self.chunk.len());
+        self.chunk.extend_from_slice(&bytes[..len]);
+        if self.chunk.len() as u64 == CHUNK_BYTES {
+            self.write_chunk()?;
+        }
+        Ok(len)
+    }
+
+    /// Only [`Sealer::finish`] can write a part of a chunk.
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Reads an encrypted file.
+pub struct Opener<R: Read> {
+    chunks: R,
+    key: LessSafeKey,
+    number: u64,
+    chunk: io::Cursor<Vec<u8>>,
+}
+
+impl<R: Read> Opener<R> {
+    /// Reads the content from `offset` on. `chunks` begins where [`sealed_range`] says.
+    pub fn new(header: &[u8], chunks: R, name: &str, key: &Key, offset: u64) -> io::Result<Self> {
+        let key = key.of_file(name, header.get(MAGIC.len()..).unwrap_or_default())?;
+        let number = offset / CHUNK_BYTES;
+        let mut opener = Self { chunks, key, number, chunk: io::Cursor::default() };
+        opener.read_chunk()?;
+        opener.chunk.set_position(offset % CHUNK_BYTES);
+        Ok(opener)
+    }
+
+    fn read_chunk(&mut self) -> io::Result<()> {
+        let mut chunk = std::mem::take(self.chunk.get_mut());
+        chunk.clear();
+        self.chunks.by_ref().take(SEALED_CHUNK_BYTES).read_to_end(&mut chunk)?;
+        let opened = self.key.open_in_place(nonce(self.number), Aad::empty(), &mut chunk);
+        let wrong = |_| io::Error::new(io::ErrorKind::InvalidData, "it cannot be decrypted");
+        let len = opened.map_err(wrong)?.len();
+        chunk.truncate(len);
+        self.chunk = io::Cursor::new(chunk);
+        self.number += 1;
+        Ok(())
+    }
+}
+
+impl<R: Read> Read for Opener<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.chunk.position() == CHUNK_BYTES {
+            self.read_chunk()?;
+        }
+        self.chunk.read(buffer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn seal(content: &[u8]) -> Vec<u8> {
+        let mut sealer = Sealer::new(Vec::new(), "a/file", Some(&Key("key".into()))).unwrap();
+        sealer.write_all(content).unwrap();
+        sealer.finish().unwrap()
+    }
+
+    fn open(file: &[u8], name: &str, key: &str, offset: u64) -> io::Result<Vec<u8>> {
+        let chunks = &file[sealed_range(&(offset..u64::MAX)).start as usize..];
+        let header = &file[..HEADER_BYTES as usize];
+        let mut content = Vec::new();
+        Opener::new(header, chunks, name, &Key(key.into()), offset)?.read_to_end(&mut content)?;
+        Ok(content)
+    }
+
+    #[test]
+    fn a_file_is_read_from_any_offset() {
+        for len in [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 2 * CHUNK_BYTES] {
+            let content: Vec<u8> = (0..len).map(|at| (at % 251) as u8).collect();
+            let file = seal(&content);
+            assert_ne!(file, seal(&content), "each file has a salt of its own");
+            for offset in [0, len / 2, len] {
+                assert_eq!(
+                    open(&file, "b/file", "key", offset).unwrap(),
+                    content[offset as usize..]
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn a_changed_shortened_or_renamed_file_is_refused() {
+        let mut file = seal(&vec![7; 150_000]);
+        assert!(open(&file, "a/file", "other", 0).is_err());
+        assert!(open(&file, "a/other", "key", 0).is_err());
+        let one_chunk = (HEADER_BYTES + SEALED_CHUNK_BYTES) as usize;
+        assert!(open(&file[..one_chunk], "a/file", "key", 0).is_err());
+        file[one_chunk] ^= 1;
+        assert!(open(&file, "a/file", "key", 0).is_err());
+    }
+}

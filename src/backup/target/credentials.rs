@@ -1,0 +1,58 @@
+//! Finds the credentials for S3.
+
+use super::signature::Credentials;
+use crate::backup::error::{BackupError, io_at};
+use crate::core::config::BackupTarget;
+use crate::core::text;
+
+/// From the file that the settings name, or from the environment.
+pub fn credentials(settings: &BackupTarget) -> Result<Credentials, BackupError> {
+    let text = match &settings.credentials {
+        Some(path) => {
+            let decode = |bytes: Vec<u8>| text::decode(&bytes).map_err(std::io::Error::other);
+            Some(std::fs::read(path).and_then(decode).map_err(io_at("reading", path))?)
+        }
+        None => None,
+    };
+    let value = |key: &str| match &text {
+        Some(text) => in_default_section(text, key),
+        None => std::env::var(key.to_ascii_uppercase()).ok().filter(|value| !value.is_empty()),
+    };
+    let missing = || BackupError::NoCredentials { place: settings.url.clone() };
+    Ok(Credentials {
+        key_id: value("aws_access_key_id").ok_or_else(missing)?,
+        secret: value("aws_secret_access_key").ok_or_else(missing)?,
+        token: value("aws_session_token"),
+    })
+}
+
+/// A value of the section `default`, or before any section.
+fn in_default_section(text: &str, key: &str) -> Option<String> {
+    let mut section = "default";
+    text.trim_start_matches('\u{feff}').lines().map(str::trim).find_map(|line| {
+        if let Some(name) = line.strip_prefix('[') {
+            section = name.trim_end_matches(']').trim();
+        }
+        let (name, value) = line.split_once('=')?;
+        let name = name.strip_prefix("export ").unwrap_or(name);
+        let fits = section == "default" && name.trim().eq_ignore_ascii_case(key);
+        fits.then(|| value.trim().trim_matches(['"', '\'']).to_owned())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credentials_as_people_save_them() {
+        let text =
+            "\u{feff}[other]\r\naws_access_key_id=no\r\n[default]\r\nAWS_ACCESS_KEY_ID = a=b\r\n";
+        assert_eq!(in_default_section(text, "aws_access_key_id").as_deref(), Some("a=b"));
+        assert_eq!(in_default_section(text, "aws_session_token"), None);
+        assert_eq!(
+            in_default_section("export AWS_ACCESS_KEY_ID='x'", "aws_access_key_id").as_deref(),
+            Some("x")
+        );
+    }
+}

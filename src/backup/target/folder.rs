@@ -1,0 +1,167 @@
+//! A folder that receives backups: another disk of this machine, or one that is mounted over the network.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+
+use super::storage::{Content, Reader, Storage};
+use crate::backup::error::{BackupError, io_at};
+use crate::store::durable;
+
+const BUFFER_BYTES: usize = 256 << 10;
+
+#[derive(Debug, Clone)]
+pub struct Folder(PathBuf);
+
+impl Folder {
+    /// From a URL, `file:///mnt/backup`.
+    ///
+    /// # Errors
+    /// It is none.
+    pub fn of(url: &str) -> Result<Self, BackupError> {
+        let path = url.strip_prefix("file://").filter(|path| path.starts_with('/'));
+        path.map(|path| Self(path.into())).ok_or_else(|| BackupError::Url { url: url.to_owned() })
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.join(name)
+    }
+
+    /// The folder is never made: a disk that is not mounted would be replaced by the one below it.
+    fn check(&self) -> Result<(), BackupError> {
+        if self.0.is_dir() { Ok(()) } else { Err(BackupError::NoFolder { path: self.0.clone() }) }
+    }
+
+    /// Makes the folder of a file, and returns the file's path.
+    fn prepare(&self, name: &str) -> Result<PathBuf, BackupError> {
+        self.check()?;
+        let path = self.path(name);
+        if let Some(folder) = path.parent().filter(|folder| !folder.is_dir()) {
+            durable::make_folder(folder).map_err(io_at("making", folder))?;
+        }
+        Ok(path)
+    }
+}
+
+impl Storage for Folder {
+    fn place(&self, name: &str) -> String {
+        format!("file://{}", self.path(name).display())
+    }
+
+    fn level(&self, level: u8) -> String {
+        format!("ltx/{level}")
+    }
+
+    fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, BackupError> {
+        self.check()?;
+        let path = self.path(folder);
+        let entries = match fs::read_dir(&path) {
+            Err(error) if is_no_folder(&error) => return Ok(Vec::new()),
+            entries => entries.map_err(io_at("reading", &path))?,
+        };
+        let mut names = Vec::new();
+        for entry in entries {
+            let name = entry.map_err(io_at("reading", &path))?.file_name();
+            names.extend(name.into_string().ok().filter(|name| name.as_str() > after));
+        }
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    fn put(&self, name: &str, content: &mut dyn Content, time_ms: i64) -> Result<(), BackupError> {
+        let path = self.prepare(name)?;
+        let written = write(&path, content, Some(time_ms), |from| fs::rename(from, &path));
+        written.map_err(io_at("writing", &path))
+    }
+
+    fn create(&self, name: &str, mut bytes: &[u8]) -> Result<bool, BackupError> {
+        let path = self.prepare(name)?;
+        let give_name =
+            |from: &Path| match renameat_with(CWD, from, CWD, &path, RenameFlags::NOREPLACE) {
+                // The file system lacks this flag, as NFS does (rename(2)). A link replaces nothing either.
+                Err(rustix::io::Errno::INVAL) => {
+                    fs::hard_link(from, &path).and_then(|()| fs::remove_file(from))
+                }
+                renamed => Ok(renamed?),
+            };
+        match write(&path, &mut bytes, None, give_name) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
+            written => written.map(|()| true).map_err(io_at("writing", &path)),
+        }
+    }
+
+    /// Both names are of one file, which nobody changes. A file system without hard links gets a copy.
+    fn copy(&self, from: &str, to: &str, time_ms: i64) -> Result<(), BackupError> {
+        let (from, path) = (self.path(from), self.prepare(to)?);
+        if fs::hard_link(&from, &path).is_ok() {
+            return durable::sync_parent(&path).map_err(io_at("writing", &path));
+        }
+        self.put(to, &mut File::open(&from).map_err(io_at("opening", &from))?, time_ms)
+    }
+
+    fn read(&self, name: &str, range: Range<u64>) -> Result<Option<Reader>, BackupError> {
+        let path = self.path(name);
+        let mut file = match File::open(&path) {
+            Err(error) if is_no_folder(&error) => return self.check().map(|()| None),
+            file => file.map_err(io_at("opening", &path))?,
+        };
+        file.seek(SeekFrom::Start(range.start)).map_err(io_at("reading", &path))?;
+        Ok(Some(Box::new(file.take(range.end - range.start))))
+    }
+
+    fn remove(&self, names: &[String]) -> Result<(), BackupError> {
+        for path in names.iter().map(|name| self.path(name)) {
+            match fs::remove_file(&path) {
+                Err(error) if !is_no_folder(&error) => return Err(io_at("removing", &path)(error)),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn remove_folder(&self, folder: &str) -> Result<(), BackupError> {
+        let path = self.path(folder);
+        match fs::remove_dir_all(&path) {
+            Err(error) if !is_no_folder(&error) => return Err(io_at("removing", &path)(error)),
+            _ => {}
+        }
+        if let Some((parent, _)) = folder.rsplit_once('/') {
+            // As in S3, a folder goes with its last file. This fails while there are others.
+            let _ = fs::remove_dir(self.path(parent));
+        }
+        Ok(())
+    }
+}
+
+/// Writes a file under another name first. It has its content and its time before anybody can find it.
+fn write(
+    path: &Path,
+    content: &mut dyn Read,
+    time_ms: Option<i64>,
+    give_name: impl FnOnce(&Path) -> io::Result<()>,
+) -> io::Result<()> {
+    let unfinished = path.with_file_name(format!(".{:016x}", rand::random::<u64>()));
+    let write = || {
+        let mut file = File::create_new(&unfinished)?;
+        io::copy(&mut io::BufReader::with_capacity(BUFFER_BYTES, content), &mut file)?;
+        if let Some(time_ms) = time_ms {
+            file.set_modified(UNIX_EPOCH + Duration::from_millis(time_ms.unsigned_abs()))?;
+        }
+        file.sync_all()?;
+        give_name(&unfinished)?;
+        durable::sync_parent(path)
+    };
+    write().inspect_err(|_| {
+        // Best effort: the failure is reported.
+        let _ = fs::remove_file(&unfinished);
+    })
+}
+
+/// There is nothing of this name, or a file that somebody else put there.
+fn is_no_folder(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
+}

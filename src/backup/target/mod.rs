@@ -1,0 +1,14 @@
+//! The place where a backup lies: a folder or a bucket, with or without encryption.
+
+mod bucket;
+mod cipher;
+mod credentials;
+mod folder;
+mod opened;
+mod signature;
+mod storage;
+
+pub use opened::Target;
+pub use storage::{ALL, Reader};
+#[cfg(test)]
+pub use storage::{Content, Storage};

@@ -1,0 +1,107 @@
+//! A storage together with its key.
+
+use std::io::{self, Read, Write};
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::bucket::Bucket;
+use super::cipher::{HEADER_BYTES, Key, MAGIC, Opener, Sealer, sealed_range};
+use super::folder::Folder;
+use super::storage::{ALL, Reader, Storage};
+use crate::backup::error::{BackupError, io_at};
+use crate::core::config::BackupTarget;
+
+#[derive(Clone)]
+pub struct Target {
+    pub(in crate::backup) storage: Arc<dyn Storage>,
+    key: Option<Key>,
+}
+
+impl Target {
+    /// Reads the credentials and the key. It makes no request.
+    pub fn open(settings: &BackupTarget) -> Result<Self, BackupError> {
+        let storage: Arc<dyn Storage> = if settings.url.starts_with("s3://") {
+            Arc::new(Bucket::of(settings)?)
+        } else {
+            Arc::new(Folder::of(&settings.url)?)
+        };
+        Ok(Self { storage, key: settings.key_file.as_deref().map(Key::read).transpose()? })
+    }
+
+    #[cfg(test)]
+    pub fn of(storage: Arc<dyn Storage>) -> Self {
+        Self { storage, key: None }
+    }
+
+    /// The URL of a file or a folder.
+    pub fn place(&self, name: &str) -> String {
+        self.storage.place(name)
+    }
+
+    /// Writes into `file` what the storage is to get under this name.
+    pub(in crate::backup) fn sealer<W: Write>(&self, name: &str, file: W) -> io::Result<Sealer<W>> {
+        Sealer::new(file, name, self.key.as_ref())
+    }
+
+    pub(in crate::backup) fn seal(&self, name: &str, bytes: &[u8]) -> Result<Vec<u8>, BackupError> {
+        let sealer = self.sealer(name, Vec::new());
+        let sealed = sealer.and_then(|mut file| file.write_all(bytes).and_then(|()| file.finish()));
+        sealed.map_err(io_at("encrypting", name.as_ref()))
+    }
+
+    /// Reads a range of a file's content.
+    pub(in crate::backup) fn read(
+        &self,
+        name: &str,
+        range: Range<u64>,
+    ) -> Result<Reader, BackupError> {
+        let Some(key) = &self.key else { return self.read_stored(name, range) };
+        let failed = |error| BackupError::reading(self.place(name), &error);
+        let sealed = sealed_range(&range);
+        let follows_header = sealed.start == HEADER_BYTES;
+        let end = if follows_header { sealed.end } else { HEADER_BYTES };
+        let mut first = self.read_stored(name, 0..end)?;
+        let mut header = Vec::new();
+        first.by_ref().take(HEADER_BYTES).read_to_end(&mut header).map_err(failed)?;
+        let chunks = if follows_header { first } else { self.read_stored(name, sealed)? };
+        let opener = Opener::new(&header, chunks, name, key, range.start).map_err(failed)?;
+        Ok(Box::new(opener.take(range.end - range.start)))
+    }
+
+    pub(in crate::backup) fn read_all(&self, name: &str) -> Result<Vec<u8>, BackupError> {
+        self.to_end(name, self.read(name, ALL)?)
+    }
+
+    pub(in crate::backup) fn has(&self, name: &str) -> Result<bool, BackupError> {
+        // An answer that is read to its end leaves the connection open for the next request.
+        let reader = self.storage.read(name, 0..1)?;
+        Ok(reader.map(|reader| self.to_end(name, reader)).transpose()?.is_some())
+    }
+
+    /// Fails if this file was written with another key than this target's, or only one of the two has a key.
+    pub(in crate::backup) fn check_key(&self, name: &str) -> Result<(), BackupError> {
+        let begin = self.to_end(name, self.read_stored(name, 0..MAGIC.len() as u64)?)?;
+        let why = match (begin == MAGIC, self.key.is_some()) {
+            (true, false) => "is encrypted; name its key by key_file, or by --key-file",
+            (false, true) => "is not encrypted; leave the key out, or use a new folder with it",
+            (true, true) if self.read(name, 0..1).is_err_and(|error| error.is_damage()) => {
+                "cannot be decrypted with this key; name the key file that it was written with"
+            }
+            _ => return Ok(()),
+        };
+        Err(BackupError::Key { place: self.place(""), why })
+    }
+
+    fn read_stored(&self, name: &str, range: Range<u64>) -> Result<Reader, BackupError> {
+        let gone = || BackupError::Damaged { place: self.place(name), why: "it is gone".into() };
+        self.storage.read(name, range)?.ok_or_else(gone)
+    }
+
+    fn to_end(&self, name: &str, mut reader: Reader) -> Result<Vec<u8>, BackupError> {
+        let mut bytes = Vec::new();
+        reader
+            .read_to_end(&mut bytes)
+            .map_err(|error| BackupError::reading(self.place(name), &error))?;
+        Ok(bytes)
+    }
+}

@@ -1,0 +1,46 @@
+//! What the backup needs of the place where it goes.
+
+use std::io::{Read, Seek};
+use std::ops::Range;
+
+use crate::backup::error::BackupError;
+
+/// The range of a whole file.
+pub const ALL: Range<u64> = 0..u64::MAX;
+
+pub type Reader = Box<dyn Read + Send>;
+
+/// What is put into a storage: a file, or bytes.
+pub trait Content: Read + Seek {}
+
+impl<T: Read + Seek> Content for T {}
+
+/// Names are paths with slashes. A file appears whole or not at all. A write that failed may still take effect.
+pub trait Storage: Send + Sync {
+    /// The URL of a name, as people and Litestream write it.
+    fn place(&self, name: &str) -> String;
+
+    /// The folder of a level in a line: Litestream has two ways to name it.
+    fn level(&self, level: u8) -> String;
+
+    /// What lies in a folder and comes after a name, sorted. Nothing, if there is no such folder.
+    fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, BackupError>;
+
+    /// Writes a file. `time_ms` becomes its time, by which Litestream restores.
+    fn put(&self, name: &str, content: &mut dyn Content, time_ms: i64) -> Result<(), BackupError>;
+
+    /// Writes a file unless the name is taken. Returns whether it did.
+    fn create(&self, name: &str, bytes: &[u8]) -> Result<bool, BackupError>;
+
+    /// Copies a file within the storage. `time_ms` is its time.
+    fn copy(&self, from: &str, to: &str, time_ms: i64) -> Result<(), BackupError>;
+
+    /// Reads a range that begins within a file. `None`: there is no such file.
+    fn read(&self, name: &str, range: Range<u64>) -> Result<Option<Reader>, BackupError>;
+
+    /// Removes files. One that is gone is no error.
+    fn remove(&self, names: &[String]) -> Result<(), BackupError>;
+
+    /// Removes a folder with all that lies in it.
+    fn remove_folder(&self, folder: &str) -> Result<(), BackupError>;
+}

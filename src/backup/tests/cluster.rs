@@ -1,0 +1,161 @@
+//! A cluster as one of its leaders sees it. A leader that was replaced hears nothing new.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use parking_lot::Mutex;
+
+use super::storage::Memory;
+use crate::backup::{
+    BackupError, Claim, Claims, Cluster, Committed, Image, Version, Watch, agreed_offset_ms,
+};
+use crate::core::{Checksum, DatabaseName, Incarnation, Position, Txid};
+use crate::ltx::page_checksum;
+use crate::store::PageSet;
+
+const PAGE_SIZE: u32 = 512;
+
+#[derive(Clone)]
+pub struct Database {
+    version: Version,
+    /// Each page repeats one number.
+    pages: Vec<i64>,
+}
+
+fn page(number: i64) -> Vec<u8> {
+    number.to_be_bytes().repeat(PAGE_SIZE as usize / 8)
+}
+
+fn sums(pages: &[i64]) -> impl Iterator<Item = Checksum> {
+    (1..).zip(pages).map(|(pgno, number)| page_checksum(pgno, &page(*number)))
+}
+
+#[derive(Clone, Default)]
+pub struct View {
+    pub index: u64,
+    pub databases: BTreeMap<DatabaseName, Database>,
+    pub claims: Claims,
+    pub is_replaced: bool,
+    /// How wrong this leader's clock is, and those of the two other nodes.
+    pub skews_ms: [i64; 3],
+    offset_ms: i64,
+}
+
+impl View {
+    /// One transaction: it gives the database this size, and changes a page.
+    pub fn write(&mut self, name: &DatabaseName, size: u32, number: i64) {
+        self.index += 1;
+        let version = Version {
+            incarnation: Incarnation(self.index),
+            position: Position::EMPTY,
+            page_size: PAGE_SIZE,
+            pages: 0,
+        };
+        let Database { version, pages } =
+            self.databases.entry(name.clone()).or_insert(Database { version, pages: Vec::new() });
+        pages.resize(size as usize, 0);
+        pages[self.index as usize % size as usize] = number;
+        let checksum = sums(pages).fold(Checksum(0), Checksum::toggle);
+        (version.position, version.pages) =
+            (Position { txid: Txid(version.position.txid.0 + 1), checksum }, size);
+    }
+}
+
+#[derive(Clone)]
+pub struct Node {
+    pub view: Arc<Mutex<View>>,
+    pub clock_ms: Arc<AtomicI64>,
+    pub storage: Arc<Memory>,
+}
+
+impl Cluster for Node {
+    fn name(&self) -> String {
+        "app".into()
+    }
+
+    fn index(&self) -> u64 {
+        self.view.lock().index
+    }
+
+    fn committed(&self) -> Committed {
+        let view = self.view.lock();
+        let databases =
+            view.databases.iter().map(|(name, database)| (name.clone(), database.version));
+        Committed { index: view.index, databases: databases.collect() }
+    }
+
+    fn now_ms(&self) -> i64 {
+        let view = self.view.lock();
+        self.clock_ms.load(Ordering::Relaxed) + view.skews_ms[0] + view.offset_ms
+    }
+
+    fn compare_clocks(&self) -> Result<(), BackupError> {
+        let mut view = self.view.lock();
+        let [own, second, third] = view.skews_ms;
+        view.offset_ms =
+            agreed_offset_ms(&[second - own, third - own], 3).ok_or(BackupError::ClocksApart)?;
+        Ok(())
+    }
+
+    fn confirm(&self) -> Result<Claims, BackupError> {
+        let view = self.view.lock();
+        if view.is_replaced {
+            Err(BackupError::NoMajority("replaced".into()))
+        } else {
+            Ok(view.claims.clone())
+        }
+    }
+
+    fn new_claim(&self) -> Result<Claim, BackupError> {
+        let claim = Claim { term: self.index(), random: rand::random() };
+        self.view.lock().claims.merge(&Claims::of(claim));
+        Ok(claim)
+    }
+
+    fn watch(&self, name: &DatabaseName) -> Result<Box<dyn Watch>, BackupError> {
+        Ok(Box::new(Watched { node: self.clone(), name: name.clone(), seen: Mutex::default() }))
+    }
+}
+
+struct Watched {
+    node: Node,
+    name: DatabaseName,
+    seen: Mutex<Vec<i64>>,
+}
+
+impl Watch for Watched {
+    fn read(
+        &self,
+        changed: &mut PageSet,
+        all: Option<&mut Vec<u64>>,
+    ) -> Result<Option<Box<dyn Image + '_>>, BackupError> {
+        let Some(database) = self.node.view.lock().databases.get(&self.name).cloned() else {
+            return Ok(None);
+        };
+        let seen = std::mem::replace(&mut *self.seen.lock(), database.pages.clone());
+        for at in (0..database.pages.len()).filter(|at| seen.get(*at) != database.pages.get(*at)) {
+            changed.insert(at as u32 + 1);
+        }
+        if let Some(all) = all {
+            all.extend(sums(&database.pages).map(|sum| sum.0));
+        }
+        Ok(Some(Box::new(Reading { database, _reader: Arc::clone(&self.node.storage.readers) })))
+    }
+}
+
+struct Reading {
+    database: Database,
+    _reader: Arc<()>,
+}
+
+impl Image for Reading {
+    fn version(&self) -> Version {
+        self.database.version
+    }
+
+    fn page(&self, pgno: u32, into: &mut Vec<u8>) -> Result<(), BackupError> {
+        *into = page(self.database.pages[pgno as usize - 1]);
+        Ok(())
+    }
+}

@@ -1,0 +1,311 @@
+//! The schedules that the rules of the backup close.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::cluster::View;
+use super::storage::{Fault, Files};
+use super::world::{DAY_MS, HOUR_MS, Leader, World, name};
+use crate::backup::{BackupError, Plan, Wanted, drill};
+use crate::core::Txid;
+
+/// Rounds: the time that passes before each, and the sizes that databases get. They grow, shrink, go and come back;
+/// all levels get files, and lines expire.
+const LIFE: [(i64, &[(&str, u32)]); 8] = [
+    (0, &[("a", 9)]),
+    (0, &[("a", 12), ("b", 3)]),
+    (HOUR_MS, &[("a", 7), ("b", 0), ("b", 4), ("b", 4)]),
+    (DAY_MS, &[("a", 8), ("b", 0)]),
+    (7 * DAY_MS, &[("a", 8)]),
+    (0, &[("a", 9)]),
+    (HOUR_MS, &[("a", 9), ("b", 2)]),
+    (0, &[("a", 9)]),
+];
+
+/// A backup of two databases, and its leader.
+fn begin(pages: u32) -> (Arc<World>, Leader) {
+    let world = World::new();
+    let mut leader = world.leader(View::default());
+    world.write(&leader, "idle", 2);
+    for _ in 0..2 {
+        world.write(&leader, "a", pages);
+        assert!(world.round(&mut leader).unwrap());
+    }
+    (world, leader)
+}
+
+/// Ends early if the leader is replaced, or the storage goes away.
+fn live(world: &World, leader: &mut Leader) {
+    for (ms, writes) in LIFE {
+        if leader.node.view.lock().is_replaced || world.storage.state.lock().is_away {
+            return;
+        }
+        world.pass(ms);
+        for (database, pages) in writes {
+            world.write(leader, database, *pages);
+        }
+        let _ = world.round(leader);
+    }
+}
+
+/// Runs a schedule once for each request that a new leader makes in [`LIFE`].
+fn at_every_request(schedule: impl Fn(&Arc<World>, Leader, usize)) {
+    let (world, first) = begin(8);
+    let before = requests(&world);
+    live(&world, &mut world.successor(&first.node));
+    assert!(requests(&world) > before + 50);
+    for request in before..requests(&world) {
+        let (world, first) = begin(8);
+        schedule(&world, world.successor(&first.node), request);
+        assert!(world.storage.state.lock().fault.is_none(), "the fault has struck");
+    }
+}
+
+fn requests(world: &World) -> usize {
+    world.storage.state.lock().requests
+}
+
+fn files(world: &World) -> Files {
+    world.storage.state.lock().files.clone()
+}
+
+fn strike(world: &World, request: usize, fault: Fault) {
+    world.storage.state.lock().fault = Some((request, fault));
+}
+
+/// Rules 25 and 28. It wakes up after a moment, or after its successor has removed all that it knew.
+#[test]
+fn a_leader_is_paused_at_every_request() {
+    for is_long in [false, true] {
+        at_every_request(|world, mut paused, request| {
+            let next = Arc::new(Mutex::new(None));
+            let (same, node, elected) = (Arc::clone(world), paused.node.clone(), Arc::clone(&next));
+            let meanwhile = move || {
+                let mut next = same.successor(&node);
+                if is_long {
+                    live(&same, &mut next);
+                }
+                same.write(&next, "a", 8);
+                same.write(&next, "b", 5);
+                assert!(same.round(&mut next).unwrap());
+                *elected.lock() = Some(next);
+            };
+            strike(world, request, Fault::Pause(Box::new(meanwhile)));
+            live(world, &mut paused);
+            for _ in 0..2 {
+                let _ = world.round(&mut paused);
+            }
+            let mut next = next.lock().take().unwrap();
+            world.write(&next, "a", 8);
+            assert!(world.round(&mut next).unwrap(), "the catalog is still the successor's");
+            world.settle(&mut next);
+        });
+    }
+}
+
+/// Rule 24: the storage goes away, and the leader dies or goes on.
+#[test]
+fn an_outage_begins_at_every_request() {
+    for dies in [false, true] {
+        at_every_request(|world, mut leader, request| {
+            strike(world, request, Fault::Outage);
+            live(world, &mut leader);
+            world.storage.state.lock().is_away = false;
+            let mut leader = if dies { world.successor(&leader.node) } else { leader };
+            world.write(&leader, "a", 8);
+            world.settle(&mut leader);
+        });
+    }
+}
+
+#[test]
+fn every_request_loses_its_answer_or_arrives_late() {
+    for fault in [|| Fault::LostAnswer, || Fault::Late] {
+        at_every_request(|world, mut leader, request| {
+            strike(world, request, fault());
+            live(world, &mut leader);
+            world.storage.deliver();
+            world.settle(&mut leader);
+        });
+    }
+}
+
+/// Rule 23: Litestream would join the files of both lives, and a position would name two states of one line.
+#[test]
+fn a_new_life_of_a_name_gets_a_new_line() {
+    let (world, mut leader) = begin(8);
+    for pages in [0, 3, 3] {
+        world.write(&leader, "a", pages);
+    }
+    world.settle(&mut leader);
+    assert_eq!(world.backup().1.databases()[&name("a")].lines.len(), 2);
+}
+
+/// Rule 26. It has the same name, and is further.
+#[test]
+fn another_cluster_is_refused_until_it_takes_over() {
+    let (world, mut first) = begin(8);
+    let (mut other, before) = (world.leader(View::default()), files(&world));
+    (0..9).for_each(|_| world.write(&other, "a", 8));
+    assert!(matches!(world.round(&mut other), Err(BackupError::OtherCluster { .. })));
+    assert_eq!(files(&world), before);
+    other.rights.takes_over = true;
+    world.settle(&mut other);
+    world.write(&first, "a", 8);
+    assert!(matches!(world.round(&mut first), Err(BackupError::Displaced { .. })));
+    assert!(matches!(world.round(&mut first), Err(BackupError::OtherCluster { .. })));
+    world.settle(&mut other);
+}
+
+/// Rule 26: a clone, or disks that were set back. After `recover` the backup goes on.
+#[test]
+fn a_cluster_that_lacks_what_the_backup_has_is_refused() {
+    let (world, mut original) = begin(8);
+    let mut clone = world.clone_of(&original.node);
+    world.write(&original, "a", 8);
+    world.settle(&mut original);
+    let before = files(&world);
+    for _ in 0..2 {
+        assert!(matches!(world.round(&mut clone), Err(BackupError::Fork { .. })));
+        world.write(&clone, "a", 8);
+    }
+    assert_eq!(files(&world), before);
+    clone.node.view.lock().claims.abandon_all();
+    world.settle(&mut clone);
+    // The lost majority is not dead.
+    world.write(&original, "idle", 2);
+    assert!(world.round(&mut original).is_err() && world.round(&mut original).is_err());
+    world.settle(&mut clone);
+}
+
+/// Rule 26: nothing tells this clone from a successor, until the original writes again.
+#[test]
+fn the_original_takes_the_backup_back_from_a_clone() {
+    let (world, mut original) = begin(8);
+    let mut clone = world.clone_of(&original.node);
+    for leader in [&mut clone, &mut original] {
+        world.write(leader, "a", 8);
+        world.settle(leader);
+    }
+    world.write(&clone, "a", 8);
+    assert!(world.round(&mut clone).is_err());
+    assert!(matches!(world.round(&mut clone), Err(BackupError::OtherCluster { .. })));
+    world.settle(&mut original);
+}
+
+/// Rule 27.
+#[test]
+fn times_are_those_of_the_majority() {
+    let (world, mut leader) = begin(8);
+    for skew_ms in [60_000, 365 * DAY_MS, -HOUR_MS, 0] {
+        leader = world.successor(&leader.node);
+        leader.node.view.lock().skews_ms = [skew_ms, 0, 0];
+        world.write(&leader, "a", 8);
+        world.settle(&mut leader);
+    }
+    let before = files(&world);
+    world.write(&leader, "a", 8);
+    leader.node.view.lock().skews_ms = [0, HOUR_MS, -HOUR_MS];
+    assert!(matches!(world.round(&mut leader), Err(BackupError::ClocksApart)));
+    leader.node.view.lock().skews_ms = [-HOUR_MS; 3];
+    assert!(matches!(world.round(&mut leader), Err(BackupError::ClockBehind { .. })));
+    assert_eq!(files(&world), before);
+}
+
+/// Rule 30.
+#[test]
+fn an_outage_of_hours_and_a_new_leader_cost_no_whole_copy() {
+    let (world, mut leader) = begin(1000);
+    let whole_bytes = world.storage.state.lock().sent_bytes;
+    for (is_replaced, new_files_max) in [(false, 3), (true, 5)] {
+        let before = files(&world).len();
+        world.storage.state.lock().is_away = true;
+        for _ in 0..5 {
+            world.pass(HOUR_MS);
+            world.write(&leader, "a", 1000);
+            assert!(world.round(&mut leader).is_err());
+        }
+        world.storage.state.lock().is_away = false;
+        if is_replaced {
+            leader = world.successor(&leader.node);
+        }
+        world.storage.state.lock().sent_bytes = 0;
+        world.settle(&mut leader);
+        assert!(world.storage.state.lock().sent_bytes < whole_bytes / 20);
+        assert!(files(&world).len() <= before + new_files_max);
+    }
+}
+
+/// Rule 30.
+#[test]
+fn idle_databases_cost_no_request() {
+    let (world, mut leader) = begin(8);
+    for number in 0..10_000 {
+        world.write(&leader, &format!("{number}.db"), 1);
+    }
+    world.pass(HOUR_MS);
+    assert!(world.round(&mut leader).unwrap());
+    let before = requests(&world);
+    world.pass(30 * DAY_MS);
+    assert!(world.round(&mut leader).unwrap());
+    assert_eq!(requests(&world), before);
+}
+
+#[test]
+fn what_has_expired_is_removed_and_the_newest_state_stays() {
+    let (world, mut leader) = begin(8);
+    live(&world, &mut leader);
+    world.write(&leader, "b", 0);
+    for _ in 0..3 {
+        world.settle(&mut leader);
+        world.pass(8 * DAY_MS);
+    }
+    let (_, catalog) = world.backup();
+    let live: Vec<_> = catalog.live().map(|(name, line)| line.folder(name)).collect();
+    let left =
+        files(&world).into_keys().filter(|file| !live.iter().any(|line| file.starts_with(line)));
+    let left: Vec<_> = left.collect();
+    assert!(left.len() <= 4 && left.iter().all(|file| file.starts_with(".catalog")), "{left:?}");
+    assert!(catalog.check_horizon(world.pass(0) - 30 * DAY_MS).is_err());
+}
+
+#[test]
+fn a_restore_needs_few_files_and_never_skips_a_missing_one() {
+    let (world, mut leader) = begin(8);
+    for round in 0..250 {
+        world.pass(if round < 200 { 20_000 } else { 0 });
+        world.write(&leader, "a", 5 + round % 7);
+        assert!(world.round(&mut leader).unwrap());
+    }
+    world.settle(&mut leader);
+    let plan = |wanted| {
+        let (target, catalog) = world.backup();
+        Plan::new(&target, &catalog, &name("a"), wanted)
+    };
+    assert_eq!(plan(Wanted::Position(Txid(77), None)).unwrap().position.txid, Txid(77));
+    assert!(matches!(plan(Wanted::Position(Txid(999), None)), Err(BackupError::NoPosition { .. })));
+    let newest = plan(Wanted::Newest).unwrap();
+    assert!(newest.files.len() < 40, "{:?}", newest.files);
+    world.storage.state.lock().files.remove(&newest.files[newest.files.len() - 2]);
+    for wanted in [Wanted::Newest, Wanted::At(newest.time_ms - 1)] {
+        assert!(matches!(plan(wanted), Err(BackupError::Gap { .. })));
+    }
+}
+
+#[test]
+fn what_a_drill_cannot_restore_is_sent_anew() {
+    let (world, mut leader) = begin(8);
+    let findings = || {
+        let (target, catalog) = world.backup();
+        drill(&target, &catalog, world.scratch.path(), &|_| None)
+    };
+    let whole = files(&world).into_keys().find(|file| file.contains("/9/")).unwrap();
+    world.storage.state.lock().files.get_mut(&whole).unwrap()[120] ^= 1;
+    assert_eq!(findings().damaged, [name("a")]);
+    leader.tenure.as_mut().unwrap().note_drill("n2".into(), findings());
+    assert!(world.round(&mut leader).unwrap());
+    assert_eq!(findings().damaged, []);
+    // These pages have the right checksums, and are no database.
+    assert!(findings().failure.unwrap().starts_with("SQLite finds a damaged"));
+}

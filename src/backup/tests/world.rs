@@ -1,0 +1,184 @@
+//! Runs leaders, remembers what they have promised, and holds the backup to it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use parking_lot::Mutex;
+use tempfile::TempDir;
+
+use super::cluster::{Node, View};
+use super::storage::Memory;
+use crate::backup::upload::claim::Rights;
+use crate::backup::upload::job::Route;
+use crate::backup::upload::tenure::Tenure;
+use crate::backup::{BackupError, Catalog, Cluster, Plan, Target, Wanted, download};
+use crate::core::config::BackupSettings;
+use crate::core::{DatabaseName, Position};
+
+pub const HOUR_MS: i64 = 3_600_000;
+pub const DAY_MS: i64 = 24 * HOUR_MS;
+const KEEP_MS: i64 = 7 * DAY_MS;
+
+type Positions = BTreeMap<DatabaseName, Position>;
+
+pub fn name(text: &str) -> DatabaseName {
+    DatabaseName::new(text).unwrap()
+}
+
+pub struct Leader {
+    pub node: Node,
+    pub rights: Rights,
+    pub tenure: Option<Tenure>,
+}
+
+impl Leader {
+    fn positions(&self) -> Positions {
+        self.node
+            .committed()
+            .databases
+            .into_iter()
+            .map(|(name, version)| (name, version.position))
+            .collect()
+    }
+}
+
+pub struct World {
+    pub storage: Arc<Memory>,
+    clock_ms: Arc<AtomicI64>,
+    pub scratch: TempDir,
+    /// What the cluster had whenever a leader said that the backup was complete.
+    promised: Mutex<Vec<(i64, Positions)>>,
+    /// What it had then, and at each round since. The newest state in the backup is one of these.
+    possible: Mutex<Vec<Positions>>,
+}
+
+impl World {
+    pub fn new() -> Arc<Self> {
+        Arc::new(Self {
+            storage: Arc::default(),
+            clock_ms: Arc::new(AtomicI64::new(1_795_953_600_000)),
+            scratch: TempDir::new_in("/dev/shm").or_else(|_| TempDir::new()).unwrap(),
+            promised: Mutex::default(),
+            possible: Mutex::new(vec![Positions::new()]),
+        })
+    }
+
+    /// Returns the time afterwards.
+    pub fn pass(&self, ms: i64) -> i64 {
+        self.clock_ms.fetch_add(ms, Ordering::Relaxed) + ms
+    }
+
+    pub fn leader(&self, view: View) -> Leader {
+        let node = Node {
+            view: Arc::new(Mutex::new(view)),
+            clock_ms: Arc::clone(&self.clock_ms),
+            storage: Arc::clone(&self.storage),
+        };
+        Leader { node, rights: Rights::default(), tenure: None }
+    }
+
+    /// A cluster that is made of copies of this one's disks.
+    pub fn clone_of(&self, node: &Node) -> Leader {
+        self.leader(node.view.lock().clone())
+    }
+
+    pub fn successor(&self, node: &Node) -> Leader {
+        let next = self.clone_of(node);
+        node.view.lock().is_replaced = true;
+        next.node.view.lock().index += 1;
+        next
+    }
+
+    /// Gives a database so many pages in one transaction; 0 deletes it.
+    pub fn write(&self, leader: &Leader, database: &str, pages: u32) {
+        let mut view = leader.node.view.lock();
+        if pages == 0 {
+            view.index += 1;
+            view.databases.remove(&name(database));
+        } else {
+            view.write(&name(database), pages, self.pass(1));
+        }
+    }
+
+    /// One round, as the uploader does it. Returns whether the backup is complete.
+    pub fn round(&self, leader: &mut Leader) -> Result<bool, BackupError> {
+        if !leader.node.view.lock().is_replaced {
+            self.possible.lock().push(leader.positions());
+        }
+        self.pass(500);
+        let done = self.steps(leader);
+        if matches!(done, Err(BackupError::Displaced { .. })) {
+            leader.tenure = None;
+        }
+        let now_ms = self.pass(500);
+        if matches!(done, Ok(true)) && !leader.node.view.lock().is_replaced {
+            self.promised.lock().push((now_ms, leader.positions()));
+            *self.possible.lock() = vec![leader.positions()];
+        }
+        self.check(Wanted::Newest, &self.possible.lock(), false);
+        done
+    }
+
+    fn steps(&self, leader: &mut Leader) -> Result<bool, BackupError> {
+        let route = Route {
+            cluster: Arc::new(leader.node.clone()),
+            scratch: self.scratch.path().into(),
+            target: Target::of(self.storage.clone()),
+        };
+        if leader.tenure.is_none() {
+            leader.tenure = Some(Tenure::begin(route.clone(), leader.rights)?);
+        }
+        let tenure = leader.tenure.as_mut().unwrap();
+        leader.rights = Rights { takes_over: false, lineage: Some(tenure.catalog.summary.lineage) };
+        tenure.plan(&BackupSettings::default())?;
+        while let Some(mut job) = tenure.next_job() {
+            let outcome = job.run(&route);
+            tenure.finish(job, outcome);
+        }
+        Ok(tenure.commit()?.0 == leader.node.index())
+    }
+
+    /// Goes on until the backup is complete, and restores every state that was promised and has not expired.
+    pub fn settle(&self, leader: &mut Leader) {
+        let is_complete = (0..40).any(|_| matches!(self.round(leader), Ok(true)));
+        assert!(is_complete, "converges: {:?}", self.round(leader));
+        let horizon_ms = self.pass(0) - KEEP_MS;
+        for (at_ms, positions) in
+            self.promised.lock().iter().filter(|(at_ms, _)| *at_ms >= horizon_ms)
+        {
+            self.check(Wanted::At(*at_ms), std::slice::from_ref(positions), true);
+        }
+    }
+
+    /// The target and its catalog, as a restore finds them.
+    pub fn backup(&self) -> (Target, Catalog) {
+        let target = Target::of(Arc::new(self.storage.snapshot()));
+        match Catalog::read(&target) {
+            Err(BackupError::NoCatalog { .. }) => (target, Catalog::default()),
+            catalog => (target, catalog.unwrap()),
+        }
+    }
+
+    fn check(&self, wanted: Wanted, possible: &[Positions], downloads: bool) {
+        let (target, catalog) = self.backup();
+        for database in ["a", "b", "idle"].map(name) {
+            let plan = match Plan::new(&target, &catalog, &database, wanted) {
+                Err(
+                    BackupError::NoBackup(_)
+                    | BackupError::Deleted { .. }
+                    | BackupError::TooEarly { .. },
+                ) => None,
+                plan => Some(plan.unwrap()),
+            };
+            let found = plan.as_ref().map(|plan| &plan.position);
+            let is_right = possible.iter().any(|positions| positions.get(&database) == found);
+            assert!(is_right, "{database}, {wanted:?}: {found:?} is none of {possible:?}");
+            if let Some(plan) = plan.filter(|_| downloads) {
+                let path = self.scratch.path().join("restored");
+                download(&target, &plan, &path, &|_| {}).unwrap();
+                std::fs::remove_file(path).unwrap();
+            }
+        }
+    }
+}

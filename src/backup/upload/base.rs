@@ -1,0 +1,79 @@
+//! What a new line can take over from the one before: its whole copy.
+//!
+//! The storage copies that itself. Beside it lie the checksums of its pages, 8 bytes each. By them the next leader knows
+//! which pages differ from its own, and sends those alone, whatever has happened in between (Rule 30).
+
+use std::io::Cursor;
+
+use crate::backup::cluster::Version;
+use crate::backup::error::BackupError;
+use crate::backup::layout::{FileName, LineRecord, header_of, position_after};
+use crate::backup::target::Target;
+use crate::core::{Checksum, DatabaseName};
+use crate::ltx::Header;
+use crate::store::PageSet;
+
+pub struct Base {
+    folder: String,
+    pub header: Header,
+    sums: Vec<u64>,
+}
+
+fn sums_path(folder: &str) -> String {
+    format!("{folder}/sums")
+}
+
+/// Puts the checksums of all pages beside a whole copy.
+pub fn put_sums(
+    target: &Target,
+    folder: &str,
+    sums: &[u64],
+    time_ms: i64,
+) -> Result<(), BackupError> {
+    let bytes: Vec<u8> = sums.iter().flat_map(|sum| sum.to_be_bytes()).collect();
+    let path = sums_path(folder);
+    target.storage.put(&path, &mut Cursor::new(target.seal(&path, &bytes)?), time_ms)
+}
+
+impl Base {
+    /// `None`: it is damaged.
+    pub fn read(
+        target: &Target,
+        database: &DatabaseName,
+        line: &LineRecord,
+    ) -> Result<Option<Self>, BackupError> {
+        let folder = line.folder(database);
+        let header = header_of(target, &FileName::whole(line.whole).path(target, &folder));
+        let (header, bytes) =
+            match header.and_then(|header| Ok((header, target.read_all(&sums_path(&folder))?))) {
+                Err(error) if error.is_damage() => return Ok(None),
+                read => read?,
+            };
+        let sums: Vec<u64> = bytes.as_chunks().0.iter().copied().map(u64::from_be_bytes).collect();
+        let total = sums.iter().fold(Checksum(0), |total, sum| total.toggle(Checksum(*sum)));
+        let fits =
+            sums.len() == header.commit as usize && total == position_after(&header).checksum;
+        Ok(fits.then_some(Self { folder, header, sums }))
+    }
+
+    /// The pages that differ now. `None`: a new whole copy is the better way, or the only one.
+    pub fn changes(&self, now: &Version, sums: &[u64]) -> Option<PageSet> {
+        let mut changed = PageSet::default();
+        for (at, sum) in sums.iter().enumerate() {
+            if self.sums.get(at) != Some(sum) {
+                changed.insert(at as u32 + 1);
+            }
+        }
+        let then = position_after(&self.header);
+        let is_earlier = then.txid < now.position.txid || then == now.position;
+        let fits = self.header.page_size == now.page_size && is_earlier;
+        (fits && changed.iter().count() < sums.len() / 2).then_some(changed)
+    }
+
+    /// Copies it into the new line.
+    pub fn copy_to(&self, target: &Target, folder: &str) -> Result<(), BackupError> {
+        let (file, time_ms) = (FileName::whole(self.header.max_txid), self.header.timestamp_ms);
+        target.storage.copy(&sums_path(&self.folder), &sums_path(folder), time_ms)?;
+        target.storage.copy(&file.path(target, &self.folder), &file.path(target, folder), time_ms)
+    }
+}

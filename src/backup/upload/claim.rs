@@ -1,0 +1,135 @@
+//! A leader claims the catalog of a target, or finds that it must leave it alone (Rule 26).
+//!
+//! It reads the catalog, then asks a majority whether it still leads, then writes the next revision. In this order, a
+//! leader that is paused at any point never takes the catalog from its successor (Rule 25).
+//!
+//! A clone of the cluster knows the same claims. It is refused if the backup has anything that the clone lacks. If not,
+//! the original finds itself displaced while it still leads, and takes the catalog back for good.
+
+use super::file::Route;
+use crate::backup::clock::SKEW_MAX_MS;
+use crate::backup::cluster::Committed;
+use crate::backup::error::BackupError;
+use crate::backup::layout::{Catalog, LineRecord, files_of, header_of, position_after};
+use crate::backup::target::Target;
+use crate::core::DatabaseName;
+use crate::core::date::utc;
+use crate::ltx::Header;
+
+/// A thread looks at so many lines at least, and there are so many threads at most.
+const LINES_PER_THREAD_MIN: usize = 16;
+const THREADS_MAX: usize = 16;
+
+/// Why a leader may take a catalog that somebody else has claimed.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Rights {
+    /// An operator says so.
+    pub takes_over: bool,
+    /// This leader had the catalog of this lineage earlier in its term.
+    pub lineage: Option<u64>,
+}
+
+/// Changes nothing in the target unless the claim is allowed.
+pub fn claim(route: &Route, rights: Rights) -> Result<Catalog, BackupError> {
+    let Route { cluster, target, .. } = route;
+    let (mut catalog, is_new) = match Catalog::read(target) {
+        Err(BackupError::NoCatalog { .. }) => (Catalog::default(), true),
+        catalog => (catalog?, false),
+    };
+    let claims = cluster.confirm()?;
+    let found = catalog.summary.clone();
+    let is_own = claims.knows(found.claim);
+    let takes_back = !is_own && rights.lineage == Some(found.lineage);
+    let by_force = is_new || takes_back || rights.takes_over || claims.is_abandoned(found.claim);
+    if !by_force && !is_own {
+        return Err(BackupError::OtherCluster { place: target.place(""), name: found.cluster });
+    }
+    close_lines(target, &mut catalog)?;
+    let committed = cluster.committed();
+    if !by_force && is_ahead(&catalog, &committed) {
+        return Err(BackupError::Fork { place: target.place("") });
+    }
+    check_clock(route, &catalog)?;
+    if by_force {
+        catalog.summary.lineage = rand::random();
+        let live: Vec<_> = catalog.live().map(|(name, _)| name.clone()).collect();
+        for name in &live {
+            catalog.change_line(name, |line| line.is_stale = true);
+        }
+    }
+    catalog.summary.cluster = cluster.name();
+    catalog.summary.claim = cluster.new_claim()?;
+    catalog.summary.index = committed.index;
+    catalog.write(target)?;
+    if takes_back {
+        tracing::error!(
+            url = target.place(""),
+            "a clone of this cluster had claimed the backup, and is refused from now on; give it a target of its own"
+        );
+    }
+    Ok(catalog)
+}
+
+/// The time of the majority, unless it is earlier than what the backup has (Rule 27).
+pub fn check_clock(route: &Route, catalog: &Catalog) -> Result<i64, BackupError> {
+    route.cluster.compare_clocks()?;
+    let (now_ms, written_ms) = (route.cluster.now_ms(), catalog.summary.time_ms);
+    // The last leader may have been ahead of the majority by as much as this one is behind.
+    if now_ms + 2 * SKEW_MAX_MS < written_ms {
+        let place = route.target.place("");
+        return Err(BackupError::ClockBehind { place, written: utc(written_ms), now: utc(now_ms) });
+    }
+    Ok(now_ms)
+}
+
+/// Whether the backup has something that this cluster has not committed.
+fn is_ahead(catalog: &Catalog, committed: &Committed) -> bool {
+    let is_line_ahead = |(name, line): (_, &LineRecord)| {
+        committed.databases.get(name).is_some_and(|own| {
+            let is_same_life = !line.is_stale && own.incarnation == line.incarnation;
+            is_same_life && own.position.txid <= line.position.txid && own.position != line.position
+        })
+    };
+    catalog.summary.index > committed.index || catalog.live().any(is_line_ahead)
+}
+
+/// Notes how far the lines of the last leader reach.
+fn close_lines(target: &Target, catalog: &mut Catalog) -> Result<(), BackupError> {
+    let open: Vec<_> = catalog.live().filter(|(_, line)| line.is_open).collect();
+    let look = |lines: &[(&DatabaseName, &LineRecord)]| -> Result<Vec<_>, BackupError> {
+        let one =
+            |(name, line): &(&DatabaseName, &LineRecord)| match last_header(target, name, line) {
+                Err(error) if !error.is_damage() => Err(error),
+                header => Ok(((*name).clone(), header)),
+            };
+        lines.iter().map(one).collect()
+    };
+    let shares = open.chunks(open.len().div_ceil(THREADS_MAX).max(LINES_PER_THREAD_MIN));
+    let found: Result<Vec<_>, _> = std::thread::scope(|scope| {
+        let threads: Vec<_> = shares.map(|lines| scope.spawn(|| look(lines))).collect();
+        let joined = threads.into_iter().map(std::thread::ScopedJoinHandle::join);
+        joined.map(|found| found.unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
+    });
+    for (name, header) in found?.into_iter().flatten() {
+        catalog.change_line(&name, |line| {
+            line.is_open = false;
+            line.is_damaged |= header.is_err();
+        });
+        if let Ok(Some(header)) = header {
+            catalog.change_line(&name, |line| line.position = position_after(&header));
+            catalog.summary.time_ms = catalog.summary.time_ms.max(header.timestamp_ms);
+        }
+    }
+    Ok(())
+}
+
+/// The header of a line's last file, if the catalog does not know of that file.
+fn last_header(
+    target: &Target,
+    name: &DatabaseName,
+    line: &LineRecord,
+) -> Result<Option<Header>, BackupError> {
+    let folder = line.folder(name);
+    let last = files_of(target, &folder, 0, line.position.txid)?.pop();
+    last.map(|file| header_of(target, &file.path(target, &folder))).transpose()
+}

@@ -1,0 +1,78 @@
+//! Makes an LTX file of a database's pages, on the local disk. The read transaction ends before the file is sent, so
+//! that a slow target holds back no checkpoint and no writer (Rule 29).
+
+use std::fs::File;
+use std::io::{self, Seek};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use crate::backup::cluster::{Cluster, Image, Version};
+use crate::backup::error::{BackupError, io_at};
+use crate::backup::layout::FileName;
+use crate::backup::scratch::unnamed_file;
+use crate::backup::target::Target;
+use crate::core::Checksum;
+use crate::ltx::{Header, LitestreamEncoder, WalSpan, lock_page};
+use crate::store::PageSet;
+
+/// Where files come from, where they are made, and where they go.
+#[derive(Clone)]
+pub struct Route {
+    pub cluster: Arc<dyn Cluster>,
+    pub scratch: PathBuf,
+    pub target: Target,
+}
+
+pub struct LocalFile {
+    path: String,
+    file: File,
+    time_ms: i64,
+}
+
+impl LocalFile {
+    /// A file for the line in `folder`, with the changed pages, or with all.
+    pub fn make(
+        route: &Route,
+        image: &dyn Image,
+        folder: &str,
+        name: FileName,
+        changed: Option<&PageSet>,
+        time_ms: i64,
+    ) -> Result<Self, BackupError> {
+        let Version { position, page_size, pages, .. } = image.version();
+        let header = Header {
+            page_size,
+            commit: pages,
+            min_txid: name.first,
+            max_txid: name.last,
+            timestamp_ms: time_ms,
+            pre_apply: Checksum(0),
+            node_id: position.checksum.0,
+            wal: WalSpan::default(),
+        };
+        let count = changed.map_or(u64::from(pages), |changed| changed.iter().count() as u64);
+        let file = unnamed_file(&route.scratch, count * u64::from(page_size))?;
+        let path = name.path(&route.target, folder);
+        let writing = io_at("writing a file in", &route.scratch);
+        let encoding = |error| writing(io::Error::other(error));
+        let sealer = route.target.sealer(&path, file).map_err(&writing)?;
+        let mut encoder = LitestreamEncoder::new(sealer, header).map_err(encoding)?;
+        let mut page = Vec::new();
+        let is_there = |pgno: &u32| *pgno <= pages && *pgno != lock_page(page_size);
+        let write = |pgno: u32| {
+            image.page(pgno, &mut page)?;
+            encoder.page(pgno, &page).map_err(encoding)
+        };
+        match changed {
+            Some(changed) => changed.iter().filter(is_there).try_for_each(write)?,
+            None => (1..=pages).filter(is_there).try_for_each(write)?,
+        }
+        let mut file = encoder.finish().map_err(encoding)?.finish().map_err(&writing)?;
+        file.rewind().map_err(&writing)?;
+        Ok(Self { path, file, time_ms })
+    }
+
+    pub fn send(mut self, target: &Target) -> Result<(), BackupError> {
+        target.storage.put(&self.path, &mut self.file, self.time_ms)
+    }
+}

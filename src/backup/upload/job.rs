@@ -1,0 +1,61 @@
+//! The work on one database that takes time. Jobs run beside each other, and none touches the catalog.
+
+pub use super::file::Route;
+use super::line::Line;
+use crate::backup::cluster::Version;
+use crate::backup::error::BackupError;
+use crate::backup::layout::{LineRecord, began_ms_of};
+use crate::core::DatabaseName;
+
+pub enum Job {
+    Upload(Box<Upload>),
+    /// Removes the lines that began before a time, also those that never came into the catalog.
+    Removal {
+        database: DatabaseName,
+        before_ms: i64,
+    },
+}
+
+pub struct Upload {
+    pub database: DatabaseName,
+    pub wanted: Version,
+    /// The line that goes on; afterwards, the one that has the database.
+    pub line: Option<Line>,
+    /// For a new line: see [`Line::begin`].
+    pub before: Option<LineRecord>,
+    pub floor_ms: i64,
+    /// Afterwards: the line that was begun.
+    pub begun: Option<LineRecord>,
+}
+
+impl Job {
+    pub fn run(&mut self, route: &Route) -> Result<(), BackupError> {
+        match self {
+            Self::Upload(upload) => upload.run(route),
+            Self::Removal { database, before_ms } => {
+                let storage = &route.target.storage;
+                let lines = storage.list(database.as_str(), "")?;
+                // Rule 28: however late this runs, the lines of later leaders have later times.
+                let mut old =
+                    lines.iter().filter(|line| began_ms_of(line).is_some_and(|ms| ms < *before_ms));
+                old.try_for_each(|line| storage.remove_folder(&format!("{database}/{line}")))
+            }
+        }
+    }
+}
+
+impl Upload {
+    fn run(&mut self, route: &Route) -> Result<(), BackupError> {
+        if let Some(line) = &mut self.line
+            && line.extend(route)?
+        {
+            let is_there = line.stored.covers(&self.wanted);
+            return if is_there { Ok(()) } else { Err(BackupError::Busy(self.database.clone())) };
+        }
+        self.line = None;
+        let (line, record) =
+            Line::begin(route, &self.database, &self.wanted, self.before.as_ref(), self.floor_ms)?;
+        (self.line, self.begun) = (Some(line), Some(record));
+        Ok(())
+    }
+}

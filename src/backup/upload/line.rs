@@ -1,0 +1,151 @@
+//! One line of a database's backup: a whole copy first, then what has changed, again and again.
+//!
+//! Each file is made from the database as it is now, never from the log or from other files. So after hours without the
+//! target one file has all that was missed (Rule 30). Files of the levels 1 to 3 repeat what those below have: a
+//! restore needs few of them.
+
+use super::base::{Base, put_sums};
+use super::file::{LocalFile, Route};
+use crate::backup::cluster::{Version, Watch};
+use crate::backup::error::BackupError;
+use crate::backup::layout::{FileName, LEVELS, LineRecord, new_line_name};
+use crate::core::{DatabaseName, Txid};
+use crate::store::PageSet;
+
+/// Between two files of each level. Those of level 0 are made whenever there is something new.
+const PERIODS_MS: [i64; LEVELS as usize] = [1, 30_000, 5 * 60_000, 3_600_000];
+
+/// What goes into the next file of a level.
+#[derive(Clone)]
+struct Level {
+    /// The last transaction that this level has.
+    after: Txid,
+    changed: PageSet,
+    /// When its last file was made.
+    made_ms: i64,
+}
+
+impl Level {
+    fn new(after: Txid, made_ms: i64) -> Self {
+        Self { after, changed: PageSet::default(), made_ms }
+    }
+}
+
+pub struct Line {
+    folder: String,
+    watch: Box<dyn Watch>,
+    levels: Vec<Level>,
+    /// What the target has.
+    pub stored: Version,
+    /// The time of the last file, whether it arrived or not.
+    pub time_ms: i64,
+}
+
+impl Line {
+    /// Sends the first files of a line, which have `wanted` at least, and a time after `floor_ms`. `before`: a line
+    /// whose whole copy may serve again.
+    pub fn begin(
+        route: &Route,
+        database: &DatabaseName,
+        wanted: &Version,
+        before: Option<&LineRecord>,
+        floor_ms: i64,
+    ) -> Result<(Self, LineRecord), BackupError> {
+        let target = &route.target;
+        let base = before.map(|line| Base::read(target, database, line)).transpose()?.flatten();
+        let watch = route.cluster.watch(database)?;
+        let mut sums = Vec::new();
+        let image = watch.read(&mut PageSet::default(), Some(&mut sums))?;
+        // The files of a new leader may still lack what the last leader has sent.
+        let image = image.filter(|image| image.version().covers(wanted));
+        let image = image.ok_or_else(|| BackupError::Busy(database.clone()))?;
+        let stored = image.version();
+        let time_ms = route.cluster.now_ms().max(floor_ms + 1);
+        let txid = stored.position.txid;
+        let base = base.and_then(|base| Some((base.changes(&stored, &sums)?, base)));
+        let (whole, whole_ms) = base
+            .as_ref()
+            .map_or((txid, time_ms), |(_, base)| (base.header.max_txid, base.header.timestamp_ms));
+        let record = LineRecord {
+            name: new_line_name(time_ms),
+            incarnation: stored.incarnation,
+            began_ms: time_ms,
+            first: txid,
+            whole,
+            whole_ms,
+            position: stored.position,
+            is_open: true,
+            is_stale: false,
+            is_damaged: false,
+            ended_ms: None,
+        };
+        let folder = record.folder(database);
+        let make = |name, changed| LocalFile::make(route, &*image, &folder, name, changed, time_ms);
+        let file = match &base {
+            None => Some(make(FileName::whole(txid), None)?),
+            Some(_) if whole == txid => None,
+            Some((changed, _)) => Some(make(FileName::changes(0, whole, txid), Some(changed))?),
+        };
+        drop(image);
+        let discard = |_: &BackupError| {
+            // Best effort: retention removes what is left.
+            let _ = target.storage.remove_folder(&folder);
+        };
+        file.map_or(Ok(()), |file| file.send(target)).inspect_err(discard)?;
+        match &base {
+            None => put_sums(target, &folder, &sums, time_ms).inspect_err(discard)?,
+            Some((_, base)) => {
+                if let Err(error) = base.copy_to(target, &folder).inspect_err(discard) {
+                    tracing::warn!(%database, %error, "the target does not copy; the database is sent whole");
+                    return Self::begin(route, database, wanted, None, time_ms);
+                }
+            }
+        }
+        // The higher levels join on to the whole copy.
+        let changed = base.map(|(changed, _)| changed).unwrap_or_default();
+        let mut levels = vec![Level { after: whole, changed, made_ms: time_ms }; PERIODS_MS.len()];
+        levels[0] = Level::new(txid, time_ms);
+        Ok((Self { folder, watch, levels, stored, time_ms }, record))
+    }
+
+    /// Sends what is new. Returns false if the database needs a new line, since it is another one now (Rule 23).
+    pub fn extend(&mut self, route: &Route) -> Result<bool, BackupError> {
+        let mut changed = PageSet::default();
+        let image = self.watch.read(&mut changed, None);
+        for level in &mut self.levels {
+            level.changed.add(&changed);
+        }
+        let Some(image) = image? else { return Ok(false) };
+        let now = image.version();
+        if !now.covers(&self.stored) || now.page_size != self.stored.page_size {
+            return Ok(false);
+        }
+        let txid = now.position.txid;
+        self.time_ms = route.cluster.now_ms().max(self.time_ms + 1);
+        let mut files = Vec::new();
+        let mut below = txid;
+        for ((number, level), period_ms) in (0..).zip(&self.levels).zip(PERIODS_MS) {
+            // A file would be empty, or the same as that of the level below.
+            if level.after == below || level.made_ms / period_ms == self.time_ms / period_ms {
+                break;
+            }
+            below = level.after;
+            let name = FileName::changes(number, level.after, txid);
+            files.push(LocalFile::make(
+                route,
+                &*image,
+                &self.folder,
+                name,
+                Some(&level.changed),
+                self.time_ms,
+            )?);
+        }
+        drop(image);
+        for (file, level) in files.into_iter().zip(&mut self.levels) {
+            file.send(&route.target)?;
+            *level = Level::new(txid, self.time_ms);
+            self.stored = now;
+        }
+        Ok(true)
+    }
+}

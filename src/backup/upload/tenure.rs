@@ -1,0 +1,304 @@
+//! The time in which one leader has one catalog. It decides what is sent, and what the catalog says of it.
+//!
+//! A round is [`Tenure::plan`], jobs from [`Tenure::next_job`] to [`Tenure::finish`], and [`Tenure::commit`]. A long job
+//! runs through many rounds, and keeps no other database waiting. There is no thread here: the simulation takes the same
+//! steps.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Instant;
+
+use super::claim::{Rights, check_clock, claim};
+use super::file::Route;
+use super::job::{Job, Upload};
+use super::line::Line;
+use crate::backup::cluster::{Committed, Version};
+use crate::backup::drill::Findings;
+use crate::backup::error::BackupError;
+use crate::backup::layout::{Catalog, Drill, History};
+use crate::core::DatabaseName;
+use crate::core::config::BackupSettings;
+
+/// A database that changes gets a new whole copy, and so a new line, when its last one is this old.
+const WHOLE_PERIOD_MS: i64 = 24 * 3_600_000;
+
+/// How often the catalog is told how far the lines reach, while they grow.
+const REVISION_PERIOD_MS: i64 = 60_000;
+
+/// Between two tries of an upload, at most; and of a removal.
+const UPLOAD_DELAY_MAX_MS: i64 = 30_000;
+const REMOVAL_DELAY_MS: i64 = 10 * 60_000;
+
+/// A database that stays busy for this long is reported.
+const BUSY_REPORTED_MS: i64 = 10_000;
+
+/// The target had everything up to this entry of the log, and has lacked something since this moment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Backlog {
+    pub index: u64,
+    pub since: Instant,
+}
+
+/// A database of which the target lacks something.
+struct Pending {
+    backlog: Backlog,
+    /// What the backlog will be if the job that runs succeeds.
+    running: Option<Backlog>,
+    failure: Option<Failure>,
+}
+
+struct Failure {
+    error: BackupError,
+    first_ms: i64,
+    retry_ms: i64,
+}
+
+pub struct Tenure {
+    pub route: Route,
+    pub catalog: Catalog,
+    lines: BTreeMap<DatabaseName, Line>,
+    /// What the last plan found, and when.
+    wanted: Committed,
+    planned: Instant,
+    pending: BTreeMap<DatabaseName, Pending>,
+    queue: VecDeque<DatabaseName>,
+    /// What the written catalog has given up, and when the next removal may begin. One runs at a time.
+    removals: Vec<(DatabaseName, i64)>,
+    removal_ms: Option<i64>,
+    /// The catalog has a change without which a restore would be wrong.
+    must_write: bool,
+    /// Files were sent since the last commit.
+    must_check: bool,
+    written_ms: i64,
+}
+
+impl Tenure {
+    pub fn begin(route: Route, rights: Rights) -> Result<Self, BackupError> {
+        let catalog = claim(&route, rights)?;
+        Ok(Self {
+            lines: BTreeMap::new(),
+            wanted: Committed::default(),
+            planned: Instant::now(),
+            pending: BTreeMap::new(),
+            queue: VecDeque::new(),
+            removals: given_up(&catalog),
+            removal_ms: Some(0),
+            must_write: false,
+            must_check: false,
+            written_ms: route.cluster.now_ms(),
+            route,
+            catalog,
+        })
+    }
+
+    /// Whether a round would find nothing to do, apart from what comes with time.
+    pub fn is_idle(&self) -> bool {
+        let is_committed = !self.must_write && !self.must_check;
+        is_committed && self.pending.is_empty() && self.wanted.index == self.route.cluster.index()
+    }
+
+    /// Compares the cluster with the catalog. It makes no request to the target.
+    pub fn plan(&mut self, settings: &BackupSettings) -> Result<(), BackupError> {
+        let now_ms = check_clock(&self.route, &self.catalog)?;
+        self.planned = Instant::now();
+        let backlog = Backlog { index: self.wanted.index, since: self.planned };
+        self.wanted = self.route.cluster.committed();
+        self.wanted.databases.retain(|name, _| !settings.excludes(name));
+        let wanted = &self.wanted.databases;
+        self.pending.retain(|name, pending| pending.running.is_some() || wanted.contains_key(name));
+        self.close_lines(now_ms);
+        for (name, version) in &self.wanted.databases {
+            if !self.has(name, version) {
+                let pending = Pending { backlog, running: None, failure: None };
+                self.pending.entry(name.clone()).or_insert(pending);
+            } else if self.pending.get(name).is_some_and(|pending| pending.running.is_none()) {
+                self.pending.remove(name);
+            }
+        }
+        let is_due = |pending: &Pending| {
+            pending.running.is_none()
+                && pending.failure.as_ref().is_none_or(|failure| failure.retry_ms <= now_ms)
+        };
+        let mut due: Vec<_> = self.pending.iter().filter(|(_, pending)| is_due(pending)).collect();
+        // The database that has waited longest goes next, and those that keep failing go last.
+        due.sort_by_key(|(_, pending)| {
+            (pending.failure.as_ref().map(|failure| failure.retry_ms), pending.backlog)
+        });
+        self.queue = due.into_iter().map(|(name, _)| name.clone()).collect();
+        let keep_ms = i64::try_from(settings.keep.as_millis()).unwrap_or(i64::MAX);
+        self.expire(now_ms.saturating_sub(keep_ms));
+        Ok(())
+    }
+
+    /// Whether the target has this state, or a later one. An unchanged database is never sent again (Rule 30).
+    fn has(&self, name: &DatabaseName, version: &Version) -> bool {
+        self.catalog.live_line(name).is_some_and(|line| {
+            let is_further = self.lines.get(name).is_some_and(|line| line.stored.covers(version));
+            !line.is_stale && !line.is_damaged && (line.position == version.position || is_further)
+        })
+    }
+
+    /// Ends the lines of databases that are gone, and closes those that are old or damaged.
+    fn close_lines(&mut self, now_ms: i64) {
+        let mut closing = Vec::new();
+        for (name, line) in self.catalog.live() {
+            let is_gone = !self.wanted.databases.contains_key(name);
+            let is_over =
+                line.is_open && (line.is_damaged || now_ms - line.whole_ms >= WHOLE_PERIOD_MS);
+            if (is_gone || is_over)
+                && self.pending.get(name).is_none_or(|pending| pending.running.is_none())
+            {
+                closing.push((name.clone(), is_gone));
+            }
+        }
+        let ended_ms = self.route.cluster.now_ms().max(self.catalog.summary.time_ms + 1);
+        for (name, is_gone) in closing {
+            self.lines.remove(&name);
+            self.catalog.change_line(&name, |line| {
+                line.is_open = false;
+                line.ended_ms = is_gone.then_some(ended_ms);
+            });
+            self.catalog.summary.time_ms = ended_ms;
+            self.must_write |= is_gone;
+        }
+    }
+
+    fn expire(&mut self, horizon_ms: i64) {
+        let all = self.catalog.databases().iter();
+        let expired = all.filter(|(_, history)| history.has_expired(horizon_ms));
+        for name in expired.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
+            self.catalog.change(&name).expire(horizon_ms);
+            self.catalog.summary.horizon_ms = self.catalog.summary.horizon_ms.max(horizon_ms);
+            self.must_write = true;
+        }
+    }
+
+    pub fn next_job(&mut self) -> Option<Job> {
+        let now_ms = self.route.cluster.now_ms();
+        if self.removal_ms.is_some_and(|ms| ms <= now_ms)
+            && let Some((database, before_ms)) = self.removals.pop()
+        {
+            self.removal_ms = None;
+            return Some(Job::Removal { database, before_ms });
+        }
+        let database = self.queue.pop_front()?;
+        let wanted = *self.wanted.databases.get(&database)?;
+        self.pending.get_mut(&database)?.running =
+            Some(Backlog { index: self.wanted.index, since: self.planned });
+        let before = self.catalog.live_line(&database);
+        let before = before
+            .filter(|line| !line.is_damaged && now_ms - line.whole_ms < WHOLE_PERIOD_MS)
+            .cloned();
+        let line = self.lines.remove(&database);
+        let floor_ms = self.catalog.summary.time_ms;
+        Some(Job::Upload(Box::new(Upload {
+            database,
+            wanted,
+            line,
+            before,
+            floor_ms,
+            begun: None,
+        })))
+    }
+
+    pub fn finish(&mut self, job: Job, outcome: Result<(), BackupError>) {
+        let now_ms = self.route.cluster.now_ms();
+        match (job, outcome) {
+            (Job::Upload(upload), outcome) => self.finish_upload(*upload, outcome, now_ms),
+            (Job::Removal { database, before_ms }, Ok(())) => {
+                self.catalog.change(&database).given_up_ms.take_if(|ms| *ms == before_ms);
+                self.removal_ms = Some(0);
+            }
+            (Job::Removal { database, before_ms }, Err(error)) => {
+                tracing::warn!(%database, %error, "old lines of the backup stay for now");
+                self.removals.insert(0, (database, before_ms));
+                self.removal_ms = Some(now_ms + REMOVAL_DELAY_MS);
+            }
+        }
+    }
+
+    fn finish_upload(&mut self, upload: Upload, outcome: Result<(), BackupError>, now_ms: i64) {
+        let Upload { database, line, begun, .. } = upload;
+        // Rule 24: the catalog names a line only when the target has all of its first state.
+        if let Some(record) = begun {
+            self.catalog.change(&database).lines.push(record);
+            self.must_write = true;
+        }
+        if let Some(line) = line {
+            self.catalog.change_line(&database, |record| record.position = line.stored.position);
+            self.catalog.summary.time_ms = self.catalog.summary.time_ms.max(line.time_ms);
+            self.lines.insert(database.clone(), line);
+        }
+        let is_busy = matches!(outcome, Err(BackupError::Busy(_)));
+        self.must_check |= !is_busy;
+        let is_complete =
+            self.wanted.databases.get(&database).is_some_and(|wanted| self.has(&database, wanted));
+        let Some(pending) = self.pending.get_mut(&database) else { return };
+        let (reached, failure) = (pending.running.take(), pending.failure.take());
+        match outcome {
+            Ok(()) if is_complete => _ = self.pending.remove(&database),
+            Ok(()) => pending.backlog = reached.unwrap_or(pending.backlog),
+            Err(error) => {
+                let first_ms = failure.map_or(now_ms, |failure| failure.first_ms);
+                let delay_ms =
+                    if is_busy { 0 } else { (now_ms - first_ms).min(UPLOAD_DELAY_MAX_MS) };
+                pending.failure = Some(Failure { error, first_ms, retry_ms: now_ms + delay_ms });
+            }
+        }
+    }
+
+    /// Makes the next round try everything that has failed, and look at the target even if nothing is new.
+    pub fn hurry(&mut self) {
+        self.must_check = true;
+        for failure in self.pending.values_mut().filter_map(|pending| pending.failure.as_mut()) {
+            failure.retry_ms = 0;
+        }
+    }
+
+    /// Makes what the jobs have sent count. Returns the entry of the log up to which a restore now finds everything,
+    /// and since when the target has lacked something, if it does.
+    pub fn commit(&mut self) -> Result<(u64, Option<Instant>), BackupError> {
+        let now_ms = self.route.cluster.now_ms();
+        if self.must_write || (self.must_check && now_ms - self.written_ms >= REVISION_PERIOD_MS) {
+            self.catalog.summary.index = self.wanted.index.max(self.catalog.summary.index);
+            self.catalog.write(&self.route.target)?;
+            self.written_ms = now_ms;
+            // Rule 28: files go only after the catalog has given them up.
+            self.removals = given_up(&self.catalog);
+        } else if self.must_check {
+            self.catalog.check_claim(&self.route.target)?;
+        }
+        (self.must_write, self.must_check) = (false, false);
+        let oldest = self.pending.values().map(|pending| pending.backlog).min();
+        Ok(oldest.map_or((self.wanted.index, None), |backlog| (backlog.index, Some(backlog.since))))
+    }
+
+    /// Why a database does not get to the target.
+    pub fn failure(&self) -> Option<&BackupError> {
+        let failures = self.pending.values().filter_map(|pending| pending.failure.as_ref());
+        let now_ms = self.route.cluster.now_ms();
+        let mut reported = failures.filter(|failure| {
+            !matches!(failure.error, BackupError::Busy(_))
+                || now_ms - failure.first_ms >= BUSY_REPORTED_MS
+        });
+        reported.next().map(|failure| &failure.error)
+    }
+
+    /// Records a drill. The databases that it could not restore are sent anew.
+    pub fn note_drill(&mut self, node: String, findings: Findings) {
+        let ended_ms = self.route.cluster.now_ms();
+        for name in &findings.damaged {
+            self.catalog.change_line(name, |line| line.is_damaged = true);
+        }
+        if findings.failure.is_none() {
+            self.catalog.summary.proven_ms = Some(ended_ms);
+        }
+        self.catalog.summary.drill = Some(Drill { ended_ms, node, failure: findings.failure });
+        self.must_write = true;
+    }
+}
+
+fn given_up(catalog: &Catalog) -> Vec<(DatabaseName, i64)> {
+    let one =
+        |(name, history): (&DatabaseName, &History)| Some((name.clone(), history.given_up_ms?));
+    catalog.databases().iter().filter_map(one).collect()
+}

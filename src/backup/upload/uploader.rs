@@ -1,0 +1,341 @@
+//! The thread that sends what is new to one target, while this node leads.
+//!
+//! It begins a round every `backup.interval`, and gives each job a thread. Nobody waits for these threads at a stop: a
+//! target may hang, and the catalog keeps what they still do from doing harm.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+
+use super::claim::Rights;
+use super::job::{Job, Route};
+use super::tenure::Tenure;
+use crate::backup::claims::Claim;
+use crate::backup::cluster::Cluster;
+use crate::backup::drill::Findings;
+use crate::backup::error::{BackupError, io_at};
+use crate::backup::layout::Drill;
+use crate::backup::target::Target;
+use crate::core::config::{BackupSettings, BackupTarget};
+
+/// How many databases are sent at once.
+const JOBS_MAX: usize = 8;
+
+/// Between two tries to reach the target, at most.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+
+/// Between two rounds while nothing changes. They find the lines that have expired.
+const IDLE_PERIOD: Duration = Duration::from_mins(1);
+
+/// Between two rounds while somebody waits for the backup.
+const HURRY_PERIOD: Duration = Duration::from_millis(100);
+
+/// How often a failure that lasts is logged.
+const WARNING_PERIOD: Duration = Duration::from_mins(10);
+
+/// How far the backup to one target is.
+#[derive(Debug, Clone, Default)]
+pub struct Progress {
+    /// A restore finds everything up to this entry of the log.
+    pub index: u64,
+    /// Since when the target has lacked something.
+    pub behind_since: Option<Instant>,
+    pub failure: Option<String>,
+    /// When the last round began whose jobs have all ended, or that failed.
+    pub settled: Option<Instant>,
+    /// When the last round began that has reached the target.
+    pub confirmed: Option<Instant>,
+    pub stored_ms: Option<i64>,
+    pub claim: Option<Claim>,
+    pub databases: usize,
+    pub drill: Option<Drill>,
+    pub proven_ms: Option<i64>,
+}
+
+enum Event {
+    /// A job of the tenure with this claim has ended.
+    Finished(Claim, Job, Result<(), BackupError>),
+    Settings(BackupSettings),
+    Hurry {
+        takes_over: bool,
+    },
+    Drilled(String, Findings),
+    Stop,
+}
+
+/// The thread ends when this is dropped.
+pub struct Uploader {
+    events: Sender<Event>,
+    progress: watch::Receiver<Progress>,
+}
+
+impl Uploader {
+    /// `scratch`: a folder for files on their way.
+    pub fn start(
+        cluster: Arc<dyn Cluster>,
+        target: BackupTarget,
+        settings: BackupSettings,
+        scratch: PathBuf,
+    ) -> Self {
+        let (events, inbox) = channel();
+        let now = Instant::now();
+        let report =
+            watch::Sender::new(Progress { behind_since: Some(now), ..Progress::default() });
+        let worker = Worker {
+            cluster,
+            target,
+            settings,
+            scratch,
+            events: events.clone(),
+            report: report.clone(),
+            tenure: None,
+            rights: Rights::default(),
+            is_forked: false,
+            jobs: 0,
+            began: now,
+            due: now,
+            is_asked: true,
+            awaited_index: 0,
+            failing_since: None,
+            warned: None,
+        };
+        if let Err(error) = spawn(move || worker.run(&inbox)) {
+            report.send_modify(|progress| progress.failure = Some(error.to_string()));
+        }
+        Self { events, progress: report.subscribe() }
+    }
+
+    pub fn progress(&self) -> watch::Receiver<Progress> {
+        self.progress.clone()
+    }
+
+    pub fn set(&self, settings: BackupSettings) {
+        self.send(Event::Settings(settings));
+    }
+
+    /// Begins a round at once. `takes_over`: also if the target belongs to another cluster or history.
+    pub fn hurry(&self, takes_over: bool) -> watch::Receiver<Progress> {
+        self.send(Event::Hurry { takes_over });
+        self.progress()
+    }
+
+    pub fn note_drill(&self, node: String, findings: Findings) {
+        self.send(Event::Drilled(node, findings));
+    }
+
+    fn send(&self, event: Event) {
+        // If the thread did not start, the progress says so.
+        let _ = self.events.send(event);
+    }
+}
+
+impl Drop for Uploader {
+    fn drop(&mut self) {
+        self.send(Event::Stop);
+    }
+}
+
+fn spawn(work: impl FnOnce() + Send + 'static) -> Result<(), BackupError> {
+    let thread = std::thread::Builder::new().name("backup".into()).spawn(work);
+    thread.map(drop).map_err(io_at("starting a thread for", "the backup".as_ref()))
+}
+
+struct Worker {
+    cluster: Arc<dyn Cluster>,
+    target: BackupTarget,
+    settings: BackupSettings,
+    scratch: PathBuf,
+    events: Sender<Event>,
+    report: watch::Sender<Progress>,
+    tenure: Option<Tenure>,
+    rights: Rights,
+    /// The claim was refused as a fork. With enough transactions of its own, a clone would no longer look like one.
+    is_forked: bool,
+    /// How many run.
+    jobs: usize,
+    /// When the last round began, and when the next one does.
+    began: Instant,
+    due: Instant,
+    /// The next round takes place even if the log has nothing new.
+    is_asked: bool,
+    /// Somebody waits until the target has this entry.
+    awaited_index: u64,
+    /// The target as a whole fails. No job begins meanwhile.
+    failing_since: Option<Instant>,
+    warned: Option<Instant>,
+}
+
+impl Worker {
+    fn run(mut self, inbox: &Receiver<Event>) {
+        loop {
+            let first = inbox.recv_timeout(self.due.saturating_duration_since(Instant::now()));
+            let had_jobs = self.jobs > 0;
+            for event in first.into_iter().chain(inbox.try_iter()) {
+                if !self.handle(event) {
+                    return;
+                }
+            }
+            let done = if Instant::now() >= self.due {
+                self.begin_round(had_jobs)
+            } else if self.failing_since.is_none() {
+                self.start_jobs()
+            } else {
+                Ok(())
+            };
+            if let Err(error) = done {
+                self.fail(&error);
+            }
+        }
+    }
+
+    /// Returns false when the thread is to end.
+    fn handle(&mut self, event: Event) -> bool {
+        match event {
+            Event::Stop => return false,
+            Event::Finished(claim, job, outcome) => {
+                if let Some(tenure) =
+                    self.tenure.as_mut().filter(|now| now.catalog.summary.claim == claim)
+                {
+                    tenure.finish(job, outcome);
+                    self.jobs -= 1;
+                }
+                return true;
+            }
+            Event::Settings(settings) => self.settings = settings,
+            Event::Hurry { takes_over } => {
+                self.rights.takes_over = takes_over;
+                self.awaited_index = self.cluster.index();
+                self.tenure.iter_mut().for_each(Tenure::hurry);
+            }
+            Event::Drilled(node, findings) => {
+                if let Some(tenure) = &mut self.tenure {
+                    tenure.note_drill(node, findings);
+                }
+            }
+        }
+        (self.due, self.is_asked) = (Instant::now(), true);
+        true
+    }
+
+    /// `had_jobs`: the last round has not ended.
+    fn begin_round(&mut self, had_jobs: bool) -> Result<(), BackupError> {
+        let now = Instant::now();
+        let is_awaited = self.warned.is_none() && self.report.borrow().index < self.awaited_index;
+        self.due = now + if is_awaited { HURRY_PERIOD } else { self.settings.interval };
+        let is_idle =
+            self.failing_since.is_none() && self.tenure.as_ref().is_some_and(Tenure::is_idle);
+        if is_idle && !had_jobs && !self.is_asked && now - self.began < IDLE_PERIOD {
+            return Ok(());
+        }
+        (self.began, self.is_asked) = (now, false);
+        if !is_idle {
+            self.report.send_modify(|progress| _ = progress.behind_since.get_or_insert(now));
+        }
+        let must_commit = had_jobs || self.failing_since.is_some();
+        let tenure = match self.tenure.take() {
+            Some(tenure) => tenure,
+            None => self.claim()?,
+        };
+        self.tenure.insert(tenure).plan(&self.settings)?;
+        if must_commit {
+            self.commit(false)?;
+        }
+        self.start_jobs()
+    }
+
+    fn claim(&mut self) -> Result<Tenure, BackupError> {
+        let rights = self.rights;
+        self.rights.takes_over = false;
+        self.is_forked &= !rights.takes_over;
+        if self.is_forked {
+            return Err(BackupError::Fork { place: self.target.url.clone() });
+        }
+        let (cluster, scratch) = (Arc::clone(&self.cluster), self.scratch.clone());
+        let tenure =
+            Tenure::begin(Route { cluster, scratch, target: Target::open(&self.target)? }, rights)?;
+        self.rights.lineage = Some(tenure.catalog.summary.lineage);
+        Ok(tenure)
+    }
+
+    /// The round ends when no job is left.
+    fn start_jobs(&mut self) -> Result<(), BackupError> {
+        while self.jobs < JOBS_MAX
+            && let Some(tenure) = &mut self.tenure
+            && let Some(mut job) = tenure.next_job()
+        {
+            let (route, claim, events) =
+                (tenure.route.clone(), tenure.catalog.summary.claim, self.events.clone());
+            let started = spawn(move || {
+                let outcome = job.run(&route);
+                // Nobody listens after a stop.
+                let _ = events.send(Event::Finished(claim, job, outcome));
+            });
+            // The tenure would wait for this job for ever.
+            started.inspect_err(|_| (self.tenure, self.jobs) = (None, 0))?;
+            self.jobs += 1;
+        }
+        if self.jobs == 0 { self.commit(true) } else { Ok(()) }
+    }
+
+    fn commit(&mut self, is_settled: bool) -> Result<(), BackupError> {
+        let Some(tenure) = &mut self.tenure else { return Ok(()) };
+        let (index, behind_since) = tenure.commit()?;
+        (self.failing_since, self.rights.takes_over) = (None, false);
+        let (summary, last) = (&tenure.catalog.summary, self.report.borrow().clone());
+        let progress = Progress {
+            index,
+            // While nothing arrives, the backlog is as old as it was.
+            behind_since: behind_since
+                .map(|since| last.behind_since.filter(|_| index <= last.index).unwrap_or(since)),
+            failure: tenure.failure().map(ToString::to_string),
+            settled: if is_settled { Some(self.began) } else { last.settled },
+            confirmed: Some(self.began),
+            stored_ms: (summary.time_ms > 0).then_some(summary.time_ms),
+            claim: Some(summary.claim),
+            databases: tenure.catalog.live().count(),
+            drill: summary.drill.clone(),
+            proven_ms: summary.proven_ms,
+        };
+        self.log(progress.failure.as_deref());
+        self.report.send_replace(progress);
+        Ok(())
+    }
+
+    fn fail(&mut self, error: &BackupError) {
+        let now = Instant::now();
+        let since = *self.failing_since.get_or_insert(now);
+        self.due = now + (now - since).clamp(HURRY_PERIOD, RETRY_DELAY_MAX);
+        if matches!(error, BackupError::Displaced { .. }) {
+            self.jobs = 0;
+            if self.tenure.take().is_some() {
+                // The next claim finds out why.
+                self.due = now + HURRY_PERIOD;
+                return;
+            }
+        }
+        self.is_forked |= matches!(error, BackupError::Fork { .. });
+        self.rights.takes_over = false;
+        let why = error.to_string();
+        self.log(Some(&why));
+        self.report.send_modify(|progress| {
+            progress.behind_since.get_or_insert(since);
+            (progress.failure, progress.settled) = (Some(why), Some(self.began));
+        });
+    }
+
+    /// Logs when the backup begins to fail, and when it works again.
+    fn log(&mut self, failure: Option<&str>) {
+        let url = self.target.url.as_str();
+        match failure {
+            None if self.warned.take().is_some() => tracing::info!(url, "the backup works again"),
+            Some(why) if self.warned.is_none_or(|at| at.elapsed() >= WARNING_PERIOD) => {
+                tracing::warn!(url, why, "the backup fails");
+                self.warned = Some(Instant::now());
+            }
+            _ => {}
+        }
+    }
+}

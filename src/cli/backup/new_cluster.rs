@@ -1,0 +1,91 @@
+//! `litefs-py init --restore`: the first node of a new cluster begins with the databases of a backup.
+
+use std::path::PathBuf;
+
+use super::source::{Secrets, Source, moment};
+use crate::backup::{Claims, Wanted, check_room};
+use crate::cli::failure::file_failure;
+use crate::cli::output::{print, size, utc};
+use crate::cli::{Exit, Failure};
+use crate::core::config::{BackupTarget, Config, EngineKind};
+use crate::node::{FirstDatabase, found_with};
+
+#[derive(Debug, clap::Args)]
+pub struct RestoreArgs {
+    /// Begin with all databases of this backup, such as `file:///mnt/backup`. The backup is only read.
+    #[arg(long, value_name = "URL")]
+    restore: Option<String>,
+    /// Restore the last state before this moment, such as 2026-11-29T12:00:00Z; else the newest.
+    #[arg(long, value_name = "TIME", value_parser = moment, requires = "restore")]
+    at: Option<Wanted>,
+    #[command(flatten)]
+    secrets: Secrets,
+}
+
+/// The databases, in a folder of their own within the data folder.
+pub struct Downloaded {
+    folder: PathBuf,
+    databases: Vec<FirstDatabase>,
+    claims: Claims,
+}
+
+impl RestoreArgs {
+    /// Changes nothing else, so that the same command can go on after a break.
+    pub fn download(&self, config: &Config) -> Result<Option<Downloaded>, Failure> {
+        let Some(url) = &self.restore else { return Ok(None) };
+        if config.engine != EngineKind::Embedded {
+            return Err(Failure::new(Exit::Config, "--restore needs engine: embedded"));
+        }
+        let source = Source::open(BackupTarget::at(url), &self.secrets)?;
+        let plans = source.plan_all(self.at.unwrap_or(Wanted::Newest))?;
+        let folder = config.data_dir.join("restoring");
+        let disk = folder.ancestors().find(|path| path.exists()).unwrap_or(&folder);
+        let file = |number: usize| folder.join(number.to_string());
+        let there = |number| file(number).metadata().map_or(0, |file| file.len());
+        check_room(
+            disk,
+            plans
+                .iter()
+                .enumerate()
+                .map(|(number, (_, plan))| plan.bytes.saturating_sub(there(number)))
+                .sum(),
+        )?;
+        std::fs::create_dir_all(&folder).map_err(|error| file_failure("make", &folder, &error))?;
+        let mut databases = Vec::new();
+        for (number, (name, plan)) in plans.into_iter().enumerate() {
+            source.download(&name, &plan, &file(number))?;
+            print(&format!(
+                "{name} as of {}, at {}: {}\n",
+                utc(plan.time_ms),
+                plan.position,
+                size(plan.bytes)
+            ))?;
+            let pages = (plan.bytes / u64::from(plan.page_size)) as u32;
+            databases.push(FirstDatabase {
+                name,
+                position: plan.position,
+                page_size: plan.page_size,
+                pages,
+                file: file(number),
+            });
+        }
+        Ok(Some(Downloaded { folder, databases, claims: Claims::of(source.catalog.summary.claim) }))
+    }
+}
+
+impl Downloaded {
+    /// Makes them the databases of the new cluster, which may go on with the same target.
+    pub fn found(self, config: &Config) -> Result<(), Failure> {
+        found_with(config, &self.databases)
+            .map_err(|error| Failure::new(Exit::Io, error.to_string()))?;
+        Claims::update(&config.data_dir, |claims| *claims = self.claims)?;
+        std::fs::remove_dir_all(&self.folder)
+            .map_err(|error| file_failure("remove", &self.folder, &error))?;
+        if config.backup.targets.is_empty() {
+            print(
+                "The new cluster has no backup yet: set backup.targets, to the same URL if the old cluster is gone.\n",
+            )?;
+        }
+        Ok(())
+    }
+}

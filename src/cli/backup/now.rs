@@ -1,0 +1,39 @@
+//! Has the cluster back up what is new, and waits for that.
+
+use std::time::{Duration, Instant};
+
+use hyper::{Method, StatusCode};
+
+use crate::cli::client::CHANGE_TIMEOUT;
+use crate::cli::output::show_progress;
+use crate::cli::target::Target;
+use crate::cli::{Failure, block_on};
+use crate::core::engine::BackupStatus;
+
+/// How long one request waits. The first copy of a large database takes many.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+pub fn back_up(
+    node: &Target,
+    takes_over: bool,
+    timeout: Duration,
+) -> Result<Vec<BackupStatus>, Failure> {
+    let (began, body) =
+        (Instant::now(), serde_json::json!({ "take_over": takes_over }).to_string());
+    block_on(async {
+        let client = node.client().await?;
+        loop {
+            let left = timeout.saturating_sub(began.elapsed());
+            let path = format!("/backup?timeout={}ms", left.min(REQUEST_TIMEOUT).as_millis());
+            let answer = client.ask(Method::POST, &path, Some(body.clone()), CHANGE_TIMEOUT).await;
+            show_progress("");
+            let answer = answer?;
+            if answer.code != StatusCode::SERVICE_UNAVAILABLE || began.elapsed() >= timeout {
+                return answer.read(&client.address);
+            }
+            show_progress(&format!("{} s: {}", began.elapsed().as_secs(), answer.words()));
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    })
+}

@@ -1,0 +1,160 @@
+//! The cluster as the backup's threads see it, while this node leads one term.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use tokio::runtime::Handle;
+
+use super::peers::{ANSWER_TIMEOUT, Peers, Request};
+use super::reader::Reader;
+use crate::backup::{
+    BackupError, Claim, Claims, Cluster, Committed, Version, Watch, agreed_offset_ms,
+};
+use crate::cluster::DatabaseState;
+use crate::core::DatabaseName;
+use crate::core::clock::signed_unix_ms;
+
+/// How long the rest of the voters is waited for, once a majority has answered.
+const MINORITY_TIMEOUT: Duration = Duration::from_millis(300);
+
+pub struct LedCluster {
+    peers: Arc<Peers>,
+    term: u64,
+    runtime: Handle,
+    /// The time of the majority, and when it was that. A clock that is set meanwhile does not move it.
+    time: Mutex<(i64, Instant)>,
+}
+
+impl LedCluster {
+    pub fn new(peers: &Arc<Peers>, term: u64) -> Arc<Self> {
+        let time = Mutex::new((signed_unix_ms(), Instant::now()));
+        Arc::new(Self { peers: Arc::clone(peers), term, runtime: Handle::current(), time })
+    }
+
+    /// Runs a task on the node's runtime, which may end before this thread does.
+    fn wait<T: Send + 'static>(
+        &self,
+        task: impl Future<Output = Result<T, String>> + Send + 'static,
+    ) -> Result<T, BackupError> {
+        let done = futures::executor::block_on(self.runtime.spawn(task));
+        done.unwrap_or_else(|_| Err("the node is stopping".into())).map_err(BackupError::NoMajority)
+    }
+}
+
+impl Cluster for LedCluster {
+    fn name(&self) -> String {
+        self.peers.membership.config.cluster.clone()
+    }
+
+    fn index(&self) -> u64 {
+        self.peers.membership.raft.state().applied().index
+    }
+
+    fn committed(&self) -> Committed {
+        let state = self.peers.membership.raft.state();
+        let databases = state.databases().filter(|(_, at)| at.pages > 0).map(|(name, at)| {
+            let DatabaseState { incarnation, position, page_size, pages, .. } = *at;
+            (name.clone(), Version { incarnation, position, page_size, pages })
+        });
+        Committed { index: state.applied().index, databases: databases.collect() }
+    }
+
+    fn now_ms(&self) -> i64 {
+        let (then_ms, then) = *self.time.lock();
+        then_ms + then.elapsed().as_millis() as i64
+    }
+
+    fn compare_clocks(&self) -> Result<(), BackupError> {
+        let peers = Arc::clone(&self.peers);
+        let offset_ms = self.wait(async move {
+            let voters = peers.membership.roster.now().voters.len();
+            let mut others_ms = Vec::new();
+            let take = |their_ms: i64| {
+                others_ms.push(their_ms - signed_unix_ms());
+                agreed_offset_ms(&others_ms, voters).is_some()
+            };
+            ask_majority(&peers, &Request::Time, take).await?;
+            Ok(agreed_offset_ms(&others_ms, voters))
+        })?;
+        *self.time.lock() =
+            (signed_unix_ms() + offset_ms.ok_or(BackupError::ClocksApart)?, Instant::now());
+        Ok(())
+    }
+
+    fn confirm(&self) -> Result<Claims, BackupError> {
+        let (peers, term) = (Arc::clone(&self.peers), self.term);
+        self.wait(async move {
+            until_applied(&peers).await?;
+            let now = *peers.membership.databases.shared().group.leadership().borrow();
+            if !now.ready || now.term != term {
+                return Err("this node no longer leads".into());
+            }
+            exchange_claims(&peers, Claims::default()).await
+        })
+    }
+
+    fn new_claim(&self) -> Result<Claim, BackupError> {
+        let (peers, claim) =
+            (Arc::clone(&self.peers), Claim { term: self.term, random: rand::random() });
+        self.wait(async move { exchange_claims(&peers, Claims::of(claim)).await.map(|_| claim) })
+    }
+
+    fn watch(&self, name: &DatabaseName) -> Result<Box<dyn Watch>, BackupError> {
+        Ok(Box::new(Reader::open(&self.peers.membership.databases, name)?))
+    }
+}
+
+/// Waits until this node's log has applied all that was committed before the call, and returns that entry. Unlike a
+/// barrier it does not wait for the databases, of which a program may hold one back.
+pub async fn until_applied(peers: &Peers) -> Result<u64, String> {
+    let databases = &peers.membership.databases;
+    let index = databases.shared().group.read_index(ANSWER_TIMEOUT).await?;
+    let mut applied = databases.applied();
+    let reached =
+        tokio::time::timeout(ANSWER_TIMEOUT, applied.wait_for(|entry| entry.index >= index)).await;
+    reached.map(|_| index).map_err(|_| format!("this node has not applied entry {index} in time"))
+}
+
+/// Gives a majority these claims and this node's, and learns theirs.
+async fn exchange_claims(peers: &Arc<Peers>, more: Claims) -> Result<Claims, String> {
+    let mut claims = peers.store_claims(more).await?;
+    let request = Request::Claims(claims.clone());
+    // All are heard who answer in time: one of a bare majority may have lost its disk.
+    let take = |theirs| {
+        claims.merge(&theirs);
+        false
+    };
+    ask_majority(peers, &request, take).await?;
+    peers.store_claims(claims).await
+}
+
+/// Asks the other voters, until `take` has enough or all have answered. Fails without a majority.
+async fn ask_majority<T: DeserializeOwned>(
+    peers: &Peers,
+    request: &Request,
+    mut take: impl FnMut(T) -> bool,
+) -> Result<(), String> {
+    let membership = &peers.membership;
+    let others = membership.roster.other_voters(membership.me);
+    let asked = others.iter().filter(|node| membership.is_up(**node));
+    let mut answers: FuturesUnordered<_> =
+        asked.map(|node| peers.ask(*node, request, ANSWER_TIMEOUT)).collect();
+    let (mut missing, mut why) = (others.len().div_ceil(2), "too few can be reached".to_owned());
+    loop {
+        let patience = if missing == 0 { MINORITY_TIMEOUT } else { ANSWER_TIMEOUT };
+        match tokio::time::timeout(patience, answers.next()).await {
+            Ok(Some(Ok(answer))) => {
+                missing = missing.saturating_sub(1);
+                if take(answer) && missing == 0 {
+                    return Ok(());
+                }
+            }
+            Ok(Some(Err(error))) => why = error,
+            Ok(None) | Err(_) => return if missing == 0 { Ok(()) } else { Err(why) },
+        }
+    }
+}

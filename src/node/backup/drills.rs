@@ -1,0 +1,155 @@
+//! The leader orders drills on a schedule, and a follower does them. The leader does one itself if no follower sees the
+//! same target.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rand::seq::SliceRandom;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use super::peers::{ANSWER_TIMEOUT, DrillOrder, Peers, Request};
+use crate::backup::{Catalog, Cluster, Findings, Target, Uploader, drill};
+use crate::core::config::{BackupSettings, BackupTarget};
+use crate::core::{DatabaseName, NodeId};
+
+/// Between two looks whether a drill is due, or has ended.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// After a drill that failed, at most.
+const RETRY_DELAY: Duration = Duration::from_mins(10);
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Stage {
+    Running,
+    Ended(Findings),
+    /// This node cannot read the leader's catalog, for this reason.
+    Impossible(String),
+}
+
+pub struct Drills {
+    peers: Arc<Peers>,
+    settings: watch::Receiver<BackupSettings>,
+    /// This node's last drill of each target, with the id of its order.
+    last: Mutex<HashMap<String, (u64, Stage)>>,
+}
+
+impl Drills {
+    pub fn new(peers: &Arc<Peers>, settings: watch::Receiver<BackupSettings>) -> Arc<Self> {
+        Arc::new(Self { peers: Arc::clone(peers), settings, last: Mutex::default() })
+    }
+
+    /// Runs on the leader, for as long as it sends to this target.
+    pub async fn schedule(self: &Arc<Self>, url: &str, uploader: &Uploader, cluster: &dyn Cluster) {
+        // The catalog cannot record a drill while the target is away.
+        let mut ordered: Option<Instant> = None;
+        loop {
+            sleep(POLL_INTERVAL).await;
+            let (interval, progress) =
+                (self.settings.borrow().drill_interval, uploader.progress().borrow().clone());
+            let retry_delay = interval.min(RETRY_DELAY);
+            let is_due = progress.drill.is_none_or(|last| {
+                let age = Duration::from_millis(
+                    u64::try_from(cluster.now_ms() - last.ended_ms).unwrap_or_default(),
+                );
+                age >= if last.failure.is_some() { retry_delay } else { interval }
+            });
+            let is_possible = !interval.is_zero() && progress.index > 0 && progress.databases > 0;
+            if is_due
+                && is_possible
+                && ordered.is_none_or(|at| at.elapsed() >= retry_delay)
+                && let Some(claim) = progress.claim
+            {
+                let (node, findings) = self
+                    .order(&DrillOrder { id: rand::random(), url: url.to_owned(), claim })
+                    .await;
+                let node = self.peers.membership.roster.now().name_of(node);
+                if let Some(why) = &findings.failure {
+                    tracing::error!(url, node, why, "a drill could not restore the backup");
+                } else {
+                    tracing::info!(
+                        url,
+                        node,
+                        databases = findings.proven,
+                        "a drill has restored the backup"
+                    );
+                }
+                uploader.note_drill(node, findings);
+                ordered = Some(Instant::now());
+            }
+        }
+    }
+
+    /// Asks one node after the other, until one has done the drill.
+    async fn order(self: &Arc<Self>, order: &DrillOrder) -> (NodeId, Findings) {
+        let me = self.peers.membership.me;
+        let mut nodes = self.peers.membership.roster.others(me);
+        nodes.shuffle(&mut rand::rng());
+        let (request, mut failure) = (Request::Drill(order.clone()), None);
+        for node in nodes.into_iter().chain([me]) {
+            failure = loop {
+                let stage = if node == me {
+                    self.stage(order)
+                } else {
+                    self.peers
+                        .ask(node, &request, ANSWER_TIMEOUT)
+                        .await
+                        .unwrap_or_else(Stage::Impossible)
+                };
+                match stage {
+                    Stage::Running => sleep(POLL_INTERVAL).await,
+                    Stage::Ended(findings) => return (node, findings),
+                    Stage::Impossible(why) => break Some(why),
+                }
+            };
+            tracing::warn!(
+                url = order.url,
+                node = node.0,
+                why = failure,
+                "a node cannot do the backup's drill"
+            );
+        }
+        (me, Findings { failure, ..Findings::default() })
+    }
+
+    /// Begins the drill on this node, or says how far it is. It waits for one that an earlier leader has ordered.
+    pub fn stage(self: &Arc<Self>, order: &DrillOrder) -> Stage {
+        let mut last = self.last.lock();
+        if let Some((id, stage)) = last.get(&order.url)
+            && (*id == order.id || matches!(stage, Stage::Running))
+        {
+            return stage.clone();
+        }
+        let target =
+            self.settings.borrow().targets.iter().find(|target| target.url == order.url).cloned();
+        let Some(target) = target else {
+            return Stage::Impossible("its backup.targets lack this target".into());
+        };
+        let (me, ordered) = (Arc::clone(self), order.clone());
+        let thread = std::thread::Builder::new().name("drill".into()).spawn(move || {
+            let stage = me.run(&target, &ordered).map_or_else(Stage::Impossible, Stage::Ended);
+            me.last.lock().insert(ordered.url, (ordered.id, stage));
+        });
+        let stage =
+            thread.map_or_else(|error| Stage::Impossible(error.to_string()), |_| Stage::Running);
+        last.insert(order.url.clone(), (order.id, stage.clone()));
+        stage
+    }
+
+    fn run(&self, target: &BackupTarget, order: &DrillOrder) -> Result<Findings, String> {
+        let target = Target::open(target).map_err(|error| error.to_string())?;
+        let catalog = Catalog::read(&target).map_err(|error| error.to_string())?;
+        if catalog.summary.claim != order.claim {
+            return Err(format!("{} does not have the leader's catalog", order.url));
+        }
+        let position_of = |name: &DatabaseName| {
+            let own = *self.peers.membership.raft.state().database(name)?;
+            let line = catalog.live_line(name).filter(|line| !line.is_stale)?;
+            (line.incarnation == own.incarnation).then_some(own.position)
+        };
+        Ok(drill(&target, &catalog, &self.peers.scratch(), &position_of))
+    }
+}

@@ -1,0 +1,87 @@
+//! Reads a database of this node for the backup.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::backup::{BackupError, Image, Version, Watch};
+use crate::commit::AllDatabases;
+use crate::core::DatabaseName;
+use crate::store::{Database, PageSet, PageWatch, Reading, StoreError};
+
+/// A writer is often in the way for a moment. The reader tries so many times, with this delay.
+const ATTEMPTS: u32 = 100;
+const RETRY_DELAY: Duration = Duration::from_millis(1);
+
+pub struct Reader {
+    databases: Arc<AllDatabases>,
+    store: Arc<Database>,
+    pages: PageWatch,
+}
+
+impl Reader {
+    pub fn open(databases: &Arc<AllDatabases>, name: &DatabaseName) -> Result<Self, BackupError> {
+        let store = store_of(databases, name).ok_or_else(|| BackupError::Busy(name.clone()))?;
+        Ok(Self { databases: Arc::clone(databases), pages: store.watch_pages(), store })
+    }
+}
+
+fn store_of(databases: &AllDatabases, name: &DatabaseName) -> Option<Arc<Database>> {
+    let database =
+        databases.find(name).filter(|found| !found.is_lost() && found.store().pages() > 0);
+    database.map(|database| Arc::clone(database.store()))
+}
+
+impl Watch for Reader {
+    fn read(
+        &self,
+        changed: &mut PageSet,
+        mut sums: Option<&mut Vec<u64>>,
+    ) -> Result<Option<Box<dyn Image + '_>>, BackupError> {
+        let name = self.store.name();
+        for _ in 0..ATTEMPTS {
+            if !store_of(&self.databases, name).is_some_and(|now| Arc::ptr_eq(&now, &self.store)) {
+                return Ok(None);
+            }
+            match self.store.read_changed(&self.pages, changed, sums.as_deref_mut()) {
+                Err(StoreError::Busy { .. } | StoreError::Unpublished { .. }) => {
+                    std::thread::sleep(RETRY_DELAY);
+                }
+                reading => {
+                    return Ok(Some(Box::new(Transaction { reader: self, reading: reading? })));
+                }
+            }
+        }
+        Err(BackupError::Busy(name.clone()))
+    }
+}
+
+struct Transaction<'a> {
+    reader: &'a Reader,
+    reading: Reading<'a>,
+}
+
+impl Image for Transaction<'_> {
+    fn version(&self) -> Version {
+        let reading = &self.reading;
+        Version {
+            incarnation: reading.incarnation().unwrap_or_default(),
+            position: reading.position(),
+            page_size: reading.page_size(),
+            pages: reading.pages(),
+        }
+    }
+
+    /// Rule 13: a page that the disk has changed is mended, not backed up.
+    fn page(&self, pgno: u32, page: &mut Vec<u8>) -> Result<(), BackupError> {
+        if self.reading.page(pgno, page)? {
+            return Ok(());
+        }
+        let Reader { databases, store, .. } = self.reader;
+        let name = store.name().clone();
+        if !store.is_rotten(pgno).unwrap_or(false) {
+            return Err(BackupError::Busy(name));
+        }
+        databases.shared().corrupt.add((name.clone(), self.version().incarnation, pgno));
+        Err(BackupError::CorruptPage { name, pgno })
+    }
+}

@@ -1,0 +1,271 @@
+//! Starts and stops the uploaders with the leadership and the settings, and answers questions about them.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::cluster::{LedCluster, until_applied};
+use super::drills::Drills;
+use super::peers::{ANSWER_TIMEOUT, Peers, Request};
+use crate::backup::{Claim, Claims, Progress, Uploader};
+use crate::core::NodeId;
+use crate::core::clock::signed_unix_ms;
+use crate::core::config::{BackupSettings, BackupTarget};
+use crate::core::engine::{BackupRefusal, BackupStatus};
+use crate::node::members::Membership;
+
+/// How often a follower asks the leader how far the backup is.
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A target as the leader reports it to a follower.
+type Report = (BackupStatus, Option<Claim>);
+
+pub struct Backups {
+    peers: Arc<Peers>,
+    settings: watch::Sender<BackupSettings>,
+    drills: Arc<Drills>,
+    /// While this node leads.
+    uploaders: watch::Sender<Vec<(BackupTarget, Arc<Uploader>)>>,
+    /// Otherwise: what the leader said last of each target of this node, and since when it has said nothing of it.
+    heard: Mutex<Vec<(BackupStatus, Option<Instant>)>>,
+}
+
+impl Backups {
+    pub fn new(membership: &Arc<Membership>) -> Arc<Self> {
+        let (peers, settings) = (Peers::new(membership), watch::Sender::default());
+        // Best effort: the last daemon may have ended during a drill.
+        let _ = std::fs::remove_dir_all(peers.scratch());
+        let drills = Drills::new(&peers, settings.subscribe());
+        Arc::new(Self {
+            peers,
+            settings,
+            drills,
+            uploaders: watch::Sender::default(),
+            heard: Mutex::default(),
+        })
+    }
+
+    pub fn set(&self, settings: &BackupSettings) {
+        if self.settings.send_replace(settings.clone()) != *settings {
+            for (_, uploader) in self.uploaders.borrow().iter() {
+                uploader.set(settings.clone());
+            }
+        }
+    }
+
+    /// Runs until the node stops.
+    pub async fn run(self: Arc<Self>) {
+        let mut settings = self.settings.subscribe();
+        let mut leadership = self.peers.membership.databases.shared().group.leadership();
+        loop {
+            let (targets, now) = (settings.borrow().targets.clone(), *leadership.borrow());
+            let work = async {
+                if now.ready {
+                    self.lead(&targets, now.term).await;
+                } else {
+                    self.follow(&targets, now.leader).await;
+                }
+                std::future::pending().await
+            };
+            let goes_on = tokio::select! {
+                never = work => never,
+                changed = settings.wait_for(|new| new.targets != targets) => changed.is_ok(),
+                changed = leadership.wait_for(|new| *new != now) => changed.is_ok(),
+            };
+            if !goes_on {
+                return;
+            }
+        }
+    }
+
+    async fn lead(&self, targets: &[BackupTarget], term: u64) {
+        /// Ends the uploaders however this task ends.
+        struct Leading<'a>(&'a Backups);
+        impl Drop for Leading<'_> {
+            fn drop(&mut self) {
+                self.0.uploaders.send_replace(Vec::new());
+            }
+        }
+
+        let cluster = LedCluster::new(&self.peers, term);
+        let _leading = Leading(self);
+        self.heard.lock().clear();
+        let uploaders = {
+            // Held until the uploaders are listed, so that they miss no change.
+            let settings = self.settings.borrow();
+            let start = |target: &BackupTarget| {
+                let uploader = Uploader::start(
+                    cluster.clone(),
+                    target.clone(),
+                    settings.clone(),
+                    self.peers.scratch(),
+                );
+                (target.clone(), Arc::new(uploader))
+            };
+            let uploaders: Vec<_> = targets.iter().map(start).collect();
+            self.uploaders.send_replace(uploaders.clone());
+            uploaders
+        };
+        join_all(
+            uploaders
+                .iter()
+                .map(|(target, uploader)| self.drills.schedule(&target.url, uploader, &*cluster)),
+        )
+        .await;
+    }
+
+    /// Also learns the leader's claims, which a node that has joined since would lack.
+    async fn follow(&self, targets: &[BackupTarget], leader: Option<NodeId>) {
+        if targets.is_empty() {
+            return self.heard.lock().clear();
+        }
+        let mut known = Claims::default();
+        loop {
+            let reports: Result<Vec<Report>, _> =
+                match leader.filter(|id| *id != self.peers.membership.me) {
+                    Some(leader) => self.peers.ask(leader, &Request::Status, ANSWER_TIMEOUT).await,
+                    None => Err("no leader is known".to_owned()),
+                };
+            self.hear(targets, reports.as_deref());
+            for claim in reports.into_iter().flatten().filter_map(|(_, claim)| claim) {
+                if !known.knows(claim) {
+                    known = self.peers.store_claims(Claims::of(claim)).await.unwrap_or_default();
+                }
+            }
+            tokio::time::sleep(STATUS_INTERVAL).await;
+        }
+    }
+
+    fn hear(&self, targets: &[BackupTarget], reports: Result<&[Report], &String>) {
+        let mut heard = self.heard.lock();
+        let one = |BackupTarget { url, .. }: &BackupTarget| {
+            let why = match reports.map(|all| all.iter().find(|(status, _)| status.url == *url)) {
+                Ok(Some((status, _))) => return (status.clone(), None),
+                Ok(None) => {
+                    "the leader does not have this target; set backup.targets on every node"
+                        .to_owned()
+                }
+                Err(why) => format!("the leader cannot be asked: {why}"),
+            };
+            let (last, since) =
+                heard.iter().find(|(status, _)| status.url == *url).cloned().unwrap_or_default();
+            (
+                BackupStatus { url: url.clone(), failure: Some(why), ..last },
+                since.or(Some(Instant::now())),
+            )
+        };
+        *heard = targets.iter().map(one).collect();
+    }
+
+    pub fn status(&self) -> Vec<BackupStatus> {
+        let heard = self.heard.lock().clone().into_iter();
+        let heard = heard.map(|(last, since)| BackupStatus {
+            behind_ms: last.behind_ms + elapsed_ms(since),
+            ..last
+        });
+        heard.chain(self.reports().into_iter().map(|(status, _)| status)).collect()
+    }
+
+    fn reports(&self) -> Vec<Report> {
+        let one = |(target, uploader): &(BackupTarget, Arc<Uploader>)| {
+            let Progress { behind_since, failure, stored_ms, claim, drill, proven_ms, .. } =
+                uploader.progress().borrow().clone();
+            let (drill_node, drill_failure) =
+                drill.map(|drill| (Some(drill.node), drill.failure)).unwrap_or_default();
+            let (url, behind_ms) = (target.url.clone(), elapsed_ms(behind_since));
+            (
+                BackupStatus {
+                    url,
+                    behind_ms,
+                    failure,
+                    stored_ms,
+                    proven_ms,
+                    drill_node,
+                    drill_failure,
+                },
+                claim,
+            )
+        };
+        self.uploaders.borrow().iter().map(one).collect()
+    }
+
+    /// Returns when every target has all that was committed before the call.
+    pub async fn now(
+        &self,
+        takes_over: bool,
+        timeout: Duration,
+    ) -> Result<Vec<BackupStatus>, BackupRefusal> {
+        let membership = &self.peers.membership;
+        let leader =
+            membership.leader().map_err(|why| BackupRefusal::Unavailable(why.to_string()))?;
+        if leader == membership.me {
+            return self.now_as_leader(takes_over, timeout).await;
+        }
+        let answer = self
+            .peers
+            .ask(leader, &Request::Now { takes_over, timeout }, timeout + ANSWER_TIMEOUT)
+            .await;
+        answer.map_err(BackupRefusal::Unavailable)?
+    }
+
+    pub async fn now_as_leader(
+        &self,
+        takes_over: bool,
+        timeout: Duration,
+    ) -> Result<Vec<BackupStatus>, BackupRefusal> {
+        let targets = self.settings.borrow().targets.clone();
+        if targets.is_empty() {
+            return Err(BackupRefusal::Failed(
+                "there is no backup: the leader's backup.targets is empty".into(),
+            ));
+        }
+        let changed = |_| {
+            BackupRefusal::Unavailable("the leader or its targets have changed; try again".into())
+        };
+        let sent = async {
+            let index = until_applied(&self.peers).await.map_err(BackupRefusal::Unavailable)?;
+            let mut uploaders = self.uploaders.subscribe();
+            let started =
+                uploaders.wait_for(|all| all.iter().map(|(target, _)| target).eq(&targets));
+            let asked = Some(Instant::now());
+            let hurry = |(_, uploader): &(_, Arc<Uploader>)| uploader.hurry(takes_over);
+            let all: Vec<_> = started.await.map_err(changed)?.iter().map(hurry).collect();
+            for mut progress in all {
+                let is_there = |now: &Progress| now.confirmed >= asked && now.index >= index;
+                let has_failed = |now: &Progress| now.settled >= asked && now.failure.is_some();
+                let end = progress
+                    .wait_for(|now| is_there(now) || has_failed(now))
+                    .await
+                    .map_err(changed)?;
+                if !is_there(&end) {
+                    return Err(BackupRefusal::Failed(end.failure.clone().unwrap_or_default()));
+                }
+            }
+            Ok(self.status())
+        };
+        let late =
+            |_| BackupRefusal::Unavailable("the backup is still under way; try again".into());
+        tokio::time::timeout(timeout, sent).await.map_err(late)?
+    }
+
+    /// Answers another node.
+    pub async fn answer(&self, request: &[u8]) -> Result<Vec<u8>, String> {
+        let answer = match serde_json::from_slice(request).map_err(|error| error.to_string())? {
+            Request::Claims(claims) => serde_json::to_vec(&self.peers.store_claims(claims).await?),
+            Request::Time => serde_json::to_vec(&signed_unix_ms()),
+            Request::Status => serde_json::to_vec(&self.reports()),
+            Request::Now { takes_over, timeout } => {
+                serde_json::to_vec(&self.now_as_leader(takes_over, timeout).await)
+            }
+            Request::Drill(order) => serde_json::to_vec(&self.drills.stage(&order)),
+        };
+        answer.map_err(|error| error.to_string())
+    }
+}
+
+fn elapsed_ms(since: Option<Instant>) -> u64 {
+    since.map_or(0, |since| since.elapsed().as_millis() as u64)
+}

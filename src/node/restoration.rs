@@ -1,0 +1,42 @@
+//! Founds a cluster of one node with databases from a backup (`litefs-py init --restore`). As after a
+//! [conversion](super::conversion), they are in the state that its log begins with, at the positions that they had.
+
+use std::fs;
+use std::path::PathBuf;
+
+use super::conversion::{ConvertError, Part, configured_members, io, state_of};
+use super::data_folder::DataFolder;
+use crate::core::config::Config;
+use crate::core::{DatabaseName, NodeId, Position};
+use crate::raft::found;
+use crate::store::move_into_slot;
+
+pub struct FirstDatabase {
+    pub name: DatabaseName,
+    pub position: Position,
+    pub page_size: u32,
+    pub pages: u32,
+    /// It is moved into the store.
+    pub file: PathBuf,
+}
+
+/// Fills a data folder that holds no history. If this breaks off, `init --replace` sets aside what it left.
+pub fn found_with(config: &Config, databases: &[FirstDatabase]) -> Result<(), ConvertError> {
+    let me = NodeId(config.node.id);
+    for part in ["dbs", "raft"] {
+        if fs::read_dir(config.data_dir.join(part)).is_ok_and(|mut files| files.next().is_some()) {
+            return Err(ConvertError::NotEmpty {
+                path: config.data_dir.clone(),
+                what: part.into(),
+            });
+        }
+    }
+    let folder = DataFolder::open(&config.data_dir, &config.cluster, me.0)?;
+    let shapes = databases.iter().map(|one| (&one.name, one.position, one.page_size, one.pages));
+    let (state, records) = state_of(Part::Founder, me, shapes)?;
+    for (slot, (database, record)) in (1_u64..).zip(databases.iter().zip(&records)) {
+        let slot = folder.part("dbs").join(slot.to_string());
+        move_into_slot(&database.file, &slot, record).map_err(io("fill", &slot))?;
+    }
+    Ok(found(&folder.part("raft"), me, &configured_members(config), &[me].into(), &state)?)
+}

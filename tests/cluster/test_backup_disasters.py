@@ -1,0 +1,130 @@
+"""Whole clusters and their backup: lost, set back, recovered from one node, or with a wrong clock."""
+
+import os
+import shutil
+import signal
+import time
+
+import pytest
+from test_clocks import library, moved  # noqa: F401
+
+from harness import PROGRAM, ROOT, Machine, taken_down
+from harness.backups import ROWS, TABLE, Target, back_up, configure, moment, refusal, rows
+
+DB = "app.db"
+COUNT = "SELECT count(*) FROM t"
+
+
+@pytest.fixture
+def machines(tmp_path):
+    with taken_down([Machine(tmp_path, f"n{number}", PROGRAM) for number in (1, 2, 3)]) as made:
+        yield made
+
+
+@pytest.fixture
+def target(tmp_path):
+    return Target.in_folder(tmp_path / "backup")
+
+
+def send_to(target, *nodes):
+    configure(nodes, targets=[target.settings], drill_interval="0s")
+
+
+@pytest.fixture
+def first(machines, target):
+    """A cluster of one node, with 40 rows in its backup."""
+    node = machines[0].init().start()
+    node.sql(DB, "PRAGMA journal_mode = wal", TABLE, ROWS)
+    send_to(target, node)
+    back_up(node)
+    return node
+
+
+def restored_rows(target, *options):
+    file = target.folder.with_name("restored.db")
+    target.restore(DB, file, *options)
+    return rows(file)
+
+
+def test_a_new_cluster_from_the_backup_alone(machines, first, target, tmp_path):
+    _, new, joiner = machines
+    first.sql("small.db", "PRAGMA page_size = 512", TABLE, ROWS)
+    first.sql(DB, ROWS)
+    position = first.position(DB)
+    back_up(first)
+    first.stop(signal.SIGKILL)
+    init = ["init", "--cluster", "new", *new.place(), "--restore"]
+    assert "has no backup" in refusal(new.cli(*init, Target.in_folder(tmp_path / "empty").url))
+    assert not list(new.folder.iterdir())
+    before = target.files()
+    new.cli(*init, target.url, check=True)
+    new.configure().start()
+    assert new.position(DB) == position and target.files() == before
+    joiner.become_member(new)
+    assert joiner.sql("small.db", COUNT) == [[40]]
+    joiner.sql(DB, ROWS)
+    send_to(target, new, joiner)
+    back_up(joiner)
+    assert restored_rows(target) == 120
+    assert restored_rows(target, "--position", position) == 80
+
+
+def test_another_cluster_of_the_same_name(machines, first, target):
+    """Rule 26."""
+    other, before = machines[1].init().start(), target.files()
+    send_to(target, other)
+    assert "another cluster" in refusal(back_up(other, check=False))
+    other.ask_cli("restore", "--all")
+    assert other.sql(DB, ROWS, COUNT) == [[80]]
+    assert target.files() == before
+    back_up(other, "--take-over")
+    first.sql(DB, "DELETE FROM t")
+    assert "another cluster" in refusal(back_up(first, check=False))
+    assert restored_rows(target) == 80
+
+
+def test_a_disk_that_was_set_back(first, target, tmp_path):
+    """Rule 26."""
+    first.process.send_signal(signal.SIGSTOP)
+    os.waitpid(first.pid, os.WUNTRACED)
+    shutil.copytree(first.data, tmp_path / "then")
+    first.process.send_signal(signal.SIGCONT)
+    first.sql(DB, ROWS, ROWS)
+    back_up(first)
+    first.stop()
+    shutil.rmtree(first.data)
+    (tmp_path / "then").rename(first.data)
+    before, at = target.files(), moment()
+    assert "transactions that this cluster lacks" in refusal(back_up(first.start(), check=False))
+    assert target.files() == before
+    first.stop()
+    first.ask_cli("recover", "--i-accept-data-loss")
+    back_up(first.start())
+    assert (restored_rows(target), restored_rows(target, "--at", at)) == (40, 120)
+
+
+def test_a_leader_whose_clock_is_a_month_ahead(machines, first, target, library):  # noqa: F811
+    """Rule 27."""
+    _, second, third = machines
+    at = moment()
+    second.become_member(first)
+    third.become_member(first)
+    send_to(target, second, third)
+    third.stop()
+    third.environment = moved(library, 30 * 86_400)
+    third.start().ask_cli("switchover", "--to", "n3", check=not third.is_primary())
+    third.sql(DB, ROWS)
+    back_up(third)
+    assert abs(target.lines(DB)[-1]["from_ms"] / 1000 - time.time()) < 60
+    assert (restored_rows(target), restored_rows(target, "--at", at)) == (80, 40)
+    first.stop()
+    assert "set the clocks" in refusal(back_up(third, check=False))
+
+
+@pytest.mark.parametrize("kind", ["plain", "encrypted"])
+def test_a_backup_of_format_1_is_restored(tmp_path, kind):
+    fixture = ROOT / "tests" / "fixtures" / "backup-v1"
+    key = {"key_file": fixture / "key"} if kind == "encrypted" else {}
+    for options, count in (([], 3), (["--position", "3"], 1)):
+        Target(f"file://{fixture / kind}", **key).restore(DB, tmp_path / DB, *options)
+        assert rows(tmp_path / DB) == count
