@@ -2,8 +2,10 @@
 
 import json
 import sqlite3
+import subprocess
 
 import httpx
+from litefs_py import find_program
 
 
 def test_two_migrations_at_once(site):
@@ -80,6 +82,44 @@ def test_import(site, tmp_path):
         )
         assert code == 1
         assert str(path) in said
+
+
+def set_targets(cluster, targets):
+    for node in cluster.nodes:
+        place = ["--dir", cluster.folder, "--node", node.name]
+        command = [find_program(), "config", "set", "backup.targets", json.dumps(targets), *place]
+        subprocess.run(command, check=True, capture_output=True)
+
+
+def test_backup_and_restore(migrated, tmp_path):
+    node = migrated.cluster.followers()[0]
+    code, said = migrated.manage(node, "litefs_backup", check=False)
+    assert code == 1
+    assert "there is no backup" in said
+    (tmp_path / "backup").mkdir()
+    url = f"file://{tmp_path}/backup"
+    set_targets(migrated.cluster, [{"url": url}])
+    connection = node.connect(migrated.database)
+    try:
+        before = migrated.manage(node, "litefs_backup").split("newest state: ")[1].split(",")[0]
+        script = (
+            "from django.contrib.auth.models import User; from django.test import Client\n"
+            "client = Client(); client.force_login(User.objects.create_superuser('late'))\n"
+            "print(client.get('/admin/litefs_django/cluster/').content.decode())\n"
+        )
+        assert f"<td>{url}</td>" in migrated.manage(node, "shell", "-c", script)
+        users = "SELECT username FROM auth_user"
+        said = migrated.manage(node, "litefs_restore", "--at", before, "--noinput")
+        assert connection.execute(users).fetchall() == []
+        migrated.manage(node, "litefs_restore", "--position", said.split()[-1], "--noinput")
+        assert connection.execute(users).fetchall() == [("late",)]
+        early = ["--at", "2020-01-01", "--file", str(tmp_path / "early.db")]
+        code, said = migrated.manage(node, "litefs_restore", *early, check=False)
+        assert code == 1
+        assert "begins at" in said
+    finally:
+        connection.close()
+        set_targets(migrated.cluster, None)
 
 
 def test_check_of_a_deployment(migrated):
