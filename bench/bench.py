@@ -30,6 +30,7 @@ from resources import amplification, resources
 from small import bulk, fifty, lag, parallel, reads, writes
 from table import markdown
 
+from backup import backup
 from harness import ROOT, Hung
 from harness.programs import fastest_build
 from litefs import litefs
@@ -40,7 +41,7 @@ PARTS = {
     part.__name__: part
     for part in (
         resources, writes, reads, bulk, parallel, fifty, lag, counts, switchover, failover,
-        restarts, amplification, five, large, joining, twenty, litefs,
+        restarts, amplification, backup, five, large, joining, twenty, litefs,
     )
 }  # fmt: skip
 

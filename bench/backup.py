@@ -1,0 +1,112 @@
+"""The backup: what it costs writers, how many requests it makes, and how fast it is restored."""
+
+import os
+import shutil
+import time
+from collections import Counter
+from pathlib import Path
+
+from common import DB, Bench, Skipped, work
+from table import Reach
+
+from harness import Node, run
+from harness.backups import Target, backing_up
+from harness.s3 import Relay, Seaweedfs, find_seaweedfs
+
+# Long enough for any of it on a slow disk.
+LONG = 900
+
+
+def backup(bench: Bench) -> None:
+    size = 200e6 if bench.options.quick else 1e9
+    bench.needs(8 * size)
+    cost_to_writers(bench)
+    program = find_seaweedfs()
+    if program is None:
+        raise Skipped("restores: there is no weed on PATH, and micromamba does not bring it")
+    (bench.folder / "s3").mkdir()
+    s3 = Seaweedfs(program, bench.folder / "s3")
+    try:
+        requests(bench, s3.start())
+        restores(bench, s3, size)
+    finally:
+        s3.kill()
+        shutil.rmtree(s3.folder)
+        bench.put_away()
+
+
+def back_up(bench: Bench, node: Node) -> None:
+    run(bench.options.program, "backup", "now", "--config", node.config, deadline=LONG)
+
+
+def cost_to_writers(bench: Bench) -> None:
+    cluster, target = bench.cluster, Target.in_folder(bench.folder / "small")
+    writes = ("writes", cluster.leader().db(DB), bench.options.seconds, "FULL")
+    without, with_backup = [], []
+    for _ in range(2 * bench.options.runs):
+        without.append(work(*writes))
+        with backing_up(cluster.nodes, target):
+            back_up(bench, cluster.leader())
+            with_backup.append(work(*writes))
+    what = "small transactions with a backup to a folder"
+    bench.note(what, "/s", with_backup, without, Reach(ratio=0.95), "without")
+
+
+def requests(bench: Bench, s3: Seaweedfs) -> None:
+    leader, seconds = bench.cluster.leader(), 20 * bench.options.seconds
+    with Relay(s3.ports["s3"]) as relay:
+        with backing_up(bench.cluster.nodes, s3.target("backups/small", relay.server_port)):
+            back_up(bench, leader)
+            relay.requests.clear()
+            work("writes", leader.db(DB), seconds, "FULL")
+            kinds = Counter(
+                "LIST" if "list-type" in path else kind for kind, path in relay.requests
+            )
+        relay.shutdown()
+    for kind, count in kinds.items():
+        bench.note(f"{kind} requests for a busy database", "/day", [count * 86_400 / seconds])
+
+
+def restores(bench: Bench, s3: Seaweedfs, size: float) -> None:
+    """Beside a plain copy of the same file from the same target; both end with a sync."""
+    node = bench.fresh_cluster(nodes=1).nodes[0]
+    work("fill", node.db(DB), size, 100e6, deadline=LONG)
+    folder, bucket = Target.in_folder(bench.folder / "large"), s3.target("backups/large")
+    with backing_up([node], folder, bucket):
+        back_up(bench, node)
+    bench.put_away()
+    (whole,) = folder.folder.glob("*/*/ltx/9/*")
+    line = s3.shell(f"fs.ls /buckets/backups/large/{DB}").strip("> \n").split()[-1]
+    url = (
+        f"http://127.0.0.1:{s3.ports['filer']}/buckets/backups/large/{DB}/{line}/0009/{whole.name}"
+    )
+    file = bench.folder / "restored.db"
+    for name, target, copy in (
+        ("a folder", folder, ["cp", "--reflink=never", whole, file]),
+        ("S3", bucket, ["curl", "--fail", "--silent", "--noproxy", "*", "--output", file, url]),
+    ):
+        restore = [
+            bench.options.program,
+            "restore",
+            DB,
+            file,
+            "--from",
+            target.url,
+            *target.secrets,
+        ]
+        runs = [(speed(restore, file), speed(copy, file)) for _ in range(bench.options.runs)]
+        ours, plain = map(list, zip(*runs, strict=True))
+        what = f"{size / 1e9:g} GB restored from {name}"
+        bench.note(what, "MB/s", ours, plain, Reach(ratio=0.7), copy[0])
+    shutil.rmtree(folder.folder)
+
+
+def speed(command: list[str | Path], file: Path) -> float:
+    """MB a second at which a command writes this file."""
+    os.sync()
+    began = time.monotonic()
+    run(*command, deadline=LONG)
+    run("sync", file, deadline=LONG)
+    rate = file.stat().st_size / 1e6 / (time.monotonic() - began)
+    file.unlink()
+    return rate
