@@ -74,10 +74,11 @@ fn strike(world: &World, request: usize, fault: Fault) {
     world.storage.state.lock().fault = Some((request, fault));
 }
 
-/// Rules 25 and 28. It wakes up after a moment, or after its successor has removed all that it knew.
+/// Rules 25 and 28. It wakes up when its successor has only claimed the catalog, has written a little, or has
+/// removed all that it knew.
 #[test]
 fn a_leader_is_paused_at_every_request() {
-    for is_long in [false, true] {
+    for (writes, is_long) in [(false, false), (true, false), (true, true)] {
         at_every_request(|world, mut paused, request| {
             let next = Arc::new(Mutex::new(None));
             let (same, node, elected) = (Arc::clone(world), paused.node.clone(), Arc::clone(&next));
@@ -86,9 +87,12 @@ fn a_leader_is_paused_at_every_request() {
                 if is_long {
                     live(&same, &mut next);
                 }
-                same.write(&next, "a", 8);
-                same.write(&next, "b", 5);
-                assert!(same.round(&mut next).unwrap());
+                if writes {
+                    same.write(&next, "a", 8);
+                    same.write(&next, "b", 5);
+                    assert!(same.round(&mut next).unwrap());
+                }
+                same.claim(&mut next).unwrap();
                 *elected.lock() = Some(next);
             };
             strike(world, request, Fault::Pause(Box::new(meanwhile)));
@@ -97,6 +101,8 @@ fn a_leader_is_paused_at_every_request() {
                 let _ = world.round(&mut paused);
             }
             let mut next = next.lock().take().unwrap();
+            let (written, found) = (&next.tenure.as_ref().unwrap().catalog, world.backup().1);
+            assert_eq!(found.summary.claim, written.summary.claim);
             world.write(&next, "a", 8);
             assert!(world.round(&mut next).unwrap(), "the catalog is still the successor's");
             world.settle(&mut next);

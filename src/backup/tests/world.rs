@@ -120,20 +120,26 @@ impl World {
         done
     }
 
-    fn steps(&self, leader: &mut Leader) -> Result<bool, BackupError> {
+    /// Does nothing if the leader has the catalog already.
+    pub fn claim(&self, leader: &mut Leader) -> Result<(), BackupError> {
         let route = Route {
             cluster: Arc::new(leader.node.clone()),
             scratch: self.scratch.path().into(),
             target: Target::of(self.storage.clone()),
         };
         if leader.tenure.is_none() {
-            leader.tenure = Some(Tenure::begin(route.clone(), leader.rights)?);
+            leader.tenure = Some(Tenure::begin(route, leader.rights)?);
         }
+        Ok(())
+    }
+
+    fn steps(&self, leader: &mut Leader) -> Result<bool, BackupError> {
+        self.claim(leader)?;
         let tenure = leader.tenure.as_mut().unwrap();
         leader.rights = Rights { takes_over: false, lineage: Some(tenure.catalog.summary.lineage) };
         tenure.plan(&BackupSettings::default())?;
         while let Some(mut job) = tenure.next_job() {
-            let outcome = job.run(&route);
+            let outcome = job.run(&tenure.route);
             tenure.finish(job, outcome);
         }
         Ok(tenure.commit()?.0 == leader.node.index())
