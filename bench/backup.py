@@ -76,7 +76,8 @@ def restores(bench: Bench, s3: Seaweedfs, size: float) -> None:
         back_up(bench, node)
     bench.put_away()
     (whole,) = folder.folder.glob("*/*/ltx/9/*")
-    line = s3.shell(f"fs.ls /buckets/backups/large/{DB}").strip("> \n").split()[-1]
+    listed = [bench.options.program, "backup", "list", "--from", bucket.url, *bucket.secrets]
+    line = run(*listed).stdout.partition(f"/{DB}/")[2].partition("?")[0]
     url = (
         f"http://127.0.0.1:{s3.ports['filer']}/buckets/backups/large/{DB}/{line}/0009/{whole.name}"
     )

@@ -2,8 +2,11 @@
 
 use std::fs::{File, TryLockError};
 use std::io;
+use std::num::NonZeroU64;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
+
+use rustix::fs::{Advice, fadvise};
 
 use crate::core::Checksum;
 use crate::ltx::{lock_page, page_checksum};
@@ -60,6 +63,11 @@ impl Partial {
 
     pub fn flush(&mut self) -> io::Result<()> {
         self.file.write_all_at(&self.run, self.run_offset)?;
+        if self.run.len() >= RUN_BYTES_MAX {
+            // Linux begins to write these pages now (`generic_fadvise`, mm/fadvise.c), so the last sync has little left.
+            let len = NonZeroU64::new(self.run.len() as u64);
+            let _ = fadvise(&self.file, self.run_offset, len, Advice::DontNeed);
+        }
         self.run.clear();
         Ok(())
     }
