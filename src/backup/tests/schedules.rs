@@ -200,6 +200,16 @@ fn the_original_takes_the_backup_back_from_a_clone() {
     world.settle(&mut original);
 }
 
+#[test]
+fn a_cluster_still_knows_its_backup_after_hours_of_failed_claims() {
+    let (world, first) = begin(8);
+    let mut leader = world.successor(&first.node);
+    world.storage.state.lock().is_full = true;
+    assert!((0..300).all(|_| world.claim(&mut leader).is_err()));
+    world.storage.state.lock().is_full = false;
+    world.settle(&mut leader);
+}
+
 /// Rule 27.
 #[test]
 fn times_are_those_of_the_majority() {

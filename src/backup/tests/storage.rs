@@ -30,6 +30,8 @@ pub struct State {
     pub requests: usize,
     pub sent_bytes: usize,
     pub is_away: bool,
+    /// No revision of the catalog can be created.
+    pub is_full: bool,
     /// With the number of the request that it strikes.
     pub fault: Option<(usize, Fault)>,
     late: Vec<Change>,
@@ -113,6 +115,9 @@ impl Storage for Memory {
     }
 
     fn create(&self, name: &str, bytes: &[u8]) -> Result<bool, BackupError> {
+        if self.state.lock().is_full {
+            return Err(failure());
+        }
         let (name, bytes) = (name.to_owned(), bytes.to_vec());
         self.request(|files| !files.contains_key(&name) && files.insert(name, bytes).is_none())
     }

@@ -128,7 +128,7 @@ impl World {
             target: Target::of(self.storage.clone()),
         };
         if leader.tenure.is_none() {
-            leader.tenure = Some(Tenure::begin(route, leader.rights)?);
+            leader.tenure = Some(Tenure::begin(route, &mut leader.rights)?);
         }
         Ok(())
     }
@@ -136,7 +136,6 @@ impl World {
     fn steps(&self, leader: &mut Leader) -> Result<bool, BackupError> {
         self.claim(leader)?;
         let tenure = leader.tenure.as_mut().unwrap();
-        leader.rights = Rights { takes_over: false, lineage: Some(tenure.catalog.summary.lineage) };
         tenure.plan(&BackupSettings::default())?;
         while let Some(mut job) = tenure.next_job() {
             let outcome = job.run(&tenure.route);

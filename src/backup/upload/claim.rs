@@ -7,6 +7,7 @@
 //! the original finds itself displaced while it still leads, and takes the catalog back for good.
 
 use super::file::Route;
+use crate::backup::claims::Claim;
 use crate::backup::clock::SKEW_MAX_MS;
 use crate::backup::cluster::Committed;
 use crate::backup::error::BackupError;
@@ -20,17 +21,19 @@ use crate::ltx::Header;
 const LINES_PER_THREAD_MIN: usize = 16;
 const THREADS_MAX: usize = 16;
 
-/// Why a leader may take a catalog that somebody else has claimed.
+/// What a leader brings to its next try to claim a catalog.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Rights {
-    /// An operator says so.
+    /// An operator allows it to take the catalog from another cluster.
     pub takes_over: bool,
     /// This leader had the catalog of this lineage earlier in its term.
     pub lineage: Option<u64>,
+    /// The claim of a try that failed. With a new one for each, the nodes would soon forget that of the catalog.
+    pub unused: Option<Claim>,
 }
 
 /// Changes nothing in the target unless the claim is allowed.
-pub fn claim(route: &Route, rights: Rights) -> Result<Catalog, BackupError> {
+pub fn claim(route: &Route, rights: &mut Rights) -> Result<Catalog, BackupError> {
     let Route { cluster, target, .. } = route;
     let (mut catalog, is_new) = match Catalog::read(target) {
         Err(BackupError::NoCatalog { .. }) => (Catalog::default(), true),
@@ -58,9 +61,11 @@ pub fn claim(route: &Route, rights: Rights) -> Result<Catalog, BackupError> {
         }
     }
     catalog.summary.cluster = cluster.name();
-    catalog.summary.claim = cluster.new_claim()?;
+    catalog.summary.claim = rights.unused.map_or_else(|| cluster.new_claim(), Ok)?;
+    rights.unused = Some(catalog.summary.claim);
     catalog.summary.index = committed.index;
     catalog.write(target)?;
+    *rights = Rights { lineage: Some(catalog.summary.lineage), ..Rights::default() };
     if takes_back {
         tracing::error!(
             url = target.place(""),

@@ -72,7 +72,7 @@ pub struct Tenure {
 }
 
 impl Tenure {
-    pub fn begin(route: Route, rights: Rights) -> Result<Self, BackupError> {
+    pub fn begin(route: Route, rights: &mut Rights) -> Result<Self, BackupError> {
         let catalog = claim(&route, rights)?;
         Ok(Self {
             lines: BTreeMap::new(),

@@ -247,17 +247,15 @@ impl Worker {
     }
 
     fn claim(&mut self) -> Result<Tenure, BackupError> {
-        let rights = self.rights;
-        self.rights.takes_over = false;
-        self.is_forked &= !rights.takes_over;
+        self.is_forked &= !self.rights.takes_over;
         if self.is_forked {
             return Err(BackupError::Fork { place: self.target.url.clone() });
         }
         let (cluster, scratch) = (Arc::clone(&self.cluster), self.scratch.clone());
-        let tenure =
-            Tenure::begin(Route { cluster, scratch, target: Target::open(&self.target)? }, rights)?;
-        self.rights.lineage = Some(tenure.catalog.summary.lineage);
-        Ok(tenure)
+        Tenure::begin(
+            Route { cluster, scratch, target: Target::open(&self.target)? },
+            &mut self.rights,
+        )
     }
 
     /// The round ends when no job is left.
