@@ -3,7 +3,7 @@
 use super::output::{json, print};
 use super::target::Target;
 use super::{Failure, block_on, views, watch};
-use crate::core::engine::Status;
+use crate::core::engine::{DatabaseStatus, Status};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -26,6 +26,12 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 }
 
 pub async fn look(args: &Args) -> Result<String, Failure> {
-    let status: Status = args.target.client().await?.get("/cluster").await?;
-    if args.json { json(&status) } else { Ok(views::cluster(&status)) }
+    let client = args.target.client().await?;
+    let status: Status = client.get("/cluster").await?;
+    if args.json {
+        return json(&status);
+    }
+    // A node that cannot list its databases still has a status.
+    let databases: Vec<DatabaseStatus> = client.get("/databases").await.unwrap_or_default();
+    Ok(views::cluster(&status) + &views::long_holds(&databases))
 }

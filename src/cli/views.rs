@@ -107,12 +107,18 @@ pub fn databases(databases: &[DatabaseStatus]) -> String {
     table(["NAME", "POSITION", ">SIZE", "JOURNAL", ">WAL", "WRITER", ">WAITING"], &rows)
 }
 
-/// The node that has the write lock, and the program that has held it for long.
-fn writer(database: &DatabaseStatus) -> Option<String> {
-    let Some(writer) = database.writer.as_ref().filter(|writer| writer.held_ms > LONG_HOLD_MS)
-    else {
-        return database.write_lock.clone();
+/// A paragraph with a line for each database whose write lock a program has held for long.
+pub fn long_holds(databases: &[DatabaseStatus]) -> String {
+    let line = |database: &DatabaseStatus| {
+        Some(format!("{} is locked by {}\n", database.name, long_holder(database)?))
     };
+    let lines: String = databases.iter().filter_map(line).collect();
+    if lines.is_empty() { lines } else { format!("\n{lines}") }
+}
+
+/// The program that has held the write lock for long, and its node.
+fn long_holder(database: &DatabaseStatus) -> Option<String> {
+    let writer = database.writer.as_ref().filter(|writer| writer.held_ms > LONG_HOLD_MS)?;
     let program = writer.program.as_deref().unwrap_or("a program");
     let pid = writer.pid.map(|pid| format!(" {pid}")).unwrap_or_default();
     Some(format!("{}: {program}{pid}, for {} s", writer.node, writer.held_ms / 1000))
@@ -151,7 +157,7 @@ fn row(database: &DatabaseStatus) -> [String; 7] {
         size(u64::from(database.pages) * u64::from(database.page_size)),
         journal.to_owned(),
         size(database.wal_bytes),
-        or_dash(writer(database)),
+        or_dash(long_holder(database).or_else(|| database.write_lock.clone())),
         database.waiting.to_string(),
     ]
 }

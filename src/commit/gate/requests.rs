@@ -42,7 +42,7 @@ impl Gate {
         }
         match self.locks.try_lock(request) {
             Ok(()) => step.answer(id, Answer::Granted),
-            Err(LockOwner::App(_)) if self.locks.exclusive_user().is_some() => {
+            Err(LockOwner::App(_)) if self.hold.is_some_and(|hold| self.writes_alone(&hold)) => {
                 step.answer(id, Answer::Taken);
             }
             Err(LockOwner::App(_)) => step.answer(id, Answer::Busy),
