@@ -15,6 +15,9 @@ use crate::mount::nodes::inodes::{GENERATION, Inode};
 use crate::mount::nodes::names::{Name, Part};
 use crate::mount::nodes::tree::Known;
 
+/// How the names of SQLite's temporary files begin. It creates them with `O_EXCL`, and databases without.
+const TEMPORARY: &str = "etilqs_";
+
 /// A file to be created, as an application names it.
 struct Created {
     known: Arc<Known>,
@@ -190,6 +193,12 @@ impl Shared {
         let known = match self.tree.find(&base) {
             Some(_) if part == Part::Database && exclusive => return Err(Errno::EEXIST),
             Some(known) => known,
+            None if exclusive && base.as_str().starts_with(TEMPORARY) => {
+                let why = "the mount takes no temporary files of SQLite; set SQLITE_TMPDIR, or PRAGMA \
+                           temp_store_directory, to another folder";
+                self.refusals.log("create a temporary file", &name, &why);
+                return Err(Errno::EPERM);
+            }
             None if part == Part::Database => {
                 let created = self.tree.databases.create(&base);
                 self.tree.know(created.map_err(|e| Errno::from_i32(e.0))?)
