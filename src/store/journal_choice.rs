@@ -18,6 +18,9 @@ const VERSIONS: u64 = 18;
 const CHANGE_COUNTER: u64 = 24;
 const VALID_FOR: u64 = 92;
 
+/// Multiples of it lie far apart: 2^32 divided by the golden ratio.
+const SCATTER: u32 = 0x9e37_79b9;
+
 impl Database {
     /// Whether programs of this node use a rollback journal, though the file says WAL.
     pub fn is_wal_left(&self) -> bool {
@@ -73,19 +76,21 @@ impl Database {
     ///
     /// They keep their page cache as long as the change counter stays the same (`sqlite3PagerSharedLock`). In the file
     /// it moves only with transactions that write the first page, and those of other nodes need not. So they see the
-    /// number of transactions instead.
+    /// number of transactions instead. That count begins far from the counter of the file, which the program remembers
+    /// that left WAL mode.
     ///
     /// # Errors
     /// The file cannot be read.
     pub fn show_header(&self, offset: u64, bytes: &mut [u8]) -> Result<(), StoreError> {
-        if !self.is_wal_left() || offset >= header::SIZE as u64 || self.has_overlay() {
+        if !self.is_wal_left() || offset >= header::SIZE as u64 {
             return Ok(());
         }
         let mut head = [0; header::SIZE];
         if self.read_database(0, &mut head)? < head.len() {
             return Ok(());
         }
-        let counter = (self.position().txid.0 as u32).to_be_bytes();
+        let start = (self.incarnation().unwrap_or_default().0 as u32).wrapping_mul(SCATTER);
+        let counter = start.wrapping_add(self.position().txid.0 as u32).to_be_bytes();
         let mut show = |at: u64, value: &[u8]| {
             for (at, byte) in (at..).zip(value) {
                 let place = at.checked_sub(offset).and_then(|at| bytes.get_mut(at as usize));
