@@ -57,7 +57,7 @@ pub enum JournalEvent {
 }
 
 /// What was written to the database when its journal ended.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct JournalCommit {
     /// Bytes.
     pub page_size: u32,
@@ -120,6 +120,13 @@ impl JournalCapture {
             journal_page_size: JournalHeader::parse(&head).map(|header| header.page_size),
             committed: false,
         }
+    }
+
+    /// The writes of a transaction that failed are still in the overlay. Its journal does not undo all of them: SQLite
+    /// keeps no copy of a page that it took from the free list.
+    pub fn take_writes_of(&mut self, failed: &mut Self) {
+        self.dirty = std::mem::take(&mut failed.dirty);
+        self.truncated_to = failed.truncated_to;
     }
 
     /// Whether the journal could be played back.
@@ -205,6 +212,9 @@ impl JournalCapture {
     }
 
     fn journal_ends(&mut self) -> JournalEvent {
+        if self.committed {
+            return JournalEvent::Empty;
+        }
         let before = self.shape.page_size;
         let page_size = written_page_size(self.size_bytes).or(before);
         // A rollback in an empty database may have written no page 1.
@@ -229,8 +239,6 @@ impl JournalCapture {
         let is_resized = before.is_some_and(|before| before != page_size);
         let truncated_from =
             if is_resized { Some(1) } else { self.truncated_to.and_then(|len| page_of(len).ok()) };
-        self.dirty.clear();
-        self.truncated_to = None;
         self.committed = true;
         JournalEvent::CommitPoint(JournalCommit {
             page_size,

@@ -40,11 +40,12 @@ impl WalCapture {
         let behind = |at: u64| at.saturating_sub(HEADER_SIZE as u64) / frame_size(page_size);
         for number in behind(view.start()) + 1..=behind(view.end()) {
             let Ok(number) = u32::try_from(number) else { return Ok(None) };
-            if number <= base.frame || number - base.frame > self.begun {
+            if number <= base.frame || (number - base.frame > self.begun && !self.is_alone) {
                 continue;
             }
             let Some(header) = header_of(view, page_size, number)? else { continue };
-            if header.commit == 0 || header.page == 0 || !has_no_salts(&header) {
+            let counts = has_no_salts(&header) || (self.is_alone && header.salts == base.salts);
+            if header.commit == 0 || header.page == 0 || !counts {
                 continue;
             }
             let mut pages = Vec::with_capacity((number - base.frame) as usize);

@@ -66,6 +66,8 @@ pub struct WalCapture {
     pub(super) committed: Option<CommitFrame>,
     /// How many frames after `base` were begun in this hold, without a gap.
     pub(super) begun: u32,
+    /// See [`Self::writer_is_alone`].
+    pub(super) is_alone: bool,
     /// Of the WAL as it was at the beginning.
     page_size: Option<u32>,
     /// For one page.
@@ -82,8 +84,15 @@ impl WalCapture {
             chain: Vec::new(),
             committed: None,
             begun: 0,
+            is_alone: false,
             body: Vec::new(),
         }
+    }
+
+    /// The writer has the database to itself. No lock announces its transactions, and only its own memory has the
+    /// checksum that they continue. So each commit frame that it completes counts, whatever its checksum is.
+    pub fn writer_is_alone(&mut self) {
+        self.is_alone = true;
     }
 
     /// Where the WAL ends, committed frames and their padding only. `None`: nowhere yet.
@@ -296,7 +305,11 @@ impl WalCapture {
     ) -> Result<WalEvent, CaptureError> {
         while touches_next(view, &tip) {
             let offset = end_of(&tip);
-            let followed = if committed.spilled_from.is_some() {
+            if self.is_alone && view.end() < offset + frame_size(tip.page_size) {
+                // The rest of the frame is still that of an older one.
+                return Ok(WalEvent::Pass);
+            }
+            let followed = if self.is_alone || committed.spilled_from.is_some() {
                 self.whole_frame(view, &tip)?
             } else {
                 self.follow(view, &tip)?
@@ -312,6 +325,9 @@ impl WalCapture {
             }
             tip = next;
             self.base = Some(tip);
+        }
+        if self.is_alone && view.start() > end_of(&tip) {
+            return Err(CaptureError::SecondTransaction { offset: view.start() });
         }
         Ok(WalEvent::Repeat)
     }

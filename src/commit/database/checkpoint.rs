@@ -96,7 +96,7 @@ impl Database {
                 later.answer(reply, Err(Errno(libc::EAGAIN)));
             }
         } else if let Some(request) = state.requests.find(id) {
-            state.app_marked = false;
+            state.marked_at = None;
             self.step_in(&mut state, Event::Checkpointed { id, request }, &mut later);
         }
         drop(state);

@@ -8,9 +8,10 @@ use std::sync::Arc;
 use super::state::{Database, State};
 use super::writing::{Follow, JournalFollow, Writing};
 use crate::capture::{DatabaseShape, JournalCapture, JournalCommit, WalCapture};
-use crate::commit::door::{Errno, FileKind, Owner, Reply};
+use crate::commit::door::{Errno, FileKind, LockRequest, Owner, Reply};
 use crate::commit::gate::Phase;
-use crate::core::ports::LockFile;
+use crate::core::ports::{ByteRange, LockFile, LockKind};
+use crate::sqlite::locks;
 use crate::store::StoreError;
 
 impl Database {
@@ -40,12 +41,12 @@ impl Database {
         );
         let writing = state.writing.take();
         let has_own_index = turned || writing.as_ref().is_some_and(|before| before.has_own_index);
-        let writes_as = writing.and_then(|before| before.writes_as);
+        let (writes_as, inherited) =
+            writing.map(|before| (before.writes_as, before.inherited)).unwrap_or_default();
         let next = Writing::new(self.store.head(), follow);
-        state.writing = Some(Writing { writes_as, has_own_index, is_next: true, ..next });
-        // Rule 10: no lock announces its next checkpoint.
-        state.app_marked = false;
-        // Nor its next transaction: without this note, the next daemon would take it for the one that is committed.
+        state.writing =
+            Some(Writing { writes_as, has_own_index, is_next: true, inherited, ..next });
+        // No lock announces it. Without this note, the next daemon would take it for the one that is committed.
         self.keep_users(state, false);
     }
 
@@ -64,7 +65,16 @@ impl Database {
             self.follow(hold.file)
         };
         match follow {
-            Ok(follow) => self.follow_next(state, follow),
+            Ok(mut follow) => {
+                let failed =
+                    state.writing.as_mut().filter(|_| has_journal).map(|last| &mut last.follow);
+                if let (Follow::Journal(next), Some(Follow::Journal(failed))) =
+                    (&mut follow, failed)
+                {
+                    next.capture.take_writes_of(&mut failed.capture);
+                }
+                self.follow_next(state, follow);
+            }
             Err(_) => state.gate.doom_writer(),
         }
     }
@@ -149,6 +159,30 @@ impl Database {
         });
     }
 
+    /// Takes [`State::unasked_write_lock`] before the first bytes of the journal.
+    pub(in crate::commit) fn lock_and_write_journal(
+        self: &Arc<Self>,
+        request: LockRequest,
+        header: Vec<u8>,
+        reply: Reply<u32>,
+    ) {
+        let database = Arc::clone(self);
+        let write = move |locked: Result<(), Errno>| {
+            if locked.is_ok() {
+                return database.journal_write(0, header, reply);
+            }
+            database.notices.refuse(
+                database.name.as_str(),
+                "leave WAL mode",
+                request.pid,
+                "the program has the database to itself, but did not get the cluster's write lock; open \
+                 the database again, and set journal_mode before locking_mode",
+            );
+            reply(Err(Errno(libc::EIO)));
+        };
+        self.lock_when_free(request, Box::new(write));
+    }
+
     fn goes_on_after_wal(self: &Arc<Self>, owner: Owner) -> Result<(), Errno> {
         let mut state = self.state.lock();
         if !state.gate.locks().is_exclusive_user(owner) {
@@ -159,5 +193,35 @@ impl Database {
         let writes = state.gate.hold.is_some_and(|hold| hold.application() == Some(owner));
         // It needs no more locks to go on with a journal.
         if writes { self.begin_next(&mut state, LockFile::Database) } else { Ok(()) }
+    }
+}
+
+impl State {
+    /// The write lock that an application needs, and will not ask for. It took the database to end the WAL, which concerns
+    /// this node alone, and keeps it by `locking_mode=EXCLUSIVE`.
+    pub(in crate::commit) fn unasked_write_lock(&self) -> Option<LockRequest> {
+        let (owner, pid) = self.gate.locks().exclusive_user()?;
+        if self.gate.hold.is_some() || self.reads_without_wal != Some(owner) {
+            return None;
+        }
+        let handle = self
+            .open
+            .iter()
+            .filter(|(_, open)| open.kind == FileKind::Database && open.lockers.contains(&owner))
+            .map(|(handle, _)| *handle)
+            .max()?;
+        let range = ByteRange { start: locks::RESERVED, end: locks::RESERVED };
+        let (file, kind) = (LockFile::Database, LockKind::Exclusive);
+        Some(LockRequest { handle, owner, pid, file, range, kind, wait: true })
+    }
+
+    /// A writer that locks the wal-index has none of its own.
+    pub(in crate::commit) fn note_shared_index(&mut self, request: LockRequest) {
+        if let Some(writing) = self.writing.as_mut().filter(|writing| writing.has_own_index)
+            && request.file == LockFile::Shm
+            && self.gate.locks().is_exclusive_user(request.owner)
+        {
+            writing.has_own_index = false;
+        }
     }
 }

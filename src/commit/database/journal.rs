@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::state::{Database, Later, State};
 use super::writing::{Follow, JournalAnswer, JournalEnd, Withheld, Writing};
-use crate::capture::{JournalCapture, JournalEvent};
+use crate::capture::{JournalCapture, JournalCommit, JournalEvent};
 use crate::commit::door::{Errno, FileKind, Reply};
 use crate::commit::gate::{Hold, Phase};
 use crate::core::ports::LockFile;
@@ -23,7 +23,13 @@ impl Database {
         match kind {
             FileKind::Database | FileKind::Shm => Ok(()),
             FileKind::Wal => {
-                self.use_wal_again(&mut self.state.lock());
+                let mut state = self.state.lock();
+                self.use_wal_again(&mut state);
+                let alone = state.gate.hold.filter(|hold| state.gate.writes_alone(hold));
+                if self.is_wal() && alone.is_some_and(|hold| hold.has_journal()) {
+                    // It turned the database to WAL, and keeps its lock.
+                    self.begin_next(&mut state, LockFile::Shm)?;
+                }
                 Ok(())
             }
             FileKind::Journal => {
@@ -39,7 +45,9 @@ impl Database {
                     );
                     return Err(Errno(libc::EACCES));
                 }
-                Self::journal_hold(&state)?;
+                if state.unasked_write_lock().is_none() {
+                    Self::journal_hold(&state)?;
+                }
                 self.store.journal(true).map(drop).map_err(|error| self.errno(&error))
             }
         }
@@ -62,6 +70,10 @@ impl Database {
         data: Vec<u8>,
         reply: Reply<u32>,
     ) {
+        let unasked = if offset == 0 { self.state.lock().unasked_write_lock() } else { None };
+        if let Some(request) = unasked {
+            return self.lock_and_write_journal(request, data, reply);
+        }
         let len = data.len() as u32;
         let end = JournalEnd::Zero { offset, data };
         let answer = JournalAnswer::Written(reply, len);
@@ -101,6 +113,16 @@ impl Database {
     ) {
         let mut later = Later::default();
         let mut state = self.state.lock();
+        let is_committing = state.gate.hold.is_some_and(|hold| hold.phase == Phase::Committing);
+        let inherited = state.writing.as_mut().and_then(|writing| writing.inherited.as_mut());
+        if let Some(inherited) = inherited.filter(|_| is_committing) {
+            // The daemon before this one had withheld it, and the kernel asks again. The log has the pages.
+            let commit = JournalCommit::default();
+            inherited.withheld = Some(Withheld::Journal { end, commit, answer });
+            self.finish_inherited(&mut state, &mut later);
+            drop(state);
+            return later.run(self);
+        }
         let hold = Self::journal_hold(&state).map(|hold| (hold.phase, hold.pid));
         let event = hold.and_then(|(phase, pid)| {
             if matches!(phase, Phase::Committed { .. }) {

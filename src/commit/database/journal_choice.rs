@@ -20,7 +20,11 @@ impl Database {
     ) -> Result<(), StoreError> {
         state.reads_without_wal = reader;
         self.store.rest_wal(reader.is_some());
-        self.mode_may_have_changed()
+        self.mode_may_have_changed()?;
+        // Rule 3: SQLite truncates a wal-index that nobody else has open.
+        state.gate.keep_wal(self.gate_mode());
+        self.keep_users(state, false);
+        Ok(())
     }
 
     /// A transaction with a rollback journal was committed. Its application still reads the file.

@@ -28,6 +28,7 @@ impl Database {
             later.answer(reply, Err(Errno(libc::EAGAIN)));
         } else {
             self.rest_wal_for_writer(&mut state, request);
+            state.note_shared_index(request);
             self.note_locker(&mut state, request);
             let id = state.requests.add(request, reply);
             self.step_in(&mut state, Event::Lock { id, request }, &mut later);
@@ -73,7 +74,7 @@ impl Database {
         let Some((request, reply)) = state.requests.take(id) else { return };
         let file = state.gate.hold.as_ref().map_or(request.file, |hold| hold.file);
         let has_own_index = state.gate.locks().has_own_index(request.owner);
-        let cut = if has_own_index { self.store.cut_wal_to_index() } else { Ok(()) };
+        let cut = if has_own_index { self.store.match_wal_to_index() } else { Ok(()) };
         let follow = cut.map_err(|error| self.errno(&error)).and_then(|()| self.follow(file));
         match follow {
             Ok(follow) => {

@@ -111,8 +111,8 @@ pub(in crate::commit) struct State {
     pub gone: bool,
     /// It is among [`Shared::unshown`].
     pub is_unshown: bool,
-    /// Rule 10, for the application that checkpoints: the log's mark covers what it copies.
-    pub app_marked: bool,
+    /// Rule 10, for the application that checkpoints: the log's mark was synced when the database was at this entry.
+    pub marked_at: Option<EntryId>,
     /// The application that reads the file without the WAL, though the file says WAL ([`super::journal_choice`]).
     pub reads_without_wal: Option<Owner>,
     /// The number by which the kernel knows the wal-index.
@@ -206,7 +206,7 @@ impl Database {
                 last_use: LastUse { at: Instant::now(), is_watched: false },
                 gone: false,
                 is_unshown: false,
-                app_marked: false,
+                marked_at: None,
                 reads_without_wal: None,
                 backing_id: None,
                 kept_users: Vec::new(),

@@ -50,10 +50,6 @@ impl Database {
         data: &[u8],
     ) -> Result<WalEvent, Errno> {
         let alone = state.gate.hold.filter(|hold| state.gate.writes_alone(hold));
-        if alone.is_some_and(|hold| hold.has_journal()) {
-            // It turned the database to WAL.
-            self.begin_next(state, LockFile::Shm)?;
-        }
         let Some(pid) = state.wal_writer(writer) else {
             self.notices.refuse(
                 self.name.as_str(),
@@ -81,6 +77,9 @@ impl Database {
         };
         let files = self.store.files().map_err(|error| self.errno(&error))?;
         let wal = Wal(files.wal());
+        if alone.is_some() {
+            capture.writer_is_alone();
+        }
         match capture.write(&wal, offset, data) {
             Err(CaptureError::SecondTransaction { .. }) if committed && alone.is_some() => {
                 self.begin_next(state, LockFile::Shm)?;
@@ -152,7 +151,7 @@ impl Database {
         let len = data.len() as u32;
         let mut state = self.state.lock();
         let result = if self.mode() == JournalMode::Wal {
-            if state.gate.locks().app_checkpoints() && !state.app_marked {
+            if state.gate.locks().app_checkpoints() && !self.is_marked(&state) {
                 drop(state);
                 return self.mark_and_write(handle, offset, data.to_vec(), reply);
             }
@@ -191,10 +190,7 @@ impl Database {
 
     /// What a checkpoint writes to the database (under byte 121) is no transaction.
     fn checkpoint_write(&self, state: &State, offset: u64, data: &[u8]) -> Result<(), Errno> {
-        if state.gate.locks().is_read_beside() {
-            // The daemon copies the database, or sends it to another node. Commits go on; the next checkpoint does it.
-            return Err(Errno(libc::EIO));
-        }
+        self.refuse_if_read_beside(state)?;
         if !state.gate.locks().app_checkpoints() {
             self.notices.refuse(
                 self.name.as_str(),
@@ -208,15 +204,34 @@ impl Database {
         self.write_bytes(FileKind::Database, offset, data)
     }
 
+    fn refuse_if_read_beside(&self, state: &State) -> Result<(), Errno> {
+        if !state.gate.locks().is_read_beside() {
+            return Ok(());
+        }
+        self.notices.refuse(
+            self.name.as_str(),
+            "checkpoint",
+            state.gate.hold.map_or(0, |hold| hold.pid),
+            "the daemon copies the database beside a program that has it to itself; commits go on, and \
+             the program's next checkpoint does the work",
+        );
+        Err(Errno(libc::EIO))
+    }
+
     /// SQLite sets the size when all of the WAL is in the database file (`walCheckpoint`).
     fn checkpoint_truncate(&self, state: &State, len: u64) -> Result<(), Errno> {
-        if state.gate.locks().is_read_beside() {
-            return Err(Errno(libc::EIO));
-        }
+        self.refuse_if_read_beside(state)?;
         self.set_len(FileKind::Database, len)?;
         let has_own_index = state.writing.as_ref().is_some_and(|writing| writing.has_own_index);
         let told = if has_own_index { self.store.all_is_copied() } else { Ok(()) };
         told.map_err(|error| self.errno(&error))
+    }
+
+    /// Rule 10: whether the log's mark covers what an application's checkpoint copies. No lock announces the checkpoints
+    /// of one that has the database to itself.
+    fn is_marked(&self, state: &State) -> bool {
+        let is_alone = state.gate.locks().exclusive_user().is_some();
+        state.marked_at.is_some_and(|entry| !is_alone || entry == self.store.applied())
     }
 
     /// The first page that an application's checkpoint writes. Rule 10: the log's mark is synced
@@ -229,9 +244,10 @@ impl Database {
         reply: Reply<u32>,
     ) {
         let database = Arc::clone(self);
+        let entry = self.store.applied();
         self.shared.runtime.spawn_blocking(move || match database.store.sync_mark() {
             Ok(()) => {
-                database.state.lock().app_marked = true;
+                database.state.lock().marked_at = Some(entry);
                 database.database_write(handle, offset, &data, reply);
             }
             Err(error) => reply(Err(database.errno(&error))),

@@ -196,7 +196,7 @@ impl Gate {
     // ---- WAL mode ------------------------------------------------------------------------------
 
     /// Takes the daemon's own locks of the WAL as soon as nobody's exclusive lock is in the way.
-    pub(super) fn keep_wal(&mut self, mode: Mode) {
+    pub fn keep_wal(&mut self, mode: Mode) {
         if mode == Mode::Wal && !self.keeps_wal {
             self.keeps_wal = self.locks.keep_wal();
         }

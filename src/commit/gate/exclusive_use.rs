@@ -40,10 +40,11 @@ impl Gate {
         if self.life == Life::Deleted || self.is_written() {
             return step.answer(id, Answer::Busy);
         }
+        let is_short = self.applying.is_some() || self.locks.is_checkpointed();
         match self.locks.use_exclusively(request) {
             Ok(()) => step.answer(id, Answer::Granted),
-            // What is being applied is over in a moment. Others that read, such as a backup, may take long.
-            Err(LockOwner::Daemon(_)) if self.applying.is_some() => self.wait(id, request, step),
+            // SQLite does not ask again. The daemon applies or checkpoints in a moment, but a backup may take long.
+            Err(LockOwner::Daemon(_)) if is_short => self.wait(id, request, step),
             Err(_) => step.answer(id, Answer::Busy),
         }
     }
@@ -72,10 +73,10 @@ impl Gate {
         let Some(hold) = &mut self.hold else { return };
         if let Phase::Committed { index } = hold.phase {
             self.visible = index;
+            // Rule 1: what it has cached is old if another node has committed.
+            hold.phase = if self.queue.is_empty() { Phase::Writing } else { Phase::Doomed };
         }
-        // Rule 1: what it has cached is old if another node has committed.
-        let phase = if self.queue.is_empty() { Phase::Writing } else { Phase::Doomed };
-        (hold.file, hold.phase) = (file, phase);
+        hold.file = file;
         if file == LockFile::Shm
             && let LockOwner::App(owner) = hold.owner
         {

@@ -239,13 +239,23 @@ fn nothing_is_applied_beneath_who_ends_the_wal() {
     assert!(gate.begin_to_apply(Mode::Wal, PAGE_SIZE).is_some());
 }
 
+/// No busy timeout covers `PRAGMA journal_mode=delete`.
+#[test]
+fn who_ends_the_wal_waits_for_the_daemons_checkpoint() {
+    let mut gate = opened(&[locks::DMS]);
+    let (slot, file, range) =
+        (9, LockFile::Shm, ByteRange { start: locks::CKPT, end: locks::CKPT });
+    assert!(gate.lock_for_daemon(slot, file, range, LockKind::Exclusive));
+    let request = whole(1, LockKind::Exclusive);
+    assert_eq!(answers(&gate.step(&at(Mode::Wal), Event::Lock { id: ID, request })), []);
+    let done = gate.step(&at(Mode::Wal), Event::DaemonUnlock { slot, file, range });
+    assert_eq!(answers(&done), [Answer::Granted]);
+}
+
 /// Rule 1, for who never lets go between his transactions.
 #[test]
 fn who_writes_alone_is_doomed_by_another_nodes_commit_between_two_transactions() {
-    let mut gate = opened(&[]);
-    let request = whole(1, LockKind::Exclusive);
-    gate.step(&at(Mode::Wal), Event::Lock { id: ID, request });
-    gate.step(&at(Mode::Wal), Event::Granted { ticket: TICKET, term: 1, index: 1 });
+    let mut gate = written_alone();
     gate.step(&at(Mode::Wal), Event::CommitPoint);
     gate.step(&at(Mode::Wal), Event::Refused);
     assert!(gate.hold.is_some_and(|hold| hold.phase == Phase::Writing), "it writes over it");
@@ -259,6 +269,24 @@ fn who_writes_alone_is_doomed_by_another_nodes_commit_between_two_transactions()
     gate.step(&at(Mode::Wal), queued(4));
     gate.next_transaction(LockFile::Shm);
     assert!(gate.hold.is_some_and(|hold| hold.phase == Phase::Doomed));
+}
+
+/// In WAL mode; the application 1 has the database to itself, to write.
+fn written_alone() -> Gate {
+    let mut gate = opened(&[]);
+    gate.step(&at(Mode::Wal), Event::Lock { id: ID, request: whole(1, LockKind::Exclusive) });
+    gate.step(&at(Mode::Wal), Event::Granted { ticket: TICKET, term: 1, index: 1 });
+    gate
+}
+
+/// Rule 20: the holder empties or ends its WAL meanwhile.
+#[test]
+fn no_transaction_follows_one_whose_outcome_is_open() {
+    let mut gate = written_alone();
+    gate.step(&at(Mode::Wal), Event::CommitPoint);
+    gate.step(&at(Mode::Wal), Event::OutcomeOpen);
+    gate.next_transaction(LockFile::Shm);
+    assert!(gate.hold.is_some_and(|hold| hold.phase == Phase::OutcomeOpen));
 }
 
 /// Newer versions of SQLite ask whether others have the wal-index open, before they ask for exclusive use.

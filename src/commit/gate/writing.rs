@@ -33,11 +33,8 @@ impl Gate {
     pub(super) fn not_committed(&mut self, phase: Phase, step: &mut Step<'_>) {
         // Who has the database to himself writes his next transaction over the refused one, without letting go. Only
         // another node's commit leaves him behind for good.
-        let goes_on = self.queue.is_empty()
-            && self.hold.is_some_and(|hold| {
-                let is_refused = hold.phase == Phase::Committing || !hold.has_journal();
-                is_refused && self.writes_alone(&hold)
-            });
+        let goes_on =
+            self.queue.is_empty() && self.hold.is_some_and(|hold| self.writes_alone(&hold));
         if let Some(hold) = &mut self.hold {
             hold.phase = if goes_on { Phase::Writing } else { phase };
             self.end_if_orphaned(step);

@@ -3,21 +3,51 @@
 //! With the mode set before its first access, SQLite neither opens the wal-index nor looks at it again: it reads the
 //! WAL file once, and keeps an index in memory. The daemon keeps the shared one for it.
 
+use std::os::unix::fs::FileExt;
+
 use super::wal_restart::next_salts;
-use crate::sqlite::wal::frame_offset;
-use crate::sqlite::{WalTip, wal_index};
+use crate::sqlite::wal::{FRAME_HEADER_SIZE, HEADER_SIZE, WalHeader, frame_offset};
+use crate::sqlite::{FrameHeader, IndexHeader, WalTip, wal_index};
 use crate::store::database::Database;
 use crate::store::error::StoreError;
 
 impl Database {
-    /// The application will read the WAL file to its end. Nothing is there but what the wal-index has.
+    /// The application will read the WAL file to its end. It finds what the wal-index has, no more and no less.
     ///
     /// # Errors
     /// The disk's.
-    pub fn cut_wal_to_index(&self) -> Result<(), StoreError> {
+    pub fn match_wal_to_index(&self) -> Result<(), StoreError> {
         let tip = self.wal_tip()?;
+        if let Some(tip) = tip {
+            self.mend_checksums(tip)?;
+        }
         let end = tip.map_or(0, |tip| frame_offset(tip.page_size, tip.frame + 1));
         self.files()?.wal.set_len(end).map_err(|e| self.io("truncating", "wal", e))
+    }
+
+    /// SQLite stops at the first frame with a wrong checksum. A writer that outgrew its cache leaves committed frames
+    /// without one, if it is killed or of an older version.
+    fn mend_checksums(&self, last: WalTip) -> Result<(), StoreError> {
+        let wal = &self.files()?.wal;
+        let failed = |e| self.io("mending checksums", "wal", e);
+        let mut start = [0; HEADER_SIZE];
+        wal.read_exact_at(&mut start, 0).map_err(failed)?;
+        let mut tip = WalHeader::parse(&start).map_err(|e| self.invalid(e.to_string()))?.tip();
+        let (mut head, mut page) = ([0; FRAME_HEADER_SIZE], vec![0; last.page_size as usize]);
+        for frame in 1..=last.frame {
+            let at = frame_offset(last.page_size, frame);
+            wal.read_exact_at(&mut head, at).map_err(failed)?;
+            wal.read_exact_at(&mut page, at + FRAME_HEADER_SIZE as u64).map_err(failed)?;
+            let found = FrameHeader::parse(&head);
+            let Some((right, next)) = tip.append(found.page, found.commit, &page) else { break };
+            if right != found {
+                wal.write_all_at(&right.encode(), at).map_err(failed)?;
+            }
+            tip = next;
+        }
+        let view = self.view()?;
+        let live = IndexHeader { frame_checksum: tip.checksum, ..self.live_header(&view)? };
+        wal_index::write_header(&view, &live).map_err(|e| self.index(e))
     }
 
     /// The application has committed up to `tip`, or begun the WAL anew there: it does not tell the wal-index.
