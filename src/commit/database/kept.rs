@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use serde::{Deserialize, Serialize};
 
 use super::state::{Database, Opened, State};
-use crate::commit::door::Handle;
+use crate::commit::door::{Handle, Owner};
 use crate::commit::gate::{ClusterLock, FileLocks, Hold};
 use crate::core::{Position, TransactionId};
 use crate::store;
@@ -31,6 +31,21 @@ pub struct KeptUsers {
     pub cluster: ClusterLock,
     pub open: HashMap<Handle, Opened>,
     pub backing_id: Option<u32>,
+}
+
+/// How far a change of the journal mode is. It follows the users; earlier daemons neither write nor read it.
+#[derive(Default, Serialize, Deserialize)]
+pub struct ModeChange {
+    pub reads_without_wal: Option<Owner>,
+    pub leaves_wal: Option<bool>,
+}
+
+pub(super) fn read_users(bytes: &[u8]) -> postcard::Result<(KeptUsers, ModeChange)> {
+    if bytes.is_empty() {
+        return Ok(Default::default());
+    }
+    let (users, rest) = postcard::take_from_bytes(bytes)?;
+    Ok((users, postcard::from_bytes(rest).unwrap_or_default()))
 }
 
 /// A transaction that was proposed, and where it leads to.
@@ -61,7 +76,11 @@ impl Database {
                 open: &state.open,
                 backing_id: state.backing_id,
             };
-            users = match postcard::to_extend(&all, users) {
+            let change = ModeChange {
+                reads_without_wal: state.reads_without_wal,
+                leaves_wal: state.writing.as_ref().and_then(|writing| writing.leaves_wal),
+            };
+            users = match postcard::to_extend(&(all, change), users) {
                 Ok(users) => users,
                 Err(error) => {
                     return tracing::error!(database = %self.name, %error, "its users were not kept");

@@ -13,14 +13,14 @@ use std::time::Duration;
 
 use super::bytes::Wal;
 use super::committing::withheld_failed;
-use super::kept::{KeptUsers, Proposal};
+use super::kept::{Proposal, read_users};
 use super::state::{Database, Later, State};
-use super::writing::{Follow, InheritedProposal, JournalFollow, Withheld, Writing};
+use super::writing::{Follow, InheritedProposal, JournalEnd, JournalFollow, Withheld, Writing};
 use crate::capture::WalCapture;
 use crate::cluster::{Refusal, Verdict};
 use crate::commit::consensus::propose;
 use crate::commit::door::Errno;
-use crate::commit::gate::{Event, Hold, Phase};
+use crate::commit::gate::{Event, Hold, Phase, Queued};
 use crate::core::{Position, TransactionId};
 use crate::store::{Inherited, StoreError};
 
@@ -31,14 +31,13 @@ impl Database {
     /// What the last daemon left cannot be read.
     pub(in crate::commit) fn go_on(self: &Arc<Self>, left: &Inherited) -> Result<(), StoreError> {
         let unreadable = |reason: String| StoreError::Invalid { name: self.name.clone(), reason };
-        let users: KeptUsers = if left.users.is_empty() {
-            KeptUsers::default()
-        } else {
-            postcard::from_bytes(&left.users).map_err(|error| unreadable(error.to_string()))?
-        };
+        let (users, change) =
+            read_users(&left.users).map_err(|error| unreadable(error.to_string()))?;
         let proposal = left.proposal.as_deref().and_then(|left| postcard::from_bytes(left).ok());
-        self.mode_may_have_changed()?;
         let mut state = self.state.lock();
+        state.reads_without_wal = change.reads_without_wal;
+        self.store.rest_wal(change.reads_without_wal.is_some());
+        self.mode_may_have_changed()?;
         let writes = users.hold.filter(|hold| hold.application().is_some());
         if writes.is_none() {
             // Whoever wrote has gone, or nobody did. What became of it is in the log.
@@ -47,10 +46,15 @@ impl Database {
             }
             self.store.publish_if_needed()?;
         }
+        let writer = writes.as_ref().and_then(Hold::application);
+        let is_alone = writer.is_some_and(|owner| users.locks.has_database_alone(owner));
         let (hold, id) = match writes {
             Some(hold) => {
                 let (head, applied) = (self.store.head(), self.store.applied().index);
+                // With exclusive use it keeps its hold between transactions, and has nothing to lose then.
+                let is_idle = hold.phase == Phase::Writing && is_alone && !self.journal_is_hot();
                 let (hold, id) = inherited_hold(hold, users.base, proposal, head, applied);
+                let hold = if is_idle { Hold { phase: Phase::Writing, ..hold } } else { hold };
                 (Some(hold), id)
             }
             None => (None, None),
@@ -65,12 +69,19 @@ impl Database {
             let follow = self.resume(hold).map_err(|error| unreadable(error.to_string()))?;
             let mut writing = Writing::new(self.store.head(), follow);
             writing.has_own_index = has_own_index;
+            writing.is_next = is_alone;
+            writing.leaves_wal = change.leaves_wal;
             writing.inherited = id.map(|_| InheritedProposal { verdict: None, withheld: None });
             state.writing = Some(writing);
         }
         state.open = users.open;
         state.backing_id = users.backing_id;
         state.gate.go_on(users.locks, hold, users.cluster, self.gate_mode());
+        if hold
+            .is_some_and(|hold| hold.has_journal() && matches!(hold.phase, Phase::Committed { .. }))
+        {
+            self.read_on_without_wal(&mut state)?;
+        }
         self.keep_users(&mut state, false);
         self.put_away_later(&mut state);
         drop(state);
@@ -178,7 +189,8 @@ impl Database {
         };
         let Some(withheld) = withheld else {
             // If it was accepted, it is applied as another node's.
-            return self.step_in(state, Event::Settled, later);
+            self.step_in(state, Event::Settled, later);
+            return self.follow_anew(state, true);
         };
         match verdict {
             Verdict::Accepted { index, .. } => self.finish_accepted(state, withheld, index, later),
@@ -191,6 +203,7 @@ impl Database {
             Verdict::Refused(_) => {
                 withheld_failed(withheld, Errno(libc::EIO), later);
                 self.step_in(state, Event::Refused, later);
+                self.follow_anew(state, true);
             }
         }
     }
@@ -211,17 +224,12 @@ impl Database {
             );
         };
         if let Withheld::Journal { end, answer, .. } = withheld {
-            let applied = self.open_payload(&queued.payload).and_then(|payload| {
-                self.store.apply_in_place(payload, queued.entry)?;
-                self.mode_may_have_changed()
-            });
-            if let Err(error) = applied {
-                self.stop_after_quorum("writing the pages", &error);
+            if let Some(leaves) = state.writing.as_ref().and_then(|writing| writing.leaves_wal) {
+                self.choose_journal(leaves);
             }
-            let ended = self.end_journal(&end);
-            later.reply(answer, ended);
-            let event = Event::Committed { incarnation: queued.incarnation, index };
-            return self.step_in(state, event, later);
+            return later.task(self, move |database| {
+                answer.give(database.finish_journal(&queued, &end));
+            });
         }
         match self.build(base, &withheld) {
             Ok(Some(built)) if built.new == queued.new => {
@@ -233,6 +241,21 @@ impl Database {
             _ => self
                 .stop_after_quorum("finishing a COMMIT of before the restart", &"its pages differ"),
         }
+    }
+
+    /// Takes the pages of a transaction with a rollback journal from the log. Rule 16: on no FUSE worker, and without the
+    /// mutex.
+    fn finish_journal(self: &Arc<Self>, queued: &Queued, end: &JournalEnd) -> Result<(), Errno> {
+        let applied = self.open_payload(&queued.payload).and_then(|payload| {
+            self.store.apply_in_place(payload, queued.entry)?;
+            self.read_on_without_wal(&mut self.state.lock())
+        });
+        if let Err(error) = applied {
+            self.stop_after_quorum("writing the pages", &error);
+        }
+        let ended = self.end_journal(end);
+        self.step(Event::Committed { incarnation: queued.incarnation, index: queued.entry.index });
+        ended
     }
 }
 
