@@ -12,6 +12,7 @@ use litefs_py::core::DatabaseName;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 
 use crate::checker::Fate;
+use crate::habits::Habits;
 use crate::kernel::{Kernel, Process};
 use crate::node::{Sim, Up};
 use crate::os::threads::{NODES, machine};
@@ -34,6 +35,7 @@ pub struct Work {
     /// [`crate::comings`]: recordings are repeated; a database is made and deleted.
     pub plays: bool,
     pub scratches: bool,
+    pub habits: Habits,
 }
 
 /// Set when nothing new is to be begun.
@@ -52,6 +54,8 @@ pub struct AppCounts {
     pub checkpoints: AtomicU64,
     pub rolled_back: AtomicU64,
     pub vacuums: AtomicU64,
+    pub mode_changes: AtomicU64,
+    pub exclusive_commits: AtomicU64,
     pub deletions: AtomicU64,
     /// Recordings repeated to their end.
     pub played: AtomicU64,
@@ -70,6 +74,8 @@ pub static COUNTS: AppCounts = AppCounts {
     checkpoints: AtomicU64::new(0),
     rolled_back: AtomicU64::new(0),
     vacuums: AtomicU64::new(0),
+    mode_changes: AtomicU64::new(0),
+    exclusive_commits: AtomicU64::new(0),
     deletions: AtomicU64::new(0),
     played: AtomicU64::new(0),
     taken_over: AtomicU64::new(0),
@@ -188,7 +194,10 @@ impl App {
                 Err(Failed::Busy) => add(&COUNTS.busy),
                 Err(Failed::Error) => add(&COUNTS.errors),
             }
-            threads::sleep(1_000_000 + chance().below(50_000_000));
+            // Nobody takes a database for himself, or leaves WAL mode, while a reader has it open.
+            let makes_room = self.sim.work.habits.has_any() && !self.writes;
+            let away = if makes_room { 3_000_000_000 } else { 50_000_000 };
+            threads::sleep(1_000_000 + chance().below(away));
         }
     }
 
@@ -213,6 +222,9 @@ impl App {
             | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let connection = Connection::open_with_flags_and_vfs(&file, flags, vfs::NAME)?;
         connection.busy_timeout(std::time::Duration::from_millis(500 + chance().below(2500)))?;
+        if self.writes && self.has_schema() {
+            self.sim.work.habits.before_first_access(&connection)?;
+        }
         let cache = if chance().one_in(3) { 5 } else { 200 };
         let checkpoint = if chance().one_in(3) { 20 } else { 1000 };
         let synchronous = self.sim.work.synchronous;
@@ -227,11 +239,15 @@ impl App {
         Ok(connection)
     }
 
+    fn has_schema(&self) -> bool {
+        self.sim.ledger.lock().unwrap().first.contains_key(&self.name)
+    }
+
     /// Makes the tables, once, and says how many transactions there were before the first row.
     fn begin_schema(&self, connection: &Connection) {
         let name = &self.name;
         let mut tries = 0;
-        while !is_quiet() && !self.sim.ledger.lock().unwrap().first.contains_key(name) {
+        while !is_quiet() && !self.has_schema() {
             let made = connection.execute_batch(
                 "begin immediate;
                  create table if not exists list(k integer primary key autoincrement, id int);
@@ -265,9 +281,11 @@ impl App {
     }
 
     fn use_connection(&self, connection: &Connection) {
-        let transactions = 1 + chance().below(30);
+        let habits = self.sim.work.habits;
+        let most = if habits.has_any() && !self.writes { 4 } else { 30 };
+        let transactions = 1 + chance().below(most);
         for _ in 0..transactions {
-            if is_quiet() || !self.sim.ledger.lock().unwrap().first.contains_key(&self.name) {
+            if is_quiet() || !self.has_schema() {
                 threads::sleep(20_000_000);
                 if is_quiet() {
                     return;
@@ -277,7 +295,9 @@ impl App {
             let began = machine().now;
             let done = if !self.writes || chance().one_in(5) {
                 self.read(connection)
-            } else if chance().one_in(25) {
+            } else if habits.has_any() && chance().one_in(4) {
+                habits.change(connection)
+            } else if chance().one_in(if habits.has_any() { 8 } else { 25 }) {
                 self.checkpoint(connection)
             } else if chance().one_in(60) {
                 add(&COUNTS.vacuums);
@@ -330,6 +350,7 @@ impl App {
         };
         match connection.execute_batch("commit") {
             Ok(()) => {
+                self.sim.work.habits.committed(connection);
                 let mut ledger = self.sim.ledger.lock().unwrap();
                 ledger.fate(name, id, Fate::Acknowledged);
                 ledger.sees(name, node, rows);

@@ -12,7 +12,7 @@
 //! some seeds have to fail then.
 //!
 //! Promises: no-lost-ack, one-history, invisible-until-committed, one-primary, caught-up,
-//! nothing-discarded, bounded-answer, readers-go-on, converges. Rules 1 to 20 ([`checker`] says what
+//! nothing-discarded, bounded-answer, readers-go-on, converges. Rules 1 to 22 ([`checker`] says what
 //! is looked at; docs/testing.md which broken builds it sees).
 #![allow(clippy::unwrap_used, clippy::cast_precision_loss)]
 // It stands in for the C library, whose numbers have C's types.
@@ -26,6 +26,7 @@ mod comings;
 mod driver;
 mod faults;
 mod grants;
+mod habits;
 mod kernel;
 mod net;
 mod node;

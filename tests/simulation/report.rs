@@ -47,6 +47,8 @@ pub fn print(
         ("reader_busy", COUNTS.reader_busy.load(Ordering::Relaxed)),
         ("rolled_back", COUNTS.rolled_back.load(Ordering::Relaxed)),
         ("vacuums", COUNTS.vacuums.load(Ordering::Relaxed)),
+        ("mode_changes", COUNTS.mode_changes.load(Ordering::Relaxed)),
+        ("exclusive_commits", COUNTS.exclusive_commits.load(Ordering::Relaxed)),
         ("deletions", COUNTS.deletions.load(Ordering::Relaxed)),
         ("recordings_played", COUNTS.played.load(Ordering::Relaxed)),
         ("taken_over", COUNTS.taken_over.load(Ordering::Relaxed)),

@@ -8,6 +8,7 @@ use litefs_py::raft::Compaction;
 
 use super::MILLI;
 use crate::app::Work;
+use crate::habits::Habits;
 use crate::node::Plan;
 use crate::os::Chance;
 
@@ -47,6 +48,7 @@ pub fn plan(seed: u64, chance: &mut Chance, base: &Path) -> (Plan, Work) {
         synchronous: chance.pick(&["off", "normal", "full"]).unwrap(),
         plays: rollback && chance.one_in(2),
         scratches: chance.one_in(3),
+        habits: Habits::of(seed),
     };
     (plan, work)
 }
