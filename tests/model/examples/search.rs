@@ -1,11 +1,19 @@
 //! A search within bounds of one's own: `cargo run --example search -- transactions=2 elections=1`.
 
+use model::application::Habit;
 use model::search::search;
 use model::world::{Bounds, Left};
 
 fn main() {
     let mut left = Left::default();
-    let mut bounds = Bounds { nodes: 3, writers: 2, tickets: 2, applies_at_once: false, left };
+    let mut bounds = Bounds {
+        nodes: 3,
+        writers: 2,
+        habits: [Habit::Wal; 3],
+        tickets: 2,
+        applies_at_once: false,
+        left,
+    };
     for argument in std::env::args().skip(1) {
         let (name, value) = argument.split_once('=').unwrap_or((&argument, "1"));
         let value: u8 = value.parse().unwrap_or(0);

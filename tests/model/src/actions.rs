@@ -2,22 +2,28 @@
 
 use stateright::{Model, Property};
 
+use crate::application::Habit;
 use crate::breaks::Break;
 use crate::cluster::Command;
 use crate::core::TransactionId;
-use crate::gate::Phase;
 use crate::gate::cluster_lock::ClusterLock;
+use crate::gate::{Mode, Phase};
 use crate::properties;
 use crate::world::{App, Bounds, Message, World, id_of};
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Action {
+    BeginRead(usize),
+    LastCheckpoint(usize),
+    RemoveWal(usize),
+    HideChanges(usize),
+    RemoveChanges(usize),
     AskToWrite(usize),
     LockWaitOver(usize),
     WishOver(usize),
     AskLeader(usize),
     ReservationOver(usize),
-    WalWrite(usize),
+    Commit(usize),
     Unlock(usize),
     Die(usize),
     Drive(usize, TransactionId),
@@ -46,7 +52,18 @@ impl World {
         let Self { left, .. } = self;
         let state = &self.nodes[node];
         let database = &state.database;
+        if state.app == App::Idle && state.habit == Habit::LeavesWal && !database.gate.is_written()
+        {
+            actions.push(Action::LastCheckpoint(node));
+        }
         match state.app {
+            App::EndingWal(_) => actions.push(Action::RemoveWal(node)),
+            App::Reading => actions.push(Action::AskToWrite(node)),
+            App::Idle if state.habit.mode() == Mode::Rollback => {
+                if left.transactions > 0 && self.is_open_to_readers(node) {
+                    actions.push(Action::BeginRead(node));
+                }
+            }
             App::Idle if left.transactions > 0 && database.gate.hold.is_none() => {
                 actions.push(Action::AskToWrite(node));
             }
@@ -54,7 +71,7 @@ impl World {
             App::Writing => {
                 let doomed = database.gate.hold.is_some_and(|hold| hold.phase == Phase::Doomed);
                 if left.transactions > 0 || doomed {
-                    actions.push(Action::WalWrite(node));
+                    actions.push(Action::Commit(node));
                 }
                 if left.retreats > 0 {
                     actions.push(Action::Unlock(node));
@@ -62,8 +79,10 @@ impl World {
             }
             App::Answered => {
                 actions.push(Action::Unlock(node));
-                if self.is(Break::TwoTransactionsAHold) && left.transactions > 0 {
-                    actions.push(Action::WalWrite(node));
+                let hold = database.gate.hold.filter(|hold| hold.application().is_some());
+                let goes_on = state.habit.is_exclusive() && hold.is_some();
+                if (goes_on || self.is(Break::TwoTransactionsAHold)) && left.transactions > 0 {
+                    actions.push(Action::Commit(node));
                 }
             }
             App::Idle | App::Waiting | App::Committing => {}
@@ -98,6 +117,12 @@ impl World {
             if self.left.timeouts > 0 && !waiting.timed_out {
                 actions.push(Action::TimeOut(node, *id));
             }
+        }
+        if state.database.to_hide {
+            actions.push(Action::HideChanges(node));
+        }
+        if state.database.to_remove {
+            actions.push(Action::RemoveChanges(node));
         }
         if self.may_apply_queued(node) {
             actions.push(Action::ApplyQueued(node));
@@ -258,12 +283,17 @@ impl World {
 
     pub fn step(&mut self, action: Action) {
         match action {
+            Action::BeginRead(node) => self.begin_read(node),
+            Action::LastCheckpoint(node) => self.last_checkpoint(node),
+            Action::RemoveWal(node) => self.remove_wal(node),
+            Action::HideChanges(node) => self.hide_changes(node),
+            Action::RemoveChanges(node) => self.remove_changes(node),
             Action::AskToWrite(node) => self.ask_to_write(node),
             Action::LockWaitOver(node) => self.lock_wait_over(node),
             Action::WishOver(node) => self.wish_over(node),
             Action::AskLeader(node) => self.ask_leader(node),
             Action::ReservationOver(node) => self.reservation_over(node),
-            Action::WalWrite(node) => self.wal_write(node),
+            Action::Commit(node) => self.commit(node),
             Action::Unlock(node) => self.unlock(node),
             Action::Die(node) => self.die(node),
             Action::Drive(node, id) => self.drive(node, id),

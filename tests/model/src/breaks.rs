@@ -34,6 +34,18 @@ pub enum Break {
     WaitersBeatARecall,
     /// A second COMMIT under one hold is proposed, too (Rule 20).
     TwoTransactionsAHold,
+    /// An application with exclusive use begins its next transaction after another node has committed (Rule 1).
+    NextTransactionIsNotDoomed,
+    /// An application with exclusive use never writes again after one COMMIT has failed (Rule 20).
+    OneFailureDooms,
+    /// The pages of a writer with a rollback journal stay when it lets go without a commit (Rule 8).
+    KeepsLeftovers,
+    /// Readers come in while the overlay has a transaction whose outcome is open (Rule 8).
+    ShowsAnOpenOutcome,
+    /// The application that ends the WAL does not keep the daemon from appending to it (Rule 21).
+    EndsTheWalUnlocked,
+    /// Transactions of a node in WAL mode leave the change counter as it is (Rule 22).
+    CounterOfTheFile,
     /// A leader that was killed leads on in its old term.
     LeadsOnAfterACrash,
     /// A node acknowledges entries that it has not flushed (no-lost-ack).

@@ -4,53 +4,43 @@
 
 use std::time::Duration;
 
+use crate::application::Habit;
 use crate::breaks::Break;
 use crate::cluster::{Command, Commit, Effect as Judged, Payload, RESERVATION, Ticket, Verdict};
-use crate::core::ports::{ByteRange, LockFile, LockKind};
+use crate::core::ports::LockFile;
 use crate::core::{Boot, EntryId, Incarnation, TransactionId};
 use crate::gate::cluster_lock::{ClusterLock, Held};
-use crate::gate::request::{Handle, LockRequest, Owner, RequestId};
-use crate::gate::{Answer, Conditions, Effect, Event, Mode, Phase, Queued};
-use crate::sqlite::locks;
+use crate::gate::request::RequestId;
+use crate::gate::{Answer, Conditions, Effect, Event, Phase, Queued};
 use crate::world::{App, Message, Told, World, Writing, Wrong, counter};
 
 /// Longer than anything is wanted or reserved for.
 const LONG: Duration = Duration::from_secs(10);
 
 /// A node has one application, which has one request at a time.
-const REQUEST: RequestId = RequestId(0);
+pub const REQUEST: RequestId = RequestId(0);
 
 /// Of every database.
 const PAGE_SIZE: u32 = 4096;
 
-fn write_lock(node: usize, kind: LockKind) -> LockRequest {
-    LockRequest {
-        handle: Handle(0),
-        owner: Owner(node as u64),
-        pid: 1,
-        file: LockFile::Shm,
-        range: ByteRange { start: locks::WRITE, end: locks::WRITE },
-        kind,
-        wait: false,
-    }
-}
-
 impl World {
     /// `Database::step`.
-    fn step_gate(&mut self, node: usize, event: Event) {
+    pub fn step_gate(&mut self, node: usize, event: Event) {
         self.step_gate_at(node, Duration::ZERO, event);
     }
 
     fn step_gate_at(&mut self, node: usize, now: Duration, event: Event) {
+        let sees_leftovers = !self.is(Break::KeepsLeftovers);
         let state = &mut self.nodes[node];
+        let is_dirty = state.database.writing.is_some_and(|writing| writing.dirty);
         let at = Conditions {
             now,
-            mode: Mode::Wal,
+            mode: state.habit.mode(),
             term: state.raft.term,
             in_touch: true,
             closed: false,
             applied: state.applied() as u64,
-            has_leftovers: false,
+            has_leftovers: is_dirty && sees_leftovers,
             ticket: Ticket { boot: Boot(state.boot), number: state.tickets + 1 },
             lock_wait: Duration::ZERO,
         };
@@ -67,7 +57,11 @@ impl World {
             | Effect::After { .. }
             | Effect::Doomed { .. }
             | Effect::Changed => {}
-            Effect::Answer { .. } => self.nodes[node].app = App::Idle,
+            Effect::Answer { .. } => {
+                let state = &mut self.nodes[node];
+                // The others have locks to give back.
+                state.app = if state.habit == Habit::Wal { App::Idle } else { App::Answered };
+            }
             Effect::BeginWrite { .. } => self.begin_write(node),
             Effect::EndWrite { committed, .. } => {
                 let database = &mut self.nodes[node].database;
@@ -82,17 +76,15 @@ impl World {
             }
             Effect::Release { ticket, term } => self.tell_release(node, term, ticket),
             Effect::WhenApplied { index } => self.nodes[node].database.awaited = Some(index),
-            // Of rollback journals, and of checkpoints.
-            Effect::HideChanges
-            | Effect::RemoveChanges
-            | Effect::Convert
-            | Effect::Checkpoint { .. } => unreachable!("{effect:?} in WAL mode"),
+            Effect::HideChanges => self.nodes[node].database.to_hide = true,
+            Effect::RemoveChanges => self.nodes[node].database.to_remove = true,
+            Effect::Convert | Effect::Checkpoint { .. } => unreachable!("{effect:?}"),
         }
     }
 
     // ---- the application ----------------------------------------------------------------------
 
-    /// It asks for byte 120.
+    /// It asks for the write lock.
     pub fn ask_to_write(&mut self, node: usize) {
         let state = &mut self.nodes[node];
         state.app = App::Waiting;
@@ -104,8 +96,7 @@ impl World {
             let held = Held { ticket, term, index, reserved_until, recalled: false };
             state.database.gate.cluster = ClusterLock::Held(held);
         }
-        let request = write_lock(node, LockKind::Exclusive);
-        self.step_gate(node, Event::Lock { id: REQUEST, request });
+        self.lock_to_write(node);
     }
 
     /// `lock_wait` is over: EAGAIN. The leader keeps the node's place.
@@ -119,7 +110,7 @@ impl World {
         let database = &mut state.database;
         // Rule 4: from the live wal-index.
         let base = database.head;
-        database.writing = Some(Writing { base, read: counter(base), committing: None });
+        database.writing = Some(Writing::on(base, counter(database.cached.unwrap_or(base))));
         state.app = App::Writing;
         let recalled = matches!(database.gate.cluster, ClusterLock::Held(held) if held.recalled);
         if recalled && !database.reserved {
@@ -132,22 +123,40 @@ impl World {
         self.step_gate(node, Event::CommitPoint);
     }
 
-    /// The application has its answer, or rolls back, and unlocks byte 120.
-    pub fn unlock(&mut self, node: usize) {
-        if self.nodes[node].app == App::Writing {
-            self.left.retreats -= 1;
+    /// `Database::begin_next`. The application reads nothing anew: it goes on from what it wrote itself.
+    pub fn begin_next(&mut self, node: usize, file: LockFile) {
+        let is_spared = self.is(Break::NextTransactionIsNotDoomed);
+        let database = &mut self.nodes[node].database;
+        database.gate.next_transaction(file);
+        database.shown = database.head;
+        let next =
+            |last: Writing| Writing { is_next: true, ..Writing::on(database.head, last.read + 1) };
+        database.writing = database.writing.map(next);
+        let Some(hold) = &mut database.gate.hold else { return };
+        if is_spared {
+            hold.phase = Phase::Writing;
         }
-        self.nodes[node].app = App::Idle;
-        self.step_gate(node, Event::Unlock(write_lock(node, LockKind::Unlock)));
+        if hold.phase == Phase::Writing && !database.gate.queue.is_empty() {
+            self.did_wrong(Wrong::WentOnBehindTheLog);
+        }
     }
 
-    /// The application is killed, wherever it is: its file is closed.
-    pub fn die(&mut self, node: usize) {
-        self.left.deaths -= 1;
-        self.nodes[node].app = App::Idle;
-        let range = ByteRange { start: 0, end: u64::MAX };
-        let request = LockRequest { range, ..write_lock(node, LockKind::Unlock) };
-        self.step_gate(node, Event::Unlock(request));
+    /// `Database::hide_changes`.
+    pub fn hide_changes(&mut self, node: usize) {
+        let stays = self.is(Break::ShowsAnOpenOutcome);
+        let database = &mut self.nodes[node].database;
+        database.to_hide = false;
+        if database.gate.has_hidden_changes() {
+            database.has_overlay &= stays;
+            self.step_gate(node, Event::ChangesHidden);
+        }
+    }
+
+    /// `Database::remove_changes`.
+    pub fn remove_changes(&mut self, node: usize) {
+        let database = &mut self.nodes[node].database;
+        (database.to_remove, database.has_overlay, database.writing) = (false, false, None);
+        self.step_gate(node, Event::ChangesRemoved);
     }
 
     // ---- verdicts -------------------------------------------------------------------------------
@@ -164,6 +173,8 @@ impl World {
         let committing = database.writing.as_mut().and_then(|writing| writing.committing.take());
         let Some((_, new)) = committing else { return };
         database.head = new;
+        database.has_overlay = false;
+        database.cached = database.cached.map(|_| new);
         database.reserved = false;
         self.tell(node, id, Told::Committed);
         self.step_gate(node, Event::Committed { incarnation, index });
@@ -181,6 +192,9 @@ impl World {
 
     pub fn settled(&mut self, node: usize) {
         self.step_gate(node, Event::Settled);
+        if self.is(Break::OneFailureDooms) {
+            self.nodes[node].database.gate.doom_writer();
+        }
     }
 
     // ---- the log --------------------------------------------------------------------------------
@@ -229,7 +243,10 @@ impl World {
         let entry = EntryId { term: 0, index };
         let (new, since) = (commit.new, Duration::ZERO);
         self.nodes[node].database.bases.insert(index, commit.base);
-        self.step_gate(node, Event::Queued(Queued { entry, incarnation, new, page_size: PAGE_SIZE, payload, since }));
+        self.step_gate(
+            node,
+            Event::Queued(Queued { entry, incarnation, new, page_size: PAGE_SIZE, payload, since }),
+        );
         let dooms = !self.is(Break::DoesNotDoom) && !self.is(Break::AppliesBeneathAHold);
         if let Some(hold) = &mut self.nodes[node].database.gate.hold
             && was_writing
@@ -257,12 +274,13 @@ impl World {
 
     /// `Database::apply_queued`: one transaction.
     pub fn apply_queued(&mut self, node: usize) {
+        let mode = self.nodes[node].habit.mode();
         let beneath = self.nodes[node].database.gate.hold.is_some();
         let database = &mut self.nodes[node].database;
         let queued = if beneath {
             database.gate.queue.pop_front()
         } else {
-            database.gate.begin_to_apply(Mode::Wal, PAGE_SIZE)
+            database.gate.begin_to_apply(mode, PAGE_SIZE)
         };
         let Some(queued) = queued else { return };
         let (head, base) = (database.head, database.bases.remove(&queued.entry.index));

@@ -117,7 +117,10 @@ fn nothing_changes_beneath_a_hold(world: &World) -> bool {
         let base = database.writing.map(|writing| writing.base);
         !is_writing || (database.gate.queue.is_empty() && Some(database.head) == base)
     });
-    clean && !world.did(Wrong::AppliedBeneathAHold) && !world.did(Wrong::AppliedOnAnotherBase)
+    clean
+        && !world.did(Wrong::WentOnBehindTheLog)
+        && !world.did(Wrong::AppliedBeneathAHold)
+        && !world.did(Wrong::AppliedOnAnotherBase)
 }
 
 /// Of those whose lock a leader granted or confirmed, one at most believes that it has the lock of
@@ -155,6 +158,19 @@ fn one_transaction_a_hold(world: &World) -> bool {
     !world.did(Wrong::TwoTransactionsInOneHold)
 }
 
+fn nobody_reads_an_overlay(world: &World) -> bool {
+    let mut nodes = world.nodes.iter().enumerate();
+    nodes.all(|(at, node)| !node.database.has_overlay || !world.is_open_to_readers(at))
+}
+
+/// Only a commit that it does not know of dooms an application that has a database to itself.
+fn exclusive_use_goes_on(world: &World) -> bool {
+    world.nodes.iter().map(|node| &node.database.gate).all(|gate| {
+        let alone = gate.hold.filter(|hold| gate.writes_alone(hold));
+        alone.is_none_or(|hold| hold.phase != Phase::Doomed) || !gate.queue.is_empty()
+    })
+}
+
 pub const NO_LOST_ACK: &str = "no-lost-ack";
 pub const ONE_HISTORY: &str = "one-history";
 pub const NO_LOST_UPDATE: &str = "one-history: no update is lost";
@@ -163,22 +179,31 @@ pub const FENCED: &str = "one-primary: a proposal is in the term that it was mea
 pub const RULE_1: &str = "Rule 1: nothing changes beneath a hold";
 pub const RULE_5: &str = "Rule 5: one increment, one answer";
 pub const RULE_6: &str = "Rule 6: what was refused is never applied";
+pub const RULE_8: &str = "Rule 8: nobody else reads an overlay";
 pub const RULE_14_FIRST: &str = "Rule 14: granted after the term's first entry";
 pub const RULE_14_FLIGHT: &str = "Rule 14: granted with no proposal in flight";
 pub const RULE_14_ONCE: &str = "Rule 14: granted once";
 pub const RULE_15_TURN: &str = "Rule 15: one queue";
 pub const RULE_15_RECALL: &str = "Rule 15: a recall beats local waiters";
 pub const RULE_20: &str = "Rule 20: one transaction a hold";
+pub const RULE_20_GOES_ON: &str = "Rule 20: exclusive use outlasts a failed COMMIT";
 
 pub const A_WRITE_SUCCEEDS: &str = "a write succeeds on each node";
 pub const CHANGED_IN_FLIGHT: &str = "a leader changes with a proposal in flight";
 pub const COMMITTED_BY_THE_NEXT: &str = "a proposal to one leader is committed by the next";
 pub const LOST_WITH_ITS_LEADER: &str = "a proposal is lost with its leader, and made again";
 pub const DOOMED: &str = "a hold is doomed";
+pub const TWO_IN_ONE_HOLD: &str = "a second transaction is committed under one hold";
 
 /// Which properties show that the search is not of nothing.
-pub const SOMETIMES: [&str; 5] =
-    [A_WRITE_SUCCEEDS, CHANGED_IN_FLIGHT, COMMITTED_BY_THE_NEXT, LOST_WITH_ITS_LEADER, DOOMED];
+pub const SOMETIMES: [&str; 6] = [
+    A_WRITE_SUCCEEDS,
+    CHANGED_IN_FLIGHT,
+    COMMITTED_BY_THE_NEXT,
+    LOST_WITH_ITS_LEADER,
+    DOOMED,
+    TWO_IN_ONE_HOLD,
+];
 
 fn a_write_succeeds(cluster: &Cluster, world: &World) -> bool {
     let nodes: BTreeSet<_> = world.told(Told::Committed).map(|id| id.node).collect();
@@ -227,6 +252,13 @@ fn doomed(_: &Cluster, world: &World) -> bool {
     })
 }
 
+fn two_in_one_hold(_: &Cluster, world: &World) -> bool {
+    world.nodes.iter().map(|node| &node.database).any(|database| {
+        database.writing.is_some_and(|writing| writing.is_next)
+            && database.gate.hold.is_some_and(|hold| matches!(hold.phase, Phase::Committed { .. }))
+    })
+}
+
 macro_rules! always {
     ($name:expr, $condition:path) => {
         Property::<Cluster>::always($name, |_, world| $condition(world))
@@ -243,12 +275,15 @@ pub fn all() -> Vec<Property<Cluster>> {
         always!(RULE_1, nothing_changes_beneath_a_hold),
         always!(RULE_5, one_increment_one_answer),
         always!(RULE_6, a_refusal_is_final),
+        always!(RULE_8, nobody_reads_an_overlay),
         always!(RULE_14_FIRST, granted_when_all_is_applied),
         always!(RULE_14_FLIGHT, granted_with_nothing_in_flight),
         always!(RULE_14_ONCE, granted_once),
         always!(RULE_15_TURN, in_turn),
         always!(RULE_15_RECALL, a_recall_beats_waiters),
         always!(RULE_20, one_transaction_a_hold),
+        always!(RULE_20_GOES_ON, exclusive_use_goes_on),
+        Property::sometimes(TWO_IN_ONE_HOLD, two_in_one_hold),
         Property::sometimes(A_WRITE_SUCCEEDS, a_write_succeeds),
         Property::sometimes(CHANGED_IN_FLIGHT, changed_in_flight),
         Property::sometimes(COMMITTED_BY_THE_NEXT, committed_by_the_next),

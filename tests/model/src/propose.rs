@@ -5,12 +5,13 @@ use std::sync::Arc;
 use crate::breaks::Break;
 use crate::cluster::{Command, Refusal, Verdict};
 use crate::core::{Boot, Position, TransactionId};
-use crate::gate::Phase;
+use crate::gate::{Mode, Phase};
 use crate::world::{App, Message, Told, Waiting, World, Wrong, commit, counter, id_of, position};
 
 impl World {
-    /// `Database::wal_write`, of the write that completes a COMMIT.
-    pub fn wal_write(&mut self, node: usize) {
+    /// `Database::wal_write` or `journal_event`, of the operation that completes a COMMIT.
+    pub fn commit(&mut self, node: usize) {
+        self.prepare_write(node);
         self.nodes[node].app = App::Answered;
         let live = self.nodes[node].database.head;
         let phase = self.nodes[node].database.gate.hold.map(|hold| hold.phase);
@@ -37,6 +38,8 @@ impl World {
         // UPDATE t SET n = n + 1
         let new = position(writing.base.txid.0 + 1, writing.read + 1);
         writing.committing = Some((id, new));
+        writing.dirty = state.habit.mode() == Mode::Rollback;
+        state.database.has_overlay = writing.dirty;
         state.app = App::Committing;
         state.database.writing = Some(writing);
         let command = Arc::new(commit(id, state.database.gate.incarnation, writing.base, new));

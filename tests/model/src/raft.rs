@@ -182,7 +182,7 @@ impl World {
         node.machine = Arc::new(machine);
         node.reign = None;
         node.early = BTreeSet::new();
-        node.database = Database::at(position(1, 0), AT_REST as u64);
+        node.database = Database::at(position(1, 0), AT_REST as u64, node.habit.mode());
         node.waiting = BTreeMap::new();
         node.sequence = 0;
         node.app = App::Idle;

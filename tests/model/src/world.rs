@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use crate::application::Habit;
 use crate::breaks::Break;
 use crate::cluster::{Command, Commit, Payload, State, Ticket, WriteLocks};
 use crate::core::{
@@ -45,6 +46,8 @@ pub struct Bounds {
     pub nodes: usize,
     /// The first of them have an application each.
     pub writers: usize,
+    /// Of each node. The first one leads at the beginning.
+    pub habits: [Habit; 3],
     /// Lock requests to the leader, of one node.
     pub tickets: u64,
     /// What can be applied is applied at once: fewer worlds.
@@ -97,10 +100,21 @@ pub struct Writing {
     pub read: u64,
     /// Its transaction, while the log decides, and where it leads.
     pub committing: Option<(TransactionId, Position)>,
+    /// It has written to the database file, with a rollback journal.
+    pub dirty: bool,
+    /// Another transaction was committed under the same hold.
+    pub is_next: bool,
+}
+
+impl Writing {
+    pub fn on(base: Position, read: u64) -> Self {
+        Self { base, read, committing: None, dirty: false, is_next: false }
+    }
 }
 
 /// The database on one node: the program's gate, and the files.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[allow(clippy::struct_excessive_bools)] // each changes without the others
 pub struct Database {
     pub gate: Gate,
     pub writing: Option<Writing>,
@@ -117,6 +131,13 @@ pub struct Database {
     pub head: Position,
     /// What a new reader sees: the wal-index.
     pub shown: Position,
+    /// What the page cache of an application with a rollback journal holds.
+    pub cached: Option<Position>,
+    /// Whoever reads the file sees pages that are not committed.
+    pub has_overlay: bool,
+    /// The gate wants the overlay hidden, or removed. Another thread does that.
+    pub to_hide: bool,
+    pub to_remove: bool,
 }
 
 /// `commit::propose::Waiting`, of the one proposal that a node can have under way (Rule 20).
@@ -141,6 +162,10 @@ pub enum Told {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum App {
     Idle,
+    /// It holds SHARED, with a rollback journal.
+    Reading,
+    /// It has copied the WAL into the file up to here, and will remove it.
+    EndingWal(Position),
     /// For the write lock.
     Waiting,
     /// It holds the write lock.
@@ -164,6 +189,7 @@ pub struct Node {
     pub sequence: u64,
     pub tickets: u64,
     pub app: App,
+    pub habit: Habit,
 }
 
 /// Between nodes: what `commit::rpc` carries. In no order; any may never arrive.
@@ -223,6 +249,7 @@ pub enum Wrong {
     UsedARecalledLock,
     AppliedBeneathAHold,
     AppliedOnAnotherBase,
+    WentOnBehindTheLog,
     TwoTransactionsInOneHold,
 }
 
@@ -289,7 +316,7 @@ impl World {
             Entry { term: 1, command: Some(Arc::new(created)), meant_for: 1 },
         ];
         let machine = Arc::new(machine);
-        let node = |_| Node {
+        let node = |at: usize| Node {
             boot: 1,
             raft: Raft {
                 term: 1,
@@ -302,11 +329,12 @@ impl World {
             machine: Arc::clone(&machine),
             reign: None,
             early: BTreeSet::new(),
-            database: Database::at(position(1, 0), 2),
+            database: Database::at(position(1, 0), 2, bounds.habits[at].mode()),
             waiting: BTreeMap::new(),
             sequence: 0,
             tickets: 0,
             app: App::Idle,
+            habit: bounds.habits[at],
         };
         let mut world = World {
             nodes: (0..bounds.nodes).map(node).collect(),
@@ -343,9 +371,9 @@ impl World {
 }
 
 impl Database {
-    pub fn at(head: Position, index: u64) -> Self {
+    pub fn at(head: Position, index: u64, mode: Mode) -> Self {
         let mut gate = Gate::new(Some(Incarnation(2)), index);
-        gate.serve(Mode::Wal);
+        gate.serve(mode);
         Database {
             gate,
             writing: None,
@@ -355,6 +383,10 @@ impl Database {
             bases: BTreeMap::new(),
             head,
             shown: head,
+            cached: None,
+            has_overlay: false,
+            to_hide: false,
+            to_remove: false,
         }
     }
 }

@@ -2,12 +2,16 @@
 //! schedules are those that shaped the rules.
 //!
 //! no-lost-ack, one-history, invisible-until-committed, one-primary; Rule 1, Rule 5, Rule 6,
-//! Rule 14, Rule 15, Rule 20.
+//! Rule 8, Rule 14, Rule 15, Rule 20, Rule 21, Rule 22.
 
+use model::application::Habit::{
+    self, Journal, JournalAlone, LeavesWal, OwnIndex, SharedIndex, Wal,
+};
 use model::breaks::Break;
 use model::properties::{
-    FENCED, INVISIBLE, NO_LOST_ACK, NO_LOST_UPDATE, ONE_HISTORY, RULE_1, RULE_5, RULE_6,
+    FENCED, INVISIBLE, NO_LOST_ACK, NO_LOST_UPDATE, ONE_HISTORY, RULE_1, RULE_5, RULE_6, RULE_8,
     RULE_14_FIRST, RULE_14_FLIGHT, RULE_14_ONCE, RULE_15_RECALL, RULE_15_TURN, RULE_20,
+    RULE_20_GOES_ON,
 };
 use model::search::search;
 use model::world::{Bounds, Left, NOTHING};
@@ -18,7 +22,15 @@ fn noticed(broken: Break, property: &'static str, left: Left) {
 }
 
 fn noticed_among(nodes: usize, broken: Break, property: &'static str, left: Left) {
-    let bounds = Bounds { nodes, writers: 2, tickets: 2, applies_at_once: true, left };
+    noticed_within(bounds(nodes, Wal, left), broken, property);
+}
+
+/// `habit`: of the follower's application.
+fn bounds(nodes: usize, habit: Habit, left: Left) -> Bounds {
+    Bounds { nodes, writers: 2, habits: [Wal, habit, Wal], tickets: 2, applies_at_once: true, left }
+}
+
+fn noticed_within(bounds: Bounds, broken: Break, property: &'static str) {
     let found = search(bounds, Some(broken), Some(property));
     let way = found.failed.get(property);
     assert!(way.is_some(), "{broken:?}: {property} was not seen to fail: {found}");
@@ -133,4 +145,43 @@ fn a_leader_that_leads_on_after_a_crash_makes_two_histories() {
 fn an_acknowledgement_before_the_flush_loses_a_transaction() {
     let left = Left { transactions: 1, elections: 1, crashes: 1, ..NOTHING };
     noticed(Break::AcknowledgesUnflushed, NO_LOST_ACK, left);
+}
+
+#[test]
+fn exclusive_use_that_goes_on_after_another_nodes_commit_is_noticed() {
+    let left = Left { transactions: 3, lost: 1, ..NOTHING };
+    for habit in [OwnIndex, SharedIndex, JournalAlone] {
+        noticed_within(bounds(2, habit, left), Break::NextTransactionIsNotDoomed, RULE_1);
+    }
+}
+
+#[test]
+fn exclusive_use_that_ends_with_one_failure_is_noticed() {
+    let left = Left { transactions: 1, timeouts: 1, ..NOTHING };
+    for habit in [OwnIndex, SharedIndex, JournalAlone] {
+        noticed_within(bounds(2, habit, left), Break::OneFailureDooms, RULE_20_GOES_ON);
+    }
+}
+
+#[test]
+fn an_overlay_that_stays_is_read() {
+    let left = Left { transactions: 1, deaths: 1, timeouts: 1, ..NOTHING };
+    for habit in [Journal, JournalAlone] {
+        noticed_within(bounds(2, habit, left), Break::KeepsLeftovers, RULE_8);
+        noticed_within(bounds(2, habit, left), Break::ShowsAnOpenOutcome, RULE_8);
+    }
+}
+
+/// "Frames lost at the switch".
+#[test]
+fn what_is_appended_to_a_wal_that_ends_is_lost() {
+    let left = Left { transactions: 1, ..NOTHING };
+    noticed_within(bounds(2, LeavesWal, left), Break::EndsTheWalUnlocked, ONE_HISTORY);
+}
+
+/// "Two modes, one cluster".
+#[test]
+fn a_change_counter_that_stays_loses_an_update() {
+    let left = Left { transactions: 2, ..NOTHING };
+    noticed_within(bounds(2, Journal, left), Break::CounterOfTheFile, NO_LOST_UPDATE);
 }

@@ -1,11 +1,16 @@
 //! The protocol as it is: nothing that is forbidden is reachable, within these bounds.
 //!
 //! Searched exhaustively: no-lost-ack, one-history, invisible-until-committed, one-primary, and
-//! Rule 1, Rule 5, Rule 6, Rule 14, Rule 15 and Rule 20. Each search leaves other faults room; all of
+//! Rule 1, Rule 5, Rule 6, Rule 8, Rule 14, Rule 15, Rule 20, Rule 21 and Rule 22.
+//! Each search leaves other faults room; all of
 //! them at once would be too many worlds. Those marked `ignore` take minutes: `make torture`.
 
+use model::application::Habit::{
+    self, Journal, JournalAlone, LeavesWal, OwnIndex, SharedIndex, Wal,
+};
 use model::properties::{
     A_WRITE_SUCCEEDS, CHANGED_IN_FLIGHT, COMMITTED_BY_THE_NEXT, DOOMED, LOST_WITH_ITS_LEADER,
+    TWO_IN_ONE_HOLD,
 };
 use model::search::search;
 use model::world::{Bounds, Left, NOTHING};
@@ -14,7 +19,7 @@ const ELECTED: [&str; 3] = [CHANGED_IN_FLIGHT, COMMITTED_BY_THE_NEXT, LOST_WITH_
 
 /// Three nodes, two of them with an application.
 fn three(left: Left) -> Bounds {
-    Bounds { nodes: 3, writers: 2, tickets: 2, applies_at_once: false, left }
+    Bounds { nodes: 3, writers: 2, habits: [Wal; 3], tickets: 2, applies_at_once: false, left }
 }
 
 /// Searches all of it, prints how much that was, and wants these to be reachable: a search that does
@@ -59,6 +64,46 @@ fn three_nodes_and_a_leader_change() {
     let one = |left| Bounds { writers: 1, ..quick(left) };
     holds("a time-out", one(Left { timeouts: 1, ..left }), &[A_WRITE_SUCCEEDS, DOOMED]);
     holds("a crash", one(Left { crashes: 1, ..left }), &[A_WRITE_SUCCEEDS]);
+}
+
+/// Two nodes. The follower's application has this habit, and the leader's uses WAL mode.
+fn beside_wal(habit: Habit, left: Left) -> Bounds {
+    Bounds { nodes: 2, habits: [Wal, habit, Wal], ..three(left) }
+}
+
+const HABITS: [Habit; 5] = [OwnIndex, SharedIndex, Journal, JournalAlone, LeavesWal];
+
+#[test]
+fn exclusive_use_and_rollback_journals() {
+    let left = Left { transactions: 2, ..NOTHING };
+    for habit in HABITS {
+        let holds = |name, left, reachable: &[&str]| {
+            holds(&format!("{habit:?}, {name}"), beside_wal(habit, left), reachable);
+        };
+        let own = if habit.is_exclusive() { TWO_IN_ONE_HOLD } else { A_WRITE_SUCCEEDS };
+        holds("a node lost", Left { lost: 1, ..left }, &[own, DOOMED]);
+        let left = Left { transactions: 1, ..left };
+        holds("a time-out and a death", Left { timeouts: 1, deaths: 1, ..left }, &[DOOMED]);
+        holds("a leader change", Left { elections: 1, ..left }, &ELECTED);
+    }
+}
+
+#[test]
+#[ignore = "minutes"]
+fn exclusive_use_and_rollback_journals_long() {
+    let left = Left { transactions: 2, ..NOTHING };
+    for habit in HABITS {
+        for (name, left) in [
+            ("three transactions, a node lost", Left { transactions: 3, lost: 1, ..left }),
+            ("retreats and deaths", Left { retreats: 1, deaths: 1, ..left }),
+            ("a time-out", Left { timeouts: 1, ..left }),
+        ] {
+            holds(&format!("{habit:?}, {name}"), beside_wal(habit, left), &[A_WRITE_SUCCEEDS]);
+        }
+        let left = Left { elections: 1, ..left };
+        let bounds = Bounds { habits: [Journal, habit, Wal], ..beside_wal(habit, left) };
+        holds(&format!("{habit:?} beside a journal"), bounds, &ELECTED);
+    }
 }
 
 #[test]
