@@ -1,20 +1,26 @@
 """`locking_mode=EXCLUSIVE`, and the journal mode as each node's own affair."""
 
+import os
 import random
+import re
 import shutil
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing, suppress
 
 import pytest
 
-from harness import SqlError, wait_for
+from harness import SqlError, shell, wait_for
+from harness.api import UnixConnection
 
 # EXCLUSIVE set before the first access: SQLite keeps the wal-index in its own memory. Or later: it uses the shared one.
 KINDS = {
     "own index": ["PRAGMA locking_mode = exclusive", "SELECT count(*) FROM t"],
     "shared index": ["SELECT count(*) FROM t", "PRAGMA locking_mode = exclusive"],
 }
+
+WITH_JOURNAL = ["PRAGMA journal_mode = delete", "PRAGMA locking_mode = exclusive"]
+FILL = "INSERT INTO t SELECT randomblob(3000) FROM pragma_function_list LIMIT 30"
 
 
 @pytest.fixture(params=KINDS)
@@ -24,6 +30,22 @@ def begin(request):
 
 def started(cluster, db):
     cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)", "INSERT INTO t VALUES (0)")
+
+
+def run_all(client, *statements):
+    """No busy timeout covers a change of the journal mode, and the daemon may checkpoint at that moment."""
+
+    def runs(statement):
+        try:
+            client.run(statement)
+        except SqlError as error:
+            if error.busy:
+                return False
+            raise
+        return True
+
+    for statement in statements:
+        wait_for(lambda statement=statement: runs(statement), what=statement)
 
 
 def test_many_transactions_and_checkpoints_in_one_hold(cluster, db, begin):
@@ -68,6 +90,25 @@ def test_the_daemon_reads_beside_the_holder(cluster, db, begin, tmp_path):
             busy, _, _ = client.run("PRAGMA wal_checkpoint(truncate)")[0]
             assert busy == 0
     cluster.same(db)
+
+
+def test_no_checkpoint_beneath_an_export(cluster, db, tmp_path):
+    """Rule 21: the holder asks for no lock that would keep it from overwriting what the daemon reads."""
+    started(cluster, db)
+    node = cluster.followers()[0]
+    with node.client(db) as client, closing(UnixConnection(node.socket, 30)) as api:
+        # More than all buffers take: the export lasts until it is read.
+        run_all(client, *KINDS["own index"], "INSERT INTO t VALUES (zeroblob(6000000))")
+        client.run("CREATE TABLE last AS SELECT 1 AS x")
+        api.request("GET", f"/databases/{db}/export")
+        export = api.getresponse()
+        client.run("UPDATE last SET x = 2")
+        with pytest.raises(SqlError):
+            client.run("PRAGMA wal_checkpoint")
+        assert "next checkpoint does the work" in node.log()
+        (tmp_path / db).write_bytes(export.read())
+    assert shell(tmp_path / db, "SELECT x FROM last").stdout == "1\n"
+    assert node.sql(db, "SELECT x FROM last") == [[2]]
 
 
 def test_a_killed_holder_leaves_what_it_committed(cluster, db, begin):
@@ -240,3 +281,184 @@ def test_threads_change_the_journal_mode(cluster, db, cache):
     assert [error for error in set(errors) if " is locked" not in error] == []
     cluster.same(db)
     assert node.sql(db, "SELECT sum(x) FROM t") == [[len(wrote)]]
+
+
+def test_transactions_that_outgrow_the_cache(cluster, db, begin):
+    """no-lost-ack: SQLite writes their frames without checksums, and the next transaction follows without a lock."""
+    started(cluster, db)
+    node, other = cluster.followers()
+    spills = ["BEGIN", FILL, "UPDATE t SET x = randomblob(3000)", "COMMIT"]
+    with node.client(db) as client:
+        run_all(client, *begin, "PRAGMA cache_size = 5")
+        for statements in [spills, ["INSERT INTO t VALUES (1)"]] * 2:
+            run_all(client, *statements)
+            other.barrier()
+            assert other.sql(db, "SELECT count(*) FROM t") == client.run("SELECT count(*) FROM t")
+    cluster.same(db)
+
+
+def test_an_index_of_its_own_has_frames_that_lack_checksums(cluster, db):
+    """SQLite 3.40 leaves such frames after a savepoint, and each version if it is killed in its COMMIT."""
+    started(cluster, db)
+    node = cluster.followers()[0]
+    # An open file keeps the daemon from emptying the WAL.
+    with open(node.db(db), "rb"):
+        with node.client(db) as killed:
+            run_all(killed, "PRAGMA cache_size = 5", "BEGIN", "SAVEPOINT s", FILL)
+            killed.run("UPDATE t SET x = randomblob(3000) WHERE rowid > 12")
+            run_all(killed, "ROLLBACK TO s", "INSERT INTO t VALUES (1)", "COMMIT")
+        write = "INSERT INTO t VALUES (2)"
+        assert node.sql(db, *KINDS["own index"], write, "SELECT sum(x) FROM t") == [[3]]
+    cluster.same(db)
+
+
+def test_an_old_wal_hides_nothing(cluster, db):
+    """The file has moved on with a rollback journal. Who has an index of its own reads the WAL file to its end."""
+    started(cluster, db)
+    node = cluster.followers()[0]
+    tick = "UPDATE t SET x = x + 1"
+    with open(node.db(db), "rb"):
+        node.sql(db, tick, "PRAGMA journal_mode = delete", tick, "PRAGMA journal_mode = wal")
+        assert node.sql(db, *KINDS["own index"], tick, "SELECT x FROM t") == [[3]]
+    cluster.same(db)
+
+
+def test_holders_go_on_after_a_commit_that_failed(cluster, db, tmp_path):
+    """Rule 8, Rule 20: the majority is away for a moment. Nothing of the failed transaction stays."""
+    kinds = {f"{at}-{db}": begin for at, begin in enumerate([*KINDS.values(), WITH_JOURNAL])}
+    node = cluster.followers()[0]
+    where = ["--dir", cluster.folder, "--node", node.name]
+
+    def set_timeout(time):
+        cluster.command("config", "set", "write.commit_timeout", time, *where)
+
+    def writes(client):
+        with suppress(SqlError):
+            return client.run("REPLACE INTO t(rowid, x) VALUES (1, 2)") == []
+
+    with ExitStack() as stack:
+        clients = []
+        for name, begin in kinds.items():
+            started(cluster, name)
+            clients.append(stack.enter_context(node.client(name)))
+            run_all(clients[-1], "CREATE TABLE failed(x)", "PRAGMA secure_delete = off")
+            # The failed transaction takes free pages, of which no journal has a copy.
+            run_all(clients[-1], FILL, "DELETE FROM t WHERE rowid > 1", *begin)
+            run_all(clients[-1], "BEGIN IMMEDIATE", "COMMIT")
+        set_timeout("3s")
+        # The leader goes last, so that nobody is elected who would keep the transactions in its log.
+        for other in sorted(set(cluster.nodes) - {node}, key=lambda other: other.is_primary()):
+            cluster.kill(other)
+        for client in clients:
+            client.start(sql="INSERT INTO failed VALUES (randomblob(20000))", args=[])
+        for client in clients:
+            with pytest.raises(SqlError):
+                client.finish()
+        cluster.heal()
+        set_timeout("null")
+        for client in clients:
+            wait_for(lambda client=client: writes(client), 30, "the next transaction")
+    for name in kinds:
+        cluster.same(name)
+        assert node.sql(name, "SELECT x FROM t UNION ALL SELECT x FROM failed") == [[2]]
+        # An export compares all pages with their checksums.
+        cluster.command("export", name, tmp_path / name, *where)
+    assert "not what was written" not in node.log()
+
+
+def test_who_is_refused_learns_who_has_the_database(cluster, db):
+    started(cluster, db)
+    node, other = cluster.followers()
+    with node.client(db) as holder:
+        run_all(holder, *WITH_JOURNAL, "INSERT INTO t VALUES (1)")
+        pid = holder.process.pid
+
+        def is_told(refused):
+            with pytest.raises(SqlError):
+                refused.sql(db, "INSERT INTO t VALUES (2)", timeout=0.5)
+            shown = cluster.command("status", "--api", refused.api).stdout
+            in_status = re.search(rf"{db} is locked by {node.name}: \S+ {pid}, for \d+ s", shown)
+            return in_status and re.search(rf"write lock for long.*\b{pid}\b", refused.log())
+
+        for refused in (other, node):
+            wait_for(
+                lambda refused=refused: is_told(refused), 30, f"the holder's name on {refused}"
+            )
+
+
+def test_the_change_counter_of_an_imported_file_is_not_shown_again(cluster, db, tmp_path):
+    """Rule 22: the connection that left WAL mode remembers it, and it is ahead of the number of transactions."""
+    node, other = cluster.followers()
+    tick = "UPDATE t SET x = x + 1;"
+    make = "CREATE TABLE t(x); INSERT INTO t VALUES (0);"
+    shell(tmp_path / db, make + 3 * tick + "PRAGMA journal_mode = wal")
+    cluster.command("import", tmp_path / db, db, "--dir", cluster.folder, "--node", node.name)
+    cluster.settle(db)
+    with node.client(db) as client, other.client(db) as writer:
+        run_all(client, "SELECT x FROM t", "PRAGMA journal_mode = delete")
+        # The counter is at 7, after 2 transactions.
+        run_all(writer, *[tick] * 5)
+        node.barrier()
+        assert client.one("SELECT x FROM t") == 8
+
+
+@pytest.mark.parametrize("begin", [*KINDS.values(), WITH_JOURNAL], ids=[*KINDS, "journal"])
+def test_journal_size_limit(cluster, db, begin):
+    started(cluster, db)
+    node = cluster.followers()[0]
+    file = node.db(db) + ("-journal" if begin == WITH_JOURNAL else "-wal")
+    with node.client(db) as client:
+        run_all(client, *begin, FILL, "UPDATE t SET x = randomblob(3000)")
+        assert os.path.getsize(file) > 100_000
+        run_all(client, "PRAGMA journal_size_limit = 20000", "PRAGMA wal_checkpoint")
+        run_all(client, "INSERT INTO t VALUES (1)", "INSERT INTO t VALUES (2)")
+        assert os.path.getsize(file) == 20_000
+    cluster.same(db)
+
+
+def test_temporary_files_stay_outside_the_mount(cluster, db):
+    """They are no databases. A program that wants them on the mount gets an error, and the log says what to do."""
+    started(cluster, db)
+    node = cluster.followers()[0]
+    spills = ["PRAGMA temp.cache_size = 5", "CREATE TEMP TABLE copy AS SELECT * FROM t"]
+    node.sql(db, FILL, *spills, "VACUUM")
+    with pytest.raises(SqlError):
+        node.sql(db, f"PRAGMA temp_store_directory = '{node.mount}'", *spills)
+    assert "SQLITE_TMPDIR" in node.log()
+    assert not list(node.mount.glob("etilqs*"))
+    cluster.same(db)
+
+
+def test_a_holder_changes_the_journal_mode(cluster, db, begin):
+    """It keeps its lock meanwhile, so SQLite asks for no other one."""
+    started(cluster, db)
+    node = cluster.followers()[0]
+    with node.client(db) as client:
+        run_all(client, *begin)
+        for mode in ("delete", "wal", "truncate"):
+            run_all(client, f"PRAGMA journal_mode = {mode}", "INSERT INTO t VALUES (1)")
+            assert client.one("PRAGMA journal_mode") == mode
+    cluster.same(db)
+    assert node.sql(db, "SELECT sum(x) FROM t") == [[3]]
+
+
+def test_holders_with_a_journal_go_on_after_a_crash(cluster, db):
+    """One has rolled back. The other has turned to WAL mode, and not opened the WAL yet."""
+    node = cluster.followers()[0]
+    last = {
+        f"1-{db}": ["BEGIN", "DELETE FROM t", "ROLLBACK"],
+        f"2-{db}": ["PRAGMA journal_mode = wal"],
+    }
+    with ExitStack() as stack:
+        clients = []
+        for name, statements in last.items():
+            started(cluster, name)
+            clients.append(stack.enter_context(node.client(name)))
+            run_all(clients[-1], *WITH_JOURNAL, "INSERT INTO t VALUES (1)", *statements)
+        cluster.kill(node)
+        cluster.restart(node)
+        for client in clients:
+            client.run("INSERT INTO t VALUES (2)")
+    for name in last:
+        cluster.same(name)
+        assert cluster.leader().sql(name, "SELECT sum(x) FROM t") == [[3]]

@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from harness import SqlError, shell, wait_for
+from harness import LOG_SCHEMA, SqlError, shell, wait_for
 
 MODES = ["delete", "truncate", "persist"]
 FILL = "INSERT INTO t SELECT randomblob(3000) FROM pragma_function_list LIMIT 60"
@@ -292,3 +292,26 @@ def test_a_held_unlink_without_quorum(cluster, db):
     assert cluster.nodes[0].sql(db, "SELECT count(*) FROM t")[0][0] in (0, 1)
     cluster.nodes[1].sql(db, "INSERT INTO t VALUES (2)")
     cluster.same(db)
+
+
+def test_the_first_wal_of_a_connection_that_keeps_its_lock(cluster, db):
+    """Rule 3: the daemon has the wal-index before SQLite opens it, which would truncate it otherwise."""
+    cluster.create(db, "CREATE TABLE t(x)")
+    modes = ["locking_mode = exclusive", "journal_mode = wal", "locking_mode = normal"]
+    cluster.followers()[0].sql(db, *[f"PRAGMA {mode}" for mode in modes], FILL, FILL)
+    cluster.same(db)
+    assert cluster.leader().sql(db, "SELECT count(*) FROM t") == [[120]]
+
+
+@pytest.mark.slow
+def test_a_commit_has_its_true_outcome_after_a_crash(cluster, db):
+    """The kernel asks the next daemon again to end the journal, and that one asks the log."""
+    cluster.create(db, *LOG_SCHEMA)
+    node = cluster.followers()[0]
+    with cluster.writing(db, node) as (writer,):
+        for _ in range(15):
+            cluster.kill(node)
+            cluster.restart(node)
+            rows = len(writer.acknowledged())
+            wait_for(lambda rows=rows: len(writer.acknowledged()) > rows, 30, "one more row")
+    assert cluster.check_log(db, [writer]) == len(writer.acknowledged())

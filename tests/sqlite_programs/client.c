@@ -2,6 +2,7 @@
 **
 **   client write DATABASE WHO COUNT JOURNAL    COUNT rows into log, each a transaction of its own
 **   client check DATABASE                      integrity_check, the counter, and what is in log
+**   client run DATABASE SQL                    these statements, once
 **
 ** A row is written again only after SQLITE_BUSY, which says that it was not written. Prints what came
 ** of it; exit code 1 after any other error, 2 when a look showed no whole transactions.
@@ -48,9 +49,15 @@ static void look(void) {
 
 int main(int argc, char **argv) {
   int writes = argc == 6 && strcmp(argv[1], "write") == 0;
-  if (!writes && !(argc == 3 && strcmp(argv[1], "check") == 0)) return 64;
+  int runs = argc == 4 && strcmp(argv[1], "run") == 0;
+  if (!writes && !runs && !(argc == 3 && strcmp(argv[1], "check") == 0)) return 64;
   if (sqlite3_open(argv[2], &db) != SQLITE_OK) fail("open", sqlite3_errcode(db));
   sqlite3_busy_timeout(db, 5000);
+  if (runs) {
+    int rc = sqlite3_exec(db, argv[3], print_row, 0, 0);
+    if (rc != SQLITE_OK) fail(argv[3], rc);
+    return sqlite3_close(db) == SQLITE_OK ? 0 : 1;
+  }
   if (!writes) {
     run("PRAGMA integrity_check");
     run("SELECT n FROM counter");

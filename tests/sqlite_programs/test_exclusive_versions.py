@@ -1,0 +1,34 @@
+"""`locking_mode=EXCLUSIVE` by three versions of SQLite: each locks and spills in its own way (no-lost-ack, Rule 20)."""
+
+from conftest import run_in, same_everywhere
+
+EXCLUSIVE = "PRAGMA locking_mode = exclusive;"
+READ = "SELECT count(*) FROM t;"
+KINDS = {
+    "own-index": EXCLUSIVE + READ,
+    "shared-index": READ + EXCLUSIVE,
+    "journal": "PRAGMA journal_mode = delete;" + EXCLUSIVE,
+}
+SCHEMA = ["PRAGMA journal_mode = wal", "CREATE TABLE t(n, pad)"]
+SMALL = "INSERT INTO t VALUES (1, NULL);"
+FILL = "INSERT INTO t SELECT 1, zeroblob(3000) FROM pragma_function_list LIMIT 20;"
+CHANGE = "UPDATE t SET n = n + 1;"
+# Pages leave the cache twice: SQLite writes frames without checksums, and adds those after the commit frame.
+SPILLS = f"PRAGMA cache_size = 5; BEGIN; {FILL} {CHANGE} {CHANGE} COMMIT;"
+# Older versions do not add them after this.
+LATER = "UPDATE t SET n = 0 WHERE rowid > (SELECT max(rowid) - 25 FROM t);"
+SAVEPOINT = f"BEGIN; SAVEPOINT s; {FILL} {FILL} {LATER} ROLLBACK TO s; {SMALL} COMMIT;"
+SUM = "SELECT count(*), sum(n) FROM t"
+
+
+def test_all_kinds_of_exclusive_use(cluster_for, sqlite):
+    cluster, db = cluster_for("wal"), f"alone-{sqlite.name}.db"
+    cluster.create(db, *SCHEMA)
+    node, other = cluster.followers()
+    work = SMALL.join([SPILLS, SAVEPOINT, f"BEGIN; {CHANGE} ROLLBACK;", SUM])
+    for kind, begin in KINDS.items():
+        done = run_in("/", sqlite.program("client"), "run", node.db(db), begin + work)
+        assert done.code == 0, f"{kind}: {done.output}"
+        other.barrier()
+        assert other.sql(db, SUM) == [[int(word) for word in done.output.split()[-2:]]], kind
+    same_everywhere(cluster, db)
