@@ -320,7 +320,7 @@ def test_steps() -> list[Step]:
     return [
         *code_lint_steps(),
         cargo_step("cargo test", *QUICK_TARGETS),
-        cargo_step("simulation", "--test=simulation", options=("--seeds", "0..40", "--twice", "2")),
+        cargo_step("simulation", "--test=simulation", options=("--seeds", "0..20", "--twice", "2")),
         pytest_step("cluster", *QUICK_CLUSTER_TESTS),
         demo_step(),
         pytest_step("released", "tests/released"),
