@@ -2,7 +2,7 @@
 //!
 //! Bytes 18 and 19 of a database file say whether it is in WAL mode (SQLite file format, 1.3.3). All nodes have the
 //! same there. A program that leaves WAL mode does so on its own node alone: this node remembers that, and shows
-//! programs another header than the file has.
+//! programs another header than the file has, with a change counter of its own (Rule 22).
 
 use std::sync::atomic::Ordering;
 

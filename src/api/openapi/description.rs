@@ -335,6 +335,6 @@ mod tests {
         }
         let ids: Vec<_> = text.match_indices("\"operationId\"").collect();
         // Health; looking; barrier; changing; members; transfers.
-        assert_eq!(ids.len(), 10 * 3 + 6 + 1 + 3 + 11 + 8);
+        assert_eq!(ids.len(), 10 * 3 + 6 + 1 + 4 + 11 + 8);
     }
 }
