@@ -89,6 +89,8 @@ impl Shared {
         if let Some(wal) = &wal {
             wal.wal_write_begins(inode);
         }
+        let cache = (kind == FileKind::Database).then(|| self.tree.cache_of(&known)).flatten();
+        let len = data.len() as u64;
         known.files.write(
             kind,
             Handle(handle.0),
@@ -104,7 +106,13 @@ impl Shared {
                 }
                 match result {
                     Ok(written) => reply.written(written),
-                    Err(error) => reply.error(Errno::from_i32(error.0)),
+                    Err(error) => {
+                        let refuse = move || reply.error(Errno::from_i32(error.0));
+                        match cache {
+                            Some(cache) => cache.drop_refused(offset, len, refuse),
+                            None => refuse(),
+                        }
+                    }
                 }
             }),
         );

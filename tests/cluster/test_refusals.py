@@ -63,6 +63,17 @@ def test_copying_over_a_database(cluster, node, filled, tmp_path):
     unharmed(cluster, filled)
 
 
+@pytest.mark.parametrize("size", [512, 4096])
+def test_the_kernel_keeps_nothing_of_a_refused_write(cluster, filled, size):
+    """Rule 16: it has copied the bytes into its cache before the daemon is asked."""
+    node = cluster.leader()
+    node.sql(filled, "PRAGMA wal_checkpoint(truncate)")
+    before = run("sha256sum", node.db(filled)).stdout
+    zeros = ["if=/dev/zero", f"of={node.db(filled)}", f"bs={size}", "count=1", "conv=notrunc"]
+    assert run("dd", *zeros, check=False).returncode
+    assert run("sha256sum", node.db(filled)).stdout == before
+
+
 def test_writing_over_the_wal(cluster, node, filled):
     with node.client(filled) as client:
         client.run("INSERT INTO t VALUES ('more')")

@@ -8,12 +8,18 @@ use std::ffi::OsStr;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::channel;
+use std::thread;
+use std::time::Duration;
 
 use crate::core::DatabaseName;
 use crate::core::ports::KernelCache;
 use crate::fuse::{INodeNo, Notifier};
 use crate::mount::nodes::inodes::Inode;
 use crate::mount::nodes::names::Part;
+
+/// How long the answer to a refused write waits for the kernel to drop its bytes.
+const DROP_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The kernel's cache of one database file.
 pub(in crate::mount) struct DatabaseCache {
@@ -40,6 +46,34 @@ pub(in crate::mount) struct Removal(Removals);
 impl Drop for Removal {
     fn drop(&mut self) {
         self.0.0.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+impl DatabaseCache {
+    /// Drops the bytes of a write that was refused, and then calls `answer`. Returns at once.
+    ///
+    /// The kernel copies a write into its cache before it asks, and Linux 7.3 keeps it there after an error. It may hold
+    /// a page locked until the answer: then the answer goes first, and the page is dropped as soon as it is unlocked.
+    pub(in crate::mount) fn drop_refused(
+        self,
+        offset: u64,
+        len: u64,
+        answer: impl FnOnce() + Send + 'static,
+    ) {
+        let (dropping, dropped) = channel::<()>();
+        let invalidate = move || {
+            self.invalidate(offset, len);
+            drop(dropping);
+        };
+        let wait = move || {
+            let _ = dropped.recv_timeout(DROP_TIMEOUT);
+            answer();
+        };
+        if let Err(error) =
+            thread::Builder::new().spawn(invalidate).and(thread::Builder::new().spawn(wait))
+        {
+            tracing::error!(%error, "the kernel may keep the bytes of a write that was refused");
+        }
     }
 }
 

@@ -207,7 +207,7 @@ impl Tree {
         }
     }
 
-    fn cache_of(&self, known: &Known) -> Option<DatabaseCache> {
+    pub(in crate::mount) fn cache_of(&self, known: &Known) -> Option<DatabaseCache> {
         let notifier = Notifier::new(self.connection.get()?);
         let inode = Inode::Part { slot: known.slot, part: Part::Database }.number()?;
         let (name, removals) = (known.name.clone(), self.removals.clone());
