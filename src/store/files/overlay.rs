@@ -129,9 +129,10 @@ impl Overlay {
 
     /// Writes all changed blocks into the file, and sets its size.
     pub fn write_down(&self, below: &File) -> io::Result<()> {
-        if self.base < self.original {
+        let cut = self.cut();
+        if cut < self.original {
             // Old bytes beyond a truncation must not come back when the file grows again.
-            below.set_len(self.base)?;
+            below.set_len(cut)?;
         }
         let mut run: Vec<u8> = Vec::new();
         let mut start = 0;
@@ -149,6 +150,16 @@ impl Overlay {
         }
         below.write_all_at(&run, start)?;
         below.set_len(self.size)
+    }
+
+    /// Where the file is cut before the blocks are written. What they overwrite anyway stays: a program that finds the
+    /// file empty for a moment removes the WAL (`pagerOpenWalIfPresent`, pager.c).
+    fn cut(&self) -> u64 {
+        let mut cut = self.base;
+        while self.blocks.contains_key(&(cut / BLOCK as u64)) {
+            cut = (cut / BLOCK as u64 + 1) * BLOCK as u64;
+        }
+        cut
     }
 
     /// The byte ranges that differ from the file, as offset and length. Length 0 means up to the
@@ -304,6 +315,15 @@ mod tests {
             overlay.write_down(&below).unwrap();
             prop_assert_eq!(content(&below), content(&model));
         }
+    }
+
+    #[test]
+    fn a_file_that_is_written_anew_is_never_empty() {
+        let (dir, below) = (tempfile::tempdir().unwrap(), file_of(&[1; 3 * BLOCK]));
+        let mut overlay = Overlay::new(3 * BLOCK as u64);
+        overlay.truncate(&below, dir.path(), 0).unwrap();
+        overlay.write(&below, dir.path(), 0, &[2; 2 * BLOCK]).unwrap();
+        assert_eq!(overlay.cut(), 2 * BLOCK as u64);
     }
 
     #[test]
