@@ -8,7 +8,7 @@ import time
 import pytest
 from test_clocks import library, moved  # noqa: F401
 
-from harness import PROGRAM, ROOT, Machine, taken_down
+from harness import PROGRAM, ROOT, Machine, taken_down, wait_for
 from harness.backups import ROWS, TABLE, Target, back_up, configure, moment, refusal, rows
 
 DB = "app.db"
@@ -112,13 +112,15 @@ def test_a_leader_whose_clock_is_a_month_ahead(machines, first, target, library)
     send_to(target, second, third)
     third.stop()
     third.environment = moved(library, 30 * 86_400)
-    third.start().ask_cli("switchover", "--to", "n3", check=not third.is_primary())
+    third.start()
+    switchover = ["switchover", "--to", "n3"]
+    wait_for(lambda: third.ask_cli(*switchover, check=False) and third.is_primary(), 30, "n3")
     third.sql(DB, ROWS)
     back_up(third)
     assert abs(target.lines(DB)[-1]["from_ms"] / 1000 - time.time()) < 60
     assert (restored_rows(target), restored_rows(target, "--at", at)) == (80, 40)
     first.stop()
-    assert "set the clocks" in refusal(back_up(third, check=False))
+    wait_for(lambda: "set the clocks" in refusal(back_up(third, check=False)), 30, "the reason")
 
 
 @pytest.mark.parametrize("kind", ["plain", "encrypted"])
