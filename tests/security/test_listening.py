@@ -67,7 +67,9 @@ def test_the_ports(fenced, number, expected):
     assert sorted(found) == expected
     listening = kernel_says(node, "tcp", "0A") | kernel_says(node, "tcp6", "0A")
     assert {port for _, port in listening} == {MESH, API}
-    for table in ("udp", "udp6", "udplite", "raw", "raw6"):
+    # Not every kernel has UDP-Lite.
+    lite = ["udplite"] if Path("/proc/net/udplite").exists() else []
+    for table in ("udp", "udp6", "raw", "raw6", *lite):
         assert not kernel_says(node, table, None), table
 
 
