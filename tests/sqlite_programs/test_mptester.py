@@ -16,7 +16,7 @@ import stat
 import pytest
 from conftest import SLOW, VERSIONS, content, run_in, same_everywhere
 
-from harness import Client, SqlError
+from harness import Client, SqlError, wait_for
 
 REPEAT = "3" if SLOW else "1"
 TABLES = ["t1", "t2", "t3", "t4", "t5"]
@@ -70,7 +70,14 @@ def mptester(program, folder, db, script, journal, **options):
     )  # fmt: skip
     summary = done.line("Summary:")
     assert done.code == 0 and " 0 errors " in summary, done.output[-5000:]
-    return summary
+    # The summary waits only 110 ms for the tasks to add their counts (`main` in mptest.c). Each does that before it
+    # leaves the table of clients.
+    with Client(folder / db) as client:
+        wait_for(lambda: not client.run("SELECT id FROM client"), 60, "the end of the tasks")
+        ((errors, tests),) = client.run("SELECT nError, nTest FROM counters")
+        client.close()
+    assert errors == 0 < tests, done.output[-5000:]
+    return tests
 
 
 def rows(path):
