@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
-from litefs_py import LitefsError, NotAllowed
+from litefs_py import LitefsError
 
 from litefs_django import conf
+from litefs_django.management._errors import command_error
 
 
 class Command(BaseCommand):
@@ -27,11 +28,8 @@ class Command(BaseCommand):
             client = conf.mount().client
             only_looks = options["status"]
             targets = client.status().backups if only_looks else client.backup(options["timeout"])
-        except NotAllowed as error:
-            hint = "give LITEFS['TOKEN_FILE'], or the Unix socket as LITEFS['API']"
-            raise CommandError(f"{error}; {hint}") from error
         except LitefsError as error:
-            raise CommandError(str(error)) from error
+            raise command_error(error) from error
         if not targets:
             raise CommandError("there is no backup: the node's backup.targets is empty")
         for target in targets:

@@ -6,10 +6,11 @@ from pathlib import Path
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
-from litefs_py import Conflict, LitefsError, NotAllowed
+from litefs_py import Conflict, LitefsError
 from litefs_py.adapters.upload import import_file
 
 from litefs_django import conf
+from litefs_django.management._errors import command_error
 
 
 class Command(BaseCommand):
@@ -39,13 +40,10 @@ class Command(BaseCommand):
 
         try:
             made = import_file(conf.mount().client, options["file"], name, progress)
-        except NotAllowed as error:
-            hint = "give LITEFS['TOKEN_FILE'], or the Unix socket as LITEFS['API']"
-            raise CommandError(f"{error}; {hint}") from error
         except Conflict as error:
             raise CommandError(
                 f"there is a database {name} already; nothing was changed"
             ) from error
         except LitefsError as error:
-            raise CommandError(str(error)) from error
+            raise command_error(error) from error
         self.stdout.write(f"{made.database}: {made.pages} pages, position {made.position}")

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError, CommandParser
-from litefs_py import LitefsError, NotAllowed
+from django.core.management.base import BaseCommand, CommandParser
+from litefs_py import LitefsError
 
 from litefs_django import conf
+from litefs_django.management._errors import command_error
 
 
 class Command(BaseCommand):
@@ -25,11 +26,8 @@ class Command(BaseCommand):
         """Says who leads."""
         try:
             done = conf.mount().client.switchover(options["node"], options["timeout"])
-        except NotAllowed as error:
-            hint = "give LITEFS['TOKEN_FILE'], or the Unix socket as LITEFS['API']"
-            raise CommandError(f"{error}; {hint}") from error
         except LitefsError as error:
-            raise CommandError(str(error)) from error
+            raise command_error(error) from error
         said = (
             "leads now" if done.state == "done" else "was asked to lead, and had not begun in time"
         )
