@@ -127,12 +127,6 @@ impl AllDatabases {
         })
     }
 
-    /// The databases that an entry after this one has changed.
-    pub fn changed_since(&self, index: u64) -> Vec<DatabaseName> {
-        let known = self.last_index.lock();
-        known.iter().filter(|(_, last)| **last > index).map(|(name, _)| name.clone()).collect()
-    }
-
     /// Takes note of an entry that changed the database.
     pub(super) fn knows(&self, name: &DatabaseName, index: u64) {
         let mut known = self.last_index.lock();
