@@ -74,7 +74,7 @@ impl Shared {
     }
 
     pub(super) fn write(
-        &self,
+        self: &Arc<Self>,
         inode: INodeNo,
         handle: FileHandle,
         offset: u64,
@@ -89,7 +89,7 @@ impl Shared {
         if let Some(wal) = &wal {
             wal.wal_write_begins(inode);
         }
-        let cache = (kind == FileKind::Database).then(|| self.tree.cache_of(&known)).flatten();
+        let cached = (kind == FileKind::Database).then(|| (self.clone(), known.clone()));
         let len = data.len() as u64;
         known.files.write(
             kind,
@@ -108,7 +108,7 @@ impl Shared {
                     Ok(written) => reply.written(written),
                     Err(error) => {
                         let refuse = move || reply.error(Errno::from_i32(error.0));
-                        match cache {
+                        match cached.and_then(|(shared, known)| shared.tree.cache_of(&known)) {
                             Some(cache) => cache.drop_refused(offset, len, refuse),
                             None => refuse(),
                         }
