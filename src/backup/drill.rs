@@ -41,7 +41,7 @@ pub fn drill(
                 let why = format!("it leads to {}, and this node has {own}", plan.position);
                 return Err(BackupError::Damaged { place: target.place(&line.folder(name)), why });
             }
-            prepare_folder(scratch, plan.bytes)?;
+            prepare_folder(scratch, plan.bytes())?;
             download(target, &plan, &path, &|_| {})
         });
         let failure = match &restored {

@@ -69,15 +69,12 @@ impl Download<'_> {
     fn resume_or_begin(&mut self) -> Result<u64, BackupError> {
         self.partial.scan().map_err(io_at("reading", self.path))?;
         let there = self.partial.bytes();
-        if there == self.plan.bytes && self.partial.checksum() == self.plan.position.checksum {
-            return self
-                .partial
-                .resize((there / u64::from(self.plan.page_size)) as u32)
-                .map(|()| there)
-                .map_err(io_at("writing", self.path));
+        if there == self.plan.bytes() && self.partial.checksum() == self.plan.position.checksum {
+            self.partial.resize(self.plan.pages).map_err(io_at("writing", self.path))?;
+            return Ok(there);
         }
         let folder = self.path.parent().filter(|folder| folder.is_dir());
-        check_room(folder.unwrap_or(".".as_ref()), self.plan.bytes.saturating_sub(there))?;
+        check_room(folder.unwrap_or(".".as_ref()), self.plan.bytes().saturating_sub(there))?;
         let bookmark = fs::read(&self.bookmark_path).ok();
         if let Some(bookmark) =
             bookmark.and_then(|json| serde_json::from_slice::<Bookmark>(&json).ok())

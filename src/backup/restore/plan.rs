@@ -28,7 +28,7 @@ pub struct Plan {
     /// When that state was backed up: milliseconds since 1970.
     pub time_ms: i64,
     pub page_size: u32,
-    pub bytes: u64,
+    pub pages: u32,
 }
 
 impl Plan {
@@ -68,6 +68,10 @@ impl Plan {
         Self::in_line(target, database, line, wanted)
     }
 
+    pub fn bytes(&self) -> u64 {
+        u64::from(self.pages) * u64::from(self.page_size)
+    }
+
     fn in_line(
         target: &Target,
         database: &DatabaseName,
@@ -86,7 +90,7 @@ impl Plan {
             position: position_after(&header),
             time_ms: header.timestamp_ms.max(line.began_ms),
             page_size: header.page_size,
-            bytes: u64::from(header.commit) * u64::from(header.page_size),
+            pages: header.commit,
         })
     }
 }

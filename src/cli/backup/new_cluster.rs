@@ -47,7 +47,7 @@ impl RestoreArgs {
             plans
                 .iter()
                 .enumerate()
-                .map(|(number, (_, plan))| plan.bytes.saturating_sub(there(number)))
+                .map(|(number, (_, plan))| plan.bytes().saturating_sub(there(number)))
                 .sum(),
         )?;
         std::fs::create_dir_all(&folder).map_err(|error| file_failure("make", &folder, &error))?;
@@ -58,14 +58,13 @@ impl RestoreArgs {
                 "{name} as of {}, at {}: {}\n",
                 utc(plan.time_ms),
                 plan.position,
-                size(plan.bytes)
+                size(plan.bytes())
             ))?;
-            let pages = (plan.bytes / u64::from(plan.page_size)) as u32;
             databases.push(FirstDatabase {
                 name,
                 position: plan.position,
                 page_size: plan.page_size,
-                pages,
+                pages: plan.pages,
                 file: file(number),
             });
         }

@@ -114,12 +114,12 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 
 impl Restored {
     fn new(database: DatabaseName, plan: &Plan, file: PathBuf, resumed_bytes: u64) -> Self {
-        let Plan { position, time_ms, bytes, .. } = *plan;
+        let Plan { position, time_ms, .. } = *plan;
         Self {
             database,
             position: position.to_string(),
             time_ms,
-            bytes,
+            bytes: plan.bytes(),
             resumed_bytes,
             file,
             undo_position: None,

@@ -119,8 +119,9 @@ impl Source {
         plan: &Plan,
         path: &Path,
     ) -> Result<u64, Failure> {
-        let progress =
-            |bytes| show_progress(&format!("{database}: {} of {}", size(bytes), size(plan.bytes)));
+        let progress = |bytes| {
+            show_progress(&format!("{database}: {} of {}", size(bytes), size(plan.bytes())));
+        };
         let done = backup::download(&self.target, plan, path, &progress);
         show_progress("");
         done.map_err(|error| {
