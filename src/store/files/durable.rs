@@ -26,8 +26,7 @@ pub fn write_with(
     sync_parent(path)
 }
 
-/// Syncs a file and moves it. Its new place is durable; its old name may come back after a crash.
-/// Copies the file if `to` is on another file system.
+/// Syncs a file and moves it, durably. Copies the file if `to` is on another file system.
 pub fn take(from: &Path, to: &Path) -> io::Result<()> {
     File::open(from)?.sync_all()?;
     match fs::rename(from, to) {
@@ -37,7 +36,8 @@ pub fn take(from: &Path, to: &Path) -> io::Result<()> {
             fs::remove_file(from)
         }
         Err(error) => Err(error),
-        Ok(()) => sync_parent(to),
+        // A power loss may undo the whole move until both folders are synced.
+        Ok(()) => sync_parent(to).and_then(|()| sync_parent(from)),
     }
 }
 
