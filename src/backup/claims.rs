@@ -31,11 +31,22 @@ pub struct Claims {
     known: BTreeSet<Claim>,
     /// Those from before `litefs-py recover`. Their backup may have transactions that the operator gave up.
     abandoned: BTreeSet<Claim>,
+    /// Those whose backup was found ahead of this cluster. With enough transactions of its own, a clone would no longer
+    /// look like one.
+    forked: BTreeSet<Claim>,
 }
 
 impl Claims {
     pub fn of(claim: Claim) -> Self {
-        Self { known: [claim].into(), abandoned: BTreeSet::new() }
+        Self { known: [claim].into(), ..Self::default() }
+    }
+
+    pub fn of_fork(claim: Claim) -> Self {
+        Self { forked: [claim].into(), ..Self::of(claim) }
+    }
+
+    pub fn is_forked(&self, claim: Claim) -> bool {
+        self.forked.contains(&claim)
     }
 
     pub fn knows(&self, claim: Claim) -> bool {
@@ -53,9 +64,11 @@ impl Claims {
     pub fn merge(&mut self, other: &Self) {
         self.known.extend(&other.known);
         self.abandoned.extend(&other.abandoned);
+        self.forked.extend(&other.forked);
         while self.known.len() > CLAIMS_MAX {
             self.known.pop_first();
         }
+        self.forked.retain(|claim| self.known.contains(claim));
         self.abandoned.retain(|claim| self.known.contains(claim));
     }
 

@@ -52,6 +52,9 @@ pub trait Cluster: Send + Sync {
     /// Draws a claim, and stores it on a majority.
     fn new_claim(&self) -> Result<Claim, BackupError>;
 
+    /// Adds to the claims of a majority.
+    fn store_claims(&self, claims: Claims) -> Result<(), BackupError>;
+
     /// Notes from now on which pages of a database change.
     fn watch(&self, name: &DatabaseName) -> Result<Box<dyn Watch>, BackupError>;
 }

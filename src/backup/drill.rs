@@ -1,7 +1,8 @@
-//! A drill restores every database from the target, and throws the result away.
+//! A drill restores databases from the target, and throws the result away.
 //!
 //! The pages must have the checksum that the cluster had at that position, and SQLite must find the file sound.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
@@ -16,6 +17,7 @@ use crate::store::{beside, find_corruption};
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Findings {
+    pub is_of_all: bool,
     /// How many databases were restored.
     pub proven: usize,
     /// What went wrong first.
@@ -24,16 +26,20 @@ pub struct Findings {
     pub damaged: Vec<DatabaseName>,
 }
 
-/// Restores into the folder `scratch`. `position_of`: where this node has a database now, if it is a node.
+/// Restores all databases, or `only` these, into the folder `scratch`. `position_of`: where this node has a database
+/// now, if it is a node.
 pub fn drill(
     target: &Target,
     catalog: &Catalog,
+    only: Option<&BTreeSet<DatabaseName>>,
     scratch: &Path,
     position_of: &dyn Fn(&DatabaseName) -> Option<Position>,
 ) -> Findings {
-    let mut findings = Findings::default();
+    let mut findings = Findings { is_of_all: only.is_none(), ..Findings::default() };
     let path = scratch.join(format!("drill-{:016x}", rand::random::<u64>()));
-    for (name, line) in catalog.live() {
+    for (name, line) in
+        catalog.live().filter(|(name, _)| only.is_none_or(|only| only.contains(name)))
+    {
         let restored = Plan::new(target, catalog, name, Wanted::Newest).and_then(|plan| {
             if let Some(own) = position_of(name)
                 .filter(|own| own.txid == plan.position.txid && *own != plan.position)

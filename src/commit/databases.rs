@@ -344,6 +344,22 @@ impl AllDatabases {
     /// Says what was not reached within `timeout`.
     pub async fn barrier(&self, timeout: Duration) -> Result<u64, String> {
         let deadline = Instant::now() + timeout;
+        let index = self.until_applied(timeout).await?;
+        if tokio::time::timeout_at(deadline, self.until_all_show(index)).await.is_ok() {
+            return Ok(index);
+        }
+        let late = self.unshown().into_iter().find(|database| !database.shows(index));
+        let name = late.map_or_else(|| "a database".to_owned(), |late| late.name.to_string());
+        Err(format!(
+            "{name} does not show entry {index} yet: it is being applied, or an application holds its \
+             write lock"
+        ))
+    }
+
+    /// The first half of a barrier: it waits for this node's log, and not for the databases, of which a program may hold
+    /// one back.
+    pub async fn until_applied(&self, timeout: Duration) -> Result<u64, String> {
+        let deadline = Instant::now() + timeout;
         // While there is no leader, or another one every moment, it is asked again.
         let index = loop {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -356,19 +372,10 @@ impl AllDatabases {
         let mut applied = self.applied();
         let reached = applied.wait_for(|entry| entry.index >= index);
         match tokio::time::timeout_at(deadline, reached).await {
-            Ok(Ok(_)) => {}
-            Ok(Err(_)) => return Err("the node is stopping".into()),
-            Err(_) => return Err(format!("this node has not applied entry {index} in time")),
+            Ok(Ok(_)) => Ok(index),
+            Ok(Err(_)) => Err("the node is stopping".into()),
+            Err(_) => Err(format!("this node has not applied entry {index} in time")),
         }
-        if tokio::time::timeout_at(deadline, self.until_all_show(index)).await.is_ok() {
-            return Ok(index);
-        }
-        let late = self.unshown().into_iter().find(|database| !database.shows(index));
-        let name = late.map_or_else(|| "a database".to_owned(), |late| late.name.to_string());
-        Err(format!(
-            "{name} does not show entry {index} yet: it is being applied, or an application holds its \
-             write lock"
-        ))
     }
 
     /// Waits until a new reader sees all up to the entry of this index, which the log has applied (Rule 18).

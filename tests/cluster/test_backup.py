@@ -194,6 +194,34 @@ def test_a_follower_drills_and_damage_is_heard_of_and_mended(cluster, db, target
     wait_for(lambda: status(leader)["drill_node"] != cluster.leader().name, 30, "a follower's")
 
 
+def test_what_has_changed_is_drilled_sooner(cluster, db, target):
+    names = [f"0-idle-{db}", db]
+    for name in names:
+        cluster.create(name, "PRAGMA journal_mode = wal", TABLE, ROWS)
+    leader = cluster.leader()
+    back_up(leader)
+    configure(cluster.nodes, drill_interval="24h", drill_changed_interval="1s")
+    wait_for(lambda: status(leader)["proven_ms"], 30, "the drill of all")
+    for name in names:
+        for whole in (target.folder / name).glob("*/ltx/9/*"):
+            os.truncate(whole, 120)
+    leader.sql(db, ROWS)
+    assert f"/{db}/" in wait_for(lambda: status(leader)["drill_failure"], 30, "the next drill")
+
+
+@pytest.mark.parametrize("mode", ["wal", "delete"])
+def test_a_restore_in_place_with_another_page_size(cluster, db, target, mode):
+    cluster.create(db, TABLE, ROWS)
+    node, other = cluster.followers()
+    back_up(node)
+    before = moment()
+    node.sql(db, *HABITS["page size"], ROWS, f"PRAGMA journal_mode = {mode}")
+    cluster.command("restore", db, "--config", node.config, "--in-place", "--at", before)
+    cluster.settle(db)
+    assert other.sql(db, COUNT) == [[40]]
+    assert other.sql(db, "PRAGMA integrity_check") == [["ok"]]
+
+
 def test_an_encrypted_backup(cluster, db, tmp_path, file):
     key, other = tmp_path / "key", tmp_path / "other"
     key.write_text("k" * 44 + "\n")

@@ -176,3 +176,20 @@ def test_a_restore_goes_on_after_a_break(node, db, s3, relay, tmp_path, is_encry
     assert not file.exists()
     assert target.restore(db, file)["resumed_bytes"] > 8_000_000
     assert rows(file) == 41 and list(tmp_path.glob("restored*")) == [file]
+
+
+def test_a_large_database_is_sent_and_copied_in_parts(node, db, s3, relay, tmp_path):
+    target, file = s3.target(f"backups/{db}", relay.server_port), tmp_path / "restored.db"
+    node.sql(db, WAL, TABLE)
+    for _ in range(3):
+        node.sql(db, "INSERT INTO t VALUES (randomblob(91000000))")
+    # Each time the leader begins a line. The second one copies from the first.
+    for _ in range(2):
+        node.sql(db, ROWS)
+        with backing_up([node], target):
+            back_up(node)
+        wait_for(lambda: not node.by_socket("/cluster")[1]["backups"], 20, "no target")
+    assert sum("partNumber=2" in path for _, path in relay.requests) >= 2
+    assert "does not copy" not in node.log()
+    assert target.restore(db, file)["position"] == node.position(db)
+    file.unlink()

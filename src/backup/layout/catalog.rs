@@ -37,10 +37,12 @@ pub struct Summary {
     pub index: u64,
     /// No time in the catalog is later.
     pub time_ms: i64,
+    /// The time of the newest state that has arrived.
+    pub stored_ms: Option<i64>,
     /// Lines that counted before this time may have expired.
     pub horizon_ms: i64,
     pub drill: Option<Drill>,
-    /// When the last drill ended that found nothing wrong.
+    /// When the last drill of all databases ended that found nothing wrong.
     pub proven_ms: Option<i64>,
 }
 
@@ -48,6 +50,9 @@ pub struct Summary {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drill {
     pub ended_ms: i64,
+    /// The target had everything up to this entry of the log when it began.
+    #[serde(default)]
+    pub index: u64,
     pub node: String,
     pub failure: Option<String>,
 }

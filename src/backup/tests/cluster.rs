@@ -109,8 +109,12 @@ impl Cluster for Node {
 
     fn new_claim(&self) -> Result<Claim, BackupError> {
         let claim = Claim { term: self.index(), random: rand::random() };
-        self.view.lock().claims.merge(&Claims::of(claim));
-        Ok(claim)
+        self.store_claims(Claims::of(claim)).map(|()| claim)
+    }
+
+    fn store_claims(&self, claims: Claims) -> Result<(), BackupError> {
+        self.view.lock().claims.merge(&claims);
+        Ok(())
     }
 
     fn watch(&self, name: &DatabaseName) -> Result<Box<dyn Watch>, BackupError> {

@@ -172,8 +172,10 @@ fn a_cluster_that_lacks_what_the_backup_has_is_refused() {
     world.write(&original, "a", 8);
     world.settle(&mut original);
     let before = files(&world);
-    for _ in 0..2 {
+    // It passes the backup, and elects other leaders.
+    for _ in 0..5 {
         assert!(matches!(world.round(&mut clone), Err(BackupError::Fork { .. })));
+        clone = world.successor(&clone.node);
         world.write(&clone, "a", 8);
     }
     assert_eq!(files(&world), before);
@@ -235,13 +237,15 @@ fn an_outage_of_hours_and_a_new_leader_cost_no_whole_copy() {
     let (world, mut leader) = begin(1000);
     let whole_bytes = world.storage.state.lock().sent_bytes;
     for (is_replaced, new_files_max) in [(false, 3), (true, 5)] {
-        let before = files(&world).len();
+        let stored_ms = |leader: &Leader| leader.tenure.as_ref().unwrap().catalog.summary.stored_ms;
+        let (before, before_ms) = (files(&world).len(), stored_ms(&leader));
         world.storage.state.lock().is_away = true;
         for _ in 0..5 {
             world.pass(HOUR_MS);
             world.write(&leader, "a", 1000);
             assert!(world.round(&mut leader).is_err());
         }
+        assert_eq!(stored_ms(&leader), before_ms);
         world.storage.state.lock().is_away = false;
         if is_replaced {
             leader = world.successor(&leader.node);
@@ -249,6 +253,7 @@ fn an_outage_of_hours_and_a_new_leader_cost_no_whole_copy() {
         world.storage.state.lock().sent_bytes = 0;
         world.settle(&mut leader);
         assert!(world.storage.state.lock().sent_bytes < whole_bytes / 20);
+        assert!(stored_ms(&leader) > before_ms);
         assert!(files(&world).len() <= before + new_files_max);
     }
 }
@@ -314,12 +319,12 @@ fn what_a_drill_cannot_restore_is_sent_anew() {
     let (world, mut leader) = begin(8);
     let findings = || {
         let (target, catalog) = world.backup();
-        drill(&target, &catalog, world.scratch.path(), &|_| None)
+        drill(&target, &catalog, None, world.scratch.path(), &|_| None)
     };
     let whole = files(&world).into_keys().find(|file| file.contains("/9/")).unwrap();
     world.storage.state.lock().files.get_mut(&whole).unwrap()[120] ^= 1;
     assert_eq!(findings().damaged, [name("a")]);
-    leader.tenure.as_mut().unwrap().note_drill("n2".into(), findings());
+    leader.tenure.as_mut().unwrap().note_drill("n2".into(), 0, findings());
     assert!(world.round(&mut leader).unwrap());
     assert_eq!(findings().damaged, []);
     // These pages have the right checksums, and are no database.

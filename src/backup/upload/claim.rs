@@ -7,7 +7,7 @@
 //! the original finds itself displaced while it still leads, and takes the catalog back for good.
 
 use super::file::Route;
-use crate::backup::claims::Claim;
+use crate::backup::claims::{Claim, Claims};
 use crate::backup::clock::SKEW_MAX_MS;
 use crate::backup::cluster::Committed;
 use crate::backup::error::BackupError;
@@ -49,12 +49,14 @@ pub fn claim(route: &Route, rights: &mut Rights) -> Result<Catalog, BackupError>
     }
     close_lines(target, &mut catalog)?;
     let committed = cluster.committed();
-    if !by_force && is_ahead(&catalog, &committed) {
+    if !by_force && (claims.is_forked(found.claim) || is_ahead(&catalog, &committed)) {
+        cluster.store_claims(Claims::of_fork(found.claim))?;
         return Err(BackupError::Fork { place: target.place("") });
     }
     check_clock(route, &catalog)?;
     if by_force {
         catalog.summary.lineage = rand::random();
+        (catalog.summary.drill, catalog.summary.proven_ms) = (None, None);
         let live: Vec<_> = catalog.live().map(|(name, _)| name.clone()).collect();
         for name in &live {
             catalog.change_line(name, |line| line.is_stale = true);
@@ -123,6 +125,7 @@ fn close_lines(target: &Target, catalog: &mut Catalog) -> Result<(), BackupError
         if let Ok(Some(header)) = header {
             catalog.change_line(&name, |line| line.position = position_after(&header));
             catalog.summary.time_ms = catalog.summary.time_ms.max(header.timestamp_ms);
+            catalog.summary.stored_ms = catalog.summary.stored_ms.max(Some(header.timestamp_ms));
         }
     }
     Ok(())

@@ -96,6 +96,13 @@ impl Tenure {
         is_committed && self.pending.is_empty() && self.wanted.index == self.route.cluster.index()
     }
 
+    /// Whether a job runs without which the target does not have this entry of the log.
+    pub fn is_sending(&self, index: u64) -> bool {
+        self.pending
+            .values()
+            .any(|pending| pending.running.is_some() && pending.backlog.index < index)
+    }
+
     /// Compares the cluster with the catalog. It makes no request to the target.
     pub fn plan(&mut self, settings: &BackupSettings) -> Result<(), BackupError> {
         let now_ms = check_clock(&self.route, &self.catalog)?;
@@ -226,6 +233,8 @@ impl Tenure {
         if let Some(line) = line {
             self.catalog.change_line(&database, |record| record.position = line.stored.position);
             self.catalog.summary.time_ms = self.catalog.summary.time_ms.max(line.time_ms);
+            let arrived_ms = outcome.is_ok().then_some(line.time_ms);
+            self.catalog.summary.stored_ms = self.catalog.summary.stored_ms.max(arrived_ms);
             self.lines.insert(database.clone(), line);
         }
         let is_busy = matches!(outcome, Err(BackupError::Busy(_)));
@@ -284,15 +293,16 @@ impl Tenure {
     }
 
     /// Records a drill. The databases that it could not restore are sent anew.
-    pub fn note_drill(&mut self, node: String, findings: Findings) {
+    pub fn note_drill(&mut self, node: String, index: u64, findings: Findings) {
         let ended_ms = self.route.cluster.now_ms();
         for name in &findings.damaged {
             self.catalog.change_line(name, |line| line.is_damaged = true);
         }
-        if findings.failure.is_none() {
+        if findings.failure.is_none() && findings.is_of_all {
             self.catalog.summary.proven_ms = Some(ended_ms);
         }
-        self.catalog.summary.drill = Some(Drill { ended_ms, node, failure: findings.failure });
+        self.catalog.summary.drill =
+            Some(Drill { ended_ms, index, node, failure: findings.failure });
         self.must_write = true;
     }
 }

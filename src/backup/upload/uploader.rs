@@ -62,7 +62,7 @@ enum Event {
     Hurry {
         takes_over: bool,
     },
-    Drilled(String, Findings),
+    Drilled(String, u64, Findings),
     Stop,
 }
 
@@ -93,7 +93,6 @@ impl Uploader {
             report: report.clone(),
             tenure: None,
             rights: Rights::default(),
-            is_forked: false,
             jobs: 0,
             began: now,
             due: now,
@@ -122,8 +121,8 @@ impl Uploader {
         self.progress()
     }
 
-    pub fn note_drill(&self, node: String, findings: Findings) {
-        self.send(Event::Drilled(node, findings));
+    pub fn note_drill(&self, node: String, index: u64, findings: Findings) {
+        self.send(Event::Drilled(node, index, findings));
     }
 
     fn send(&self, event: Event) {
@@ -152,8 +151,6 @@ struct Worker {
     report: watch::Sender<Progress>,
     tenure: Option<Tenure>,
     rights: Rights,
-    /// The claim was refused as a fork. With enough transactions of its own, a clone would no longer look like one.
-    is_forked: bool,
     /// How many run.
     jobs: usize,
     /// When the last round began, and when the next one does.
@@ -188,7 +185,17 @@ impl Worker {
             if let Err(error) = done {
                 self.fail(&error);
             }
+            if self.is_round_awaited() {
+                self.due = self.due.min(Instant::now() + HURRY_PERIOD);
+            }
         }
+    }
+
+    /// Whether somebody waits for the backup, and another round would bring it closer.
+    fn is_round_awaited(&self) -> bool {
+        let is_awaited = self.warned.is_none() && self.report.borrow().index < self.awaited_index;
+        is_awaited
+            && self.tenure.as_ref().is_none_or(|tenure| !tenure.is_sending(self.awaited_index))
     }
 
     /// Returns false when the thread is to end.
@@ -210,9 +217,9 @@ impl Worker {
                 self.awaited_index = self.cluster.index();
                 self.tenure.iter_mut().for_each(Tenure::hurry);
             }
-            Event::Drilled(node, findings) => {
+            Event::Drilled(node, index, findings) => {
                 if let Some(tenure) = &mut self.tenure {
-                    tenure.note_drill(node, findings);
+                    tenure.note_drill(node, index, findings);
                 }
             }
         }
@@ -223,8 +230,7 @@ impl Worker {
     /// `had_jobs`: the last round has not ended.
     fn begin_round(&mut self, had_jobs: bool) -> Result<(), BackupError> {
         let now = Instant::now();
-        let is_awaited = self.warned.is_none() && self.report.borrow().index < self.awaited_index;
-        self.due = now + if is_awaited { HURRY_PERIOD } else { self.settings.interval };
+        self.due = now + self.settings.interval;
         let is_idle =
             self.failing_since.is_none() && self.tenure.as_ref().is_some_and(Tenure::is_idle);
         if is_idle && !had_jobs && !self.is_asked && now - self.began < IDLE_PERIOD {
@@ -247,10 +253,6 @@ impl Worker {
     }
 
     fn claim(&mut self) -> Result<Tenure, BackupError> {
-        self.is_forked &= !self.rights.takes_over;
-        if self.is_forked {
-            return Err(BackupError::Fork { place: self.target.url.clone() });
-        }
         let (cluster, scratch) = (Arc::clone(&self.cluster), self.scratch.clone());
         Tenure::begin(
             Route { cluster, scratch, target: Target::open(&self.target)? },
@@ -291,7 +293,7 @@ impl Worker {
             failure: tenure.failure().map(ToString::to_string),
             settled: if is_settled { Some(self.began) } else { last.settled },
             confirmed: Some(self.began),
-            stored_ms: (summary.time_ms > 0).then_some(summary.time_ms),
+            stored_ms: summary.stored_ms,
             claim: Some(summary.claim),
             databases: tenure.catalog.live().count(),
             drill: summary.drill.clone(),
@@ -314,7 +316,6 @@ impl Worker {
                 return;
             }
         }
-        self.is_forked |= matches!(error, BackupError::Fork { .. });
         self.rights.takes_over = false;
         let why = error.to_string();
         self.log(Some(&why));

@@ -123,7 +123,7 @@ fn list(only: Option<&DatabaseName>, source: &SourceArgs, as_json: bool) -> Resu
 fn drill(source: &SourceArgs, as_json: bool) -> Result<(), Failure> {
     let source = source.open()?;
     let findings =
-        crate::backup::drill(&source.target, &source.catalog, &private_folder()?, &|_| None);
+        crate::backup::drill(&source.target, &source.catalog, None, &private_folder()?, &|_| None);
     if as_json {
         print(&json(&findings)?)?;
     } else {

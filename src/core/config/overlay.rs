@@ -15,8 +15,9 @@ use super::parse::{ConfigError, nearest, read};
 use super::{Config, show};
 
 /// The settings that can be changed while the node runs. The others are read only at the start.
-pub const LIVE: [&str; 12] = [
+pub const LIVE: [&str; 13] = [
     "api.expose_metrics",
+    "backup.drill_changed_interval",
     "backup.drill_interval",
     "backup.exclude",
     "backup.interval",
@@ -283,6 +284,7 @@ mod tests {
         let values = json!({
             "api": {"expose_metrics": true},
             "backup": {
+                "drill_changed_interval": "1h",
                 "drill_interval": "1h", "exclude": ["cache*"], "interval": "5s", "keep": "1h",
                 "targets": [{"url": "file:///mnt/backup"}],
             },

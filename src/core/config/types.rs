@@ -318,6 +318,10 @@ pub struct BackupSettings {
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub drill_interval: Duration,
+    /// How often it restores, in between, those that have changed. `0s`: never.
+    #[serde(with = "units::duration")]
+    #[schemars(with = "DurationText")]
+    pub drill_changed_interval: Duration,
     /// For how long every state can be restored, also of databases that were deleted.
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
@@ -473,6 +477,7 @@ impl Default for BackupSettings {
             targets: Vec::new(),
             interval: Duration::from_secs(1),
             drill_interval: Duration::from_hours(24),
+            drill_changed_interval: Duration::from_mins(45),
             keep: Duration::from_hours(7 * 24),
             exclude: Vec::new(),
         }

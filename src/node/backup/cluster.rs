@@ -88,7 +88,7 @@ impl Cluster for LedCluster {
     fn confirm(&self) -> Result<Claims, BackupError> {
         let (peers, term) = (Arc::clone(&self.peers), self.term);
         self.wait(async move {
-            until_applied(&peers).await?;
+            peers.membership.databases.until_applied(ANSWER_TIMEOUT).await?;
             let now = *peers.membership.databases.shared().group.leadership().borrow();
             if !now.ready || now.term != term {
                 return Err("this node no longer leads".into());
@@ -98,25 +98,18 @@ impl Cluster for LedCluster {
     }
 
     fn new_claim(&self) -> Result<Claim, BackupError> {
-        let (peers, claim) =
-            (Arc::clone(&self.peers), Claim { term: self.term, random: rand::random() });
-        self.wait(async move { exchange_claims(&peers, Claims::of(claim)).await.map(|_| claim) })
+        let claim = Claim { term: self.term, random: rand::random() };
+        self.store_claims(Claims::of(claim)).map(|()| claim)
+    }
+
+    fn store_claims(&self, claims: Claims) -> Result<(), BackupError> {
+        let peers = Arc::clone(&self.peers);
+        self.wait(async move { exchange_claims(&peers, claims).await.map(drop) })
     }
 
     fn watch(&self, name: &DatabaseName) -> Result<Box<dyn Watch>, BackupError> {
         Ok(Box::new(Reader::open(&self.peers.membership.databases, name)?))
     }
-}
-
-/// Waits until this node's log has applied all that was committed before the call, and returns that entry. Unlike a
-/// barrier it does not wait for the databases, of which a program may hold one back.
-pub async fn until_applied(peers: &Peers) -> Result<u64, String> {
-    let databases = &peers.membership.databases;
-    let index = databases.shared().group.read_index(ANSWER_TIMEOUT).await?;
-    let mut applied = databases.applied();
-    let reached =
-        tokio::time::timeout(ANSWER_TIMEOUT, applied.wait_for(|entry| entry.index >= index)).await;
-    reached.map(|_| index).map_err(|_| format!("this node has not applied entry {index} in time"))
 }
 
 /// Gives a majority these claims and this node's, and learns theirs.

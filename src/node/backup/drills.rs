@@ -1,7 +1,7 @@
 //! The leader orders drills on a schedule, and a follower does them. The leader does one itself if no follower sees the
 //! same target.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::peers::{ANSWER_TIMEOUT, DrillOrder, Peers, Request};
-use crate::backup::{Catalog, Cluster, Findings, Target, Uploader, drill};
+use crate::backup::{Catalog, Cluster, Findings, Progress, Target, Uploader, drill};
 use crate::core::config::{BackupSettings, BackupTarget};
 use crate::core::{DatabaseName, NodeId};
 
@@ -48,39 +48,69 @@ impl Drills {
         let mut ordered: Option<Instant> = None;
         loop {
             sleep(POLL_INTERVAL).await;
-            let (interval, progress) =
-                (self.settings.borrow().drill_interval, uploader.progress().borrow().clone());
-            let retry_delay = interval.min(RETRY_DELAY);
-            let is_due = progress.drill.is_none_or(|last| {
-                let age = Duration::from_millis(
-                    u64::try_from(cluster.now_ms() - last.ended_ms).unwrap_or_default(),
-                );
-                age >= if last.failure.is_some() { retry_delay } else { interval }
-            });
-            let is_possible = !interval.is_zero() && progress.index > 0 && progress.databases > 0;
-            if is_due
-                && is_possible
-                && ordered.is_none_or(|at| at.elapsed() >= retry_delay)
-                && let Some(claim) = progress.claim
-            {
-                let (node, findings) = self
-                    .order(&DrillOrder { id: rand::random(), url: url.to_owned(), claim })
-                    .await;
-                let node = self.peers.membership.roster.now().name_of(node);
-                if let Some(why) = &findings.failure {
-                    tracing::error!(url, node, why, "a drill could not restore the backup");
-                } else {
-                    tracing::info!(
-                        url,
-                        node,
-                        databases = findings.proven,
-                        "a drill has restored the backup"
-                    );
-                }
-                uploader.note_drill(node, findings);
-                ordered = Some(Instant::now());
+            let (settings, progress) =
+                (self.settings.borrow().clone(), uploader.progress().borrow().clone());
+            if ordered.is_some_and(|at| at.elapsed() < retry_delay(&settings)) {
+                continue;
             }
+            let Some(order) = self.due(url, &settings, &progress, cluster.now_ms()) else {
+                continue;
+            };
+            let (node, findings) = self.order(&order).await;
+            let node = self.peers.membership.roster.now().name_of(node);
+            if let Some(why) = &findings.failure {
+                tracing::error!(url, node, why, "a drill could not restore the backup");
+            } else {
+                tracing::info!(
+                    url,
+                    node,
+                    databases = findings.proven,
+                    "a drill has restored the backup"
+                );
+            }
+            uploader.note_drill(node, progress.index, findings);
+            ordered = Some(Instant::now());
         }
+    }
+
+    /// The drill that is to begin now.
+    fn due(
+        &self,
+        url: &str,
+        settings: &BackupSettings,
+        progress: &Progress,
+        now_ms: i64,
+    ) -> Option<DrillOrder> {
+        let is_first_copy = progress.index == 0 && progress.failure.is_none();
+        if settings.drill_interval.is_zero() || is_first_copy || progress.databases == 0 {
+            return None;
+        }
+        let age = |ms: i64| Duration::from_millis(u64::try_from(now_ms - ms).unwrap_or_default());
+        let order = |only| {
+            Some(DrillOrder {
+                id: rand::random(),
+                url: url.to_owned(),
+                claim: progress.claim?,
+                only,
+            })
+        };
+        let Some(last) = &progress.drill else { return order(None) };
+        if last.failure.is_some() {
+            return order(None).filter(|_| age(last.ended_ms) >= retry_delay(settings));
+        }
+        if progress.proven_ms.is_none_or(|ms| age(ms) >= settings.drill_interval) {
+            return order(None);
+        }
+        let interval = settings.drill_changed_interval;
+        if interval.is_zero() || age(last.ended_ms) < interval || progress.index == last.index {
+            return None;
+        }
+        let state = self.peers.membership.raft.state();
+        let changed = state
+            .databases()
+            .filter(|(name, at)| at.index > last.index && !settings.excludes(name));
+        let changed: BTreeSet<_> = changed.map(|(name, _)| name.clone()).collect();
+        if changed.is_empty() { None } else { order(Some(changed)) }
     }
 
     /// Asks one node after the other, until one has done the drill.
@@ -150,6 +180,11 @@ impl Drills {
             let line = catalog.live_line(name).filter(|line| !line.is_stale)?;
             (line.incarnation == own.incarnation).then_some(own.position)
         };
-        Ok(drill(&target, &catalog, &self.peers.scratch(), &position_of))
+        Ok(drill(&target, &catalog, order.only.as_ref(), &self.peers.scratch(), &position_of))
     }
+}
+
+fn retry_delay(settings: &BackupSettings) -> Duration {
+    let intervals = [settings.drill_interval, settings.drill_changed_interval];
+    intervals.into_iter().filter(|interval| !interval.is_zero()).fold(RETRY_DELAY, Duration::min)
 }

@@ -1,5 +1,6 @@
 //! What nodes ask each other about the backup, in JSON.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +10,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::backup::{Claim, Claims};
-use crate::core::NodeId;
+use crate::core::{DatabaseName, NodeId};
 use crate::node::members::Membership;
 use crate::node::methods::BACKUP;
 
@@ -36,6 +37,8 @@ pub struct DrillOrder {
     pub url: String,
     /// What the leader has written into the catalog.
     pub claim: Claim,
+    /// `None`: all databases.
+    pub only: Option<BTreeSet<DatabaseName>>,
 }
 
 pub struct Peers {

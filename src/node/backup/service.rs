@@ -7,7 +7,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::cluster::{LedCluster, until_applied};
+use super::cluster::LedCluster;
 use super::drills::Drills;
 use super::peers::{ANSWER_TIMEOUT, Peers, Request};
 use crate::backup::{Claim, Claims, Progress, Uploader};
@@ -226,7 +226,8 @@ impl Backups {
             BackupRefusal::Unavailable("the leader or its targets have changed; try again".into())
         };
         let sent = async {
-            let index = until_applied(&self.peers).await.map_err(BackupRefusal::Unavailable)?;
+            let applied = self.peers.membership.databases.until_applied(ANSWER_TIMEOUT);
+            let index = applied.await.map_err(BackupRefusal::Unavailable)?;
             let mut uploaders = self.uploaders.subscribe();
             let started =
                 uploaders.wait_for(|all| all.iter().map(|(target, _)| target).eq(&targets));

@@ -55,6 +55,10 @@ class BackupTarget(Section):
 class Backup(Section):
     """Continuous backup of all databases."""
 
+    drill_changed_interval: Annotated[str, Field(pattern="^[0-9]+ ?(us|ms|s|m|h)$")] = Field(
+        default="45m",
+        description="How often it restores, in between, those that have changed. `0s`: never.",
+    )
     drill_interval: Annotated[str, Field(pattern="^[0-9]+ ?(us|ms|s|m|h)$")] = Field(
         default="24h",
         description="How often a follower restores every database from each target, to prove that it can be done. `0s`: never.",
