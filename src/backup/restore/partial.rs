@@ -5,6 +5,7 @@ use std::io;
 use std::num::NonZeroU64;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
+use std::thread::{self, JoinHandle};
 
 use rustix::fs::{Advice, fadvise};
 
@@ -21,6 +22,8 @@ pub struct Partial {
     /// Pages that are not written yet, and the offset of the first one.
     run: Vec<u8>,
     run_offset: u64,
+    /// Writes the last full run while the next one is decoded, and gives its buffer back.
+    writer: Option<JoinHandle<io::Result<Vec<u8>>>>,
 }
 
 impl Partial {
@@ -32,7 +35,7 @@ impl Partial {
         if let Err(TryLockError::WouldBlock) = file.try_lock() {
             return Err(io::Error::other("another restore is writing it"));
         }
-        Ok(Self { file, page_size, sums: Vec::new(), run: Vec::new(), run_offset: 0 })
+        Ok(Self { file, page_size, sums: Vec::new(), run: Vec::new(), run_offset: 0, writer: None })
     }
 
     pub fn bytes(&self) -> u64 {
@@ -52,7 +55,7 @@ impl Partial {
     pub fn write(&mut self, pgno: u32, page: &[u8]) -> io::Result<()> {
         let offset = u64::from(pgno - 1) * u64::from(self.page_size);
         if offset != self.run_offset + self.run.len() as u64 || self.run.len() >= RUN_BYTES_MAX {
-            self.flush()?;
+            self.write_run()?;
             self.run_offset = offset;
         }
         self.run.extend_from_slice(page);
@@ -62,14 +65,29 @@ impl Partial {
     }
 
     pub fn flush(&mut self) -> io::Result<()> {
-        self.file.write_all_at(&self.run, self.run_offset)?;
-        if self.run.len() >= RUN_BYTES_MAX {
-            // Linux begins to write these pages now (`generic_fadvise`, mm/fadvise.c), so the last sync has little left.
-            let len = NonZeroU64::new(self.run.len() as u64);
-            let _ = fadvise(&self.file, self.run_offset, len, Advice::DontNeed);
+        self.write_run().and_then(|()| self.join_writer()).map(drop)
+    }
+
+    fn write_run(&mut self) -> io::Result<()> {
+        let spare = self.join_writer()?;
+        if self.run.len() < RUN_BYTES_MAX {
+            return self.file.write_all_at(&self.run, self.run_offset).map(|()| self.run.clear());
         }
-        self.run.clear();
+        let (file, mut run, offset) =
+            (self.file.try_clone()?, std::mem::replace(&mut self.run, spare), self.run_offset);
+        self.writer = Some(thread::Builder::new().spawn(move || {
+            file.write_all_at(&run, offset)?;
+            // Linux begins to write these pages now (`generic_fadvise`, mm/fadvise.c), so the last sync has little left.
+            let _ = fadvise(&file, offset, NonZeroU64::new(run.len() as u64), Advice::DontNeed);
+            run.clear();
+            Ok(run)
+        })?);
         Ok(())
+    }
+
+    fn join_writer(&mut self) -> io::Result<Vec<u8>> {
+        let joined = self.writer.take().map(JoinHandle::join).transpose();
+        joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic)).unwrap_or(Ok(Vec::new()))
     }
 
     pub fn resize(&mut self, pages: u32) -> io::Result<()> {

@@ -297,7 +297,9 @@ impl Bucket {
     ) -> Result<String, BackupError> {
         let text = self.text(name, answer)?;
         let xml = Document::parse(&text).ok();
-        let value = xml.as_ref().and_then(|xml| find(xml.root(), field)?.text()).map(str::to_owned);
+        let value = xml.as_ref().and_then(|xml| find(xml.root(), field));
+        // SeaweedFS 4.09 gives some copied parts an empty ETag, and takes that back.
+        let value = value.map(|node| node.text().unwrap_or_default().to_owned());
         value.ok_or_else(|| self.failed("writing", name, &format!("the answer has no {field}")))
     }
 
