@@ -46,6 +46,7 @@ OF_SEVERAL_NODES = {"raft_cluster", "write_path", "cluster", "litefs"}
 # Folders of tests in Python, by the first of which they are named; the others they use.
 PYTHON = {
     "cluster": ["tests/cluster"],
+    "files": ["tests/files"],
     "litefs": ["tests/litefs", "tests/cluster", "tests/torture"],
 }
 UNBROKEN, BROKEN = 3, 2
@@ -68,7 +69,7 @@ PROMISES = [
     "converges",
     "no-open-door",
 ]
-RULES = [f"Rule {number}" for number in range(1, 31)]
+RULES = [f"Rule {number}" for number in range(1, 38)]
 HEAD = """\
 # Mutants
 

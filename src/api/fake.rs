@@ -92,6 +92,7 @@ fn primary() -> Status {
         indeterminate: Vec::new(),
         snapshots: Vec::new(),
         backups: Vec::new(),
+        unpublished_files: Vec::new(),
     }
 }
 

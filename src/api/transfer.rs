@@ -235,7 +235,7 @@ async fn give_away(mut ready: mpsc::Receiver<Part>, give: mpsc::Sender<Part>) {
 }
 
 fn database(name: String) -> Result<DatabaseName, Refusal> {
-    DatabaseName::new(name).map_err(|why| (StatusCode::BAD_REQUEST, why.to_string()))
+    DatabaseName::of_path(name).map_err(|why| (StatusCode::BAD_REQUEST, why.to_string()))
 }
 
 fn answer<T: Serialize>(result: Result<T, TransferError>) -> Response {
@@ -247,6 +247,7 @@ fn answer<T: Serialize>(result: Result<T, TransferError>) -> Response {
 
 fn refused(why: &TransferError) -> Response {
     let code = match why {
+        TransferError::BadName(_) => StatusCode::BAD_REQUEST,
         TransferError::Missing(_) => StatusCode::NOT_FOUND,
         TransferError::Exists(_) => StatusCode::CONFLICT,
         TransferError::OutOfStep(_) => StatusCode::PRECONDITION_FAILED,

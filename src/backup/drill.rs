@@ -38,7 +38,7 @@ pub fn drill(
     let mut findings = Findings { is_of_all: only.is_none(), ..Findings::default() };
     let path = scratch.join(format!("drill-{:016x}", rand::random::<u64>()));
     for (name, line) in
-        catalog.live().filter(|(name, _)| only.is_none_or(|only| only.contains(name)))
+        catalog.live().filter(|(name, _)| only.is_none_or(|only| only.contains(*name)))
     {
         let restored = Plan::new(target, catalog, name, Wanted::Newest).and_then(|plan| {
             if let Some(own) = position_of(name)

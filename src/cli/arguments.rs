@@ -10,5 +10,5 @@ pub fn duration(text: &str) -> Result<Duration, UnitError> {
 }
 
 pub fn database_name(text: &str) -> Result<DatabaseName, String> {
-    DatabaseName::new(text).map_err(|error| error.to_string())
+    DatabaseName::of_path(text).map_err(|error| error.to_string())
 }

@@ -97,7 +97,7 @@ fn failure(error: &ConvertError) -> Failure {
         ConvertError::NotEmpty { .. } => Exit::CannotCreate,
         ConvertError::Nested { .. } => Exit::Usage,
         ConvertError::NoSource { .. } | ConvertError::Nothing(_) => Exit::NoInput,
-        ConvertError::Behind { .. } => Exit::Data,
+        ConvertError::Behind { .. } | ConvertError::NotFlat(_) => Exit::Data,
         ConvertError::Io { source, .. } if source.kind() == ErrorKind::PermissionDenied => {
             Exit::NoPermission
         }

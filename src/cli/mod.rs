@@ -37,6 +37,7 @@ mod switchover;
 mod target;
 mod token;
 mod unmount;
+mod unpack;
 mod views;
 mod watch;
 
@@ -96,6 +97,8 @@ enum Command {
     Backup(backup::commands::Args),
     /// Restore a database from the backup, to a file or into the cluster.
     Restore(backup::restore::Args),
+    /// Write the folders and ordinary files of an export or a restore to a plain folder.
+    Unpack(unpack::Args),
     /// Convert a stopped node's data from one engine to the other; the original is kept.
     Convert(convert::Args),
     /// List, export and remove data that was set aside on a node because another history replaced it.
@@ -137,6 +140,7 @@ impl Cli {
             Command::Member(args) => member::run(&args),
             Command::Recover(args) => recover::run(&args),
             Command::Ca(args) => token::run_ca(&args),
+            Command::Unpack(args) => unpack::run(&args),
             Command::Dev(args) => dev::run(&args),
             Command::Status(args) => status::run(&args),
             Command::Databases(args) => databases::run(&args),

@@ -24,6 +24,9 @@ pub fn cluster(status: &Status) -> String {
         text.push('\n');
     }
     text.extend(status.backups.iter().map(backup));
+    for path in &status.unpublished_files {
+        let _ = writeln!(text, "only this node has the newest content of {path:?}");
+    }
     for snapshot in &status.snapshots {
         let _ = writeln!(text, "{}", progress(snapshot));
     }

@@ -47,6 +47,13 @@ pub enum Command {
     Abandon {
         id: TransactionId,
     },
+    /// Like `Delete`, and refused unless the database is at `base`. Only nodes with `mount.files` propose it.
+    DeleteAt {
+        id: TransactionId,
+        database: DatabaseName,
+        incarnation: Incarnation,
+        base: Position,
+    },
 }
 
 impl Command {
@@ -55,7 +62,9 @@ impl Command {
     pub fn id(&self) -> TransactionId {
         match self {
             Command::Commit(commit) => commit.id,
-            Command::Delete { id, .. } | Command::Abandon { id } => *id,
+            Command::Delete { id, .. } | Command::DeleteAt { id, .. } | Command::Abandon { id } => {
+                *id
+            }
         }
     }
 }

@@ -152,7 +152,16 @@ impl State {
         }
         let judged = match command {
             Command::Commit(commit) => self.commit(entry.index, commit),
-            Command::Delete { database, incarnation, .. } => self.delete(database, *incarnation),
+            // Rule 36: the copy that takes its place lacks a transaction.
+            Command::DeleteAt { database, base, .. }
+                if self.database(database).is_some_and(|now| now.position != *base) =>
+            {
+                Err(Refusal::Base)
+            }
+            Command::Delete { database, incarnation, .. }
+            | Command::DeleteAt { database, incarnation, .. } => {
+                self.delete(database, *incarnation)
+            }
             Command::Abandon { .. } => Err(Refusal::Abandoned),
         };
         let effect = match judged {

@@ -39,7 +39,7 @@ impl Shared {
         self.closing.load(Ordering::Acquire) || self.is_read_only()
     }
 
-    pub(super) fn is_read_only(&self) -> bool {
+    pub fn is_read_only(&self) -> bool {
         self.read_only.load(Ordering::Acquire)
     }
 

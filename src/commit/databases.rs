@@ -1,8 +1,9 @@
 //! All databases of this node: where the mount finds them, and where the log's entries arrive.
 
 use std::collections::{BTreeMap, HashMap};
+use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
@@ -27,6 +28,9 @@ pub trait Listener: Send + Sync {
     fn gone(&self, name: &DatabaseName);
 }
 
+/// Whether a program on this node writes an ordinary file of this path.
+type IsWritten = Box<dyn Fn(&DatabaseName) -> bool + Send + Sync>;
+
 pub struct AllDatabases {
     shared: Arc<Shared>,
     store: Store,
@@ -38,6 +42,7 @@ pub struct AllDatabases {
     listener: RwLock<Option<Arc<dyn Listener>>>,
     serving: AtomicBool,
     catching_up: AtomicBool,
+    pub(super) is_written_as_file: OnceLock<IsWritten>,
 }
 
 impl AllDatabases {
@@ -58,6 +63,7 @@ impl AllDatabases {
             listener: RwLock::new(None),
             serving: AtomicBool::new(false),
             catching_up: AtomicBool::new(false),
+            is_written_as_file: OnceLock::new(),
         };
         for store in found {
             let (name, incarnation) = (store.name().clone(), store.incarnation());
@@ -111,6 +117,17 @@ impl AllDatabases {
 
     pub fn all(&self) -> Vec<Arc<Database>> {
         self.names().values().cloned().collect()
+    }
+
+    pub fn lie_among_files(&self, is_written: IsWritten) {
+        let _ = self.is_written_as_file.set(is_written);
+    }
+
+    pub fn names_with(&self, prefix: &str) -> Vec<DatabaseName> {
+        let all = self.names();
+        let later =
+            all.range::<str, _>((Bound::Included(prefix), Bound::Unbounded)).map(|(name, _)| name);
+        later.take_while(|name| name.as_str().starts_with(prefix)).cloned().collect()
     }
 
     pub fn find(&self, name: &DatabaseName) -> Option<Arc<Database>> {
@@ -212,8 +229,11 @@ impl AllDatabases {
             if !self.shared.proposer.decide(commit.id, verdict, entry) {
                 self.enqueue(entry, commit, incarnation);
             }
-        } else if let (Command::Delete { id, database, .. }, Verdict::Accepted { .. }, true) =
-            (command, verdict, fresh)
+        } else if let (
+            Command::Delete { id, database, .. } | Command::DeleteAt { id, database, .. },
+            Verdict::Accepted { .. },
+            true,
+        ) = (command, verdict, fresh)
         {
             self.last_deletion.store(entry.index, Ordering::Release);
             self.last_index.lock().remove(database);

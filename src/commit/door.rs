@@ -10,8 +10,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 pub use super::gate::{Conflict, Handle, LockRequest, Owner};
-use crate::core::ports::KernelCache;
+use crate::core::ports::{ByteRange, KernelCache};
 use crate::core::{DatabaseName, Position};
+use crate::sqlite::locks::{PENDING, SHARED_FIRST, SHARED_SIZE};
 
 /// An errno as the kernel takes it (positive). The reason was logged where it was made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,6 +43,12 @@ pub struct Writer<'a> {
 pub struct ShmBacking {
     pub file: File,
     pub keeps: Arc<dyn Any + Send + Sync>,
+}
+
+/// Whether a lock lies within SQLite's lock bytes. One that merely covers them, as `lockf` of a whole file does, is no sign
+/// of SQLite.
+pub fn is_of_sqlite(range: ByteRange) -> bool {
+    PENDING <= range.start && range.end < SHARED_FIRST + SHARED_SIZE
 }
 
 /// All databases of this node.
@@ -131,6 +138,11 @@ pub trait DatabaseFiles: Send + Sync {
 
     /// The kernel knows that file by this number now; `None`: not any more.
     fn set_backing_id(&self, _id: Option<u32>) {}
+
+    /// Whether the WAL has transactions that the database file lacks.
+    fn has_frames(&self) -> bool {
+        false
+    }
 
     /// Whether an application has any of its files open.
     fn is_open(&self) -> bool {

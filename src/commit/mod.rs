@@ -12,6 +12,7 @@
 //!
 //! May know: raft, store, cluster, capture, locks, mesh's calls through [`consensus::group`].
 
+mod among_files;
 mod closing;
 mod consensus;
 mod counters;
@@ -22,6 +23,7 @@ pub mod door;
 pub mod fuzzing;
 mod gate;
 mod notice;
+mod own_database;
 mod patience;
 mod process;
 mod service;

@@ -60,6 +60,12 @@ impl Service {
                 }
             }
             Request::KnowsResize => Answer::Ok,
+            Request::Usage { database } => {
+                let databases = Arc::clone(&self.databases);
+                let usage =
+                    tokio::task::spawn_blocking(move || databases.usage_here(&database)).await;
+                Answer::Usage(usage.map_err(|error| error.to_string())?)
+            }
             Request::Held { term } => Answer::Held { databases: self.databases.held(term) },
         };
         answer.encode().map_err(|error| error.to_string())

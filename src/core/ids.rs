@@ -96,10 +96,10 @@ pub struct EntryId {
     pub index: u64,
 }
 
-/// The name of a database: one file name in the mount's flat folder.
+/// The name of a database: its path on the mount. Without `mount.files` that is one file name, with no leading dot.
 ///
-/// Not empty, at most 255 bytes less the longest suffix SQLite adds (`-journal`), no slash, no NUL,
-/// no leading dot, and none of the suffixes that SQLite or the mount uses itself.
+/// The file name has at most 255 bytes less the longest suffix SQLite adds (`-journal`), no control character, and none
+/// of the suffixes that SQLite or the mount uses itself.
 #[derive(
     Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
 )]
@@ -120,6 +120,10 @@ pub enum NameError {
     Dot(String),
     #[error("the database name {0:?} ends in {1:?}, which belongs to SQLite or to the mount")]
     Suffix(String, &'static str),
+    #[error(
+        "the database name {0:?} is no path within the mount: write it as folder/file, in at most 512 bytes"
+    )]
+    Path(String),
 }
 
 impl DatabaseName {
@@ -129,28 +133,70 @@ impl DatabaseName {
     /// Suffixes of files that accompany a database.
     pub const SUFFIXES: [&'static str; 5] = ["-journal", "-wal", "-shm", "-pos", "-lock"];
 
-    /// Checks a name.
+    /// The database that has the folders and the ordinary files.
+    pub const TREE: &'static str = ".litefs-files";
+
+    /// SQLite opens no longer path (`MAX_PATHNAME`, `os_unix.c`).
+    const PATH_BYTES_MAX: usize = 512;
+
+    /// Checks a name of the flat mount.
     ///
     /// # Errors
     /// Says which rule the name breaks.
     pub fn new(name: impl Into<String>) -> Result<Self, NameError> {
-        let name = name.into();
+        match name.into() {
+            name if name.contains('/') => Err(NameError::Character(name)),
+            name if name.starts_with('.') => Err(NameError::Dot(name)),
+            name => Self::of_path(name),
+        }
+    }
+
+    /// Checks a name that may lie in a folder.
+    pub fn of_path(path: impl Into<String>) -> Result<Self, NameError> {
+        let name = Self(path.into());
+        let (len, Self(name)) = (name.split().1.len(), name);
         if name.is_empty() {
             return Err(NameError::Empty);
         }
-        if name.len() > Self::MAX_LEN {
-            return Err(NameError::TooLong(name.len()));
+        if len > Self::MAX_LEN {
+            return Err(NameError::TooLong(len));
         }
-        if name.chars().any(|c| c == '/' || c.is_control()) {
+        if name.chars().any(char::is_control) {
             return Err(NameError::Character(name));
         }
-        if name.starts_with('.') {
+        if name.len() > Self::PATH_BYTES_MAX
+            || name.split('/').any(|part| matches!(part, "" | "." | "..") || part.len() > 255)
+        {
+            return Err(NameError::Path(name));
+        }
+        // The backup has its catalog beside the folders of the databases.
+        if matches!(name.split('/').next(), Some(".primary" | ".lag" | ".catalog" | Self::TREE))
+            && name != Self::TREE
+        {
             return Err(NameError::Dot(name));
         }
         if let Some(suffix) = Self::SUFFIXES.iter().find(|s| name.ends_with(**s)) {
             return Err(NameError::Suffix(name, suffix));
         }
         Ok(Self(name))
+    }
+
+    pub fn of_tree() -> Self {
+        Self(Self::TREE.to_owned())
+    }
+
+    pub fn is_tree(&self) -> bool {
+        self.0 == Self::TREE
+    }
+
+    /// Whether a mount without `mount.files` can show it.
+    pub fn is_flat(&self) -> bool {
+        !self.0.contains('/') && !self.0.starts_with('.')
+    }
+
+    /// Its folder, and its name in that.
+    pub fn split(&self) -> (&str, &str) {
+        self.0.rsplit_once('/').unwrap_or(("", &self.0))
     }
 
     #[must_use]
@@ -169,7 +215,13 @@ impl TryFrom<String> for DatabaseName {
     type Error = NameError;
 
     fn try_from(name: String) -> Result<Self, Self::Error> {
-        Self::new(name)
+        Self::of_path(name)
+    }
+}
+
+impl std::borrow::Borrow<str> for DatabaseName {
+    fn borrow(&self) -> &str {
+        &self.0
     }
 }
 
@@ -182,6 +234,16 @@ impl From<DatabaseName> for String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_path_stays_within_the_mount() {
+        assert_eq!(DatabaseName::of_path(".a/b/c.db").unwrap().split(), (".a/b", "c.db"));
+        for path in
+            ["/a", "a/", "a//b", "../a", "a/./b", ".catalog/a", ".litefs-files/a", "a/b-wal"]
+        {
+            assert!(DatabaseName::of_path(path).is_err(), "{path}");
+        }
+    }
 
     #[test]
     fn names_are_checked() {

@@ -29,7 +29,7 @@ pub use init::Limits;
 pub use mounting::{MountOptions, mount};
 pub use notifier::Notifier;
 pub use reply::{FolderListing, Opened, Reply};
-pub use request::{Attributes, Lock, Operation, Request};
+pub use request::{Attributes, Lock, Operation, Request, parse};
 pub use serving::{Filesystem, Workers, serve};
 pub use types::{
     Errno, Features, FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo, LockOwner,

@@ -1,6 +1,8 @@
 //! Answers to requests.
 
+use std::ffi::OsStr;
 use std::io::{self, IoSlice};
+use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -61,6 +63,16 @@ impl Reply {
 
     pub fn error(self, error: Errno) {
         self.give(-error.code(), &[]);
+    }
+
+    /// For INTERRUPT, which wants no answer.
+    pub fn none(mut self) {
+        self.is_given = true;
+    }
+
+    /// Whether the next process gets the request if this is dropped.
+    pub fn is_left(&self) -> bool {
+        self.connection.is_left()
     }
 
     /// Done, and there is nothing to say.
@@ -159,7 +171,7 @@ impl Drop for Reply {
 /// `struct fuse_entry_out`.
 fn entry(ttl: &Duration, attributes: &FileAttr, generation: Generation) -> Body {
     Body::new()
-        .inode(attributes.ino)
+        .inode(attributes.node)
         .u64(generation.0)
         .u64(ttl.as_secs())
         .u64(ttl.as_secs())
@@ -181,7 +193,14 @@ impl FolderListing {
     }
 
     /// Adds a name (`struct fuse_dirent`), if there is room. `next`: the offset at which the listing goes on after it.
-    pub fn add(&mut self, inode: INodeNo, next: u64, kind: FileType, name: &str) -> bool {
+    pub fn add(
+        &mut self,
+        inode: INodeNo,
+        next: u64,
+        kind: FileType,
+        name: impl AsRef<OsStr>,
+    ) -> bool {
+        let name = name.as_ref();
         let len = 24 + name.len();
         let padded = len.next_multiple_of(8);
         if self.body.0.len() + padded > self.len_max {
@@ -211,7 +230,7 @@ mod tests {
     fn a_listing_ends_where_the_kernel_has_no_more_room() {
         let mut listing = FolderListing::new(32 + 40);
         assert!(listing.add(INodeNo(16), 1, FileType::RegularFile, "app.db"));
-        assert!(!listing.add(INodeNo(24), 2, FileType::RegularFile, &"x".repeat(17)));
+        assert!(!listing.add(INodeNo(24), 2, FileType::RegularFile, "x".repeat(17)));
         assert!(listing.add(INodeNo(24), 2, FileType::RegularFile, "b.db-journal"));
         assert_eq!(listing.bytes().len(), 32 + 40);
         assert_eq!(&listing.bytes()[24..32], b"app.db\0\0");

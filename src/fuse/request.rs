@@ -20,7 +20,11 @@ const SETS_MODE: u32 = 1;
 const SETS_OWNER: u32 = 1 << 1;
 const SETS_GROUP: u32 = 1 << 2;
 const SETS_SIZE: u32 = 1 << 3;
+const SETS_MTIME: u32 = 1 << 5;
 const HAS_HANDLE: u32 = 1 << 6;
+
+/// `FUSE_LK_FLOCK`.
+const IS_FLOCK: u32 = 1;
 
 /// One request, and who makes it.
 #[derive(Debug)]
@@ -29,10 +33,19 @@ pub struct Request<'a> {
     pub node: INodeNo,
     /// The thread that asks, as seen from here; 0 if it is not.
     pub thread: u32,
+    pub uid: u32,
+    pub gid: u32,
+    /// All of it, for [`parse`] on another thread.
+    pub message: &'a [u8],
     pub operation: Operation<'a>,
 }
 
 impl Request<'_> {
+    /// It stays the same when the request is sent again.
+    pub fn number(&self) -> u64 {
+        self.unique & !RESENT
+    }
+
     /// Whether another process has read it before, and may have done it.
     pub fn is_resent(&self) -> bool {
         self.unique & RESENT != 0
@@ -48,11 +61,24 @@ pub enum Operation<'a> {
     Forget(Vec<(INodeNo, u64)>),
     GetAttributes,
     SetAttributes(Attributes),
-    /// MKNOD, MKDIR, SYMLINK, LINK and RENAME: what it is called, and the name that it is about.
-    MakeName(&'static str, &'a OsStr),
+    /// MKNOD, MKDIR and SYMLINK. `mode` has the kind of file.
+    Make {
+        name: &'a OsStr,
+        mode: u32,
+        target: &'a OsStr,
+    },
+    Link {
+        name: &'a OsStr,
+    },
+    ReadLink,
     Rename {
         from: &'a OsStr,
+        folder: INodeNo,
         to: &'a OsStr,
+        flags: u32,
+    },
+    RemoveFolder {
+        name: &'a OsStr,
     },
     Unlink {
         name: &'a OsStr,
@@ -63,6 +89,7 @@ pub enum Operation<'a> {
     Create {
         name: &'a OsStr,
         flags: OpenFlags,
+        mode: u32,
     },
     Read {
         handle: FileHandle,
@@ -73,8 +100,12 @@ pub enum Operation<'a> {
         handle: FileHandle,
         offset: u64,
         owner: Option<LockOwner>,
+        flags: OpenFlags,
         data: &'a [u8],
     },
+    Sync,
+    /// The program that waits for the request of this number has got a signal.
+    Interrupt(u64),
     /// A process closes the file. Others may have it open, too.
     Flush {
         handle: FileHandle,
@@ -103,7 +134,29 @@ pub enum Operation<'a> {
     Other(u32),
 }
 
-/// What SETATTR wants changed. Times are not read.
+impl<'a> Operation<'a> {
+    /// What people call it, and the name that it changes.
+    pub fn describe(&self) -> (&'static str, Option<&'a OsStr>) {
+        match *self {
+            Self::Make { name, mode, .. } => match mode & libc::S_IFMT {
+                libc::S_IFDIR => ("mkdir", Some(name)),
+                libc::S_IFLNK => ("symlink", Some(name)),
+                _ => ("mknod", Some(name)),
+            },
+            Self::Link { name } => ("link", Some(name)),
+            Self::Create { name, .. } => ("create", Some(name)),
+            Self::Rename { from, .. } => ("rename", Some(from)),
+            Self::Unlink { name } | Self::RemoveFolder { name } => ("remove", Some(name)),
+            Self::Open { .. } => ("open", None),
+            Self::Write { .. } | Self::SetAttributes(_) => ("write", None),
+            Self::Flush { .. } | Self::Release { .. } | Self::Sync => ("close or fsync", None),
+            Self::GetLock(_) | Self::SetLock(_) => ("lock", None),
+            _ => ("read", None),
+        }
+    }
+}
+
+/// What SETATTR wants changed. The time of the last access is not read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Attributes {
     pub handle: Option<FileHandle>,
@@ -111,6 +164,7 @@ pub struct Attributes {
     pub owner: Option<u32>,
     pub group: Option<u32>,
     pub size: Option<u64>,
+    pub mtime_ns: Option<i64>,
 }
 
 /// A lock as fcntl(2) has it.
@@ -126,6 +180,7 @@ pub struct Lock {
     pub pid: u32,
     /// `F_SETLKW`.
     pub wait: bool,
+    pub is_flock: bool,
 }
 
 /// `struct fuse_in_header`.
@@ -133,6 +188,8 @@ struct Header {
     opcode: u32,
     unique: u64,
     node: INodeNo,
+    uid: u32,
+    gid: u32,
     thread: u32,
 }
 
@@ -140,21 +197,19 @@ impl Header {
     fn read(fields: &mut Fields<'_>) -> Option<Self> {
         let _len = fields.u32()?;
         let (opcode, unique, node) = (fields.u32()?, fields.u64()?, INodeNo(fields.u64()?));
-        // User and group: the kernel checks the permissions (`default_permissions`).
-        fields.skip(8)?;
-        let thread = fields.u32()?;
+        let (uid, gid, thread) = (fields.u32()?, fields.u32()?, fields.u32()?);
         // `total_extlen` and padding.
         fields.skip(4)?;
-        Some(Self { opcode, unique, node, thread })
+        Some(Self { opcode, unique, node, uid, gid, thread })
     }
 }
 
 /// `None`: the message is cut short, or has no end where a name should have one.
-pub(super) fn parse(message: &[u8]) -> Option<Request<'_>> {
+pub fn parse(message: &[u8]) -> Option<Request<'_>> {
     let mut fields = Fields(message);
-    let Header { opcode, unique, node, thread } = Header::read(&mut fields)?;
+    let Header { opcode, unique, node, uid, gid, thread } = Header::read(&mut fields)?;
     let operation = operation(opcode, node, &mut fields)?;
-    Some(Request { unique, node, thread, operation })
+    Some(Request { unique, node, thread, uid, gid, message, operation })
 }
 
 /// The number to answer a message by that cannot be taken apart.
@@ -194,12 +249,18 @@ fn operation<'a>(opcode: u32, node: INodeNo, fields: &mut Fields<'a>) -> Option<
         2 => Operation::Forget(vec![(node, fields.u64()?)]),
         3 => Operation::GetAttributes,
         4 => Operation::SetAttributes(attributes(fields)?),
-        6 => Operation::MakeName("symlink", fields.name()?),
-        8 => make_name("mknod", 16, fields)?,
-        9 => make_name("mkdir", 8, fields)?,
+        5 => Operation::ReadLink,
+        6 => Operation::Make {
+            name: fields.name()?,
+            mode: libc::S_IFLNK | 0o777,
+            target: fields.name()?,
+        },
+        8 => make(0, 12, fields)?,
+        9 => make(libc::S_IFDIR, 4, fields)?,
         10 => Operation::Unlink { name: fields.name()? },
-        12 => rename(8, fields)?,
-        13 => make_name("link", 8, fields)?,
+        11 => Operation::RemoveFolder { name: fields.name()? },
+        12 => rename(false, fields)?,
+        13 => Operation::Link { name: fields.skip(8).and_then(|()| fields.name())? },
         14 => Operation::Open { flags: OpenFlags(fields.u32()?) },
         15 => {
             let (handle, offset, len) = reading(fields)?;
@@ -208,6 +269,7 @@ fn operation<'a>(opcode: u32, node: INodeNo, fields: &mut Fields<'a>) -> Option<
         16 => write(fields)?,
         17 => Operation::FileSystem,
         18 => release(fields)?,
+        20 => Operation::Sync,
         25 => {
             let handle = FileHandle(fields.u64()?);
             fields.skip(8)?;
@@ -223,31 +285,30 @@ fn operation<'a>(opcode: u32, node: INodeNo, fields: &mut Fields<'a>) -> Option<
         32 => Operation::SetLock(lock(false, fields)?),
         33 => Operation::SetLock(lock(true, fields)?),
         35 => {
-            let flags = OpenFlags(fields.u32()?);
-            // Mode and umask: all files have one mode.
-            fields.skip(12)?;
-            Operation::Create { name: fields.name()?, flags }
+            let (flags, mode) = (OpenFlags(fields.u32()?), fields.u32()?);
+            // The kernel has applied the umask.
+            fields.skip(8)?;
+            Operation::Create { name: fields.name()?, flags, mode }
         }
+        36 => Operation::Interrupt(fields.u64()? & !RESENT),
         38 => Operation::Destroy,
         42 => forget_many(fields)?,
-        45 => rename(16, fields)?,
+        45 => rename(true, fields)?,
         other => Operation::Other(other),
     })
 }
 
-/// `before`: the bytes between the header and the name.
-fn make_name<'a>(
-    what: &'static str,
-    before: usize,
-    fields: &mut Fields<'a>,
-) -> Option<Operation<'a>> {
-    fields.skip(before)?;
-    Some(Operation::MakeName(what, fields.name()?))
+/// `between`: the bytes between the mode and the name.
+fn make<'a>(kind: u32, between: usize, fields: &mut Fields<'a>) -> Option<Operation<'a>> {
+    let mode = kind | fields.u32()?;
+    fields.skip(between)?;
+    Some(Operation::Make { name: fields.name()?, mode, target: "".as_ref() })
 }
 
-fn rename<'a>(before: usize, fields: &mut Fields<'a>) -> Option<Operation<'a>> {
-    fields.skip(before)?;
-    Some(Operation::Rename { from: fields.name()?, to: fields.name()? })
+fn rename<'a>(has_flags: bool, fields: &mut Fields<'a>) -> Option<Operation<'a>> {
+    let folder = INodeNo(fields.u64()?);
+    let (flags, _padding) = if has_flags { (fields.u32()?, fields.u32()?) } else { (0, 0) };
+    Some(Operation::Rename { from: fields.name()?, folder, to: fields.name()?, flags })
 }
 
 fn reading(fields: &mut Fields<'_>) -> Option<(FileHandle, u64, u32)> {
@@ -258,10 +319,9 @@ fn write<'a>(fields: &mut Fields<'a>) -> Option<Operation<'a>> {
     let (handle, offset, len) = reading(fields)?;
     let has_owner = fields.u32()? & WRITE_HAS_OWNER != 0;
     let owner = LockOwner(fields.u64()?);
-    // The flags of the open file, and padding.
-    fields.skip(8)?;
+    let (flags, _padding) = (OpenFlags(fields.u32()?), fields.u32()?);
     let data = fields.0.get(..len as usize)?;
-    Some(Operation::Write { handle, offset, owner: has_owner.then_some(owner), data })
+    Some(Operation::Write { handle, offset, owner: has_owner.then_some(owner), flags, data })
 }
 
 fn release<'a>(fields: &mut Fields<'a>) -> Option<Operation<'a>> {
@@ -283,8 +343,12 @@ fn attributes(fields: &mut Fields<'_>) -> Option<Attributes> {
     let sets = fields.u32()?;
     fields.skip(4)?;
     let (handle, size) = (FileHandle(fields.u64()?), fields.u64()?);
-    // A lock's owner, and three times.
-    fields.skip(8 + 3 * 12)?;
+    // A lock's owner; then the seconds of three times, and their nanoseconds. That of the last change is in the middle.
+    fields.skip(8 + 8)?;
+    let seconds = fields.u64()?.cast_signed();
+    fields.skip(8 + 4)?;
+    let mtime_ns = seconds.saturating_mul(1_000_000_000).saturating_add(fields.u32()?.into());
+    fields.skip(4)?;
     let mode = fields.u32()?;
     fields.skip(4)?;
     let (owner, group) = (fields.u32()?, fields.u32()?);
@@ -294,6 +358,7 @@ fn attributes(fields: &mut Fields<'_>) -> Option<Attributes> {
         owner: (sets & SETS_OWNER != 0).then_some(owner),
         group: (sets & SETS_GROUP != 0).then_some(group),
         size: (sets & SETS_SIZE != 0).then_some(size),
+        mtime_ns: (sets & SETS_MTIME != 0).then_some(mtime_ns),
     })
 }
 
@@ -306,6 +371,7 @@ fn lock(wait: bool, fields: &mut Fields<'_>) -> Option<Lock> {
         kind: fields.u32()?.cast_signed(),
         pid: fields.u32()?,
         wait,
+        is_flock: fields.u32()? & IS_FLOCK != 0,
     })
 }
 
@@ -346,7 +412,9 @@ mod tests {
         let request = parse(&whole).unwrap();
         assert!(request.is_resent());
         assert_eq!((request.node, request.thread), (INodeNo(19), 4242));
-        let Operation::Write { handle, offset, owner, data } = request.operation else { panic!() };
+        let Operation::Write { handle, offset, owner, data, .. } = request.operation else {
+            panic!()
+        };
         assert_eq!((handle, offset, owner), (FileHandle(5), 4096, Some(LockOwner(99))));
         assert_eq!(data, b"abc");
         assert!(parse(&whole[..whole.len() - 1]).is_none(), "cut short");
@@ -360,8 +428,14 @@ mod tests {
         body[80..84].copy_from_slice(&12_u32.to_ne_bytes());
         let whole = message(4, &body);
         let Operation::SetAttributes(set) = parse(&whole).unwrap().operation else { panic!() };
-        let wanted =
-            Attributes { handle: None, mode: None, owner: None, group: Some(12), size: Some(8192) };
+        let wanted = Attributes {
+            handle: None,
+            mode: None,
+            owner: None,
+            group: Some(12),
+            size: Some(8192),
+            mtime_ns: None,
+        };
         assert_eq!(set, wanted);
     }
 

@@ -68,6 +68,15 @@ impl OpenFlags {
         self.0 & libc::O_ACCMODE.cast_unsigned() != libc::O_RDONLY.cast_unsigned()
     }
 
+    /// `O_TRUNC`. The kernel passes it on with [`Features::ATOMIC_O_TRUNC`].
+    pub fn truncates(self) -> bool {
+        self.0 & libc::O_TRUNC.cast_unsigned() != 0
+    }
+
+    pub fn appends(self) -> bool {
+        self.0 & libc::O_APPEND.cast_unsigned() != 0
+    }
+
     /// `O_EXCL`.
     pub fn is_exclusive(self) -> bool {
         self.0 & libc::O_EXCL.cast_unsigned() != 0
@@ -113,14 +122,26 @@ impl BitOr for FopenFlags {
 pub enum FileType {
     Directory,
     RegularFile,
+    Symlink,
+    Socket,
+    Pipe,
 }
 
 impl FileType {
+    /// `None`: a device.
+    pub fn of(mode: u32) -> Option<Self> {
+        let all = [Self::Directory, Self::RegularFile, Self::Symlink, Self::Socket, Self::Pipe];
+        all.into_iter().find(|kind| kind.mode() == mode & libc::S_IFMT)
+    }
+
     /// The bits of `st_mode` that say it.
     pub(super) fn mode(self) -> u32 {
         match self {
             Self::Directory => libc::S_IFDIR,
             Self::RegularFile => libc::S_IFREG,
+            Self::Symlink => libc::S_IFLNK,
+            Self::Socket => libc::S_IFSOCK,
+            Self::Pipe => libc::S_IFIFO,
         }
     }
 }
@@ -128,6 +149,8 @@ impl FileType {
 /// What stat(2) shows of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileAttr {
+    /// The number by which the kernel asks for it, and the one that programs see.
+    pub node: INodeNo,
     pub ino: INodeNo,
     /// Bytes.
     pub size: u64,
@@ -154,6 +177,8 @@ impl Features {
     /// Several reads of one file at a time.
     pub const ASYNC_READ: Self = Self(1);
     pub const POSIX_LOCKS: Self = Self(1 << 1);
+    pub const ATOMIC_O_TRUNC: Self = Self(1 << 3);
+    pub const FLOCK_LOCKS: Self = Self(1 << 10);
     /// Writes of more than a page.
     pub const BIG_WRITES: Self = Self(1 << 5);
     pub const PARALLEL_DIROPS: Self = Self(1 << 18);

@@ -1,6 +1,9 @@
 //! Where and how the databases are mounted.
 
 use std::path::PathBuf;
+use std::sync::Arc;
+
+use crate::files::Files;
 
 /// Where and how the databases are mounted.
 #[derive(Debug, Clone)]
@@ -24,4 +27,6 @@ pub struct MountConfig {
     pub data: PathBuf,
     /// Open files are numbered from here on. No earlier daemon of this node has come so far.
     pub first_handle: u64,
+    /// With `mount.files`.
+    pub files: Option<Arc<Files>>,
 }

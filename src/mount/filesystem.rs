@@ -1,5 +1,6 @@
 //! Where the kernel's requests arrive, each handed to the file that knows what it means.
 
+use std::ffi::OsStr;
 use std::sync::Arc;
 
 use super::content::By;
@@ -9,55 +10,81 @@ use crate::mount::nodes::inodes::Inode;
 
 /// Why what makes a folder, a link or another name is refused.
 const FLAT: &str = "the folder is flat and holds databases only, each under one name for life; \
-                    put other files elsewhere, and use VACUUM INTO for a copy";
+                    set mount.files for folders and other files, and use VACUUM INTO for a copy";
 
 pub(super) struct Filesystem(pub(super) Arc<Shared>);
 
 impl fuse::Filesystem for Filesystem {
     fn answer(&self, request: &Request<'_>, reply: Reply) {
-        let shared = &self.0;
-        let (thread, inode) = (request.thread, Inode::of(request.node));
+        self.0.answer(request.node, None, request, reply);
+    }
+
+    fn forget(&self, inode: INodeNo, count: u64) {
+        self.0.forget(inode, count);
+    }
+}
+
+impl Shared {
+    /// `node` and `path` count in place of the inode and the name in the request.
+    pub(super) fn answer(
+        self: &Arc<Self>,
+        node: INodeNo,
+        path: Option<&OsStr>,
+        request: &Request<'_>,
+        reply: Reply,
+    ) {
+        let (thread, inode) = (request.thread, Inode::of(node));
         match &request.operation {
-            Operation::Lookup { .. } if request.node != INodeNo::ROOT => {
+            Operation::Lookup { .. } if node != INodeNo::ROOT => {
                 reply.error(Errno::ENOTDIR);
             }
-            Operation::Lookup { name } => shared.lookup(thread, name, reply),
-            Operation::GetAttributes => shared.answer_attributes(inode, reply),
-            Operation::SetAttributes(wanted) => shared.change(inode, wanted, reply),
-            Operation::MakeName(what, name) => shared.refuse(what, name, FLAT, reply),
-            Operation::Rename { from, to } => shared.refuse("rename", &(from, to), FLAT, reply),
-            Operation::Unlink { name } => shared.unlink(thread, name, reply),
-            Operation::Open { flags } => shared.open(thread, inode, *flags, reply),
-            Operation::Create { name, flags } => shared.create(thread, name, *flags, reply),
+            Operation::Lookup { name } => self.lookup(thread, path.unwrap_or(name), reply),
+            Operation::GetAttributes => self.answer_attributes(inode, reply),
+            Operation::SetAttributes(wanted) => self.change(inode, wanted, reply),
+            Operation::Make { name, .. } | Operation::Link { name } => {
+                self.refuse(request.operation.describe().0, name, FLAT, reply);
+            }
+            Operation::Rename { from, to, .. } => self.refuse("rename", &(from, to), FLAT, reply),
+            Operation::Unlink { name } => self.unlink(thread, path.unwrap_or(name), reply),
+            Operation::Open { flags } => self.open(thread, inode, *flags, reply),
+            Operation::Create { name, flags, .. } => {
+                self.create(thread, path.unwrap_or(name), *flags, reply);
+            }
             Operation::Read { handle, offset, len } => {
-                shared.read(inode, *handle, *offset, *len, reply);
+                self.read(inode, *handle, *offset, *len, reply);
             }
-            Operation::Write { handle, offset, owner, data } => {
+            Operation::Write { handle, offset, owner, data, .. } => {
                 let by = By { owner: *owner, thread };
-                shared.write(request.node, *handle, *offset, data, by, reply);
+                self.write(node, *handle, *offset, data, by, reply);
             }
-            Operation::Flush { handle, owner } => shared.flush(inode, *handle, *owner, reply),
-            Operation::Release { handle, owner } => shared.release(inode, *handle, *owner, reply),
-            Operation::GetLock(asked) => shared.get_lock(inode, asked, reply),
-            Operation::SetLock(asked) => shared.set_lock(inode, asked, reply),
-            Operation::OpenFolder => shared.open_folder(reply),
+            Operation::Flush { handle, owner } => self.flush(inode, *handle, *owner, reply),
+            Operation::Release { handle, owner } => self.release(inode, *handle, *owner, reply),
+            Operation::GetLock(asked) => self.get_lock(inode, asked, reply),
+            Operation::SetLock(asked) => self.set_lock(inode, asked, reply),
+            Operation::OpenFolder => self.open_folder(reply),
             Operation::ReadFolder { handle, offset, len } => {
-                shared.read_folder(*handle, *offset, *len, reply);
+                self.read_folder(*handle, *offset, *len, reply);
             }
-            Operation::ReleaseFolder { handle } => shared.close_folder(*handle, reply),
-            Operation::FileSystem => shared.statfs(reply),
+            Operation::ReleaseFolder { handle } => self.close_folder(*handle, reply),
+            Operation::FileSystem => self.statfs(reply),
             // ENOSYS makes the kernel answer by itself from then on. That is wanted of FSYNC, since an application's
             // sync means nothing here: what counts is the daemon's own order. And of GETXATTR, which would be asked
             // before each write.
-            Operation::Other(_) | Operation::Forget(_) | Operation::Destroy => {
+            Operation::Other(_)
+            | Operation::Sync
+            | Operation::Interrupt(_)
+            | Operation::ReadLink
+            | Operation::RemoveFolder { .. }
+            | Operation::Forget(_)
+            | Operation::Destroy => {
                 reply.error(Errno::ENOSYS);
             }
         }
     }
 
-    fn forget(&self, inode: INodeNo, count: u64) {
+    pub(super) fn forget(&self, inode: INodeNo, count: u64) {
         if let Some(Inode::Part { slot, .. }) = Inode::of(inode) {
-            self.0.tree.forget(slot, count);
+            self.tree.forget(slot, count);
         }
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::listings::Entry;
 use super::locks::done;
-use super::nodes::{names, special};
+use super::nodes::special;
 use super::process;
 use super::shared::Shared;
 use crate::core::{NameError, Position};
@@ -31,14 +31,14 @@ const COPIED: &str = "the bytes of one file are not the database, and its remova
 
 /// `mv` into or out of the mount first tries rename(2), which the kernel itself answers (EXDEV), and
 /// then copies and unlinks: the unlink is the first that is seen here.
-fn is_copier(thread: u32) -> bool {
+pub(super) fn is_copier(thread: u32) -> bool {
     process::program_of(thread).is_some_and(|program| COPIERS.contains(&program.as_str()))
 }
 
 impl Shared {
     /// `thread`: who asks.
     pub(super) fn lookup(&self, thread: u32, name: &OsStr, reply: Reply) {
-        let found = match names::parse(name) {
+        let found = match self.parse(name) {
             Ok(Name::Special(which)) => self
                 .ownership
                 .special(which, &self.tree)
@@ -51,7 +51,8 @@ impl Shared {
                 .and_then(|known| {
                     let mut attributes = self.ownership.part(&known, part, &self.tree)?;
                     if part == Part::Wal {
-                        attributes.ino = known.wal_number().ok_or(Errno::EOVERFLOW)?;
+                        attributes.node = known.wal_number().ok_or(Errno::EOVERFLOW)?;
+                        attributes.ino = attributes.node;
                     }
                     // Another node may have deleted the name: it is looked up each time.
                     Ok((attributes, NEVER, Some(known)))
@@ -93,16 +94,16 @@ impl Shared {
         reply.opened(&Opened::new(handle, FopenFlags::empty()));
     }
 
-    fn list(&self) -> Vec<Entry> {
+    pub(super) fn list(&self) -> Vec<Entry> {
         let folder = |name: &str| Entry {
             inode: INodeNo::ROOT,
             kind: FileType::Directory,
-            name: name.to_owned(),
+            name: name.into(),
         };
         let mut entries = vec![folder("."), folder("..")];
         let mut add = |inode: Inode, name: String| {
             if let Some(inode) = inode.number() {
-                entries.push(Entry { inode, kind: FileType::RegularFile, name });
+                entries.push(Entry { inode, kind: FileType::RegularFile, name: name.into() });
             }
         };
         for which in Special::ALL {
@@ -110,7 +111,7 @@ impl Shared {
                 add(Inode::Special(which), which.name().to_owned());
             }
         }
-        for files in self.tree.databases.list() {
+        for files in self.tree.databases.list().into_iter().filter(|files| files.name().is_flat()) {
             let (name, slot) = (files.name(), files.slot());
             for part in Part::ALL {
                 if part.file().is_none_or(|kind| part == Part::Database || files.exists(kind)) {
@@ -152,7 +153,7 @@ impl Shared {
 
     /// Unlinking a journal is a commit point: the write path answers.
     pub(super) fn unlink(&self, thread: u32, name: &OsStr, reply: Reply) {
-        let Ok(Name::File(base, part)) = names::parse(name) else {
+        let Ok(Name::File(base, part)) = self.parse(name) else {
             return self.refuse("unlink", &name, "the mount makes this file itself", reply);
         };
         let Some(known) = self.tree.find(&base) else { return reply.error(Errno::ENOENT) };

@@ -1,6 +1,7 @@
 //! The listings of the folder that are being read.
 
 use std::collections::HashMap;
+use std::ffi::OsString;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -10,7 +11,7 @@ use crate::fuse::{FileType, INodeNo};
 pub(super) struct Entry {
     pub inode: INodeNo,
     pub kind: FileType,
-    pub name: String,
+    pub name: OsString,
 }
 
 /// What each open folder showed when it was first read: a listing that goes on does not shift. None yet: SQLite

@@ -1,7 +1,8 @@
 //! POSIX locks: `F_GETLK`, `F_SETLK`, `F_SETLKW`.
 //!
 //! The kernel sends the locks of the database and of the shm here (`FUSE_POSIX_LOCKS`); flock(2)
-//! stays with the kernel. Locks go with FLUSH of their owner, open-file-description locks with
+//! stays with the kernel, or goes to [`super::folders`].
+//! Locks go with FLUSH of their owner, open-file-description locks with
 //! RELEASE: `open` passes both on.
 
 use super::shared::Shared;
@@ -85,7 +86,7 @@ pub(super) fn done(result: Result<(), crate::commit::door::Errno>, reply: Reply)
     }
 }
 
-fn kind_of(kind: i32) -> Result<LockKind, Errno> {
+pub(super) fn kind_of(kind: i32) -> Result<LockKind, Errno> {
     match kind {
         libc::F_RDLCK => Ok(LockKind::Shared),
         libc::F_WRLCK => Ok(LockKind::Exclusive),
@@ -94,7 +95,7 @@ fn kind_of(kind: i32) -> Result<LockKind, Errno> {
     }
 }
 
-fn type_of(kind: LockKind) -> i32 {
+pub(super) fn type_of(kind: LockKind) -> i32 {
     match kind {
         LockKind::Shared => libc::F_RDLCK,
         LockKind::Exclusive => libc::F_WRLCK,

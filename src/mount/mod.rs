@@ -1,4 +1,5 @@
-//! FUSE: the kernel's requests in, answers out. The databases are the files of one flat folder.
+//! FUSE: the kernel's requests in, answers out. The databases are the files of one flat folder. With
+//! `mount.files`, [`folders`] sees each request first.
 //!
 //! What stands here is the kernel's side only: names, inode numbers, attributes, what the kernel
 //! may cache, and how each request becomes a call of [`commit::door`](crate::commit::door).
@@ -40,12 +41,13 @@
 //! - Read and written only, it is to be closed before [`Mount::stop`], which otherwise waits for it
 //!   and then ends the connection by force: a mapping is good for nothing from then on.
 //!
-//! May know: `core`, `fuse`, `commit::door`.
+//! May know: `core`, `fuse`, `files`, `commit::door`.
 
 mod config;
 mod content;
 mod filesystem;
 mod folder;
+mod folders;
 mod listings;
 mod locks;
 mod mountpoint;

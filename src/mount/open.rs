@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io;
 use std::sync::Arc;
 
-use super::nodes::{names, special};
+use super::nodes::special;
 use super::shared::Shared;
 use super::{folder, process, shm_opener};
 use crate::commit::door::{FileKind, Handle, Owner};
@@ -181,7 +181,7 @@ impl Shared {
     }
 
     fn make(&self, thread: u32, name: &OsStr, exclusive: bool) -> Result<Created, Errno> {
-        let (base, part) = match names::parse(name) {
+        let (base, part) = match self.parse(name) {
             Ok(Name::File(base, part)) => (base, part),
             Ok(Name::Special(_)) => return Err(Errno::EACCES),
             Err(why) => {

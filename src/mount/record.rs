@@ -23,6 +23,8 @@ pub struct Record {
     /// The minor number of the mount's device, which names the connection.
     pub device: u32,
     pub max_write: u32,
+    #[serde(default)]
+    pub has_files: bool,
 }
 
 /// Why a mount cannot be gone on with.
@@ -32,6 +34,8 @@ pub enum NoSuccession {
     Ended,
     #[error("the node has another engine now")]
     OtherEngine,
+    #[error("mount.files was changed")]
+    OtherFiles,
     #[error("the node did not start in time")]
     TooLate,
     #[error("the last daemon left nothing to go on with")]
@@ -73,9 +77,9 @@ pub fn read(data: &Path) -> Result<Record, NoSuccession> {
 ///
 /// # Errors
 /// The disk's.
-pub fn write(data: &Path, device: u32, max_write: u32) -> io::Result<()> {
+pub fn write(data: &Path, device: u32, max_write: u32, has_files: bool) -> io::Result<()> {
     waiting::is_over(data);
-    let record = Record { format: FORMAT, boot: boot()?, device, max_write };
+    let record = Record { format: FORMAT, boot: boot()?, device, max_write, has_files };
     let beside = data.join("mount.new");
     fs::write(&beside, serde_json::to_vec(&record)?)?;
     fs::rename(beside, data.join(NAME))

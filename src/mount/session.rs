@@ -14,10 +14,12 @@ use tokio::sync::watch;
 
 use super::config::MountConfig;
 use super::filesystem::Filesystem;
+use super::folders::Router;
 use super::mountpoint::{self, MountError, SOURCE};
 use super::record;
 use super::shared::Shared;
 use crate::commit::door::Databases;
+use crate::files::Files;
 use crate::fuse::{self, Connection, Features, Limits, MountOptions};
 
 /// Threads that read requests. Two are enough: 8.3k transactions a second with one, 14.3k with
@@ -47,6 +49,7 @@ pub struct Mount {
     /// The data folder.
     pub(super) data: PathBuf,
     passthrough: bool,
+    pub files: Option<Arc<Files>>,
     pub(super) connection: Arc<Connection>,
     ended: watch::Receiver<bool>,
     finished: mpsc::Receiver<()>,
@@ -80,10 +83,16 @@ impl Mount {
         shared: Arc<Shared>,
         config: MountConfig,
     ) -> Result<Self, MountError> {
-        let MountConfig { path, data, .. } = config;
+        let MountConfig { path, data, files, .. } = config;
         let failed = |source| MountError::Mount { path: path.clone(), source };
         let passthrough = shared.passthrough();
-        let workers = fuse::serve(&connection, &Arc::new(Filesystem(shared))).map_err(failed)?;
+        let workers = match files.clone() {
+            Some(files) => {
+                fuse::serve(&connection, &Arc::new(Router::new(shared, files, &connection)))
+            }
+            None => fuse::serve(&connection, &Arc::new(Filesystem(shared))),
+        };
+        let workers = workers.map_err(failed)?;
         let (end, ended) = watch::channel(false);
         let (finish, finished) = mpsc::channel();
         let (mounted, served) = (path.clone(), Arc::clone(&connection));
@@ -109,7 +118,16 @@ impl Mount {
             .spawn(serve)
             .map_err(|source| MountError::Mount { path: path.clone(), source })?;
         tracing::info!(?path, passthrough, "mounted");
-        Ok(Self { path, data, passthrough, connection, ended, finished, session: Some(session) })
+        Ok(Self {
+            path,
+            data,
+            passthrough,
+            files,
+            connection,
+            ended,
+            finished,
+            session: Some(session),
+        })
     }
 
     /// Whether the shm is handed to the kernel, or shared through the mount.
@@ -181,6 +199,12 @@ impl Drop for Mount {
 fn mount(config: &MountConfig, shared: &Shared) -> Result<Arc<Connection>, MountError> {
     let failed = |source| MountError::Mount { path: config.path.clone(), source };
     let passthrough = if config.passthrough { Features::PASSTHROUGH } else { Features(0) };
+    let mut for_files = Features(0);
+    if config.files.is_some() {
+        shared.tree.bindings.clear().map_err(failed)?;
+        // Otherwise `> file` would empty the file on all nodes first, and a `flock` would succeed on each.
+        for_files = Features::ATOMIC_O_TRUNC.union(Features::FLOCK_LOCKS);
+    }
     let options = MountOptions {
         source: SOURCE,
         allow_other: config.allow_other,
@@ -190,6 +214,7 @@ fn mount(config: &MountConfig, shared: &Shared) -> Result<Arc<Connection>, Mount
         wanted: Features::POSIX_LOCKS
             .union(Features::EXPLICIT_INVAL_DATA)
             .union(Features::PARALLEL_DIROPS)
+            .union(for_files)
             .union(passthrough),
         limits: LIMITS,
     };

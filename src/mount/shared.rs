@@ -1,5 +1,6 @@
 //! What all handlers of requests share.
 
+use std::ffi::OsStr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,6 +12,7 @@ use super::refusals::Refusals;
 use crate::commit::door::Databases;
 use crate::fuse::{Errno, FileHandle, Reply};
 use crate::mount::nodes::attributes::Ownership;
+use crate::mount::nodes::names::{self, BadName, Name};
 use crate::mount::nodes::special::Texts;
 use crate::mount::nodes::tree::Tree;
 
@@ -41,7 +43,7 @@ impl Shared {
             since: SystemTime::now(),
         };
         Arc::new(Self {
-            tree: Tree::new(databases),
+            tree: Tree::new(databases, config.files.clone(), config.data.join("files/inodes")),
             ownership,
             texts: Texts::default(),
             listings: Listings::default(),
@@ -51,6 +53,10 @@ impl Shared {
             handles: AtomicU64::new(config.first_handle),
             passthrough: AtomicBool::new(config.passthrough),
         })
+    }
+
+    pub(super) fn parse(&self, name: &OsStr) -> Result<Name, BadName> {
+        names::parse(name, self.tree.files.is_some())
     }
 
     /// Settled before the first request.

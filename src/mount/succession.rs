@@ -35,13 +35,21 @@ impl InheritedMount {
     ///
     /// # Errors
     /// Why the mount has to be made anew.
-    pub fn find(path: &Path, data: &Path, kept: &[RawFd]) -> Result<Self, NoSuccession> {
+    pub fn find(
+        path: &Path,
+        data: &Path,
+        kept: &[RawFd],
+        has_files: bool,
+    ) -> Result<Self, NoSuccession> {
         let kept = fuse::inherited_descriptors(kept);
         let record = record::read(data)?;
         let connection = Connection::take_over(kept, record.max_write);
         let device = mountpoint::device_of(path)?;
         if connection.has_ended() || device != Some(record.device) {
             return Err(NoSuccession::Ended);
+        }
+        if record.has_files != has_files {
+            return Err(NoSuccession::OtherFiles);
         }
         let time_left = waiting::time_left(data);
         if time_left.is_zero() {
@@ -109,7 +117,7 @@ impl Mount {
     /// The disk's.
     pub fn leave_record(&self) -> io::Result<()> {
         let device = mountpoint::device_of(&self.path)?.ok_or(io::ErrorKind::NotFound)?;
-        record::write(&self.data, device, self.connection.max_write())
+        record::write(&self.data, device, self.connection.max_write(), self.files.is_some())
     }
 
     /// Leaves the mount to the next daemon. To be called from a thread that may block.

@@ -100,6 +100,10 @@ pub enum ConvertError {
     #[error("{0} holds no database; there is nothing to convert")]
     Nothing(PathBuf),
     #[error(
+        "LiteFS has no folders and no ordinary files, so it cannot take {0}; export the databases instead"
+    )]
+    NotFlat(DatabaseName),
+    #[error(
         "{name}: the log says {log}, and its file is at {file}: the node was not stopped in order; start \
          it, and stop it in order"
     )]
@@ -220,6 +224,9 @@ fn to_litefs(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     let mut unfinished = Unfinished { path: into.join(DBS_CONVERTING), kept: false };
     durable::make_folder(&unfinished.path).map_err(io("make", &unfinished.path))?;
     let sources = embedded_sources(from, &unfinished.path.join("log of the node"))?;
+    if let Some(source) = sources.iter().find(|source| !source.name.is_flat()) {
+        return Err(ConvertError::NotFlat(source.name.clone()));
+    }
     let now = signed_unix_ms();
     let mut done = Vec::new();
     for source in &sources {

@@ -11,6 +11,7 @@
 //!   raft/        the log and the state machine
 //!   staged/      large transactions that entries of the log name
 //!   dbs/         the databases
+//!   files/       drafts and locks of the ordinary files that are open
 //!   last-slot    the highest number that a folder in dbs/ was given
 //!   mount        what the next daemon needs to go on with the mount: JSON
 //!   members      the last list of members in the log: JSON
@@ -42,12 +43,13 @@ use crate::store::durable;
 const FORMAT: u32 = 1;
 
 /// The parts of the folder that belong to one history.
-const HISTORY: [&str; 10] = [
+const HISTORY: [&str; 11] = [
     "identity",
     "boot",
     "raft",
     "staged",
     "dbs",
+    "files",
     "members",
     "address",
     "history",

@@ -247,7 +247,7 @@ fn go_on(
     inherited: Option<InheritedMount>,
 ) -> Result<Option<PausedMount>, NodeError> {
     let Some(inherited) = inherited else { return Ok(None) };
-    let mount_config = embedded::mount_config(config, folder)?;
+    let mount_config = embedded::mount_config(config, folder, databases, true)?;
     if let Err(error) = databases.go_on() {
         // The next start begins afresh.
         mount_keeper::give_up(&config.mount.path, &error);

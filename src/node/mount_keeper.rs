@@ -44,7 +44,7 @@ pub fn inherited(config: &Config) -> Option<InheritedMount> {
     }
     let path = &config.mount.path;
     let found = if config.engine == EngineKind::Embedded {
-        InheritedMount::find(path, &config.data_dir, &kept)
+        InheritedMount::find(path, &config.data_dir, &kept, config.mount.files)
     } else {
         Err(NoSuccession::OtherEngine)
     };

@@ -56,7 +56,9 @@ impl fmt::Display for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (what, command) = match self {
             Proposal::Command(command @ Command::Commit(_)) => ("commit", command),
-            Proposal::Command(command @ Command::Delete { .. }) => ("delete", command),
+            Proposal::Command(command @ (Command::Delete { .. } | Command::DeleteAt { .. })) => {
+                ("delete", command)
+            }
             Proposal::Command(command @ Command::Abandon { .. }) => ("abandon", command),
             Proposal::Change(_) => return f.write_str("a change of the registry"),
         };

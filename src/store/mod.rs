@@ -57,6 +57,7 @@ mod journal_choice;
 mod kept_sums;
 mod live;
 mod old_pages;
+mod own;
 mod points;
 mod read;
 mod record;
@@ -72,8 +73,9 @@ pub use error::StoreError;
 pub use external::bare;
 pub use external::error::SqliteFileError;
 pub use external::replace::replace;
-pub use external::sqlite_check::{beside, find_corruption, play_back, quick_check};
+pub use external::sqlite_check::{beside, find_corruption, immutable_uri, play_back, quick_check};
 pub use external::sqlite_file::{Encoded, SqliteFile};
+pub use files::bytes::read_or_zeros;
 pub use files::durable;
 pub use files::live_file::Inherited;
 pub use files::open_files::OpenFiles;
@@ -83,6 +85,7 @@ pub use folder::{
     Aside, ForeignDatabase, Kept, KeptDatabase, PagesAside, Recovered, Start, StoppedDatabase,
     Store, make_slot, move_into_slot,
 };
+pub use own::{OwnConnection, OwnTransaction};
 pub use read::{Image, Reading, Scrubbed, Snapshot};
 pub use record::Record;
 

@@ -273,6 +273,7 @@ impl Cluster {
             passthrough: true,
             immutable: false,
             data,
+            files: None,
             first_handle: 1,
         };
         let mount = Mount::start(config, Arc::clone(&databases) as _).unwrap();

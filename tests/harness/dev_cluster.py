@@ -14,13 +14,14 @@ from harness.programs import PROGRAM
 class DevCluster(Cluster):
     node_type = Node
 
-    def __init__(self, folder, nodes=3, program=None, settings=None, user=None):
+    def __init__(self, folder, nodes=3, program=None, settings=None, user=None, files=False):
         """`settings`: lines of each node's configuration to replace before the first start.
         `user`: number of the user and group that run it, instead of root."""
         super().__init__(folder)
         self.count, self.program = nodes, Path(program or PROGRAM)
         self.settings, self.dev = settings or {}, None
         self.user = {"user": user, "group": user, "extra_groups": []} if user else {}
+        self.options = ["--files"] if files else []
         self.dev_log = self.folder.with_suffix(".dev.log")
 
     def command(self, *arguments, check=True, deadline=LONG):
@@ -30,7 +31,7 @@ class DevCluster(Cluster):
 
     def spawn(self, *options, **environment):
         command = [self.program, "dev", "--dir", self.folder, "--nodes", self.count, *options]
-        self.dev = spawn(*command, log=self.dev_log, **self.user, **environment)
+        self.dev = spawn(*command, *self.options, log=self.dev_log, **self.user, **environment)
 
     def start(self, deadline=60):
         """Returns when all nodes serve."""

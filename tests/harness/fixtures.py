@@ -58,6 +58,7 @@ def make_cluster(tmp_path_factory):
     """Starts clusters, and takes them down after the file's last test."""
 
     def make(**options):
+        options.setdefault("files", bool(os.environ.get("LITEFS_PY_FILES")))
         clusters.append(DevCluster(tmp_path_factory.mktemp("cluster") / "dev", **options))
         return clusters[-1].start()
 

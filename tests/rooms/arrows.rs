@@ -3,7 +3,7 @@
 use crate::source::rooms;
 
 /// What a room may know of, besides itself and `core`, which everyone may know.
-const ROOMS: [(&str, &[&str]); 17] = [
+const ROOMS: [(&str, &[&str]); 18] = [
     ("core", &[]),
     ("ltx", &[]),
     ("sqlite", &[]),
@@ -15,18 +15,19 @@ const ROOMS: [(&str, &[&str]); 17] = [
     ("store", &["sqlite", "ltx"]),
     ("raft", &["store", "mesh", "cluster"]),
     ("commit", &["raft", "store", "cluster", "capture", "locks"]),
+    ("files", &["commit", "store", "locks"]),
     ("backup", &["store", "ltx", "mesh"]),
     ("litefs", &["raft", "mesh", "cluster"]),
-    ("mount", &["fuse", "commit", "store", "capture", "locks"]),
+    ("mount", &["fuse", "files", "commit", "store", "capture", "locks"]),
     ("api", &["cluster"]),
     (
         "node",
         &[
-            "api", "mount", "litefs", "backup", "commit", "raft", "store", "mesh", "cluster",
-            "capture", "locks", "sqlite", "ltx",
+            "api", "mount", "files", "litefs", "backup", "commit", "raft", "store", "mesh",
+            "cluster", "capture", "locks", "sqlite", "ltx",
         ],
     ),
-    ("cli", &["node", "api", "backup"]),
+    ("cli", &["node", "api", "backup", "files"]),
 ];
 
 /// Arrows beside the table, each with its reason. One that nobody uses any more is an error.

@@ -1,4 +1,4 @@
-//! Crates that stand in one room, `unsafe` in three files, and what pure rooms keep away from.
+//! Crates that stand in one room, `unsafe` in four files, and what pure rooms keep away from.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ const CRATES: [(&str, &[&str]); 12] = [
     ("ring", &["backup"]),
     ("ureq", &["backup"]),
     ("openraft", &["raft"]),
-    ("rusqlite", &["store"]),
+    ("rusqlite", &["store", "files"]),
     ("memmap2", &["store"]),
     ("lz4_flex", &["ltx"]),
     ("rustls", &["mesh"]),
@@ -37,11 +37,15 @@ fn crates_stay_in_their_rooms() {
 }
 
 /// The kernel's ioctl(2), the functions that SQLite calls, and the mapping that other processes write into.
-const UNSAFE: [&str; 3] =
-    ["src/fuse/device.rs", "src/store/checkpoint/vfs.rs", "src/store/files/shm.rs"];
+const UNSAFE: [&str; 4] = [
+    "src/fuse/device.rs",
+    "src/store/checkpoint/vfs.rs",
+    "src/store/files/shm.rs",
+    "src/store/own/vfs.rs",
+];
 
 #[test]
-fn unsafe_stands_in_three_files() {
+fn unsafe_stands_in_four_files() {
     let found: BTreeSet<String> = rooms()
         .iter()
         .flat_map(|room| &room.named)

@@ -159,7 +159,7 @@ impl Catalog {
         let listed = self
             .databases
             .iter()
-            .filter(|(name, _)| full == self.next || self.unwritten.contains(name));
+            .filter(|(name, _)| full == self.next || self.unwritten.contains(*name));
         let databases = listed.map(|(name, history)| (name.clone(), history.clone())).collect();
         let revision = Revision { format: FORMAT, full, summary: self.summary.clone(), databases };
         let json = serde_json::to_vec(&revision)

@@ -13,7 +13,7 @@ use crate::cli::arguments::database_name;
 use crate::cli::dev::mounts::at_or_below;
 use crate::cli::export::NewFile;
 use crate::cli::output::{json, print, size, utc};
-use crate::cli::{Exit, Failure};
+use crate::cli::{Exit, Failure, file_failure};
 use crate::core::config::Config;
 use crate::core::{Checksum, DatabaseName, Txid};
 use crate::store::{beside, replace};
@@ -41,7 +41,7 @@ pub struct Args {
     /// Make a new database of this name in the cluster.
     #[arg(long = "as", value_name = "NAME", value_parser = database_name, group = "into")]
     new_name: Option<DatabaseName>,
-    /// Restore all databases in place, one after the other.
+    /// Restore all databases in place, one after the other. Ordinary files stay as they are.
     #[arg(long, group = "into", conflicts_with_all = ["database", "position"])]
     all: bool,
     /// Restore the last state before this moment, such as 2026-11-29T12:00:00Z; else the newest. Without a zone it is
@@ -92,7 +92,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let wanted = args.at.or(args.position).unwrap_or(Wanted::Newest);
     let plans = match &args.database {
         Some(database) => vec![(database.clone(), source.plan(database, wanted)?)],
-        None => source.plan_all(wanted)?,
+        None => source.plan_all(wanted)?.into_iter().filter(|(name, _)| !name.is_tree()).collect(),
     };
     let mut all = Vec::new();
     for (database, plan) in plans {
@@ -160,6 +160,12 @@ fn into_cluster(
     plan: &Plan,
     args: &Args,
 ) -> Result<Restored, Failure> {
+    if database.is_tree() {
+        return Err(Failure::new(
+            Exit::Usage,
+            format!("restore {database} into a file, and give that to litefs-py unpack"),
+        ));
+    }
     let config = args.source.config()?;
     let mount = config.mount.path.canonicalize().unwrap_or_else(|_| config.mount.path.clone());
     if !at_or_below(&mount).is_ok_and(|points| points.contains(&mount)) {
@@ -167,14 +173,22 @@ fn into_cluster(
         return Err(Failure::new(Exit::Unavailable, format!("{} {why}", mount.display())));
     }
     let file = mount.join(args.new_name.as_ref().unwrap_or(&database).as_str());
-    let check_name = || match position_of(&file) {
-        Some(_) if args.new_name.is_some() => Err(Failure::new(
+    let is_there = || {
+        Failure::new(
             Exit::CannotCreate,
             format!("{} is there already; choose another name", file.display()),
-        )),
+        )
+    };
+    let check_name = || match position_of(&file) {
+        Some(_) if args.new_name.is_some() => Err(is_there()),
         _ => Ok(()),
     };
-    check_name()?;
+    // It may be an ordinary file so far.
+    if args.new_name.is_some() && file.metadata().is_ok_and(|found| found.len() > 0) {
+        return Err(is_there());
+    }
+    let folder = file.parent().unwrap_or(&mount);
+    std::fs::create_dir_all(folder).map_err(|error| file_failure("make", folder, &error))?;
     let copy = private_folder()?.join(format!("{:016x}.db", plan.position.checksum.0));
     let resumed_bytes = source.download(&database, plan, &copy)?;
     // This runs under the write lock, so no transaction comes between the backup and the restore.

@@ -98,13 +98,18 @@ impl Layout {
     }
 
     /// A cluster's folder, made if it is new, and locked against a second start.
-    pub fn prepare(dir: &Path, count: Option<u8>, engine: EngineKind) -> Result<Self, Failure> {
+    pub fn prepare(
+        dir: &Path,
+        count: Option<u8>,
+        engine: EngineKind,
+        files: bool,
+    ) -> Result<Self, Failure> {
         fs::create_dir_all(dir).map_err(|error| file_failure("make", dir, &error))?;
         let dir = fs::canonicalize(dir).map_err(|error| file_failure("open", dir, &error))?;
         let lock = lock(&dir)?;
         let kept = match read_kept(&dir)? {
             Some(kept) => kept,
-            None => make(&dir, count.unwrap_or(NODES_DEFAULT), engine)?,
+            None => make(&dir, count.unwrap_or(NODES_DEFAULT), engine, files)?,
         };
         if let Some(count) = count
             && kept.nodes.len() != usize::from(count)
@@ -178,7 +183,7 @@ fn nodes(dir: &Path, kept: &Kept) -> Vec<Node> {
         .collect()
 }
 
-fn make(dir: &Path, count: u8, engine: EngineKind) -> Result<Kept, Failure> {
+fn make(dir: &Path, count: u8, engine: EngineKind, files: bool) -> Result<Kept, Failure> {
     let each = if engine == EngineKind::Litefs { 3 } else { 2 };
     let ports = free_ports(each * usize::from(count))?;
     let kept = Kept {
@@ -202,7 +207,7 @@ fn make(dir: &Path, count: u8, engine: EngineKind) -> Result<Kept, Failure> {
     make_folder(&certificates)?;
     ca.write(&certificates).map_err(|error| file_failure("fill", &certificates, &error))?;
     for (id, node) in (1..).zip(&nodes) {
-        make_node(node, id, &members, &ca, engine)?;
+        make_node(node, id, &members, &ca, engine, files)?;
     }
     let text =
         serde_json::to_string_pretty(&kept).map_err(|error| file_failure("write", dir, &error))?;
@@ -216,6 +221,7 @@ fn make_node(
     members: &[Member],
     ca: &Ca,
     engine: EngineKind,
+    files: bool,
 ) -> Result<(), Failure> {
     let tls = node.dir.join("tls");
     let data = node.data();
@@ -234,6 +240,7 @@ fn make_node(
     if let Some(port) = node.litefs_port {
         config.litefs.port = port;
     }
+    config.mount.files = files;
     config.data_dir = data;
     config.mount.path = node.mount();
     config.mount.owner = rustix::process::getuid().as_raw().to_string();

@@ -89,6 +89,21 @@ fn a_database_is_created_grows_and_is_deleted() {
     assert_eq!(state.applied(), entry(11));
 }
 
+/// Rule 36.
+#[test]
+fn a_database_that_has_moved_on_is_not_deleted_for_its_copy() {
+    let mut state = with_a_database();
+    state.apply(entry(6), &Command::Commit(transaction(2, Some(5), 1)));
+    let at = |txid| Command::DeleteAt {
+        id: id(2, txid),
+        database: name(0),
+        incarnation: Incarnation(5),
+        base: position(txid, 7),
+    };
+    assert_eq!(state.apply(entry(7), &at(1)), Effect::Refused(Refusal::Base));
+    assert_eq!(state.apply(entry(8), &at(2)), accepted(5, 8));
+}
+
 #[test]
 fn a_transaction_made_on_anything_else_is_refused() {
     let made = |change: fn(&mut Commit)| {

@@ -189,7 +189,9 @@ impl Proposer {
             begins: matches!(&command, Command::Commit(commit) if commit.incarnation.is_none()),
             database: match &command {
                 Command::Commit(commit) => Some(commit.database.clone()),
-                Command::Delete { database, .. } => Some(database.clone()),
+                Command::Delete { database, .. } | Command::DeleteAt { database, .. } => {
+                    Some(database.clone())
+                }
                 Command::Abandon { .. } => None,
             },
             from_outside,

@@ -1,4 +1,4 @@
-//! What nodes say to each other about writing: nine questions over the mesh's `rpc` purpose.
+//! What nodes say to each other about writing: ten questions over the mesh's `rpc` purpose.
 //!
 //! A message is a version byte and a postcard body. Method numbers from 64 on are this room's; the
 //! lower ones are `raft`'s.
@@ -38,6 +38,15 @@ pub enum Request {
     WaitedFor { term: u64, database: DatabaseName, leader: NodeId },
     /// Do you know that a page size can change? An earlier version answers with an error.
     KnowsResize,
+    /// What do programs on your node do with this path? An earlier version answers with an error.
+    Usage { database: DatabaseName },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Usage {
+    /// As a database.
+    pub is_open: bool,
+    pub is_written_as_file: bool,
 }
 
 /// A program that holds a write lock.
@@ -70,6 +79,7 @@ pub enum Answer {
         /// Of the one asked.
         program: Option<Program>,
     },
+    Usage(Usage),
 }
 
 /// Bytes that are not a message of this room, or of a version it does not know.

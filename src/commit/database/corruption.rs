@@ -24,6 +24,11 @@ impl Database {
             // Writers in the way: then it was one of them.
             Err(_) => return Ok(()),
         }
+        Err(Errno(if self.report_rot(pgno) { libc::EUCLEAN } else { libc::EIO }))
+    }
+
+    /// Has a page mended. Returns whether there is hope.
+    pub(in crate::commit) fn report_rot(&self, pgno: u32) -> bool {
         let incarnation = self.store.incarnation().unwrap_or_default();
         let (new, hope) = self.shared.corrupt.add((self.name.clone(), incarnation, pgno));
         if new {
@@ -33,7 +38,7 @@ impl Database {
                 "a page that is read is not what was written: the disk changed it; asking the other nodes"
             );
         }
-        Err(Errno(if hope { libc::EUCLEAN } else { libc::EIO }))
+        hope
     }
 
     /// Reads again what [`Database::check_rot`] refused, until it is mended.

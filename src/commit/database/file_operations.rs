@@ -252,6 +252,12 @@ impl DatabaseFiles for Database {
         self.keep_users(&mut state, false);
     }
 
+    fn has_frames(&self) -> bool {
+        let is_copied =
+            || self.store.backfill().is_ok_and(|(frames, backfilled)| frames <= backfilled);
+        self.is_wal() && !self.store.is_put_away() && !is_copied()
+    }
+
     fn is_open(&self) -> bool {
         !self.state.lock().open.is_empty()
     }

@@ -85,6 +85,8 @@ pub struct Database {
     pub(in crate::commit) applied: Notify,
     /// What applications wait for before they are let in was applied.
     pub(in crate::commit) replayed: Condvar,
+    /// The gate has taken a step.
+    pub(in crate::commit) stepped: Condvar,
     pub(in crate::commit) cache: RwLock<Arc<dyn KernelCache>>,
     pub(in crate::commit) notices: Notices,
     /// One checkpoint at a time.
@@ -214,6 +216,7 @@ impl Database {
             }),
             applied: Notify::new(),
             replayed: Condvar::new(),
+            stepped: Condvar::new(),
             cache: RwLock::new(Arc::new(NoKernelCache)),
             notices: Notices::default(),
             checkpointing: Mutex::new(()),

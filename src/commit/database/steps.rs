@@ -36,6 +36,7 @@ impl Database {
         self.note_if_shown(state);
         self.keep_users(state, false);
         self.finish_inherited(state, later);
+        self.stepped.notify_all();
     }
 
     fn conditions(&self, state: &State) -> Conditions {

@@ -44,7 +44,7 @@ impl Held {
 impl ClusterLock {
     /// The lock, if an application may write under it: the leader of `term` knows of it, and no other
     /// node waits, or it is still reserved.
-    pub(super) fn usable(&self, term: u64, now: Duration) -> Option<Held> {
+    pub fn usable(&self, term: u64, now: Duration) -> Option<Held> {
         match self {
             Self::Held(held) if held.term == term && (!held.recalled || held.is_reserved(now)) => {
                 Some(*held)

@@ -42,7 +42,7 @@ const ROUND_TIMEOUT: Duration = Duration::from_mins(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A database that is ready to be proposed.
-struct Prepared {
+pub(in crate::commit) struct Prepared {
     encoded: Encoded,
     payload: Payload,
 }
@@ -69,17 +69,16 @@ pub fn look_through(upload: &Upload, data: &Path) -> Result<SqliteFile, Transfer
     Ok(outside)
 }
 
-/// Checks it, and writes it as LTX. Blocks, for as long as the disk takes.
-fn prepare(
+/// Writes it as LTX. `id`: of nothing else that is prepared now. Blocks, for as long as the disk takes.
+pub(in crate::commit) fn prepare_file(
     shared: &Shared,
-    id: &UploadId,
-    upload: &Upload,
-    data: &Path,
+    database: &DatabaseName,
+    outside: &SqliteFile,
+    id: &str,
 ) -> Result<Prepared, TransferError> {
-    let outside = look_through(upload, data)?;
-    let unfit = |error| unfit(&upload.database, error);
-    let full = |error: io::Error| disk(&upload.database, &error);
-    let name = format!("making-{}", id.as_str());
+    let unfit = |error| unfit(database, error);
+    let full = |error: io::Error| disk(database, &error);
+    let name = format!("making-{id}");
     let target = Target::new(shared, outside.bytes(), &name).map_err(full)?;
     let node = shared.group.me().0;
     let encoded = outside.encode(target, node, signed_unix_ms(), shared.settings.now().turn_to_wal);
@@ -102,8 +101,9 @@ impl Intake for AllDatabases {
     ) -> BoxFuture<'static, Result<Imported, TransferError>> {
         Box::pin(async move {
             let (me, what) = (Arc::clone(&self), upload.clone());
-            let prepared =
-                tokio::task::spawn_blocking(move || prepare(me.shared(), &id, &what, &data));
+            let prepared = tokio::task::spawn_blocking(move || {
+                prepare_file(me.shared(), &what.database, &look_through(&what, &data)?, id.as_str())
+            });
             let stopped = |_| TransferError::Unavailable("the node is stopping".to_owned());
             let prepared = prepared.await.map_err(stopped).flatten()?;
             self.bring_in(upload.database, prepared).await
@@ -113,7 +113,7 @@ impl Intake for AllDatabases {
 
 impl AllDatabases {
     /// Makes it a database on all nodes.
-    async fn bring_in(
+    pub(in crate::commit) async fn bring_in(
         self: &Arc<Self>,
         name: DatabaseName,
         prepared: Prepared,

@@ -16,4 +16,5 @@ pub mod snapshots;
 mod uploads;
 
 pub use import::look_through;
+pub(super) use import::prepare_file;
 pub use uploads::{Intake, Uploads};

@@ -138,6 +138,8 @@ pub struct MountSettings {
     /// Whether the bare mount point is made immutable (`chattr +i`), so that no program makes a
     /// database in it while nothing is mounted. Before you remove the folder: `chattr -i`.
     pub immutable: Immutable,
+    /// Whether the mount also takes folders and ordinary files. Upgrade all nodes first, and set it on each.
+    pub files: bool,
 }
 
 /// Whether the bare mount point is made immutable.
@@ -494,6 +496,7 @@ impl Default for MountSettings {
             allow_other: true,
             passthrough: Passthrough::default(),
             immutable: Immutable::default(),
+            files: false,
         }
     }
 }

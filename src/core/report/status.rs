@@ -61,6 +61,9 @@ pub struct Status {
     /// The targets of the backup.
     #[serde(default)]
     pub backups: Vec<BackupStatus>,
+    /// Files whose newest content only this node has, because a close or a sync failed.
+    #[serde(default)]
+    pub unpublished_files: Vec<String>,
 }
 
 /// A database that is being sent from one node to another.

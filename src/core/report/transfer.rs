@@ -169,6 +169,9 @@ pub enum TransferError {
     /// There is no such database or upload.
     #[error("{0}")]
     Missing(String),
+    /// This node's mount could not show it.
+    #[error("{0}")]
+    BadName(String),
     /// The name is taken. Nothing was changed.
     #[error("{0}")]
     Exists(String),

@@ -1,15 +1,17 @@
 //! Owner, mode, size and times of the files, and what `chmod` and its like may ask.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
+use crate::files::{Entry, Instance, Permissions};
 use crate::fuse::{Errno, FileAttr, FileType, INodeNo};
-use crate::mount::nodes::inodes::Inode;
+use crate::mount::nodes::inodes::{Inode, instance_of, node_of, number_of};
 use crate::mount::nodes::names::{Part, Special};
 use crate::mount::nodes::special;
 use crate::mount::nodes::tree::{Known, Tree};
 
 /// In bytes; what SQLite and `cp` take as the best size of a read.
 const BLOCK: u32 = 4096;
+const FILE_BLOCK: u32 = 64 << 10;
 /// `st_blocks` counts these, whatever the block size is (stat(2)).
 const SECTOR: u64 = 512;
 const READ_BITS: u16 = 0o444;
@@ -26,7 +28,26 @@ pub(in crate::mount) struct Ownership {
     pub(in crate::mount) since: SystemTime,
 }
 
+pub(in crate::mount) fn of_entry(instance: Instance, entry: &Entry) -> FileAttr {
+    let time =
+        |ns: i64| SystemTime::UNIX_EPOCH + Duration::from_nanos(ns.try_into().unwrap_or_default());
+    let own = Ownership::of(entry.permissions);
+    FileAttr {
+        node: node_of(instance),
+        kind: FileType::of(entry.permissions.mode).unwrap_or(FileType::RegularFile),
+        ctime: time(entry.ctime_ns),
+        // Also for a folder, as on btrfs: programs then do not count on the number.
+        nlink: (!entry.is_removed()).into(),
+        blksize: FILE_BLOCK,
+        ..own.attributes(number_of(entry.id), own.mode, entry.size, time(entry.mtime_ns))
+    }
+}
+
 impl Ownership {
+    fn of(Permissions { mode, uid, gid }: Permissions) -> Self {
+        Self { owner: uid, group: gid, mode: mode as u16 & 0o7777, since: SystemTime::UNIX_EPOCH }
+    }
+
     pub(in crate::mount) fn folder(&self) -> FileAttr {
         let enter = (self.mode & READ_BITS) >> 2;
         FileAttr {
@@ -55,14 +76,17 @@ impl Ownership {
         // The mount itself promises the shm, where the daemon opens it through the mount.
         let promised = matches!(part, Part::Shm | Part::Position);
         let there = part.file().is_some_and(|kind| known.files.exists(kind));
-        let perm = if part.file().is_some() { self.mode } else { self.mode & READ_BITS };
+        let own = tree.permissions(known)?.map_or(*self, Self::of);
+        let perm = if part.file().is_some() { own.mode } else { own.mode & READ_BITS };
         let size = match part.file() {
             Some(kind) if there => known.files.size(kind).map_err(|e| Errno::from_i32(e.0))?,
             Some(_) => 0,
             None => len(&special::position(known)),
         };
         let nlink = u32::from((there || promised) && tree.is_current(known));
-        Ok(FileAttr { nlink, ..self.attributes(number, perm, size, known.modified()) })
+        let node = known.main.get().copied().filter(|_| part == Part::Database).unwrap_or(number);
+        let number = instance_of(node).map_or(number, |instance| number_of(instance.file));
+        Ok(FileAttr { node, nlink, ..own.attributes(number, perm, size, known.modified()) })
     }
 
     /// Whether a change of mode or owner would change nothing. SQLite, run by root, gives each
@@ -81,6 +105,7 @@ impl Ownership {
 
     fn attributes(&self, ino: INodeNo, perm: u16, size: u64, modified: SystemTime) -> FileAttr {
         FileAttr {
+            node: ino,
             ino,
             size,
             blocks: size.div_ceil(SECTOR),

@@ -5,6 +5,7 @@
 //! the file's kind. A journal that is deleted and made again keeps its number. The WAL has two:
 //! [`Known::wal_number`](crate::mount::nodes::tree::Known::wal_number) says why.
 
+use crate::files::{FileId, Instance, ROOT};
 use crate::fuse::{Generation, INodeNo};
 use crate::mount::nodes::names::{Part, Special};
 
@@ -51,6 +52,28 @@ impl Inode {
             }
         }
     }
+}
+
+/// The kernel knows an entry of the tree by this bit, its id, and the number of the instance. No slot comes so far.
+const IN_TREE: u64 = 1 << 62;
+
+/// Programs see this plus its id: the same on all nodes, and for all versions.
+const FIRST_IN_TREE: u64 = 1 << 40;
+
+pub(in crate::mount) fn node_of(instance: Instance) -> INodeNo {
+    INodeNo(IN_TREE | instance.file.cast_unsigned() << u16::BITS | u64::from(instance.number))
+}
+
+pub(in crate::mount) fn instance_of(node: INodeNo) -> Option<Instance> {
+    if node == INodeNo::ROOT {
+        return Some(Instance { file: ROOT, number: 0 });
+    }
+    let bits = node.0.checked_sub(IN_TREE)?;
+    Some(Instance { file: (bits >> u16::BITS).cast_signed(), number: bits as u16 })
+}
+
+pub(in crate::mount) fn number_of(file: FileId) -> INodeNo {
+    if file == ROOT { INodeNo::ROOT } else { INodeNo(FIRST_IN_TREE + file.cast_unsigned()) }
 }
 
 /// The second number of a database's WAL.

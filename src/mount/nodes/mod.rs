@@ -5,6 +5,7 @@
 //! through the mount.
 
 pub mod attributes;
+pub mod bindings;
 pub mod caching;
 pub mod inodes;
 pub mod names;

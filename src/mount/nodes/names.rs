@@ -83,31 +83,37 @@ pub(in crate::mount) enum BadName {
     Name(#[from] NameError),
 }
 
-/// Reads a name of the folder.
-pub(in crate::mount) fn parse(name: &OsStr) -> Result<Name, BadName> {
+/// Reads a name of the flat folder, or a path.
+pub(in crate::mount) fn parse(name: &OsStr, is_path: bool) -> Result<Name, BadName> {
+    let database = |name: &str| {
+        if is_path && name != DatabaseName::TREE {
+            DatabaseName::of_path(name)
+        } else {
+            DatabaseName::new(name)
+        }
+    };
     let name = name.to_str().ok_or(BadName::Encoding)?;
     if let Some(special) = Special::ALL.into_iter().find(|s| s.name() == name) {
         return Ok(Name::Special(special));
     }
-    if is_super_journal(name) {
+    if database_of_super_journal(name).is_some() {
         return Err(BadName::SuperJournal);
     }
     for part in Part::ALL {
         if part != Part::Database
             && let Some(base) = name.strip_suffix(part.suffix())
         {
-            return Ok(Name::File(DatabaseName::new(base)?, part));
+            return Ok(Name::File(database(base)?, part));
         }
     }
-    Ok(Name::File(DatabaseName::new(name)?, Part::Database))
+    Ok(Name::File(database(name)?, Part::Database))
 }
 
 /// SQLite, `vdbeCommit` in vdbeaux.c: `"%s-mj%06X9%02X"`; nine hexadecimal digits, the seventh
 /// a 9.
-fn is_super_journal(name: &str) -> bool {
-    let Some(at) = name.len().checked_sub(9) else { return false };
-    let (Some(head), Some(digits)) = (name.get(..at), name.get(at..)) else { return false };
-    head.ends_with("-mj") && digits.bytes().all(|b| b.is_ascii_hexdigit())
+pub(in crate::mount) fn database_of_super_journal(name: &str) -> Option<&str> {
+    let (database, digits) = name.rsplit_once("-mj")?;
+    (digits.len() == 9 && digits.bytes().all(|b| b.is_ascii_hexdigit())).then_some(database)
 }
 
 #[cfg(test)]
@@ -115,7 +121,7 @@ mod tests {
     use super::*;
 
     fn name(text: &str) -> Result<Name, BadName> {
-        parse(OsStr::new(text))
+        parse(OsStr::new(text), false)
     }
 
     fn file(base: &str, part: Part) -> Name {
@@ -151,7 +157,7 @@ mod tests {
             bytes in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..40)
         ) {
             use std::os::unix::ffi::OsStrExt;
-            let _ = parse(OsStr::from_bytes(&bytes));
+            let _ = parse(OsStr::from_bytes(&bytes), true);
         }
     }
 }

@@ -25,6 +25,7 @@ const DROP_TIMEOUT: Duration = Duration::from_millis(100);
 pub(in crate::mount) struct DatabaseCache {
     pub(in crate::mount) notifier: Notifier,
     pub(in crate::mount) inode: INodeNo,
+    pub(in crate::mount) slot: u64,
     pub(in crate::mount) name: DatabaseName,
     pub(in crate::mount) removals: Removals,
 }
@@ -104,7 +105,7 @@ impl KernelCache for DatabaseCache {
         if self.removals.0.load(Ordering::Acquire) > 0 {
             return false;
         }
-        let Some(Inode::Part { slot, .. }) = Inode::of(self.inode) else { return true };
+        let slot = self.slot;
         for part in Part::ALL {
             let name = format!("{}{}", self.name, part.suffix());
             let Some(inode) = (Inode::Part { slot, part }).number() else { continue };
@@ -118,9 +119,9 @@ impl KernelCache for DatabaseCache {
 }
 
 /// After the mount has ended there is no cache, and nothing to say.
-fn report(error: &io::Error) {
+pub(in crate::mount) fn report(error: &io::Error) {
     let ended = matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ENOTCONN | libc::EPERM));
     if !ended {
-        tracing::error!(%error, "the kernel refused what it was told of its cache of a database");
+        tracing::error!(%error, "the kernel refused what it was told of its cache");
     }
 }

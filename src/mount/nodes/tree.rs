@@ -5,6 +5,7 @@
 //! stands for another incarnation, or for none.
 
 use std::collections::HashMap;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
@@ -14,7 +15,9 @@ use parking_lot::{Mutex, RwLock};
 use crate::commit::door::{DatabaseFiles, Databases};
 use crate::core::ports::KernelCache;
 use crate::core::{DatabaseName, Position};
-use crate::fuse::{Connection, INodeNo, Notifier};
+use crate::files::{Files, Permissions};
+use crate::fuse::{Connection, Errno, INodeNo, Notifier};
+use crate::mount::nodes::bindings::Bindings;
 use crate::mount::nodes::inodes::{self, Inode};
 use crate::mount::nodes::names::Part;
 use crate::mount::nodes::notify::{DatabaseCache, Removals};
@@ -34,6 +37,12 @@ pub(in crate::mount) struct Known {
     pub(in crate::mount) name: DatabaseName,
     pub(in crate::mount) slot: u64,
     pub(in crate::mount) shm: Shm,
+    /// The inode of the database file. With `mount.files` it is decided when a program first asks.
+    pub(in crate::mount) main: OnceLock<INodeNo>,
+    /// The thread that last opened it to read only, and the position if the file alone was complete then.
+    pub(in crate::mount) last_copy: Mutex<(u32, Option<Position>)>,
+    /// Those of its entry, as of a position of the tree.
+    permissions: Mutex<Option<(Position, Option<Permissions>)>>,
     /// How many references the kernel holds to its inodes, all together.
     references: Mutex<u64>,
     modified: Mutex<(Position, SystemTime)>,
@@ -51,6 +60,9 @@ impl Known {
             slot: files.slot(),
             files,
             shm: Shm::default(),
+            main: OnceLock::new(),
+            last_copy: Mutex::default(),
+            permissions: Mutex::default(),
             references: Mutex::new(0),
             modified: Mutex::new((position, SystemTime::now())),
             wal_in_use: AtomicU64::new(NO_INODE),
@@ -116,6 +128,8 @@ impl Known {
 
 pub(in crate::mount) struct Tree {
     pub(in crate::mount) databases: Arc<dyn Databases>,
+    pub(in crate::mount) files: Option<Arc<Files>>,
+    pub(in crate::mount) bindings: Bindings,
     known: RwLock<HashMap<u64, Arc<Known>>>,
     /// With so many known ones it is worth looking for those that are gone.
     many: AtomicUsize,
@@ -124,9 +138,15 @@ pub(in crate::mount) struct Tree {
 }
 
 impl Tree {
-    pub(in crate::mount) fn new(databases: Arc<dyn Databases>) -> Self {
+    pub(in crate::mount) fn new(
+        databases: Arc<dyn Databases>,
+        files: Option<Arc<Files>>,
+        bindings: PathBuf,
+    ) -> Self {
         Self {
             databases,
+            files,
+            bindings: Bindings::new(bindings),
             known: RwLock::default(),
             many: AtomicUsize::new(MANY),
             connection: OnceLock::new(),
@@ -142,9 +162,14 @@ impl Tree {
     /// The mount is that of a daemon that has ended: the kernel may hold inodes of all databases.
     pub(in crate::mount) fn go_on(&self, connection: &Arc<Connection>) {
         self.use_connection(connection);
+        let bound = self.bindings.load();
         for files in self.databases.list() {
             let inherited = files.inherited_backing();
             let known = self.know(files);
+            let node = bound.get(&known.slot).copied();
+            if known.main.get().is_none() && (node.is_some() || known.files.is_open()) {
+                self.set_main(&known, node, false);
+            }
             if let Some((id, open)) = inherited {
                 known.shm.go_on(connection.known_backing(id), open, known.files.as_ref());
             }
@@ -186,7 +211,9 @@ impl Tree {
         }
         let fresh = Arc::new(Known::new(files));
         // First: whoever finds it in the table may have the kernel read the file.
-        self.give_cache(&fresh);
+        if self.files.is_none() {
+            self.set_main(&fresh, None, false);
+        }
         let mut table = self.known.write();
         if let Some(known) = table.get(&slot) {
             return known.clone();
@@ -201,17 +228,45 @@ impl Tree {
         fresh
     }
 
-    fn give_cache(&self, known: &Known) {
-        if let Some(cache) = self.cache_of(known) {
-            known.files.use_cache(Arc::new(cache));
+    /// Gives the database file the inode of an entry, or else that of its slot. `is_cached`: the kernel may have other
+    /// bytes under that number.
+    pub(in crate::mount) fn set_main(&self, known: &Known, node: Option<INodeNo>, is_cached: bool) {
+        let Some(node) = node.or(Inode::Part { slot: known.slot, part: Part::Database }.number())
+        else {
+            return;
+        };
+        if let Some(cache) = self.cache_at(known, node).map(Arc::new) {
+            known.files.use_cache(cache.clone());
+            if is_cached {
+                cache.invalidate(0, 0);
+            }
         }
+        let _ = known.main.set(node);
     }
 
     pub(in crate::mount) fn cache_of(&self, known: &Known) -> Option<DatabaseCache> {
+        self.cache_at(known, *known.main.get()?)
+    }
+
+    fn cache_at(&self, known: &Known, inode: INodeNo) -> Option<DatabaseCache> {
         let notifier = Notifier::new(self.connection.get()?);
-        let inode = Inode::Part { slot: known.slot, part: Part::Database }.number()?;
         let (name, removals) = (known.name.clone(), self.removals.clone());
-        Some(DatabaseCache { notifier, inode, name, removals })
+        Some(DatabaseCache { notifier, inode, slot: known.slot, name, removals })
+    }
+
+    /// Those of the entry that a database hides. While that cannot be read, the last ones stay.
+    pub(in crate::mount) fn permissions(
+        &self,
+        known: &Known,
+    ) -> Result<Option<Permissions>, Errno> {
+        let Some(files) = &self.files else { return Ok(None) };
+        let (now, mut seen) = (files.position(), known.permissions.lock());
+        if seen.is_none_or(|(then, _)| then != now)
+            && let Ok(entry) = files.entry_at(known.name.as_str().as_bytes())
+        {
+            *seen = Some((now, entry.map(|entry| entry.permissions)));
+        }
+        seen.map(|(_, permissions)| permissions).ok_or(Errno::EIO)
     }
 
     /// The kernel gives `count` references back.
@@ -236,12 +291,14 @@ impl Tree {
     }
 
     fn drop_if_gone(&self, known: &Known) {
-        if self.is_current(known) {
+        // References from before it was a database, or from the last daemon, were not counted.
+        if self.is_current(known) || (self.files.is_some() && known.files.is_open()) {
             return;
         }
         let mut table = self.known.write();
         if known.forget(0) {
             table.remove(&known.slot);
+            known.main.get().inspect(|node| self.bindings.remove(**node));
         }
     }
 }

@@ -41,6 +41,7 @@ pub fn config(path: &Path, data: &Path, passthrough: bool) -> MountConfig {
         passthrough,
         immutable: false,
         data: data.to_owned(),
+        files: None,
         first_handle: 1,
     }
 }

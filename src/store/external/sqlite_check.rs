@@ -89,7 +89,7 @@ pub fn beside(path: &Path, suffix: &str) -> PathBuf {
 }
 
 /// A URI that tells SQLite that nobody changes the file and that it has no WAL.
-fn immutable_uri(path: &Path) -> PathBuf {
+pub fn immutable_uri(path: &Path) -> PathBuf {
     let mut uri = b"file:".to_vec();
     for byte in path.as_os_str().as_bytes() {
         match byte {

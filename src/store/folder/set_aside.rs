@@ -106,7 +106,7 @@ impl Store {
         let seconds = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         let base = match &record {
             Some(record) => {
-                let mut name = record.name.as_str();
+                let mut name = record.name.split().1.trim_start_matches('.');
                 while name.len() > NAME_BYTES_MAX {
                     let end = (0..=NAME_BYTES_MAX).rev().find(|at| name.is_char_boundary(*at));
                     name = name.get(..end.unwrap_or(0)).unwrap_or_default();

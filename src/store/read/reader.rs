@@ -60,7 +60,7 @@ pub struct ReadPoint {
 
 impl Database {
     /// Begins to read what a new SQLite reader would see now.
-    pub(super) fn begin_read(&self) -> Result<ReadPoint, StoreError> {
+    pub(in crate::store) fn begin_read(&self) -> Result<ReadPoint, StoreError> {
         match self.journal_mode()? {
             JournalMode::Wal => self.begin_wal_read(),
             JournalMode::Rollback => self.begin_file_read(),

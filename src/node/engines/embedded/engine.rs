@@ -16,6 +16,7 @@ use crate::core::engine::{
 use crate::core::history::LeaderChange;
 use crate::core::members::{NotDone, Told, Wish};
 use crate::core::{DatabaseName, NodeId};
+use crate::files::Files;
 use crate::mesh::PeerEventKind;
 use crate::node::backup::Backups;
 use crate::node::machine::MachineWatch;
@@ -42,6 +43,7 @@ pub struct EmbeddedEngine {
     machine: Arc<MachineWatch>,
     runtime_config: Arc<RuntimeConfig>,
     backups: Arc<Backups>,
+    pub files: Option<Arc<Files>>,
 }
 
 impl EmbeddedEngine {
@@ -52,6 +54,7 @@ impl EmbeddedEngine {
         runtime_config: Arc<RuntimeConfig>,
         uploads: Arc<Uploads>,
         backups: Arc<Backups>,
+        files: Option<Arc<Files>>,
     ) -> Arc<Self> {
         let machine = MachineWatch::new(config);
         membership.tasks.spawn(Arc::clone(&machine).run());
@@ -69,6 +72,7 @@ impl EmbeddedEngine {
             machine,
             runtime_config,
             backups,
+            files,
         })
     }
 
@@ -195,6 +199,7 @@ impl Engine for EmbeddedEngine {
             indeterminate: self.databases.shared().proposer.open_outcomes(),
             snapshots,
             backups: self.backups.status(),
+            unpublished_files: self.files.as_deref().map(Files::unpublished).unwrap_or_default(),
         }
     }
 

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 
 use crate::commit::AllDatabases;
 use crate::core::config::{Config, Immutable, Passthrough};
+use crate::files::{Files, Permissions};
 use crate::mount::{Mount, MountConfig, MountError, PausedMount};
 use crate::node::accounts;
 use crate::node::data_folder::DataFolder;
@@ -19,13 +20,29 @@ use crate::node::takeover::{KILL_VISIBLE_TIMEOUT, RETRY_DELAY};
 /// So many files may be opened between two starts of the node, each of which has a number of its own.
 const HANDLE_BITS: u32 = 24;
 
-/// How the databases are to be mounted.
-pub fn mount_config(config: &Config, folder: &DataFolder) -> Result<MountConfig, NodeError> {
+/// How the databases are to be mounted. `goes_on`: with the mount of the last daemon.
+pub fn mount_config(
+    config: &Config,
+    folder: &DataFolder,
+    databases: &Arc<AllDatabases>,
+    goes_on: bool,
+) -> Result<MountConfig, NodeError> {
     let settings = &config.mount;
+    let (owner, group) =
+        (accounts::user(&settings.owner)?, accounts::group(Some(&settings.group))?.unwrap_or(0));
+    let defaults = Permissions {
+        mode: libc::S_IFREG | u32::from(settings.mode.0 & 0o666),
+        uid: owner,
+        gid: group,
+    };
+    let files = settings
+        .files
+        .then(|| Files::load(Arc::clone(databases), folder.part("files"), defaults, goes_on));
     Ok(MountConfig {
+        files: files.transpose().map_err(NodeError::io("read the drafts of files"))?,
         path: settings.path.clone(),
-        owner: accounts::user(&settings.owner)?,
-        group: accounts::group(Some(&settings.group))?.unwrap_or(0),
+        owner,
+        group,
         mode: settings.mode.0,
         allow_other: settings.allow_other,
         passthrough: settings.passthrough == Passthrough::Auto,
@@ -81,7 +98,7 @@ pub async fn mount(config: &Config, parts: &Parts) -> Result<Mount, NodeError> {
         ErrorKind::AlreadyExists | ErrorKind::NotConnected => Ok(()),
         _ => Err(NodeError::Io { what: "make the mount point", source: error }),
     })?;
-    let mount_config = mount_config(config, &parts.folder)?;
+    let mount_config = mount_config(config, &parts.folder, &parts.membership.databases, false)?;
     let started = Instant::now();
     loop {
         let databases = Arc::clone(&parts.membership.databases);

@@ -12,6 +12,7 @@ use super::mount::mount;
 use crate::api;
 use crate::commit::{AllDatabases, Intake, Uploads, before_stopping};
 use crate::core::config::{Config, LogLevel};
+use crate::files::Files;
 use crate::mount::end_by_force;
 use crate::node::accounts;
 use crate::node::engines::Ended;
@@ -67,7 +68,7 @@ pub async fn run(
 
     let mount = mount(config, parts).await?;
     end_mount_with_process(config);
-    let engine = start_engine(config, parts, runtime_config)?;
+    let engine = start_engine(config, parts, runtime_config, mount.files.clone())?;
     let socket_group = accounts::group(config.api.socket_group.as_deref())?;
     let options = api::Options::new(&config.api, socket_group);
     let expose_metrics = Arc::clone(&options.expose_metrics);
@@ -155,7 +156,9 @@ fn start_engine(
     config: &Config,
     parts: &Parts,
     runtime_config: &Arc<RuntimeConfig>,
+    files: Option<Arc<Files>>,
 ) -> Result<Arc<EmbeddedEngine>, NodeError> {
+    files.iter().try_for_each(Files::start).map_err(NodeError::io("start the upkeep of files"))?;
     let intake: Arc<dyn Intake> = parts.membership.databases.clone();
     let uploads = Uploads::open(&parts.folder.part("imports"), intake);
     let uploads = uploads.map_err(NodeError::io("make the folder of imports"))?;
@@ -167,6 +170,7 @@ fn start_engine(
         Arc::clone(runtime_config),
         uploads,
         Arc::clone(&parts.backups),
+        files,
     ))
 }
 

@@ -11,11 +11,14 @@ use crate::core::engine::Later;
 use crate::core::transfer::{
     Diverged, Export, Imported, TransferError, Transfers, Upload, UploadId, Uploaded,
 };
+use crate::files::Files;
 
 impl Transfers for EmbeddedEngine {
     fn begin_upload(&self, upload: Upload) -> Later<'_, Result<Uploaded, TransferError>> {
-        let uploads = Arc::clone(&self.uploads);
-        Box::pin(blocking(move || uploads.begin(&upload)))
+        let (uploads, files) = (Arc::clone(&self.uploads), self.files.clone());
+        Box::pin(blocking(move || {
+            check_place(files.as_deref(), &upload.database).and_then(|()| uploads.begin(&upload))
+        }))
     }
 
     fn upload_piece(
@@ -33,7 +36,16 @@ impl Transfers for EmbeddedEngine {
         id: UploadId,
         timeout: Duration,
     ) -> Later<'_, Result<Option<Imported>, TransferError>> {
-        Box::pin(self.uploads.finish(id, timeout))
+        Box::pin(async move {
+            let imported = self.uploads.finish(id, timeout).await?;
+            if let Some((files, name)) =
+                self.files.clone().zip(imported.as_ref().map(|done| done.database.clone()))
+            {
+                // If this fails, the leader makes the folders within seconds.
+                let _ = tokio::task::spawn_blocking(move || files.make_folder_of(&name)).await;
+            }
+            Ok(imported)
+        })
     }
 
     fn drop_upload(&self, id: UploadId) -> Later<'_, Result<Uploaded, TransferError>> {
@@ -67,6 +79,20 @@ impl Transfers for EmbeddedEngine {
     fn drop_diverged(&self, id: String) -> Later<'_, Result<Diverged, TransferError>> {
         let databases = Arc::clone(&self.databases);
         Box::pin(blocking(move || databases.drop_diverged(&id)))
+    }
+}
+
+/// Whether the mount could show a database of this name.
+fn check_place(files: Option<&Files>, name: &DatabaseName) -> Result<(), TransferError> {
+    match files.map(|files| files.is_in_the_way(name)) {
+        None if !name.is_flat() => Err(TransferError::BadName(format!(
+            "{name} has a slash or begins with a dot; such a name needs mount.files"
+        ))),
+        Some(Ok(true)) => Err(TransferError::Exists(format!(
+            "a file or a folder is in the way of {name}; choose another name, or remove that"
+        ))),
+        Some(Err(error)) => Err(TransferError::Unavailable(error.to_string())),
+        _ => Ok(()),
     }
 }
 

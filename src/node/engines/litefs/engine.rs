@@ -69,6 +69,7 @@ impl LitefsEngine {
                 runtime_config,
                 uploads,
                 Arc::clone(&parts.backups),
+                None,
             ),
             litefs,
             tasks: parts.tasks.clone(),

@@ -115,6 +115,7 @@ class Status:
     indeterminate: list[Indeterminate] = field(default_factory=list)
     snapshots: list[Snapshot] = field(default_factory=list)
     backups: list[Backup] = field(default_factory=list)
+    unpublished_files: list[str] = field(default_factory=list)
 
     @property
     def can_write(self) -> bool:

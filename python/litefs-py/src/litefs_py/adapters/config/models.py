@@ -187,6 +187,10 @@ class Mount(Section):
         default=True,
         description="Whether users other than the one that runs the node may use the mount.",
     )
+    files: bool = Field(
+        default=False,
+        description="Whether the mount also takes folders and ordinary files. Upgrade all nodes first, and set it on each.",
+    )
     group: str = Field(default="root", description="Group of the files: a group's name or number.")
     immutable: Literal["auto", "off"] = Field(
         default="auto",

@@ -1,0 +1,185 @@
+//! A database that only daemons write, each with its own SQLite. All calls block.
+//!
+//! The log refuses a transaction whose base is not the last position, and that alone keeps the history one. The cluster's
+//! write lock only makes the nodes take turns: without it, the leader would win every race.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::consensus::propose::Event;
+use super::consensus::stage::StagedPayload;
+use super::database::Database;
+use super::database::staging::Target;
+use super::databases::AllDatabases;
+use super::gate::{self, ClusterLock, Life};
+use crate::cluster::{Command, Commit, Verdict};
+use crate::core::DatabaseName;
+use crate::core::clock::signed_unix_ms;
+use crate::core::transfer::TransferError;
+use crate::store::{OwnConnection, OwnTransaction, StoreError};
+
+/// How long a reader tries while a transaction is being applied, and how often.
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
+const READ_RETRY_DELAY: Duration = Duration::from_micros(100);
+
+/// Between two looks at what no step of the gate announces, such as a lost majority.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// This node has the cluster's write lock, and shows all that was committed before.
+pub struct Turn(Option<Arc<Database>>);
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        if let Some(database) = &self.0 {
+            database.step(gate::Event::PutAway);
+        }
+    }
+}
+
+fn unavailable(why: impl std::fmt::Display) -> TransferError {
+    TransferError::Unavailable(format!("{why}; try again"))
+}
+
+impl AllDatabases {
+    /// Lets the connection see what this node shows. Returns whether the database exists.
+    pub fn begin_own(
+        &self,
+        name: &DatabaseName,
+        connection: &mut OwnConnection,
+    ) -> Result<bool, TransferError> {
+        let deadline = Instant::now() + READ_TIMEOUT;
+        loop {
+            let database = self.find(name);
+            if !self.is_serving()
+                || database
+                    .as_ref()
+                    .is_some_and(|found| found.state.lock().gate.life != Life::Serving)
+            {
+                return Err(unavailable(format_args!("this node does not have {name} yet")));
+            }
+            let database = database.filter(|found| found.incarnation().is_some());
+            match connection.begin(database.as_ref().map(|found| found.store())) {
+                Err(StoreError::Busy { .. } | StoreError::Unpublished { .. })
+                    if Instant::now() < deadline =>
+                {
+                    std::thread::sleep(READ_RETRY_DELAY);
+                }
+                begun => return begun.map(|()| database.is_some()).map_err(unavailable),
+            }
+        }
+    }
+
+    /// Returns whether the connection came upon a damaged page that is being mended now.
+    pub fn end_own(&self, name: &DatabaseName, connection: &mut OwnConnection) -> bool {
+        connection
+            .end()
+            .is_some_and(|pgno| self.find(name).is_some_and(|database| database.report_rot(pgno)))
+    }
+
+    /// Fails at once without a majority.
+    pub fn take_turn(&self, name: &DatabaseName, deadline: Instant) -> Result<Turn, TransferError> {
+        let shared = self.shared();
+        loop {
+            if !shared.group.in_touch() || Instant::now() >= deadline {
+                return Err(unavailable("no majority of the nodes answers in time"));
+            }
+            let Some(database) = self.find(name) else { return Ok(Turn(None)) };
+            database.step(gate::Event::AskAhead);
+            let (mut state, until) = (database.state.lock(), Instant::now() + POLL_INTERVAL);
+            loop {
+                if let Some(held) =
+                    state.gate.cluster.usable(database.leadership().term, shared.now())
+                    && state.gate.visible.max(shared.applied.borrow().index) >= held.index
+                    && state.gate.shows(u64::MAX)
+                {
+                    return Ok(Turn(Some(Arc::clone(&database))));
+                }
+                if database.stepped.wait_until(&mut state, until).timed_out()
+                    || state.gate.cluster == ClusterLock::None
+                {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Returns when this node shows the transaction. False: another one came first. After an error it may still be
+    /// committed.
+    pub fn commit_own(
+        &self,
+        name: &DatabaseName,
+        transaction: &OwnTransaction,
+        timeout: Duration,
+    ) -> Result<bool, TransferError> {
+        let shared = self.shared();
+        let target = Target::new(shared, transaction.bytes(), "making-own").map_err(unavailable)?;
+        let target = transaction
+            .encode(target, shared.group.me().0, signed_unix_ms())
+            .map_err(unavailable)?;
+        let payload = target.finish(shared).map_err(unavailable)?;
+        if let Some(staged) = StagedPayload::of(&payload) {
+            let group = Arc::clone(&shared.group);
+            if !self.wait_for(async move { staged.to_leader(&group, timeout).await })? {
+                return Err(unavailable("no leader has taken it in time"));
+            }
+        }
+        let OwnTransaction { incarnation, base, new, pages, .. } = *transaction;
+        let (database, page_size) = (name.clone(), OwnTransaction::PAGE_SIZE);
+        let make = |id| {
+            Command::Commit(Commit {
+                id,
+                database,
+                incarnation,
+                base,
+                new,
+                page_size,
+                pages,
+                payload,
+            })
+        };
+        let Verdict::Accepted { index, .. } = self.verdict_on(make, timeout)? else {
+            return Ok(false);
+        };
+        let deadline = Instant::now() + shared.settings.now().commit_timeout;
+        while Instant::now() < deadline {
+            let Some(database) = self.find(name) else {
+                std::thread::sleep(POLL_INTERVAL);
+                continue;
+            };
+            let mut state = database.state.lock();
+            if state.gate.visible >= index {
+                return Ok(true);
+            }
+            database.stepped.wait_for(&mut state, POLL_INTERVAL);
+        }
+        Err(unavailable("it is committed, and this node does not show it yet"))
+    }
+
+    /// Proposes a command whose pages are not in this node's files.
+    pub(super) fn verdict_on(
+        &self,
+        make: impl FnOnce(crate::core::TransactionId) -> Command,
+        timeout: Duration,
+    ) -> Result<Verdict, TransferError> {
+        let (tell, told) = std::sync::mpsc::channel();
+        // Nobody listens for a verdict that comes late.
+        self.shared().proposer.submit_from_outside(
+            make,
+            timeout,
+            Box::new(move |_, event| _ = tell.send(event)),
+        );
+        match told.recv() {
+            Ok(Event::Verdict { verdict, .. }) => Ok(verdict),
+            _ => Err(unavailable("no majority answered in time, and the outcome is open")),
+        }
+    }
+
+    /// Runs a task on the node's runtime, which may end before this thread does.
+    pub(super) fn wait_for<T: Send + 'static>(
+        &self,
+        task: impl Future<Output = T> + Send + 'static,
+    ) -> Result<T, TransferError> {
+        futures::executor::block_on(self.shared().runtime.spawn(task))
+            .map_err(|_| unavailable("the node is stopping"))
+    }
+}

@@ -1,0 +1,44 @@
+//! Why an operation on a file fails.
+
+use crate::core::DatabaseName;
+use crate::core::transfer::TransferError;
+
+#[derive(Debug, thiserror::Error)]
+pub enum FileError {
+    /// What any disk would answer, such as ENOENT. It is not worth a line in the log.
+    #[error("{}", std::io::Error::from_raw_os_error(*.0))]
+    Errno(i32),
+    /// What a disk would have done.
+    #[error("{why}")]
+    Refused { errno: i32, why: String },
+    #[error("{0} is a database now; open it again")]
+    IsDatabase(DatabaseName),
+    #[error("the file was replaced long ago, and its content is gone; open it again")]
+    PieceGone,
+    #[error("it has to wait, and this thread must not")]
+    WouldWait,
+    #[error(transparent)]
+    Cluster(#[from] TransferError),
+    #[error("the disk failed: {0}")]
+    Io(#[from] std::io::Error),
+    #[error("the tree of files cannot be read or changed: {0}")]
+    Tree(#[from] rusqlite::Error),
+}
+
+pub type Result<T> = std::result::Result<T, FileError>;
+
+impl FileError {
+    pub fn refused(errno: i32, why: impl Into<String>) -> Self {
+        Self::Refused { errno, why: why.into() }
+    }
+
+    pub fn errno(&self) -> i32 {
+        match self {
+            Self::Errno(errno) | Self::Refused { errno, .. } => *errno,
+            Self::IsDatabase(_) | Self::PieceGone => libc::ESTALE,
+            Self::Cluster(TransferError::NoSpace(_)) => libc::ENOSPC,
+            Self::Io(error) if error.kind() == std::io::ErrorKind::StorageFull => libc::ENOSPC,
+            Self::WouldWait | Self::Cluster(_) | Self::Io(_) | Self::Tree(_) => libc::EIO,
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! The file in the data folder that has a draft, so that the next daemon finds it.
+//!
+//! It is sparse: the draft's state, the ids of its pieces, and the pieces that only this node has, each at a fixed offset.
+//! A draft that begins anew gets a file with a higher serial number, whose state is written last.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use crate::files::tables::{FILE_BYTES_MAX, FileId, PIECE_BYTES, PieceId, pack, unpack};
+use crate::store::{durable, read_or_zeros};
+
+const PIECES_OFFSET: u64 = 1 << 20;
+const CONTENT_OFFSET: u64 = PIECES_OFFSET + FILE_BYTES_MAX / PIECE_BYTES * 8;
+
+/// One of the versions of a file that are open on this node. Rule 32: the kernel has an inode for each.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Instance {
+    pub file: FileId,
+    pub number: u16,
+}
+
+pub struct Spool {
+    file: File,
+    path: PathBuf,
+}
+
+impl Spool {
+    pub fn open(folder: &Path, instance: Instance, serial: u64, is_new: bool) -> io::Result<Self> {
+        let path = folder.join(format!("draft-{}-{}-{serial}", instance.file, instance.number));
+        Ok(Self {
+            file: File::options()
+                .read(true)
+                .write(true)
+                .create(is_new)
+                .truncate(is_new)
+                .open(&path)?,
+            path,
+        })
+    }
+
+    /// Those in a folder, ascending.
+    pub fn list(folder: &Path) -> io::Result<Vec<(Instance, u64)>> {
+        let parse = |name: &str| {
+            let mut parts = name.strip_prefix("draft-")?.split('-');
+            let instance =
+                Instance { file: parts.next()?.parse().ok()?, number: parts.next()?.parse().ok()? };
+            Some((instance, parts.next()?.parse().ok()?))
+        };
+        let mut found = Vec::new();
+        for entry in fs::read_dir(folder)? {
+            found.extend(entry?.file_name().to_str().and_then(parse));
+        }
+        found.sort_unstable();
+        Ok(found)
+    }
+
+    pub fn write_state(&self, state: &[u8]) -> io::Result<()> {
+        if state.len() as u64 + 4 > PIECES_OFFSET {
+            return Err(io::Error::other("the file is open too many times"));
+        }
+        self.file.write_all_at(&[&(state.len() as u32).to_be_bytes(), state].concat(), 0)
+    }
+
+    pub fn state(&self) -> io::Result<Vec<u8>> {
+        let mut len = [0; 4];
+        read_or_zeros(&self.file, &mut len, 0)?;
+        let mut state = vec![0; PIECES_OFFSET.min(u32::from_be_bytes(len).into()) as usize];
+        read_or_zeros(&self.file, &mut state, 4).map(|()| state)
+    }
+
+    pub fn write_pieces(&self, first: usize, pieces: &[PieceId]) -> io::Result<()> {
+        self.file.write_all_at(&pack(pieces), PIECES_OFFSET + first as u64 * 8)
+    }
+
+    /// Those of a file of this size.
+    pub fn pieces(&self, size: u64) -> io::Result<Vec<PieceId>> {
+        let mut bytes = vec![0; size.min(FILE_BYTES_MAX).div_ceil(PIECE_BYTES) as usize * 8];
+        read_or_zeros(&self.file, &mut bytes, PIECES_OFFSET).map(|()| unpack(&bytes))
+    }
+
+    pub fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.file.write_all_at(bytes, CONTENT_OFFSET + offset)
+    }
+
+    pub fn read(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
+        read_or_zeros(&self.file, into, CONTENT_OFFSET + offset)
+    }
+
+    pub fn truncate(&self, size: u64) -> io::Result<()> {
+        self.file.set_len(CONTENT_OFFSET + size)
+    }
+
+    pub fn sync(&self) -> io::Result<()> {
+        self.file.sync_all().and_then(|()| durable::sync_parent(&self.path))
+    }
+
+    /// `is_durable`: it must not come back after a power loss.
+    pub fn remove(self, is_durable: bool) {
+        let removed = fs::remove_file(&self.path)
+            .and_then(|()| if is_durable { durable::sync_parent(&self.path) } else { Ok(()) });
+        if let Err(error) = removed {
+            tracing::warn!(path = %self.path.display(), %error, "a draft that is done stays in the data folder");
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! The locks of `flock` and `fcntl` on ordinary files, and the lease of each node that has one.
+
+use rusqlite::params;
+use serde::{Deserialize, Serialize};
+
+use super::entries::FileId;
+use super::schema::Tables;
+use crate::core::ports::{ByteRange, LockKind};
+use crate::files::error::{FileError, Result};
+use crate::locks::{Lock, LockTable};
+
+/// One owner of locks on one file, on this node. The two kinds of locks do not see each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Locker {
+    pub file: FileId,
+    pub is_flock: bool,
+    pub owner: i64,
+}
+
+/// Its owner is a node, and an owner on it.
+pub type FileLock = Lock<(i64, i64)>;
+
+impl Tables<'_> {
+    fn lock_table(&self, locker: Locker) -> Result<LockTable<(i64, i64)>> {
+        let mut table = LockTable::new();
+        let query = "SELECT node, owner, pid, first_byte, last_byte, is_exclusive FROM locks WHERE file = ? AND is_flock = ?";
+        self.rows(query, params![locker.file, locker.is_flock], |row| {
+            let byte = |column: usize| row.get(column).map(i64::cast_unsigned);
+            let kind = if row.get(5)? { LockKind::Exclusive } else { LockKind::Shared };
+            Ok(table.try_lock(
+                (row.get(0)?, row.get(1)?),
+                row.get(2)?,
+                ByteRange { start: byte(3)?, end: byte(4)? },
+                kind,
+            ))
+        })?;
+        Ok(table)
+    }
+
+    /// The lock that is in the way. Its process is 0 if it runs on another node.
+    pub fn conflict(
+        &self,
+        locker: Locker,
+        range: ByteRange,
+        kind: LockKind,
+    ) -> Result<Option<FileLock>> {
+        let found = self.lock_table(locker)?.get_lock((self.node, locker.owner), range, kind);
+        Ok(found
+            .map(|lock| Lock { pid: if lock.owner.0 == self.node { lock.pid } else { 0 }, ..lock }))
+    }
+
+    /// Returns whether the locker has any lock afterwards.
+    pub fn lock(&self, locker: Locker, pid: u32, range: ByteRange, kind: LockKind) -> Result<bool> {
+        let (mut table, owner) = (self.lock_table(locker)?, (self.node, locker.owner));
+        table.try_lock(owner, pid, range, kind).map_err(|_| FileError::Errno(libc::EAGAIN))?;
+        self.unlock(locker)?;
+        let mut rows = 0;
+        for Lock { pid, range, kind, .. } in table.locks().filter(|lock| lock.owner == owner) {
+            let (first, last, is_exclusive) =
+                (range.start.cast_signed(), range.end.cast_signed(), *kind == LockKind::Exclusive);
+            let values = params![
+                locker.file,
+                locker.is_flock,
+                self.node,
+                locker.owner,
+                first,
+                last,
+                is_exclusive,
+                pid
+            ];
+            rows += self.run("INSERT INTO locks VALUES (?, ?, ?, ?, ?, ?, ?, ?)", values)?;
+        }
+        Ok(rows > 0)
+    }
+
+    pub fn unlock(&self, locker: Locker) -> Result<()> {
+        let values = params![locker.file, locker.is_flock, self.node, locker.owner];
+        self.run(
+            "DELETE FROM locks WHERE file = ? AND is_flock = ? AND node = ? AND owner = ?",
+            values,
+        )
+        .map(drop)
+    }
+
+    /// Those of this node.
+    pub fn lockers(&self) -> Result<Vec<Locker>> {
+        self.rows(
+            "SELECT DISTINCT file, is_flock, owner FROM locks WHERE node = ?",
+            [self.node],
+            |row| Ok(Locker { file: row.get(0)?, is_flock: row.get(1)?, owner: row.get(2)? }),
+        )
+    }
+
+    /// Renews this node's lease, or ends it if the node has no lock.
+    pub fn renew_lease(&self) -> Result<()> {
+        if self.lockers()?.is_empty() {
+            return self.run("DELETE FROM leases WHERE node = ?", [self.node]).map(drop);
+        }
+        self.run("REPLACE INTO leases VALUES (?, ?)", [self.node, self.next_number()?]).map(drop)
+    }
+
+    /// Each node that has a lease, with the number of its last renewal.
+    pub fn leases(&self) -> Result<Vec<(i64, i64)>> {
+        self.rows("SELECT node, renewal FROM leases", [], |row| row.try_into())
+    }
+
+    /// Frees the locks of a node, unless it has renewed its lease since. Returns whether it did.
+    pub fn end_lease(&self, node: i64, renewal: i64) -> Result<bool> {
+        Ok(self.run("DELETE FROM leases WHERE node = ? AND renewal = ?", [node, renewal])? > 0
+            && self.run("DELETE FROM locks WHERE node = ?", [node])? > 0)
+    }
+}

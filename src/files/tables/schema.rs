@@ -1,0 +1,92 @@
+//! The format of the tree.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use rusqlite::types::FromSql;
+use rusqlite::{Connection, OptionalExtension, Params, Row};
+
+use crate::files::error::{FileError, Result};
+
+const FORMAT: i64 = 1;
+
+const SCHEMA: &str = "
+-- One row. Ids, versions and renewals all come from last_number, so none is used twice.
+CREATE TABLE totals (format, last_number, entries);
+INSERT INTO totals VALUES (1, 1, 0);
+
+-- parent is 0 for an entry that was removed a moment ago. node is 0, except for a socket or a pipe of one node.
+-- content is the target of a link, or the ids of a file's pieces: 8 bytes each, big-endian, 0 for a piece of zeros.
+CREATE TABLE entries (
+    id INTEGER PRIMARY KEY, parent, name, mode, uid, gid, size, mtime_ns, ctime_ns, version, stamp, node, content,
+    UNIQUE (parent, name, node)
+);
+INSERT INTO entries VALUES (1, -1, x'', 16877, 0, 0, 0, 0, 0, 1, 0, 0, x'');
+
+-- A piece stands for 64 KiB of a file. Zeros follow its bytes.
+CREATE TABLE pieces (id INTEGER PRIMARY KEY, sha256 UNIQUE, uses, expires_ns);
+CREATE INDEX unused_pieces ON pieces (expires_ns) WHERE uses = 0;
+CREATE TABLE piece_bytes (id INTEGER PRIMARY KEY, bytes);
+
+-- How much of its draft with this stamp a node has appended to a file.
+CREATE TABLE appends (file, node, stamp, size, PRIMARY KEY (file, node)) WITHOUT ROWID;
+
+CREATE TABLE locks (
+    file, is_flock, node, owner, first_byte, last_byte, is_exclusive, pid,
+    PRIMARY KEY (file, is_flock, node, owner, first_byte)
+) WITHOUT ROWID;
+CREATE TABLE leases (node INTEGER PRIMARY KEY, renewal);
+";
+
+pub fn now_ns() -> i64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as i64)
+}
+
+pub struct Tables<'a> {
+    pub sql: &'a Connection,
+    /// The node that reads or writes, and its time.
+    pub node: i64,
+    pub now_ns: i64,
+}
+
+impl Tables<'_> {
+    pub fn create(&self) -> Result<()> {
+        Ok(self.sql.execute_batch(SCHEMA)?)
+    }
+
+    pub fn check_format(&self) -> Result<()> {
+        match self.value("SELECT format FROM totals", [])? {
+            Some(FORMAT) => Ok(()),
+            _ => Err(FileError::refused(
+                libc::EIO,
+                "a later version wrote the tree of files; upgrade litefs-py",
+            )),
+        }
+    }
+
+    pub(super) fn next_number(&self) -> Result<i64> {
+        self.run("UPDATE totals SET last_number = last_number + 1", [])?;
+        Ok(self.value("SELECT last_number FROM totals", [])?.unwrap_or_default())
+    }
+
+    /// Returns how many rows it changed.
+    pub fn run(&self, statement: &str, values: impl Params) -> Result<usize> {
+        Ok(self.sql.prepare_cached(statement)?.execute(values)?)
+    }
+
+    pub(super) fn value<T: FromSql>(&self, query: &str, values: impl Params) -> Result<Option<T>> {
+        Ok(self.sql.prepare_cached(query)?.query_row(values, |row| row.get(0)).optional()?)
+    }
+
+    pub(super) fn rows<T>(
+        &self,
+        query: &str,
+        values: impl Params,
+        read: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
+    ) -> Result<Vec<T>> {
+        Ok(self
+            .sql
+            .prepare_cached(query)?
+            .query_map(values, read)?
+            .collect::<rusqlite::Result<_>>()?)
+    }
+}

@@ -1,0 +1,82 @@
+use rusqlite::Connection;
+
+use super::*;
+use crate::core::ports::{ByteRange, LockKind};
+use crate::files::error::FileError;
+
+const FILE: Permissions = Permissions { mode: libc::S_IFREG | 0o644, uid: 0, gid: 0 };
+const FOLDER: Permissions = Permissions { mode: libc::S_IFDIR | 0o755, ..FILE };
+
+fn tree() -> Connection {
+    let sql = Connection::open_in_memory().unwrap();
+    on(&sql, 1, 0).create().unwrap();
+    sql
+}
+
+fn on(sql: &Connection, node: i64, seconds: i64) -> Tables<'_> {
+    Tables { sql, node, now_ns: seconds * 1_000_000_000 }
+}
+
+/// Rule 31: each of these was right for the kernel that asked.
+#[test]
+fn the_second_of_two_nodes_is_judged_by_what_the_first_did() {
+    let sql = tree();
+    let tables = on(&sql, 1, 0);
+    let [a, b] = [b"a", b"b"].map(|name| tables.insert(ROOT, name, FOLDER, b"").unwrap());
+    assert_eq!(tables.insert(ROOT, b"a", FILE, b"").unwrap_err().errno(), libc::EEXIST);
+    tables.rename(&a, b.id, b"a").unwrap();
+    assert_eq!(tables.rename(&b, a.id, b"b").unwrap_err().errno(), libc::EINVAL);
+    assert_eq!(tables.remove(&b, true).unwrap_err().errno(), libc::ENOTEMPTY);
+    assert_eq!(tables.remove(&a, false).unwrap_err().errno(), libc::EISDIR);
+    tables.remove(&a, true).unwrap();
+    assert_eq!(tables.insert(a.id, b"new", FILE, b"").unwrap_err().errno(), libc::ENOENT);
+}
+
+/// Rule 33.
+#[test]
+fn a_piece_expires_after_its_last_file_and_is_not_used_again() {
+    let sql = tree();
+    let tables = on(&sql, 1, 0);
+    let [mut a, mut b, mut c] =
+        [b"a", b"b", b"c"].map(|name| tables.insert(ROOT, name, FILE, b"").unwrap());
+    let [piece, same] = [(); 2].map(|()| tables.store(&Piece::new(b"content".to_vec())).unwrap());
+    assert_eq!(piece, same);
+    tables.set_content(&mut a, &[piece, piece], PIECE_BYTES + 7).unwrap();
+    tables.set_content(&mut b, &[piece], 7).unwrap();
+    let is_there_at =
+        |seconds| on(&sql, 1, seconds).expire().and_then(|()| tables.piece(piece)).is_ok();
+    tables.remove(&a, false).unwrap();
+    assert!(is_there_at(5000) && is_there_at(10_000));
+    tables.remove(&b, false).unwrap();
+    assert!(is_there_at(10_000) && is_there_at(10_119) && !is_there_at(10_120));
+    assert!(matches!(tables.set_content(&mut c, &[piece], 7), Err(FileError::PieceGone)));
+    assert!(!on(&sql, 1, 99_999).has_expired().unwrap());
+}
+
+#[test]
+fn a_full_tree_and_a_later_format_are_refused() {
+    let sql = tree();
+    let tables = on(&sql, 1, 0);
+    tables.run("UPDATE totals SET entries = 9999999, format = 2", []).unwrap();
+    let last = tables.insert(ROOT, b"last", FILE, b"").unwrap();
+    assert_eq!(tables.insert(ROOT, b"more", FILE, b"").unwrap_err().errno(), libc::ENOSPC);
+    tables.remove(&last, false).unwrap();
+    tables.insert(ROOT, b"more", FILE, b"").unwrap();
+    assert!(tables.check_format().is_err());
+}
+
+/// Rule 37.
+#[test]
+fn a_lease_that_was_renewed_meanwhile_is_not_ended() {
+    let sql = tree();
+    let (first, second) = (on(&sql, 1, 0), on(&sql, 2, 0));
+    let locker = Locker { file: 5, is_flock: true, owner: 9 };
+    let lock = |tables: &Tables<'_>| {
+        tables.lock(locker, 1, ByteRange { start: 0, end: 9 }, LockKind::Exclusive).is_ok()
+    };
+    assert!(lock(&first));
+    let [old, new] =
+        [(); 2].map(|()| first.renew_lease().and_then(|()| second.leases()).unwrap()[0].1);
+    assert!(!second.end_lease(1, old).unwrap() && !lock(&second));
+    assert!(second.end_lease(1, new).unwrap() && lock(&second));
+}

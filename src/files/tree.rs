@@ -1,0 +1,148 @@
+//! Reads and changes the tree.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::{FairMutex, Mutex};
+
+use super::error::{FileError, Result};
+use super::tables::{Tables, now_ns};
+use crate::commit::AllDatabases;
+use crate::core::{DatabaseName, Position};
+use crate::store::OwnConnection;
+
+/// How long a change waits for its verdict. The kernel may keep a folder locked meanwhile.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a damaged page may take to be mended, and how often it is read meanwhile.
+const MEND_TIMEOUT: Duration = Duration::from_secs(3);
+const MEND_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Rule 7: the tree stops growing while the disk still has this much room for the log and the databases.
+const FREE_BYTES_MIN: u64 = 512 << 20;
+
+/// How many connections are kept, each with a cache of 2 MB; and how many statements each one keeps.
+const IDLE_MAX: usize = 4;
+const STATEMENTS_MAX: usize = 64;
+
+pub struct Tree {
+    pub databases: Arc<AllDatabases>,
+    name: DatabaseName,
+    /// On the disk of the data folder.
+    pub folder: PathBuf,
+    idle: Mutex<Vec<OwnConnection>>,
+    /// This node makes one change at a time.
+    writer: FairMutex<()>,
+}
+
+pub fn check_room(folder: &Path, bytes: u64) -> Result<()> {
+    let disk = rustix::fs::statvfs(folder).map_err(std::io::Error::from)?;
+    if disk.f_bavail.saturating_mul(disk.f_frsize) < bytes {
+        let why =
+            format!("{} needs {} MiB of free space; make room", folder.display(), bytes >> 20);
+        return Err(FileError::refused(libc::ENOSPC, why));
+    }
+    Ok(())
+}
+
+impl Tree {
+    pub fn new(databases: Arc<AllDatabases>, folder: PathBuf) -> Self {
+        Self {
+            databases,
+            name: DatabaseName::of_tree(),
+            folder,
+            idle: Mutex::default(),
+            writer: FairMutex::default(),
+        }
+    }
+
+    pub fn node(&self) -> i64 {
+        self.databases.shared().group.me().0.cast_signed()
+    }
+
+    pub fn position(&self) -> Position {
+        self.databases.find(&self.name).map_or(Position::EMPTY, |tree| tree.store().position())
+    }
+
+    pub fn check_writable(&self) -> Result<()> {
+        if self.databases.shared().is_read_only() {
+            Err(FileError::Errno(libc::EROFS))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Reads what this node shows.
+    pub fn read<T>(&self, work: impl Fn(&Tables<'_>) -> Result<T>) -> Result<T> {
+        self.transaction(&work, |_| ()).map(|(value, ())| value)
+    }
+
+    /// Runs `work` on the newest tree, and returns when a majority has what it changed. It runs again if another node
+    /// came first.
+    pub fn change<T>(&self, work: impl Fn(&Tables<'_>) -> Result<T>) -> Result<T> {
+        self.change_with(false, &work)
+    }
+
+    /// Like [`Self::change`], for what must not fill the disk.
+    pub fn add<T>(&self, work: impl Fn(&Tables<'_>) -> Result<T>) -> Result<T> {
+        self.change_with(true, &work)
+    }
+
+    fn change_with<T>(
+        &self,
+        needs_room: bool,
+        work: &dyn Fn(&Tables<'_>) -> Result<T>,
+    ) -> Result<T> {
+        self.check_writable()?;
+        let deadline = Instant::now() + self.databases.shared().settings.now().commit_timeout;
+        let _writer = self.writer.lock();
+        loop {
+            let _turn = self.databases.take_turn(&self.name, deadline)?;
+            let take = |connection: &mut OwnConnection| {
+                connection.has_written().then(|| connection.take_transaction())
+            };
+            let (value, written) = self.transaction(work, take)?;
+            let Some(transaction) = written else { return Ok(value) };
+            let Some(transaction) = transaction else { continue };
+            if needs_room && transaction.grows {
+                check_room(&self.folder, FREE_BYTES_MIN)?;
+            }
+            if self.databases.commit_own(&self.name, &transaction, VERDICT_TIMEOUT)? {
+                return Ok(value);
+            }
+        }
+    }
+
+    /// One transaction of SQLite. What it writes is lost, unless `take` takes it.
+    fn transaction<T, W>(
+        &self,
+        work: &dyn Fn(&Tables<'_>) -> Result<T>,
+        take: fn(&mut OwnConnection) -> W,
+    ) -> Result<(T, W)> {
+        let deadline = Instant::now() + MEND_TIMEOUT;
+        loop {
+            let idle = self.idle.lock().pop();
+            let mut connection = idle.map_or_else(OwnConnection::open, Ok)?;
+            connection.sql.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
+            let exists = self.databases.begin_own(&self.name, &mut connection)?;
+            let tables = Tables { sql: &connection.sql, node: self.node(), now_ns: now_ns() };
+            let done = tables.run("BEGIN", []).and_then(|_| {
+                if exists { tables.check_format() } else { tables.create() }?;
+                let value = work(&tables)?;
+                tables.run("COMMIT", []).map(|_| value)
+            });
+            let is_reusable = exists && (done.is_ok() || tables.run("ROLLBACK", []).is_ok());
+            let done = done.map(|value| (value, take(&mut connection)));
+            if self.databases.end_own(&self.name, &mut connection) && Instant::now() < deadline {
+                std::thread::sleep(MEND_POLL_INTERVAL);
+                continue;
+            }
+            let mut idle = self.idle.lock();
+            if is_reusable && idle.len() < IDLE_MAX {
+                idle.push(connection);
+            }
+            return done;
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! Databases that began as ordinary files, and keep the inode that programs have open (Rule 35).
+//!
+//! Each binding is also a symbolic link in the data folder, for the next daemon.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::{fs, io};
+
+use parking_lot::RwLock;
+
+use crate::fuse::INodeNo;
+
+pub(in crate::mount) struct Bindings {
+    folder: PathBuf,
+    slots: RwLock<HashMap<INodeNo, u64>>,
+}
+
+impl Bindings {
+    pub(in crate::mount) fn new(folder: PathBuf) -> Self {
+        Self { folder, slots: RwLock::default() }
+    }
+
+    /// Reads those of the last daemon, and returns the inode of each slot.
+    pub(in crate::mount) fn load(&self) -> HashMap<u64, INodeNo> {
+        let read = |link: fs::DirEntry| {
+            let inode = link.file_name().to_str()?.parse().ok()?;
+            Some((INodeNo(inode), fs::read_link(link.path()).ok()?.to_str()?.parse().ok()?))
+        };
+        let mut slots = self.slots.write();
+        slots.extend(fs::read_dir(&self.folder).into_iter().flatten().flatten().filter_map(read));
+        slots.iter().map(|(inode, slot)| (*slot, *inode)).collect()
+    }
+
+    /// For a new mount.
+    pub(in crate::mount) fn clear(&self) -> io::Result<()> {
+        if self.folder.exists() {
+            fs::remove_dir_all(&self.folder)?;
+        }
+        fs::create_dir_all(&self.folder)
+    }
+
+    pub(in crate::mount) fn slot_of(&self, inode: INodeNo) -> Option<u64> {
+        self.slots.read().get(&inode).copied()
+    }
+
+    pub(in crate::mount) fn add(&self, inode: INodeNo, slot: u64) {
+        if let Err(error) =
+            std::os::unix::fs::symlink(slot.to_string(), self.folder.join(inode.0.to_string()))
+        {
+            tracing::warn!(%error, slot, "programs will have to open a database again after a restart");
+        }
+        self.slots.write().insert(inode, slot);
+    }
+
+    pub(in crate::mount) fn remove(&self, inode: INodeNo) {
+        if self.slots.write().remove(&inode).is_some() {
+            // Best effort: the next new mount removes it.
+            let _ = fs::remove_file(self.folder.join(inode.0.to_string()));
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! A connection of the daemon's own, and the transactions that it makes.
+
+use std::collections::BTreeMap;
+use std::io::Write;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use rusqlite::Connection;
+
+use super::vfs::connect;
+use super::view::{PAGE_SIZE, View};
+use crate::core::{Incarnation, Position, Txid};
+use crate::ltx::{Encoder, Header, LtxError, WalSpan, lock_page, page_checksum};
+use crate::store::database::Database;
+use crate::store::error::StoreError;
+
+pub struct OwnConnection {
+    pub sql: Connection,
+    view: Arc<Mutex<View>>,
+    /// The position whose pages SQLite has in its cache.
+    cached: Option<Position>,
+}
+
+pub struct OwnTransaction {
+    /// `None`: it begins the database.
+    pub incarnation: Option<Incarnation>,
+    pub base: Position,
+    pub new: Position,
+    /// The size of the database afterwards.
+    pub pages: u32,
+    pub grows: bool,
+    written: BTreeMap<u32, Vec<u8>>,
+}
+
+impl OwnConnection {
+    pub fn open() -> rusqlite::Result<Self> {
+        let view = Arc::default();
+        Ok(Self { sql: connect(&view)?, view, cached: None })
+    }
+
+    /// Until [`Self::end`], SQLite sees the database as it is now. Without one it sees an empty file.
+    pub fn begin(&mut self, database: Option<&Arc<Database>>) -> Result<(), StoreError> {
+        let point = database.map(|database| database.begin_read()).transpose()?;
+        let (position, pages) =
+            point.as_ref().map_or((Position::EMPTY, 0), |point| (point.position, point.pages));
+        let mut view = self.view.lock();
+        let counter =
+            view.counter.wrapping_add((self.cached.replace(position) != Some(position)).into());
+        *view = View { base: database.cloned().zip(point), pages, counter, ..View::default() };
+        Ok(())
+    }
+
+    pub fn has_written(&self) -> bool {
+        !self.view.lock().written.is_empty()
+    }
+
+    /// Takes what SQLite has committed. `None`: the database has moved on, so the log would refuse it.
+    pub fn take_transaction(&mut self) -> Option<OwnTransaction> {
+        let mut view = self.view.lock();
+        let (mut written, pages) = (std::mem::take(&mut view.written), view.pages);
+        self.cached = None;
+        let (incarnation, base, base_pages) =
+            view.base.as_ref().map_or((None, Position::EMPTY, 0), |(_, point)| {
+                (point.incarnation, point.position, point.pages)
+            });
+        // SQLite does not write a new page that it has freed again (`sqlite3PagerDontWrite`).
+        for pgno in (base_pages + 1..=pages).filter(|pgno| *pgno != lock_page(PAGE_SIZE)) {
+            written.entry(pgno).or_insert_with(|| vec![0; PAGE_SIZE as usize]);
+        }
+        let mut checksum = written
+            .iter()
+            .fold(base.checksum, |sum, (pgno, page)| sum.toggle(page_checksum(*pgno, page)));
+        if let Some((database, _)) = &view.base {
+            let state = database.state();
+            if state.head.position != base {
+                return None;
+            }
+            let replaced = written.range(..=base_pages);
+            checksum = replaced.fold(checksum, |sum, (pgno, _)| sum.toggle(state.table.get(*pgno)));
+        }
+        let new = Position { txid: Txid(base.txid.0 + 1), checksum };
+        self.cached = Some(new);
+        Some(OwnTransaction { incarnation, base, new, pages, grows: pages > base_pages, written })
+    }
+
+    /// Releases the database. Returns a page that the disk has changed, if SQLite came upon one.
+    pub fn end(&mut self) -> Option<u32> {
+        let mut view = self.view.lock();
+        if !std::mem::take(&mut view.written).is_empty() {
+            self.cached = None;
+        }
+        view.base = None;
+        view.corrupt.take()
+    }
+}
+
+impl OwnTransaction {
+    pub const PAGE_SIZE: u32 = PAGE_SIZE;
+
+    pub fn bytes(&self) -> u64 {
+        self.written.len() as u64 * u64::from(PAGE_SIZE)
+    }
+
+    pub fn encode<W: Write>(&self, to: W, node_id: u64, timestamp_ms: i64) -> Result<W, LtxError> {
+        let header = Header {
+            page_size: PAGE_SIZE,
+            commit: self.pages,
+            min_txid: self.new.txid,
+            max_txid: self.new.txid,
+            timestamp_ms,
+            pre_apply: self.base.checksum,
+            node_id,
+            wal: WalSpan::default(),
+        };
+        let mut encoder = Encoder::new(to, header)?;
+        for (pgno, page) in &self.written {
+            encoder.page(*pgno, page)?;
+        }
+        Ok(encoder.finish(self.new.checksum)?.0)
+    }
+}

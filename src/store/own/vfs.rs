@@ -1,0 +1,202 @@
+//! A VFS whose one file is a [`View`]. It has no locks and no journal.
+//!
+//! `unsafe`: SQLite calls these functions by pointers, with memory that it allocated.
+#![allow(unsafe_code)]
+
+use std::cell::Cell;
+use std::ffi::{CStr, c_char, c_int, c_void};
+use std::sync::{Arc, Once};
+use std::{ptr, slice};
+
+use parking_lot::{Mutex, MutexGuard};
+use rusqlite::ffi::{self, SQLITE_OK, sqlite3_file, sqlite3_vfs};
+use rusqlite::{Connection, OpenFlags};
+
+use super::view::{PAGE_SIZE, View};
+
+const NAME: &CStr = c"litefs-py-view";
+
+thread_local! {
+    /// The view of the connection that this thread is opening.
+    static OPENING: Cell<Option<Arc<Mutex<View>>>> = const { Cell::new(None) };
+}
+
+#[repr(C)]
+struct ViewFile {
+    base: sqlite3_file,
+    view: Arc<Mutex<View>>,
+}
+
+pub fn connect(view: &Arc<Mutex<View>>) -> rusqlite::Result<Connection> {
+    static REGISTERED: Once = Once::new();
+    REGISTERED.call_once(register);
+    OPENING.set(Some(Arc::clone(view)));
+    let connection = Connection::open_with_flags_and_vfs("/view", OpenFlags::default(), NAME)?;
+    connection.execute_batch(&format!(
+        "PRAGMA page_size = {PAGE_SIZE}; PRAGMA journal_mode = MEMORY; PRAGMA temp_store = MEMORY"
+    ))?;
+    Ok(connection)
+}
+
+fn register() {
+    // SAFETY: the default VFS lives for ever, and its other functions use nothing of it. SQLite keeps the leaked pointer.
+    unsafe {
+        let Some(default) = ffi::sqlite3_vfs_find(ptr::null()).as_ref() else { return };
+        let vfs = sqlite3_vfs {
+            szOsFile: (size_of::<ViewFile>() as u32).cast_signed(),
+            pNext: ptr::null_mut(),
+            zName: NAME.as_ptr(),
+            xOpen: Some(open),
+            xDelete: Some(delete),
+            xAccess: Some(access),
+            ..*default
+        };
+        ffi::sqlite3_vfs_register(Box::into_raw(Box::new(vfs)), 0);
+    }
+}
+
+static METHODS: ffi::sqlite3_io_methods = ffi::sqlite3_io_methods {
+    iVersion: 1,
+    xClose: Some(close),
+    xRead: Some(read),
+    xWrite: Some(write),
+    xTruncate: Some(truncate),
+    xSync: Some(succeed),
+    xFileSize: Some(size),
+    xLock: Some(succeed),
+    xUnlock: Some(succeed),
+    xCheckReservedLock: Some(is_reserved),
+    xFileControl: Some(control),
+    xSectorSize: Some(zero),
+    xDeviceCharacteristics: Some(zero),
+    xShmMap: None,
+    xShmLock: None,
+    xShmBarrier: None,
+    xShmUnmap: None,
+    xFetch: None,
+    xUnfetch: None,
+};
+
+/// # Safety
+/// [`open`] has opened the file, and it stays open while the guard lives.
+unsafe fn view_of<'a>(file: *mut sqlite3_file) -> MutexGuard<'a, View> {
+    // SAFETY: by the contract.
+    unsafe { &*file.cast::<ViewFile>() }.view.lock()
+}
+
+/// The page that has this offset, and the offset within it.
+fn locate(offset: i64) -> (u32, usize) {
+    let (offset, size) = (offset.cast_unsigned(), u64::from(PAGE_SIZE));
+    ((offset / size + 1) as u32, (offset % size) as usize)
+}
+
+unsafe extern "C" fn open(
+    _: *mut sqlite3_vfs,
+    _: *const c_char,
+    file: *mut sqlite3_file,
+    _: c_int,
+    _: *mut c_int,
+) -> c_int {
+    // SAFETY: SQLite hands in `szOsFile` bytes, aligned to 8.
+    unsafe {
+        (*file).pMethods = ptr::null();
+        let Some(view) = OPENING.take() else { return ffi::SQLITE_CANTOPEN };
+        ptr::write(
+            file.cast(),
+            ViewFile { base: sqlite3_file { pMethods: &raw const METHODS }, view },
+        );
+    }
+    SQLITE_OK
+}
+
+unsafe extern "C" fn close(file: *mut sqlite3_file) -> c_int {
+    // SAFETY: SQLite closes a file once.
+    unsafe { ptr::drop_in_place(file.cast::<ViewFile>()) };
+    SQLITE_OK
+}
+
+unsafe extern "C" fn read(
+    file: *mut sqlite3_file,
+    into: *mut c_void,
+    len: c_int,
+    offset: i64,
+) -> c_int {
+    let ((pgno, start), len) = (locate(offset), len.cast_unsigned() as usize);
+    // SAFETY: SQLite hands in an open file, and room for `len` bytes.
+    unsafe {
+        let mut view = view_of(file);
+        if pgno > view.pages {
+            ptr::write_bytes(into.cast::<u8>(), 0, len);
+            return ffi::SQLITE_IOERR_SHORT_READ;
+        }
+        let page = view.read(pgno).unwrap_or_default();
+        let Some(bytes) = page.get(start..start + len) else { return ffi::SQLITE_IOERR_READ };
+        ptr::copy_nonoverlapping(bytes.as_ptr(), into.cast(), len);
+    }
+    SQLITE_OK
+}
+
+unsafe extern "C" fn write(
+    file: *mut sqlite3_file,
+    bytes: *const c_void,
+    len: c_int,
+    offset: i64,
+) -> c_int {
+    let ((pgno, 0), PAGE_SIZE) = (locate(offset), len.cast_unsigned()) else {
+        return ffi::SQLITE_IOERR_WRITE;
+    };
+    // SAFETY: SQLite hands in an open file, and `len` bytes.
+    unsafe {
+        view_of(file)
+            .write(pgno, slice::from_raw_parts(bytes.cast::<u8>(), PAGE_SIZE as usize).to_vec());
+    }
+    SQLITE_OK
+}
+
+unsafe extern "C" fn truncate(file: *mut sqlite3_file, len: i64) -> c_int {
+    // SAFETY: SQLite hands in an open file.
+    let mut view = unsafe { view_of(file) };
+    let (end, _) = locate(len);
+    view.written.retain(|pgno, _| *pgno < end);
+    view.pages = end - 1;
+    SQLITE_OK
+}
+
+unsafe extern "C" fn size(file: *mut sqlite3_file, answer: *mut i64) -> c_int {
+    // SAFETY: SQLite hands in an open file, and a place for the answer.
+    unsafe { *answer = i64::from(view_of(file).pages) * i64::from(PAGE_SIZE) };
+    SQLITE_OK
+}
+
+unsafe extern "C" fn is_reserved(_: *mut sqlite3_file, answer: *mut c_int) -> c_int {
+    // SAFETY: SQLite hands in a place for the answer.
+    unsafe { *answer = 0 };
+    SQLITE_OK
+}
+
+unsafe extern "C" fn access(
+    _: *mut sqlite3_vfs,
+    _: *const c_char,
+    _: c_int,
+    answer: *mut c_int,
+) -> c_int {
+    // SAFETY: SQLite hands in a place for the answer.
+    unsafe { *answer = 0 };
+    SQLITE_OK
+}
+
+extern "C" fn delete(_: *mut sqlite3_vfs, _: *const c_char, _: c_int) -> c_int {
+    SQLITE_OK
+}
+
+extern "C" fn succeed(_: *mut sqlite3_file, _: c_int) -> c_int {
+    SQLITE_OK
+}
+
+extern "C" fn control(_: *mut sqlite3_file, _: c_int, _: *mut c_void) -> c_int {
+    ffi::SQLITE_NOTFOUND
+}
+
+extern "C" fn zero(_: *mut sqlite3_file) -> c_int {
+    0
+}

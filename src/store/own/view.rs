@@ -1,0 +1,65 @@
+//! One position of a database, with the pages that SQLite has written over it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::ltx::page_checksum;
+use crate::store::database::Database;
+use crate::store::read::reader::ReadPoint;
+
+pub const PAGE_SIZE: u32 = 4096;
+
+#[derive(Default)]
+pub struct View {
+    /// `None`: the database does not exist yet.
+    pub base: Option<(Arc<Database>, ReadPoint)>,
+    pub written: BTreeMap<u32, Vec<u8>>,
+    pub pages: u32,
+    /// The change counter that SQLite sees. It keeps its cache while that stays (`sqlite3PagerSharedLock`, pager.c).
+    pub counter: u32,
+    /// A page that the disk has changed.
+    pub corrupt: Option<u32>,
+}
+
+impl View {
+    /// `None`: it cannot be read.
+    pub fn read(&mut self, pgno: u32) -> Option<Vec<u8>> {
+        let mut page = self.written.get(&pgno).cloned().or_else(|| self.read_base(pgno))?;
+        if pgno == 1 {
+            // File format 1.3: a rollback journal, and the counter with its twin.
+            page[18..20].fill(1);
+            page[24..28].copy_from_slice(&self.counter.to_be_bytes());
+            page[92..96].copy_from_slice(&self.counter.to_be_bytes());
+        }
+        Some(page)
+    }
+
+    fn read_base(&mut self, pgno: u32) -> Option<Vec<u8>> {
+        let mut page = vec![0; PAGE_SIZE as usize];
+        let Some((database, point)) = self.base.as_ref().filter(|(_, point)| pgno <= point.pages)
+        else {
+            return Some(page);
+        };
+        database.read_page(&point.locations, pgno, &mut page).ok()?;
+        let found = page_checksum(pgno, &page);
+        if database.state().table.get(pgno) != found {
+            // Rule 13. Otherwise a later transaction has changed it, or it was mended just now.
+            if database.is_rotten(pgno).unwrap_or(false) {
+                self.corrupt = Some(pgno);
+                return None;
+            }
+            database.read_page(&point.locations, pgno, &mut page).ok()?;
+        }
+        Some(page)
+    }
+
+    pub fn write(&mut self, pgno: u32, mut page: Vec<u8>) {
+        if pgno == 1 {
+            self.counter = u32::from_be_bytes([page[24], page[25], page[26], page[27]]);
+            // The nodes keep it in WAL mode, so that readers never wait.
+            page[18..20].fill(2);
+        }
+        self.written.insert(pgno, page);
+        self.pages = self.pages.max(pgno);
+    }
+}

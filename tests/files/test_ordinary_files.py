@@ -1,0 +1,201 @@
+"""Folders and ordinary files, on three nodes."""
+
+import random
+
+import pytest
+
+from harness import wait_for
+
+TREE = ".litefs-files"
+
+
+def generated_step(chance):
+    def path():
+        return repr("/".join(chance.choices(["a", "b", "a-wal"], k=chance.choice([1, 1, 2, 2, 3]))))
+
+    def size():
+        return chance.choice([0, 1, 4096, 65535, 65536, 65537, 150_000, chance.randrange(900_000)])
+
+    def content():
+        return f"random.Random({chance.randrange(5)}).randbytes({size()})"
+
+    edits = [
+        f"f.seek({size()}); f.write({content()})",
+        f"f.truncate({size()})",
+        f"f.truncate({size()})",
+        "os.fsync(f)",
+        f"f.seek({size()}); seen += sum(f.read({size()}))",
+    ]
+    edit = "; ".join(chance.sample(edits, 4))
+    return chance.choice(
+        [
+            *[f"os.mkdir({path()})"] * 2,
+            *[f"write({path()}, {content()}, '{chance.choice('wax')}')"] * 3,
+            *[f"seen = 0\nwith open({path()}, 'r+b', 0) as f: {edit}\nseen"] * 4,
+            *[f"os.rename({path()}, {path()})"] * 2,
+            *[f"os.unlink({path()})"] * 2,
+            f"os.rmdir({path()})",
+            f"os.symlink({path()}, {path()})",
+            f"os.truncate({path()}, {size()})",
+            f"os.chmod({path()}, {chance.choice([0o700, 0o644, 0o2775])})",
+            f"os.lchown({path()}, {chance.randrange(3)}, {chance.randrange(3)})",
+        ]
+    )
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_generated_steps_do_what_they_do_on_a_disk(programs, program_in, tmp_path, seed):
+    chance, plain = random.Random(seed), program_in(tmp_path)
+    for number in range(1, 201):
+        step, program = generated_step(chance), chance.choice(programs)
+        program.node.barrier()
+        assert program.answer(step) == plain.answer(step), step
+        if number % 20 and "randbytes(0)" not in step:
+            continue
+        expected = {"value": plain("listing()")}
+        for one in programs:
+            one.node.barrier()
+            # A file that was only emptied is published a moment after its close.
+            wait_for(lambda one=one, all=expected: one.answer("listing()") == all, 10, step)
+
+
+def test_one_of_three_nodes_gets_each_name(programs):
+    """Rule 31."""
+    for number in range(20):
+        for code, wanted in [
+            (f"write('{number}.lock', '', 'x')", ["EEXIST", "EEXIST", "ok"]),
+            (f"os.mkdir('{number}')", ["EEXIST", "EEXIST", "ok"]),
+            (f"write('{number}.log', '', 'a')", ["ok"] * 3),
+        ]:
+            for program in programs:
+                program.begin(code)
+            assert sorted(one.finish().get("errno", "ok") for one in programs) == wanted
+
+
+def test_an_open_file_keeps_its_version(programs, settle):
+    """Rule 32."""
+    a, b, _ = programs
+    a("write('f', '1' * 900_000)")
+    settle()
+    inode = b("old = open('f'); old.read(10); os.fstat(old.fileno()).st_ino")
+    # As a shell does it.
+    a("new = open('f', 'w'); os.close(os.dup(new.fileno())); new.write('2' * 800_000); new.flush()")
+    settle()
+    assert b("read('f') == '1' * 900_000") and a("read('f') == '2' * 800_000")
+    a("new.close()")
+    settle()
+    assert b("read('f') == '2' * 800_000")
+    assert a("os.stat('f').st_ino") == b("os.stat('f').st_ino") == inode
+    a("os.unlink('f')")
+    settle()
+    assert b("old.read() == '1' * 899_990 and os.fstat(old.fileno()).st_nlink == 0")
+
+
+def test_a_rename_replaces_at_once_also_before_the_close(programs, program_on, settle):
+    a, b, _ = programs
+    a("write('settings', '0' * 5000)")
+    settle()
+    readers = [b, program_on(a.node)]
+    for reader in readers:
+        reader.begin("""
+            seen = set()
+            while (text := read('settings'))[0] != 'z': seen.add((len(text), len(set(text))))
+            list(seen)""")
+    a("""
+        for letter in 'abcde' * 20 + 'z':
+            with open('new', 'w') as f: f.write(letter * 5000); f.flush(); os.replace('new', 'settings')""")
+    assert [reader.finish() for reader in readers] == [{"value": [[5000, 1]]}] * 2
+
+
+def test_what_all_nodes_append_is_there(programs, settle):
+    for who, program in enumerate(programs):
+        program.begin(f"for n in range(60): write('log', f'{who} {{n:900}}\\n', 'a')")
+    assert [program.finish() for program in programs] == [{"value": None}] * 3
+    settle()
+    lines = sorted(f"{who} {n:900}" for who in range(3) for n in range(60))
+    assert all(sorted(one("read('log')").splitlines()) == lines for one in programs)
+    a, b, c = programs
+    for program in (a, b):
+        program("log = open('open.log', 'a', 1); log.write('line\\n')")
+    wait_for(lambda: c.answer("read('open.log')") == {"value": "line\n" * 2}, 20, "both lines")
+
+
+def test_the_last_close_wins_and_the_other_version_is_kept(programs):
+    """nothing-discarded."""
+    a, b, _ = programs
+    a("f = open('contested', 'w'); f.write('last'); f.flush()")
+    b("write('contested', 'first')")
+    assert a("f.close(); read('contested')") == "last"
+    assert a.sh("cat ../lost+found/*-contested").stdout == "first"
+    assert "the earlier version is set aside" in a.node.log()
+
+
+def test_a_store_through_a_mapping_after_the_close(programs):
+    a, b, _ = programs
+    a("""
+        import ctypes
+        libc = ctypes.CDLL(None); libc.mmap.restype = ctypes.c_void_p
+        write('f', 'old')
+        with open('f', 'r+') as f: at = libc.mmap(None, 3, 3, mmap.MAP_SHARED, f.fileno(), None)
+        ctypes.memmove(at, b'new', 3); libc.munmap(ctypes.c_void_p(at), 3)""")
+    wait_for(lambda: b.answer("read('f')") == {"value": "new"}, 20, "the new version")
+
+
+def test_only_what_has_changed_travels(programs, settle):
+    a, b, _ = programs
+    a("large = bytearray(os.urandom(8 << 20)); write('f', large)")
+    before = a.node.databases()[TREE]
+    a("large[5 << 20] ^= 1; write('new', large); os.replace('new', 'f')")
+    after = a.node.databases()[TREE]
+    assert after["pages"] - before["pages"] < 25
+    assert int(after["position"][:16], 16) - int(before["position"][:16], 16) < 8
+    settle()
+    assert a("open('f', 'rb').read() == large") and a("listing()") == b("listing()")
+
+
+def test_sockets_and_pipes_stay_on_their_node(programs, settle):
+    a, b, c = programs
+    for program in (a, b):
+        program("s = socket.socket(socket.AF_UNIX); s.bind('s'); s.listen(); os.mkfifo('p')")
+        program("socket.socket(socket.AF_UNIX).connect('s')")
+        assert program.sh("echo through > p & cat p").stdout == "through\n"
+        settle()
+    assert c("os.listdir()") == []
+
+
+def test_permissions_and_names_of_every_kind(programs, settle):
+    a, b, _ = programs
+    names = [" -é\n'名", "\udcff", "x" * 255, ".primary", "notes", "notes-journal"]
+    a(f"for name in {names!a}: write(name, 'text'); os.chmod(name, 0o600)")
+    a("os.chmod('.', 0o1777)")
+    settle()
+    assert sorted(b("os.listdir()")) == sorted(names)
+    b("os.setgid(1234); os.setuid(1234); write('own', '')")
+    assert b("os.stat('own').st_uid") == 1234
+    assert (b.errno("read('notes')"), b.errno("os.unlink('notes')")) == ("EACCES", "EPERM")
+
+
+def test_limits(programs):
+    a = programs[0]
+    a("write('f', '')")
+    for code, errno, reason in [
+        ("os.link('f', 'g')", "EPERM", "no hard links"),
+        ("os.mknod('g', 0o20600, os.makedev(1, 3))", "EPERM", "no devices"),
+        ("os.setxattr('f', 'user.a', b'')", "ENOTSUP", ""),
+        ("os.pwrite(os.open('f', os.O_WRONLY), b'x', 16 << 30)", "EFBIG", "at most 16 GiB"),
+        ("write('x' * 256, '')", "ENAMETOOLONG", ""),
+        (f"write('../{TREE}', '')", "EPERM", "the mount's own"),
+        ("while True: os.mkdir('x' * 255); os.chdir('x' * 255)", "ENAMETOOLONG", "4095 bytes"),
+    ]:
+        assert a.errno(code) == errno, code
+        assert reason in a.node.log()
+
+
+def test_git(programs, settle):
+    a, b, _ = programs
+    git = "git -c user.name=test -c user.email=test@example.org"
+    a.sh(f"git init -q .; seq 9999 > f; git add f; {git} commit -qm one")
+    settle()
+    b.sh(f"seq 5 >> f; {git} commit -qam two; git gc -q")
+    settle()
+    assert a.sh("git fsck; git status --short; git log --format=%s").stdout == "two\none\n"
