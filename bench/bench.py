@@ -24,6 +24,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 from common import Bench, Skipped
 from counts import counts
 from five import five
+from folders import files
 from large import joining, large, twenty
 from pauses import failover, restarts, switchover
 from resources import amplification, resources
@@ -41,7 +42,7 @@ PARTS = {
     part.__name__: part
     for part in (
         resources, writes, reads, bulk, parallel, fifty, lag, counts, switchover, failover,
-        restarts, amplification, backup, five, large, joining, twenty, litefs,
+        restarts, amplification, backup, files, five, large, joining, twenty, litefs,
     )
 }  # fmt: skip
 
