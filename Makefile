@@ -56,7 +56,7 @@ test: ## the tests that find most, in under 15 minutes; ends with one table
 	@scripts/setup.sh system rust python uv
 	@python3 scripts/steps.py test
 
-verify: ## what `make test` leaves out, in half an hour
+verify: ## what `make test` leaves out, in 45 minutes
 	@scripts/setup.sh system rust python uv deny nix web go packages
 	@python3 scripts/steps.py verify
 

@@ -17,7 +17,8 @@ import threading
 import time
 import xml.etree.ElementTree as ElementTree
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -61,6 +62,9 @@ class Step:
     skip: str = ""
     # Where its commands run.
     folder: Path = ROOT
+    # It needs nothing of earlier steps, and no clock can fail it. So it begins at once, on the processor time that they
+    # leave.
+    runs_ahead: bool = False
 
 
 def count_one(_log: Path, good: bool) -> Counts:
@@ -331,12 +335,13 @@ def test_steps() -> list[Step]:
 def verify_steps() -> list[Step]:
     """`make verify`: what `make test` leaves out, and `make torture` does not take."""
     seen = [f"--ignore={path}" for path in QUICK_CLUSTER_TESTS]
+    static, *packages = package_steps("quick", "--fast")
+    computing = [model_step("model"), cargo_step("more seeds", "--test=simulation"), static]
     return [
         *other_lint_steps(),
         cargo_step("power loss", "--test=power_loss", "--test=ltx_go"),
-        cargo_step("more seeds", "--test=simulation"),
-        model_step("model"),
         pytest_step("more clusters", "tests/cluster", *seen),
+        pytest_step("files", "tests/files"),
         pytest_step("nemesis", "tests/torture"),
         pytest_step("programs", "tests/sqlite_programs"),
         pytest_step("security", "tests/security"),
@@ -345,7 +350,8 @@ def verify_steps() -> list[Step]:
         python_script("every python", "tools/versions.py"),
         python_step("python", "-m", "integration"),
         python_script("django", DJANGO_SUITE),
-        *package_steps("quick", "--fast"),
+        *(replace(step, runs_ahead=True) for step in computing),
+        *packages,
     ]
 
 
@@ -374,7 +380,8 @@ def run(step: Step, log: Path) -> bool:
                 output.write(f"cannot run {command[0]}: {error}\n".encode())
                 return False
             done = threading.Event()
-            threading.Thread(target=heartbeat, args=(log, done), daemon=True).start()
+            if not step.runs_ahead:
+                threading.Thread(target=heartbeat, args=(log, done), daemon=True).start()
             try:
                 code = process.wait()
             finally:
@@ -383,6 +390,11 @@ def run(step: Step, log: Path) -> bool:
                 output.write(f"exit code {code}\n".encode())
                 return False
     return True
+
+
+def give_way() -> None:
+    """This thread, and the processes that it starts, run only while nothing else wants to (sched(7))."""
+    os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
 
 
 def heartbeat(log: Path, done: threading.Event) -> None:
@@ -407,8 +419,21 @@ def main() -> int:
     for old in LOGS.iterdir():
         old.unlink()
 
+    background = ThreadPoolExecutor(1, initializer=give_way)
+    try:
+        return report(run_all(plans[what](), background))
+    finally:
+        background.shutdown(cancel_futures=True)
+
+
+def run_all(steps: list[Step], background: ThreadPoolExecutor) -> list[tuple[str, Counts, float]]:
+    ahead = {
+        step.name: background.submit(run, step, log_of(step.name))
+        for step in steps
+        if step.runs_ahead and not step.skip
+    }
     rows: list[tuple[str, Counts, float]] = []
-    for step in plans[what]():
+    for step in steps:
         print(f"{step.name:<12}", end=" ", flush=True)
         if step.skip:
             print(f"skipped: {step.skip}")
@@ -417,7 +442,7 @@ def main() -> int:
         log = log_of(step.name)
         began = time.monotonic()
         print("…", flush=True)
-        good = run(step, log)
+        good = ahead[step.name].result() if step.runs_ahead else run(step, log)
         seconds = time.monotonic() - began
         counts = step.count(log, good)
         rows.append((step.name, counts, seconds))
@@ -426,7 +451,7 @@ def main() -> int:
             print(last_lines(log, 40))
         else:
             print(f"{step.name:<12} passed, {seconds:.0f} s", flush=True)
-    return report(rows)
+    return rows
 
 
 def report(rows: list[tuple[str, Counts, float]]) -> int:

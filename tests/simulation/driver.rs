@@ -16,8 +16,8 @@ const SHORT: std::ops::Range<u64> = 20..90;
 const KEPT: [u64; 14] =
     [213, 228, 230, 280, 349, 951, 1347, 2686, 3771, 5063, 5230, 6926, 7581, 8247];
 
-/// What one seed may take, of the real time.
-const LONGEST: Duration = Duration::from_mins(3);
+/// What one seed may take, of the real time. In `make verify` it gets only what other tests leave.
+const LONGEST: Duration = Duration::from_mins(15);
 
 struct Asked {
     first: u64,
