@@ -173,6 +173,9 @@ PARTS: dict[str, Callable[[], Step]] = {
     "programs-2": lambda: pytest("programs-2", "tests/sqlite_programs", "-k", "not mptester"),
     "nemesis-3": lambda: series("nemesis-3", 3, "1-4"),
     "nemesis-5": lambda: series("nemesis-5", 5, "1-4"),
+    "nemesis-files": lambda: script(
+        "nemesis-files", "tests/torture/run.py", "--files", "--seed=1", "--seconds=300"
+    ),
     "nemesis-versions": lambda: beside_earlier(series("nemesis-versions", 3, "11-12")),
     "nemesis-litefs": lambda: series("nemesis-litefs", 3, "1-4", "--litefs"),
     "litefs": lambda: litefs("litefs", 100),

@@ -44,9 +44,13 @@ class SupervisedNode(Daemon):
         self.killed_at = 0.0
 
     def positions(self):
-        """{database: position}, or None when it does not answer."""
+        """{database: position} of those on the mount, or None when it does not answer."""
         code, body = self.ask("/databases")
-        return {each["name"]: each["position"] for each in body} if code == 200 else None
+        return (
+            {each["name"]: each["position"] for each in body if each["name"] != ".litefs-files"}
+            if code == 200
+            else None
+        )
 
     def memory(self):
         """(resident bytes, open files) of its process; zeros while it is down."""
@@ -123,6 +127,7 @@ class SupervisedCluster(Cluster):
             "mount": {
                 "path": str(node.mount),
                 "passthrough": self.settings["passthrough"],
+                **({"files": True} if self.settings.get("files") else {}),
                 # The folders of a run are removed when it is over.
                 "immutable": "off",
             },

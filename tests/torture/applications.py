@@ -14,7 +14,12 @@ HERE = Path(__file__).parent
 # (bounded-answer: commit_timeout is 15 s, the busy timeout 5 s).
 STOPPING = 40
 # By what a client's plan says of it.
-PROGRAMS = {None: "worker.py", "shell": "shell_worker.py", "litefs": "litefs_client.py"}
+PROGRAMS = {
+    None: "worker.py",
+    "shell": "shell_worker.py",
+    "litefs": "litefs_client.py",
+    "files": "file_worker.py",
+}
 
 
 def plan(nodes, rng):

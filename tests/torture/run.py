@@ -18,6 +18,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+import file_worker
 import final
 import judge
 import nemesis
@@ -58,6 +59,8 @@ class Run:
         self.events = Events(folder / "events.jsonl")
         self.settings = settings(options.seed, options.nodes)
         self.settings["passthrough"] = options.passthrough
+        if options.files:
+            self.settings |= {"files": True, "disk": "1500m"}
         nodes = folder / "nodes"
         self.daemons = SupervisedCluster(
             nodes, options.nodes, newest_build(), self.events, self.settings
@@ -120,6 +123,10 @@ class Run:
         self.leave_wal(names, random.Random(f"{seed}:journals"))
         names = sorted([*names, STILL])
         folder = self.folder / f"round-{number}"
+        if self.options.files:
+            run("mkdir", self.daemons.nodes[0].mount / folder.name)
+            spec = {"workload": "files", "program": "files", "db": folder.name}
+            clients += [(node, spec) for node in self.daemons.nodes]
         begin = time.monotonic_ns()
         self.applications.start(folder, clients, seed)
         world = nemesis.World(self.daemons, self.applications, self.events)
@@ -154,6 +161,8 @@ class Run:
 
     def verdict(self, folder, databases, begin):
         before = len(self.report.problems)
+        if self.options.files:
+            self.look_at_files(folder)
         tally, found = judge.judge(folder, self.daemons, databases, self.events)
         for name, anomalies in found.items():
             for anomaly in anomalies:
@@ -179,6 +188,17 @@ class Run:
         )
         if len(self.report.problems) == before and not self.options.keep:
             shutil.rmtree(folder)
+
+    def look_at_files(self, folder):
+        histories = list(folder.glob(f"{folder.name}.*.jsonl"))
+        for node in self.daemons.nodes:
+            node.barrier()
+            check = [sys.executable, file_worker.__file__, "check", node.mount / folder.name]
+            done = run(*check, *histories, check=False, deadline=120)
+            if done.returncode:
+                self.problem("files", f"{node}: {done.stderr}")
+            else:
+                self.say(f"{node} has all {done.stdout.strip()} acknowledged files")
 
     def look_at_events(self, begin):
         for event in self.events.of("end", since=begin):
@@ -251,6 +271,9 @@ def parse():
     parser.add_argument("--nodes", type=int, choices=(3, 5), default=3)
     parser.add_argument("--faults", default="", help=f"of {', '.join(FAULTS)}")
     parser.add_argument("--without", default="", help="faults that are left out")
+    parser.add_argument(
+        "--files", action="store_true", help="with mount.files, and writers of files"
+    )
     parser.add_argument("--keep", action="store_true", help="the histories of good rounds too")
     parser.add_argument("--passthrough", choices=("auto", "off"), default="auto")
     parser.add_argument("--no-savepoints", action="store_true", help="see workloads.Orders")
