@@ -29,14 +29,16 @@ pub fn credentials(settings: &BackupTarget) -> Result<Credentials, BackupError> 
 /// A value of the section `default`, or before any section.
 fn in_default_section(text: &str, key: &str) -> Option<String> {
     let mut section = "default";
-    text.trim_start_matches('\u{feff}').lines().map(str::trim).find_map(|line| {
+    text.trim_start_matches('\u{feff}').split(['\r', '\n']).map(str::trim).find_map(|line| {
         if let Some(name) = line.strip_prefix('[') {
             section = name.trim_end_matches(']').trim();
         }
         let (name, value) = line.split_once('=')?;
         let name = name.strip_prefix("export ").unwrap_or(name);
         let fits = section == "default" && name.trim().eq_ignore_ascii_case(key);
-        fits.then(|| value.trim().trim_matches(['"', '\'']).to_owned())
+        // No key has a space, so what follows one is a comment.
+        let value = value.split_whitespace().next()?;
+        fits.then(|| value.trim_matches(['"', '\'']).to_owned())
     })
 }
 
@@ -50,6 +52,11 @@ mod tests {
             "\u{feff}[other]\r\naws_access_key_id=no\r\n[default]\r\nAWS_ACCESS_KEY_ID = a=b\r\n";
         assert_eq!(in_default_section(text, "aws_access_key_id").as_deref(), Some("a=b"));
         assert_eq!(in_default_section(text, "aws_session_token"), None);
+        assert_eq!(
+            in_default_section("[default]\rkey = a#b  # mine", "key").as_deref(),
+            Some("a#b")
+        );
+        assert_eq!(in_default_section("key = ", "key"), None);
         assert_eq!(
             in_default_section("export AWS_ACCESS_KEY_ID='x'", "aws_access_key_id").as_deref(),
             Some("x")
