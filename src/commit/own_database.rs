@@ -87,9 +87,10 @@ impl AllDatabases {
             database.step(gate::Event::AskAhead);
             let (mut state, until) = (database.state.lock(), Instant::now() + POLL_INTERVAL);
             loop {
+                // The log counts, too: a snapshot may have brought this database, and not yet the others.
                 if let Some(held) =
                     state.gate.cluster.usable(database.leadership().term, shared.now())
-                    && state.gate.visible.max(shared.applied.borrow().index) >= held.index
+                    && shared.applied.borrow().index >= held.index
                     && state.gate.shows(u64::MAX)
                 {
                     return Ok(Turn(Some(Arc::clone(&database))));
