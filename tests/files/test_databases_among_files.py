@@ -192,3 +192,6 @@ def test_the_databases_of_a_flat_mount_stay(make_cluster, program_in):
         names = {".lag", "app.db", "app.db-pos", "app.db-shm", "app.db-wal"}
         assert set(program("os.listdir()")) == names
         assert program.errno("os.mkdir('folder')") == (None if new == "true" else "EPERM")
+    upload = {"bytes": 4096, "sha256": "0" * 64}
+    code, answer = cluster.nodes[0].by_socket("/databases/a%2Fb/import", "POST", upload)
+    assert code == 400 and "mount.files" in answer["error"]

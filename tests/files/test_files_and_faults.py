@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from harness import PROGRAM, Machine, run, shell, taken_down, wait_for
+from harness import PROGRAM, ROOT, Machine, run, shell, taken_down, wait_for
 from harness.backups import ROWS, TABLE, Target, back_up, backing_up, moment, refusal
 
 TREE = ".litefs-files"
@@ -143,6 +143,13 @@ def test_the_backup_has_the_files(cluster, programs, program_in, folder, tmp_pat
         with program_in(new.mount / folder) as program:
             assert program("write('more', 'x'); listing('media', True)") == media
         assert new.sql(f"{folder}/app.db", "SELECT count(*) FROM t") == [[40]]
+
+
+def test_the_first_format_of_the_tree(tmp_path):
+    run(PROGRAM, "unpack", ROOT / "tests/fixtures/files-v1/tree", tmp_path / "out")
+    link = tmp_path / "out/link"
+    assert str(link.readlink()) == "folder/file" and link.stat().st_mode == 0o100640
+    assert link.read_bytes() == bytes(65536) + b"after a hole"
 
 
 def test_a_node_that_lost_its_disk_gets_the_files(cluster, programs, program_on):

@@ -43,7 +43,7 @@ async fn what_cannot_be_asked_is_told() {
     let nothing = with_token("content-length: 0\r\n\r\n");
     for (method, path, code) in [
         ("POST", "/databases/app.db-wal/import", 400),
-        ("POST", "/databases/a%2Fb/import", 400),
+        ("POST", "/databases/..%2Fb/import", 400),
         ("POST", "/databases/app.db/import/..%2F..%2Fetc", 400),
         ("PUT", UPLOAD, 400),
         ("GET", "/databases/.primary/export", 400),
