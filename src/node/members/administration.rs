@@ -21,6 +21,8 @@ use crate::node::methods::ADMINISTER;
 
 /// Between two tries while there is no leader.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// How long a node may take to hear that it was removed.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest that a token may be valid: a month.
 const TOKEN_SECONDS_MAX: u64 = 31 * 24 * 3600;
 
@@ -31,13 +33,24 @@ impl Membership {
     /// Nothing was changed.
     pub async fn ask(&self, wish: Wish, time: Duration) -> Result<Told, NotDone> {
         let deadline = Instant::now() + time;
+        let name = self.roster.now().name_of(self.me);
+        let leaves = matches!(&wish, Wish::Remove { name: removed } if *removed == name);
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             match self.ask_once(&wish, left).await {
                 Err(NotDone::NoLeader(_)) if left > RETRY_DELAY => sleep(RETRY_DELAY).await,
+                // The leader closes its connection to a node that it removed, possibly before it has answered.
+                Err(NotDone::Unavailable(_)) if leaves && self.hears_of_removal().await => {
+                    return Ok(Told::Done { name, id: self.me });
+                }
                 told => return told,
             }
         }
+    }
+
+    async fn hears_of_removal(&self) -> bool {
+        let mut removed = self.removed.subscribe();
+        timeout(REMOVAL_TIMEOUT, removed.wait_for(Option::is_some)).await.is_ok()
     }
 
     async fn ask_once(&self, wish: &Wish, time: Duration) -> Result<Told, NotDone> {
