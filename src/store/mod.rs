@@ -46,6 +46,7 @@ mod changed_pages;
 mod checkpoint;
 mod checksums;
 mod database;
+mod end_of_mount;
 mod error;
 mod external;
 mod file_handles;

@@ -303,3 +303,30 @@ def test_a_daemon_killed_while_it_takes_over_is_followed_too(cluster, node, db):
         reader.run("COMMIT")
         assert count(reader) == ROWS + 1
     cluster.same(db)
+
+
+@pytest.mark.parametrize("passthrough", ["auto", "off"])
+def test_a_reader_that_outlives_the_mount_gets_errors_and_no_old_rows(make_cluster, passthrough):
+    """Rule 16. Its read lock cannot be released any more, so SQLite uses it again without asking, and
+    the kernel still has the pages that it read."""
+    cluster = make_cluster(settings={"passthrough: auto": f"passthrough: {passthrough}"})
+    make(cluster, "app.db")
+    node, leader = cluster.followers()[0], cluster.leader()
+    node.sql("app.db", "PRAGMA wal_checkpoint(TRUNCATE)")
+    with node.client("app.db") as client, node.client("app.db") as early:
+        # It keeps every checkpoint from the file, as long as the mount is there.
+        early.run("BEGIN")
+        assert count(early) == ROWS
+        leader.sql("app.db", "INSERT INTO t VALUES (1)")
+        node.barrier()
+        client.run("BEGIN")
+        assert count(client) == ROWS + 1
+        cluster.kill(node, signal.SIGTERM)
+        for reader in (client, early):
+            reader.run("COMMIT")
+            reader.run("PRAGMA shrink_memory")
+            with pytest.raises(SqlError, match="unable to open"):
+                count(reader)
+    cluster.restart(node)
+    cluster.same("app.db")
+    assert cluster.stop() == 0

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::state::{Database, Opened};
 use crate::commit::door::{
@@ -12,7 +12,7 @@ use crate::commit::gate::{Event, Life};
 use crate::core::ports::{ByteRange, KernelCache, LockFile, LockKind};
 use crate::core::{DatabaseName, Position};
 use crate::sqlite::wal;
-use crate::store::JournalMode;
+use crate::store::{JournalMode, StoreError};
 
 /// How long an application that is the first to open a wal-index waits for what is just being applied.
 pub(in crate::commit) const SHM_TIMEOUT: Duration = Duration::from_secs(10);
@@ -29,17 +29,36 @@ fn fill_empty_wal(mut read: Vec<u8>, offset: u64, len: u32) -> Vec<u8> {
     read
 }
 
+/// How long the end of a mount waits for a transaction that is being applied.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_millis(1);
+
 impl Database {
     /// The mount is gone: no application has anything open any more, though the kernel did not say so
-    /// of each, as it does when files are closed.
+    /// of each, as it does when files are closed. Blocks.
     pub fn everybody_left(self: &Arc<Self>) {
-        let owners = {
+        let (was_open, owners) = {
             let mut state = self.state.lock();
-            state.open.clear();
-            state.gate.locks().applications()
+            (!std::mem::take(&mut state.open).is_empty(), state.gate.locks().applications())
         };
+        if was_open && let Err(error) = self.replace_index() {
+            tracing::warn!(database = %self.name, %error, "programs that had it open may read old rows; restart them");
+        }
         for (file, owner) in owners {
             self.unlock_all(file, Handle(0), owner);
+        }
+    }
+
+    fn replace_index(&self) -> Result<(), StoreError> {
+        let deadline = Instant::now() + APPLY_TIMEOUT;
+        let stop_writes = || Some(self.state.lock()).filter(|state| !state.gate.is_applying());
+        loop {
+            match self.store.replace_index(stop_writes) {
+                Err(StoreError::Busy { .. }) if Instant::now() < deadline => {
+                    std::thread::sleep(RETRY_DELAY);
+                }
+                replaced => return replaced,
+            }
         }
     }
 

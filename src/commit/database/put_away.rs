@@ -102,7 +102,7 @@ impl Database {
         }
         let closed = self.store.close_files()?;
         drop(state);
-        closed.map_or(Ok(()), OpenFiles::remove_index)
+        closed.as_ref().map_or(Ok(()), OpenFiles::remove_index)
     }
 
     /// The database was deleted, or its files were moved away: they are closed as soon as no application has one

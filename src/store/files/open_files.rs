@@ -73,7 +73,7 @@ impl OpenFiles {
     ///
     /// # Errors
     /// The disk's.
-    pub fn remove_index(self) -> Result<(), StoreError> {
+    pub fn remove_index(&self) -> Result<(), StoreError> {
         // In this order: the next daemon would go on with both.
         let both = [self.live.path(), self.shm.path()];
         both.into_iter().try_for_each(|path| remove_if_there(path).map_err(io_at("removing", path)))

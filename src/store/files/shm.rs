@@ -163,6 +163,25 @@ impl Shm {
         }
         self.view()
     }
+
+    /// Copies the wal-index, and closes this one as [`close`] does. Nobody may write or checkpoint meanwhile.
+    pub fn move_to(&self, other: &Self) -> io::Result<()> {
+        let from = self.view()?;
+        let to = other.grow(from.regions())?;
+        // The header is closed first: a reader that sets its mark after the copy notices that, and begins again.
+        let header = wal_index::closed();
+        let mut closed = header.as_chunks().0.iter().map(|word| u32::from_ne_bytes(*word));
+        for region in 0..from.regions() {
+            for word in 0..WORDS {
+                to.store(region, word, from.load(region, word));
+                if let Some(closed) = closed.next() {
+                    from.store(region, word, closed);
+                    from.barrier();
+                }
+            }
+        }
+        Ok(())
+    }
 }
 
 impl Mapped {

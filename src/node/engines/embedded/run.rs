@@ -141,11 +141,16 @@ pub async fn run(
     }
     parts.hand_over().await;
     api.stop(API_TIMEOUT).await;
-    let unmounted = run_blocking(move || mount.stop()).await?;
+    let used = Arc::clone(databases);
+    let unmount = move || {
+        let unmounted = mount.stop();
+        for database in used.all() {
+            database.everybody_left();
+        }
+        unmounted
+    };
+    let unmounted = run_blocking(unmount).await?;
     mount_keeper::forget();
-    for database in databases.all() {
-        database.everybody_left();
-    }
     Ok(match outcome {
         Ended::Stopped(Ok(())) => Ended::Stopped(unmounted.map_err(NodeError::from)),
         outcome => outcome,
