@@ -58,7 +58,7 @@ def _check_database(alias: str, database: dict[str, Any]) -> list[CheckMessage]:
     where = f"DATABASES[{alias!r}]"
     path = Path(name)
     # DEV mounts in its own folder, which is not looked for here: that would start it.
-    elsewhere = path.parent not in (Path("."), conf.litefs().mount)
+    elsewhere = path.parent != Path(".") and not conf.name_within(conf.litefs().mount, path)
     if conf.litefs().enabled and elsewhere and ":memory:" not in name and "mode=memory" not in name:
         hint = f'Give the name alone, "{path.name}": the mount is added.'
         found.append(Error(f"{where}: {name} is not on the mount", hint=hint, id="litefs.E002"))

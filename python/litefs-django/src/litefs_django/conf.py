@@ -42,6 +42,12 @@ def _mount() -> Mount:
     return litefs().open_mount()
 
 
+def name_within(folder: Path, path: Path) -> str | None:
+    """The name of a database that is given by its whole path; none if that lies outside the folder."""
+    is_within = folder in path.parents and ".." not in path.relative_to(folder).parts
+    return str(path.relative_to(folder)) if is_within else None
+
+
 def database_names() -> dict[str, str]:
     """By alias, the names on the mount of the databases that are there."""
     from django.db import connections

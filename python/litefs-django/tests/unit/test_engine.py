@@ -189,3 +189,10 @@ def test_the_debug_toolbar_sees_the_queries():
         connection.close()
         for name in ("_djdt_cursor", "_djdt_chunked_cursor", "cursor", "chunked_cursor"):
             connection.__dict__.pop(name, None)
+
+
+@pytest.mark.parametrize(("path", "name"), [("a/app.db", "a/app.db"), ("a/../../app.db", None)])
+def test_a_database_in_a_folder_is_named_by_its_path(litefs, monkeypatch, tmp_path, path, name):
+    litefs(MOUNT=str(tmp_path))
+    monkeypatch.setitem(connection.settings_dict, "NAME", f"{tmp_path}/{path}")
+    assert connection.litefs_name == name

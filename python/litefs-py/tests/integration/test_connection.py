@@ -6,7 +6,7 @@ import threading
 import time
 
 import pytest
-from litefs_py import CommitOutcomeUnknown, NodeDown, QuorumLost
+from litefs_py import CommitOutcomeUnknown, NodeDown, QuorumLost, SettingsError, connect
 from litefs_py.cluster import Cluster, wait_for
 from litefs_py.testing import why_not
 
@@ -228,3 +228,20 @@ def test_an_outcome_that_is_open_is_said_to_be(hasty, litefs_database):
         connection.commit()
     connection.rollback()
     connection.close()
+
+
+def test_a_database_in_a_folder(litefs_cluster, tmp_path):
+    writer, reader = litefs_cluster.followers()
+    folder = writer.mount.path / "customers"
+    folder.mkdir()
+    with connect(folder / "one.db") as connection:
+        connection.execute("CREATE TABLE t AS SELECT 7")
+    assert connection.name == "customers/one.db"
+    reader.mount.wait(connection.token(), 5)
+    connection.close()
+    other = reader.connect("customers/one.db")
+    assert one(other, "SELECT * FROM t") == 7
+    other.close()
+    (folder / "out").symlink_to(tmp_path)
+    with pytest.raises(SettingsError, match="not a database on the mount"):
+        writer.connect("customers/out/one.db")

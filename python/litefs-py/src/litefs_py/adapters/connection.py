@@ -20,7 +20,7 @@ from types import TracebackType
 from typing import Any, TypeVar
 
 from litefs_py.adapters.http.client import DEFAULT_ENDPOINT
-from litefs_py.adapters.mount import Mount
+from litefs_py.adapters.mount import Mount, mount_above
 from litefs_py.domain.errors import LitefsError
 from litefs_py.domain.position import Token
 from litefs_py.domain.sqlite_codes import (
@@ -99,7 +99,9 @@ def connect(
     """
     path = Path(database)
     if mount is None:
-        mount = Mount(path.parent, api, enabled=enabled)
+        top = mount_above(path) if enabled else path.parent
+        mount = Mount(top, api, enabled=enabled)
+        path = path if top == path.parent else path.absolute()
     name = mount.name_of(path) if mount.enabled else path.name
     return Connection(mount, name, busy_timeout, synchronous, check_same_thread, query_only)
 

@@ -39,6 +39,13 @@ _WRITER_IN = 0.3
 _ASKED_EVERY = 0.01
 
 
+def mount_above(database: Path) -> Path:
+    """The mount that a database lies in; its own folder if there is none."""
+    above = Path(os.path.realpath(database.parent)).parents
+    mounts = (one for one in above if os.path.ismount(one) and os.path.exists(one / ".lag"))
+    return next(mounts, database.parent)
+
+
 class Mount:
     """A folder of databases. `client`: of the node that serves it, the first of the endpoints."""
 
@@ -78,9 +85,12 @@ class Mount:
             return path.name
         if path.name and path.parent != Path(".") and self._is_folder(path.parent):
             return path.name
+        folder, top = (Path(os.path.realpath(one)) for one in (self.path / path.parent, self.path))
+        if top in folder.parents and path.name != ".." and os.path.isdir(folder):
+            return str(folder.relative_to(top) / path.name)
         raise SettingsError(
             f"{database}: not a database on the mount {self.path}, so no other node would have it; "
-            f'expected a name alone, as "app.db"'
+            f'expected a name alone, as "app.db", or a path in one of its folders'
         )
 
     def _is_folder(self, path: Path) -> bool:

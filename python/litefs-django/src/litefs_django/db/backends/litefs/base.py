@@ -58,7 +58,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         path = Path(name)
         if path.parent == Path("."):
             return name
-        return path.name if path.parent == self._folder() else None
+        return conf.name_within(self._folder(), path)
 
     def file_of(self, name: Any) -> Any:
         """The file behind a NAME."""
