@@ -20,6 +20,7 @@ use crate::rack::{Inserted, Rack};
 pub const SOON: Duration = Duration::from_mins(1);
 
 const CLIENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/harness/sqlite_client.py");
+const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/power_loss/files.py");
 pub const DATABASE: &str = "app.db";
 
 /// What writers repeat. Now and then a transaction is too large for a log entry.
@@ -105,8 +106,10 @@ pub struct Cluster {
     logs: Vec<PathBuf>,
     /// What was done, and when.
     told: Vec<(f64, String)>,
+    /// How many files the last check found that were acknowledged.
+    pub files: usize,
     pub rack: Rack,
-    _folder: TempDir,
+    folder: TempDir,
 }
 
 /// Ports that nobody listens on, below those that the kernel gives to outgoing connections.
@@ -149,6 +152,7 @@ impl Cluster {
             config.data_dir = folder.join("disk/data");
             config.mount.path = folder.join("mount");
             config.mount.passthrough = passthrough;
+            config.mount.files = true;
             config.mesh.listen = at(ports[id as usize - 1]);
             config.mesh.tls.ca = tls.join("ca.crt");
             config.mesh.tls.cert = tls.join("node.crt");
@@ -172,7 +176,7 @@ impl Cluster {
                 lives: 0,
             });
         }
-        Self { nodes, logs: Vec::new(), told: Vec::new(), rack, _folder: folder }
+        Self { nodes, logs: Vec::new(), told: Vec::new(), files: 0, rack, folder }
     }
 
     /// The power of a node goes: its disk keeps what `tear` says of what was not synced.
@@ -245,7 +249,7 @@ impl Cluster {
     }
 
     pub fn create(&mut self) {
-        self.nodes[0].python(&["-c", CREATE]);
+        self.nodes[0].python(&["-c", CREATE], DATABASE);
         for node in &self.nodes {
             let there = || node.database().try_exists().unwrap_or(false).then_some(());
             until("the database on all nodes", SOON, there);
@@ -346,7 +350,9 @@ impl Cluster {
         let begun: HashSet<String> = self.answers('?').into_iter().map(|(row, _)| row).collect();
         let mut first: Option<Vec<String>> = None;
         for node in &self.nodes {
-            let read = node.python(&["-c", READ]);
+            let files = node.python(&[FILES, "check", self.folder.path().to_str().unwrap()], "");
+            self.files = files.trim().parse().unwrap();
+            let read = node.python(&["-c", READ], DATABASE);
             let mut lines = read.lines().map(str::to_owned);
             assert_eq!(lines.next().as_deref(), Some("ok"), "{}: integrity_check", node.name);
             let rows: Vec<String> = lines.collect();
@@ -436,7 +442,13 @@ impl Node {
     }
 
     fn write(&mut self) {
-        while self.writers.len() < 2 {
+        if self.writers.is_empty() {
+            let log = self.folder.join(format!("files-{}-{:x}", self.name, rand::random::<u32>()));
+            let mut command = dies_with_us("python3");
+            command.args([FILES, "write"]).arg(&log).arg(self.folder.join("mount"));
+            self.writers.push(Writer { process: Running(command.spawn().unwrap()), log });
+        }
+        while self.writers.len() < 3 {
             let who = format!("{}-{}-{}", self.name, self.lives, self.writers.len());
             let log = self.folder.join(who.as_str());
             let mut command = dies_with_us("python3");
@@ -451,11 +463,14 @@ impl Node {
         self.folder.join("mount").join(DATABASE)
     }
 
-    /// Runs Python on the database.
-    fn python(&self, arguments: &[&str]) -> String {
+    /// Runs Python on a path of the mount.
+    fn python(&self, arguments: &[&str], path: &str) -> String {
         let out = self.folder.join("out");
         let mut command = dies_with_us("python3");
-        command.args(arguments).arg(self.database()).stdout(File::create(&out).unwrap());
+        command
+            .args(arguments)
+            .arg(self.folder.join("mount").join(path))
+            .stdout(File::create(&out).unwrap());
         let mut process = Running(command.spawn().unwrap());
         let status = until("an answer of Python", SOON, || process.ended());
         assert!(status.success(), "{}: Python ended with {status}", self.name);
@@ -487,7 +502,7 @@ impl Node {
     }
 
     fn positions(&self) -> Option<Vec<(String, String)>> {
-        let (_, body) = self.get("/databases")?;
+        let (_, body) = self.get("/databases?tree=true")?;
         let all: Vec<Value> = serde_json::from_str(&body).ok()?;
         let text = |value: &Value, key: &str| value[key].as_str().map(str::to_owned);
         all.iter().map(|one| Some((text(one, "name")?, text(one, "position")?))).collect()

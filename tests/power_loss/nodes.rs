@@ -149,9 +149,10 @@ fn run(test: &str, seed: u64, rounds: u64) -> bool {
             cluster.check();
         }
     }
-    let rows = cluster.check();
+    let (rows, files) = (cluster.check(), cluster.files);
+    assert!(files > 0, "no file was acknowledged");
     println!(
-        "seed {seed}: {rounds} rounds, {losses} power losses, {rows} rows acknowledged, none lost"
+        "seed {seed}: {rounds} rounds, {losses} power losses, {rows} rows and {files} files acknowledged, none lost"
     );
     true
 }

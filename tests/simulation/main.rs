@@ -25,6 +25,7 @@ mod checker;
 mod comings;
 mod driver;
 mod faults;
+mod files;
 mod grants;
 mod habits;
 mod kernel;

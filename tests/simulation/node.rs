@@ -14,6 +14,7 @@ use litefs_py::commit::door::Databases;
 use litefs_py::commit::peers::{Group, Leadership, SharedGroup};
 use litefs_py::commit::{AllDatabases, Arbiter, Fetching, METHOD, Service, Settings, Shared};
 use litefs_py::core::{Boot, DatabaseName, EntryId, Incarnation, NodeId, Position, SystemClock};
+use litefs_py::files::Files;
 use litefs_py::mesh::{Purpose, RpcHandler};
 use litefs_py::raft::links::{Links, Stream};
 use litefs_py::raft::{
@@ -43,6 +44,8 @@ pub struct Plan {
     pub base: PathBuf,
     /// Mounts, and the applications on them, outlive their daemon.
     pub keeps_mount: bool,
+    /// Programs write ordinary files, too. They end with their daemon.
+    pub has_files: bool,
 }
 
 /// What the world knows of a run.
@@ -97,6 +100,7 @@ pub struct Up {
     pub runtime: Handle,
     pub calls: Arc<Calls>,
     pub databases: Arc<AllDatabases>,
+    pub files: Option<Arc<Files>>,
     pub raft: Arc<RaftNode>,
     pub arbiter: Arc<Arbiter>,
     /// Its applications' one.
@@ -428,7 +432,11 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), String> {
     let (stop, stops) = oneshot::channel();
     let kernel =
         kept.clone().unwrap_or_else(|| Kernel::new((!plan.keeps_mount).then(|| daemon.clone())));
+    let load = || {
+        Files::load(Arc::clone(&databases), folder.join("files"), crate::files::PERMISSIONS, false)
+    };
     let up = Up {
+        files: plan.has_files.then(load).transpose().map_err(|e| text(&e))?,
         life,
         runtime,
         calls,
@@ -454,6 +462,7 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), String> {
         add(&COUNTS.taken_over);
     } else {
         crate::app::begin(sim, &up);
+        crate::files::begin(sim, &up);
     }
     tokio::select! {
         _ = stops => {}

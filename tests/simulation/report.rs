@@ -46,6 +46,7 @@ pub fn print(
         ("errors", COUNTS.errors.load(Ordering::Relaxed)),
         ("reader_busy", COUNTS.reader_busy.load(Ordering::Relaxed)),
         ("rolled_back", COUNTS.rolled_back.load(Ordering::Relaxed)),
+        ("files", COUNTS.files.load(Ordering::Relaxed)),
         ("vacuums", COUNTS.vacuums.load(Ordering::Relaxed)),
         ("mode_changes", COUNTS.mode_changes.load(Ordering::Relaxed)),
         ("exclusive_commits", COUNTS.exclusive_commits.load(Ordering::Relaxed)),

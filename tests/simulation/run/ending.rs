@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use super::{MILLI, SECOND, Status, World};
 use crate::os::symbols::die;
 use crate::os::threads::{self, machine};
-use crate::{app, comings, report};
+use crate::{app, comings, files, report};
 
 /// After the faults, all nodes have come to the same within this.
 const CONVERGES: u64 = 30 * SECOND;
@@ -62,7 +62,8 @@ impl World {
     /// Reads every database on every node.
     fn compare(&mut self) -> Result<BTreeMap<String, Vec<u64>>, String> {
         type Read = Result<(Vec<u64>, u64), String>;
-        let lists = self.sim.work.databases.clone();
+        let mut lists = self.sim.work.databases.clone();
+        lists.extend(self.sim.plan.has_files.then(|| files::LIST.to_owned()));
         let others = comings::names(&self.sim);
         let results: Arc<Mutex<BTreeMap<(String, usize), Read>>> = Arc::default();
         let mut asked = 0;
@@ -77,10 +78,14 @@ impl World {
             let before = threads::become_node(node);
             for name in lists.iter().chain(&others) {
                 asked += 1;
-                let comes = others.contains(name);
+                let read_all = match name.as_str() {
+                    files::LIST => files::read_all,
+                    _ if others.contains(name) => comings::read_all,
+                    _ => app::read_all,
+                };
                 let (up, name, results) = (up.clone(), name.clone(), Arc::clone(&results));
                 let reads = move || {
-                    let read = if comes { comings::read_all } else { app::read_all }(&up, &name);
+                    let read = read_all(&up, &name);
                     results.lock().unwrap().insert((name, up.life.node), read);
                 };
                 let _reads = std::thread::spawn(reads);

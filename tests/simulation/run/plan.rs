@@ -32,6 +32,7 @@ pub fn plan(seed: u64, chance: &mut Chance, base: &Path) -> (Plan, Work) {
         workers: *chance.pick(&[0, 0, 1, 2]).unwrap(),
         base: base.to_owned(),
         keeps_mount: seed % 3 == 1,
+        has_files: seed % 6 == 2,
     };
     let databases = if chance.one_in(4) { 2 } else { 1 };
     let work = Work {
