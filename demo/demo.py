@@ -106,7 +106,9 @@ def main():
     )
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="litefs-py-demo-") as folder:
-        cluster = DevCluster(Path(folder) / "dev", program=arguments.program or fastest_build())
+        cluster = DevCluster(
+            Path(folder) / "dev", program=arguments.program or fastest_build(), files=True
+        )
         try:
             failed = play(cluster, Path(folder))
             say("stopping")

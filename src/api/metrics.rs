@@ -212,7 +212,12 @@ fn backups(to: &mut DescriptorEncoder, targets: &[BackupStatus]) -> fmt::Result 
 
 fn databases(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
     let all = engine.databases();
-    gauge(to, "databases", "Databases here", all.len() as u64)?;
+    gauge(
+        to,
+        "databases",
+        "Databases here",
+        all.iter().filter(|d| !d.name.is_tree()).count() as u64,
+    )?;
     let mut each = |name, help, number: fn(&DatabaseStatus) -> u64| {
         let told = all.iter().take(DATABASES_MAX);
         let numbers = told.map(|d| ([("database", d.name.as_str())], number(d)));

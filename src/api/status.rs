@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
+use serde::Deserialize;
 
+use super::request::Asked;
 use crate::core::engine::{DatabaseStatus, Engine, Status};
 use crate::core::history::LeaderChange;
 
@@ -12,8 +14,20 @@ pub(super) async fn cluster(State(engine): State<Arc<dyn Engine>>) -> Json<Statu
     Json(engine.status())
 }
 
-pub(super) async fn databases(State(engine): State<Arc<dyn Engine>>) -> Json<Vec<DatabaseStatus>> {
-    Json(engine.databases())
+#[derive(Deserialize)]
+pub(super) struct DatabasesQuery {
+    /// Whether the tree of files is listed, too.
+    #[serde(default)]
+    tree: bool,
+}
+
+pub(super) async fn databases(
+    State(engine): State<Arc<dyn Engine>>,
+    Asked(query): Asked<DatabasesQuery>,
+) -> Json<Vec<DatabaseStatus>> {
+    let mut databases = engine.databases();
+    databases.retain(|database| query.tree || !database.name.is_tree());
+    Json(databases)
 }
 
 pub(super) async fn history(State(engine): State<Arc<dyn Engine>>) -> Json<Vec<LeaderChange>> {

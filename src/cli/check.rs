@@ -36,7 +36,7 @@ async fn look(args: &Args) -> Result<Vec<CheckedDatabase>, Failure> {
     let client = args.target.client().await?;
     let mut names = args.names.clone();
     if names.is_empty() {
-        let all: Vec<DatabaseStatus> = client.get("/databases").await?;
+        let all: Vec<DatabaseStatus> = client.get("/databases?tree=true").await?;
         names = all.into_iter().map(|database| database.name).collect();
     }
     let away = unreachable_members(&client).await?;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::config_file::load_config;
 use super::import::{tell_of_cut, unusable};
-use super::output::{json, print, size, table};
+use super::output::{json, print, size, table, tell};
 use super::{CONFIG_PATH, Exit, Failure};
 use crate::core::config::{Config, EngineKind};
 use crate::node::{Conversion, ConvertError, Converted, DataFolderError, Part, convert};
@@ -56,6 +56,9 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let conversion = Conversion { to, from, into, config: &config, check };
     let converted = convert(&conversion).map_err(|error| failure(&error))?;
     converted.databases.iter().filter(|one| one.cut).for_each(|one| tell_of_cut(&one.name));
+    if to == EngineKind::Litefs && config.mount.files {
+        tell("LiteFS takes databases only: folders and ordinary files stay in the old data folder");
+    }
     print(&if args.json { json(&converted)? } else { shown(to, &converted) })
 }
 

@@ -51,6 +51,9 @@ pub struct InitArgs {
     /// The cluster's name: lower-case letters, digits and hyphens.
     #[arg(long)]
     cluster: String,
+    /// Let the mount take databases only, in one folder.
+    #[arg(long)]
+    flat: bool,
     #[command(flatten)]
     place: Place,
     #[command(flatten)]
@@ -73,6 +76,7 @@ pub fn init(args: &InitArgs) -> Result<(), Failure> {
     let place = &args.place;
     let mut config = place.begin(&args.cluster, 1, vec![place.member(1)])?;
     config.bootstrap = true;
+    config.mount.files = !args.flat;
     let data_dir = &config.data_dir;
     let failed = |error: DataFolderError| {
         let exit =
@@ -150,13 +154,14 @@ pub fn join(args: &JoinArgs) -> Result<(), Failure> {
         request_pem,
         unix_ms: unix_ms(),
     };
-    let admission = block_on(ask_all(&args.servers, &token, &request))?;
+    let (admission, has_files) = block_on(ask_all(&args.servers, &token, &request))?;
     let members = admission.members.iter().map(|member| Member {
         id: member.id.0,
         name: member.name.clone(),
         address: member.address.clone(),
     });
     let mut config = place.begin(&admission.cluster, admission.node.0, members.collect())?;
+    config.mount.files = has_files;
     let tls = config.mesh.tls.clone();
     place.write(
         &mut config,
@@ -213,17 +218,19 @@ fn typed_token(mut input: impl BufRead, is_terminal: bool) -> std::io::Result<St
 const ATTEMPTS_MAX: u32 = 3;
 const RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(500);
 
-/// Asks the nodes one after the other. The first answer counts, unless it says to try another node.
+/// Asks the nodes one after the other. The first answer counts, unless it says to try another node. Also returns
+/// whether the cluster has `mount.files`.
 async fn ask_all(
     servers: &[String],
     token: &JoinToken,
     request: &JoinRequest,
-) -> Result<Admission, Failure> {
+) -> Result<(Admission, bool), Failure> {
     let mut last = Failure::new(Exit::Usage, "no node to ask: --server".to_owned());
     for _ in 0..ATTEMPTS_MAX {
         for server in servers {
             match ask_to_join(server, token, request).await {
-                Ok(JoinAnswer::Admitted(admission)) => return Ok(*admission),
+                Ok(JoinAnswer::Admitted(admission)) => return Ok((*admission, false)),
+                Ok(JoinAnswer::AdmittedWithFiles(admission)) => return Ok((*admission, true)),
                 Ok(JoinAnswer::Refused(why)) => {
                     let why = format!("{server} refuses: {why}");
                     return Err(Failure::new(Exit::NoPermission, why));

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 
-use super::consensus::rpc::{Answer, Request, Usage};
+use super::consensus::rpc::{Answer, Request, UNREADABLE, Usage};
 use super::databases::AllDatabases;
 use super::door::DatabaseFiles;
 use super::settings::CALL_TIMEOUT;
 use super::transfer::prepare_file;
 use crate::cluster::{Command, Verdict};
 use crate::core::transfer::TransferError;
-use crate::core::{DatabaseName, Incarnation, Position};
+use crate::core::{DatabaseName, Incarnation, NodeId, Position};
 use crate::store::SqliteFile;
 
 impl AllDatabases {
@@ -25,29 +25,50 @@ impl AllDatabases {
         }
     }
 
+    /// What the other nodes say that can be reached. `None`: it does not know the question.
+    fn usage_elsewhere(
+        &self,
+        name: &DatabaseName,
+    ) -> Result<Vec<(NodeId, Option<Usage>)>, TransferError> {
+        let (group, request) =
+            (Arc::clone(&self.shared().group), Request::Usage { database: name.clone() });
+        self.wait_for(async move {
+            let (group, request) = (&group, &request);
+            let ask = |node| async move {
+                match group.call(node, request.encode().ok()?, CALL_TIMEOUT).await {
+                    Ok(answer) => match Answer::decode(&answer) {
+                        Ok(Answer::Usage(usage)) => Some((node, Some(usage))),
+                        _ => None,
+                    },
+                    Err(why) => why.contains(UNREADABLE).then_some((node, None)),
+                }
+            };
+            let reached = group.others().into_iter().filter(|node| group.reaches(*node));
+            join_all(reached.map(ask)).await.into_iter().flatten().collect()
+        })
+    }
+
+    /// The name of a member that runs a version without files, as far as the members answer.
+    pub fn member_without_files(&self) -> Result<Option<String>, TransferError> {
+        let mut answers = self.usage_elsewhere(&DatabaseName::of_tree())?.into_iter();
+        Ok(answers.find(|(_, usage)| usage.is_none()).map(|(node, _)| self.name_of(node)))
+    }
+
     /// The name of a node that uses this path in such a way. One that cannot be asked does not count: the log refuses
-    /// what it commits to a database that has ended.
+    /// what it commits to a database that has ended. Nor does the process `except` on this node.
     pub fn user_of(
         &self,
         name: &DatabaseName,
         counts: fn(Usage) -> bool,
+        except: Option<u32>,
     ) -> Result<Option<String>, TransferError> {
-        let group = Arc::clone(&self.shared().group);
-        if counts(self.usage_here(name)) {
-            return Ok(Some(self.name_of(group.me())));
+        let is_excepted =
+            self.find(name).zip(except).is_some_and(|(database, pid)| database.is_idle_in(pid));
+        if !is_excepted && counts(self.usage_here(name)) {
+            return Ok(Some(self.name_of(self.shared().group.me())));
         }
-        let request = Request::Usage { database: name.clone() };
-        let user = self.wait_for(async move {
-            let (group, request) = (&group, &request.encode().ok()?);
-            let ask = |node| async move {
-                let answer = group.call(node, request.clone(), CALL_TIMEOUT).await.ok()?;
-                matches!(Answer::decode(&answer), Ok(Answer::Usage(usage)) if counts(usage))
-                    .then_some(node)
-            };
-            let reached = group.others().into_iter().filter(|node| group.reaches(*node));
-            join_all(reached.map(ask)).await.into_iter().flatten().next()
-        })?;
-        Ok(user.map(|node| self.name_of(node)))
+        let mut answers = self.usage_elsewhere(name)?.into_iter();
+        Ok(answers.find(|(_, usage)| usage.is_some_and(counts)).map(|(node, _)| self.name_of(node)))
     }
 
     /// Makes a database of a file that the caller has checked.

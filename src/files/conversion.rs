@@ -13,10 +13,10 @@ use std::time::{Duration, Instant};
 use super::error::{FileError, Result};
 use super::open::{Change, Instance, LOCAL};
 use super::state::Files;
-use super::tables::{Entry, PIECE_BYTES, Tables, check_size};
+use super::tables::{Entry, FileId, PIECE_BYTES, ROOT, Tables, check_size};
 use super::tree::check_room;
 use super::unpack::write_out;
-use crate::commit::door::Databases;
+use crate::commit::door::{DatabaseFiles, Databases};
 use crate::core::DatabaseName;
 use crate::core::transfer::TransferError;
 use crate::store::{SqliteFile, SqliteFileError, beside, find_corruption, play_back};
@@ -63,7 +63,9 @@ impl Files {
         let path =
             path.map_err(|error| unfit(error.as_bytes().escape_ascii(), "its path is not UTF-8"))?;
         let name = DatabaseName::of_path(&path).map_err(|why| unfit(&path, why))?;
-        if let Some(node) = self.tree.databases.user_of(&name, |usage| usage.is_written_as_file)? {
+        if let Some(node) =
+            self.tree.databases.user_of(&name, |usage| usage.is_written_as_file, None)?
+        {
             let why = format!(
                 "a program on {node} is writing {name} without SQLite; let it close the file"
             );
@@ -187,6 +189,10 @@ impl Files {
                 tables.remove(&entry, false)?;
             } else if entry.size > 0 {
                 tables.set_content(&mut entry, &[], 0)?;
+            } else if entry.parent == ROOT && entry.ctime_ns == entry.mtime_ns {
+                // The settings decide on a new database of the top folder, unless somebody has run chmod or chown.
+                entry.permissions = self.defaults;
+                tables.update(&mut entry)?;
             }
         }
         let position = part(tables, name, "-pos")?.filter(|entry| entry.size == POSITION_BYTES);
@@ -235,24 +241,26 @@ impl Files {
         tables: &Tables<'_>,
         database: &DatabaseName,
     ) -> Result<Entry> {
-        part(tables, database, "")?.map_or_else(
-            || {
-                let (folder, name) = database.split();
-                tables.insert(
-                    tables.make_folders(folder.as_bytes(), self.folder_defaults())?,
-                    name.as_bytes(),
-                    self.defaults,
-                    b"",
-                )
-            },
-            Ok,
-        )
+        if let Some(entry) = part(tables, database, "")? {
+            return Ok(entry);
+        }
+        let (folder, name) = database.split();
+        let folder = tables.make_folders(folder.as_bytes(), self.folder_defaults())?;
+        tables.insert(folder, name.as_bytes(), self.defaults, b"")
     }
 
-    /// Rule 36: fails if a program on any node has the database open.
-    pub fn check_unused(&self, name: &DatabaseName) -> Result<()> {
+    /// The id by which all nodes `flock` a database.
+    pub fn id_of(&self, database: &DatabaseName) -> Result<FileId> {
+        match self.tree.read(|tables| part(tables, database, ""))? {
+            Some(entry) => Ok(entry.id),
+            None => self.tree.change(|tables| Ok(self.entry_beneath(tables, database)?.id)),
+        }
+    }
+
+    /// Rule 36: fails if a program on any node has the database open, except for the process that moves it.
+    pub fn check_unused(&self, name: &DatabaseName, mover: Option<u32>) -> Result<()> {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
-        while let Some(node) = self.tree.databases.user_of(name, |usage| usage.is_open)? {
+        while let Some(node) = self.tree.databases.user_of(name, |usage| usage.is_open, mover)? {
             if Instant::now() >= deadline {
                 let why = format!(
                     "a program on {node} has the database {name} open; stop it, or use SQLite's .backup and .restore"
@@ -265,11 +273,11 @@ impl Files {
     }
 
     /// Makes ordinary files of databases that are about to be renamed or overwritten.
-    pub fn turn_into_files(&self, names: &[DatabaseName]) -> Result<()> {
-        names.iter().try_for_each(|name| self.check_unused(name))?;
+    pub fn turn_into_files(&self, names: &[DatabaseName], mover: Option<u32>) -> Result<()> {
+        names.iter().try_for_each(|name| self.check_unused(name, mover))?;
         names.iter().try_for_each(|name| {
             for _ in 0..ATTEMPTS {
-                if self.turn_into_file(name)? {
+                if self.turn_into_file(name, mover)? {
                     return Ok(());
                 }
                 std::thread::sleep(POLL_INTERVAL);
@@ -282,7 +290,7 @@ impl Files {
     }
 
     /// Returns false if the database has moved on meanwhile.
-    fn turn_into_file(&self, name: &DatabaseName) -> Result<bool> {
+    fn turn_into_file(&self, name: &DatabaseName, mover: Option<u32>) -> Result<bool> {
         let databases = &self.tree.databases;
         let Some(database) = databases.find(name) else { return Ok(true) };
         let Some(incarnation) = database.incarnation() else {
@@ -315,11 +323,20 @@ impl Files {
                     part(tables, name, suffix)?
                         .map_or(Ok(()), |entry| tables.remove(&entry, false))?;
                 }
+                // A program that moves its open database has seen a WAL in the folder, and moves that next.
+                if database.is_open() {
+                    tables.insert(
+                        old.parent,
+                        &[&old.name, &b"-wal"[..]].concat(),
+                        old.permissions,
+                        b"",
+                    )?;
+                }
                 let mut entry = tables.insert(old.parent, &old.name, old.permissions, b"")?;
                 tables.set_content(&mut entry, &pieces, size).map(|()| true)
             },
         )?;
-        self.check_unused(name)?;
+        self.check_unused(name, mover)?;
         Ok(is_copied && databases.delete_at(name, incarnation, position)?)
     }
 }

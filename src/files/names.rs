@@ -139,7 +139,14 @@ impl Files {
         }
     }
 
-    pub fn rename(&self, from: (FileId, &[u8]), to: (FileId, &[u8]), replaces: bool) -> Result<()> {
+    /// `mover`: the process that asks.
+    pub fn rename(
+        &self,
+        from: (FileId, &[u8]),
+        to: (FileId, &[u8]),
+        replaces: bool,
+        mover: u32,
+    ) -> Result<()> {
         let mut databases = match self.find(from.0, from.1)? {
             Found::Database(name) => vec![name],
             Found::Entry(entry) => {
@@ -150,9 +157,10 @@ impl Files {
             Found::Companion(_) | Found::Nothing => Vec::new(),
         };
         if let Found::Database(name) = self.find(to.0, to.1)? {
+            self.check_unused(&name, None)?;
             databases.push(name);
         }
-        self.turn_into_files(&databases)?;
+        self.turn_into_files(&databases, Some(mover))?;
         let replaced = self.tree.change(|tables| {
             let entry =
                 self.movable(tables, from.0, from.1, libc::EBUSY)?.ok_or(Errno(libc::ENOENT))?;

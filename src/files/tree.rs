@@ -108,9 +108,23 @@ impl Tree {
             if needs_room && transaction.grows {
                 check_room(&self.folder, FREE_BYTES_MIN)?;
             }
+            if transaction.incarnation.is_none() {
+                self.check_members()?;
+            }
             if self.databases.commit_own(&self.name, &transaction, VERDICT_TIMEOUT)? {
                 return Ok(value);
             }
+        }
+    }
+
+    /// An earlier version cannot read a log that has the tree.
+    fn check_members(&self) -> Result<()> {
+        match self.databases.member_without_files()? {
+            None => Ok(()),
+            Some(node) => Err(FileError::refused(
+                libc::EPERM,
+                format!("{node} runs a version without mount.files; upgrade it first"),
+            )),
         }
     }
 

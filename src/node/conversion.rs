@@ -274,6 +274,9 @@ fn embedded_sources(from: &Path, scratch: &Path) -> Result<Vec<Source>, ConvertE
         .collect();
     let mut sources = Vec::new();
     for (name, at) in held?.databases {
+        if name.is_tree() {
+            continue;
+        }
         let behind =
             |file: String| ConvertError::Behind { name: name.clone(), log: at.position, file };
         let stopped = files.remove(&name).ok_or_else(|| behind("no position at all".into()))?;

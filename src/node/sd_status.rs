@@ -30,7 +30,9 @@ pub async fn report(engine: Arc<dyn Engine>) {
         let status = engine.status();
         majority.update(status.quorum.ok);
         if systemd {
-            let line = status_line(&status, &engine.databases());
+            let mut databases = engine.databases();
+            databases.retain(|database| !database.name.is_tree());
+            let line = status_line(&status, &databases);
             if line != last_line {
                 notify(&[NotifyState::Status(&line)]);
                 last_line = line;

@@ -17,21 +17,22 @@ import sys
 
 import pytest
 import yaml
-from manual import PAGES, blocks, inline
 
 from harness import PROGRAM, ROOT, run, wait_for
+from harness.manual import PAGES, blocks, inline
 from harness.places import three_places
 
 sys.path.append(str(ROOT / "tests" / "released"))
 from offer import commands  # noqa: E402
 
-# Pages about python/ and Nix have tests there.
+# Pages about python/ and Nix have tests there, and real applications in tests/drivers.
 OTHERS = {
     "docs/python.md",
     "docs/django.md",
     "docs/fastapi.md",
     "docs/sqlalchemy.md",
     "docs/nix.md",
+    "docs/put-an-application-on-it.md",
 }
 BLOCKS = [block for page in PAGES if page not in OTHERS for block in blocks(page)]
 

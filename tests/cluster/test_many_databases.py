@@ -82,7 +82,7 @@ def test_the_file_alone_is_whole_when_nobody_has_it_open(cluster, db, tmp_path):
             node.barrier()
             # An empty one shows as a header without a salt.
             wait_for(
-                lambda node=node: run("stat", "-c", "%s", node.db(f"{db}-wal")).stdout == "32\n",
+                lambda node=node: run("stat", "-c", "%s", node.db(f"{db}-wal")).stdout == "16\n",
                 deadline=5,
                 what=f"the WAL is empty on {node}",
             )

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from harness import PROGRAM, DevCluster, Writer, wait_for
+from harness import PROGRAM, DevCluster, Writer, run, wait_for
 from harness.node import Daemon
 
 EARLIER = os.environ.get("LITEFS_PY_EARLIER")
@@ -110,3 +110,18 @@ def test_what_only_the_newer_version_knows_waits_for_all(nodes):
         node.run(PROGRAM)
     # The configuration is of before, and names no key of the CA.
     assert "mesh.tls.ca_key" in create().stderr
+
+
+def test_files_wait_until_every_member_knows_them(nodes):
+    """The earlier version could not read its log any more."""
+    first, *others = nodes
+    start_all(nodes, EARLIER)
+    first.end()
+    first.config.write_text(first.config.read_text().replace("mount:\n", "mount:\n  files: true\n"))
+    first.run(PROGRAM)
+    for node in others:
+        assert "not permitted" in run("mkdir", first.mount / "folder", check=False).stderr
+        node.end()
+        node.run(PROGRAM)
+    assert "runs a version without mount.files" in first.log()
+    run("mkdir", first.mount / "folder")

@@ -12,7 +12,6 @@ from harness import LONG, Client, die_with_parent, file_client, run
 from harness.fixtures import (  # noqa: F401
     cluster,
     make_cluster,
-    measured,
     pytest_collection_modifyitems,
     pytest_terminal_summary,
 )

@@ -125,6 +125,48 @@ def test_a_database_is_moved_or_replaced_unless_it_is_open(
     assert path == "old/app.db" or not c("os.path.exists('old/app.db')")
 
 
+def test_a_program_moves_a_database_that_it_alone_has_open(programs, program_on, settle):
+    """Rule 36. PocketBase's restore does so."""
+    a, b, _ = programs
+    connect = "db = sqlite3.connect('app.db', isolation_level=None)"
+    a(f"{connect}; _ = db.executescript('PRAGMA journal_mode = wal; {TABLE}; {ROWS}')")
+    neighbour = program_on(a.node)
+    neighbour(f"{connect}; db.execute('{COUNT}').fetchall()")
+    assert a.errno("os.rename('app.db', 'old.db')") == "EBUSY"
+    neighbour("db.close()")
+    assert a.errno("db.execute('BEGIN IMMEDIATE'); os.rename('app.db', 'old.db')") == "EBUSY"
+    assert a.errno("db.commit(); write('new', ''); os.rename('new', 'app.db')") == "EBUSY"
+    a("for name in sorted(os.listdir()): os.rename(name, name.replace('app', 'old'))")
+    a(f"""
+        try: db.executescript('{ROWS}')
+        except sqlite3.Error: db = None""")
+    assert a("db is None")
+    settle()
+    assert sql(b, "old.db", COUNT) == "40"
+
+
+def test_the_top_folder_keeps_the_ways_of_the_flat_mount(cluster, program_in, settle):
+    a, b = (program_in(node.mount) for node in cluster.followers())
+    a("write('private.db', ''); os.chmod('private.db', 0o600)")
+    for name, mode in [("new.db", 0o100660), ("private.db", 0o100600)]:
+        sql(a, name, TABLE)
+        settle()
+        assert b(f"os.stat('{name}').st_mode") == mode
+    leader = cluster.leader()
+    assert leader.databases(tree=True).keys() - leader.databases().keys() == {".litefs-files"}
+
+
+def test_an_imported_database_has_one_flock(cluster, programs, folder, crashed, settle):
+    """It has no entry when the first node opens it, and has one when the second does."""
+    a, b, _ = programs
+    place = [f"{folder}/in.db", "--config", a.node.config]
+    cluster.command("import", crashed.folder / "app.db", *place)
+    take = "file = open('in.db'); flock(file, LOCK_EX | LOCK_NB)"
+    a(f"{take}; os.chmod('in.db', 0o600)")
+    settle()
+    assert b.errno(take) == "EAGAIN"
+
+
 def test_a_file_that_is_no_sound_database_stays_a_file(programs, folder, crashed, settle):
     a, b, _ = programs
     sql(crashed, "bank.db", COUNT)
@@ -151,6 +193,14 @@ def test_a_database_that_was_only_looked_at_hides_no_file(programs, settle):
     assert a("os.listdir(), read('filled')") == [["filled"], "text"]
 
 
+def test_a_folder_with_a_kept_journal_is_removed(programs):
+    a = programs[0]
+    a("os.mkdir('old'); db = sqlite3.connect('old/app.db')")
+    sql(a, "old/app.db", "PRAGMA journal_mode = wal", TABLE)
+    a(f"_ = db.executescript('PRAGMA journal_mode = persist; {ROWS}')")
+    assert a.sh("ls old; rm -r old; ls").stdout.split() == ["app.db", "app.db-journal"]
+
+
 def test_temporary_files_of_sqlite(programs):
     a = programs[0]
     spill = f"PRAGMA temp.cache_size = 1; CREATE TEMP TABLE t(x); {ROWS}; {ROWS}; {COUNT}"
@@ -169,8 +219,10 @@ def test_litestream_beside_an_application(programs, tmp_path):
         return file.exists() and rows(file)
 
     sql(a, "app.db", "PRAGMA journal_mode = wal", TABLE)
+    wait_for(lambda: a("os.listdir()") == ["app.db"], 10, "an empty WAL")
     replicator = spawn(program, "replicate", a.folder / "app.db", url, log=tmp_path / "log")
     try:
+        wait_for(lambda: restored_rows() is not False, 30, "Litestream's first copy")
         for count, writer in [(40, a), (80, b), (120, a)]:
             sql(writer, "app.db", ROWS)
             wait_for(lambda count=count: restored_rows() == count, 30, "Litestream's copy")

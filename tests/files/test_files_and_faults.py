@@ -98,7 +98,7 @@ def test_a_page_that_the_disk_changed_is_mended(programs, settle):
     settle()
     records = (b.node.data / "dbs").glob("*/record")
     (file,) = [one.with_name("database") for one in records if TREE.encode() in one.read_bytes()]
-    wait_for(lambda: b.node.databases()[TREE]["wal_bytes"] == 0, 30, "a checkpoint")
+    wait_for(lambda: b.node.databases(tree=True)[TREE]["wal_bytes"] == 0, 30, "a checkpoint")
     with open(file, "r+b", 0) as rotten:
         rotten.seek(rotten.read().rindex(b"a rare text"))
         rotten.write(b"A")

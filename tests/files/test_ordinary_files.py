@@ -144,9 +144,9 @@ def test_a_store_through_a_mapping_after_the_close(programs):
 def test_only_what_has_changed_travels(programs, settle):
     a, b, _ = programs
     a("large = bytearray(os.urandom(8 << 20)); write('f', large)")
-    before = a.node.databases()[TREE]
+    before = a.node.databases(tree=True)[TREE]
     a("large[5 << 20] ^= 1; write('new', large); os.replace('new', 'f')")
-    after = a.node.databases()[TREE]
+    after = a.node.databases(tree=True)[TREE]
     assert after["pages"] - before["pages"] < 25
     assert int(after["position"][:16], 16) - int(before["position"][:16], 16) < 8
     settle()

@@ -21,7 +21,9 @@ class DevCluster(Cluster):
         self.count, self.program = nodes, Path(program or PROGRAM)
         self.settings, self.dev = settings or {}, None
         self.user = {"user": user, "group": user, "extra_groups": []} if user else {}
-        self.options = ["--files"] if files else []
+        # Earlier versions know no other mount.
+        can_choose = "--flat" in self.command("dev", "--help").stdout
+        self.options = ["--flat"] if can_choose and not files else []
         self.dev_log = self.folder.with_suffix(".dev.log")
 
     def command(self, *arguments, check=True, deadline=LONG):

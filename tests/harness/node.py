@@ -50,12 +50,12 @@ class Node:
         code, body = self.ask(f"/barrier?timeout={seconds}s", "POST", timeout=seconds + 5)
         assert code == 200, f"barrier on {self.name}: {code} {body}"
 
-    def databases(self):
-        code, body = self.ask("/databases")
+    def databases(self, tree=False):
+        code, body = self.ask("/databases?tree=true" if tree else "/databases")
         return {database["name"]: database for database in body} if code == 200 else {}
 
     def position(self, name):
-        return self.databases().get(name, {}).get("position")
+        return self.databases(tree=True).get(name, {}).get("position")
 
     def term(self):
         return self.ask("/cluster")[1]["term"]

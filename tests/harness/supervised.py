@@ -46,11 +46,7 @@ class SupervisedNode(Daemon):
     def positions(self):
         """{database: position} of those on the mount, or None when it does not answer."""
         code, body = self.ask("/databases")
-        return (
-            {each["name"]: each["position"] for each in body if each["name"] != ".litefs-files"}
-            if code == 200
-            else None
-        )
+        return {each["name"]: each["position"] for each in body} if code == 200 else None
 
     def memory(self):
         """(resident bytes, open files) of its process; zeros while it is down."""

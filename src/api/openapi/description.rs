@@ -190,6 +190,11 @@ fn looking(paths: &mut Paths) {
             text,
         ),
     ];
+    let tree = json!({
+        "name": "tree", "in": "query", "required": false,
+        "description": "Also list .litefs-files, the database that has the folders and ordinary files.",
+        "schema": {"type": "boolean", "default": false},
+    });
     for (path, id, summary, access, schema) in looks {
         paths.add(Operation {
             path,
@@ -197,7 +202,7 @@ fn looking(paths: &mut Paths) {
             id: id.to_owned(),
             summary,
             access,
-            parameters: Vec::new(),
+            parameters: Vec::from_iter((path == "/databases").then(|| tree.clone())),
             body: None,
             answers: vec![(200, "It is told.", Some(schema))],
         });

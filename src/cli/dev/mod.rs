@@ -36,9 +36,9 @@ pub struct Args {
     /// Which engine a new cluster has.
     #[arg(long, value_parser = engine, default_value = "embedded")]
     engine: EngineKind,
-    /// Let the mounts of a new cluster take folders and ordinary files.
+    /// Let the mounts of a new cluster take databases only, in one folder.
     #[arg(long)]
-    files: bool,
+    flat: bool,
     /// How long the nodes may take until they serve: a duration such as 60s.
     #[arg(long, default_value = "60s", value_parser = duration)]
     timeout: Duration,
@@ -68,7 +68,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     block_on(async {
         match &args.command {
             None => {
-                let layout = Layout::prepare(&args.dir, args.nodes, args.engine, args.files)?;
+                let layout = Layout::prepare(&args.dir, args.nodes, args.engine, !args.flat)?;
                 supervisor::run(&layout, args.timeout).await
             }
             Some(Command::Restart { name }) => {

@@ -14,6 +14,9 @@ pub const METHOD: u8 = 64;
 
 const VERSION: u8 = 1;
 
+/// What every version answers to a request that it does not know.
+pub const UNREADABLE: &str = "a message that cannot be read";
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
     /// To the leader of `term`: put this into the log. The verdict is not in the answer: the
@@ -89,7 +92,7 @@ pub enum RpcError {
     Empty,
     #[error("a message of version {0}; this node knows version {VERSION}: upgrade it")]
     Version(u8),
-    #[error("a message that cannot be read: {0}")]
+    #[error("{UNREADABLE}: {0}")]
     Body(String),
 }
 

@@ -19,7 +19,8 @@ pub(in crate::commit) const SHM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What an empty WAL shows: no header yet. SQLite takes one without a byte for none (`unixAccess`, `os_unix.c`), and
 /// would read the first page before it opens the wal-index, as if it had another ([`super::bound_file`]).
-const EMPTY_WAL: [u8; wal::HEADER_SIZE] = [0; wal::HEADER_SIZE];
+/// It is shorter than a header, which Litestream would find invalid.
+const EMPTY_WAL: [u8; wal::HEADER_SIZE / 2] = [0; _];
 
 fn fill_empty_wal(mut read: Vec<u8>, offset: u64, len: u32) -> Vec<u8> {
     let end = (EMPTY_WAL.len() as u64).min(offset + u64::from(len)).saturating_sub(offset);

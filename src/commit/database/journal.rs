@@ -90,7 +90,16 @@ impl Database {
     }
 
     pub(in crate::commit) fn journal_unlink(self: &Arc<Self>, pid: u32, reply: Reply<()>) {
-        if self.state.lock().gate.hold.is_none() {
+        let state = self.state.lock();
+        let is_unused = state.gate.hold.is_none();
+        // The journal modes TRUNCATE and PERSIST leave one behind, and `rm -r` removes it first.
+        let removed =
+            (is_unused && !self.journal_is_hot()).then(|| self.end_journal(&JournalEnd::Unlink));
+        drop(state);
+        if let Some(removed) = removed {
+            return reply(removed);
+        }
+        if is_unused {
             self.notices.refuse(
                 self.name.as_str(),
                 "unlink of the journal",

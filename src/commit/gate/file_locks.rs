@@ -177,6 +177,12 @@ impl FileLocks {
         held.filter(|held| matches!(held.owner, LockOwner::App(_))).map(|held| held.pid).collect()
     }
 
+    /// The processes that hold any lock.
+    pub fn pids(&self) -> BTreeSet<u32> {
+        let held = self.database.locks().chain(self.shm.locks());
+        held.filter(|held| matches!(held.owner, LockOwner::App(_))).map(|held| held.pid).collect()
+    }
+
     /// The applications that hold locks, each with the file.
     pub fn applications(&self) -> BTreeSet<(LockFile, Owner)> {
         let of = |file| self.table(file).locks().map(move |held| (file, held.owner));

@@ -274,7 +274,6 @@ fn check_litefs(config: &Config, problems: &mut Problems) {
     if config.engine != EngineKind::Litefs {
         return;
     }
-    problems.unless(!config.mount.files, "mount.files needs engine: embedded");
     let litefs = &config.litefs;
     problems.unless(
         (LITEFS_TTL_MIN..=LITEFS_TTL_MAX).contains(&litefs.ttl),

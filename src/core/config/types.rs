@@ -138,7 +138,8 @@ pub struct MountSettings {
     /// Whether the bare mount point is made immutable (`chattr +i`), so that no program makes a
     /// database in it while nothing is mounted. Before you remove the folder: `chattr -i`.
     pub immutable: Immutable,
-    /// Whether the mount also takes folders and ordinary files. Upgrade all nodes first, and set it on each.
+    /// Whether the mount also takes folders and ordinary files. `init` sets it for a new cluster, and `join` as
+    /// the cluster has it. LiteFS ignores it.
     pub files: bool,
 }
 
@@ -422,6 +423,11 @@ const fn default_scrub_interval() -> Duration {
 }
 
 impl Config {
+    /// Whether the mount takes folders and ordinary files.
+    pub fn has_files(&self) -> bool {
+        self.mount.files && self.engine == EngineKind::Embedded
+    }
+
     /// A configuration with every default, for the member `id` of `members`.
     #[must_use]
     pub fn new(cluster: &str, id: u64, members: Vec<Member>) -> Self {

@@ -49,6 +49,8 @@ pub enum JoinAnswer {
     Refused(String),
     /// Nobody can decide now, because there is no leader or no majority.
     Later(String),
+    /// Into a cluster with `mount.files`. An earlier version can read neither this answer nor the log.
+    AdmittedWithFiles(Box<Admission>),
 }
 
 /// Everything that a new node needs to start.

@@ -15,16 +15,6 @@ use crate::mount::nodes::inodes::{Inode, instance_of, node_of};
 use crate::mount::nodes::names::{Name, Part};
 use crate::mount::nodes::tree::Known;
 
-/// The id by which all nodes lock a database. One without an entry has a negative number, made of its name.
-fn lock_id(known: &Known) -> FileId {
-    let of_name = || -1 - FileId::from(crc_fast::crc32_iscsi(known.name.as_str().as_bytes()));
-    known
-        .main
-        .get()
-        .and_then(|node| instance_of(*node))
-        .map_or_else(of_name, |instance| instance.file)
-}
-
 impl Call<'_> {
     /// Decides once which inode the kernel has for a database. There must be only one, since each has its own cache.
     pub fn bind(&self, name: &DatabaseName, preferred: Option<Instance>) -> Result<()> {
@@ -68,7 +58,7 @@ impl Call<'_> {
                 let known = known(slot)?;
                 self.check_bound(&known)?;
                 if asked.is_flock {
-                    self.set_lock(lock_id(&known), asked)
+                    self.set_lock(self.lock_id(&known)?, asked)
                 } else {
                     Ok(Answer::Flat)
                 }
@@ -90,6 +80,15 @@ impl Call<'_> {
         }
     }
 
+    fn lock_id(&self, known: &Known) -> Result<FileId> {
+        self.waits()?;
+        match instance_of(self.request.node) {
+            Some(instance) => Ok(instance.file),
+            None if self.shared.tree.is_current(known) => self.files.id_of(&known.name),
+            None => errno(libc::ESTALE),
+        }
+    }
+
     /// Rule 16: nobody gets in before the kernel has dropped what it cached of the file.
     fn check_bound(&self, known: &Known) -> Result<()> {
         if known.main.get().is_none() {
@@ -102,7 +101,7 @@ impl Call<'_> {
         self.check_bound(known)?;
         if flags.truncates() && self.shared.tree.is_current(known) {
             self.waits()?;
-            self.files.turn_into_files(std::slice::from_ref(&known.name))?;
+            self.files.turn_into_files(std::slice::from_ref(&known.name), None)?;
             // The kernel looks the name up again, and finds the file.
             return errno(libc::ESTALE);
         }
@@ -137,7 +136,7 @@ impl Call<'_> {
         self.waits()?;
         let (tree, thread) = (&self.shared.tree, self.request.thread);
         if let Some(known) = tree.find(name).filter(|_| is_copier(thread)) {
-            self.files.check_unused(name)?;
+            self.files.check_unused(name, None)?;
             let (reader, position) = *known.last_copy.lock();
             if reader == thread && position != Some(known.files.position()) {
                 return Err(FileError::refused(

@@ -12,6 +12,7 @@ use crate::fuse::{FileAttr, FileHandle, FileType, INodeNo, OpenFlags};
 use crate::mount::listings::Entry;
 use crate::mount::nodes::inodes::number_of;
 use crate::mount::nodes::names::{BadName, Special, database_of_super_journal};
+use crate::mount::process;
 
 fn is_reserved(folder: FileId, name: &OsStr) -> bool {
     folder == ROOT
@@ -126,6 +127,7 @@ impl Call<'_> {
             (from.0, from.1.as_bytes()),
             (folder, to.1.as_bytes()),
             flags == 0,
+            process::of_thread(self.request.thread),
         ))
     }
 

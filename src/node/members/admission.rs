@@ -44,7 +44,11 @@ impl Membership {
         match admitted.unwrap_or_else(|_| Err(unavailable("not decided in time; try again"))) {
             Ok(admission) => {
                 tracing::info!(name = request.name, node = %admission.node, "let a new node in");
-                JoinAnswer::Admitted(Box::new(admission))
+                if self.config.has_files() {
+                    JoinAnswer::AdmittedWithFiles(Box::new(admission))
+                } else {
+                    JoinAnswer::Admitted(Box::new(admission))
+                }
             }
             Err(NotDone::NoLeader(why) | NotDone::Unavailable(why)) => JoinAnswer::Later(why),
             Err(why) => {
