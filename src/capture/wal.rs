@@ -305,15 +305,13 @@ impl WalCapture {
     ) -> Result<WalEvent, CaptureError> {
         while touches_next(view, &tip) {
             let offset = end_of(&tip);
-            if self.is_alone && view.end() < offset + frame_size(tip.page_size) {
+            let is_unchecked = self.is_alone || committed.spilled_from.is_some();
+            if is_unchecked && view.end() < offset + frame_size(tip.page_size) {
                 // The rest of the frame is still that of an older one.
                 return Ok(WalEvent::Pass);
             }
-            let followed = if self.is_alone || committed.spilled_from.is_some() {
-                self.whole_frame(view, &tip)?
-            } else {
-                self.follow(view, &tip)?
-            };
+            let followed =
+                if is_unchecked { self.whole_frame(view, &tip)? } else { self.follow(view, &tip)? };
             let Some((header, next)) = followed else { return Ok(WalEvent::Pass) };
             let mut last = vec![0; self.body.len()];
             let last_body = frame_offset(tip.page_size, tip.frame) + FRAME_HEADER_SIZE as u64;
