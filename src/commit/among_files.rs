@@ -91,8 +91,17 @@ impl AllDatabases {
         base: Position,
     ) -> Result<bool, TransferError> {
         let make = |id| Command::DeleteAt { id, database: name.clone(), incarnation, base };
+        let used = self
+            .find(name)
+            .filter(|database| database.is_open())
+            .and_then(|database| database.store().files().ok());
         let verdict = self.verdict_on(make, self.shared().settings.now().unlink_timeout)?;
-        Ok(matches!(verdict, Verdict::Accepted { .. }))
+        let is_deleted = matches!(verdict, Verdict::Accepted { .. });
+        // SQLite takes every refused lock for "busy", so the program that moves its database would try for minutes.
+        if is_deleted && let Some(Err(error)) = used.map(|files| files.close_index()) {
+            tracing::debug!(database = %name, %error, "its wal-index stays open");
+        }
+        Ok(is_deleted)
     }
 
     /// Removes a database to which nothing was committed, unless a program has it open. Returns whether it did.

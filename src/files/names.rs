@@ -88,7 +88,7 @@ impl Files {
 
     pub fn make(&self, parent: FileId, name: &[u8], new: &NewEntry<'_>) -> Result<Entry> {
         let stamp = new.request.cast_signed() ^ self.tree.node().rotate_right(16);
-        self.tree.add(|tables| match self.find_in(tables, parent, name)? {
+        self.tree.add_name(|tables| match self.find_in(tables, parent, name)? {
             Found::Nothing => {
                 let mut entry =
                     Entry { stamp, ..tables.insert(parent, name, new.permissions, new.target)? };

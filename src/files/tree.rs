@@ -19,8 +19,10 @@ const VERDICT_TIMEOUT: Duration = Duration::from_secs(5);
 const MEND_TIMEOUT: Duration = Duration::from_secs(3);
 const MEND_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Rule 7: the tree stops growing while the disk still has this much room for the log and the databases.
+/// Rule 7: content leaves this much of the disk to the log and the databases.
 const FREE_BYTES_MIN: u64 = 512 << 20;
+/// A name needs little, and a new database needs a name.
+const FREE_BYTES_FOR_NAMES: u64 = 1 << 20;
 
 /// How many connections are kept, each with a cache of 2 MB; and how many statements each one keeps.
 const IDLE_MAX: usize = 4;
@@ -44,6 +46,13 @@ pub fn check_room(folder: &Path, bytes: u64) -> Result<()> {
         return Err(FileError::refused(libc::ENOSPC, why));
     }
     Ok(())
+}
+
+/// Like [`check_room`], but a small disk keeps less: all of `bytes` from 8 GiB on.
+pub fn check_reserve(folder: &Path, bytes: u64) -> Result<()> {
+    let disk = rustix::fs::statvfs(folder).map_err(std::io::Error::from)?;
+    let disk_mib = disk.f_blocks.saturating_mul(disk.f_frsize) >> 20;
+    check_room(folder, bytes * disk_mib.min(8192) / 8192)
 }
 
 impl Tree {
@@ -81,17 +90,21 @@ impl Tree {
     /// Runs `work` on the newest tree, and returns when a majority has what it changed. It runs again if another node
     /// came first.
     pub fn change<T>(&self, work: impl Fn(&Tables<'_>) -> Result<T>) -> Result<T> {
-        self.change_with(false, &work)
+        self.change_with(0, &work)
     }
 
     /// Like [`Self::change`], for what must not fill the disk.
     pub fn add<T>(&self, work: impl Fn(&Tables<'_>) -> Result<T>) -> Result<T> {
-        self.change_with(true, &work)
+        self.change_with(FREE_BYTES_MIN, &work)
+    }
+
+    pub fn add_name<T>(&self, work: impl Fn(&Tables<'_>) -> Result<T>) -> Result<T> {
+        self.change_with(FREE_BYTES_FOR_NAMES, &work)
     }
 
     fn change_with<T>(
         &self,
-        needs_room: bool,
+        reserve_bytes: u64,
         work: &dyn Fn(&Tables<'_>) -> Result<T>,
     ) -> Result<T> {
         self.check_writable()?;
@@ -105,8 +118,8 @@ impl Tree {
             let (value, written) = self.transaction(work, take)?;
             let Some(transaction) = written else { return Ok(value) };
             let Some(transaction) = transaction else { continue };
-            if needs_room && transaction.grows {
-                check_room(&self.folder, FREE_BYTES_MIN)?;
+            if transaction.grows {
+                check_reserve(&self.folder, reserve_bytes)?;
             }
             if transaction.incarnation.is_none() {
                 self.check_members()?;

@@ -1,51 +1,18 @@
 """Tests of a mount with `mount.files`. They need what those in tests/cluster need."""
 
-import subprocess
-import sys
-import textwrap
 import zlib
 from contextlib import ExitStack
 
 import pytest
 
-from harness import LONG, Client, die_with_parent, file_client, run
+from harness import run
+from harness.applications import Program
 from harness.fixtures import (  # noqa: F401
     cluster,
     make_cluster,
     pytest_collection_modifyitems,
     pytest_terminal_summary,
 )
-
-
-class Program(Client):
-    """file_client.py. A call runs code there, and must succeed."""
-
-    def __init__(self, folder):
-        self.folder, self.unread = folder, b""
-        self.process = subprocess.Popen(
-            [sys.executable, file_client.__file__, folder],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            preexec_fn=die_with_parent,
-        )
-
-    def begin(self, code):
-        self.start(code=textwrap.dedent(code))
-
-    def answer(self, code, deadline=LONG):
-        self.begin(code)
-        return self.finish(deadline)
-
-    def __call__(self, code, deadline=LONG):
-        answer = self.answer(code, deadline)
-        assert "errno" not in answer, f"{code}: {answer}"
-        return answer["value"]
-
-    def errno(self, code):
-        return self.answer(code).get("errno")
-
-    def sh(self, script, **options):
-        return run("bash", "-euc", f'cd "$0"; {script}', self.folder, **options)
 
 
 @pytest.fixture(scope="module")

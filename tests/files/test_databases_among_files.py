@@ -139,8 +139,8 @@ def test_a_program_moves_a_database_that_it_alone_has_open(programs, program_on,
     a("for name in sorted(os.listdir()): os.rename(name, name.replace('app', 'old'))")
     a(f"""
         try: db.executescript('{ROWS}')
-        except sqlite3.Error: db = None""")
-    assert a("db is None")
+        except sqlite3.Error as error: said = str(error)""")
+    assert "unable to open" in a("said")
     settle()
     assert sql(b, "old.db", COUNT) == "40"
 

@@ -5,6 +5,7 @@ import os
 import select
 import subprocess
 import sys
+import textwrap
 import time
 from pathlib import Path
 
@@ -103,6 +104,38 @@ class Client:
 
     def __exit__(self, *_):
         self.kill()
+
+
+class Program(Client):
+    """file_client.py. A call runs code there, and must succeed."""
+
+    def __init__(self, folder, **environment):
+        self.folder, self.unread = folder, b""
+        self.process = subprocess.Popen(
+            [sys.executable, Path(__file__).with_name("file_client.py"), folder],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            env={**os.environ, **environment},
+            preexec_fn=die_with_parent,
+        )
+
+    def begin(self, code):
+        self.start(code=textwrap.dedent(code))
+
+    def answer(self, code, deadline=LONG):
+        self.begin(code)
+        return self.finish(deadline)
+
+    def __call__(self, code, deadline=LONG):
+        answer = self.answer(code, deadline)
+        assert "errno" not in answer, f"{code}: {answer}"
+        return answer["value"]
+
+    def errno(self, code):
+        return self.answer(code).get("errno")
+
+    def sh(self, script, **options):
+        return run("bash", "-euc", f'cd "$0"; {script}', self.folder, **options)
 
 
 def content(database, timeout=BUSY):

@@ -1,7 +1,9 @@
 """The programs under test, and whether this machine can run them."""
 
+import functools
 import os
 import shutil
+import subprocess
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -48,3 +50,10 @@ def find_litefs():
     if named:
         return None, f"LITEFS_PY_TEST_LITEFS names {named}, which is no program"
     return None, "there is no LiteFS: set LITEFS_PY_TEST_LITEFS, or put litefs on PATH"
+
+
+@functools.cache
+def native_library():
+    """Its path, for LD_PRELOAD."""
+    command = [PROGRAM, "native", "--to", ROOT / "target" / "native.so"]
+    return subprocess.check_output(command, text=True).strip()

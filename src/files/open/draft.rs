@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::spool::{Instance, Spool};
 use crate::files::error::{FileError, Result};
 use crate::files::tables::{Entry, HOLE, PIECE_BYTES, PieceId, check_size, now_ns};
-use crate::files::tree::{Tree, check_room};
+use crate::files::tree::{Tree, check_reserve};
 
 /// A piece that is in the spool.
 pub const LOCAL: PieceId = -1;
@@ -175,7 +175,7 @@ impl Draft {
         let Some(id) = self.pieces.get(index).copied().filter(|id| *id != LOCAL) else {
             return Ok(());
         };
-        check_room(&self.folder, FREE_BYTES_MIN)?;
+        check_reserve(&self.folder, FREE_BYTES_MIN)?;
         if id != HOLE {
             let bytes = tree.read(|tables| tables.piece(id))?;
             self.spool()?.write(index as u64 * PIECE_BYTES, &bytes)?;

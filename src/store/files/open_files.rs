@@ -79,6 +79,11 @@ impl OpenFiles {
         both.into_iter().try_for_each(|path| remove_if_there(path).map_err(io_at("removing", path)))
     }
 
+    /// Applications that still have the database open get `SQLITE_CANTOPEN` from now on.
+    pub fn close_index(&self) -> std::io::Result<()> {
+        self.shm.view().map(|view| view.close())
+    }
+
     /// The WAL file, as applications write and read it.
     pub fn wal(&self) -> &File {
         &self.wal

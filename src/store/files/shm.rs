@@ -23,6 +23,9 @@ use rustix::fs::{FallocateFlags, fallocate};
 use crate::sqlite::IndexMemory;
 use crate::sqlite::wal_index::{self, REGION_SIZE, SLOTS, slot_offset};
 
+/// The name of a lock cache begins with this. It is such a file, too.
+pub const LOCK_CACHE: &str = "locks-";
+
 /// 32-bit words of a region.
 const WORDS: usize = REGION_SIZE / 4;
 
@@ -164,22 +167,16 @@ impl Shm {
         self.view()
     }
 
-    /// Copies the wal-index, and closes this one as [`close`] does. Nobody may write or checkpoint meanwhile.
+    /// Copies the wal-index, and closes this one. Nobody may write or checkpoint meanwhile.
     pub fn move_to(&self, other: &Self) -> io::Result<()> {
         let from = self.view()?;
         let to = other.grow(from.regions())?;
-        // The header is closed first: a reader that sets its mark after the copy notices that, and begins again.
-        let header = wal_index::closed();
-        let mut closed = header.as_chunks().0.iter().map(|word| u32::from_ne_bytes(*word));
-        for region in 0..from.regions() {
-            for word in 0..WORDS {
-                to.store(region, word, from.load(region, word));
-                if let Some(closed) = closed.next() {
-                    from.store(region, word, closed);
-                    from.barrier();
-                }
-            }
-        }
+        let copy = |at: usize| to.store(at / WORDS, at % WORDS, from.load(at / WORDS, at % WORDS));
+        let header_words = wal_index::closed().len() / 4;
+        (0..header_words).for_each(copy);
+        // A reader that sets its mark after the copy notices this, and begins again.
+        from.close();
+        (header_words..from.regions() * WORDS).for_each(copy);
         Ok(())
     }
 }
@@ -246,12 +243,20 @@ fn regions_of(len: u64) -> usize {
 }
 
 impl View {
+    /// Like [`close`], for a wal-index that is mapped.
+    pub fn close(&self) {
+        for (word, bytes) in wal_index::closed().as_chunks().0.iter().enumerate() {
+            self.store(0, word, u32::from_ne_bytes(*bytes));
+        }
+        self.barrier();
+    }
+
     /// The address of a region, for SQLite's `xShmMap`. Valid as long as this view exists.
     pub fn region(&self, region: usize) -> Option<*mut u8> {
         self.0.get(region).map(Region::start)
     }
 
-    fn word(&self, region: usize, word: usize) -> Option<&AtomicU32> {
+    pub fn word(&self, region: usize, word: usize) -> Option<&AtomicU32> {
         let region = self.0.get(region).filter(|_| word < WORDS)?;
         // SAFETY: the region is REGION_SIZE bytes of a mapping that begins at a multiple of that in
         // the file, which is as good as page-aligned for words, and lives as long as `self`; `word`
