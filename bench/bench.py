@@ -27,8 +27,9 @@ from five import five
 from folders import files
 from large import joining, large, twenty
 from pauses import failover, restarts, switchover
+from peers import peers
 from resources import amplification, resources
-from small import bulk, fifty, lag, parallel, reads, writes
+from small import bulk, fifty, lag, native, parallel, reads, spread, writes
 from table import markdown
 
 from backup import backup
@@ -41,8 +42,8 @@ from litefs import litefs
 PARTS = {
     part.__name__: part
     for part in (
-        resources, writes, reads, bulk, parallel, fifty, lag, counts, switchover, failover,
-        restarts, amplification, backup, files, five, large, joining, twenty, litefs,
+        resources, writes, reads, native, bulk, parallel, spread, fifty, lag, counts, switchover,
+        failover, restarts, peers, amplification, backup, files, five, large, joining, twenty, litefs,
     )
 }  # fmt: skip
 

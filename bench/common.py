@@ -35,6 +35,10 @@ class Bench:
         said += f", {beside or 'plain'} {figures(plain)}" if plain else ""
         print(said + (f"; {row.got()}" if reach else ""), file=sys.stderr, flush=True)
 
+    @property
+    def library(self) -> str:
+        return run(self.options.program, "native", "--to", self.folder / "native.so").stdout.strip()
+
     def plain_of(self, name):
         return self.folder / f"{name}.db"
 

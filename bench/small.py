@@ -4,13 +4,12 @@ the others see it."""
 from concurrent.futures import ThreadPoolExecutor
 from itertools import chain
 
-from common import DB, remove, with_table, work
+from common import DB, Bench, remove, with_table, work
 from table import Reach
 
-# What the goals of the project come to where plain SQLite, WAL, FULL made 10,600 small transactions
-# a second, and 266,000 reads by key.
-SMALL_ON_LEADER, SMALL_ON_FOLLOWER = Reach(ratio=0.24), Reach(ratio=0.11)
-READ_EACH, READ_IN_ONE = Reach(ratio=0.11), Reach(ratio=0.95)
+# The goals of the project.
+SMALL_ON_LEADER, SMALL_ON_FOLLOWER = Reach(ratio=0.3), Reach(ratio=0.11)
+READ_EACH, READ_NATIVE, READ_IN_ONE = Reach(ratio=0.25), Reach(ratio=1.5), Reach(ratio=0.95)
 
 
 def writes(bench):
@@ -43,6 +42,37 @@ def reads(bench):
         )
         bench.note(f"{what}, on the leader", "/s", on_leader, base, reach)
         bench.note(f"{what}, on a follower", "/s", on_follower, base, reach)
+
+
+def native(bench: Bench) -> None:
+    plain, leader, _ = bench.databases()
+    for what, kind, how, reach in (
+        ("reads by key, each its own transaction", "reads", "each", READ_NATIVE),
+        ("small transactions, one client", "writes", "FULL", SMALL_ON_LEADER),
+    ):
+        rest = (bench.options.seconds, how)
+        base, ours = bench.runs(
+            (kind, plain, *rest), ("native", bench.library, kind, leader, *rest)
+        )
+        bench.note(f"{what}, on the leader, with the library", "/s", ours, base, reach)
+
+
+def spread(bench: Bench) -> None:
+    """Eight writers of one database on all nodes, beside eight on the leader."""
+    nodes, leader = bench.cluster.nodes, bench.cluster.leader()
+    rates, longest = ([], []), ([], [])
+    with ThreadPoolExecutor(8) as pool:
+        for _ in range(bench.options.runs):
+            for case, places in enumerate([(nodes * 3)[:8], [leader] * 8]):
+                jobs = [
+                    pool.submit(work, "together", node.db(DB), bench.options.seconds, 1)
+                    for node in places
+                ]
+                rates[case].append(sum(job.result()["rate"] for job in jobs))
+                longest[case].append(max(1000 * job.result()["longest"] for job in jobs))
+    what = "8 clients on one database, on three nodes"
+    bench.note(what, "/s", *rates, Reach(ratio=0.8), "on the leader")
+    bench.note(f"{what}: the longest of all", "ms", *longest, beside="on the leader")
 
 
 def bulk(bench):

@@ -3,8 +3,10 @@
 Prints a JSON value. Stock sqlite3, one statement a call, as an application does it.
 """
 
+import base64
 import http.client
 import json
+import os
 import random
 import sqlite3
 import sys
@@ -26,6 +28,25 @@ def writes(database, seconds, synchronous):
     end = (start := time.perf_counter()) + float(seconds)
     while time.perf_counter() < end:
         connection.execute("INSERT INTO t(x) VALUES (?)", (text,))
+        done += 1
+    return done / (time.perf_counter() - start)
+
+
+def native(library: str, *arguments: str) -> None:
+    """Any other kind, with the native library."""
+    command = [sys.executable, __file__, *arguments]
+    os.execve(sys.executable, command, {**os.environ, "LD_PRELOAD": library})
+
+
+def puts(url: str, seconds: str) -> float:
+    """Puts of 100 bytes a second, into etcd."""
+    server = http.client.HTTPConnection(url.split("//")[1], timeout=10)
+    value, done = base64.b64encode(b"x" * 100).decode(), 0
+    end = (start := time.perf_counter()) + float(seconds)
+    while time.perf_counter() < end:
+        server.request("POST", "/v3/kv/put", json.dumps({"key": f"{done:012}", "value": value}))
+        if b"revision" not in (answer := server.getresponse().read()):
+            raise SystemExit(f"etcd answered {answer!r}")
         done += 1
     return done / (time.perf_counter() - start)
 

@@ -20,6 +20,7 @@ rustPlatform.buildRustPackage (finalAttrs: {
     fileset = lib.fileset.unions [
       ../Cargo.toml
       ../Cargo.lock
+      ../native
       ../src
       ../stand-in
       ../packaging/litefs-py.service
@@ -43,6 +44,7 @@ rustPlatform.buildRustPackage (finalAttrs: {
     substituteInPlace $out/lib/systemd/system/litefs-py.service --replace-fail /usr/bin $out/bin
   ''
   + lib.optionalString (stdenv.buildPlatform.canExecute stdenv.hostPlatform) ''
+    $out/bin/litefs-py native --to $out/lib/litefs-py/native.so
     $out/bin/litefs-py man man1
     installManPage man1/*
     for shell in bash zsh fish; do

@@ -98,6 +98,8 @@ def fill(root, full_version):
     install(HERE / "exec.conf", root, "usr/share/litefs-py/exec.conf")
     for path, source in CONFFILES.items():
         install(source, root, path)
+    library = [program, "native", "--to", root / "usr/lib/litefs-py/native.so"]
+    subprocess.run(library, check=True, stdout=subprocess.DEVNULL, umask=0o022)
     write_manual(program, root)
     write_completions(program, root)
     write_documents(root, full_version)

@@ -69,7 +69,7 @@ PROMISES = [
     "converges",
     "no-open-door",
 ]
-RULES = [f"Rule {number}" for number in range(1, 38)]
+RULES = [f"Rule {number}" for number in range(1, 43)]
 HEAD = """\
 # Mutants
 
@@ -310,7 +310,9 @@ class Results:
         self.known: dict[str, dict[str, object]] = {}
         if RESULTS.exists():
             self.known = json.loads(RESULTS.read_text())
-        sources = git_files("src", "stand-in", "Cargo.toml", "Cargo.lock", "rust-toolchain.toml")
+        sources = git_files(
+            "src", "native", "stand-in", "Cargo.toml", "Cargo.lock", "rust-toolchain.toml"
+        )
         self.source = digest(*(ROOT / name for name in sources if (ROOT / name).is_file()))
 
     def key(self, test: str, *more: Path) -> str:

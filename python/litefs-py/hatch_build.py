@@ -28,6 +28,7 @@ SOURCES = (
     "Cargo.lock",
     "rust-toolchain.toml",
     "clippy.toml",
+    "native",
     "stand-in",
     "LICENSE",
 )

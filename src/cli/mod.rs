@@ -27,6 +27,7 @@ mod litefs_guard;
 mod logging;
 mod manual;
 mod member;
+mod native;
 mod node;
 mod output;
 mod recover;
@@ -107,6 +108,8 @@ enum Command {
     Doctor(doctor::Args),
     /// End the mount of a daemon that was killed or hangs, by force.
     Unmount(unmount::Args),
+    /// Print the path of the library with which programs read at native speed.
+    Native(native::Args),
     /// Check or show a configuration file.
     Config(config::Args),
     /// Print the description of the HTTP API, as `OpenAPI` 3.1.
@@ -141,6 +144,7 @@ impl Cli {
             Command::Recover(args) => recover::run(&args),
             Command::Ca(args) => token::run_ca(&args),
             Command::Unpack(args) => unpack::run(&args),
+            Command::Native(args) => native::run(&args),
             Command::Dev(args) => dev::run(&args),
             Command::Status(args) => status::run(&args),
             Command::Databases(args) => databases::run(&args),

@@ -133,6 +133,11 @@ pub trait DatabaseFiles: Send + Sync {
 
     fn set_lock(&self, request: LockRequest, reply: Reply<()>);
 
+    /// The native library asks for memory in which its read locks stay. Returns the file, for FUSE passthrough.
+    fn lock_cache(&self, _request: LockRequest) -> Option<File> {
+        None
+    }
+
     /// The file behind the shm, for FUSE passthrough.
     fn shm_backing(&self) -> Result<ShmBacking, Errno>;
 

@@ -70,3 +70,7 @@ pub const RECLAIM_TIME: Duration = Duration::from_millis(150);
 
 /// A node not heard of for so long loses the locks it held.
 pub const NODE_SILENT: Duration = Duration::from_secs(1);
+
+/// How long programs that write without a pause keep the cluster's lock from other nodes. Four turns are less than the
+/// default `lock_wait`.
+pub const TURN: Duration = Duration::from_millis(10);

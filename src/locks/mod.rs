@@ -9,8 +9,10 @@
 //!
 //! Knows of `core`. Pure: no I/O, no clock, no tokio.
 
+mod cached;
 mod range;
 mod table;
 
+pub use cached::CachedLock;
 pub use range::common;
 pub use table::{Conflict, Lock, LockTable};

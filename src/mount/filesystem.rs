@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::sync::Arc;
 
 use super::content::By;
+use super::lock_caches::key_of;
 use super::shared::Shared;
 use crate::fuse::{self, Errno, INodeNo, Operation, Reply, Request};
 use crate::mount::nodes::inodes::Inode;
@@ -33,6 +34,9 @@ impl Shared {
         request: &Request<'_>,
         reply: Reply,
     ) {
+        if let Some(key) = key_of(request) {
+            return self.lock_caches.answer(key, &self.ownership, request, reply);
+        }
         let (thread, inode) = (request.thread, Inode::of(node));
         match &request.operation {
             Operation::Lookup { .. } if node != INodeNo::ROOT => {

@@ -5,6 +5,7 @@
 //! Locks go with FLUSH of their owner, open-file-description locks with
 //! RELEASE: `open` passes both on.
 
+use super::lock_caches::ASK_BYTE;
 use super::shared::Shared;
 use crate::commit::door::{Handle, LockRequest, Owner};
 use crate::core::ports::{ByteRange, LockFile, LockKind};
@@ -43,6 +44,9 @@ impl Shared {
             Ok(found) => found,
             Err(error) => return reply.error(error),
         };
+        if request.file == LockFile::Shm && asked.start == ASK_BYTE && self.passthrough() {
+            return self.lock_caches.add(known.files.lock_cache(request), reply);
+        }
         match known.files.get_lock(request) {
             Some(held) => {
                 reply.locked(held.range.start, held.range.end, type_of(held.kind), held.pid);

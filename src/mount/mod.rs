@@ -49,6 +49,7 @@ mod filesystem;
 mod folder;
 mod folders;
 mod listings;
+mod lock_caches;
 mod locks;
 mod mountpoint;
 mod nodes;

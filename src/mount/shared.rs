@@ -8,6 +8,7 @@ use std::time::SystemTime;
 
 use super::config::MountConfig;
 use super::listings::Listings;
+use super::lock_caches::Offers;
 use super::refusals::Refusals;
 use crate::commit::door::Databases;
 use crate::fuse::{Errno, FileHandle, Reply};
@@ -24,6 +25,7 @@ pub(super) struct Shared {
     pub(super) ownership: Ownership,
     pub(super) texts: Texts,
     pub(super) listings: Listings,
+    pub(super) lock_caches: Offers,
     pub(super) refusals: Refusals,
     /// Where it is mounted: the daemon opens shm files through it.
     pub(super) path: PathBuf,
@@ -47,6 +49,7 @@ impl Shared {
             ownership,
             texts: Texts::default(),
             listings: Listings::default(),
+            lock_caches: Offers::default(),
             refusals: Refusals::default(),
             path: config.path.clone(),
             data: config.data.clone(),

@@ -57,6 +57,7 @@ pub mod fuzzing;
 mod journal_choice;
 mod kept_sums;
 mod live;
+mod lock_cache;
 mod old_pages;
 mod own;
 mod points;
@@ -86,6 +87,7 @@ pub use folder::{
     Aside, ForeignDatabase, Kept, KeptDatabase, PagesAside, Recovered, Start, StoppedDatabase,
     Store, make_slot, move_into_slot,
 };
+pub use lock_cache::LockCache;
 pub use own::{OwnConnection, OwnTransaction};
 pub use read::{Image, Reading, Scrubbed, Snapshot};
 pub use record::Record;

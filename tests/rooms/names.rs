@@ -8,7 +8,7 @@ use std::fs;
 
 use crate::source::{files_below, rooms, root};
 
-const RULES: std::ops::RangeInclusive<u32> = 1..=37;
+const RULES: std::ops::RangeInclusive<u32> = 1..=42;
 
 const PROMISES: [&str; 10] = [
     "no-lost-ack",

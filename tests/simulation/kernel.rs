@@ -2,7 +2,7 @@
 //! database file (Rule 16: the daemon's own changes are dropped from it, or readers see old pages).
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 
 use litefs_py::commit::door::{
@@ -10,7 +10,10 @@ use litefs_py::commit::door::{
 };
 use litefs_py::core::ports::{ByteRange, KernelCache, LockFile, LockKind};
 use litefs_py::core::{DatabaseName, Position};
+use litefs_py::locks::CachedLock;
+use litefs_py::sqlite::locks::READ0;
 
+use crate::app::{COUNTS, add};
 use crate::os::threads;
 use crate::requests::{Daemon, Requests};
 
@@ -163,6 +166,8 @@ pub struct Process {
     pub owner: Owner,
     pub pid: u32,
     open: Mutex<Vec<(FileKind, Handle)>>,
+    /// For each wal-index that it has open, if it uses the native library.
+    lock_caches: Mutex<BTreeMap<u64, &'static [AtomicU32]>>,
     /// It dies when it has asked for so many more things; 0: it does not.
     dies_in: AtomicU64,
     /// Called when it died.
@@ -185,6 +190,7 @@ impl Process {
             owner: Owner(number),
             pid: number as u32,
             open: Mutex::default(),
+            lock_caches: Mutex::default(),
             dies_in: AtomicU64::new(0),
             then: Mutex::new(None),
         }))
@@ -392,7 +398,35 @@ impl Process {
     ) -> Result<(), Errno> {
         self.step();
         let request = self.request(handle, file, start, len, kind);
+        if len == 1 && self.is_cached(request) {
+            add(&COUNTS.cached_locks);
+            return Ok(());
+        }
         self.asks(move |files, reply| files.set_lock(request, reply))
+    }
+
+    /// Asks for a lock cache, as the native library does. `map` gives the words of its file.
+    pub fn uses_library(
+        &self,
+        handle: Handle,
+        map: impl FnOnce(&std::fs::File) -> &'static [AtomicU32],
+    ) {
+        self.step();
+        let request = self.request(handle, LockFile::Shm, 0, 1, LockKind::Shared);
+        if let Ok(Some(file)) = self.gets(move |files| files.lock_cache(request)) {
+            self.lock_caches.lock().unwrap().insert(handle.0, map(&file));
+        }
+    }
+
+    fn is_cached(&self, request: LockRequest) -> bool {
+        let cache = self.lock_caches.lock().unwrap().get(&request.handle.0).copied();
+        let word =
+            cache.and_then(|words| words.get(request.range.start.checked_sub(READ0)? as usize));
+        word.map(CachedLock).is_some_and(|lock| match request.kind {
+            LockKind::Shared => lock.lock(),
+            LockKind::Unlock => lock.unlock(),
+            LockKind::Exclusive => false,
+        })
     }
 
     pub fn lock_of(

@@ -354,6 +354,18 @@ impl Inner {
                 self.process.truncates(FileKind::Shm, handle, 3)?;
             }
             self.process.locks(handle, LockFile::Shm, DMS, 1, LockKind::Shared)?;
+            if self.process.pid.is_multiple_of(2) {
+                self.process.uses_library(handle, |file| {
+                    let map = std::mem::ManuallyDrop::new(memmap2::MmapRaw::map_raw(file).unwrap());
+                    // SAFETY: the mapping begins at a page, is longer than these words, and is never dropped.
+                    unsafe {
+                        std::slice::from_raw_parts(
+                            map.as_ptr().cast(),
+                            litefs_py::sqlite::locks::READERS,
+                        )
+                    }
+                });
+            }
             let file = self.process.shm_backing()?.file;
             self.shm = Some(Mapped { handle, file, regions: Vec::new() });
         }

@@ -17,6 +17,7 @@ import pytest
 from conftest import SLOW, VERSIONS, content, run_in, same_everywhere
 
 from harness import Client, SqlError, wait_for
+from harness.programs import native_library
 
 REPEAT = "3" if SLOW else "1"
 TABLES = ["t1", "t2", "t3", "t4", "t5"]
@@ -112,14 +113,16 @@ def test_on_one_node(cluster_for, versions, source, script, journal, version, tm
 )
 def test_across_all_nodes(cluster_for, versions, source, script, journal, tmp_path):
     """Each of its five tasks is a process on the next node, of the next version of SQLite. mptester
-    starts them by the name that it was called by: here a script that goes there."""
+    starts them by the name that it was called by: here a script that goes there. Every other task has
+    the native library."""
     cluster = cluster_for(journal)
     db = f"spread-{script}-{journal}.db"
     nodes = [node.mount for node in cluster.nodes]
     lines = ["#!/usr/bin/env bash", f"case ${{3}} in # {tmp_path}"]
     for task, mount, version in zip(range(1, 6), itertools.cycle(nodes), itertools.cycle(VERSIONS)):
         program = versions[version].program("mptester")
-        lines.append(f'{task}) cd {mount} && exec {program} "$@" ;;')
+        library = native_library() if task % 2 else ""
+        lines.append(f'{task}) cd {mount} && LD_PRELOAD={library} exec {program} "$@" ;;')
     start = tmp_path / "start"
     start.write_text("\n".join([*lines, "esac", "exit 70", ""]))
     start.chmod(start.stat().st_mode | stat.S_IXUSR)

@@ -11,6 +11,8 @@ import time
 import pytest
 from conftest import SLOW, VERSIONS, run_in, same_everywhere
 
+from harness.programs import native_library
+
 # Of the times in threadtest3: 1 to 60 seconds each.
 PERCENT = 60 if SLOW else 5
 # These need some time to get to what they are about, on a busy machine too.
@@ -57,11 +59,12 @@ def test_without_errors(cluster_for, versions, measured, test, version, tmp_path
         pytest.skip(IN_THE_LONG_ROUND[test])
     cluster = cluster_for("wal")
     program = versions[version].program("threadtest3")
+    library = native_library() if CASES.index((test, version)) % 2 == 0 else ""
 
     def run(folder):
         began = time.monotonic()
         percent = max(PERCENT, AT_LEAST.get(test, 0))
-        done = run_in(folder, program, test, PERCENT=str(percent), deadline=300)
+        done = run_in(folder, program, test, PERCENT=str(percent), LD_PRELOAD=library, deadline=300)
         return done, time.monotonic() - began
 
     plain, seconds = run(tmp_path)

@@ -9,6 +9,8 @@ import threading
 import time
 from pathlib import Path
 
+from harness.programs import native_library
+
 HERE = Path(__file__).parent
 # A client that was told to stop ends within so many seconds: the longest statement and some more
 # (bounded-answer: commit_timeout is 15 s, the busy timeout 5 s).
@@ -120,6 +122,7 @@ class Applications:
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
+                env={**os.environ, "LD_PRELOAD": native_library() if self.wid % 2 else ""},
             )
         application.paused = False
 

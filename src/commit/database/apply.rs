@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::lock_caches::READ_LOCKS;
 use super::state::{Database, Later, State};
 use crate::cluster::Payload;
 use crate::commit::counters::count;
@@ -66,16 +67,20 @@ impl Database {
         }
     }
 
-    fn next_to_apply(&self) -> Option<Queued> {
-        let mut state = self.state.lock();
-        if self.shared.stopped.load(Ordering::Acquire) {
-            return None;
-        }
-        let next = state.gate.begin_to_apply(self.gate_mode(), self.store.page_size());
-        if next.is_none() {
-            self.name_who_is_in_the_way(&state);
-        }
-        next
+    fn next_to_apply(self: &Arc<Self>) -> Option<Queued> {
+        self.with_state(|state, later| {
+            if self.shared.stopped.load(Ordering::Acquire) {
+                return None;
+            }
+            let page_size = self.store.page_size();
+            let resizes = state.gate.next_resizes(page_size);
+            self.recall(state, |_| resizes.then_some(READ_LOCKS), later);
+            let next = state.gate.begin_to_apply(self.gate_mode(), page_size);
+            if next.is_none() {
+                self.name_who_is_in_the_way(state);
+            }
+            next
+        })
     }
 
     /// With a rollback journal, this node is behind for as long as programs read.
@@ -122,17 +127,6 @@ impl Database {
         state.gate.incarnation = Some(queued.incarnation);
         state.gate.lose(u64::from(self.store.pages()) * u64::from(self.store.page_size()));
         self.applied.notify_waiters();
-    }
-
-    /// Spares the next reader two lock requests. With the state at hand nobody is granted a lock.
-    pub(in crate::commit) fn offer_read_mark(&self, state: &State) {
-        if self.mode() != JournalMode::Wal {
-            return;
-        }
-        let is_free = |mark| state.gate.locks().is_read_mark_free(mark);
-        if let Err(error) = self.store.offer_read_mark(is_free) {
-            tracing::debug!(database = %self.name, %error, "no read mark was set");
-        }
     }
 
     fn apply_one(&self, queued: &Queued) -> Result<(), StoreError> {
@@ -190,7 +184,7 @@ impl Database {
     /// another life of the name than the snapshot is of.
     /// `page_size`: of the snapshot, if known.
     pub(in crate::commit) fn hold_to_apply(
-        &self,
+        self: &Arc<Self>,
         incarnation: Incarnation,
         page_size: Option<u32>,
         meanwhile: &dyn Fn(),
@@ -198,10 +192,11 @@ impl Database {
         let mut told = Instant::now();
         loop {
             meanwhile();
-            let mut state = self.state.lock();
-            let resizes = page_size.is_some_and(|size| size != self.store.page_size());
-            let taken = state.gate.lock_for_snapshot(incarnation, self.gate_mode(), resizes);
-            drop(state);
+            let taken = self.with_state(|state, later| {
+                let resizes = page_size.is_some_and(|size| size != self.store.page_size());
+                self.recall(state, |_| resizes.then_some(READ_LOCKS), later);
+                state.gate.lock_for_snapshot(incarnation, self.gate_mode(), resizes)
+            });
             let pid = match taken {
                 SnapshotLock::Gone => return None,
                 SnapshotLock::Taken { serving } => return Some(Installing { serving }),

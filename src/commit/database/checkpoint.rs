@@ -21,7 +21,20 @@ use crate::store::{CheckpointMode, JournalMode, StoreError};
 /// beside it, so that the log can be purged. With more of them the log waits for the reader.
 const PINNED_BYTES_MAX: u64 = 1 << 30;
 
+/// So many requests take ten times as long as a checkpoint.
+const WAL_READS_MAX: u32 = 1000;
+
 impl Database {
+    /// Each page that an application reads from the WAL is a request. After a checkpoint, the kernel's cache has them.
+    pub(super) fn count_wal_read(&self) {
+        let reads = self.wal_reads.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
+        if reads.is_multiple_of(WAL_READS_MAX)
+            && let Some(me) = self.me.upgrade()
+        {
+            self.shared.runtime.spawn_blocking(move || me.checkpoint_now());
+        }
+    }
+
     /// Brings the WAL's pages into the database file, as far as readers let it.
     pub(in crate::commit) fn checkpoint_now(self: &Arc<Self>) {
         // One at a time: a second one would find nothing to do.
@@ -50,6 +63,7 @@ impl Database {
         count(&self.shared.counters.checkpoints);
         let sizes = self.store.sizes()?;
         self.tried_frames.store(sizes.frames, Ordering::Release);
+        self.wal_reads.store(0, Ordering::Relaxed);
         let kept = sizes.backfilled < sizes.frames
             && sizes.wal > self.shared.settings.now().wal_warn_bytes;
         if kept && self.notices.is_due("a WAL that is kept") {

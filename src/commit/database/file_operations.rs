@@ -38,6 +38,7 @@ impl Database {
     /// The mount is gone: no application has anything open any more, though the kernel did not say so
     /// of each, as it does when files are closed. Blocks.
     pub fn everybody_left(self: &Arc<Self>) {
+        self.end_lock_caches(|_| true);
         let (was_open, owners) = {
             let mut state = self.state.lock();
             (!std::mem::take(&mut state.open).is_empty(), state.gate.locks().applications())
@@ -64,15 +65,12 @@ impl Database {
     }
 
     fn unlock_all(self: &Arc<Self>, file: LockFile, handle: Handle, owner: Owner) {
-        self.step(Event::Unlock(LockRequest {
-            handle,
-            owner,
-            pid: 0,
-            file,
-            range: ByteRange { start: 0, end: u64::MAX },
-            kind: LockKind::Unlock,
-            wait: false,
-        }));
+        let request =
+            LockRequest::unlock(handle, owner, file, ByteRange { start: 0, end: u64::MAX });
+        self.with_state(|state, later| {
+            self.recall_for(state, request, later);
+            self.step_in(state, Event::Unlock(request), later);
+        });
     }
 }
 
@@ -142,6 +140,7 @@ impl DatabaseFiles for Database {
         let lockers = opened.map(|opened| opened.lockers).unwrap_or_default();
         let was_used = !lockers.is_empty() || owner.is_some();
         if let (Some(file), Some(me)) = (Self::table_file(kind), self.me.upgrade()) {
+            me.end_lock_caches(|cache| cache.handle == handle.0);
             for owner in lockers.into_iter().chain(owner) {
                 me.unlock_all(file, handle, owner);
             }
@@ -159,6 +158,7 @@ impl DatabaseFiles for Database {
 
     fn flush(&self, kind: FileKind, handle: Handle, owner: Owner) {
         let (Some(file), Some(me)) = (Self::table_file(kind), self.me.upgrade()) else { return };
+        me.end_lock_caches(|cache| (cache.handle, cache.owner) == (handle.0, owner.0));
         let mut state = self.state.lock();
         let mut has_locked = state.gate.locks().has_any(file, owner);
         if let Some(opened) = state.open.get_mut(&handle) {
@@ -180,6 +180,8 @@ impl DatabaseFiles for Database {
     ) -> Result<Vec<u8>, Errno> {
         if kind == FileKind::Database {
             self.refuse_reader_without_index(handle)?;
+        } else if kind == FileKind::Wal {
+            self.count_wal_read();
         }
         let bytes = self.read_bytes(kind, offset, len)?;
         Ok(if kind == FileKind::Wal { fill_empty_wal(bytes, offset, len) } else { bytes })
@@ -248,7 +250,15 @@ impl DatabaseFiles for Database {
     }
 
     fn get_lock(&self, request: LockRequest) -> Option<Conflict> {
-        self.state.lock().gate.locks().conflict(request)
+        let me = self.me.upgrade()?;
+        me.with_state(|state, later| {
+            me.recall_for(state, request, later);
+            state.gate.locks().conflict(request)
+        })
+    }
+
+    fn lock_cache(&self, request: LockRequest) -> Option<File> {
+        self.me.upgrade()?.begin_lock_cache(request)
     }
 
     fn set_lock(&self, request: LockRequest, reply: Reply<()>) {

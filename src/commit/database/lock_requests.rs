@@ -21,6 +21,7 @@ impl Database {
         }
         let mut later = Later::default();
         let mut state = self.state.lock();
+        self.recall_for(&mut state, request, &mut later);
         if request.kind == LockKind::Unlock {
             self.step_in(&mut state, Event::Unlock(request), &mut later);
             later.answer(reply, Ok(()));
@@ -49,7 +50,10 @@ impl Database {
             Answer::Granted if self.may_lack_the_index(state, request) => {
                 return self.answer_reader_without_index(request, reply, later);
             }
-            Answer::Granted => return later.answer(reply, Ok(())),
+            Answer::Granted => {
+                state.cache_lock(request);
+                return later.answer(reply, Ok(()));
+            }
             Answer::Busy => libc::EAGAIN,
             Answer::Taken => {
                 self.name_the_writer(state, request.pid);

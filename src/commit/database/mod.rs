@@ -27,6 +27,7 @@ mod journal;
 mod journal_choice;
 mod kept;
 mod leader_calls;
+mod lock_caches;
 mod lock_requests;
 mod put_away;
 mod requests;

@@ -93,6 +93,8 @@ pub struct Database {
     pub(in crate::commit) checkpointing: Mutex<()>,
     /// How many frames the WAL had at the last checkpoint.
     pub(in crate::commit) tried_frames: AtomicU32,
+    /// How often applications have read from the WAL since then.
+    pub(in crate::commit) wal_reads: AtomicU32,
     /// In WAL mode.
     wal: AtomicBool,
     pub(in crate::commit) me: Weak<Database>,
@@ -108,6 +110,7 @@ pub(in crate::commit) struct State {
     /// The leader that did not answer the last request for the write lock.
     pub unanswered_by: Option<NodeId>,
     pub open: HashMap<Handle, Opened>,
+    pub lock_caches: Vec<store::LockCache>,
     pub last_use: LastUse,
     /// It is deleted, and its files are removed, or moved away.
     pub gone: bool,
@@ -205,6 +208,7 @@ impl Database {
                 writer_elsewhere: None,
                 unanswered_by: None,
                 open: HashMap::new(),
+                lock_caches: Vec::new(),
                 last_use: LastUse { at: Instant::now(), is_watched: false },
                 gone: false,
                 is_unshown: false,
@@ -221,6 +225,7 @@ impl Database {
             notices: Notices::default(),
             checkpointing: Mutex::new(()),
             tried_frames: AtomicU32::new(0),
+            wal_reads: AtomicU32::new(0),
             wal: AtomicBool::new(false),
             me: Weak::clone(me),
         });
@@ -439,7 +444,11 @@ impl DaemonLocks for Weak<Database> {
             me.step(Event::DaemonUnlock { slot, file, range });
             return true;
         }
-        me.state.lock().gate.lock_for_daemon(slot, file, range, kind)
+        me.with_state(|state, later| {
+            let excludes_readers = file == LockFile::Shm && kind == LockKind::Exclusive;
+            me.recall(state, |_| excludes_readers.then_some(range), later);
+            state.gate.lock_for_daemon(slot, file, range, kind)
+        })
     }
 
     fn is_locked_exclusively(&self, file: LockFile, range: ByteRange) -> bool {

@@ -8,16 +8,23 @@ use super::writing::Follow;
 use crate::cluster::Ticket;
 use crate::commit::counters::count;
 use crate::commit::gate::{Conditions, Effect, Event, Mode, Phase};
+use crate::commit::settings::TURN;
 use crate::store::JournalMode;
 
 impl Database {
     /// One event, and all that follows from it.
     pub(in crate::commit) fn step(self: &Arc<Self>, event: Event) {
+        self.with_state(|state, later| self.step_in(state, event, later));
+    }
+
+    pub(super) fn with_state<T>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&mut State, &mut Later) -> T,
+    ) -> T {
         let mut later = Later::default();
-        let mut state = self.state.lock();
-        self.step_in(&mut state, event, &mut later);
-        drop(state);
+        let value = work(&mut self.state.lock(), &mut later);
         later.run(self);
+        value
     }
 
     pub(in crate::commit) fn step_in(
@@ -53,6 +60,7 @@ impl Database {
             has_leftovers: self.has_leftovers(state),
             ticket,
             lock_wait: shared.settings.now().lock_wait,
+            turn: TURN,
         }
     }
 

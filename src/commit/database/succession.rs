@@ -76,6 +76,7 @@ impl Database {
         }
         state.open = users.open;
         state.backing_id = users.backing_id;
+        state.lock_caches = self.store.lock_caches()?;
         state.gate.go_on(users.locks, hold, users.cluster, self.gate_mode());
         if hold
             .is_some_and(|hold| hold.has_journal() && matches!(hold.phase, Phase::Committed { .. }))

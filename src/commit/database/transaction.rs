@@ -149,7 +149,14 @@ impl Database {
         let preview = self.store.preview(&changes);
         let new = preview.position;
         let bytes = changed.len() as u64 * u64::from(page_size);
-        self.store.reserve(page_size, pages, changed.len() as u32)?;
+        // A page may have several frames, and the withheld write may bring many.
+        let frames = match withheld {
+            Withheld::WalWrite { transaction, .. } => {
+                transaction.last_frame - transaction.first_frame + 1
+            }
+            Withheld::Journal { .. } => changed.len() as u32,
+        };
+        self.store.reserve(page_size, pages, frames)?;
         // A database makes one at a time: its write lock is held.
         let target = Target::new(&self.shared, bytes, &format!("making-{}", self.slot))?;
         let header = Header {

@@ -40,6 +40,8 @@ pub struct Conditions {
     pub ticket: Ticket,
     /// How long a lock request of the kernel may wait for its answer.
     pub lock_wait: Duration,
+    /// How long programs that write without a pause keep the cluster's lock from other nodes.
+    pub turn: Duration,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -128,8 +128,9 @@ impl FileLocks {
         self.database.locks().len() > 0
     }
 
-    pub fn is_read_mark_free(&self, mark: usize) -> bool {
-        self.shm.holder_of(byte(locks::READ0 + mark as u64)).is_none()
+    pub fn holders_of_read_mark(&self, mark: usize) -> impl Iterator<Item = LockOwner> {
+        let byte = locks::READ0 + mark as u64;
+        self.shm.locks().filter(move |held| covers(held.range, byte)).map(|held| held.owner)
     }
 
     /// The processes that read: what the WAL has beyond their snapshots stays there.

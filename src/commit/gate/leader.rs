@@ -45,6 +45,7 @@ impl Gate {
         let recalled = self.recalled_early.take() == Some(ticket);
         let reserved_until = step.at.now + RESERVATION;
         self.cluster = ClusterLock::Held(Held { ticket, term, index, reserved_until, recalled });
+        self.turn.begin(step.at);
         if !self.advance(step) {
             self.advance_when_applied(step);
         }

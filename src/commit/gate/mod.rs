@@ -38,11 +38,12 @@ mod state;
 mod step;
 #[cfg(test)]
 mod tests;
+mod turn;
 mod writing;
 
 pub use cluster_lock::ClusterLock;
 pub use event::{Answer, Conditions, Effect, Event, Mode};
 pub use file_locks::FileLocks;
 pub use hold::{Hold, Phase};
-pub use request::{Conflict, Handle, LockRequest, Owner, RequestId, covers};
+pub use request::{Conflict, Handle, LockOwner, LockRequest, Owner, RequestId, covers};
 pub use state::{Gate, Life, Queued, SnapshotLock};

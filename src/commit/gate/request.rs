@@ -69,6 +69,11 @@ pub fn covers(range: ByteRange, byte: u64) -> bool {
 }
 
 impl LockRequest {
+    /// An unlock that the daemon makes for an application.
+    pub fn unlock(handle: Handle, owner: Owner, file: LockFile, range: ByteRange) -> Self {
+        Self { handle, owner, pid: 0, file, range, kind: LockKind::Unlock, wait: false }
+    }
+
     /// For the write lock.
     pub fn is_to_write(&self) -> bool {
         self.kind == LockKind::Exclusive && covers(self.range, write_byte(self.file))

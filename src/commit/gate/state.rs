@@ -11,6 +11,7 @@ use super::file_locks::FileLocks;
 use super::hold::Hold;
 use super::new_readers::NewReaders;
 use super::request::{LockRequest, RequestId};
+use super::turn::Turn;
 use crate::cluster::{Payload, Ticket};
 use crate::core::{EntryId, Incarnation, Position};
 
@@ -91,6 +92,7 @@ pub struct Gate {
     /// The one request that waits for the cluster's lock.
     pub(super) pending: Option<Waiting>,
     pub(super) fairness: Fairness,
+    pub(super) turn: Turn,
     pub(super) new_readers: NewReaders,
     /// When an application last asked for the write lock, since the node's start.
     pub(super) wanted: Option<Duration>,
@@ -119,6 +121,7 @@ impl Gate {
             waiting: Vec::new(),
             pending: None,
             fairness: Fairness::default(),
+            turn: Turn::default(),
             new_readers: NewReaders::default(),
             wanted: None,
             recalled_early: None,

@@ -28,6 +28,7 @@ fn at(mode: Mode) -> Conditions {
         has_leftovers: false,
         ticket: TICKET,
         lock_wait: Duration::from_millis(50),
+        turn: Duration::ZERO,
     }
 }
 
@@ -156,6 +157,24 @@ fn a_recalled_lock_goes_back_after_its_reservation() {
     let now = Conditions { now: RESERVATION, ..at(Mode::Wal) };
     let over = gate.step(&now, Event::ReservationOver);
     assert_eq!(over, [Effect::Release { ticket: TICKET, term: 1 }]);
+}
+
+#[test]
+fn only_a_writer_without_a_pause_keeps_a_recalled_lock_and_only_for_its_turn() {
+    let keeps = |asks_us, commits_us| {
+        let when = |us| Conditions {
+            now: Duration::from_micros(us),
+            turn: Duration::from_millis(16),
+            ..at(Mode::Wal)
+        };
+        let mut turn = super::turn::Turn::default();
+        turn.begin(&when(0));
+        turn.commit(&when(1000));
+        turn.ask(&when(asks_us));
+        turn.ask(&when(commits_us));
+        turn.commit(&when(commits_us)) > when(commits_us).now
+    };
+    assert_eq!([keeps(1500, 3000), keeps(5000, 6000), keeps(1500, 17_000)], [true, false, false]);
 }
 
 /// bounded-answer.

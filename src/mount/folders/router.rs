@@ -11,6 +11,7 @@ use crate::files::{FileError, Files};
 use crate::fuse::{
     self, Connection, Errno, FopenFlags, INodeNo, Notifier, Opened, Operation, Reply, Request,
 };
+use crate::mount::lock_caches::key_of;
 use crate::mount::nodes::caching::{FOLDER, NEVER};
 use crate::mount::nodes::inodes::{GENERATION, Inode, instance_of, node_of};
 use crate::mount::nodes::names::Part;
@@ -139,6 +140,9 @@ impl fuse::Filesystem for Router {
 
 impl Call<'_> {
     fn run(&self, node: INodeNo) -> Result<Answer> {
+        if key_of(self.request).is_some() {
+            return Ok(Answer::Flat);
+        }
         let Some(instance) = instance_of(node) else { return self.on_database(Inode::of(node)) };
         let answer = match self.request.operation {
             Operation::Lookup { name } => self.lookup(instance.file, name),

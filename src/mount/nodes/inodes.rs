@@ -57,6 +57,9 @@ impl Inode {
 /// The kernel knows an entry of the tree by this bit, its id, and the number of the instance. No slot comes so far.
 const IN_TREE: u64 = 1 << 62;
 
+/// The numbers of lock caches. No slot comes so far either.
+pub(in crate::mount) const LOCK_CACHES: std::ops::Range<u64> = 1 << 61..IN_TREE;
+
 /// Programs see this plus its id: the same on all nodes, and for all versions.
 const FIRST_IN_TREE: u64 = 1 << 40;
 

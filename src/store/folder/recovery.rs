@@ -138,7 +138,7 @@ fn discard(folder: &Path) -> Result<u64, StoreError> {
         // back.
         let local = matches!(name, "wal" | "journal" | "overlay" | "record.new" | "database-wal")
             || [WHY, GAVE_WAY].contains(&name);
-        if shm.is_some() || local || name.starts_with(LIVE) {
+        if shm.is_some() || local || name.starts_with(LIVE) || name.starts_with(shm::LOCK_CACHE) {
             remove_if_there(&path).map_err(io_at("discarding", &path))?;
         }
     }

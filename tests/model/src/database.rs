@@ -43,6 +43,7 @@ impl World {
             has_leftovers: is_dirty && sees_leftovers,
             ticket: Ticket { boot: Boot(state.boot), number: state.tickets + 1 },
             lock_wait: Duration::ZERO,
+            turn: Duration::ZERO,
         };
         for effect in state.database.gate.step(&at, event) {
             self.carry_out(node, effect);

@@ -106,7 +106,7 @@ class _Hooks:
         self.device = 0
 
     def before_connect(self, dialect: Any, record: Any, arguments: Any, options: Any) -> None:
-        device = self.mount.require()
+        device = self.mount.before_connecting()
         self.mount.require_database(self.name)
         record.info["litefs"] = (device, os.getpid())
 

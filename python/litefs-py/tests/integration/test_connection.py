@@ -2,6 +2,8 @@
 
 import multiprocessing
 import sqlite3
+import subprocess
+import sys
 import threading
 import time
 
@@ -245,3 +247,17 @@ def test_a_database_in_a_folder(litefs_cluster, tmp_path):
     (folder / "out").symlink_to(tmp_path)
     with pytest.raises(SettingsError, match="not a database on the mount"):
         writer.connect("customers/out/one.db")
+
+
+@pytest.mark.parametrize("switch", ["1", "0"])
+def test_the_native_library_is_used_unless_it_is_switched_off(litefs_cluster, table, switch):
+    if "passthrough=false" in (litefs_cluster.folder / "n1" / "log").read_text():
+        pytest.skip("lock caches need FUSE passthrough")
+    script = (
+        "import sys, litefs_py; db = litefs_py.connect(sys.argv[1])\n"
+        "for _ in range(30): db.execute('SELECT * FROM t').fetchall()\n"
+        "print(open('/proc/self/maps').read().count('locks-'))"
+    )
+    command = [sys.executable, "-c", script, litefs_cluster.leader().mount.file(table)]
+    said = subprocess.check_output(["env", f"LITEFS_PY_NATIVE={switch}", *command], text=True)
+    assert said.strip() == switch

@@ -33,7 +33,7 @@ def unpacked(sdist, tmp_path):
 
 def test_it_has_the_sources(unpacked):
     listed = subprocess.run(
-        ["git", "ls-files", "-z", "--", "src", "stand-in", "Cargo.toml", "Cargo.lock"],
+        ["git", "ls-files", "-z", "--", "src", "native", "stand-in", "Cargo.toml", "Cargo.lock"],
         cwd=REPOSITORY,
         capture_output=True,
         text=True,

@@ -432,7 +432,7 @@ class Connection:
 
     def _open(self) -> sqlite3.Connection:
         busy_timeout, synchronous, check_same_thread = self._options
-        device = self.mount.require()
+        device = self.mount.before_connecting()
         self.mount.require_database(self.name)
         began = time.time()
         raw = None

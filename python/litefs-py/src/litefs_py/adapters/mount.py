@@ -16,6 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from litefs_py.adapters.http.client import DEFAULT_ENDPOINT, Client
+from litefs_py.adapters.native import use_native_library
 from litefs_py.domain.errors import (
     ApiError,
     LitefsError,
@@ -120,6 +121,13 @@ class Mount:
             raise NodeDown(f"{self.path}: nothing is mounted; is the node running?")
         if self.enabled and not os.path.exists(self.path / ".lag"):
             raise NodeDown(f"{self.path}: another file system than a node's is mounted there")
+        return device
+
+    def before_connecting(self) -> int:
+        """Like `require`, and switches the native library on."""
+        device = self.require()
+        if self.enabled and not self.has_one_writer():
+            use_native_library()
         return device
 
     # Who may write

@@ -189,7 +189,7 @@ class Mount(Section):
     )
     files: bool = Field(
         default=False,
-        description="Whether the mount also takes folders and ordinary files. Upgrade all nodes first, and set it on each.",
+        description="Whether the mount also takes folders and ordinary files. `init` sets it for a new cluster, and `join` as the cluster has it. LiteFS ignores it.",
     )
     group: str = Field(default="root", description="Group of the files: a group's name or number.")
     immutable: Literal["auto", "off"] = Field(

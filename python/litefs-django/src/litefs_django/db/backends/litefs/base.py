@@ -93,7 +93,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         name = self.litefs_name
         if name is None:
             self._require_place()
-        device = 0 if name is None else conf.mount().require()
+        device = 0 if name is None else conf.mount().before_connecting()
         if name is not None:
             conf.mount().require_database(name)
         if name is None and not conf.litefs().enabled:

@@ -1,0 +1,97 @@
+"""Small writes beside the peers that this machine has. Each has three nodes and one client on its leader, and answers
+when a majority has synced the write. They take turns, and only one runs at a time."""
+
+import json
+import re
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+
+from common import Bench, Skipped, work
+from table import Reach
+
+from harness import end_process, run, spawn, wait_for
+from harness.processes import free_port
+
+POSTGRES = max(Path("/usr/lib/postgresql").glob("*/bin"), default=None)
+
+
+def peers(bench: Bench) -> None:
+    seconds = bench.options.seconds
+    known: dict[str, tuple[object, Callable[[Path, float], float]]] = {
+        "etcd": (shutil.which("etcd") and shutil.which("etcdctl"), etcd),
+        "PostgreSQL": (POSTGRES, postgres),
+    }
+    found = {name: measure for name, (is_there, measure) in known.items() if is_there}
+    if not found:
+        raise Skipped("no peer is installed (Debian: etcd-server, etcd-client, postgresql)")
+    rates: dict[str, list[float]] = {name: [] for name in ["FULL", *found]}
+    ours: dict[str, list[float]] = {"without": [], "with": []}
+    for _ in range(bench.options.runs):
+        plain, leader, _ = bench.databases()
+        rates["FULL"].append(work("writes", plain, seconds, "FULL"))
+        ours["without"].append(work("writes", leader, seconds, "FULL"))
+        ours["with"].append(work("native", bench.library, "writes", leader, seconds, "FULL"))
+        bench.put_away()
+        for name, measure in found.items():
+            # Beside the bench's own folder, which only its user may enter.
+            with tempfile.TemporaryDirectory(dir=bench.folder.parent) as folder:
+                rates[name].append(measure(Path(folder), seconds))
+    for name, theirs in rates.items():
+        reach = Reach(ratio=0.3 if name == "FULL" else 1)
+        for how, rate in ours.items():
+            bench.note(f"small durable writes, {how} the library", "/s", rate, theirs, reach, name)
+
+
+def stop(process: subprocess.Popen[bytes]) -> None:
+    process.kill()
+    end_process(process)
+
+
+def etcd(folder: Path, seconds: float) -> float:
+    """Puts, by its JSON gateway."""
+    urls = [f"http://127.0.0.1:{free_port()}" for _ in range(6)]
+    clients, members = urls[:3], urls[3:]
+    everybody = ",".join(f"e{number}={url}" for number, url in enumerate(members))
+
+    def leader() -> str | None:
+        ask = ["etcdctl", f"--endpoints={','.join(clients)}", "-w", "json", "endpoint", "status"]
+        for one in json.loads(run(*ask, check=False).stdout or "[]") or []:
+            if one["Status"].get("leader") == one["Status"]["header"]["member_id"]:
+                return one["Endpoint"]
+        return None
+
+    with ExitStack() as running:
+        for number, (client, member) in enumerate(zip(clients, members, strict=True)):
+            options = [f"--name=e{number}", f"--data-dir={folder}/{number}"]
+            options += [f"--listen-client-urls={client}", f"--advertise-client-urls={client}"]
+            options += [f"--listen-peer-urls={member}", f"--initial-advertise-peer-urls={member}"]
+            options += [f"--initial-cluster={everybody}"]
+            running.callback(stop, spawn("etcd", *options, log=folder / "log"))
+        return work("puts", wait_for(leader, 30, "a leader of etcd"), seconds)
+
+
+def postgres(folder: Path, seconds: float) -> float:
+    """INSERTs by pgbench. Each waits for one of two standbys."""
+    shutil.chown(folder, "postgres")
+
+    def tool(name: str, *arguments: object) -> str:
+        user = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"]
+        place = ["env", f"PGHOST={folder}", "PGPORT=1"]
+        return run(*user, *place, f"{POSTGRES}/{name}", *arguments, deadline=120).stdout
+
+    with ExitStack() as running:
+        for port in (1, 2, 3):
+            data = ["-D", folder / str(port)]
+            tool(*(["initdb"] if port == 1 else ["pg_basebackup", "-R", "-c", "fast"]), "-N", *data)
+            options = f"-k {folder} -p {port} -h '' -c synchronous_standby_names='ANY 1 (*)'"
+            tool("pg_ctl", *data, "-o", options, "-l", folder / "log", "start")
+            running.callback(tool, "pg_ctl", *data, "-m", "immediate", "stop")
+        tool("psql", "-c", "CREATE TABLE t(id serial PRIMARY KEY, x text)")
+        (folder / "insert").write_text(f"INSERT INTO t(x) VALUES ('{'x' * 100}')")
+        run("sync", "-f", folder, deadline=120)
+        said = tool("pgbench", "-n", "-f", folder / "insert", "-T", max(1, round(seconds)))
+        return float(re.findall(r"tps = ([\d.]+)", said)[0])

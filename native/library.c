@@ -1,0 +1,112 @@
+/* The native library stands between SQLite and the kernel, and spares it requests to the daemon: read_locks.c those for
+ * read locks, frames.c most of those that write the WAL. Whatever is in doubt goes to the kernel.
+ *
+ * It is linked with no C library, so the same file loads with glibc and with musl. It takes no mutex and calls no
+ * malloc, because programs make these calls in signal handlers and after vfork.
+ */
+
+#include "library.h"
+
+/* Before glibc 2.34 it is in libdl, which a program may lack. */
+#pragma weak dlsym
+
+static int (*found_fcntl)(int, int, ...);
+static ssize_t (*found_pread)(int, void *, size_t, off_t);
+static ssize_t (*found_pwrite)(int, const void *, size_t, off_t);
+static bool is_on;
+
+__attribute__((constructor)) static void begin(void) {
+    if (dlsym) {
+        found_fcntl = dlsym(RTLD_NEXT, "fcntl");
+        found_pread = dlsym(RTLD_NEXT, "pread");
+        found_pwrite = dlsym(RTLD_NEXT, "pwrite");
+    }
+    const char *wanted = getenv("LITEFS_PY_NATIVE") ?: "";
+    is_on = strcmp(wanted, "0") != 0 && begin_read_locks();
+    if (is_on && strcmp(wanted, "reads") != 0) begin_frames();
+}
+
+int next_fcntl(int fd, int command, void *argument) {
+    return found_fcntl ? found_fcntl(fd, command, argument) : (int)syscall(SYS_fcntl, fd, command, argument);
+}
+
+ssize_t next_pwrite(int fd, const void *bytes, size_t len, off_t offset) {
+    return found_pwrite ? found_pwrite(fd, bytes, len, offset) : syscall(SYS_pwrite64, fd, bytes, len, offset);
+}
+
+void *process_memory(size_t len) {
+    void *memory = mmap(NULL, len, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    return memory != MAP_FAILED && madvise(memory, len, MADV_WIPEONFORK) == 0 ? memory : NULL;
+}
+
+size_t path_of(int fd, char path[PATH_BYTES]) {
+    char link[32];
+    snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
+    ssize_t len = readlink(link, path, PATH_BYTES);
+    if (len < 0 || len == PATH_BYTES) len = 0;
+    path[len] = 0;
+    return len;
+}
+
+static int own_fcntl(int fd, int command, ...) {
+    va_list rest;
+    va_start(rest, command);
+    struct flock *lock = va_arg(rest, void *);
+    va_end(rest);
+    bool is_lock = (command == F_SETLK || command == F_SETLKW) && lock && lock->l_whence == SEEK_SET;
+    if (!is_on || !is_lock || fd < 0 || fd >= DESCRIPTORS_MAX) return next_fcntl(fd, command, lock);
+
+    int before = errno;
+    bool is_write_lock = lock->l_start == WRITE && lock->l_len == 1;
+    if (is_write_lock) end_hold(fd);
+    bool begins_hold = is_write_lock && lock->l_type == F_WRLCK && ask_for_cache(fd);
+    if (set_lock(fd, command, lock) != 0) return -1;
+    if (begins_hold) begin_hold(fd);
+    errno = before;
+    return 0;
+}
+
+static ssize_t own_pread(int fd, void *bytes, size_t len, off_t offset) {
+    if (!send_before_read(fd, offset + len)) return -1;
+    return found_pread ? found_pread(fd, bytes, len, offset) : syscall(SYS_pread64, fd, bytes, len, offset);
+}
+
+static ssize_t own_pwrite(int fd, const void *bytes, size_t len, off_t offset) {
+    return write_or_gather(fd, bytes, len, offset);
+}
+
+/* For LD_PRELOAD. The names are the assembler's, because musl's headers make macros of some. */
+#define EXPORT(own, name) extern __typeof(own) exported_##name __asm__(#name) __attribute__((alias(#own)))
+EXPORT(own_fcntl, fcntl);
+EXPORT(own_fcntl, fcntl64);
+EXPORT(own_pread, pread);
+EXPORT(own_pread, pread64);
+EXPORT(own_pwrite, pwrite);
+EXPORT(own_pwrite, pwrite64);
+
+/* The beginning of sqlite3_vfs, which SQLite only ever extends (sqlite3.h). */
+struct vfs {
+    int version, file_bytes, path_bytes;
+    void *before[16];
+    int (*set_system_call)(struct vfs *, const char *, void *);
+};
+typedef struct vfs *vfs_find_call(const char *);
+
+/* Makes one copy of SQLite use the library, for all its connections. Returns whether it does. */
+int litefs_native_install(vfs_find_call *find) {
+    struct vfs *vfs = is_on ? find("unix") : NULL;
+    if (!vfs || vfs->version < 3) return false;
+    /* In this order, since other threads may be at work: nothing is gathered before the last call. */
+    return vfs->set_system_call(vfs, "pread", own_pread) == 0 && vfs->set_system_call(vfs, "pread64", own_pread) == 0 &&
+           vfs->set_system_call(vfs, "pwrite", own_pwrite) == 0 && vfs->set_system_call(vfs, "pwrite64", own_pwrite) == 0 &&
+           vfs->set_system_call(vfs, "fcntl", own_fcntl) == 0;
+}
+
+/* The place of vfs_find in sqlite3_api_routines (sqlite3ext.h). */
+enum { VFS_FIND = 141, SQLITE_OK_LOAD_PERMANENTLY = 256 };
+
+int sqlite3_extension_init(void *connection, char **error, vfs_find_call *const *routines) {
+    (void)connection, (void)error;
+    litefs_native_install(routines[VFS_FIND]);
+    return SQLITE_OK_LOAD_PERMANENTLY;
+}

@@ -1,0 +1,50 @@
+/* What the files of the native library know of each other. */
+
+#define _GNU_SOURCE
+#undef _FILE_OFFSET_BITS
+#undef _FORTIFY_SOURCE
+
+#include <dlfcn.h>
+#include <errno.h>
+#include <fcntl.h>
+#include <stdarg.h>
+#include <stdatomic.h>
+#include <stdbool.h>
+#include <stdint.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/mman.h>
+#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
+
+#pragma GCC visibility push(hidden)
+
+/* Bytes of the wal-index (os_unix.c, wal.c). */
+enum { WRITE = 120, READ0 = 123, READERS = 5, DMS = 128 };
+
+enum { DESCRIPTORS_MAX = 65536, PATH_BYTES = 600 };
+
+/* library.c */
+int next_fcntl(int fd, int command, void *argument);
+ssize_t next_pwrite(int fd, const void *bytes, size_t len, off_t offset);
+/* Rule 40: a child of fork finds zeros there, because it has none of its parent's locks. */
+void *process_memory(size_t len);
+/* Returns its length, or 0. */
+size_t path_of(int fd, char path[PATH_BYTES]);
+
+/* read_locks.c */
+bool begin_read_locks(void);
+/* Returns whether the wal-index has a lock cache, which only one on a mount can have. */
+bool ask_for_cache(int fd);
+int set_lock(int fd, int command, struct flock *lock);
+
+/* frames.c */
+void begin_frames(void);
+void begin_hold(int index_fd);
+void end_hold(int index_fd);
+bool send_before_read(int fd, off_t end);
+ssize_t write_or_gather(int fd, const unsigned char *bytes, size_t len, off_t offset);
+
+#pragma GCC visibility pop

@@ -1,0 +1,129 @@
+/* A read lock that the daemon has granted stays with the program when SQLite releases it, and a word of shared memory
+ * says that it is idle. The daemon takes an idle lock back when it is in somebody's way. src/locks/cached.rs is the other
+ * side of that word.
+ */
+
+#include "library.h"
+
+/* F_GETLK of this byte asks for a lock cache. Another protocol would ask with another byte. */
+#define ASK_BYTE ((off_t)1 << 40)
+
+/* A connection that reads less often gains nothing. */
+enum { LOCKS_BEFORE_ASKING = 16 };
+
+enum { HELD = 1, IDLE = 2 };
+
+struct lock_cache {
+    _Atomic uint32_t locks[READERS];
+    _Atomic uint32_t has_ended;
+};
+
+enum { COUNTING, CHANGING, CACHING, WITHOUT };
+
+struct descriptor {
+    _Atomic int stage;
+    _Atomic int locks_taken;
+    /* When the daemon last granted a lock. */
+    _Atomic long granted_second;
+    /* The address stays mapped for ever, so no thread can fault on it. */
+    struct lock_cache *cache;
+};
+
+static struct {
+    _Atomic int end;
+    struct descriptor of[DESCRIPTORS_MAX];
+} *descriptors;
+
+bool begin_read_locks(void) {
+    descriptors = process_memory(sizeof *descriptors);
+    return descriptors != NULL;
+}
+
+static bool move_on(struct descriptor *descriptor, int from, int to) {
+    return atomic_compare_exchange_strong(&descriptor->stage, &from, to);
+}
+
+/* Opens the file that the daemon offers beside the wal-index. */
+static int open_cache(int fd) {
+    struct flock offer = {.l_type = F_RDLCK, .l_whence = SEEK_SET, .l_start = ASK_BYTE, .l_len = 1};
+    /* No real lock gives this answer: a read lock is not in the way of another. */
+    if (next_fcntl(fd, F_GETLK, &offer) != 0 || offer.l_type != F_RDLCK) return -1;
+
+    enum { NAME_BYTES = 40 };
+    char path[PATH_BYTES + NAME_BYTES];
+    char *slash = path_of(fd, path) ? strrchr(path, '/') : NULL;
+    if (!slash) return -1;
+    snprintf(slash, NAME_BYTES, "/.litefs-locks-%llx", (unsigned long long)offer.l_start);
+    return open(path, O_RDWR | O_CLOEXEC | O_NOFOLLOW);
+}
+
+static bool map_cache(struct descriptor *descriptor, int fd) {
+    int file = open_cache(fd);
+    if (file < 0) return false;
+    int flags = MAP_SHARED | (descriptor->cache ? MAP_FIXED : 0);
+    void *cache = mmap(descriptor->cache, sizeof *descriptor->cache, PROT_READ | PROT_WRITE, flags, file, 0);
+    close(file);
+    descriptor->cache = cache == MAP_FAILED ? NULL : cache;
+    if (!descriptor->cache) return false;
+    madvise(cache, sizeof *descriptor->cache, MADV_DONTFORK);
+    int end = descriptors->end;
+    while (end <= fd && !atomic_compare_exchange_weak(&descriptors->end, &end, fd + 1)) {}
+    return true;
+}
+
+bool ask_for_cache(int fd) {
+    struct descriptor *descriptor = &descriptors->of[fd];
+    if (move_on(descriptor, COUNTING, CHANGING)) descriptor->stage = map_cache(descriptor, fd) ? CACHING : WITHOUT;
+    return descriptor->stage == CACHING;
+}
+
+/* Puts plain memory in the place of the cache, which would keep the mount busy. */
+static void forget(struct descriptor *descriptor) {
+    descriptor->locks_taken = 0;
+    move_on(descriptor, WITHOUT, COUNTING);
+    if (!move_on(descriptor, CACHING, CHANGING)) return;
+    int flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED;
+    if (mmap(descriptor->cache, sizeof *descriptor->cache, PROT_READ | PROT_WRITE, flags, -1, 0) != MAP_FAILED) {
+        descriptor->stage = COUNTING;
+    }
+}
+
+static void forget_ended(void) {
+    for (int fd = 0; fd < descriptors->end; fd++) {
+        struct descriptor *descriptor = &descriptors->of[fd];
+        if (descriptor->stage == CACHING && descriptor->cache->has_ended) forget(descriptor);
+    }
+}
+
+static bool turn(struct descriptor *descriptor, off_t byte, uint32_t from, uint32_t to) {
+    return descriptor->stage == CACHING &&
+           atomic_compare_exchange_strong(&descriptor->cache->locks[byte - READ0], &from, to);
+}
+
+static int take_read_lock(int fd, int command, struct flock *lock) {
+    struct descriptor *descriptor = &descriptors->of[fd];
+    struct timespec now;
+    clock_gettime(CLOCK_MONOTONIC_COARSE, &now);
+    /* Rule 41: one request a second, or nobody would notice that the daemon has died. */
+    if (descriptor->granted_second == now.tv_sec && turn(descriptor, lock->l_start, IDLE, HELD)) return 0;
+
+    if (descriptor->stage == COUNTING && ++descriptor->locks_taken >= LOCKS_BEFORE_ASKING) ask_for_cache(fd);
+    int result = next_fcntl(fd, command, lock);
+    if (result == 0) descriptor->granted_second = now.tv_sec;
+    return result;
+}
+
+int set_lock(int fd, int command, struct flock *lock) {
+    struct descriptor *descriptor = &descriptors->of[fd];
+    if (lock->l_len == 1 && lock->l_start >= READ0 && lock->l_start < READ0 + READERS) {
+        if (lock->l_type == F_RDLCK) return take_read_lock(fd, command, lock);
+        if (lock->l_type == F_UNLCK && turn(descriptor, lock->l_start, HELD, IDLE)) return 0;
+    } else if (lock->l_start == DMS) {
+        /* SQLite has opened a wal-index, perhaps under the number of an earlier one (unixLockSharedMemory). */
+        forget(descriptor);
+    } else if (lock->l_type == F_UNLCK && lock->l_len == 0) {
+        /* SQLite does this last when it closes a database (posixUnlock). */
+        forget_ended();
+    }
+    return next_fcntl(fd, command, lock);
+}

@@ -1,0 +1,56 @@
+"""Makes this process's SQLite use the native library, so that its read locks need no request to the daemon."""
+
+from __future__ import annotations
+
+import _sqlite3
+import contextlib
+import functools
+import logging
+import os
+import sqlite3
+import subprocess
+
+from litefs_py.adapters.binary import find_program
+from litefs_py.domain.errors import BinaryNotFound
+
+_PROGRAM_SECONDS = 5.0
+
+
+@functools.cache
+def use_native_library() -> bool:
+    """Returns whether that has worked. Without the library everything works, too, only slower."""
+    if os.environ.get("LITEFS_PY_NATIVE") == "0":
+        return False
+    try:
+        return _install(_library())
+    except (
+        AttributeError,
+        BinaryNotFound,
+        ImportError,
+        OSError,
+        sqlite3.Error,
+        subprocess.SubprocessError,
+    ) as error:
+        logging.getLogger("litefs_py").info("reading without the native library: %s", error)
+        return False
+
+
+def _library() -> str:
+    """A file in memory, since a service may have no folder to write to. It stays open: the loader knows it by its path."""
+    command = [str(find_program()), "native", "--to", "-"]
+    done = subprocess.run(command, capture_output=True, check=True, timeout=_PROGRAM_SECONDS)
+    file = os.memfd_create("litefs-py-native")
+    os.write(file, done.stdout)
+    return f"/proc/self/fd/{file}"
+
+
+def _install(library: str) -> bool:
+    if hasattr(sqlite3.Connection, "load_extension"):
+        with contextlib.closing(sqlite3.connect(":memory:")) as connection:
+            connection.enable_load_extension(True)
+            connection.load_extension(library)
+        return True
+    import ctypes
+
+    find = ctypes.CDLL(getattr(_sqlite3, "__file__", None)).sqlite3_vfs_find
+    return bool(ctypes.CDLL(library).litefs_native_install(find))

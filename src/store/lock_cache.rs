@@ -1,0 +1,75 @@
+//! The memory that the daemon shares with one program that uses the native library.
+//!
+//! It is a file in the database's folder, so the next daemon finds it. No other program ever gets the same one.
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::sync::atomic::AtomicU32;
+
+use super::database::Database;
+use super::error::{StoreError, io_at};
+use super::files::bytes::remove_if_there;
+use super::files::shm::{LOCK_CACHE, Shm, View};
+use crate::sqlite::IndexMemory;
+use crate::sqlite::locks::READERS;
+
+/// `struct lock_cache` of the library: a word for each read lock, and one that says that the cache has ended.
+#[derive(Clone)]
+pub struct LockCache {
+    /// The program's open wal-index, and its lock owner.
+    pub handle: u64,
+    pub owner: u64,
+    view: View,
+}
+
+impl LockCache {
+    pub fn word(&self, mark: usize) -> Option<&AtomicU32> {
+        self.view.word(0, mark).filter(|_| mark < READERS)
+    }
+}
+
+impl Database {
+    fn lock_cache_path(&self, handle: u64, owner: u64) -> PathBuf {
+        self.folder().join(format!("{LOCK_CACHE}{handle}-{owner}"))
+    }
+
+    /// Also returns the file, for the kernel.
+    pub fn create_lock_cache(
+        &self,
+        handle: u64,
+        owner: u64,
+    ) -> Result<(LockCache, File), StoreError> {
+        let path = self.lock_cache_path(handle, owner);
+        let open = |shm: Shm| {
+            Ok((LockCache { handle, owner, view: shm.view()? }, shm.file().try_clone()?))
+        };
+        Shm::create(&path).and_then(open).map_err(io_at("making", &path))
+    }
+
+    /// Those that the last daemon left.
+    pub fn lock_caches(&self) -> Result<Vec<LockCache>, StoreError> {
+        let (folder, mut caches) = (self.folder(), Vec::new());
+        let parse = |name: &str| {
+            let (handle, owner) = name.strip_prefix(LOCK_CACHE)?.split_once('-')?;
+            handle.parse().ok().zip(owner.parse().ok())
+        };
+        for entry in fs::read_dir(&folder).map_err(io_at("listing", &folder))? {
+            let entry = entry.map_err(io_at("listing", &folder))?;
+            if let Some((handle, owner)) = entry.file_name().to_str().and_then(parse) {
+                let view = Shm::reopen(&entry.path()).and_then(|shm| shm.view());
+                caches.push(LockCache {
+                    handle,
+                    owner,
+                    view: view.map_err(io_at("mapping", &entry.path()))?,
+                });
+            }
+        }
+        Ok(caches)
+    }
+
+    pub fn remove_lock_cache(&self, cache: &LockCache) -> Result<(), StoreError> {
+        cache.view.store(0, READERS, 1);
+        let path = self.lock_cache_path(cache.handle, cache.owner);
+        remove_if_there(&path).map_err(io_at("removing", &path))
+    }
+}

@@ -1,0 +1,272 @@
+"""The native library: read locks that stay with their program, and frames that travel together (Rules 38 to 42)."""
+
+import errno
+import os
+import random
+import shutil
+import signal
+
+import pytest
+
+from harness import LOG_SCHEMA, PROGRAM, Hung, run, shell, wait_for
+from harness.applications import Program, content
+from harness.programs import native_library
+
+COUNT = "SELECT count(*) FROM t"
+INSERT = "INSERT INTO t VALUES (1)"
+
+
+library = pytest.fixture(native_library)
+
+
+@pytest.fixture(scope="module")
+def shared_cluster(make_cluster):
+    return make_cluster(files=True)
+
+
+@pytest.fixture
+def node(cluster, db):
+    """It has a table with one row."""
+    node = cluster.followers()[0]
+    if "passthrough=false" in node.log():
+        pytest.skip("lock caches need FUSE passthrough")
+    cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)", INSERT)
+    wait_for(lambda: not caches(node), 10, "the end of earlier programs")
+    return node
+
+
+@pytest.fixture
+def reader(node, db, library):
+    with Program(node.mount, LD_PRELOAD=library) as program:
+        program(f"""
+            db = sqlite3.connect('{db}', 10, isolation_level=None)
+            def count(times=1):
+                return [db.execute('{COUNT}').fetchall() for _ in range(times)][-1][0][0]
+            def begin():
+                count(3), db.execute('BEGIN'), count()
+            count(30)""")
+        assert len(caches(node)) == 1
+        yield program
+
+
+def caches(node):
+    return list(node.data.glob("dbs/*/locks-*"))
+
+
+def is_read(node, db):
+    """Whether a reader keeps a program without the library from emptying the WAL."""
+    node.sql(db, INSERT)
+    return shell(node.db(db), "PRAGMA wal_checkpoint(TRUNCATE)", timeout=0.7).stdout[0] == "1"
+
+
+def test_reads_make_no_requests(cluster, node, db, reader):
+    """A program sleeps once for each request."""
+    reader("import resource; sleeps = lambda: resource.getrusage(0).ru_nvcsw")
+    for rows in (2, 3):
+        cluster.leader().sql(db, INSERT)
+        node.barrier()
+        assert reader("before = sleeps(); count(5000)") == rows
+        assert reader("sleeps() - before") < 100
+
+
+def test_a_lock_hinders_others_only_while_it_is_used(node, db, reader):
+    """Rule 38."""
+    assert not is_read(node, db)
+    reader("begin()")
+    assert is_read(node, db)
+    assert reader("db.execute('PRAGMA shrink_memory'); count()") == 2
+    reader("db.commit()")
+    assert not is_read(node, db)
+
+
+def test_a_snapshot_stays_beneath_commits_and_checkpoints(cluster, node, db, reader):
+    """Rule 38: the daemon moves the read marks of idle locks only."""
+    node.sql(db, "CREATE TABLE other(x)", "PRAGMA wal_checkpoint(TRUNCATE)", INSERT)
+    reader("begin()")
+    cluster.leader().sql(db, "INSERT INTO other VALUES (1)")
+    node.barrier()
+    node.sql(db, "PRAGMA wal_checkpoint")
+    assert reader("db.execute('SELECT * FROM other').fetchall()") == []
+
+
+def test_its_own_checkpoint_leaves_a_program_no_lock_that_the_daemon_lacks(node, db, reader):
+    """Rule 39."""
+    reader(f"db.execute('{INSERT}'); count(3); _ = db.execute('PRAGMA wal_checkpoint(TRUNCATE)')")
+    reader("begin()")
+    assert is_read(node, db)
+
+
+def test_a_child_does_not_release_the_lock_of_its_parent(node, db, reader):
+    """Rule 40."""
+    status = reader("""
+        begin()
+        if os.fork() == 0:
+            db.commit(), os._exit(0)
+        os.wait()[1]""")
+    assert status == 0 and is_read(node, db)
+
+
+@pytest.mark.parametrize(
+    "end",
+    ["os.kill(os.getpid(), 9)", "os.execlp('sleep', 'sleep', '99')", "db.close()"],
+    ids=range(3),
+)
+def test_no_lock_stays_behind(node, db, reader, end):
+    reader.begin(f"begin(); {end}")
+    wait_for(lambda: not caches(node), 10, "the end of the lock cache")
+    assert not is_read(node, db)
+
+
+def test_a_closed_connection_does_not_keep_the_mount_busy(reader):
+    mapped = "'locks-' in read('/proc/self/maps')"
+    assert reader(mapped) and not reader(f"db.close(); {mapped}")
+
+
+def test_a_stopped_program_gives_up_its_idle_lock(node, db, reader):
+    reader.process.send_signal(signal.SIGSTOP)
+    assert not is_read(node, db)
+    reader.process.send_signal(signal.SIGCONT)
+    assert reader("count()") == 2
+
+
+@pytest.mark.parametrize("is_reading", [False, True])
+def test_the_next_daemon_knows_the_locks(cluster, node, db, reader, is_reading):
+    reader("begin()" if is_reading else "count(3)")
+    cluster.kill(node)
+    cluster.restart(node)
+    assert is_read(node, db) == is_reading
+    assert reader("db.commit(); count(3)") == 2 and not is_read(node, db)
+
+
+def test_a_program_does_not_read_for_ever_without_its_daemon(cluster, node, reader):
+    """Rule 41."""
+    cluster.pause(node)
+    with pytest.raises(Hung):
+        wait_for(lambda: reader("count()", deadline=1) is None, 5, "a read that waits")
+    cluster.resume(node)
+    assert reader.finish() == {"value": 1}
+
+
+def test_a_program_changes_its_modes(cluster, db, reader):
+    modes = ["journal_mode=delete", "journal_mode=wal", "locking_mode=exclusive"]
+    for rows, mode in enumerate([*modes, "locking_mode=normal"], 2):
+        assert reader(f"db.execute('PRAGMA {mode}').fetchall()") == [[mode.split("=")[1]]]
+        assert reader(f"db.execute('{INSERT}'); count(30)") == rows
+    cluster.same(db)
+
+
+def test_an_idle_lock_does_not_hold_up_another_page_size(cluster, node, db, reader):
+    resize = ["PRAGMA journal_mode = delete", "PRAGMA page_size = 1024", "VACUUM", INSERT]
+    cluster.leader().sql(db, *resize)
+    node.barrier()
+    assert node.databases()[db]["page_size"] == 1024
+
+
+def test_a_large_transaction_takes_few_requests(cluster, db, reader):
+    reader("writes = lambda: int(read('/proc/self/io').split('syscw:')[1].split()[0])")
+    large = "db.execute('INSERT INTO t VALUES (randomblob(1000000))')"
+    assert reader(f"before = writes(); {large}; writes() - before") < 20
+    cluster.same(db)
+
+
+def script_of(seed):
+    """Transactions that spill, write a page twice, and roll back in part or as a whole."""
+    chance, lines = random.Random(seed), ["PRAGMA synchronous = full"]
+
+    def change():
+        text = f"printf('%.{chance.choice([9, 3000, 90_000])}c', '{chance.randrange(10)}')"
+        which = f"WHERE rowid % 7 = {chance.randrange(7)}"
+        insert = f"INSERT INTO t VALUES ({text})"
+        return chance.choice(
+            [insert, insert, f"UPDATE t SET x = {text} {which}", f"DELETE FROM t {which}"]
+        )
+
+    for _ in range(40):
+        lines += [
+            f"PRAGMA cache_size = {chance.choice([1, 1, 2000])}",
+            "BEGIN",
+            change(),
+            "SAVEPOINT s",
+        ]
+        lines += [
+            chance.choice([change(), change(), "ROLLBACK TO s"]) for _ in range(chance.randrange(6))
+        ]
+        lines += [
+            "SELECT hex(sha3_query('SELECT * FROM t'))",
+            chance.choice(["COMMIT", "COMMIT", "ROLLBACK"]),
+        ]
+    return lines
+
+
+@pytest.mark.parametrize("psow", [0, 1])
+def test_gathered_frames_make_the_same_database(cluster, node, db, library, tmp_path, psow):
+    """Rule 42. Without power-safe overwrite, SQLite pads each transaction."""
+    plain = shell(tmp_path / db, "CREATE TABLE t(x)", INSERT, *script_of(psow))
+    ours = shell(f"file:{node.db(db)}?psow={psow}", f".load {library}", *script_of(psow))
+    assert ours.stdout == plain.stdout
+    cluster.same(db)
+    assert cluster.leader().content(db) == content(tmp_path / db)
+
+
+def test_a_commit_waits_for_the_majority(cluster, node, reader):
+    """Rule 42."""
+    reader(f"db.execute('BEGIN'); _ = db.execute('{INSERT}')")
+    others = [one for one in cluster.nodes if one is not node]
+    for other in others:
+        cluster.pause(other)
+    with pytest.raises(Hung):
+        reader("db.commit()", deadline=0.5)
+    reader.kill()
+
+
+def test_writers_with_and_without_it(cluster, node, db, library, monkeypatch):
+    cluster.create(db, *LOG_SCHEMA)
+    with node.client(db) as plain:
+        monkeypatch.setenv("LD_PRELOAD", library)
+        with cluster.writing(db, *cluster.nodes) as writers:
+            wait_for(lambda: caches(node), 30, "a lock cache")
+            for _ in range(20):
+                plain.run("PRAGMA wal_checkpoint")
+                assert plain.one("PRAGMA integrity_check") == "ok"
+    assert cluster.check_log(db, writers)
+
+
+@pytest.mark.parametrize(("switch", "expected"), [("1", 1), ("0", 0)])
+def test_as_an_extension_unless_it_is_switched_off(
+    node, db, library, monkeypatch, switch, expected
+):
+    monkeypatch.setenv("LITEFS_PY_NATIVE", switch)
+    look = f".shell ls {node.data}/dbs/*"
+    said = shell(node.db(db), f".load {library}", *[COUNT] * 30, look).stdout
+    assert said.count("locks-") == expected
+
+
+def test_it_loads_with_musl(library, tmp_path):
+    if not shutil.which("musl-gcc"):
+        pytest.skip("there is no musl-gcc")
+    source = (
+        "#include <errno.h>\n#include <fcntl.h>\nint main() { fcntl(99, F_GETFD); return errno; }"
+    )
+    (tmp_path / "main.c").write_text(source)
+    run("musl-gcc", tmp_path / "main.c", "-o", tmp_path / "main")
+    done = run("env", f"LD_PRELOAD={library}", tmp_path / "main", check=False)
+    assert (done.returncode, done.stderr) == (errno.EBADF, "")
+
+
+def test_the_command_mends_its_copy(library, tmp_path):
+    command = ["env", f"XDG_CACHE_HOME={tmp_path}", PROGRAM, "native"]
+    path = run(*command).stdout.strip()
+    os.truncate(path, 5)
+    assert run(*command).stdout.strip() == path and path.startswith(str(tmp_path))
+    run("cmp", path, library)
+
+
+def test_a_wal_that_is_read_much_goes_into_the_file(node, db):
+    with node.client(db) as client:
+        client.run("INSERT INTO t VALUES (zeroblob(2000000))")
+        before = int(run("stat", "-c", "%s", node.db(db)).stdout)
+        for _ in range(5):
+            client.run("PRAGMA shrink_memory")
+            client.run("PRAGMA integrity_check")
+        size = ["stat", "-c", "%s", node.db(db)]
+        wait_for(lambda: before < 2000000 < int(run(*size).stdout), 10, "a checkpoint")
