@@ -49,7 +49,7 @@ fmt: ## formats all code
 	cd python && .venv/bin/ruff format
 
 lint: ## formatting, clippy, dependencies, Python and shell; changes nothing
-	@scripts/setup.sh system rust python uv deny nix
+	@scripts/setup.sh system rust python uv
 	@python3 scripts/steps.py lint
 
 test: ## the tests that find most, in under 15 minutes; ends with one table
@@ -57,7 +57,7 @@ test: ## the tests that find most, in under 15 minutes; ends with one table
 	@python3 scripts/steps.py test
 
 verify: ## what `make test` leaves out, in 45 minutes
-	@scripts/setup.sh system rust python uv deny nix web go packages
+	@scripts/setup.sh system rust python uv web go packages
 	@python3 scripts/steps.py verify
 
 torture: ## what takes longer, in parts of at most 40 minutes; PART=nemesis-3 for one; goes on where it was

@@ -174,6 +174,7 @@ def other_lint_steps() -> list[Step]:
         Step(
             "deny",
             [
+                ["scripts/setup.sh", "deny"],
                 ["cargo", "fetch", "--locked"],
                 [str(CARGO_DENY), "--offline", "check", "bans", "licenses", "sources"],
             ],
@@ -200,6 +201,7 @@ def other_lint_steps() -> list[Step]:
         steps.append(step)
         tools = ROOT / "target" / "tools" / "bin"
         looked = [
+            ["scripts/setup.sh", "nix"],
             [str(tools / "nixfmt"), "--check", *nix],
             [str(tools / "deadnix"), "--fail", *nix],
         ]
@@ -338,7 +340,6 @@ def verify_steps() -> list[Step]:
     static, *packages = package_steps("quick", "--fast")
     computing = [model_step("model"), cargo_step("more seeds", "--test=simulation"), static]
     return [
-        *other_lint_steps(),
         cargo_step("power loss", "--test=power_loss", "--test=ltx_go"),
         pytest_step("more clusters", "tests/cluster", *seen),
         pytest_step("files", "tests/files"),
@@ -352,6 +353,7 @@ def verify_steps() -> list[Step]:
         python_script("django", DJANGO_SUITE),
         *(replace(step, runs_ahead=True) for step in computing),
         *packages,
+        *(replace(step, runs_ahead=True) for step in other_lint_steps()),
     ]
 
 
