@@ -170,7 +170,10 @@ PARTS: dict[str, Callable[[], Step]] = {
     "drivers": lambda: pytest("drivers", "tests/drivers"),
     "cluster": lambda: pytest("cluster", "tests/cluster"),
     "programs-1": lambda: pytest("programs-1", "tests/sqlite_programs", "-k", "mptester"),
-    "programs-2": lambda: pytest("programs-2", "tests/sqlite_programs", "-k", "not mptester"),
+    "programs-2": lambda: pytest(
+        "programs-2", "tests/sqlite_programs", "-k", "not mptester and not tcl"
+    ),
+    "programs-tcl": lambda: pytest("programs-tcl", "tests/sqlite_programs/test_tcl_files.py"),
     "nemesis-3": lambda: series("nemesis-3", 3, "1-4"),
     "nemesis-5": lambda: series("nemesis-5", 5, "1-4"),
     "nemesis-files": lambda: script(
