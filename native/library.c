@@ -48,7 +48,11 @@ size_t path_of(int fd, char path[PATH_BYTES]) {
     return len;
 }
 
+/* One copy of the library knows another by its answer to this command. */
+enum { IS_LIBRARY = 0x6c667079 };
+
 static int own_fcntl(int fd, int command, ...) {
+    if (fd == -1 && command == IS_LIBRARY) return 0;
     va_list rest;
     va_start(rest, command);
     struct flock *lock = va_arg(rest, void *);
@@ -89,6 +93,7 @@ struct vfs {
     int version, file_bytes, path_bytes;
     void *before[16];
     int (*set_system_call)(struct vfs *, const char *, void *);
+    void *(*get_system_call)(struct vfs *, const char *);
 };
 typedef struct vfs *vfs_find_call(const char *);
 
@@ -96,6 +101,9 @@ typedef struct vfs *vfs_find_call(const char *);
 int litefs_native_install(vfs_find_call *find) {
     struct vfs *vfs = is_on ? find("unix") : NULL;
     if (!vfs || vfs->version < 3) return false;
+    /* Another copy may have gathered frames, which this one would never send. */
+    int (*present)(int, int, ...) = vfs->get_system_call(vfs, "fcntl");
+    if (present(-1, IS_LIBRARY, NULL) == 0) return true;
     /* In this order, since other threads may be at work: nothing is gathered before the last call. */
     return vfs->set_system_call(vfs, "pread", own_pread) == 0 && vfs->set_system_call(vfs, "pread64", own_pread) == 0 &&
            vfs->set_system_call(vfs, "pwrite", own_pwrite) == 0 && vfs->set_system_call(vfs, "pwrite64", own_pwrite) == 0 &&

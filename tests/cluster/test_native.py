@@ -56,7 +56,9 @@ def caches(node):
 def is_read(node, db):
     """Whether a reader keeps a program without the library from emptying the WAL."""
     node.sql(db, INSERT)
-    return shell(node.db(db), "PRAGMA wal_checkpoint(TRUNCATE)", timeout=0.7).stdout[0] == "1"
+    # One try may meet the daemon's own checkpoint, or an election.
+    tries = (shell(node.db(db), "PRAGMA wal_checkpoint(TRUNCATE)", timeout=0.5) for _ in range(3))
+    return all(done.stdout[0] == "1" for done in tries)
 
 
 def test_reads_make_no_requests(cluster, node, db, reader):
@@ -216,7 +218,8 @@ def test_a_commit_waits_for_the_majority(cluster, node, reader):
         cluster.pause(other)
     with pytest.raises(Hung):
         reader("db.commit()", deadline=0.5)
-    reader.kill()
+    for other in others:
+        cluster.resume(other)
 
 
 def test_writers_with_and_without_it(cluster, node, db, library, monkeypatch):
@@ -239,6 +242,14 @@ def test_as_an_extension_unless_it_is_switched_off(
     look = f".shell ls {node.data}/dbs/*"
     said = shell(node.db(db), f".load {library}", *[COUNT] * 30, look).stdout
     assert said.count("locks-") == expected
+
+
+def test_a_second_copy_leaves_a_transaction_to_the_first(cluster, node, db, library, tmp_path):
+    second = shutil.copy(library, tmp_path)
+    spill = ["PRAGMA cache_size = 1", "BEGIN", "INSERT INTO t VALUES (randomblob(100000))"]
+    shell(node.db(db), f".load {library}", *spill, f".load {second}", "COMMIT")
+    cluster.same(db)
+    assert cluster.leader().sql(db, COUNT) == [[2]]
 
 
 def test_it_loads_with_musl(library, tmp_path):

@@ -4,25 +4,26 @@ from __future__ import annotations
 
 import _sqlite3
 import contextlib
-import functools
 import logging
 import os
 import sqlite3
 import subprocess
+import threading
 
 from litefs_py.adapters.binary import find_program
 from litefs_py.domain.errors import BinaryNotFound
 
 _PROGRAM_SECONDS = 5.0
+# The first thread takes it for good. The others go on, and have the library a moment later.
+_FIRST = threading.Lock()
 
 
-@functools.cache
-def use_native_library() -> bool:
-    """Returns whether that has worked. Without the library everything works, too, only slower."""
-    if os.environ.get("LITEFS_PY_NATIVE") == "0":
-        return False
+def use_native_library() -> None:
+    """Without the library everything works, too, only slower."""
+    if os.environ.get("LITEFS_PY_NATIVE") == "0" or not _FIRST.acquire(blocking=False):
+        return
     try:
-        return _install(_library())
+        _install(_library())
     except (
         AttributeError,
         BinaryNotFound,
@@ -32,7 +33,6 @@ def use_native_library() -> bool:
         subprocess.SubprocessError,
     ) as error:
         logging.getLogger("litefs_py").info("reading without the native library: %s", error)
-        return False
 
 
 def _library() -> str:
@@ -44,13 +44,13 @@ def _library() -> str:
     return f"/proc/self/fd/{file}"
 
 
-def _install(library: str) -> bool:
+def _install(library: str) -> None:
     if hasattr(sqlite3.Connection, "load_extension"):
         with contextlib.closing(sqlite3.connect(":memory:")) as connection:
             connection.enable_load_extension(True)
             connection.load_extension(library)
-        return True
+        return
     import ctypes
 
     find = ctypes.CDLL(getattr(_sqlite3, "__file__", None)).sqlite3_vfs_find
-    return bool(ctypes.CDLL(library).litefs_native_install(find))
+    ctypes.CDLL(library).litefs_native_install(find)
