@@ -45,7 +45,7 @@ impl Gate {
         let recalled = self.recalled_early.take() == Some(ticket);
         let reserved_until = step.at.now + RESERVATION;
         self.cluster = ClusterLock::Held(Held { ticket, term, index, reserved_until, recalled });
-        self.turn.begin(step.at);
+        self.turn.begin(step.at.now, step.at.turn);
         if !self.advance(step) {
             self.advance_when_applied(step);
         }

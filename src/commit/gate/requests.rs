@@ -138,7 +138,7 @@ impl Gate {
     fn ask_with_cluster(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
         let (now, time) = (step.at.now, step.at.lock_wait);
         self.wanted = Some(now);
-        self.turn.ask(step.at);
+        self.turn.ask(now);
         self.pending = Some(Waiting { id, request, deadline: now + time });
         if self.advance(step) {
             return;

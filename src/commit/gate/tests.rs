@@ -162,17 +162,13 @@ fn a_recalled_lock_goes_back_after_its_reservation() {
 #[test]
 fn only_a_writer_without_a_pause_keeps_a_recalled_lock_and_only_for_its_turn() {
     let keeps = |asks_us, commits_us| {
-        let when = |us| Conditions {
-            now: Duration::from_micros(us),
-            turn: Duration::from_millis(16),
-            ..at(Mode::Wal)
-        };
+        let (us, length) = (Duration::from_micros, Duration::from_millis(16));
         let mut turn = super::turn::Turn::default();
-        turn.begin(&when(0));
-        turn.commit(&when(1000));
-        turn.ask(&when(asks_us));
-        turn.ask(&when(commits_us));
-        turn.commit(&when(commits_us)) > when(commits_us).now
+        turn.begin(us(0), length);
+        turn.commit(us(1000), length);
+        turn.ask(us(asks_us));
+        turn.ask(us(commits_us));
+        turn.commit(us(commits_us), length) > us(commits_us)
     };
     assert_eq!([keeps(1500, 3000), keeps(5000, 6000), keeps(1500, 17_000)], [true, false, false]);
 }

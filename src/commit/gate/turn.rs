@@ -7,8 +7,6 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::event::Conditions;
-
 /// A turn is so many times as long as the pause that ends it.
 const PAUSES_PER_TURN: u32 = 10;
 
@@ -22,21 +20,21 @@ pub struct Turn {
 }
 
 impl Turn {
-    pub fn begin(&mut self, at: &Conditions) {
-        self.ends = at.now + at.turn;
+    pub fn begin(&mut self, now: Duration, length: Duration) {
+        self.ends = now + length;
     }
 
     /// Only the first request counts. A writer that has waited for another node sleeps and asks again, because its snapshot
     /// is old (`btreeBeginTrans`, btree.c).
-    pub fn ask(&mut self, at: &Conditions) {
+    pub fn ask(&mut self, now: Duration) {
         if !self.pause_begins.is_zero() {
-            self.is_busy = at.now < std::mem::take(&mut self.pause_begins);
+            self.is_busy = now < std::mem::take(&mut self.pause_begins);
         }
     }
 
     /// Returns until when the lock stays.
-    pub fn commit(&mut self, at: &Conditions) -> Duration {
-        self.pause_begins = at.now + at.turn / PAUSES_PER_TURN;
-        if self.is_busy && at.now < self.ends { self.pause_begins } else { at.now }
+    pub fn commit(&mut self, now: Duration, length: Duration) -> Duration {
+        self.pause_begins = now + length / PAUSES_PER_TURN;
+        if self.is_busy && now < self.ends { self.pause_begins } else { now }
     }
 }

@@ -22,7 +22,7 @@ impl Gate {
             hold.phase = Phase::Committed { index };
             // The reservation has done its work.
             if let ClusterLock::Held(held) = &mut self.cluster {
-                held.reserved_until = self.turn.commit(step.at);
+                held.reserved_until = self.turn.commit(step.at.now, step.at.turn);
             }
             self.wrote_here = true;
             self.end_if_orphaned(step);
