@@ -157,6 +157,10 @@ impl Comer {
             connection.execute_batch("vacuum")?;
         }
         let sound: String = connection.query_row("pragma integrity_check", [], |row| row.get(0))?;
+        // On a full disk, a database that was put away gets no wal-index. The check reports SQLITE_IOERR_READ as a finding.
+        if sound.contains("error code=266") && machine().disk.health[self.node].full {
+            return Err(Failed::Error);
+        }
         if sound != "ok" {
             let why = format!("{SCRATCH} on n{}: {sound}", self.node);
             self.sim.ledger.lock().unwrap().wrong(&why);
