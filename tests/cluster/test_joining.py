@@ -26,8 +26,8 @@ def grow(machine, mib):
 
 
 def came(machine):
-    """(bytes, those that were there before) of each database that came."""
-    found = CAME.findall(machine.log())
+    """(bytes, those that were there before) each time that the database came."""
+    found = CAME.findall("\n".join(line for line in machine.log().splitlines() if DB in line))
     return [(int(a or c), int(b or d)) for a, b, c, d in found]
 
 

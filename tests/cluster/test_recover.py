@@ -50,7 +50,8 @@ def test_one_survivor_goes_on_alone(three):
     done = third.cli(*recover, "--i-accept-data-loss", "--json", check=True)
     assert json.loads(done.stdout)["lost"] == ["n1", "n2"]
     recorded = json.loads((third.data / "recoveries").read_text())
-    assert recorded["done"] and [name for name, *_ in recorded["databases"]] == ["app.db"]
+    assert recorded["done"]
+    assert [name for name, *_ in recorded["databases"]] == [".litefs-files", "app.db"]
     third.start()
     wait_for(lambda: third.members() == {"n3": "leader"}, 10, "it is alone")
     assert third.sql("app.db", "SELECT x FROM t") == [[1], [2]]

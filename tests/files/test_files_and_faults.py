@@ -139,7 +139,7 @@ def test_the_backup_has_the_files(cluster, programs, program_in, folder, tmp_pat
             before,
             check=True,
         )
-        new.configure(mount=["immutable: off", "files: true"]).start()
+        new.configure(mount=["immutable: off"]).start()
         with program_in(new.mount / folder) as program:
             assert program("write('more', 'x'); listing('media', True)") == media
         assert new.sql(f"{folder}/app.db", "SELECT count(*) FROM t") == [[40]]
@@ -177,15 +177,18 @@ def test_files_leave_room_for_the_databases(make_cluster, program_in):
         node.sql("app.db", TABLE)
 
         def leave_free(mib):
-            run("mount", "-o", f"remount,size={shutil.disk_usage(data).used + (mib << 20)}", data)
+            (data / "ballast").unlink(missing_ok=True)
+            run("fallocate", "-l", shutil.disk_usage(data).free - (mib << 20), data / "ballast")
 
-        leave_free(400)
+        # A disk of this size keeps 64 MiB from the tree, and 32 MiB from drafts.
+        leave_free(50)
         assert program.errno("write('f', content := os.urandom(200_000))") == "ENOSPC"
-        leave_free(200)
+        leave_free(25)
         assert program.errno("open('g', 'wb', 0).write(b'x')") == "ENOSPC"
         node.sql("app.db", ROWS)
+        node.sql("new.db", TABLE)
         assert unpublished(node) == ["f"]
-        leave_free(900)
+        leave_free(500)
         wait_for(lambda: not unpublished(node), 30, "the file")
         assert program("open('f', 'rb').read() == content")
         program.kill()

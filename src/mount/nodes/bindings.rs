@@ -1,6 +1,6 @@
 //! Databases that began as ordinary files, and keep the inode that programs have open (Rule 35).
 //!
-//! Each binding is also a symbolic link in the data folder, for the next daemon.
+//! Each binding is also an empty file `INODE-SLOT` in the data folder, for the next daemon.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -20,11 +20,16 @@ impl Bindings {
         Self { folder, slots: RwLock::default() }
     }
 
+    fn path(&self, inode: INodeNo, slot: u64) -> PathBuf {
+        self.folder.join(format!("{}-{slot}", inode.0))
+    }
+
     /// Reads those of the last daemon, and returns the inode of each slot.
     pub(in crate::mount) fn load(&self) -> HashMap<u64, INodeNo> {
-        let read = |link: fs::DirEntry| {
-            let inode = link.file_name().to_str()?.parse().ok()?;
-            Some((INodeNo(inode), fs::read_link(link.path()).ok()?.to_str()?.parse().ok()?))
+        let read = |file: fs::DirEntry| {
+            let name = file.file_name();
+            let (inode, slot) = name.to_str()?.split_once('-')?;
+            Some((INodeNo(inode.parse().ok()?), slot.parse().ok()?))
         };
         let mut slots = self.slots.write();
         slots.extend(fs::read_dir(&self.folder).into_iter().flatten().flatten().filter_map(read));
@@ -44,18 +49,17 @@ impl Bindings {
     }
 
     pub(in crate::mount) fn add(&self, inode: INodeNo, slot: u64) {
-        if let Err(error) =
-            std::os::unix::fs::symlink(slot.to_string(), self.folder.join(inode.0.to_string()))
-        {
+        if let Err(error) = fs::File::create(self.path(inode, slot)) {
             tracing::warn!(%error, slot, "programs will have to open a database again after a restart");
         }
         self.slots.write().insert(inode, slot);
     }
 
     pub(in crate::mount) fn remove(&self, inode: INodeNo) {
-        if self.slots.write().remove(&inode).is_some() {
+        let removed = self.slots.write().remove(&inode);
+        if let Some(slot) = removed {
             // Best effort: the next new mount removes it.
-            let _ = fs::remove_file(self.folder.join(inode.0.to_string()));
+            let _ = fs::remove_file(self.path(inode, slot));
         }
     }
 }
