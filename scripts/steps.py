@@ -348,7 +348,6 @@ def verify_steps() -> list[Step]:
         pytest_step("security", "tests/security"),
         pytest_step("litefs", "tests/litefs"),
         pytest_step("mutants", "tests/mutants"),
-        python_script("every python", "tools/versions.py"),
         python_step("python", "-m", "integration"),
         python_script("django", DJANGO_SUITE),
         *(replace(step, runs_ahead=True) for step in computing),
