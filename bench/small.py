@@ -55,6 +55,8 @@ def native(bench: Bench) -> None:
             (kind, plain, *rest), ("native", bench.library, kind, leader, *rest)
         )
         bench.note(f"{what}, on the leader, with the library", "/s", ours, base, reach)
+    base, ours = bench.runs(("bulk", plain), ("native", bench.library, "bulk", leader))
+    bench.note("100,000 rows in one transaction, on the leader, with the library", "s", ours, base)
 
 
 def spread(bench: Bench) -> None:

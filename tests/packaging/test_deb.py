@@ -17,6 +17,7 @@ FILES = {
     "/usr/lib/systemd/system/litefs-py.service": "-rw-r--r--",
     "/usr/lib/systemd/system/litefs-py.target": "-rw-r--r--",
     "/usr/lib/sysusers.d/litefs-py.conf": "-rw-r--r--",
+    "/usr/lib/litefs-py/native.so": "-rw-r--r--",
     "/usr/share/litefs-py/exec.conf": "-rw-r--r--",
     "/usr/share/bash-completion/completions/litefs-py": "-rw-r--r--",
     "/usr/share/zsh/vendor-completions/_litefs-py": "-rw-r--r--",
