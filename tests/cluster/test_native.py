@@ -83,7 +83,10 @@ def test_a_lock_hinders_others_only_while_it_is_used(node, db, reader):
 
 def test_a_snapshot_stays_beneath_commits_and_checkpoints(cluster, node, db, reader):
     """Rule 38: the daemon moves the read marks of idle locks only."""
-    node.sql(db, "CREATE TABLE other(x)", "PRAGMA wal_checkpoint(TRUNCATE)", INSERT)
+    node.sql(db, "CREATE TABLE other(x)", "PRAGMA wal_checkpoint(TRUNCATE)")
+    # The reader gets the first mark, which the daemon tries first.
+    cluster.leader().sql(db, INSERT)
+    node.barrier()
     reader("begin()")
     cluster.leader().sql(db, "INSERT INTO other VALUES (1)")
     node.barrier()
@@ -91,10 +94,19 @@ def test_a_snapshot_stays_beneath_commits_and_checkpoints(cluster, node, db, rea
     assert reader("db.execute('SELECT * FROM other').fetchall()") == []
 
 
-def test_its_own_checkpoint_leaves_a_program_no_lock_that_the_daemon_lacks(node, db, reader):
+def test_its_own_checkpoint_leaves_a_program_no_lock_that_the_daemon_lacks(
+    cluster, node, db, reader
+):
     """Rule 39."""
-    reader(f"db.execute('{INSERT}'); count(3); _ = db.execute('PRAGMA wal_checkpoint(TRUNCATE)')")
-    reader("begin()")
+    with cluster.leader().client(db) as writer:
+        # Both times it reads under the first mark.
+        for code in (
+            "count(3); _ = db.execute('PRAGMA wal_checkpoint(TRUNCATE)').fetchall()",
+            "begin()",
+        ):
+            writer.run(INSERT)
+            node.barrier()
+            reader(code)
     assert is_read(node, db)
 
 
