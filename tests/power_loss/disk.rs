@@ -253,6 +253,18 @@ impl Disk {
         parts.try_fold(ROOT, |folder, name| self.lookup(folder, name))
     }
 
+    /// The path of a file or folder; `None` if it has no name.
+    pub fn path(&self, node: Node) -> Option<String> {
+        let mut waiting = vec![(String::new(), ROOT)];
+        while let Some((path, at)) = waiting.pop() {
+            if at == node {
+                return Some(path);
+            }
+            waiting.extend(self.list(at).map(|(name, inside)| (format!("{path}/{name}"), inside)));
+        }
+        None
+    }
+
     fn names(&self, folder: Node) -> Result<&Names, Refused> {
         match &self.nodes[folder] {
             Inode::Folder(folder) => Ok(&folder.live),

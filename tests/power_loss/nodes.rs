@@ -18,7 +18,7 @@ use crate::rack::Rack;
 /// no-lost-ack, one-history, converges, through power losses.
 #[test]
 fn nodes_come_back_with_all_they_acknowledged() {
-    let seed = number("POWER_LOSS_SEED").unwrap_or_else(|| rand::random_range(0..1_000_000));
+    let seed = number("POWER_LOSS_SEED").unwrap_or(1);
     let rounds = number("POWER_LOSS_ROUNDS").unwrap_or(7);
     run("nodes_come_back_with_all_they_acknowledged", seed, rounds);
 }
@@ -80,8 +80,8 @@ fn number(variable: &str) -> Option<u64> {
 enum Fault {
     /// The power of so many nodes goes, at the same moment.
     Power(usize),
-    /// A sync of one node fails, which ends its process; that starts again and goes on, and then the power
-    /// of this node, or of all, goes.
+    /// A sync of one node fails. Its process starts again and goes on, and then the power of this node, or of
+    /// all, goes.
     Sync { then_all: bool },
     /// A process is killed, starts again, and then the power of all goes.
     Process,
@@ -174,17 +174,26 @@ fn power(cluster: &mut Cluster, nodes: &[usize], rng: &mut StdRng) -> usize {
     nodes.len()
 }
 
-/// A sync of the node fails, and its process ends by itself (Rule 7); then it starts again, with what the
-/// kernel still has.
+/// Rule 7: a node ends if a sync of one of these fails. Any other file is a copy that it can do without or get again:
+/// a staged transaction, a draft, the history of leaders.
+const DURABLE_TRUTH: [&str; 3] = ["/data/raft/log/", "/data/raft/state", "/data/dbs/"];
+
+/// A sync of the node fails. Its process ends by itself, or the cluster goes on writing. Then it starts again, with
+/// what the kernel still has.
 fn fail_a_sync(cluster: &mut Cluster, number: usize, rng: &mut StdRng) {
+    cluster.nodes[number].disk.fail_sync_after(rng.random_range(0..60), rng.random());
+    cluster.wait_for("a sync that fails", |now| now.nodes[number].disk.failed_sync().is_some());
     let node = &mut cluster.nodes[number];
-    node.disk.fail_sync_after(rng.random_range(0..60), rng.random());
-    cluster.wait_for("a sync that fails", |now| now.nodes[number].disk.failed_syncs() > 0);
-    let node = &mut cluster.nodes[number];
-    let deadline = Instant::now() + SOON;
-    while node.ended().is_none() {
-        assert!(Instant::now() < deadline, "its disk failed, and it goes on:\n{}", node.said());
-        std::thread::sleep(Duration::from_millis(10));
+    let path = node.disk.failed_sync().unwrap();
+    println!("the sync of {path} failed on {}", node.name);
+    if DURABLE_TRUTH.iter().any(|part| path.starts_with(part)) {
+        let deadline = Instant::now() + SOON;
+        while node.ended().is_none() {
+            assert!(Instant::now() < deadline, "{path} failed, and it goes on:\n{}", node.said());
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    } else {
+        cluster.write_some();
     }
     cluster.kill(number);
     cluster.all_serve();

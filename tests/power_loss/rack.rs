@@ -37,7 +37,8 @@ struct Served {
     cut_at: Option<u64>,
     /// After so many more syncs of files one fails, with this seed.
     failing_sync: Option<(u64, u64)>,
-    failed_syncs: u64,
+    /// The path of the file whose sync has failed.
+    failed_sync: Option<String>,
     is_down: bool,
 }
 
@@ -99,7 +100,7 @@ impl Served {
                 }
                 let failed = Op::FailedSync { file: *node, seed: *seed };
                 self.failing_sync = None;
-                self.failed_syncs += 1;
+                self.failed_sync = Some(self.disk.path(*node).unwrap_or_default());
                 failed
             }
             _ => op,
@@ -229,11 +230,13 @@ impl Inserted {
 
     /// Lets a sync of a file fail, after so many more that do not.
     pub fn fail_sync_after(&self, more: u64, seed: u64) {
-        self.shelf.served().failing_sync = Some((more, seed));
+        let mut served = self.shelf.served();
+        (served.failing_sync, served.failed_sync) = (Some((more, seed)), None);
     }
 
-    pub fn failed_syncs(&self) -> u64 {
-        self.shelf.served().failed_syncs
+    /// The path of its file, once that sync has failed.
+    pub fn failed_sync(&self) -> Option<String> {
+        self.shelf.served().failed_sync.clone()
     }
 
     /// What a power loss now leaves.
