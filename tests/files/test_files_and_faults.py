@@ -1,5 +1,6 @@
 """Files while daemons restart, nodes are lost, and disks fail."""
 
+import os
 import random
 import shutil
 import signal
@@ -177,8 +178,11 @@ def test_files_leave_room_for_the_databases(make_cluster, program_in):
         node.sql("app.db", TABLE)
 
         def leave_free(mib):
-            (data / "ballast").unlink(missing_ok=True)
-            run("fallocate", "-l", shutil.disk_usage(data).free - (mib << 20), data / "ballast")
+            """There is never more room meanwhile: the node would use it."""
+            with open(data / "ballast", "ab") as ballast:
+                size = ballast.tell() + shutil.disk_usage(data).free - (mib << 20)
+                ballast.truncate(size)
+                os.posix_fallocate(ballast.fileno(), 0, size)
 
         # A disk of this size keeps 64 MiB from the tree, and 32 MiB from drafts.
         leave_free(50)
