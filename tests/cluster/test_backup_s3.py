@@ -18,19 +18,30 @@ from harness.backups import (
     rows,
     status,
 )
-from harness.s3 import Relay, Seaweedfs, find_seaweedfs
+from harness.s3 import DoesNotServe, Relay, Seaweedfs, find_seaweedfs
 
 WAL = "PRAGMA journal_mode = wal"
 
 
-@pytest.fixture(scope="module")
-def s3(tmp_path_factory):
+def start(server):
+    try:
+        return server.start()
+    except DoesNotServe as why:
+        pytest.skip(str(why))
+
+
+def seaweedfs(tmp_path_factory):
     program = find_seaweedfs() or pytest.skip("no weed on PATH, and micromamba does not bring it")
     server = Seaweedfs(program, tmp_path_factory.mktemp("seaweedfs"))
     try:
-        yield server.start()
+        yield start(server)
     finally:
         server.kill()
+
+
+s3 = pytest.fixture(seaweedfs, scope="module", name="s3")
+# For a test that may leave it unfit for others.
+own_s3 = pytest.fixture(seaweedfs, name="own_s3")
 
 
 @pytest.fixture
@@ -134,9 +145,10 @@ def test_a_server_that_answers_503(node, db, s3, relay, tmp_path):
         recovers(node, target, db, tmp_path / "restored.db")
 
 
-def test_a_server_that_is_full_and_then_killed(node, db, s3, tmp_path):
+def test_a_server_that_is_full_and_then_killed(node, db, own_s3, tmp_path):
+    s3 = own_s3
     target, file = s3.target(f"backups/{db}"), tmp_path / "restored.db"
-    node.sql(db, WAL, TABLE, *[ROWS] * 20)
+    node.sql(db, WAL, TABLE, "INSERT INTO t VALUES (randomblob(2000000))")
     with backing_up([node], target):
         back_up(node)
 
@@ -156,7 +168,7 @@ def test_a_server_that_is_full_and_then_killed(node, db, s3, tmp_path):
         s3.kill()
         node.sql(db, ROWS)
         assert "failed" in refusal(back_up(node, check=False))
-        s3.start()
+        start(s3)
         recovers(node, target, db, file)
     assert len(target.lines(db)) == 1, "it is not sent whole again"
 

@@ -11,7 +11,7 @@ from contextlib import closing, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from harness.backups import Target
-from harness.processes import end_process, free_port, run, spawn, wait_for
+from harness.processes import end_process, free_port, run, spawn, wait_until
 from harness.programs import ROOT
 
 # What each key may do. The secret of all is "secret".
@@ -31,6 +31,10 @@ def find_seaweedfs():
 def is_listening(port):
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+class DoesNotServe(Exception):
+    """A fault of the S3 server, not of litefs-py."""
 
 
 class Seaweedfs:
@@ -53,19 +57,29 @@ class Seaweedfs:
         self.ports = dict(zip(["master", "volume", "filer", "s3"], ports, strict=True))
 
     def start(self):
+        """Raises `DoesNotServe`. Now and then SeaweedFS 4.09 starts and takes no writes: it gets three tries."""
+        for _ in range(3):
+            self.spawn()
+            if wait_until(lambda: is_listening(self.ports["s3"]), 40):
+                self.shell("s3.bucket.create -name backups")
+                if wait_until(lambda: self.put("backups/ready", bytes(5000)), 30, pause=0.2):
+                    return self
+            self.kill()
+        last = (self.folder / "log").read_text(errors="replace").splitlines()[-1]
+        raise DoesNotServe(f"SeaweedFS takes no writes: {last}")
+
+    def spawn(self):
         self.process = spawn(
             *(self.program, "server", f"-dir={self.folder}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1"),
             *("-filer", "-s3", "-s3.port.iceberg=0", f"-s3.config={self.folder}/identities.json"),
             *("-master.telemetry=false", "-volume.max=100", "-volume.minFreeSpace=0"),
+            # It then leads at once, and holds no election (`isSingleMasterMode`, weed/command/master.go).
+            "-master.peers=none",
             *(f"-{part}.port={port}" for part, port in self.ports.items()),
             log=self.folder / "log",
             env={"TMPDIR": str(self.folder)},
             cwd=self.folder,
         )
-        wait_for(lambda: is_listening(self.ports["s3"]), 120, "the S3 server")
-        self.shell("s3.bucket.create -name backups")
-        wait_for(lambda: self.put("backups/ready", bytes(5000)), 120, "its volumes")
-        return self
 
     def kill(self):
         self.process.kill()
