@@ -4,6 +4,7 @@ import os
 import random
 import re
 import shutil
+import signal
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
@@ -90,6 +91,29 @@ def test_the_daemon_reads_beside_the_holder(cluster, db, begin, tmp_path):
             busy, _, _ = client.run("PRAGMA wal_checkpoint(truncate)")[0]
             assert busy == 0
     cluster.same(db)
+
+
+def test_a_node_catches_up_beside_a_holder_with_a_rollback_journal(make_cluster, db):
+    """converges: the leader has to send the database while a program there has it to itself."""
+    cluster = make_cluster(settings={"log_purge_bytes: 64MiB": "log_purge_bytes: 1MiB"})
+    started(cluster, db)
+    leader, away = cluster.leader(), cluster.followers()[0]
+    cluster.kill(away, signal.SIGTERM)
+    with leader.client(db) as client:
+        run_all(client, *WITH_JOURNAL)
+        cluster.outgrow_log(lambda: client.run("INSERT INTO t VALUES (randomblob(500000))"))
+        restart = cluster.restarting(away)
+
+        def is_back():
+            client.run("UPDATE t SET x = randomblob(5000) WHERE rowid = 1")
+            return restart.poll() is not None
+
+        wait_for(is_back, 60, f"{away} to catch up")
+        cluster.has_restarted(away)
+        cluster.settle(db)
+        assert "litefs_py_snapshots_received_total 0" not in away.ask("/metrics")[1]
+    cluster.same(db)
+    cluster.stop()
 
 
 def test_no_checkpoint_beneath_an_export(cluster, db, tmp_path):

@@ -4,6 +4,7 @@ How the nodes are started is for the classes that build on this one: dev_cluster
 """
 
 import os
+import re
 import signal
 import time
 from contextlib import contextmanager
@@ -69,6 +70,19 @@ class Cluster:
         if node.paused:
             os.kill(node.pid, signal.SIGCONT)
             node.paused = False
+
+    def outgrow_log(self, write):
+        """Calls `write` until the leader has purged entries that a node which is away needs. It keeps eight times
+        raft.log_purge_bytes for such a node, so that has to be 1MiB, and `write` has to write much."""
+        leader, sizes = self.leader(), [0]
+
+        def is_purged():
+            write()
+            metric = re.search(r"^litefs_py_log_bytes (\d+)", leader.ask("/metrics")[1], re.M)
+            sizes.append(int(metric[1]))
+            return sizes[-2] > 8 << 20 and sizes[-1] < sizes[-2]
+
+        wait_for(is_purged, 90, "a purge of the log")
 
     # What must be the same on all nodes
 

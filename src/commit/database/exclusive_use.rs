@@ -140,6 +140,12 @@ impl Database {
         Ok(false)
     }
 
+    /// Whether an application writes, and has the database to itself.
+    pub(in crate::commit) fn has_lone_writer(&self) -> bool {
+        let gate = &self.state.lock().gate;
+        gate.hold.as_ref().is_some_and(|hold| gate.writes_alone(hold))
+    }
+
     /// The application that has the database to itself, if it is of this process.
     pub(in crate::commit) fn exclusive_user_in(&self, pid: u32) -> Option<Owner> {
         let user = self.state.lock().gate.locks().exclusive_user();

@@ -21,6 +21,8 @@ struct Live {
     incarnation: Option<Incarnation>,
     page_size: u32,
     held: Option<Snapshot>,
+    /// A program has the database to itself, and it is read without a lock.
+    is_beside_writer: bool,
 }
 
 impl Pages for Live {
@@ -38,8 +40,13 @@ impl Pages for Live {
 
     fn hold(&mut self) -> io::Result<()> {
         self.held = None;
-        let held =
-            patiently(BUSY_TIMEOUT, || self.database.snapshot(0, 0)).map_err(io::Error::other)?;
+        let begin = || {
+            if self.is_beside_writer {
+                return self.database.snapshot_beside_writers().map(|(held, _)| held);
+            }
+            self.database.snapshot(0, 0)
+        };
+        let held = patiently(BUSY_TIMEOUT, begin).map_err(io::Error::other)?;
         if held.incarnation != self.incarnation || held.page_size() != self.page_size {
             let name = self.database.name();
             return Err(io::Error::other(format!("{name} became another database meanwhile")));
@@ -70,7 +77,16 @@ impl AllDatabases {
             database.shows(at_least)
         })?;
         let store = Arc::clone(database.store());
-        let found = patiently(BUSY_TIMEOUT, || store.snapshot_with_sums());
+        let mut is_beside_writer = false;
+        let found = patiently(BUSY_TIMEOUT, || {
+            // converges: it may keep the database for months.
+            is_beside_writer = database.has_lone_writer();
+            if is_beside_writer {
+                store.snapshot_beside_writers()
+            } else {
+                store.snapshot_with_sums()
+            }
+        });
         let (held, sums) = found.map_err(io::Error::other)?;
         // What a database shows of entries that did not change it is not in its files.
         let index = held.entry.index.max(at_least);
@@ -78,8 +94,9 @@ impl AllDatabases {
             return Err(refused("was deleted and made anew meanwhile"));
         }
         let (position, page_size) = (held.position, held.page_size());
-        let incarnation = held.incarnation;
-        let pages = Box::new(Live { database: store, incarnation, page_size, held: Some(held) });
+        let (incarnation, held) = (held.incarnation, Some(held));
+        let pages =
+            Box::new(Live { database: store, incarnation, page_size, held, is_beside_writer });
         Ok(Offered { index, position, page_size, sums, pages })
     }
 
@@ -96,6 +113,7 @@ impl AllDatabases {
                 incarnation,
                 page_size,
                 held: Some(held),
+                is_beside_writer: false,
             }));
         }
         let aside = self.store().pages_aside(name).ok().flatten()?;

@@ -218,7 +218,7 @@ impl Database {
         };
         let path = self.pinned_path(point.entry.index);
         let frames = Some((view, first, tip.frame));
-        let locations = PageLocations { files: self.files()?, page_size, frames };
+        let locations = PageLocations::new(self.files()?, page_size, frames);
         // `write_with` returns an `io::Error`. Keep the typed error, too.
         let mut failed = Ok(());
         let written = durable::write_with(&path, |file| {

@@ -34,7 +34,7 @@ impl Database {
     fn copy_frames(&self, view: &View, live: &IndexHeader, first: u32) -> Result<(), StoreError> {
         let IndexHeader { page_size, pages, max_frame, .. } = *live;
         let frames = Some((view.clone(), first, max_frame));
-        let source = PageLocations { files: self.files()?, page_size, frames };
+        let source = PageLocations::new(self.files()?, page_size, frames);
         let main = &source.files.main;
         let mut page = Vec::new();
         for pgno in self.pages_in_frames(view, first, max_frame)? {

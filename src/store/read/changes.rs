@@ -2,26 +2,23 @@
 //!
 //! In WAL mode that is an ordinary read transaction. With a rollback journal, one would keep writers waiting, and could
 //! never begin beside a program that has the database to itself. So the file is read without a lock. It holds committed
-//! pages only (Rule 8), transactions leave the reader what they overwrite ([`OldPages`]), and each page is compared
+//! pages only (Rule 8), transactions leave the reader what they overwrite (`OldPages`), and each page is compared
 //! with the checksum that it had at the beginning.
 
-use std::sync::Arc;
-
-use super::reader::{ATTEMPTS, PageLocations, ReadPoint};
+use super::reader::{ATTEMPTS, ReadPoint};
 use crate::core::{Incarnation, JournalMode, Position};
 use crate::ltx::page_checksum;
 use crate::store::changed_pages::{PageSet, PageWatch};
 use crate::store::database::Database;
 use crate::store::error::StoreError;
-use crate::store::old_pages::OldPages;
 
 /// The database at one position.
 pub struct Reading<'a> {
     database: &'a Database,
     watch: &'a PageWatch,
     point: ReadPoint,
-    /// Without a lock: the checksum of each page, and the pages that were overwritten since.
-    unlocked: Option<(Vec<u64>, Arc<OldPages>)>,
+    /// Without a lock: the checksum of each page.
+    unlocked: Option<Vec<u64>>,
 }
 
 impl Database {
@@ -46,7 +43,10 @@ impl Database {
                 JournalMode::Wal => {
                     Reading { database: self, watch, point: self.begin_read()?, unlocked: None }
                 }
-                JournalMode::Rollback => self.read_unlocked(watch)?,
+                JournalMode::Rollback => {
+                    let (point, sums) = self.begin_unlocked_read()?;
+                    Reading { database: self, watch, point, unlocked: Some(sums) }
+                }
             };
             let state = self.state();
             changed.add(&watch.take());
@@ -59,30 +59,6 @@ impl Database {
             }
         }
         Err(self.busy("transactions are applied too fast to copy what has changed"))
-    }
-
-    fn read_unlocked<'a>(&'a self, watch: &'a PageWatch) -> Result<Reading<'a>, StoreError> {
-        let files = self.files()?;
-        // No COMMIT of this node is half written.
-        let _overlay = self.overlay.lock();
-        let mut state = self.state();
-        let (head, page_size) = (state.head, state.table.page_size());
-        let point = ReadPoint {
-            locations: PageLocations { files, page_size, frames: None },
-            position: head.position,
-            entry: head.entry,
-            incarnation: state.incarnation,
-            pages: head.pages,
-            locks: Vec::new(),
-        };
-        let old = Arc::new(OldPages::new(page_size, head.pages));
-        state.watches.add_reader(&old);
-        Ok(Reading {
-            database: self,
-            watch,
-            point,
-            unlocked: Some((state.table.sums().to_vec(), old)),
-        })
     }
 }
 
@@ -110,8 +86,7 @@ impl Reading<'_> {
     /// The disk's.
     pub fn page(&self, pgno: u32, page: &mut Vec<u8>) -> Result<bool, StoreError> {
         self.database.read_page(&self.point.locations, pgno, page)?;
-        if let Some((sums, old)) = &self.unlocked {
-            old.restore(pgno, page);
+        if let Some(sums) = &self.unlocked {
             return Ok(sums.get(pgno as usize - 1) == Some(&page_checksum(pgno, page).0));
         }
         let found = page_checksum(pgno, page);

@@ -16,6 +16,7 @@ use crate::store::error::StoreError;
 use crate::store::files::bytes::read_or_zeros;
 use crate::store::files::open_files::OpenFiles;
 use crate::store::files::shm::View;
+use crate::store::old_pages::OldPages;
 
 /// How often a reader starts again because a writer or a checkpoint came in between.
 pub const ATTEMPTS: u32 = 100;
@@ -28,6 +29,14 @@ pub struct PageLocations {
     /// The wal-index, with the first and the last frame to use. `None`: all pages are in the
     /// database file.
     pub frames: Option<(View, u32, u32)>,
+    /// For a reader without a lock: the pages that were overwritten in the file since it began.
+    pub overwritten: Option<Arc<OldPages>>,
+}
+
+impl PageLocations {
+    pub fn new(files: Arc<OpenFiles>, page_size: u32, frames: Option<(View, u32, u32)>) -> Self {
+        Self { files, page_size, frames, overwritten: None }
+    }
 }
 
 /// A lock in the daemon's lock table. Dropping it releases the lock.
@@ -110,7 +119,7 @@ impl Database {
             if wal_index::read_header(&view) != Ok(live) {
                 continue;
             }
-            let locations = PageLocations { files, page_size: state.table.page_size(), frames };
+            let locations = PageLocations::new(files, state.table.page_size(), frames);
             return Ok(ReadPoint {
                 locations,
                 position: state.visible.position,
@@ -155,7 +164,7 @@ impl Database {
         let lock = self.lock_shared(new_lock_owner())?;
         let state = self.state();
         self.check_published(&state)?;
-        let locations = PageLocations { files, page_size: state.table.page_size(), frames: None };
+        let locations = PageLocations::new(files, state.table.page_size(), None);
         Ok(ReadPoint {
             locations,
             position: state.visible.position,
@@ -164,6 +173,29 @@ impl Database {
             pages: state.visible.pages,
             locks: vec![lock],
         })
+    }
+
+    /// Begins to read in rollback-journal mode without a lock, so that writers go on. A page may be wrong then: compare
+    /// each with the checksums that this returns.
+    pub(in crate::store) fn begin_unlocked_read(
+        &self,
+    ) -> Result<(ReadPoint, Vec<u64>), StoreError> {
+        let files = self.files()?;
+        // No COMMIT of this node is half written.
+        let _overlay = self.overlay.lock();
+        let mut state = self.state();
+        let (head, page_size) = (state.head, state.table.page_size());
+        let old = Arc::new(OldPages::new(page_size, head.pages));
+        state.watches.add_reader(&old);
+        let point = ReadPoint {
+            locations: PageLocations { files, page_size, frames: None, overwritten: Some(old) },
+            position: head.position,
+            entry: head.entry,
+            incarnation: state.incarnation,
+            pages: head.pages,
+            locks: Vec::new(),
+        };
+        Ok((point, state.table.sums().to_vec()))
     }
 
     /// Takes the SHARED lock on the database file. Every reader holds it, also in WAL mode. It
@@ -221,6 +253,10 @@ impl Database {
         }
         let offset = u64::from(pgno.saturating_sub(1)) * u64::from(source.page_size);
         read_or_zeros(&source.files.main, page, offset)
-            .map_err(|e| self.io("reading a page", "database", e))
+            .map_err(|e| self.io("reading a page", "database", e))?;
+        if let Some(old) = &source.overwritten {
+            old.restore(pgno, page);
+        }
+        Ok(())
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::reader::{ATTEMPTS, HeldLock, PageLocations, ReadPoint};
-use crate::core::{Checksum, EntryId, Incarnation, Position, Txid};
+use crate::core::{Checksum, EntryId, Incarnation, JournalMode, Position, Txid};
 use crate::ltx::{Encoder, Header, WalSpan, lock_page};
 use crate::store::database::Database;
 use crate::store::error::StoreError;
@@ -59,8 +59,16 @@ impl Database {
         node: u64,
         timestamp_ms: i64,
     ) -> Result<Snapshot, StoreError> {
-        let ReadPoint { locations, position, entry, incarnation, pages, locks } =
-            self.begin_read()?;
+        self.snapshot_at(self.begin_read()?, node, timestamp_ms)
+    }
+
+    fn snapshot_at(
+        self: &Arc<Self>,
+        point: ReadPoint,
+        node: u64,
+        timestamp_ms: i64,
+    ) -> Result<Snapshot, StoreError> {
+        let ReadPoint { locations, position, entry, incarnation, pages, locks } = point;
         let header = Header {
             page_size: locations.page_size,
             commit: pages,
@@ -107,6 +115,19 @@ impl Database {
             }
         }
         Err(self.busy("transactions are applied too fast for a snapshot with checksums"))
+    }
+
+    /// Like [`Database::snapshot_with_sums`]. With a rollback journal it takes no lock, which a program with
+    /// `locking_mode=EXCLUSIVE` would never grant. The caller has to compare each page with its checksum.
+    ///
+    /// # Errors
+    /// The same.
+    pub fn snapshot_beside_writers(self: &Arc<Self>) -> Result<(Snapshot, Vec<u64>), StoreError> {
+        if self.journal_mode()? == JournalMode::Wal {
+            return self.snapshot_with_sums();
+        }
+        let (point, sums) = self.begin_unlocked_read()?;
+        Ok((self.snapshot_at(point, 0, 0)?, sums))
     }
 }
 

@@ -195,6 +195,7 @@ fn a_stock_writer_and_we_take_turns() {
         let live = wal_index::read_header(&view).unwrap();
         let mut changes = Changes::new(4096, live.pages);
         let source = crate::store::read::reader::PageLocations {
+            overwritten: None,
             files: node.database.files().unwrap(),
             page_size: 4096,
             frames: Some((view.clone(), 1, live.max_frame)),

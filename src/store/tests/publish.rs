@@ -24,7 +24,7 @@ fn commit(node: &mut Node, sql: &str) -> (WalTip, Position) {
     let page_size = tip.page_size;
     let frames = Some((view, 1, tip.frame));
     let files = node.database.files().unwrap();
-    let source = crate::store::read::reader::PageLocations { files, page_size, frames };
+    let source = crate::store::read::reader::PageLocations::new(files, page_size, frames);
     let mut changes = Changes::new(page_size, tip.pages);
     for pgno in 1..=tip.pages {
         let mut page = Vec::new();
