@@ -41,7 +41,7 @@ impl Door {
 /// What a request needs access to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Access {
-    /// Whether this node is healthy. That reveals no data.
+    /// Whether this node is healthy, and the empty page. That reveals no data.
     Health,
     Metrics,
     /// The node's state, and barriers, which change nothing.

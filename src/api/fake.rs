@@ -5,7 +5,13 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::{StreamExt, stream};
+
 use crate::core::config::{ChangeError, ConfigView, Overlay, example};
+use crate::core::console::{
+    Check, Console, Event, EventBatch, EventData, EventFilter, EventStart, EventStream,
+    ReportedNode, RestoreRequest, RestoreStatus, RestoreUnderWay,
+};
 use crate::core::engine::{
     BackupRefusal, BackupStatus, BarrierPassed, CheckedDatabase, Copy, DatabaseStatus, Disk,
     Engine, JournalMode, Latency, Later, Machine, MemberRole, MemberStatus, Metrics, Quorum,
@@ -36,6 +42,8 @@ pub(crate) struct FakeEngine {
     pub asked: Mutex<Vec<(Option<String>, Duration)>>,
     /// By which way the last was.
     pub asked_by: Mutex<Option<&'static str>>,
+    /// The last subscription to events.
+    pub subscribed: Mutex<Option<(EventStart, EventFilter)>>,
 }
 
 impl Default for FakeEngine {
@@ -51,6 +59,7 @@ impl Default for FakeEngine {
             export_over: Arc::default(),
             asked: Mutex::default(),
             asked_by: Mutex::default(),
+            subscribed: Mutex::default(),
         }
     }
 }
@@ -93,6 +102,7 @@ fn primary() -> Status {
         snapshots: Vec::new(),
         backups: Vec::new(),
         unpublished_files: Vec::new(),
+        webhooks: Vec::new(),
     }
 }
 
@@ -222,6 +232,39 @@ impl Engine for FakeEngine {
     fn check(&self, database: DatabaseName, _: Duration) -> Later<'_, CheckedDatabase> {
         let copies = self.copies.lock().unwrap().clone();
         Box::pin(async move { CheckedDatabase { name: database, copies } })
+    }
+}
+
+impl Console for FakeEngine {
+    /// One event, one that the filter has dropped, and then silence.
+    fn events(&self, start: EventStart, filter: EventFilter) -> Later<'_, EventStream> {
+        *self.subscribed.lock().unwrap() = Some((start, filter));
+        let data = EventData::Leader { term: 7, leader: Some("n1".into()) };
+        let batches = [
+            EventBatch { events: vec![Event { id: Some(121), data }], cursor: Some(121) },
+            EventBatch { events: Vec::new(), cursor: Some(122) },
+        ];
+        Box::pin(async { stream::iter(batches).chain(stream::pending()).boxed() })
+    }
+
+    fn nodes(&self) -> Later<'_, Vec<ReportedNode>> {
+        Box::pin(async { Vec::new() })
+    }
+
+    fn doctor(&self) -> Later<'_, Result<Vec<Check>, Unavailable>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
+    fn restore(
+        &self,
+        request: RestoreRequest,
+        _: Duration,
+    ) -> Later<'_, Result<RestoreStatus, RestoreUnderWay>> {
+        Box::pin(async { Err(RestoreUnderWay(request.database)) })
+    }
+
+    fn last_restore(&self) -> Option<RestoreStatus> {
+        None
     }
 }
 

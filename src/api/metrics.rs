@@ -187,6 +187,10 @@ fn cluster(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
         reachable,
     )?;
     backups(to, &s.backups)?;
+    let behind =
+        s.webhooks.iter().map(|one| ([("target", one.url.as_str())], one.behind_ms / 1000));
+    let help = "For how long a webhook has not acknowledged its next events";
+    family(to, "webhook_behind_seconds", help, MetricType::Gauge, behind)?;
     let build = [([("version", s.version.as_str())], 1)];
     family(to, "build_info", "The program; always 1", MetricType::Gauge, build)
 }

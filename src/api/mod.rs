@@ -1,19 +1,21 @@
 //! The HTTP API: health checks, metrics, administration, as Patroni's users know it.
 //!
 //! Promises:
-//! - no-open-door: from other machines, only the health endpoints can be used without the bearer token, and
+//! - no-open-door: from other machines, only the health endpoints and the empty page can be used without the bearer token, and
 //!   `/metrics` if it is configured so. On loopback, so can everything that changes nothing. What changes
 //!   something, such as `POST /switchover`, and what gives out the data of a database, needs the token or the Unix
 //!   socket. Only root and the socket's group can open that one (mode 0660).
 //! - bounded-answer: every request is answered or refused within a known time, and the number of connections is
-//!   limited.
+//!   limited. Only a stream of events has no end.
 //!
-//! May know: the `Engine` trait of `core`, through which it asks the node for everything.
+//! May know: the traits `Engine` and `Console` of `core`, through which it asks the node for everything.
 
 mod access;
 mod admin;
 mod answer;
 mod config;
+mod console;
+mod events;
 mod health;
 mod members;
 mod metrics;
@@ -24,6 +26,7 @@ mod server;
 mod socket;
 mod status;
 mod transfer;
+mod ui;
 
 #[cfg(test)]
 pub(crate) mod fake;

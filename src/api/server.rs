@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use axum::Router;
-use axum::extract::Request;
+use axum::extract::{Extension, Request};
 use axum::http::{Method, StatusCode};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::Response;
@@ -22,9 +22,13 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::access::{Access, Door, Guard, guard};
+use super::events::{STREAMS_MAX, Streams};
 use super::socket::bind_socket;
-use super::{admin, answer, config, health, members, metrics, openapi, status, transfer};
+use super::{
+    admin, answer, config, console, events, health, members, metrics, openapi, status, transfer, ui,
+};
 use crate::core::config::ApiSettings;
+use crate::core::console::Console;
 use crate::core::engine::Engine;
 
 /// How long a request's head may take to arrive, and how long a connection may be idle. Tests wait less.
@@ -42,7 +46,7 @@ const HEADERS_MAX: usize = 64;
 
 /// How many connections a listener has at once. Each counts its own, so that the network cannot shut out the
 /// socket.
-const CONNECTIONS_MAX: usize = 256;
+const CONNECTIONS_MAX: usize = 2 * STREAMS_MAX;
 
 /// How long accepting pauses when it fails, as it does without free file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -120,7 +124,11 @@ impl Serving {
 ///
 /// # Errors
 /// It cannot listen on one of the addresses; then it listens on none.
-pub async fn serve(engine: Arc<dyn Engine>, options: Options) -> Result<Serving, ApiError> {
+pub async fn serve(
+    engine: Arc<dyn Engine>,
+    console: Arc<dyn Console>,
+    options: Options,
+) -> Result<Serving, ApiError> {
     let tcp = match options.listen {
         Some(address) => Some(
             TcpListener::bind(address)
@@ -146,7 +154,7 @@ pub async fn serve(engine: Arc<dyn Engine>, options: Options) -> Result<Serving,
     };
     let mut local_addr = None;
     if let Some(listener) = unix {
-        let router = router(&engine, &guard);
+        let router = router(&engine, &console, &guard, &stop);
         listeners.spawn(accept_loop(Listener::Unix(listener), router, stop.clone()));
     }
     if let Some(listener) = tcp {
@@ -154,18 +162,26 @@ pub async fn serve(engine: Arc<dyn Engine>, options: Options) -> Result<Serving,
         // An address that is not known is not trusted.
         let loopback = local_addr.is_some_and(|address| address.ip().is_loopback());
         guard.door = if loopback { Door::Loopback } else { Door::Network };
-        let router = router(&engine, &guard);
+        let router = router(&engine, &console, &guard, &stop);
         listeners.spawn(accept_loop(Listener::Tcp(listener), router, stop.clone()));
     }
     Ok(Serving { local_addr, socket: options.socket, stop, listeners })
 }
 
-fn router(engine: &Arc<dyn Engine>, guards: &Guard) -> Router {
+fn router(
+    engine: &Arc<dyn Engine>,
+    console: &Arc<dyn Console>,
+    guards: &Guard,
+    stop: &CancellationToken,
+) -> Router {
     let group = |access, routes: Router<Arc<dyn Engine>>| {
         routes.route_layer(from_fn_with_state((guards.clone(), access), guard))
     };
-    let health = Router::new()
+    let root = Router::new()
         .route("/", probe(get(health::primary).options(health::primary)))
+        .route_layer(from_fn(ui::redirect_browsers));
+    let health = root
+        .route("/ui", get(ui::page))
         .route("/primary", probe(get(health::primary).options(health::primary)))
         .route("/master", probe(get(health::primary).options(health::primary)))
         .route("/leader", probe(get(health::primary).options(health::primary)))
@@ -184,11 +200,16 @@ fn router(engine: &Arc<dyn Engine>, guards: &Guard) -> Router {
         .route("/config", get(config::config))
         .route("/openapi.json", get(openapi::serve))
         .route("/diverged", get(transfer::diverged))
+        .route("/events", get(events::events))
+        .route("/nodes", get(console::nodes))
+        .route("/doctor", get(console::doctor))
+        .route("/restore", get(console::last_restore))
         .route("/barrier", post(admin::barrier));
     let change = Router::new()
         .route("/config", patch(config::change))
         .route("/switchover", post(admin::switchover))
         .route("/backup", post(admin::backup))
+        .route("/restore", post(console::restore))
         .route("/check", post(admin::check))
         .route("/members", post(members::add))
         .route("/members/{name}", delete(members::remove))
@@ -207,6 +228,8 @@ fn router(engine: &Arc<dyn Engine>, guards: &Guard) -> Router {
         .fallback(answer::not_found)
         .method_not_allowed_fallback(answer::wrong_method)
         .layer(from_fn(limit_time))
+        .layer(Extension(Arc::clone(console)))
+        .layer(Extension(Streams::new(stop.clone())))
         .with_state(engine.clone())
 }
 

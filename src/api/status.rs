@@ -4,10 +4,13 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 
+use super::answer::error;
 use super::request::Asked;
-use crate::core::engine::{DatabaseStatus, Engine, Status};
+use crate::core::engine::{Engine, Status};
 use crate::core::history::LeaderChange;
 
 pub(super) async fn cluster(State(engine): State<Arc<dyn Engine>>) -> Json<Status> {
@@ -24,10 +27,14 @@ pub(super) struct DatabasesQuery {
 pub(super) async fn databases(
     State(engine): State<Arc<dyn Engine>>,
     Asked(query): Asked<DatabasesQuery>,
-) -> Json<Vec<DatabaseStatus>> {
-    let mut databases = engine.databases();
-    databases.retain(|database| query.tree || !database.name.is_tree());
-    Json(databases)
+) -> Response {
+    // Thousands of databases take longer than Raft can wait for this thread.
+    let listed = tokio::task::spawn_blocking(move || {
+        let mut databases = engine.databases();
+        databases.retain(|database| query.tree || !database.name.is_tree());
+        Json(databases).into_response()
+    });
+    listed.await.unwrap_or_else(|why| error(StatusCode::INTERNAL_SERVER_ERROR, &why.to_string()))
 }
 
 pub(super) async fn history(State(engine): State<Arc<dyn Engine>>) -> Json<Vec<LeaderChange>> {

@@ -12,6 +12,7 @@ use super::fake::FakeEngine;
 use super::*;
 use crate::core::engine::{Copy, Role, Switchover, SwitchoverError, Unavailable};
 
+mod console;
 mod transfer;
 
 const TOKEN: &str = "correct-horse";
@@ -66,7 +67,7 @@ impl Api {
             token_file: token.then_some(token_file),
             expose_metrics: Arc::new(expose_metrics.into()),
         };
-        let serving = serve(engine.clone(), options).await.unwrap();
+        let serving = serve(engine.clone(), engine.clone(), options).await.unwrap();
         Self { engine, folder, serving }
     }
 
@@ -451,7 +452,8 @@ async fn a_taken_port_is_told() {
         token_file: None,
         expose_metrics: Arc::default(),
     };
-    let error = serve(api.engine.clone(), options).await.err().unwrap().to_string();
+    let error =
+        serve(api.engine.clone(), api.engine.clone(), options).await.err().unwrap().to_string();
     assert!(
         error.contains("cannot listen on 127.0.0.1:") && error.contains("api.listen"),
         "{error}"

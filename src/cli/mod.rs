@@ -20,6 +20,7 @@ mod diverged;
 mod doctor;
 mod export;
 mod failure;
+mod full_screen;
 mod history;
 mod import;
 mod join;
@@ -32,11 +33,13 @@ mod node;
 mod output;
 mod recover;
 mod runtime;
+mod screen;
 mod status;
 mod supervision;
 mod switchover;
 mod target;
 mod token;
+mod top;
 mod unmount;
 mod unpack;
 mod views;
@@ -80,6 +83,8 @@ enum Command {
     Dev(dev::Args),
     /// Show this node, and the cluster as it sees it.
     Status(status::Args),
+    /// Follow the cluster on the whole terminal, with the busy databases first; q ends it.
+    Top(top::Args),
     /// List the databases with their positions.
     Databases(databases::Args),
     /// Show who led when, and why that changed.
@@ -147,6 +152,7 @@ impl Cli {
             Command::Native(args) => native::run(&args),
             Command::Dev(args) => dev::run(&args),
             Command::Status(args) => status::run(&args),
+            Command::Top(args) => top::run(&args),
             Command::Databases(args) => databases::run(&args),
             Command::History(args) => history::run(&args),
             Command::Switchover(args) => switchover::run(&args),

@@ -4,6 +4,7 @@ use std::io::{ErrorKind, IsTerminal, Write};
 use std::os::fd::AsFd;
 
 use serde::Serialize;
+use unicode_width::UnicodeWidthStr;
 
 use super::{Exit, Failure};
 pub use crate::core::date::utc;
@@ -42,7 +43,7 @@ pub fn show_progress(text: &str) {
     }
 }
 
-/// The size of a terminal, in characters.
+/// The size of a terminal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Size {
     pub columns: usize,
@@ -63,13 +64,18 @@ pub fn terminal(out: &(impl IsTerminal + AsFd)) -> Option<Size> {
     })
 }
 
-/// Cuts a line to this many characters, the last of which is then an ellipsis.
+/// Cuts a line to this many columns of a terminal, the last of which is then an ellipsis. Control characters, which the
+/// name of a program may have, become question marks.
 pub fn cut(line: &str, columns: usize) -> String {
-    if line.chars().count() <= columns {
-        return line.to_owned();
+    let mut line = line.replace(char::is_control, "?");
+    if line.width() <= columns {
+        return line;
     }
-    let kept = line.chars().take(columns.saturating_sub(1));
-    kept.chain((columns > 0).then_some('…')).collect()
+    while !line.is_empty() && line.width() >= columns {
+        line.pop();
+    }
+    line.extend((columns > 0).then_some('…'));
+    line
 }
 
 /// JSON, indented.
@@ -94,7 +100,7 @@ pub fn table<const N: usize>(head: [&str; N], rows: &[[String; N]]) -> String {
     let mut widths = [0; N];
     for line in &lines {
         for (width, cell) in widths.iter_mut().zip(*line) {
-            *width = (*width).max(cell.chars().count());
+            *width = (*width).max(cell.width());
         }
     }
     let mut text = String::new();
@@ -103,11 +109,10 @@ pub fn table<const N: usize>(head: [&str; N], rows: &[[String; N]]) -> String {
             .iter()
             .zip(widths)
             .zip(right)
-            .map(
-                |((cell, width), right)| {
-                    if right { format!("{cell:>width$}") } else { format!("{cell:<width$}") }
-                },
-            )
+            .map(|((cell, width), right)| {
+                let padding = " ".repeat(width - cell.width());
+                if right { padding + cell } else { format!("{cell}{padding}") }
+            })
             .collect();
         text.push_str(cells.join("  ").trim_end());
         text.push('\n');

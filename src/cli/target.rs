@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use super::client::{Address, Client};
 use super::config_file::{load_config, read_bytes};
 use super::dev::Layout;
-use super::{CONFIG_PATH, Exit, Failure};
+use super::{CONFIG_PATH, Exit, Failure, block_on};
+use crate::core::config::{Config, ConfigView};
 use crate::core::text;
 
 /// Which node to ask.
@@ -42,6 +43,14 @@ impl Target {
         }
         let config = load_config(&self.config)?;
         Ok(Client { address: Address::Socket(config.api.socket), token: None })
+    }
+
+    /// Asks the node for the configuration that is in effect.
+    pub fn running_config(&self) -> Result<Config, Failure> {
+        let view: ConfigView = block_on(async { self.client().await?.get("/config").await })?;
+        serde_json::from_value(view.running).map_err(|error| {
+            Failure::new(Exit::Software, format!("cannot read the node's configuration: {error}"))
+        })
     }
 
     /// The configuration file of the node that is asked, if it runs on this machine.

@@ -32,7 +32,7 @@ impl Node {
         let engine = Arc::new(FakeEngine::default());
         let mut options = Options::new(&config.api, None);
         options.listen = Some("127.0.0.1:0".parse().unwrap());
-        let serving = serve(engine.clone(), options).await.unwrap();
+        let serving = serve(engine.clone(), engine.clone(), options).await.unwrap();
         Self { engine, folder, serving }
     }
 

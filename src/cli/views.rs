@@ -2,6 +2,8 @@
 
 use std::fmt::Write as _;
 
+use unicode_width::UnicodeWidthStr;
+
 use super::output::{or_dash, size, table, time, utc};
 use crate::core::engine::{
     BackupStatus, DatabaseStatus, JournalMode, Role, SnapshotProgress, SnapshotStage, Status,
@@ -20,10 +22,15 @@ pub fn role(role: Role) -> &'static str {
 /// The node, its members, the backup, and databases that are being sent.
 pub fn cluster(status: &Status) -> String {
     let mut text = summary(status) + "\n" + &members(status);
-    if !status.snapshots.is_empty() || !status.backups.is_empty() {
+    if !(status.snapshots.is_empty() && status.backups.is_empty() && status.webhooks.is_empty()) {
         text.push('\n');
     }
     text.extend(status.backups.iter().map(backup));
+    for webhook in &status.webhooks {
+        let failure = webhook.failure.as_ref().map(|why| format!("; {why}")).unwrap_or_default();
+        let behind = time(webhook.behind_ms / 1000);
+        let _ = writeln!(text, "webhook {}: {behind} behind{failure}", webhook.url);
+    }
     for path in &status.unpublished_files {
         let _ = writeln!(text, "only this node has the newest content of {path:?}");
     }
@@ -138,7 +145,7 @@ pub fn long_holds(databases: &[DatabaseStatus]) -> String {
 }
 
 /// The program that has held the write lock for long, and its node.
-fn long_holder(database: &DatabaseStatus) -> Option<String> {
+pub fn long_holder(database: &DatabaseStatus) -> Option<String> {
     let writer = database.writer.as_ref().filter(|writer| writer.held_ms > LONG_HOLD_MS)?;
     let program = writer.program.as_deref().unwrap_or("a program");
     let pid = writer.pid.map(|pid| format!(" {pid}")).unwrap_or_default();
@@ -148,9 +155,8 @@ fn long_holder(database: &DatabaseStatus) -> Option<String> {
 /// The same, no wider than a terminal if possible: first without the columns that seldom matter, then with only
 /// the transaction number of each position.
 pub fn databases_within(databases: &[DatabaseStatus], columns: usize) -> String {
-    let fits = |text: &str| text.lines().all(|line| line.chars().count() <= columns);
     let wide = self::databases(databases);
-    if fits(&wide) {
+    if fits(&wide, columns) {
         return wide;
     }
     let rows: Vec<_> = databases.iter().map(row).collect();
@@ -158,13 +164,17 @@ pub fn databases_within(databases: &[DatabaseStatus], columns: usize) -> String 
         [name.clone(), position.clone(), size.clone(), writer.clone()]
     });
     let some = table(["NAME", "POSITION", ">SIZE", "WRITER"], &some.collect::<Vec<_>>());
-    if fits(&some) {
+    if fits(&some, columns) {
         return some;
     }
     let few = databases.iter().zip(rows).map(|(database, [name, _, _, _, _, writer, _])| {
         [name, format!("{:x}", database.position.txid.0), writer]
     });
     table(["NAME", ">POSITION", "WRITER"], &few.collect::<Vec<_>>())
+}
+
+pub fn fits(text: &str, columns: usize) -> bool {
+    text.lines().all(|line| line.width() <= columns)
 }
 
 fn row(database: &DatabaseStatus) -> [String; 7] {

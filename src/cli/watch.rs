@@ -7,28 +7,13 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use super::Failure;
-use super::client::Client;
-use super::output::{Size, cut, or_dash, terminal, utc, write_out};
+use super::output::{Size, or_dash, terminal, utc, write_out};
+use super::screen::{self, Look, drawing, wrapped};
 use super::target::Target;
-use super::views::{databases_within, members, progress, role, summary};
+use super::views::{databases_within, progress, role};
 use crate::core::clock::signed_unix_ms;
-use crate::core::engine::{DatabaseStatus, Status};
-use crate::core::history::LeaderChange;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// ECMA-48: to the top left (CUP); from here to the end of the line (EL); from here to the end of the
-/// page (ED). What does not change is written over by itself, so that nothing flickers.
-const HOME: &str = "\x1b[H";
-const END_OF_LINE: &str = "\x1b[K";
-const REST: &str = "\x1b[J";
-
-/// What is shown.
-struct Look {
-    status: Status,
-    databases: Vec<DatabaseStatus>,
-    history: Vec<LeaderChange>,
-}
 
 pub async fn watch(target: &Target, json: bool) -> Result<(), Failure> {
     let size = || if json { None } else { terminal(&std::io::stdout()) };
@@ -37,7 +22,7 @@ pub async fn watch(target: &Target, json: bool) -> Result<(), Failure> {
     tokio::pin!(interrupted);
     loop {
         let looked = tokio::select! {
-            looked = look(target) => looked,
+            looked = Look::of(target) => looked,
             _ = &mut interrupted => break,
         };
         // Asked for each time: the window may be made larger or smaller.
@@ -66,94 +51,8 @@ pub async fn watch(target: &Target, json: bool) -> Result<(), Failure> {
     if drawn { write_out("\n").map(drop) } else { Ok(()) }
 }
 
-async fn look(target: &Target) -> Result<Look, Failure> {
-    let client: Client = target.client().await?;
-    Ok(Look {
-        status: client.get("/cluster").await?,
-        databases: client.get("/databases").await?,
-        history: client.get("/history").await?,
-    })
-}
-
-/// The cursor stays on the last line: one more would push the first out of sight.
-fn drawing(lines: &[String]) -> String {
-    let lines: Vec<String> = lines.iter().map(|line| format!("{line}{END_OF_LINE}")).collect();
-    HOME.to_owned() + &lines.join("\n") + REST
-}
-
-/// What there is, as much as the terminal has room for: no more lines, and none longer.
 fn page(look: &Look, size: Size) -> Vec<String> {
-    let Size { columns, lines } = size;
-    let change = look.history.last().map(change).unwrap_or_default();
-    let change = wrapped(&change, columns, lines);
-    let moving: Vec<String> =
-        look.status.snapshots.iter().map(|snapshot| cut(&progress(snapshot), columns)).collect();
-    let mut page = wrapped(&summary(&look.status), columns, lines);
-    let below = |lines: &[String]| if lines.is_empty() { 0 } else { lines.len() + 1 };
-    // Of many databases at least one has a place beside the members: with an empty line, a title, and one
-    // that says how many more there are.
-    let one_database = if look.databases.is_empty() { 0 } else { 4 };
-    let room = |page: &[String]| lines.saturating_sub(page.len() + below(&change) + 1);
-    let for_members = room(&page).saturating_sub(one_database + below(&moving));
-    page.extend(spaced(fitting(&members(&look.status), columns, for_members, "members")));
-    let for_moving = room(&page).saturating_sub(one_database);
-    page.extend(spaced(moving.into_iter().take(for_moving).collect()));
-    if !look.databases.is_empty() {
-        let table = databases_within(&look.databases, columns);
-        let for_databases = room(&page);
-        page.extend(spaced(fitting(&table, columns, for_databases, "databases")));
-    }
-    page.extend(spaced(change));
-    page.truncate(lines);
-    page
-}
-
-/// With an empty line before it.
-fn spaced(lines: Vec<String>) -> impl Iterator<Item = String> {
-    let before = (!lines.is_empty()).then(String::new);
-    before.into_iter().chain(lines)
-}
-
-/// A table with as many of its rows as there is room for; the last line says how many there are besides.
-fn fitting(table: &str, columns: usize, room: usize, what: &str) -> Vec<String> {
-    let mut lines: Vec<String> = table.lines().map(|line| cut(line, columns)).collect();
-    if lines.len() > room {
-        let shown = room.saturating_sub(1).max(1);
-        let more = format!("and {} more {what}", lines.len() - shown);
-        lines.truncate(shown);
-        lines.push(cut(&more, columns));
-    }
-    lines
-}
-
-/// Broken between words; no more than so many lines.
-fn wrapped(text: &str, columns: usize, most: usize) -> Vec<String> {
-    let mut lines = Vec::new();
-    for long in text.lines() {
-        let mut line = String::new();
-        for word in long.split(' ') {
-            if !line.is_empty() && line.chars().count() + 1 + word.chars().count() > columns {
-                lines.push(std::mem::take(&mut line));
-            }
-            if !line.is_empty() {
-                line.push(' ');
-            }
-            line.push_str(word);
-        }
-        lines.push(line);
-    }
-    lines.truncate(most);
-    lines.iter().map(|line| cut(line, columns)).collect()
-}
-
-fn change(last: &LeaderChange) -> String {
-    let pause = or_dash(last.without_leader_ms.map(|ms| format!("{ms} ms")));
-    format!(
-        "last change of the leader: {}, {} leads (term {}): {last}; without a leader: {pause}",
-        utc(last.since_ms),
-        last.leader,
-        last.term,
-    )
+    screen::page(look, &databases_within(&look.databases, size.columns), size)
 }
 
 /// `2026-11-28 22:43:37.123Z n1 primary, term 7, leader n1, quorum ok, 3 of 3 up, lag 0 ms; app.db 1f`
@@ -203,7 +102,7 @@ mod tests {
     use super::*;
     use crate::api::fake::FakeEngine;
     use crate::core::DatabaseName;
-    use crate::core::engine::Engine;
+    use crate::core::engine::{DatabaseStatus, Engine};
 
     fn look_of(databases: usize, members: usize) -> Look {
         let engine = FakeEngine::default();

@@ -401,15 +401,7 @@ impl AllDatabases {
     /// Waits until a new reader sees all up to the entry of this index, which the log has applied (Rule 18).
     pub async fn until_all_show(&self, index: u64) {
         for database in self.unshown() {
-            loop {
-                let changed = database.applied.notified();
-                tokio::pin!(changed);
-                changed.as_mut().enable();
-                if database.shows(index) {
-                    break;
-                }
-                changed.await;
-            }
+            database.until_shown(index).await;
         }
     }
 

@@ -5,12 +5,14 @@
 
 pub mod clock;
 pub mod config;
+pub mod console;
 pub mod date;
 pub mod engine;
 pub mod hex;
 pub mod ids;
 mod journal_mode;
 mod later;
+mod patterns;
 pub mod ports;
 pub mod position;
 pub mod report;

@@ -13,10 +13,12 @@
 
 mod accounts;
 mod backup;
+mod console;
 mod conversion;
 mod data_folder;
 mod engines;
 mod error;
+mod events;
 mod machine;
 mod members;
 mod methods;
@@ -144,9 +146,8 @@ async fn start(
     let staged = StagedFolder::open(&folder.part("staged"));
     let staged: Arc<dyn StagedFiles> =
         Arc::new(staged.map_err(NodeError::io("open the staged files"))?);
-    let heartbeat = config.raft.heartbeat;
     let group =
-        NodeGroup::new(me, Arc::clone(&roster), mesh.clone(), Arc::clone(&staged), heartbeat);
+        NodeGroup::new(me, roster.clone(), mesh.clone(), staged.clone(), config.raft.heartbeat);
     let shared = Shared::new(
         Arc::clone(&group) as _,
         Handle::current(),
@@ -166,8 +167,9 @@ async fn start(
     let arbiter = databases.with_arbiter(Arc::new(SystemClock::default()));
     let (failure, failed) = watch_channel(None);
     let raft_config = settings::raft_config(config, &folder, &roster, founded, failure.clone());
-    let replica = Arc::clone(&databases) as _;
-    let raft = Arc::new(RaftNode::start(raft_config, mesh.clone(), replica, staged).await?);
+    let recorder = events::Recorder::new(Arc::clone(&databases) as _, folder.part("events"));
+    let raft =
+        Arc::new(RaftNode::start(raft_config, mesh.clone(), recorder.clone(), staged).await?);
     group.follow(Arc::clone(&raft), &tasks);
     litefs::check_engine(config, &folder, &raft.state())?;
     let litefs = litefs::build(config, &folder, &mesh, &raft);
@@ -204,8 +206,8 @@ async fn start(
         databases,
         fetching: Fetching::default(),
     };
-    let backups = backup::Backups::new(&membership);
-    let handlers = rpc::handlers(&raft, service, &membership, Arc::clone(&backups), litefs.clone());
+    let services = services(&membership, recorder, &folder);
+    let handlers = rpc::handlers(&raft, service, &membership, services.clone(), litefs.clone());
     let listening = mesh.listen_on(&config.mesh.listen.to_string(), handlers).await?;
     membership.check_for_duplicate().await?;
     spawn_tasks(&membership, time_left.is_some(), &failure);
@@ -213,13 +215,27 @@ async fn start(
         folder,
         group,
         membership,
-        backups,
+        services,
         listening,
         paused_mount,
         litefs,
         failure: failed,
         tasks,
     })
+}
+
+fn services(
+    membership: &Arc<Membership>,
+    recorder: Arc<events::Recorder>,
+    folder: &DataFolder,
+) -> rpc::Services {
+    let events = Arc::new(events::EventSource { membership: Arc::clone(membership), recorder });
+    rpc::Services {
+        backups: backup::Backups::new(membership),
+        webhooks: events::Webhooks::new(&events, folder.part("webhook-cursors")),
+        events,
+        reports: Arc::default(),
+    }
 }
 
 /// Opens the databases: as the last daemon left them, if applications still have them open.

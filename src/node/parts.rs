@@ -7,10 +7,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch::Receiver;
 
-use super::backup::Backups;
 use super::data_folder::DataFolder;
 use super::error::run_blocking;
 use super::members::{Membership, NodeGroup};
+use super::rpc::Services;
 use super::tasks::Tasks;
 use crate::core::history::Cause;
 use crate::litefs::Litefs;
@@ -31,7 +31,7 @@ pub struct Parts {
     pub group: Arc<NodeGroup>,
     /// Also holds Raft, the mesh and the databases.
     pub membership: Arc<Membership>,
-    pub backups: Arc<Backups>,
+    pub services: Services,
     pub listening: Listening,
     /// The mount of the daemon before this one, until it is served again.
     pub paused_mount: Arc<Mutex<Option<PausedMount>>>,

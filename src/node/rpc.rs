@@ -8,10 +8,12 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 
 use super::backup::Backups;
+use super::console::Reports;
+use super::events::{EventSource, Webhooks};
 use super::members::Membership;
 use super::methods::{
-    ADMINISTER, BACKUP, CHECK, HAND_OVER, HERE, HISTORY, IDENTITY, JOIN, LEAVE, PAGE, RENEW,
-    SWITCHOVER,
+    ADMINISTER, BACKUP, CHECK, CURSORS, EVENTS, HAND_OVER, HERE, HISTORY, IDENTITY, JOIN, LEAVE,
+    PAGE, RENEW, REPORT, SWITCHOVER,
 };
 use crate::commit::{METHOD as COMMIT_METHOD, Service};
 use crate::core::config::check_member;
@@ -20,13 +22,22 @@ use crate::litefs::{Litefs, METHOD as LITEFS_METHOD};
 use crate::mesh::{Handlers, JoinAnswer, JoinHandler, JoinRequest, NoStreams, RpcHandler};
 use crate::raft::{RaftHandlers, RaftNode};
 
+/// What a node does beside replication. Each of these answers calls of its own.
+#[derive(Clone)]
+pub struct Services {
+    pub backups: Arc<Backups>,
+    pub events: Arc<EventSource>,
+    pub webhooks: Arc<Webhooks>,
+    pub reports: Arc<Reports>,
+}
+
 struct Calls {
     /// With `engine: litefs`.
     litefs: Option<Arc<Litefs>>,
     raft: RaftHandlers,
     writes: Service,
     membership: Arc<Membership>,
-    backups: Arc<Backups>,
+    services: Services,
 }
 
 impl RpcHandler for Calls {
@@ -46,8 +57,7 @@ impl RpcHandler for Calls {
                 let why = format!("there is no method {method}: the engine is embedded");
                 Box::pin(std::future::ready(Err(why)))
             }
-            BACKUP => Box::pin(async move { self.backups.answer(&request).await.map(Bytes::from) }),
-            SWITCHOVER..=HERE | HAND_OVER | HISTORY => Box::pin(self.answer(from, method, request)),
+            SWITCHOVER..=HERE | HAND_OVER..=REPORT => Box::pin(self.answer(from, method, request)),
             _ => self.raft.call(from, method, request),
         }
     }
@@ -65,6 +75,10 @@ impl Calls {
                 announced.map(|()| Bytes::new()).map_err(text)
             }
             HISTORY => membership.leaders.report().map(Bytes::from).map_err(text),
+            BACKUP => self.services.backups.answer(&request).await.map(Bytes::from),
+            EVENTS => self.services.events.answer(&request).map(Bytes::from),
+            CURSORS => self.services.webhooks.cursors.answer(&request).await.map(Bytes::from),
+            REPORT => self.services.reports.answer().await.map(Bytes::from),
             CHECK => {
                 let (name, timeout_ms): (DatabaseName, u64) =
                     postcard::from_bytes(&request).map_err(text)?;
@@ -120,7 +134,7 @@ pub fn handlers(
     raft: &Arc<RaftNode>,
     writes: Service,
     membership: &Arc<Membership>,
-    backups: Arc<Backups>,
+    services: Services,
     litefs: Option<Arc<Litefs>>,
 ) -> Handlers {
     let parts = raft.handlers();
@@ -135,7 +149,7 @@ pub fn handlers(
             raft: parts,
             writes,
             membership: Arc::clone(membership),
-            backups,
+            services,
         }),
     }
 }

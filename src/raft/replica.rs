@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use crate::cluster::{Command, Effect, State};
 use crate::core::{DatabaseName, EntryId, Incarnation, Position};
+use crate::raft::membership::Membership;
 use crate::raft::page_source::Offered;
 use crate::raft::page_source::Pages;
 use crate::raft::received_pages::ReceivedPages;
@@ -17,6 +18,8 @@ pub struct Applied {
     pub command: Option<Command>,
     /// What the command did to the state; `None` without a command.
     pub effect: Option<Effect>,
+    /// The members from this entry on, if it changes them.
+    pub membership: Option<Membership>,
 }
 
 /// A database on its way to another node.

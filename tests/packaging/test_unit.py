@@ -75,7 +75,7 @@ def test_how_exposed_it_is(measured):
     [
         ("Type", "notify"),
         ("NoNewPrivileges", "yes"),
-        ("CapabilityBoundingSet", "CAP_SYS_ADMIN CAP_LINUX_IMMUTABLE CAP_CHOWN"),
+        ("CapabilityBoundingSet", "CAP_SYS_ADMIN CAP_LINUX_IMMUTABLE CAP_CHOWN CAP_DAC_OVERRIDE"),
         ("DevicePolicy", "closed"),
         ("KillMode", "mixed"),
         ("RestartPreventExitStatus", "78"),

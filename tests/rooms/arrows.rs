@@ -3,7 +3,7 @@
 use crate::source::rooms;
 
 /// What a room may know of, besides itself and `core`, which everyone may know.
-const ROOMS: [(&str, &[&str]); 18] = [
+const ROOMS: [(&str, &[&str]); 19] = [
     ("core", &[]),
     ("ltx", &[]),
     ("sqlite", &[]),
@@ -17,14 +17,15 @@ const ROOMS: [(&str, &[&str]); 18] = [
     ("commit", &["raft", "store", "cluster", "capture", "locks"]),
     ("files", &["commit", "store", "locks"]),
     ("backup", &["store", "ltx", "mesh"]),
+    ("events", &["cluster", "store", "mesh"]),
     ("litefs", &["raft", "mesh", "cluster"]),
     ("mount", &["fuse", "files", "commit", "store", "capture", "locks"]),
     ("api", &["cluster"]),
     (
         "node",
         &[
-            "api", "mount", "files", "litefs", "backup", "commit", "raft", "store", "mesh",
-            "cluster", "capture", "locks", "sqlite", "ltx",
+            "api", "mount", "files", "litefs", "backup", "events", "commit", "raft", "store",
+            "mesh", "cluster", "capture", "locks", "sqlite", "ltx",
         ],
     ),
     ("cli", &["node", "api", "backup", "files"]),

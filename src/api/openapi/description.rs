@@ -6,7 +6,7 @@ use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
 
 use super::operation::{Operation, Paths, timeout};
-use super::{members, transfers};
+use super::{console, members, transfers};
 use crate::api::access::Access;
 use crate::api::admin::{BackupBody, CheckBody, SwitchoverBody};
 use crate::api::answer::ErrorBody;
@@ -32,6 +32,7 @@ pub fn document() -> Value {
     changing(&mut paths);
     members::describe(&mut paths);
     transfers::describe(&mut paths);
+    console::describe(&mut paths);
     let Paths { mut schemas, paths } = paths;
     let mut schemas = Value::Object(schemas.take_definitions(true));
     plain_choices(&mut schemas);
@@ -105,7 +106,7 @@ Durations are written as 50ms, 5s, 1m. Errors are {\"error\": \"…\"}: one line
 
 fn health(paths: &mut Paths) {
     let checks = [
-        ("/", "root", "The same as /primary, as Patroni has it"),
+        ("/", "root", "The same as /primary, as Patroni has it; a browser is sent to /ui"),
         ("/primary", "primary", "Whether this node leads, and has a majority behind it"),
         ("/master", "master", "The same as /primary, as Patroni had it"),
         ("/leader", "leader", "The same as /primary, as Patroni has it"),
@@ -339,7 +340,7 @@ mod tests {
             assert!(schemas.contains_key(name), "{name}");
         }
         let ids: Vec<_> = text.match_indices("\"operationId\"").collect();
-        // Health; looking; barrier; changing; members; transfers.
-        assert_eq!(ids.len(), 10 * 3 + 6 + 1 + 4 + 11 + 8);
+        // Health; looking; barrier; changing; members; transfers; console.
+        assert_eq!(ids.len(), 10 * 3 + 6 + 1 + 4 + 11 + 8 + 6);
     }
 }

@@ -9,9 +9,9 @@ use crate::cli::config_file::load_config;
 use crate::cli::failure::file_failure;
 use crate::cli::output::{show_progress, size};
 use crate::cli::target::Target;
-use crate::cli::{Exit, Failure, block_on};
+use crate::cli::{Exit, Failure};
 use crate::core::DatabaseName;
-use crate::core::config::{BackupTarget, Config, ConfigView};
+use crate::core::config::{BackupTarget, Config};
 use crate::core::date::parse_utc;
 
 /// What it takes to read a target.
@@ -57,17 +57,7 @@ impl SourceArgs {
 
     /// The configuration of the running node, which has what `config set` changed; else that of its file.
     pub fn config(&self) -> Result<Config, Failure> {
-        let view: Result<ConfigView, _> =
-            block_on(async { self.node.client().await?.get("/config").await });
-        let running = view.and_then(|view| {
-            let unread = |error| {
-                Failure::new(
-                    Exit::Software,
-                    format!("cannot read the node's configuration: {error}"),
-                )
-            };
-            serde_json::from_value(view.running).map_err(unread)
-        });
+        let running = self.node.running_config();
         running.or_else(|failure| load_config(self.node.file().ok_or(failure)?))
     }
 }

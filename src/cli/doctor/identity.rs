@@ -5,8 +5,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use super::check::Check;
 use crate::core::config::Config;
+use crate::core::report::doctor::Check;
 use crate::core::text::decode;
 use crate::mesh::certificate_dates;
 

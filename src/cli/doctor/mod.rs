@@ -16,15 +16,13 @@ use super::target::Target;
 use super::{Exit, Failure, block_on};
 use crate::core::config::Config;
 use crate::core::engine::MemberStatus;
+use crate::core::report::doctor::{Check, State};
 
-mod check;
 mod disk;
 mod identity;
 mod mount_point;
 mod network;
 mod system;
-
-use check::{Check, State};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -70,11 +68,15 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 impl Known {
     fn of(target: &Target) -> Result<Self, Failure> {
         let path = file(target)?;
-        if !path.exists() {
+        // A node with a Unix socket is on this machine, and knows its configuration.
+        let config = if target.api.as_ref().is_some_and(|api| api.starts_with("unix:")) {
+            target.running_config()?
+        } else if path.exists() {
+            load_config(&path)?
+        } else {
             let config = Config::new("", 0, Vec::new());
             return Ok(Self { config, missing: Some(path), node: None, others: Vec::new() });
-        }
-        let config = load_config(&path)?;
+        };
         let client = Client { address: Address::Socket(config.api.socket.clone()), token: None };
         let node = block_on(async { Ok(Running::ask(&client).await) })?;
         // The configuration has those who were there when it was written.
@@ -155,7 +157,7 @@ fn shown(checks: &[Check]) -> String {
                 State::Warning => "warning",
                 State::Wrong => "WRONG",
             };
-            [state.to_owned(), check.name.to_owned(), check.found.clone()]
+            [state.to_owned(), check.name.to_string(), check.found.clone()]
         })
         .collect();
     let mut advice: Vec<String> = Vec::new();

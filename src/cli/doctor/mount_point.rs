@@ -6,8 +6,8 @@ use rustix::fs::{IFlags, Mode, OFlags};
 use rustix::process::geteuid;
 
 use super::super::dev::mounts::at_or_below;
-use super::check::Check;
 use crate::core::config::{Config, Immutable};
+use crate::core::report::doctor::Check;
 use crate::store::bare;
 
 const NAME: &str = "mount point";

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use rustix::process::{Resource, geteuid, getrlimit};
 
-use super::check::Check;
 use crate::core::config::{Config, Passthrough};
+use crate::core::report::doctor::Check;
 
 /// FUSE passthrough came with this Linux.
 const PASSTHROUGH: (u32, u32) = (6, 9);

@@ -270,6 +270,19 @@ impl Database {
         self.state.lock().gate.shows(index)
     }
 
+    /// Waits until it [shows](Self::shows) this entry, which the log has applied.
+    pub async fn until_shown(&self, index: u64) {
+        loop {
+            let changed = self.applied.notified();
+            tokio::pin!(changed);
+            changed.as_mut().enable();
+            if self.shows(index) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
     /// For how long what the log has applied waits to be shown here.
     pub fn delay(&self) -> Duration {
         let since = self.state.lock().gate.behind_since();

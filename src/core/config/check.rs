@@ -45,6 +45,7 @@ impl Config {
         check_times(self, &mut problems);
         check_litefs(self, &mut problems);
         check_backup(self, &mut problems);
+        check_webhooks(self, &mut problems);
         problems.unless(
             self.mesh.listen.port() != 0 && self.api.listen.port() != 0,
             "mesh.listen and api.listen need a port other than 0",
@@ -212,6 +213,8 @@ fn check_paths(config: &Config, problems: &mut Problems) {
     if let Some(key) = &tls.ca_key {
         paths.push(("mesh.tls.ca_key", key));
     }
+    let secrets = config.webhooks.iter().filter_map(|webhook| webhook.secret_file.as_deref());
+    paths.extend(secrets.map(|path| ("webhooks.secret_file", path)));
     let mount = config.mount.path.as_path();
     problems
         .unless(mount.is_absolute(), format!("mount.path: {} is not absolute", mount.display()));
@@ -267,6 +270,28 @@ fn check_backup(config: &Config, problems: &mut Problems) {
     problems
         .unless(backup.interval >= BACKUP_INTERVAL_MIN, "backup.interval must be at least 100ms");
     problems.unless(backup.keep >= BACKUP_KEEP_MIN, "backup.keep must be at least 1h");
+}
+
+fn check_webhooks(config: &Config, problems: &mut Problems) {
+    problems.unless(
+        config.webhooks.is_empty() || config.engine == EngineKind::Embedded,
+        "webhooks needs engine: embedded",
+    );
+    let mut urls = BTreeSet::new();
+    for url in config.webhooks.iter().map(|webhook| &webhook.url) {
+        let uri = url.parse::<hyper::Uri>().unwrap_or_default();
+        if uri.authority().is_some_and(|authority| authority.as_str().contains('@')) {
+            let why = "a URL is shown in logs and metrics; use secret_file in place of a password";
+            problems.unless(false, format!("webhooks: {why}"));
+            continue;
+        }
+        problems.unless(
+            matches!(uri.scheme_str(), Some("http" | "https"))
+                && uri.host().is_some_and(|host| !host.is_empty()),
+            format!("webhooks: {url:?} is no URL: write http://HOST/PATH or https://HOST/PATH"),
+        );
+        problems.unless(urls.insert(url), format!("webhooks: {url} is named twice"));
+    }
 }
 
 /// Checks the settings of LiteFS, if it is the engine. Otherwise they may stay in the file unused.

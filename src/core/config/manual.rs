@@ -8,7 +8,7 @@ use super::units::{DURATION_PATTERN, MODE_PATTERN, SIZE_PATTERN};
 use super::{Config, LIVE, Member, show};
 
 /// The sections of the file in their order; the empty name is the top.
-const SECTIONS: [&str; 12] = [
+const SECTIONS: [&str; 13] = [
     "",
     "node",
     "members",
@@ -21,6 +21,7 @@ const SECTIONS: [&str; 12] = [
     "litefs",
     "backup",
     "backup.targets",
+    "webhooks",
 ];
 
 const LAST_SECTION: &str = "log";

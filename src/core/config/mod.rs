@@ -12,7 +12,6 @@ pub mod fuzzing;
 mod manual;
 mod overlay;
 mod parse;
-mod patterns;
 mod types;
 mod units;
 
@@ -24,7 +23,7 @@ pub use parse::{ConfigError, Problem, parse, parse_yaml, show, show_changed};
 pub use types::{
     ApiSettings, BackupSettings, BackupTarget, Config, EngineKind, Immutable, JournalPolicy,
     LitefsSettings, LogFormat, LogLevel, LogSettings, Member, MeshSettings, MountSettings,
-    NodeSettings, Passthrough, RaftSettings, TlsSettings, WriteSettings,
+    NodeSettings, Passthrough, RaftSettings, TlsSettings, WebhookSettings, WriteSettings,
 };
 pub use units::{
     DURATION_PATTERN, DurationText, Mode, UnitError, parse_duration, parse_size, show_duration,

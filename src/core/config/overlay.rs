@@ -15,7 +15,7 @@ use super::parse::{ConfigError, nearest, read};
 use super::{Config, show};
 
 /// The settings that can be changed while the node runs. The others are read only at the start.
-pub const LIVE: [&str; 13] = [
+pub const LIVE: [&str; 14] = [
     "api.expose_metrics",
     "backup.drill_changed_interval",
     "backup.drill_interval",
@@ -26,6 +26,7 @@ pub const LIVE: [&str; 13] = [
     "log.level",
     "raft.log_purge_bytes",
     "wal_warn_bytes",
+    "webhooks",
     "write.commit_timeout",
     "write.lock_wait",
     "write.unlink_timeout",
@@ -291,6 +292,7 @@ mod tests {
             "log": {"level": "trace"},
             "raft": {"log_purge_bytes": "2MiB"},
             "wal_warn_bytes": "1GiB",
+            "webhooks": [{"url": "http://127.0.0.1:8000/hook"}],
             "write": {"commit_timeout": "3s", "lock_wait": "1ms", "unlink_timeout": "1s"},
         });
         let (overlay, running) = patched(&values).unwrap();

@@ -8,9 +8,10 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::patterns::fits;
 use super::units::{self, DurationText, Mode, SizeText};
 use crate::core::DatabaseName;
+use crate::core::patterns::fits;
+use crate::core::report::events::EventType;
 
 /// The whole of `/etc/litefs-py/config.yml`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -67,6 +68,9 @@ pub struct Config {
     /// Continuous backup of all databases.
     #[serde(default, deserialize_with = "section")]
     pub backup: BackupSettings,
+    /// Where the leader posts [events](events.md#webhooks). The same on every node.
+    #[serde(default, deserialize_with = "section")]
+    pub webhooks: Vec<WebhookSettings>,
     /// What the node says about itself.
     #[serde(default, deserialize_with = "section")]
     pub log: LogSettings,
@@ -363,6 +367,23 @@ impl BackupTarget {
     }
 }
 
+/// Where the leader posts events.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct WebhookSettings {
+    /// Begins with `http://` or `https://`. Logs, status and metrics show it.
+    pub url: String,
+    /// Only events of these databases. `*` stands for any characters. Without any: of all.
+    #[serde(default, deserialize_with = "section")]
+    pub databases: Vec<String>,
+    /// Only events of these types: `position`, `deleted`, `leader`, `members`, `health`. Without any: of all.
+    #[serde(default, deserialize_with = "section")]
+    pub types: Vec<EventType>,
+    /// A file with one line, the key by which each request is signed.
+    #[serde(default)]
+    pub secret_file: Option<PathBuf>,
+}
+
 /// What the node says about itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
@@ -449,6 +470,7 @@ impl Config {
             write: WriteSettings::default(),
             litefs: LitefsSettings::default(),
             backup: BackupSettings::default(),
+            webhooks: Vec::new(),
             log: LogSettings::default(),
         }
     }

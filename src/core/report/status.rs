@@ -64,6 +64,19 @@ pub struct Status {
     /// Files whose newest content only this node has, because a close or a sync failed.
     #[serde(default)]
     pub unpublished_files: Vec<String>,
+    /// The webhooks. Only the leader knows.
+    #[serde(default)]
+    pub webhooks: Vec<WebhookStatus>,
+}
+
+/// A webhook, as the leader sees it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct WebhookStatus {
+    pub url: String,
+    /// For how long the leader has been trying to deliver the next events; 0 if none wait.
+    pub behind_ms: u64,
+    /// Why the last try failed; null if it worked.
+    pub failure: Option<String>,
 }
 
 /// A database that is being sent from one node to another.

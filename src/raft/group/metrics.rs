@@ -9,9 +9,10 @@ use openraft::{Instant, RaftMetrics, ServerState};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::status::{Leadership, Membership, PeerProgress, RaftStatus, Role};
+use super::status::{Leadership, PeerProgress, RaftStatus, Role};
 use crate::core::{EntryId, NodeId};
 use crate::raft::RaftError;
+use crate::raft::membership::Membership;
 use crate::raft::state::machine::Raft;
 use crate::raft::types::{Types, entry_id};
 
@@ -89,16 +90,7 @@ async fn leadership(
 async fn membership(raft: Raft, members: watch::Sender<Membership>) {
     let mut server = raft.server_metrics();
     loop {
-        let now = {
-            let server = server.borrow_and_update();
-            let membership = server.membership_config.membership();
-            Membership {
-                members: membership.nodes().map(|(id, m)| (NodeId(*id), m.clone())).collect(),
-                voters: membership.voter_ids().map(NodeId).collect(),
-                joint: membership.get_joint_config().len() > 1,
-                index: server.membership_config.log_id().as_ref().map(|id| id.index),
-            }
-        };
+        let now = Membership::of(&server.borrow_and_update().membership_config);
         members.send_if_modified(|last| {
             let changed = *last != now;
             *last = now;

@@ -1,6 +1,6 @@
 //! The state of the group as this node sees it, for the other rooms, operators and health checks.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::core::{EntryId, NodeId};
@@ -25,18 +25,6 @@ pub struct Leadership {
     /// This node leads and has applied an entry of its own term. Only then it knows everything that
     /// was committed before (Rule 14).
     pub first_entry_applied: bool,
-}
-
-/// The members of the group, and which of them vote.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Membership {
-    pub members: BTreeMap<NodeId, Member>,
-    /// While the voters change, those of both sets.
-    pub voters: BTreeSet<NodeId>,
-    /// The voters are being changed, and two sets vote (Raft paper §6).
-    pub joint: bool,
-    /// The log entry with this membership; `None`: there is none yet.
-    pub index: Option<u64>,
 }
 
 /// How far the log of another node agrees with the leader's, as far as is known.

@@ -18,6 +18,7 @@ use crate::cluster::State;
 use crate::core::EntryId;
 use crate::raft::blocking::blocking;
 use crate::raft::log::{Log, wait_durable};
+use crate::raft::membership::Membership;
 use crate::raft::replica::{Applied, Replica};
 use crate::raft::snapshot::data::SnapshotData;
 use crate::raft::state_file::StateFile;
@@ -117,6 +118,7 @@ impl Machine {
             self.0.log.wait_flushed(id.index).await?;
         }
         let mut response = ProposalResponse::default();
+        let mut membership = None;
         let (command, effect) = {
             let mut now = self.0.now.lock();
             let state = Arc::make_mut(&mut now.state);
@@ -125,9 +127,10 @@ impl Machine {
                     state.pass(id);
                     (None, None)
                 }
-                Payload::Membership(membership) => {
+                Payload::Membership(new) => {
                     state.pass(id);
-                    now.membership = StoredMembership::new(Some(entry.log_id), membership);
+                    now.membership = StoredMembership::new(Some(entry.log_id), new);
+                    membership = Some(Membership::of(&now.membership));
                     (None, None)
                 }
                 Payload::Normal(Proposal::Command(command)) => {
@@ -142,7 +145,7 @@ impl Machine {
             now.applied = Some(entry.log_id);
             applied
         };
-        self.0.replica.applied(Applied { entry: id, command, effect });
+        self.0.replica.applied(Applied { entry: id, command, effect, membership });
         self.0.applied.send_replace(Some(id));
         Ok(response)
     }

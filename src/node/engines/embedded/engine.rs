@@ -18,10 +18,11 @@ use crate::core::members::{NotDone, Told, Wish};
 use crate::core::{DatabaseName, NodeId};
 use crate::files::Files;
 use crate::mesh::PeerEventKind;
-use crate::node::backup::Backups;
 use crate::node::machine::MachineWatch;
 use crate::node::members::{Membership, Named, NodeGroup};
 use crate::node::methods::CHECK;
+use crate::node::parts::Parts;
+use crate::node::rpc::Services;
 use crate::node::runtime_config::RuntimeConfig;
 use crate::raft::RaftNode;
 
@@ -42,20 +43,19 @@ pub struct EmbeddedEngine {
     pub uploads: Arc<Uploads>,
     machine: Arc<MachineWatch>,
     runtime_config: Arc<RuntimeConfig>,
-    backups: Arc<Backups>,
+    services: Services,
     pub files: Option<Arc<Files>>,
 }
 
 impl EmbeddedEngine {
     pub fn new(
         config: &Config,
-        membership: Arc<Membership>,
-        group: Arc<NodeGroup>,
+        parts: &Parts,
         runtime_config: Arc<RuntimeConfig>,
         uploads: Arc<Uploads>,
-        backups: Arc<Backups>,
         files: Option<Arc<Files>>,
     ) -> Arc<Self> {
+        let membership = Arc::clone(&parts.membership);
         let machine = MachineWatch::new(config);
         membership.tasks.spawn(Arc::clone(&machine).run());
         Arc::new(Self {
@@ -67,11 +67,11 @@ impl EmbeddedEngine {
             arbiter: Arc::clone(&membership.arbiter),
             raft: Arc::clone(&membership.raft),
             membership,
-            group,
+            group: Arc::clone(&parts.group),
             uploads,
             machine,
             runtime_config,
-            backups,
+            services: parts.services.clone(),
             files,
         })
     }
@@ -198,8 +198,9 @@ impl Engine for EmbeddedEngine {
             members: self.members(raft.leader),
             indeterminate: self.databases.shared().proposer.open_outcomes(),
             snapshots,
-            backups: self.backups.status(),
+            backups: self.services.backups.status(),
             unpublished_files: self.files.as_deref().map(Files::unpublished).unwrap_or_default(),
+            webhooks: self.services.webhooks.status(),
         }
     }
 
@@ -348,7 +349,7 @@ impl Engine for EmbeddedEngine {
         takes_over: bool,
         timeout: Duration,
     ) -> Later<'_, Result<Vec<BackupStatus>, BackupRefusal>> {
-        Box::pin(self.backups.now(takes_over, timeout))
+        Box::pin(self.services.backups.now(takes_over, timeout))
     }
 
     fn check(&self, database: DatabaseName, timeout: Duration) -> Later<'_, CheckedDatabase> {

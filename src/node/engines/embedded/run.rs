@@ -15,10 +15,12 @@ use crate::core::config::{Config, LogLevel};
 use crate::files::Files;
 use crate::mount::end_by_force;
 use crate::node::accounts;
+use crate::node::console::NodeConsole;
 use crate::node::engines::Ended;
 use crate::node::error::{NodeError, run_blocking};
 use crate::node::mount_keeper;
 use crate::node::parts::Parts;
+use crate::node::rpc::Services;
 use crate::node::runtime_config::RuntimeConfig;
 use crate::node::sd_status;
 use crate::node::settings::{compaction, write_settings};
@@ -73,16 +75,19 @@ pub async fn run(
     let options = api::Options::new(&config.api, socket_group);
     let expose_metrics = Arc::clone(&options.expose_metrics);
     let (raft, writes) = (Arc::clone(&parts.membership.raft), databases.shared().settings.clone());
-    let backup = Arc::clone(&parts.backups);
-    parts.tasks.spawn(Arc::clone(&backup).run());
+    let Services { backups, events, webhooks, reports } = parts.services.clone();
+    parts.tasks.spawn(Arc::clone(&backups).run());
+    parts.tasks.spawn(Arc::clone(&webhooks).run(Arc::clone(&engine) as _));
     runtime_config.follow(move |config| {
         set_level(config.log.level);
         expose_metrics.store(config.api.expose_metrics, Ordering::Relaxed);
         writes.set(write_settings(config));
         raft.set_compaction(compaction(config));
-        backup.set(&config.backup);
+        backups.set(&config.backup);
+        webhooks.set(&config.webhooks);
     });
-    let api = api::serve(Arc::clone(&engine) as _, options).await?;
+    let console = NodeConsole::new(Arc::clone(&engine) as _, &events, &reports);
+    let api = api::serve(Arc::clone(&engine) as _, console, options).await?;
     parts.tasks.spawn(sd_status::report(Arc::clone(&engine) as _));
     let raft = Arc::clone(&parts.membership.raft);
     parts.tasks.spawn(watch_lag(engine, raft, config.data_dir.clone()));
@@ -137,7 +142,7 @@ pub async fn run(
     }
     if parts.membership.leads() {
         // There may be no next leader to send the last transactions. The backup logs its own failures.
-        let _ = parts.backups.now_as_leader(false, BACKUP_TIMEOUT).await;
+        let _ = parts.services.backups.now_as_leader(false, BACKUP_TIMEOUT).await;
     }
     parts.hand_over().await;
     api.stop(API_TIMEOUT).await;
@@ -167,16 +172,7 @@ fn start_engine(
     let intake: Arc<dyn Intake> = parts.membership.databases.clone();
     let uploads = Uploads::open(&parts.folder.part("imports"), intake);
     let uploads = uploads.map_err(NodeError::io("make the folder of imports"))?;
-    let (membership, group) = (Arc::clone(&parts.membership), Arc::clone(&parts.group));
-    Ok(EmbeddedEngine::new(
-        config,
-        membership,
-        group,
-        Arc::clone(runtime_config),
-        uploads,
-        Arc::clone(&parts.backups),
-        files,
-    ))
+    Ok(EmbeddedEngine::new(config, parts, Arc::clone(runtime_config), uploads, files))
 }
 
 /// Where the process has to stop at once, its mount is ended first.

@@ -60,17 +60,8 @@ impl LitefsEngine {
         let intake = Arc::new(LitefsIntake { litefs: Arc::clone(&litefs), as_wal });
         let uploads = Uploads::open(&uploads, intake);
         let uploads = uploads.map_err(NodeError::io("make the folder of imports"))?;
-        let (membership, group) = (Arc::clone(&parts.membership), Arc::clone(&parts.group));
         let engine = Arc::new(Self {
-            common: EmbeddedEngine::new(
-                config,
-                membership,
-                group,
-                runtime_config,
-                uploads,
-                Arc::clone(&parts.backups),
-                None,
-            ),
+            common: EmbeddedEngine::new(config, parts, runtime_config, uploads, None),
             litefs,
             tasks: parts.tasks.clone(),
             shapes: Mutex::default(),

@@ -16,6 +16,7 @@ use crate::litefs::{Application, Litefs, Parts as LitefsParts, Settings};
 use crate::mesh::Mesh;
 use crate::mount::end_by_force;
 use crate::node::accounts;
+use crate::node::console::NodeConsole;
 use crate::node::data_folder::DataFolder;
 use crate::node::engines::Ended;
 use crate::node::error::NodeError;
@@ -92,7 +93,9 @@ pub async fn run(
         expose_metrics.store(config.api.expose_metrics, Ordering::Relaxed);
         raft.set_compaction(compaction(config));
     });
-    let api = api::serve(Arc::clone(&engine) as _, options).await?;
+    let services = &parts.services;
+    let console = NodeConsole::new(Arc::clone(&engine) as _, &services.events, &services.reports);
+    let api = api::serve(Arc::clone(&engine) as _, console, options).await?;
     parts.tasks.spawn(sd_status::report(engine));
 
     let mut application = Application::new(litefs);

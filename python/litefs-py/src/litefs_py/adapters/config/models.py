@@ -242,6 +242,25 @@ class Raft(Section):
     )
 
 
+class Webhook(Section):
+    """Where the leader posts events."""
+
+    databases: list[str] = Field(
+        default_factory=list,
+        description="Only events of these databases. `*` stands for any characters. Without any: of all.",
+    )
+    secret_file: str | None = Field(
+        default=None, description="A file with one line, the key by which each request is signed."
+    )
+    types: list[Literal["state", "position", "deleted", "leader", "members", "health"]] = Field(
+        default_factory=list,
+        description="Only events of these types: `position`, `deleted`, `leader`, `members`, `health`. Without any: of all.",
+    )
+    url: str = Field(
+        description="Begins with `http://` or `https://`. Logs, status and metrics show it."
+    )
+
+
 class Write(Section):
     """How long a write may wait, and for what."""
 
@@ -306,6 +325,10 @@ class Config(Section):
     wal_warn_bytes: Annotated[str, Field(pattern="^[0-9]+ ?([KMGT]i)?B?$")] = Field(
         default="256MiB",
         description="A warning is logged when a reader holds a database's WAL above this size.",
+    )
+    webhooks: list[Webhook] = Field(
+        default_factory=list,
+        description="Where the leader posts [events](events.md#webhooks). The same on every node.",
     )
     write: Write = Field(
         default_factory=Write, description="How long a write may wait, and for what."

@@ -1,0 +1,51 @@
+//! The reports of all members, the doctor's findings, and restores from the backup.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::Extension;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+
+use super::answer::error;
+use super::request::{Asked, TimeoutQuery, read};
+use crate::core::console::{Console, ReportedNode, RestoreRequest, RestoreStatus};
+
+type Shared = Extension<Arc<dyn Console>>;
+
+pub(super) async fn nodes(Extension(console): Shared) -> Json<Vec<ReportedNode>> {
+    Json(console.nodes().await)
+}
+
+pub(super) async fn doctor(Extension(console): Shared) -> Response {
+    match console.doctor().await {
+        Ok(checks) => Json(checks).into_response(),
+        Err(why) => error(StatusCode::SERVICE_UNAVAILABLE, &why.to_string()),
+    }
+}
+
+/// `POST /restore` with `{"database": "app.db", "at": "…"}`: 200 done, 202 under way, 409 another one is, 412 failed.
+pub(super) async fn restore(
+    Extension(console): Shared,
+    Asked(query): Asked<TimeoutQuery>,
+    body: Body,
+) -> Response {
+    let (timeout, request) = match read::<Option<RestoreRequest>>(&query, body).await {
+        Ok((timeout, Some(request))) => (timeout, request),
+        Ok((_, None)) => return error(StatusCode::BAD_REQUEST, "the body names no database"),
+        Err((code, why)) => return error(code, &why),
+    };
+    match console.restore(request, timeout).await {
+        Ok(RestoreStatus { failure: Some(why), .. }) => {
+            error(StatusCode::PRECONDITION_FAILED, &why)
+        }
+        Ok(status) if status.is_under_way() => (StatusCode::ACCEPTED, Json(status)).into_response(),
+        Ok(status) => Json(status).into_response(),
+        Err(other) => error(StatusCode::CONFLICT, &other.to_string()),
+    }
+}
+
+pub(super) async fn last_restore(Extension(console): Shared) -> Json<Option<RestoreStatus>> {
+    Json(console.last_restore())
+}

@@ -1,0 +1,84 @@
+//! Describes the page of the cluster, what it asks for, and the stream of events.
+
+use serde_json::{Value, json};
+
+use super::operation::{Operation, Paths, timeout};
+use crate::api::access::Access;
+use crate::api::answer::ErrorBody;
+use crate::core::console::{Check, Event, EventType, ReportedNode, RestoreRequest, RestoreStatus};
+
+pub fn describe(paths: &mut Paths) {
+    let (nodes, checks) = (paths.schema::<Vec<ReportedNode>>(), paths.schema::<Vec<Check>>());
+    let (last, page) = (paths.schema::<Option<RestoreStatus>>(), json!({"text": "text/html"}));
+    for (path, id, summary, access, schema) in [
+        ("/ui", "ui", "The page of the cluster, without any data", Access::Health, page),
+        ("/nodes", "nodes", "What each member says of itself", Access::Read, nodes),
+        ("/doctor", "doctor", "What litefs-py doctor finds on this machine", Access::Read, checks),
+        ("/restore", "last_restore", "The last restore that this node began", Access::Read, last),
+    ] {
+        paths.add(Operation {
+            path,
+            method: "get",
+            id: id.to_owned(),
+            summary,
+            access,
+            parameters: Vec::new(),
+            body: None,
+            answers: vec![(200, "Here it is.", Some(schema))],
+        });
+    }
+    restore(paths);
+    events(paths);
+}
+
+fn restore(paths: &mut Paths) {
+    let (request, status) = (paths.schema::<RestoreRequest>(), paths.schema::<RestoreStatus>());
+    let error = paths.schema::<ErrorBody<'static>>();
+    paths.add(Operation {
+        path: "/restore",
+        method: "post",
+        id: "restore".to_owned(),
+        summary: "Restore a database from the first target of the backup into the cluster",
+        access: Access::Change,
+        parameters: vec![timeout()],
+        body: Some(request),
+        answers: vec![
+            (200, "It is restored.", Some(status.clone())),
+            (202, "It goes on. GET /restore has its outcome.", Some(status)),
+            (409, "This node runs another restore.", Some(error.clone())),
+            (412, "It has failed.", Some(error)),
+        ],
+    });
+}
+
+fn events(paths: &mut Paths) {
+    // OpenAPI 3.1 cannot give the items of a stream a schema. This puts it among the components.
+    paths.schema::<Event>();
+    let parameter = |name: &str, place: &str, description: &str, schema: Value| json!({"name": name, "in": place, "required": false, "description": description, "schema": schema});
+    let (text, event_type) = (json!({"type": "string"}), paths.schema::<EventType>());
+    let list = |items: &Value| json!({"type": "array", "items": items});
+    let after =
+        "The id of the last event that the client has. With one database also a position of it.";
+    let parameters = vec![
+        parameter(
+            "database",
+            "query",
+            "Only these databases; * stands for any characters.",
+            list(&text),
+        ),
+        parameter("type", "query", "Only events of these types, and state.", list(&event_type)),
+        parameter("after", "query", after, text.clone()),
+        parameter("Last-Event-ID", "header", "Takes the place of after.", text),
+    ];
+    let stream = json!({"text": "text/event-stream"});
+    paths.add(Operation {
+        path: "/events",
+        method: "get",
+        id: "events".to_owned(),
+        summary: "Follow transactions, leaders, members and this node's health",
+        access: Access::Read,
+        parameters,
+        body: None,
+        answers: vec![(200, "Server-sent events. The data of each is an Event.", Some(stream))],
+    });
+}

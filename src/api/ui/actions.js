@@ -1,0 +1,157 @@
+// What the buttons do. Each asks a question first; `run` gets the answers, and returns what to say.
+
+const input = (label, name, properties = {}) =>
+  element("label", {}, label, element("input", { name, dir: "auto", autocomplete: "off", spellcheck: false, ...properties }));
+
+// `choices`: [value, text].
+const select = (label, name, choices) =>
+  element("label", {}, label, element("select", { name }, ...choices.map(([value, text]) => new Option(text, value))));
+
+// A deleted database can be restored, too, so any name may be typed.
+function databaseInput(label, required) {
+  const field = input(label, "database", { required });
+  field.lastChild.setAttribute("list", "names");
+  field.append(element("datalist", { id: "names" }, ...view.databases.map(({ name }) => new Option(name))));
+  return field;
+}
+
+const shellWord = (word) => (/^[\w.:/=@-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
+
+// Null if every node has a sound copy, and the copies agree.
+function faultOf({ name, copies }) {
+  const sound = Object.values(copies).filter((copy) => copy.state === "sound");
+  const isSameTransaction = (a, b) => a.incarnation === b.incarnation && txid(a) === txid(b);
+  const faults = Object.entries(copies)
+    .filter(([, copy]) => copy.state !== "sound")
+    .map(([node, copy]) => `${copy.state} on ${node}${copy.why ? ` (${copy.why})` : ""}`);
+  if (sound.some((a) => sound.some((b) => isSameTransaction(a, b) && a.position !== b.position))) {
+    faults.push("the copies differ");
+  }
+  return faults.length ? `${isolated(name)}: ${faults.join(", ")}` : null;
+}
+
+const ACTIONS = {
+  switchover: {
+    title: "Hand the leadership over?",
+    text: "Writes pause for a moment, and none fails.",
+    fields: () => {
+      const voters = view.status.members.filter((member) => member.role === "voter" && member.reachable);
+      return [select("To", "to", [["", "the member that is furthest"], ...voters.map(({ name }) => [name, name])])];
+    },
+    async run({ to }) {
+      const done = await askAsOperator("switchover", to ? { to } : {});
+      return done.leader ? `${done.leader} leads now.` : "The handover is under way.";
+    },
+  },
+
+  backup: {
+    title: "Back up now?",
+    text: "Every target gets all that is committed. Writers go on.",
+    fields: () => [],
+    async run() {
+      const targets = await askAsOperator("backup?timeout=60s", {});
+      return targets.map((target) => `${target.url} has everything.`).join("\n");
+    },
+  },
+
+  restore: {
+    title: "Restore a database?",
+    text: "Without a new name, the database is replaced on all nodes, while programs use it. " +
+      "It is backed up first, so you can take that back.",
+    fields: () => [
+      databaseInput("Database", true),
+      input("Time or position (empty: the newest state)", "state", { placeholder: utc(Date.now()) }),
+      input("New name (empty: replace it)", "name"),
+    ],
+    async run({ database, state, name }, say) {
+      const moment = state.trim().replace(/ UTC$/, "Z");
+      const request = { database, new_name: name || null };
+      if (moment) request[/^[0-9a-f]+(\/[0-9a-f]+)?$/i.test(moment) ? "position" : "at"] = moment;
+      let restore = await askAsOperator("restore?timeout=2s", request);
+      while (restore && !restore.restored && !restore.failure) {
+        say(`${describeRestore(restore)} That goes on if you close this.`);
+        await pause(1e3);
+        restore = await ask("restore");
+      }
+      if (!restore) throw new Error("The node has restarted meanwhile. Look at the database before you try again.");
+      if (restore.failure) throw new Error(describeRestore(restore));
+      return describeRestore(restore);
+    },
+  },
+
+  check: {
+    title: "Check the databases?",
+    text: "Every node reads each page and compares it with its checksum. Writers go on.",
+    fields: () => [databaseInput("Database (empty: all)", false)],
+    async run({ database }, say) {
+      const names = database ? [database] : view.databases.map(({ name }) => name);
+      const faults = [];
+      for (const [at, name] of names.entries()) {
+        if (!say(`Reading ${isolated(name)}, ${at + 1} of ${names.length}`)) break;
+        faults.push(faultOf(await askAsOperator("check?timeout=60s", { database: name })));
+      }
+      if (faults.some(Boolean)) throw new Error(faults.filter(Boolean).join("\n"));
+      return `${counted(names.length, "database")}: sound, and the same on all nodes.`;
+    },
+  },
+
+  member: {
+    title: "Add a member?",
+    text: "This makes a token with which one machine can join within a day. Treat it as a password.",
+    fields: () => [
+      input("Name", "name", { required: true, pattern: "[a-z0-9][a-z0-9\\-]{0,62}", title: "Lower-case letters, digits and hyphens" }),
+      input("Address", "address", { required: true, pattern: "\\S+:[0-9]+", title: "host:port", placeholder: "10.0.0.4:4321" }),
+      select("Role", "role", [["voter", "voter"], ["learner", "learner: it only reads"]]),
+    ],
+    async run({ name, address, role }) {
+      const { token } = await askAsOperator("tokens", { learner: role === "learner" });
+      const servers = view.status.members.filter((member) => member.reachable);
+      const words = [token, ...servers.map((member) => `--server=${member.address}`), `--name=${name}`, `--address=${address}`];
+      return `# As root on the new machine. Then start its node.\nlitefs-py join ${words.map(shellWord).join(" ")}`;
+    },
+  },
+};
+
+function askQuestion(action, label) {
+  const [dialog, fields, outcome, cancel, confirm] = ["question", "fields", "outcome", "cancel", "confirm"].map(byId);
+  setText(byId("question-title"), action.title);
+  setText(byId("question-text"), action.text);
+  setText(cancel, "Cancel");
+  setText(confirm, label);
+  fields.replaceChildren(...action.fields());
+  fields.disabled = confirm.disabled = confirm.hidden = false;
+  outcome.hidden = true;
+
+  let isOpen = true;
+  // Returns whether anybody still looks.
+  const say = (text, tone = "") => {
+    if (!isOpen) return false;
+    outcome.hidden = false;
+    setText(outcome, text, tone);
+    return true;
+  };
+  dialog.onclose = () => {
+    isOpen = false;
+    // It may be a token.
+    setText(outcome, "");
+  };
+  byId("question-form").onsubmit = async (event) => {
+    event.preventDefault();
+    const answers = Object.fromEntries(new FormData(event.target));
+    cancel.focus();
+    setText(cancel, "Close");
+    fields.disabled = confirm.disabled = true;
+    say("Working…");
+    try {
+      if (say(await action.run(answers, say), "good")) confirm.hidden = true;
+    } catch (error) {
+      if (say(error.message, "bad")) fields.disabled = confirm.disabled = false;
+    }
+  };
+  dialog.showModal();
+}
+
+for (const button of document.querySelectorAll("[data-action]")) {
+  button.addEventListener("click", () => askQuestion(ACTIONS[button.dataset.action], button.textContent));
+}
+byId("cancel").addEventListener("click", () => byId("question").close());

@@ -1,0 +1,73 @@
+// Asks this node, and asks the operator for the token when the node wants one.
+
+const TOKEN_KEY = "litefs-py-token";
+const READ_TIMEOUT_MS = 12e3;
+const CHANGE_TIMEOUT_MS = 80e3;
+
+class Refusal extends Error {
+  constructor(code, message) {
+    super(message);
+    this.code = code;
+  }
+}
+
+// Paths are relative, so that the page works below a proxy's prefix. With a body it is a POST.
+async function ask(path, body, token = sessionStorage.getItem(TOKEN_KEY)) {
+  const response = await fetch(path, {
+    method: body ? "POST" : "GET",
+    headers: token ? { authorization: `Bearer ${token}` } : {},
+    body: body && JSON.stringify(body),
+    cache: "no-store",
+    signal: AbortSignal.timeout(body ? CHANGE_TIMEOUT_MS : READ_TIMEOUT_MS),
+  }).catch(() => {
+    throw new Refusal(0, `The node does not answer.${body ? " It may have done what you asked for." : ""}`);
+  });
+  const answer = await response.json().catch(() => undefined);
+  if (response.ok && answer !== undefined) return answer;
+  throw new Refusal(response.status, answer?.error ?? `The node's answer (${response.status}) cannot be read.`);
+}
+
+// Resolves to whether the operator has logged in.
+function logIn() {
+  const dialog = byId("login");
+  if (!dialog.open) {
+    dialog.returnValue = "";
+    setText(byId("login-error"), "");
+    dialog.showModal();
+  }
+  return new Promise((resolve) => {
+    dialog.addEventListener("close", () => resolve(dialog.returnValue === "yes"), { once: true });
+  });
+}
+
+// The node refuses a request without the token before it does anything, so a second try is safe.
+async function askAsOperator(path, body) {
+  try {
+    return await ask(path, body);
+  } catch (error) {
+    if (error.code === 401 && (await logIn())) return ask(path, body);
+    throw error;
+  }
+}
+
+byId("login-form").addEventListener("submit", async (event) => {
+  event.preventDefault();
+  const token = byId("token").value.trim();
+  try {
+    if (/[^ -~]/.test(token)) throw new Refusal(401, "this is not the token");
+    // This route needs the token also on loopback, and no leader.
+    await ask("tokens?timeout=1ms", undefined, token).catch((error) => {
+      if (error.code !== 503) throw error;
+    });
+  } catch (error) {
+    return setText(byId("login-error"), error.message);
+  }
+  sessionStorage.setItem(TOKEN_KEY, token);
+  byId("token").value = "";
+  byId("login").close("yes");
+});
+
+byId("log-out").addEventListener("click", () => {
+  sessionStorage.removeItem(TOKEN_KEY);
+  location.reload();
+});

@@ -1,0 +1,191 @@
+// Shows what the node has answered. `view` has its last answers: status, nodes, databases, history and restore.
+
+const DAY_MS = 86400e3;
+const DATABASES_PER_PAGE = 50;
+const CHANGES_SHOWN = 8;
+// A backup or a webhook that is further behind is a problem.
+const BEHIND_MAX_MS = 60e3;
+
+let view = null;
+let databasesShown = DATABASES_PER_PAGE;
+
+const reports = () => view.nodes.flatMap((node) => node.report ?? []);
+const webhooks = () => reports().flatMap((report) => report.status.webhooks);
+const txid = (database) => parseInt(database.position, 16);
+const bytes = (database) => database.pages * database.page_size;
+
+// Nodes renew their certificates when a third of the time is left, which is 30 days by default.
+const expiresSoon = (seconds) => seconds * 1e3 - Date.now() < 14 * DAY_MS;
+const isDiskLow = (report) => report.disk_bytes && report.disk_free_bytes < Math.max(2 ** 30, report.disk_bytes / 20);
+
+function findProblems() {
+  const problems = [];
+  const add = (condition, text) => condition && problems.push(text);
+  for (const { name, report, error } of view.nodes) {
+    add(error, `${name}: ${error}`);
+    if (!report) continue;
+    const { stuck, not_ready, unpublished_files } = report.status;
+    for (const why of [stuck, ...not_ready]) add(why, `${name} is not ready: ${why}`);
+    add(isDiskLow(report), `${name} has only ${size(report.disk_free_bytes)} of free disk`);
+    for (const [which, seconds] of Object.entries(report.certificates_expire_seconds)) {
+      add(expiresSoon(seconds), `${name}: the certificate "${which}" is valid until ${utc(seconds * 1e3)}`);
+    }
+    for (const path of unpublished_files) problems.push(`only ${name} has the newest content of ${isolated(path)}`);
+  }
+  for (const target of [...view.status.backups, ...webhooks()]) {
+    const why = target.failure ?? (target.behind_ms > BEHIND_MAX_MS && `${duration(target.behind_ms)} behind`);
+    add(why, `${target.url}: ${why}`);
+    add(target.drill_failure, `${target.url}: the last drill failed: ${target.drill_failure}`);
+  }
+  return problems;
+}
+
+function showVerdict() {
+  const { cluster, name, leader, term, quorum, members } = view.status;
+  const problems = findProblems();
+  const up = `${members.filter((member) => member.reachable).length} of ${counted(members.length, "member")} up`;
+  const [text, tone] =
+    !leader || !quorum.ok ? [`Writes wait: ${name} reaches no leader with a majority. ${up}.`, "bad"]
+    : problems.length ? [`${leader} leads, ${up}. ${counted(problems.length, "problem")}:`, "warn"]
+    : [`All is well. ${leader} leads, ${up}.`, "good"];
+  setText(byId("verdict"), text, tone);
+  setText(byId("title"), `Cluster ${cluster}`);
+  setText(byId("seen-from"), `as ${name} sees it, term ${term}`);
+  document.title = `${tone === "good" ? "" : "(!) "}${cluster} · litefs-py`;
+  resize(byId("problems"), problems.length, () => element("li")).forEach((item, at) => setText(item, problems[at]));
+}
+
+function showMembers() {
+  const certificate = (seconds) => {
+    const left = seconds * 1e3 - Date.now();
+    return seconds ? [left > 0 ? `${duration(left)} left` : "expired", expiresSoon(seconds) ? "bad" : ""] : null;
+  };
+  const rows = view.status.members.map((member) => {
+    const report = view.nodes.find((node) => node.name === member.name)?.report;
+    const status = report?.status;
+    const state =
+      !member.reachable ? ["unreachable", "bad"]
+      : !status ? ["no report", "warn"]
+      : status.serving && !status.not_ready.length ? ["ready", "good"]
+      : ["not ready", "warn"];
+    const disk = report?.disk_bytes && `${size(report.disk_free_bytes)} of ${size(report.disk_bytes)}`;
+    return [
+      member.name, member.role, state, member.address,
+      status?.lag_ms == null ? null : duration(status.lag_ms),
+      status?.version, status && duration(status.uptime_seconds * 1e3),
+      [disk, report && isDiskLow(report) ? "bad" : ""],
+      certificate(report?.certificates_expire_seconds.node), certificate(report?.certificates_expire_seconds.ca),
+    ];
+  });
+  const columns = ["Name", "Role", "State", "Address", "Lag", "Version", "Up for", "Free disk", "Certificate", "CA"];
+  showTable("members", columns, rows);
+}
+
+// Only the leader knows who waits, and only a writer's node knows the program.
+function withLocks(databases) {
+  const all = new Map(databases.map((database) => [database.name, { ...database }]));
+  for (const locked of reports().flatMap((report) => report.locked)) {
+    const database = all.get(locked.name) ?? {};
+    database.write_lock ??= locked.write_lock;
+    database.writer ??= locked.writer;
+    database.waiting = Math.max(database.waiting, locked.waiting);
+  }
+  return [...all.values()];
+}
+
+function writerOf({ writer, write_lock }) {
+  if (!writer) return [write_lock, "quiet"];
+  const program = `${isolated(writer.program ?? "a program")}${writer.pid ? ` ${writer.pid}` : ""}`;
+  return [`${writer.node}: ${program}, for ${duration(writer.held_ms)}`, writer.held_ms > 1e3 ? "warn" : ""];
+}
+
+function showDatabases() {
+  const fold = (text) => text.normalize("NFC").toLowerCase();
+  const wanted = fold(byId("find").value);
+  const found = withLocks(view.databases).filter((database) => fold(database.name).includes(wanted));
+  const order = {
+    name: () => 0,
+    activity: (a, b) => b.waiting - a.waiting || b.rate - a.rate || !!b.writer - !!a.writer,
+    size: (a, b) => bytes(b) - bytes(a),
+  };
+  const rows = found.sort(order[byId("order").value]).slice(0, databasesShown).map((database) => [
+    database.name, [database.position, "code"], Math.ceil(database.rate), size(bytes(database)),
+    database.journal === "wal" ? size(database.wal_bytes) : "rollback journal",
+    writerOf(database), [database.waiting, database.waiting ? "warn" : ""],
+  ]);
+  const columns = ["Name", "Position", "Commits/s", "Size", "WAL", "Writer", "Nodes waiting"];
+  showTable("databases", columns, rows, wanted ? "No database has that in its name." : "There are none yet.");
+  const all = view.databases.length.toLocaleString("en");
+  setText(byId("count"), rows.length < view.databases.length ? `${rows.length} of ${all}` : all);
+  byId("more").hidden = rows.length === found.length;
+}
+
+function describeRestore({ request, restored, failure }) {
+  const name = isolated(request.database);
+  if (failure) return `The restore of ${name} failed: ${failure}`;
+  if (!restored) return `${name} is being restored.`;
+  const into = request.new_name ? ` into ${isolated(request.new_name)}` : "";
+  const undo = restored.undo_position ? ` To take that back, restore the position ${restored.undo_position}.` : "";
+  return `${name} was restored${into} as of ${utc(restored.time_ms)}.${undo}`;
+}
+
+function showTargets() {
+  const state = ({ failure, behind_ms }) =>
+    failure ? [failure, "bad"] : behind_ms > 2e3 ? [`${duration(behind_ms)} behind`, "warn"] : ["up to date", "good"];
+  const proven = ({ drill_failure, proven_ms }) =>
+    drill_failure ? [drill_failure, "bad"] : proven_ms ? utc(proven_ms) : ["not yet", "warn"];
+  const backups = view.status.backups.map((one) => [one.url, state(one), one.stored_ms && utc(one.stored_ms), proven(one)]);
+  const columns = ["Target", "State", "Newest state", "Last proven restore"];
+  showTable("backups", columns, backups, "There is no backup: backup.targets is empty.");
+  byId("last-restore").hidden = !view.restore;
+  if (view.restore) setText(byId("last-restore"), describeRestore(view.restore));
+  byId("webhooks-section").hidden = !webhooks().length;
+  showTable("webhooks", ["URL", "State"], webhooks().map((one) => [one.url, state(one)]));
+}
+
+function showHistory() {
+  const why = ({ cause, before, asked }) => {
+    const old = before ?? "the leader before";
+    return {
+      first: "the cluster began",
+      died: `the process of ${old} died`,
+      silent: `${old} was silent`,
+      switchover: `switchover from ${old}, asked for by ${asked ?? "somebody"}`,
+      stopped: `${old} was stopped`,
+      "no-quorum": "there had been no majority",
+      unseen: "no running node saw it",
+    }[cause] ?? cause;
+  };
+  const rows = view.history.slice(-CHANGES_SHOWN).reverse().map((change) => [
+    utc(change.since_ms), change.term, change.leader, why(change),
+    change.without_leader_ms == null ? null : duration(change.without_leader_ms),
+  ]);
+  showTable("history", ["When", "Term", "Leader", "Why", "No leader for"], rows, "No node has led yet.");
+}
+
+function showDiverged() {
+  const rows = reports().flatMap(({ status, diverged }) => diverged.map((one) => [
+    status.name, [one.id, "code"], utc(one.set_aside * 1e3),
+    one.databases.map((database) => isolated(database.name ?? "?")).join(", "), size(one.bytes), one.why,
+  ]));
+  showTable("diverged", ["Node", "Id", "When", "Databases", "Size", "Why"], rows, "Nothing was set aside.");
+}
+
+async function showDoctor() {
+  const tones = { wrong: "bad", warning: "warn", fine: "good" };
+  const columns = ["Check", "State", "Found", "What to do"];
+  const rank = (check) => Object.keys(tones).indexOf(check.state);
+  try {
+    const checks = (await ask("doctor")).sort((a, b) => rank(a) - rank(b));
+    showTable("doctor", columns, checks.map((one) => [one.name, [one.state, tones[one.state]], one.found, one.advice]));
+    setText(byId("doctor-node"), `on ${view.status.name}, at ${utc(Date.now())}`);
+  } catch (error) {
+    showTable("doctor", columns, [], error.message);
+  }
+}
+
+function showAll() {
+  byId("cluster").hidden = false;
+  byId("log-out").hidden = !sessionStorage.getItem(TOKEN_KEY);
+  for (const show of [showVerdict, showMembers, showDatabases, showTargets, showHistory, showDiverged]) show();
+}

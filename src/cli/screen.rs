@@ -1,0 +1,114 @@
+//! Draws the cluster on a terminal, with as much as fits: for `status --watch` and for `top`.
+
+use unicode_width::UnicodeWidthStr;
+
+use super::Failure;
+use super::output::{Size, cut, or_dash, utc};
+use super::target::Target;
+use super::views::{members, progress, summary};
+use crate::core::engine::{DatabaseStatus, Status};
+use crate::core::history::LeaderChange;
+
+/// ECMA-48: to the top left (CUP); from here to the end of the line (EL); from here to the end of the
+/// page (ED). What does not change is written over by itself, so that nothing flickers.
+const HOME: &str = "\x1b[H";
+const END_OF_LINE: &str = "\x1b[K";
+const REST: &str = "\x1b[J";
+
+/// What is shown.
+pub struct Look {
+    pub status: Status,
+    pub databases: Vec<DatabaseStatus>,
+    pub history: Vec<LeaderChange>,
+}
+
+impl Look {
+    pub async fn of(target: &Target) -> Result<Self, Failure> {
+        let client = target.client().await?;
+        Ok(Self {
+            status: client.get("/cluster").await?,
+            databases: client.get("/databases").await?,
+            history: client.get("/history").await?,
+        })
+    }
+}
+
+/// The cursor stays on the last line: one more would push the first out of sight.
+pub fn drawing(lines: &[String]) -> String {
+    let lines: Vec<String> = lines.iter().map(|line| format!("{line}{END_OF_LINE}")).collect();
+    HOME.to_owned() + &lines.join("\n") + REST
+}
+
+/// What there is, as much as the terminal has room for: no more lines, and none longer. `databases`: their table.
+pub fn page(look: &Look, databases: &str, size: Size) -> Vec<String> {
+    let Size { columns, lines } = size;
+    let change = look.history.last().map(change).unwrap_or_default();
+    let change = wrapped(&change, columns, lines);
+    let moving: Vec<String> =
+        look.status.snapshots.iter().map(|snapshot| cut(&progress(snapshot), columns)).collect();
+    let mut page = wrapped(&summary(&look.status), columns, lines);
+    let below = |lines: &[String]| if lines.is_empty() { 0 } else { lines.len() + 1 };
+    // Of many databases at least one has a place beside the members: with an empty line, a title, and one
+    // that says how many more there are.
+    let one_database = if look.databases.is_empty() { 0 } else { 4 };
+    let room = |page: &[String]| lines.saturating_sub(page.len() + below(&change) + 1);
+    let for_members = room(&page).saturating_sub(one_database + below(&moving));
+    page.extend(spaced(fitting(&members(&look.status), columns, for_members, "members")));
+    let for_moving = room(&page).saturating_sub(one_database);
+    page.extend(spaced(moving.into_iter().take(for_moving).collect()));
+    if !look.databases.is_empty() {
+        let for_databases = room(&page);
+        page.extend(spaced(fitting(databases, columns, for_databases, "databases")));
+    }
+    page.extend(spaced(change));
+    page.truncate(lines);
+    page
+}
+
+/// With an empty line before it.
+fn spaced(lines: Vec<String>) -> impl Iterator<Item = String> {
+    let before = (!lines.is_empty()).then(String::new);
+    before.into_iter().chain(lines)
+}
+
+/// A table with as many of its rows as there is room for; the last line says how many there are besides.
+fn fitting(table: &str, columns: usize, room: usize, what: &str) -> Vec<String> {
+    let mut lines: Vec<String> = table.lines().map(|line| cut(line, columns)).collect();
+    if lines.len() > room {
+        let shown = room.saturating_sub(1).max(1);
+        let more = format!("and {} more {what}", lines.len() - shown);
+        lines.truncate(shown);
+        lines.push(cut(&more, columns));
+    }
+    lines
+}
+
+/// Broken between words; no more than so many lines.
+pub fn wrapped(text: &str, columns: usize, most: usize) -> Vec<String> {
+    let mut lines = Vec::new();
+    for long in text.lines() {
+        let mut line = String::new();
+        for word in long.split(' ') {
+            if !line.is_empty() && line.width() + 1 + word.width() > columns {
+                lines.push(std::mem::take(&mut line));
+            }
+            if !line.is_empty() {
+                line.push(' ');
+            }
+            line.push_str(word);
+        }
+        lines.push(line);
+    }
+    lines.truncate(most);
+    lines.iter().map(|line| cut(line, columns)).collect()
+}
+
+fn change(last: &LeaderChange) -> String {
+    let pause = or_dash(last.without_leader_ms.map(|ms| format!("{ms} ms")));
+    format!(
+        "last change of the leader: {}, {} leads (term {}): {last}; without a leader: {pause}",
+        utc(last.since_ms),
+        last.leader,
+        last.term,
+    )
+}

@@ -1,0 +1,225 @@
+//! `litefs-py top`: shows what `status --watch` shows, with the busy databases first.
+//!
+//! On a terminal it takes the whole screen, until `q` or Ctrl-C. Elsewhere it prints one page and ends.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use super::full_screen::FullScreen;
+use super::output::{Size, cut, or_dash, print, size, table, terminal};
+use super::screen::{Look, drawing, page, wrapped};
+use super::target::Target;
+use super::views::{fits, long_holder};
+use super::{Exit, Failure, block_on};
+use crate::core::console::ReportedNode;
+use crate::core::engine::DatabaseStatus;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A name is cut to make room for the figures, but not below this many columns.
+const NAME_COLUMNS_MIN: usize = 12;
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    #[command(flatten)]
+    target: Target,
+}
+
+/// The cluster at one moment, and what its databases did since the one before.
+struct Sample {
+    look: Look,
+    at: Instant,
+    /// The busy ones first.
+    activity: Vec<Activity>,
+}
+
+struct Activity {
+    database: DatabaseStatus,
+    commits_per_second: u64,
+}
+
+pub fn run(args: &Args) -> Result<(), Failure> {
+    block_on(async {
+        if terminal(&std::io::stdout()).is_some() {
+            return follow(&args.target).await;
+        }
+        let first = sample(&args.target, None).await?;
+        let second = sample(&args.target, Some(&first)).await?;
+        let lines = second.page(Size { columns: usize::MAX, lines: usize::MAX });
+        print(&(lines.join("\n") + "\n"))
+    })
+}
+
+async fn follow(target: &Target) -> Result<(), Failure> {
+    let mut resized = listen(SignalKind::window_change())?;
+    let (mut interrupted, mut terminated) =
+        (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+    let mut last = Ok(sample(target, None).await?);
+    let mut screen = FullScreen::enter()?;
+    loop {
+        let next = async {
+            if last.is_err() {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            sample(target, last.as_ref().ok()).await
+        };
+        let mut next = Box::pin(next);
+        let sampled = loop {
+            let Some(size) = terminal(&std::io::stdout()) else { return Ok(()) };
+            print(&drawing(&match &last {
+                Ok(sample) => sample.page(size),
+                Err(failure) => wrapped(&Failure::to_string(failure), size.columns, size.lines),
+            }))?;
+            tokio::select! {
+                sampled = &mut next => break sampled,
+                _ = resized.recv() => {}
+                _ = interrupted.recv() => return Ok(()),
+                _ = terminated.recv() => return Ok(()),
+                () = screen.quit_key() => return Ok(()),
+            }
+        };
+        drop(next);
+        last = sampled;
+    }
+}
+
+fn listen(kind: SignalKind) -> Result<Signal, Failure> {
+    signal(kind)
+        .map_err(|error| Failure::new(Exit::OsError, format!("cannot handle signals: {error}")))
+}
+
+/// Waits for a second after the sample before, if there is one.
+async fn sample(target: &Target, before: Option<&Sample>) -> Result<Sample, Failure> {
+    if before.is_some() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    let (mut look, at) = (Look::of(target).await?, Instant::now());
+    // Earlier versions have no such route.
+    let nodes: Vec<ReportedNode> = target.client().await?.get("/nodes").await.unwrap_or_default();
+    add_locks(&mut look.databases, &nodes);
+    let activity = match before {
+        Some(before) => activity(&look.databases, &before.look.databases, at - before.at),
+        None => activity(&look.databases, &[], POLL_INTERVAL),
+    };
+    Ok(Sample { look, at, activity })
+}
+
+/// Only the leader knows who waits, and only a writer's node knows the program.
+fn add_locks(databases: &mut [DatabaseStatus], nodes: &[ReportedNode]) {
+    for locked in nodes.iter().flat_map(|node| &node.report).flat_map(|report| &report.locked) {
+        let found = databases.binary_search_by(|database| database.name.cmp(&locked.name));
+        let Some(database) = found.ok().and_then(|at| databases.get_mut(at)) else { continue };
+        database.write_lock = database.write_lock.take().or_else(|| locked.write_lock.clone());
+        database.writer = database.writer.take().or_else(|| locked.writer.clone());
+        database.waiting = database.waiting.max(locked.waiting);
+    }
+}
+
+/// First come the databases that others wait for, then those with the most commits, then those with a writer.
+fn activity(now: &[DatabaseStatus], before: &[DatabaseStatus], elapsed: Duration) -> Vec<Activity> {
+    let before: HashMap<_, _> =
+        before.iter().map(|old| ((&old.name, old.incarnation), old.position.txid.0)).collect();
+    let one = |database: &DatabaseStatus| {
+        let old = before.get(&(&database.name, database.incarnation));
+        let commits = old.map_or(0, |old| database.position.txid.0.saturating_sub(*old));
+        let commits_per_second = (commits * 1000).div_ceil(elapsed.as_millis().max(1) as u64);
+        Activity { database: database.clone(), commits_per_second }
+    };
+    let mut all: Vec<Activity> = now.iter().map(one).collect();
+    all.sort_by_key(|Activity { database, commits_per_second }| {
+        Reverse((database.waiting, *commits_per_second, database.writer.is_some()))
+    });
+    all
+}
+
+impl Sample {
+    fn page(&self, size: Size) -> Vec<String> {
+        page(&self.look, &activity_table(&self.activity, size.columns), size)
+    }
+}
+
+/// Drops columns from the right until the table fits, and then cuts the names.
+fn activity_table(all: &[Activity], columns: usize) -> String {
+    let row = |Activity { database, commits_per_second }: &Activity| {
+        [
+            database.name.to_string(),
+            commits_per_second.to_string(),
+            database.waiting.to_string(),
+            or_dash(long_holder(database).or_else(|| database.write_lock.clone())),
+            size(u64::from(database.pages) * u64::from(database.page_size)),
+            size(database.wal_bytes),
+            database.position.to_string(),
+        ]
+    };
+    let rows: Vec<_> = all.iter().map(row).collect();
+    let wide = first_columns::<7>(&rows, columns / 3);
+    if fits(&wide, columns) {
+        return wide;
+    }
+    let medium = first_columns::<5>(&rows, columns / 2);
+    if fits(&medium, columns) {
+        return medium;
+    }
+    first_columns::<4>(&rows, columns.saturating_sub("  COMMITS/S  WAITING  WRITER".len()))
+}
+
+fn first_columns<const N: usize>(rows: &[[String; 7]], name_columns: usize) -> String {
+    const HEAD: [&str; 7] =
+        ["NAME", ">COMMITS/S", ">WAITING", "WRITER", ">SIZE", ">WAL", "POSITION"];
+    let shorten = |row: &[String; 7]| {
+        std::array::from_fn(|at| match at {
+            0 => cut(&row[0], name_columns.max(NAME_COLUMNS_MIN)),
+            _ => row[at].clone(),
+        })
+    };
+    table::<N>(std::array::from_fn(|at| HEAD[at]), &rows.iter().map(shorten).collect::<Vec<_>>())
+}
+
+#[cfg(test)]
+mod tests {
+    use unicode_width::UnicodeWidthStr;
+
+    use super::*;
+    use crate::api::fake::FakeEngine;
+    use crate::core::engine::Engine;
+    use crate::core::{DatabaseName, Txid};
+
+    fn database(name: &str, txid: u64, waiting: u32) -> DatabaseStatus {
+        let mut one = FakeEngine::default().databases().remove(0);
+        one.position.txid = Txid(txid);
+        DatabaseStatus { name: DatabaseName::new(name).unwrap(), waiting, writer: None, ..one }
+    }
+
+    #[test]
+    fn what_is_waited_for_comes_first_and_then_what_commits_most() {
+        let before = ["a", "b", "c", "d"].map(|name| database(name, 10, 0));
+        let now = [("a", 10, 0), ("b", 11, 0), ("c", 410, 0), ("d", 10, 2), ("new", 900, 0)];
+        let now = now.map(|(name, txid, waiting)| database(name, txid, waiting));
+        let all = activity(&now, &before, Duration::from_secs(2));
+        let all = all.iter().map(|one| (one.database.name.as_str(), one.commits_per_second));
+        assert_eq!(all.collect::<Vec<_>>(), [("d", 0), ("c", 200), ("b", 1), ("a", 0), ("new", 0)]);
+    }
+
+    #[test]
+    fn it_fits_a_terminal_of_any_size_with_names_of_any_script() {
+        let engine = FakeEngine::default();
+        let names = ["顧客".repeat(30), "🙂.db".into(), "عميل.db".into(), "e\u{301}.db".into()];
+        let databases = names.map(|name| database(&name, 1, 0)).to_vec();
+        let activity = activity(&databases, &[], POLL_INTERVAL);
+        let look = Look { status: engine.status(), databases, history: engine.history() };
+        let sample = Sample { look, at: Instant::now(), activity };
+        for columns in [1, 2, 7, 40, 80, 132, 300] {
+            for lines in [1, 5, 12, 24, 200] {
+                let page = sample.page(Size { columns, lines });
+                assert!(page.len() <= lines, "{page:#?}");
+                assert!(page.iter().all(|line| line.width() <= columns), "{columns}: {page:#?}");
+                if columns >= 40 && lines >= 24 {
+                    assert!(page.iter().any(|line| line.contains("WRITER")), "{page:#?}");
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,32 @@
+//! What the API offers on top of either engine: events, and what the page of the cluster shows and does.
+
+use std::time::Duration;
+
+use super::later::Later;
+use super::report::actions::Unavailable;
+pub use super::report::doctor::*;
+pub use super::report::events::*;
+pub use super::report::nodes::*;
+pub use super::report::restore::*;
+
+/// The room `node` implements it. Every method returns within a few seconds, or its `timeout` (bounded-answer).
+pub trait Console: Send + Sync {
+    /// The stream has every change that comes after this has returned.
+    fn events(&self, start: EventStart, filter: EventFilter) -> Later<'_, EventStream>;
+
+    /// Asks every member for its report.
+    fn nodes(&self) -> Later<'_, Vec<ReportedNode>>;
+
+    /// What `litefs-py doctor` finds on this machine.
+    fn doctor(&self) -> Later<'_, Result<Vec<Check>, Unavailable>>;
+
+    /// Begins a restore, and waits for its end. After `timeout` it goes on by itself.
+    fn restore(
+        &self,
+        request: RestoreRequest,
+        timeout: Duration,
+    ) -> Later<'_, Result<RestoreStatus, RestoreUnderWay>>;
+
+    /// The last restore that this process began.
+    fn last_restore(&self) -> Option<RestoreStatus>;
+}

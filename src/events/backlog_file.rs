@@ -1,0 +1,63 @@
+//! The file in which the backlog outlives the process. The log replays what came after it.
+//!
+//! Format: eight bytes of magic, the last of which is the version; the CRC-32C of the rest, big-endian; [`Records`] by
+//! postcard.
+
+use std::io;
+use std::path::Path;
+
+use super::backlog::Records;
+use crate::store::durable;
+
+const MAGIC: &[u8; 8] = b"LFSPYEV1";
+
+pub fn write_backlog(path: &Path, records: &Records) -> io::Result<()> {
+    let body = postcard::to_allocvec(records).map_err(io::Error::other)?;
+    let crc = crc_fast::crc32_iscsi(&body).to_be_bytes();
+    durable::write(path, &[MAGIC.as_slice(), &crc, &body].concat())
+}
+
+/// `None`: the file is missing or cannot be used. The other nodes have the same events.
+pub fn read_backlog(path: &Path) -> Option<Records> {
+    let bytes = std::fs::read(path).ok()?;
+    let (crc, body) = bytes.strip_prefix(MAGIC)?.split_first_chunk()?;
+    let is_whole = u32::from_be_bytes(*crc) == crc_fast::crc32_iscsi(body);
+    is_whole.then(|| postcard::from_bytes(body).ok())?
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::core::console::EventMember;
+    use crate::core::{Checksum, DatabaseName, Incarnation, Position, Txid, hex};
+    use crate::events::record::{Fact, Record};
+
+    #[test]
+    fn the_first_format_stays_and_damage_is_seen() {
+        let (database, incarnation) = (Arc::new(DatabaseName::new("a").unwrap()), Incarnation(2));
+        let position = Position { txid: Txid(1), checksum: Checksum(7) };
+        let member = EventMember { name: "n".into(), address: "h:1".into(), voter: true };
+        let facts = [
+            Fact::Leader { term: 1 },
+            Fact::Position { database: Arc::clone(&database), incarnation, position },
+            Fact::Deleted { database, incarnation },
+            Fact::Members(vec![member]),
+        ];
+        let records = (1..).zip(facts).map(|(index, fact)| Record { index, fact }).collect();
+        let records = Records { after: 0, until: 5, records };
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("events");
+        write_backlog(&path, &records).unwrap();
+        assert_eq!(read_backlog(&path), Some(records));
+        let good = std::fs::read(&path).unwrap();
+        assert_eq!(hex(&good[12..]), "000504010201020001610201070301016102040301016e03683a3101");
+        for at in 0..good.len() {
+            let mut bad = good.clone();
+            bad[at] ^= 1;
+            std::fs::write(&path, bad).unwrap();
+            assert_eq!(read_backlog(&path), None, "byte {at}");
+        }
+    }
+}

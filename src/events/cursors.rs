@@ -1,0 +1,69 @@
+//! How far each webhook has acknowledged its events.
+//!
+//! Only a leader moves a cursor, and only after the acknowledgement. So every cursor that any node has is safe to go on
+//! from, and an old one only repeats events. The file is JSON.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use crate::store::durable;
+
+/// That of the later term counts, even with a lower id: `litefs-py recover` may have shortened the log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Cursor {
+    /// Of the leader that moved it.
+    pub term: u64,
+    pub id: u64,
+}
+
+/// By URL.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cursors(BTreeMap<String, Cursor>);
+
+impl Cursors {
+    /// Without a file that can be read there are none. The other nodes have them, too.
+    pub fn read(path: &Path) -> Self {
+        let bytes = std::fs::read(path).unwrap_or_default();
+        serde_json::from_slice(&bytes).unwrap_or_default()
+    }
+
+    pub fn write(&self, path: &Path) -> io::Result<()> {
+        durable::write(path, &serde_json::to_vec_pretty(self)?)
+    }
+
+    pub fn get(&self, url: &str) -> Option<Cursor> {
+        self.0.get(url).copied()
+    }
+
+    pub fn advance(&mut self, url: &str, cursor: Cursor) {
+        let known = self.0.entry(url.to_owned()).or_insert(cursor);
+        *known = cursor.max(*known);
+    }
+
+    pub fn merge(&mut self, other: &Self) {
+        for (url, cursor) in &other.0 {
+            self.advance(url, *cursor);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_later_term_counts_and_then_the_higher_id() {
+        let mut cursors = Cursors::default();
+        for (term, id) in [(2, 50), (3, 10), (2, 60), (3, 20), (3, 15)] {
+            cursors.advance("http://a", Cursor { term, id });
+        }
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("webhook-cursors");
+        assert_eq!(Cursors::read(&path), Cursors::default());
+        cursors.write(&path).unwrap();
+        assert_eq!(Cursors::read(&path).get("http://a"), Some(Cursor { term: 3, id: 20 }));
+    }
+}

@@ -1,0 +1,118 @@
+//! Runs `litefs-py doctor` and `litefs-py restore` for the API, each as a child process.
+//!
+//! A restore writes through the mount like any application. The daemon must not do that itself: if it were killed
+//! meanwhile, it would wait for its own answer. The child is this very program, even if an upgrade has replaced its file
+//! (`/proc/self/exe`, proc(5)).
+
+use std::path::Path;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use serde::de::DeserializeOwned;
+use tokio::process::Command;
+use tokio::sync::{Mutex, watch};
+use tokio::time::timeout;
+
+use crate::core::console::{Check, RestoreRequest, RestoreStatus, RestoreUnderWay};
+use crate::core::engine::Unavailable;
+use crate::node::tasks::Tasks;
+
+/// For how long the doctor's findings are answered again. Its checks sync the disk, and anyone on loopback may ask.
+const FINDINGS_AGE_MAX: Duration = Duration::from_secs(5);
+
+/// A little less than the API waits.
+const DOCTOR_TIMEOUT: Duration = Duration::from_secs(9);
+
+pub struct Commands {
+    /// The option that names this node.
+    api: String,
+    tasks: Tasks,
+    /// Held while the doctor runs.
+    findings: Mutex<Option<(Instant, Vec<Check>)>>,
+    restore: watch::Sender<Option<RestoreStatus>>,
+}
+
+impl Commands {
+    pub fn new(socket: &Path, tasks: Tasks) -> Self {
+        let api = format!("--api=unix:{}", socket.display());
+        Self { api, tasks, findings: Mutex::default(), restore: watch::Sender::default() }
+    }
+
+    pub async fn doctor(&self) -> Result<Vec<Check>, Unavailable> {
+        let mut findings = self.findings.lock().await;
+        if let Some((_, checks)) =
+            findings.as_ref().filter(|(at, _)| at.elapsed() < FINDINGS_AGE_MAX)
+        {
+            return Ok(checks.clone());
+        }
+        let late = |_| Err(format!("litefs-py doctor did not end within {DOCTOR_TIMEOUT:?}"));
+        let checks = timeout(DOCTOR_TIMEOUT, run(self.command("doctor"))).await;
+        let checks: Vec<Check> = checks.unwrap_or_else(late).map_err(Unavailable)?;
+        *findings = Some((Instant::now(), checks.clone()));
+        Ok(checks)
+    }
+
+    pub async fn restore(
+        &self,
+        request: RestoreRequest,
+        within: Duration,
+    ) -> Result<RestoreStatus, RestoreUnderWay> {
+        let begun = RestoreStatus { request, restored: None, failure: None };
+        let mut other = None;
+        self.restore.send_modify(|last| match last.as_ref().filter(|last| last.is_under_way()) {
+            Some(last) => other = Some(RestoreUnderWay(last.request.database.clone())),
+            None => *last = Some(begun.clone()),
+        });
+        other.map_or(Ok(()), Err)?;
+        tracing::info!(request = ?begun.request, "a restore was asked for");
+        let (command, last) = (self.restore_command(&begun.request), self.restore.clone());
+        let (mut status, (done, ended)) = (begun.clone(), tokio::sync::oneshot::channel());
+        self.tasks.spawn(async move {
+            match run(command).await {
+                Ok(restored) => status.restored = Some(restored),
+                Err(why) => status.failure = Some(why),
+            }
+            tracing::info!(restored = ?status.restored, failure = status.failure, "the restore has ended");
+            last.send_replace(Some(status.clone()));
+            // The request may have been answered long ago.
+            let _ = done.send(status);
+        });
+        Ok(timeout(within, ended).await.ok().and_then(Result::ok).unwrap_or(begun))
+    }
+
+    pub fn last_restore(&self) -> Option<RestoreStatus> {
+        self.restore.borrow().clone()
+    }
+
+    /// No text of the request can become an option.
+    fn restore_command(&self, request: &RestoreRequest) -> Command {
+        let RestoreRequest { database, at, position, new_name } = request;
+        let mut command = self.command("restore");
+        command.args(at.iter().map(|at| format!("--at={at}")));
+        command.args(position.iter().map(|position| format!("--position={position}")));
+        command
+            .arg(new_name.as_ref().map_or("--in-place".to_owned(), |name| format!("--as={name}")));
+        command.args(["--", database.as_str()]);
+        command
+    }
+
+    fn command(&self, subcommand: &str) -> Command {
+        let mut command = Command::new("/proc/self/exe");
+        command.arg0("litefs-py").args([subcommand, "--json", &self.api]);
+        command.env_remove("LITEFS_PY_TOKEN_FILE").stdin(Stdio::null()).kill_on_drop(true);
+        command
+    }
+}
+
+/// The JSON that it prints, whatever its exit code; else its error.
+async fn run<T: DeserializeOwned>(mut command: Command) -> Result<T, String> {
+    let output =
+        command.output().await.map_err(|error| format!("cannot run litefs-py: {error}"))?;
+    serde_json::from_slice(&output.stdout).map_err(|_| {
+        let said = String::from_utf8_lossy(&output.stderr);
+        match said.lines().next() {
+            Some(line) => line.trim_start_matches("litefs-py: ").to_owned(),
+            None => format!("litefs-py ended with {}", output.status),
+        }
+    })
+}

@@ -1,0 +1,68 @@
+//! What the API offers on top of either engine ([`Console`]).
+
+mod commands;
+mod reports;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use commands::Commands;
+pub use reports::Reports;
+
+use crate::core::console::{
+    Check, Console, EventFilter, EventStart, EventStream, ReportedNode, RestoreRequest,
+    RestoreStatus, RestoreUnderWay,
+};
+use crate::core::engine::{Engine, Later, Unavailable};
+use crate::node::events::{EventSource, subscribe};
+
+pub struct NodeConsole {
+    engine: Arc<dyn Engine>,
+    events: Arc<EventSource>,
+    reports: Arc<Reports>,
+    commands: Commands,
+}
+
+impl NodeConsole {
+    /// From now on the other nodes get this one's report.
+    pub fn new(
+        engine: Arc<dyn Engine>,
+        events: &Arc<EventSource>,
+        reports: &Arc<Reports>,
+    ) -> Arc<Self> {
+        reports.set_engine(&engine);
+        let membership = &events.membership;
+        Arc::new(Self {
+            engine,
+            events: Arc::clone(events),
+            reports: Arc::clone(reports),
+            commands: Commands::new(&membership.config.api.socket, membership.tasks.clone()),
+        })
+    }
+}
+
+impl Console for NodeConsole {
+    fn events(&self, start: EventStart, filter: EventFilter) -> Later<'_, EventStream> {
+        Box::pin(subscribe(&self.events, &self.engine, start, filter))
+    }
+
+    fn nodes(&self) -> Later<'_, Vec<ReportedNode>> {
+        Box::pin(self.reports.collect(&self.events.membership))
+    }
+
+    fn doctor(&self) -> Later<'_, Result<Vec<Check>, Unavailable>> {
+        Box::pin(self.commands.doctor())
+    }
+
+    fn restore(
+        &self,
+        request: RestoreRequest,
+        timeout: Duration,
+    ) -> Later<'_, Result<RestoreStatus, RestoreUnderWay>> {
+        Box::pin(self.commands.restore(request, timeout))
+    }
+
+    fn last_restore(&self) -> Option<RestoreStatus> {
+        self.commands.last_restore()
+    }
+}

@@ -1,0 +1,129 @@
+//! Events that are in no log: the node looks at its engine again and again, and reports what differs.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt, stream};
+
+use crate::core::console::{
+    ClusterState, DatabasePosition, Event, EventBatch, EventData, EventFilter, EventMember,
+    EventStream, NodeHealth,
+};
+use crate::core::engine::{Engine, MemberRole};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// This node's health now, and after each change.
+pub fn health(engine: Arc<dyn Engine>) -> EventStream {
+    poll(move || NodeHealth::of(engine.status()), |_, now| vec![EventData::Health(now.clone())])
+}
+
+/// The state, and then what changes in it. One `position` may stand for several transactions. `missed`: the client has
+/// asked for earlier events.
+pub fn changes(engine: Arc<dyn Engine>, filter: EventFilter, missed: bool) -> EventStream {
+    let wanted = filter.clone();
+    let report = move |before: Option<&ClusterState>, now: &ClusterState| {
+        let Some(before) = before else {
+            return vec![EventData::State(ClusterState { missed, ..now.clone() })];
+        };
+        let mut all = differences(before, now);
+        all.retain(|data| wanted.has_type(data.event_type()));
+        all
+    };
+    poll(move || state_of(&*engine, &filter), report)
+}
+
+/// Reports the first look, and each one that differs from the one before.
+fn poll<T: PartialEq + Send + 'static>(
+    look: impl Fn() -> T + Send + 'static,
+    report: impl Fn(Option<&T>, &T) -> Vec<EventData> + Send + 'static,
+) -> EventStream {
+    let batch = |all: Vec<EventData>| EventBatch {
+        events: all.into_iter().map(|data| Event { id: None, data }).collect(),
+        cursor: None,
+    };
+    let first = look();
+    let reported = stream::iter([report(None, &first)]);
+    let later = stream::unfold((first, look, report), |(before, look, report)| async move {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let now = look();
+            if now != before {
+                return Some((report(Some(&before), &now), (now, look, report)));
+            }
+        }
+    });
+    reported.chain(later).map(batch).boxed()
+}
+
+fn state_of(engine: &dyn Engine, filter: &EventFilter) -> ClusterState {
+    let databases = engine.databases().into_iter().filter(|one| filter.has_database(&one.name));
+    let databases = databases.map(|one| DatabasePosition {
+        database: one.name,
+        incarnation: one.incarnation,
+        position: one.position,
+    });
+    let members = engine.status().members.into_iter().map(|member| EventMember {
+        voter: member.role != MemberRole::Learner,
+        name: member.name,
+        address: member.address,
+    });
+    let last_change = engine.history().pop();
+    ClusterState {
+        missed: false,
+        databases: databases.collect(),
+        term: last_change.as_ref().map_or(0, |change| change.term),
+        leader: last_change.map(|change| change.leader),
+        members: members.collect(),
+    }
+}
+
+fn differences(before: &ClusterState, now: &ClusterState) -> Vec<EventData> {
+    let mut all = Vec::new();
+    if now.term != before.term {
+        all.push(EventData::Leader { term: now.term, leader: now.leader.clone() });
+    }
+    if now.members != before.members {
+        all.push(EventData::Members { members: now.members.clone() });
+    }
+    let mut left: BTreeMap<_, _> = before.databases.iter().map(|at| (&at.database, at)).collect();
+    let changed = now.databases.iter().filter(|at| left.remove(&at.database) != Some(at));
+    all.extend(changed.cloned().map(EventData::Position));
+    all.extend(left.into_values().map(|gone| EventData::Deleted {
+        database: gone.database.clone(),
+        incarnation: gone.incarnation,
+    }));
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::{Checksum, DatabaseName, Incarnation, Position, Txid};
+
+    #[test]
+    fn only_what_differs_is_reported() {
+        let at = |name: &str, txid| DatabasePosition {
+            database: DatabaseName::new(name).unwrap(),
+            incarnation: Incarnation(0),
+            position: Position { txid: Txid(txid), checksum: Checksum(Checksum::FLAG) },
+        };
+        let state = |term, databases| ClusterState {
+            missed: false,
+            databases,
+            term,
+            leader: Some("n1".into()),
+            members: Vec::new(),
+        };
+        let before = state(1, vec![at("a", 1), at("b", 1), at("c", 1)]);
+        let now = state(2, vec![at("a", 1), at("c", 5), at("d", 1)]);
+        let expected = [
+            EventData::Leader { term: 2, leader: Some("n1".into()) },
+            EventData::Position(at("c", 5)),
+            EventData::Position(at("d", 1)),
+            EventData::Deleted { database: at("b", 1).database, incarnation: Incarnation(0) },
+        ];
+        assert_eq!(differences(&before, &now), expected);
+    }
+}

@@ -1,0 +1,113 @@
+//! Stands between Raft and the databases, and notes in the backlog what each entry did.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::cluster::State;
+use crate::core::console::EventMember;
+use crate::core::{DatabaseName, EntryId, Incarnation, Position};
+use crate::events::{Backlog, Fact, read_backlog, write_backlog};
+use crate::raft::{
+    Applied, IncomingDatabase, Membership, Offered, Pages, Replica, SnapshotDatabase,
+};
+
+pub struct Recorder {
+    databases: Arc<dyn Replica>,
+    /// The file of the backlog.
+    path: PathBuf,
+    pub backlog: Mutex<Backlog>,
+}
+
+impl Recorder {
+    pub fn new(databases: Arc<dyn Replica>, path: PathBuf) -> Arc<Self> {
+        Arc::new(Self { databases, path, backlog: Mutex::default() })
+    }
+}
+
+fn members(membership: &Membership) -> Fact {
+    let members = membership.members.iter().map(|(id, member)| EventMember {
+        name: member.name.clone(),
+        address: member.address.clone(),
+        voter: membership.voters.contains(id),
+    });
+    Fact::Members(members.collect())
+}
+
+impl Replica for Recorder {
+    fn begins(&self, state: &State) -> io::Result<()> {
+        *self.backlog.lock() = Backlog::begin(state.applied(), read_backlog(&self.path));
+        self.databases.begins(state)
+    }
+
+    /// The backlog comes first: subscribers wake up when the databases have the entry.
+    fn applied(&self, applied: Applied) {
+        let fact = match &applied {
+            Applied { command: Some(command), effect: Some(effect), .. } => {
+                Fact::of(command, *effect)
+            }
+            // A change of the voters takes two entries, and the second one completes it.
+            Applied { membership: Some(membership), .. } if !membership.joint => {
+                Some(members(membership))
+            }
+            _ => None,
+        };
+        self.backlog.lock().apply(applied.entry, fact);
+        self.databases.applied(applied);
+    }
+
+    /// The next start replays the log only from here on, so the file has to have the events before.
+    fn make_durable(&self, up_to: EntryId) -> io::Result<()> {
+        self.databases.make_durable(up_to)?;
+        let records = self.backlog.lock().all();
+        if let Err(error) = write_backlog(&self.path, &records) {
+            tracing::warn!(path = %self.path.display(), %error, "the next start lacks the events of before it");
+        }
+        Ok(())
+    }
+
+    fn install_snapshot(
+        &self,
+        state: &State,
+        databases: &mut dyn Iterator<Item = io::Result<IncomingDatabase>>,
+    ) -> io::Result<()> {
+        *self.backlog.lock() = Backlog::begin(state.applied(), None);
+        self.databases.install_snapshot(state, databases)
+    }
+
+    fn databases_for_snapshot(&self, state: &State) -> io::Result<Vec<SnapshotDatabase>> {
+        self.databases.databases_for_snapshot(state)
+    }
+
+    fn database(
+        &self,
+        name: &DatabaseName,
+        incarnation: Incarnation,
+        at_least: u64,
+    ) -> io::Result<SnapshotDatabase> {
+        self.databases.database(name, incarnation, at_least)
+    }
+
+    fn offer(
+        &self,
+        name: &DatabaseName,
+        incarnation: Incarnation,
+        at_least: u64,
+    ) -> io::Result<Option<Offered>> {
+        self.databases.offer(name, incarnation, at_least)
+    }
+
+    fn pages_here(&self, name: &DatabaseName) -> Option<Box<dyn Pages>> {
+        self.databases.pages_here(name)
+    }
+
+    fn is_at(&self, name: &DatabaseName, incarnation: Incarnation, position: Position) -> bool {
+        self.databases.is_at(name, incarnation, position)
+    }
+
+    fn sends_snapshot(&self) {
+        self.databases.sends_snapshot();
+    }
+}

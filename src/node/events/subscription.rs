@@ -1,0 +1,88 @@
+//! One client's stream of events.
+//!
+//! The client pulls: nothing is queued for it, so a slow one costs no memory and delays no writer. If it falls behind
+//! all backlogs, it gets the state in place of the events.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt, stream};
+
+use super::polling;
+use super::source::EventSource;
+use crate::core::config::EngineKind;
+use crate::core::console::{EventBatch, EventFilter, EventStart, EventStream, EventType};
+use crate::core::engine::Engine;
+
+/// The pause between two batches of a client that keeps up. Without it, each COMMIT would wake every client.
+const BATCH_INTERVAL: Duration = Duration::from_millis(10);
+
+pub async fn subscribe(
+    source: &Arc<EventSource>,
+    engine: &Arc<dyn Engine>,
+    start: EventStart,
+    filter: EventFilter,
+) -> EventStream {
+    let health = filter.has_type(EventType::Health).then(|| polling::health(Arc::clone(engine)));
+    let changes = match source.membership.config.engine {
+        EngineKind::Embedded => from_log(Arc::clone(source), start, filter).await,
+        EngineKind::Litefs => {
+            polling::changes(Arc::clone(engine), filter, start != EventStart::Now)
+        }
+    };
+    // Health is reported also while the other events wait.
+    stream::select(changes, stream::iter(health).flatten()).boxed()
+}
+
+async fn from_log(source: Arc<EventSource>, start: EventStart, filter: EventFilter) -> EventStream {
+    let cursor = match &start {
+        EventStart::Now => None,
+        EventStart::AfterId(id) => Some(*id),
+        EventStart::AfterPosition(name, position) => source.id_of(name, *position).await,
+    };
+    let first = cursor.is_none().then(|| source.state(&filter, start != EventStart::Now));
+    let subscription = Subscription { source, filter, cursor: cursor.unwrap_or_default(), first };
+    let next =
+        async |mut subscription: Subscription| Some((subscription.next().await, subscription));
+    stream::unfold(subscription, next).boxed()
+}
+
+struct Subscription {
+    source: Arc<EventSource>,
+    filter: EventFilter,
+    /// The client has everything up to this id.
+    cursor: u64,
+    /// The state that it begins with, until that is sent.
+    first: Option<EventBatch>,
+}
+
+impl Subscription {
+    async fn next(&mut self) -> EventBatch {
+        let batch = match self.first.take() {
+            Some(state) => state,
+            None => self.read().await,
+        };
+        for event in &batch.events {
+            self.source.until_shown(event).await;
+        }
+        self.cursor = batch.cursor.unwrap_or(self.cursor);
+        batch
+    }
+
+    async fn read(&self) -> EventBatch {
+        let Self { source, filter, .. } = self;
+        tokio::time::sleep(BATCH_INTERVAL).await;
+        let Some(records) = source.records_after(self.cursor).await else {
+            return source.state(filter, true);
+        };
+        let mut events = Vec::new();
+        for record in records.records {
+            if filter.has_type(record.fact.event_type())
+                && record.fact.database().is_none_or(|name| filter.has_database(name))
+            {
+                events.push(source.event_of(record).await);
+            }
+        }
+        EventBatch { events, cursor: Some(records.until) }
+    }
+}

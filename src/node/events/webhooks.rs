@@ -1,0 +1,151 @@
+//! Delivers events to the webhooks, while this node leads.
+//!
+//! Each webhook is a subscriber with one request under way. Its cursor moves only when it has acknowledged that request,
+//! and a new leader goes on at a cursor. So an event may come twice, but never before the one ahead of it has come.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::StreamExt;
+use futures::future::{join, join_all};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::shared_cursors::SharedCursors;
+use super::source::EventSource;
+use super::subscription::subscribe;
+use crate::core::config::WebhookSettings;
+use crate::core::console::{Event, EventFilter, EventStart};
+use crate::core::engine::{Engine, WebhookStatus};
+use crate::events::{Cursor, Webhook};
+
+/// The pause after a failure. It doubles with each further one.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
+const RETRY_DELAY_MAX: Duration = Duration::from_mins(1);
+
+pub struct Webhooks {
+    source: Arc<EventSource>,
+    pub cursors: Arc<SharedCursors>,
+    /// Each with the last id at the time when this node learned of it. A new webhook begins there.
+    settings: watch::Sender<Vec<(WebhookSettings, u64)>>,
+    /// By URL, while this node leads.
+    progress: Mutex<BTreeMap<String, Progress>>,
+}
+
+#[derive(Default)]
+struct Progress {
+    trying_since: Option<Instant>,
+    failure: Option<String>,
+}
+
+impl Webhooks {
+    /// `path`: the file of the cursors.
+    pub fn new(source: &Arc<EventSource>, path: PathBuf) -> Arc<Self> {
+        let webhooks = Arc::new(Self {
+            source: Arc::clone(source),
+            cursors: SharedCursors::open(Arc::clone(&source.membership), path),
+            settings: watch::Sender::default(),
+            progress: Mutex::default(),
+        });
+        webhooks.set(&source.membership.config.webhooks);
+        webhooks
+    }
+
+    pub fn set(&self, all: &[WebhookSettings]) {
+        self.settings.send_modify(|known| {
+            let with_first_id = |settings: &WebhookSettings| {
+                let before = known.iter().find(|(before, _)| before.url == settings.url);
+                (settings.clone(), before.map_or_else(|| self.source.last_id(), |(_, id)| *id))
+            };
+            *known = all.iter().map(with_first_id).collect();
+        });
+    }
+
+    pub fn status(&self) -> Vec<WebhookStatus> {
+        let one = |(url, progress): (&String, &Progress)| WebhookStatus {
+            url: url.clone(),
+            behind_ms: progress.trying_since.map_or(0, |since| since.elapsed().as_millis() as u64),
+            failure: progress.failure.clone(),
+        };
+        self.progress.lock().iter().map(one).collect()
+    }
+
+    /// Runs until the node stops.
+    pub async fn run(self: Arc<Self>, engine: Arc<dyn Engine>) {
+        let mut settings = self.settings.subscribe();
+        let mut leadership = self.source.membership.databases.shared().group.leadership();
+        loop {
+            self.progress.lock().clear();
+            let (all, now) = (settings.borrow().clone(), *leadership.borrow());
+            let deliveries = all.iter().map(|(webhook, id)| {
+                self.deliver(&engine, webhook, Cursor { term: now.term, id: *id })
+            });
+            let lead = join(join_all(deliveries), self.cursors.share());
+            let goes_on = tokio::select! {
+                _ = lead, if now.ready && !all.is_empty() => false,
+                changed = settings.wait_for(|new| *new != all) => changed.is_ok(),
+                changed = leadership.wait_for(|new| *new != now) => changed.is_ok(),
+            };
+            if !goes_on {
+                return;
+            }
+        }
+    }
+
+    /// `new`: its cursor, if it has none yet.
+    async fn deliver(&self, engine: &Arc<dyn Engine>, settings: &WebhookSettings, new: Cursor) {
+        let WebhookSettings { url, databases, types, .. } = settings;
+        let id = self.persist(url, || self.cursors.agree(url, new)).await;
+        let filter = EventFilter { databases: databases.clone(), types: types.clone() };
+        let mut batches = subscribe(&self.source, engine, EventStart::AfterId(id), filter).await;
+        let webhook = Webhook::new(&self.source.membership.config.cluster, settings);
+        while let Some(batch) = batches.next().await {
+            let events: Arc<[Event]> = batch.events.into();
+            if !events.is_empty() {
+                self.persist(url, || post(webhook.clone(), Arc::clone(&events))).await;
+            }
+            if let Some(id) = batch.cursor {
+                self.cursors.advance(url, Cursor { id, ..new });
+            }
+        }
+    }
+
+    /// Repeats a step until it works, with growing pauses.
+    async fn persist<T, F: Future<Output = Result<T, String>>>(
+        &self,
+        url: &str,
+        step: impl Fn() -> F,
+    ) -> T {
+        let note = |trying_since, failure| {
+            let before =
+                self.progress.lock().insert(url.to_owned(), Progress { trying_since, failure });
+            before.is_some_and(|before| before.failure.is_some())
+        };
+        let (since, mut delay) = (Some(Instant::now()), RETRY_DELAY_MIN);
+        note(since, None);
+        loop {
+            match step().await {
+                Ok(value) => {
+                    if note(None, None) {
+                        tracing::info!(url, "the webhook works again");
+                    }
+                    return value;
+                }
+                Err(why) => {
+                    if !note(since, Some(why.clone())) {
+                        tracing::warn!(url, why, "a webhook fails, and is tried again");
+                    }
+                }
+            }
+            tokio::time::sleep(delay).await;
+            delay = RETRY_DELAY_MAX.min(delay * 2);
+        }
+    }
+}
+
+async fn post(webhook: Webhook, events: Arc<[Event]>) -> Result<(), String> {
+    let posted = tokio::task::spawn_blocking(move || webhook.post(&events)).await;
+    posted.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+}
