@@ -4,6 +4,7 @@ import importlib.util
 import shutil
 import threading
 import uuid
+from contextlib import closing
 from pathlib import Path
 
 import httpx
@@ -146,3 +147,29 @@ def test_the_board_in_a_browser(tmp_path, monkeypatch):
         assert [
             entry for entry in bad if "favicon" not in entry[1] and "/static/" not in entry[1]
         ] == []
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+def test_the_live_page_refreshes_on_all_nodes(tmp_path, monkeypatch):
+    playwright = pytest.importorskip("playwright.sync_api", reason="no Playwright")
+    if CHROMIUM is None:
+        pytest.skip("no Chromium on this machine")
+    run = example("live", monkeypatch)
+    with run.site(tmp_path) as site, playwright.sync_playwright() as play:
+        browser = play.chromium.launch(executable_path=CHROMIUM)
+        pages = [browser.new_page() for _ in site.ports]
+        for page, port in zip(pages, site.ports.values(), strict=True):
+            page.goto(f"http://127.0.0.1:{port}")
+
+        def all_show(text):
+            for page in pages:
+                playwright.expect(page.locator("li")).to_have_text([text], timeout=60_000)
+
+        pages[0].get_by_label("Note").fill("<b>one</b>")
+        pages[0].get_by_role("button").click()
+        all_show("<b>one</b>")
+        site.cluster.restart(site.cluster.nodes[1])
+        with closing(site.cluster.nodes[2].connect("notes.db")) as connection, connection:
+            connection.execute("UPDATE note SET text = 'changed by another program'")
+        all_show("changed by another program")
+        browser.close()

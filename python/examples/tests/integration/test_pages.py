@@ -82,10 +82,11 @@ def machine(node, tmp_path):
 
 
 def test_python(machine):
-    sql, job, nodes, tests = blocks("python.md")
+    sql, job, nodes, events, tests = blocks("python.md")
     machine.python(sql + "print(connection.execute('SELECT text FROM notes').fetchall(), token)\n")
     assert "this machine does it" in machine.python(job)
     machine.python(nodes)
+    assert "state ['app.db']" in machine.python(events.replace("databases))", "databases)); break"))
     assert "def test_survives(" in tests
     (machine.folder / "test_example.py").write_text(tests)
     assert "1 passed" in machine.run("python", "-m", "pytest", "-q", "test_example.py")
@@ -132,13 +133,14 @@ def test_sqlalchemy(machine):
 
 
 def test_django(machine):
-    settings, *_ = blocks("django.md")
+    settings, receiver = blocks("django.md")
     machine.run("django-admin", "startproject", "site1", ".")
     with (machine.folder / "site1/settings.py").open("a") as file:
         file.write(settings)
     manage = ["python", "manage.py"]
     assert "no issues" in machine.run(*manage, "check", "--tag", "litefs")
     assert "Applying auth.0001_initial" in machine.run(*manage, "migrate")
+    machine.run(*manage, "shell", "-c", receiver)
     if shutil.which("sqlite3"):
         shown = machine.run(*manage, "dbshell", "--", "SELECT count(*) > 9 FROM auth_permission")
         assert shown.strip() == "1"

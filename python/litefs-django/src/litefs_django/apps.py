@@ -12,12 +12,14 @@ class LitefsConfig(AppConfig):
     default_auto_field = "django.db.models.BigAutoField"
 
     def ready(self) -> None:
-        """Registers the checks."""
+        """Registers the checks, and lets the first request start the signals."""
         from django.core.checks import register
+        from django.core.signals import request_started
 
-        from litefs_django import checks
+        from litefs_django import checks, signals
 
         register(checks.check_settings, "litefs")
         register(checks.check_databases, "litefs")
         register(checks.check_middleware, "litefs")
         register(checks.check_node, "litefs", deploy=True)
+        request_started.connect(signals.listen)

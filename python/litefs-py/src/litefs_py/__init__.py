@@ -31,6 +31,7 @@ from litefs_py.domain.errors import (
     UnsafeMigration,
     WaitTimeout,
 )
+from litefs_py.domain.event import Event
 from litefs_py.domain.position import Position, Token
 from litefs_py.usecases.transactions import run_in_transaction
 
@@ -52,6 +53,7 @@ __all__ = [
     "CommitOutcomeUnknown",
     "Conflict",
     "Connection",
+    "Event",
     "LitefsError",
     "Mount",
     "NodeDown",

@@ -1,6 +1,7 @@
 """The clients against real nodes: what they say, and what they raise when nodes fail."""
 
 import asyncio
+from contextlib import closing
 
 import pytest
 from litefs_py import AsyncClient, Client, NodeDown, NotAllowed, QuorumLost, Refused, WaitTimeout
@@ -99,3 +100,35 @@ def test_async(litefs_cluster, litefs_database):
                 await client.databases()
 
     asyncio.run(ask())
+
+
+def test_events_go_on_at_another_node(litefs_cluster, litefs_database):
+    leader, other = litefs_cluster.leader(), litefs_cluster.followers()[0]
+    first = write(leader, litefs_database, "CREATE TABLE t(a)")[litefs_database]
+
+    async def follow():
+        async with AsyncClient([leader.socket, other.api]) as client:
+            events, seen = client.events(litefs_database, types=["position", "leader"]), []
+            async for event in events:
+                seen.append(event)
+                if event.type == "state":
+                    litefs_cluster.kill(leader)
+                    for _ in range(3):
+                        write(other, litefs_database, "INSERT INTO t VALUES (1)")
+                    last = other.client.position(litefs_database)
+                elif event.position == last:
+                    await events.aclose()
+            return seen
+
+    state, *later = asyncio.run(asyncio.wait_for(follow(), 60))
+    assert later[0].type == "leader"
+    assert later[0].data["leader"] not in (None, leader.name)
+    began = state.databases[litefs_database]
+    txids = [event.position.txid for event in later if event.position]
+    assert began.txid >= first
+    assert txids == list(range(began.txid + 1, txids[-1] + 1))
+    assert len(txids) >= 3
+    with closing(other.client.events(litefs_database, types="position", after=began)) as again:
+        assert next(again).position.txid == txids[0]
+    with pytest.raises(NodeDown):
+        next(leader.client.events())

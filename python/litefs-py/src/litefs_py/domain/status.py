@@ -92,6 +92,15 @@ class Restored:
 
 
 @dataclass(frozen=True)
+class Webhook:
+    """A webhook, as the leader sees it."""
+
+    url: str
+    behind_ms: int
+    failure: str | None = None
+
+
+@dataclass(frozen=True)
 class Status:
     """A node, and the cluster as it sees it."""
 
@@ -116,6 +125,7 @@ class Status:
     snapshots: list[Snapshot] = field(default_factory=list)
     backups: list[Backup] = field(default_factory=list)
     unpublished_files: list[str] = field(default_factory=list)
+    webhooks: list[Webhook] = field(default_factory=list)
 
     @property
     def can_write(self) -> bool:

@@ -6,7 +6,7 @@ import asyncio
 import os
 import ssl
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import AsyncGenerator, Iterable, Mapping
 from pathlib import Path
 from types import TracebackType
 from typing import Any, TypeVar
@@ -15,7 +15,9 @@ import httpx
 
 from litefs_py.adapters.http import calls, wire
 from litefs_py.adapters.http.client import DEFAULT_ENDPOINT
+from litefs_py.adapters.http.subscription import Subscription
 from litefs_py.domain.errors import QuorumLost, Unavailable, WaitTimeout
+from litefs_py.domain.event import Event
 from litefs_py.domain.position import Position, Token
 from litefs_py.domain.status import Backup, Checked, Database, Health, Status, Switchover
 from litefs_py.usecases.endpoints import Answer, Call, Endpoints, Reach, Unreached
@@ -126,6 +128,37 @@ class AsyncClient:
     async def history(self) -> list[dict[str, Any]]:
         """Who led when, and why that changed; the newest last."""
         return await self.ask(calls.history())
+
+    async def events(
+        self,
+        databases: str | Iterable[str] = (),
+        *,
+        types: str | Iterable[str] = (),
+        after: int | Position | None = None,
+    ) -> AsyncGenerator[Event, None]:
+        """Follows the cluster, for ever: from its present state on, or after the id of an event.
+
+        `databases` may have `*` for any characters. With one database, `after` may be a position of it. When a
+        node fails, this goes on at any endpoint and loses nothing. Raises `NodeDown` only if none answers at first.
+        """
+        subscription = Subscription(self._endpoints, self._token, databases, types, after)
+        while True:
+            endpoint, pause_seconds = subscription.next_try()
+            await asyncio.sleep(pause_seconds)
+            if subscription.is_refused():
+                continue
+            try:
+                # A connection of its own: streams must not use up those of other requests.
+                async with wire.async_transport(endpoint, self._tls) as own:
+                    response = await own.handle_async_request(subscription.request())
+                    if response.status_code != httpx.codes.OK:
+                        subscription.note_refusal(wire.answer(response, await response.aread()))
+                        continue
+                    async for chunk in response.aiter_bytes():
+                        for event in subscription.read(chunk):
+                            yield event
+            except (httpx.TransportError, OSError) as error:
+                subscription.note_error(error)
 
     # The ways there
 

@@ -6,7 +6,7 @@ import os
 import ssl
 import threading
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Generator, Iterable, Mapping
 from pathlib import Path
 from types import TracebackType
 from typing import Any, TypeVar
@@ -14,7 +14,9 @@ from typing import Any, TypeVar
 import httpx
 
 from litefs_py.adapters.http import calls, wire
+from litefs_py.adapters.http.subscription import Subscription
 from litefs_py.domain.errors import QuorumLost, Unavailable, WaitTimeout
+from litefs_py.domain.event import Event
 from litefs_py.domain.position import Position, Token
 from litefs_py.domain.status import Backup, Checked, Database, Health, Status, Switchover
 from litefs_py.usecases.endpoints import Answer, Call, Endpoints, Reach, Unreached
@@ -123,6 +125,36 @@ class Client:
     def history(self) -> list[dict[str, Any]]:
         """Who led when, and why that changed; the newest last."""
         return self.ask(calls.history())
+
+    def events(
+        self,
+        databases: str | Iterable[str] = (),
+        *,
+        types: str | Iterable[str] = (),
+        after: int | Position | None = None,
+    ) -> Generator[Event, None, None]:
+        """Follows the cluster, for ever: from its present state on, or after the id of an event.
+
+        `databases` may have `*` for any characters. With one database, `after` may be a position of it. When a
+        node fails, this goes on at any endpoint and loses nothing. Raises `NodeDown` only if none answers at first.
+        """
+        subscription = Subscription(self._endpoints, self._token, databases, types, after)
+        while True:
+            endpoint, pause_seconds = subscription.next_try()
+            time.sleep(pause_seconds)
+            if subscription.is_refused():
+                continue
+            try:
+                # A connection of its own: streams must not use up those of other requests.
+                with wire.transport(endpoint, self._tls) as own:
+                    response = own.handle_request(subscription.request())
+                    if response.status_code != httpx.codes.OK:
+                        subscription.note_refusal(wire.answer(response, response.read()))
+                        continue
+                    for chunk in response.iter_bytes():
+                        yield from subscription.read(chunk)
+            except (httpx.TransportError, OSError) as error:
+                subscription.note_error(error)
 
     # The ways there
 

@@ -1,0 +1,43 @@
+"""A change in the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from litefs_py.domain.position import Position
+
+
+@dataclass(frozen=True)
+class Event:
+    """`type` is state, position, deleted, leader, members or health; a later version may add others.
+
+    `id` grows with each event and is the same on all nodes; health has none. `database` and `position` are set
+    for the types that have them. `data` is the whole JSON.
+    """
+
+    type: str
+    id: int | None = None
+    database: str | None = None
+    position: Position | None = None
+    data: Mapping[str, Any] = field(default_factory=dict, repr=False, hash=False)
+
+    @classmethod
+    def from_json(cls, data: Mapping[str, Any]) -> Event:
+        """Reads the data of a server-sent event, or an item of a webhook's `events`."""
+        position = Position.parse(data["position"]) if "position" in data else None
+        return cls(data["type"], data.get("id"), data.get("database"), position, data)
+
+    @property
+    def missed(self) -> bool:
+        """Whether this is a state that stands in for events which no node has any more."""
+        return bool(self.data.get("missed"))
+
+    @property
+    def databases(self) -> dict[str, Position | None]:
+        """The databases that it reports, each with its position; none for a deleted one."""
+        if self.database is not None:
+            return {self.database: self.position}
+        listed = self.data.get("databases", ())
+        return {one["database"]: Position.parse(one["position"]) for one in listed}
