@@ -7,7 +7,7 @@
 #     rust    the toolchain of rust-toolchain.toml with rustfmt and clippy
 #     python  .venv with tests/requirements.txt
 #     uv      python/.venv with the Python packages and their tools, by uv
-#     web     nginx and Chromium, for the examples of python/; done without if they fail
+#     web     nginx and Chromium, for the page and the examples of python/; done without if they fail
 #     go      Go, for the test that exchanges LTX files with the Go module; done without if it fails
 #     static  the target of static programs, and a C compiler for it; done without if they fail
 #     aarch64  the same for that machine, by Zig of PyPI in target/tools/zig; done without if it fails
@@ -125,7 +125,7 @@ setup_web() {
         say "apt-get install ${missing[*]}"
         debian "${missing[@]}" && return
     fi
-    say "no ${missing[*]}: tests of the examples will be skipped"
+    say "no ${missing[*]}: tests of the page and the examples will be skipped"
 }
 
 setup_go() {

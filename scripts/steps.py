@@ -237,6 +237,13 @@ def pytest_step(name: str, *arguments: str) -> Step:
     return Step(name, [build, command], count_pytest, program)
 
 
+def browser_step() -> Step:
+    """The page of the cluster in Chromium. Playwright is among the tools of python/."""
+    step = pytest_step("browser", "tests/browser")
+    step.commands[-1][0] = str(PYTHON_TOOLS / "pytest")
+    return step
+
+
 def demo_step() -> Step:
     """What `make demo` shows, with what `cargo test` has built."""
     program = str(ROOT / "target" / "debug" / "litefs-py")
@@ -343,6 +350,7 @@ def verify_steps() -> list[Step]:
         cargo_step("power loss", "--test=power_loss", "--test=ltx_go"),
         pytest_step("more clusters", "tests/cluster", *seen),
         pytest_step("files", "tests/files"),
+        browser_step(),
         pytest_step("nemesis", "tests/torture"),
         pytest_step("programs", "tests/sqlite_programs"),
         pytest_step("security", "tests/security"),

@@ -38,7 +38,7 @@ BLOCKS = [block for page in PAGES if page not in OTHERS for block in blocks(page
 
 # By how a block begins.
 SHOWN = [
-    *("Status: ", "INFO the connection"),
+    *("Status: ", "INFO the connection", "event: position"),
     *("application (anything", "data_dir/", "/mnt/backup/app/"),
 ]
 ELSEWHERE = {
@@ -53,6 +53,7 @@ ELSEWHERE = {
     "litefs() {": "wants podman; the step packages runs the image by what is there",
     "[Unit]": "wants systemd",
     "install -D": "wants systemd; the step machines installs the file, by vm-tests/debian/package_life.py",
+    "ssh -L": "wants a machine with a browser",
     "backend writes": "wants HAProxy",
     "scrape_configs:": "wants Prometheus",
 }

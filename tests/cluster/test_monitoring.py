@@ -14,6 +14,7 @@ import yaml
 
 from harness import ROOT, die_with_parent, end_process, wait_for
 from harness.backups import Target, back_up, backing_up
+from harness.event_stream import Receiver
 
 DOCS = ROOT / "docs"
 
@@ -75,8 +76,10 @@ def scrape(node):
 def metrics(cluster, db, tmp_path):
     """Of a leader that has done something."""
     cluster.create(db, "CREATE TABLE t(x)", "INSERT INTO t VALUES (1)")
-    with backing_up(cluster.nodes, Target.in_folder(tmp_path / "backup")):
+    target = Target.in_folder(tmp_path / "backup")
+    with backing_up(cluster.nodes, target), Receiver(cluster.nodes) as receiver:
         back_up(cluster.leader())
+        wait_for(lambda: receiver.events, 30, "the webhook's first request")
         return scrape(cluster.leader())
 
 

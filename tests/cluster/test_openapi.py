@@ -6,8 +6,9 @@ import json
 import pytest
 from jsonschema import Draft202012Validator
 
-from harness import ROOT, wait_for
+from harness import ROOT, run, wait_for
 from harness.backups import Target, backing_up
+from harness.event_stream import Subscriber
 
 # OpenAPI 3.1's own schema, by the OpenAPI Initiative (Apache License 2.0).
 SPECIFICATION = json.loads((ROOT / "tests/fixtures/openapi-3.1.json").read_text())
@@ -69,7 +70,8 @@ def test_what_nodes_answer_is_what_is_described(cluster, db, document, tmp_path)
     nodes = [Node(node, document) for node in (cluster.leader(), cluster.followers()[0])]
     for node in nodes:
         for path, methods in document["paths"].items():
-            for method in {"get", "head", "options"} & methods.keys() if "{" not in path else ():
+            is_plain = "{" not in path and path != "/events"
+            for method in {"get", "head", "options"} & methods.keys() if is_plain else ():
                 assert node.ask(method.upper(), path) in (200, 503)
     for node in nodes:
         assert node.ask("GET", "/replica?lag=x") == 400
@@ -92,10 +94,23 @@ def test_what_nodes_answer_is_what_is_described(cluster, db, document, tmp_path)
         assert node.ask("POST", "/switchover?timeout=10s", {"to": other.name}) == 200
         assert node.ask("GET", "/history") == 200
     assert nodes[0].ask("POST", "/backup") == 412
+    assert nodes[0].ask("POST", "/restore", {"database": db}) == 412
     with backing_up(cluster.nodes, Target.in_folder(tmp_path / "backup")):
         wait_for(lambda: nodes[0].ask("POST", "/backup", {"take_over": False}) == 200, 30)
+        assert nodes[0].ask("POST", "/restore?timeout=1ms", {"database": db}) == 202
+        wait_for(lambda: nodes[0].ask("GET", "/restore") and nodes[0].answer["restored"], 30)
     databases_in_and_out(nodes[0], db)
-    members_and_tokens(nodes[0], cluster)
+    with Subscriber([nodes[0].node]) as subscriber:
+        nodes[0].node.sql("gone.db", "CREATE TABLE t(x)")
+        run("rm", nodes[0].node.db("gone.db"))
+        members_and_tokens(nodes[0], cluster)
+        cluster.command("switchover", "--dir", cluster.folder)
+        types = set(document["components"]["schemas"]["EventType"]["enum"])
+        wait_for(lambda: {event["type"] for event in subscriber.events} == types, 30, "all types")
+    schema = {"$ref": "#/components/schemas/Event", "components": nodes[0].components}
+    for event in subscriber.events:
+        Draft202012Validator(schema).validate(event)
+    nodes[0].seen.add(("get", "/events", 200))
     good = (200, 202)
     seen = {(method, path) for node in nodes for method, path, code in node.seen if code in good}
     # Nothing was set aside here; tests/cluster/test_diverged.py has what is.

@@ -18,6 +18,7 @@ from here, the rest from its file:
     api.py               HTTP requests to a node
     programs.py          the programs under test, and whether this machine can run them
     backups.py, s3.py    targets of the backup, Litestream, and an S3 server
+    event_stream.py      the events of a cluster, by a stream or a webhook
     exit_codes.py        what litefs-py ends with
 
 Ways to start nodes:

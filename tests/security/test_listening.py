@@ -18,6 +18,7 @@ from fenced import API, MESH, TOKEN
 
 HEALTH = ["/", "/primary", "/replica", "/read-only", "/health", "/liveness", "/readiness"]
 DATA = [("GET", path) for path in ("/cluster", "/databases", "/metrics")]
+DATA += [("GET", path) for path in ("/nodes", "/restore")]
 DATA += [("POST", "/barrier"), ("POST", "/switchover")]
 AT_ONCE = 2000
 

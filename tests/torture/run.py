@@ -32,6 +32,7 @@ from version_faults import EARLIER, knows_members, left_out
 from workloads import WORKLOADS
 
 from harness import ROOT, isolation, run
+from harness.event_stream import Subscriber
 from harness.programs import newest_build
 from harness.supervised import SupervisedCluster
 
@@ -71,6 +72,7 @@ class Run:
         self.origin = time.monotonic_ns()
         self.stopping = False
         self.aside = set()
+        self.subscribers = []
 
     def say(self, text):
         print(f"{(time.monotonic_ns() - self.origin) / 1e9:7.1f}  {text}", flush=True)
@@ -97,8 +99,15 @@ class Run:
         threading.Thread(target=self.watch_memory, daemon=True).start()
         if not self.daemons.gets_ready(CONVERGENCE):
             raise SystemExit(f"the cluster does not start; see {self.folder}/nodes/*/log")
+        if not EARLIER:
+            # One stays with each node through all its faults, and one moves from node to node.
+            nodes = self.daemons.nodes
+            self.subscribers = [Subscriber([node]) for node in nodes]
+            self.subscribers.append(Subscriber(nodes, seconds_per_node=1))
 
     def end(self):
+        for subscriber in self.subscribers:
+            subscriber.close()
         self.daemons.stop()
         for event in self.events.of("hung-at-stop"):
             self.problem("hung at its stop", str(event))
@@ -154,6 +163,11 @@ class Run:
         self.report.convergences.append(time.monotonic() - stopped)
         for text in problems:
             self.problem("not the same everywhere", text)
+        for subscriber in self.subscribers if not problems else ():
+            for text in subscriber.problems(databases, CONVERGENCE):
+                self.problem("events", f"from {subscriber.nodes}: {text}")
+            self.say(f"{len(subscriber.events)} events from {subscriber.nodes}")
+            subscriber.events.clear()
         if self.settings["backup"] and not problems:
             for text in final.restored(self.daemons, databases):
                 self.problem("not what the backup has", text)
