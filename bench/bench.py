@@ -26,6 +26,7 @@ from counts import counts
 from five import five
 from folders import files
 from large import joining, large, twenty
+from listeners import events
 from pauses import failover, restarts, switchover
 from peers import peers
 from resources import amplification, resources
@@ -42,8 +43,9 @@ from litefs import litefs
 PARTS = {
     part.__name__: part
     for part in (
-        resources, writes, reads, native, bulk, parallel, spread, fifty, lag, counts, switchover,
-        failover, restarts, peers, amplification, backup, files, five, large, joining, twenty, litefs,
+        resources, writes, reads, native, bulk, parallel, spread, fifty, lag, events, counts,
+        switchover, failover, restarts, peers, amplification, backup, files, five, large, joining,
+        twenty, litefs,
     )
 }  # fmt: skip
 

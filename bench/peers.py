@@ -10,13 +10,14 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
-from common import Bench, Skipped, work
+from common import ROOT, Bench, Skipped, work
 from table import Reach
 
 from harness import end_process, run, spawn, wait_for
-from harness.processes import free_port
+from harness.processes import free_port, wait_until
 
 POSTGRES = max(Path("/usr/lib/postgresql").glob("*/bin"), default=None)
+HIQLITE = ROOT / "target" / "hiqlite" / "release" / "hiqlite-peer"
 
 
 def peers(bench: Bench) -> None:
@@ -24,6 +25,7 @@ def peers(bench: Bench) -> None:
     known: dict[str, tuple[object, Callable[[Path, float], float]]] = {
         "etcd": (shutil.which("etcd") and shutil.which("etcdctl"), etcd),
         "PostgreSQL": (POSTGRES, postgres),
+        "hiqlite": (build_hiqlite(), hiqlite),
     }
     found = {name: measure for name, (is_there, measure) in known.items() if is_there}
     if not found:
@@ -72,6 +74,25 @@ def etcd(folder: Path, seconds: float) -> float:
             options += [f"--initial-cluster={everybody}"]
             running.callback(stop, spawn("etcd", *options, log=folder / "log"))
         return work("puts", wait_for(leader, 30, "a leader of etcd"), seconds)
+
+
+def build_hiqlite() -> bool:
+    """It takes some minutes the first time."""
+    command = ["cargo", "build", "--locked", "--release", f"--target-dir={HIQLITE.parents[1]}"]
+    return subprocess.run(command, cwd=Path(__file__).with_name("hiqlite")).returncode == 0
+
+
+def hiqlite(folder: Path, seconds: float) -> float:
+    """INSERTs by its client, which runs in the leader's process."""
+    ports, log = [free_port() for _ in range(6)], folder / "log"
+    with ExitStack() as running:
+        for number in (1, 2, 3):
+            node = spawn(HIQLITE, number, folder / str(number), seconds, *ports, log=log)
+            running.callback(stop, node)
+        rates = wait_until(lambda: re.findall(r"rate ([\d.]+)\n", log.read_text()), 120, pause=0.5)
+    if not rates:
+        raise Skipped(f"hiqlite has not written: {log.read_text()[-500:]}")
+    return float(rates[0])
 
 
 def postgres(folder: Path, seconds: float) -> float:
