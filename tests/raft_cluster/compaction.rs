@@ -75,6 +75,11 @@ async fn a_node_too_far_behind_gets_a_snapshot() {
     world.start(behind).await;
     world.converged(leader).await;
     assert_eq!(world.running[&behind].replica.inner.lock().unwrap().snapshots, 1);
+    // A leader that has not heard of the end of its snapshot sends another one.
+    until("the leader's note of it", || async {
+        (world.node(leader).status().peers[&behind].lag == 0).then_some(())
+    })
+    .await;
     // And it starts again from what was installed.
     world.kill(behind).await;
     world.write(leader, "b.db", 10).await;
