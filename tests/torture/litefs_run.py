@@ -46,7 +46,7 @@ def settings(seed):
         "retention_monitor_interval": "2s",
     }
     told = {"disk": "400m", "level": "info", "passthrough": "auto", "raft": {}}
-    return {**told, "newer": True, "litefs": litefs}
+    return {**told, "newer": True, "backup": False, "litefs": litefs}
 
 
 class LitefsReport(Report):
@@ -67,6 +67,8 @@ class LitefsReport(Report):
 
 class LitefsRun(Run):
     """`Run`, with its own nodes, clients and verdict."""
+
+    has_events = False
 
     def __init__(self, options, folder, litefs=None):
         self.options, self.folder = options, folder

@@ -55,6 +55,10 @@ def settings(seed, nodes):
 
 
 class Run:
+    # Whether all nodes have events with ids.
+    has_events = not EARLIER
+    subscribers = ()
+
     def __init__(self, options, folder):
         self.options, self.folder = options, folder
         self.events = Events(folder / "events.jsonl")
@@ -72,7 +76,6 @@ class Run:
         self.origin = time.monotonic_ns()
         self.stopping = False
         self.aside = set()
-        self.subscribers = []
 
     def say(self, text):
         print(f"{(time.monotonic_ns() - self.origin) / 1e9:7.1f}  {text}", flush=True)
@@ -99,7 +102,7 @@ class Run:
         threading.Thread(target=self.watch_memory, daemon=True).start()
         if not self.daemons.gets_ready(CONVERGENCE):
             raise SystemExit(f"the cluster does not start; see {self.folder}/nodes/*/log")
-        if not EARLIER:
+        if self.has_events:
             # One stays with each node through all its faults, and one moves from node to node.
             nodes = self.daemons.nodes
             self.subscribers = [Subscriber([node]) for node in nodes]
