@@ -39,7 +39,7 @@ enum What {
         target: Target,
         /// The setting, such as `write.lock_wait`.
         key: String,
-        /// Its value, such as 20ms.
+        /// Its value, such as 20ms. Write a list in JSON.
         value: String,
     },
     /// Show which settings of the running node differ from its file.
