@@ -111,6 +111,12 @@ groups:
         annotations:
           summary: "No drill has restored the backup in {{ $labels.target }} for two days."
           description: Look at backup.drill_interval, and at the leader's log.
+      - alert: LitefsPyWebhookBehind
+        expr: max by (cluster, target) (litefs_py_webhook_behind_seconds) > 600
+        labels: { severity: warning }
+        annotations:
+          summary: "The webhook {{ $labels.target }} has taken no events for ten minutes."
+          description: litefs-py status on the leader says why. The nodes keep the last 100,000 events for it.
       - alert: LitefsPyDiskFull
         expr: litefs_py_disk_free_bytes < 0.1 * litefs_py_disk_bytes
         for: 5m
