@@ -107,7 +107,8 @@ def test_what_nodes_answer_is_what_is_described(cluster, db, document, tmp_path)
         cluster.command("switchover", "--dir", cluster.folder)
         types = set(document["components"]["schemas"]["EventType"]["enum"])
         wait_for(lambda: {event["type"] for event in subscriber.events} == types, 30, "all types")
-    schema = {"$ref": "#/components/schemas/Event", "components": nodes[0].components}
+    # An event joins the fields of two schemas, so only the whole is strict.
+    schema = {**nodes[0].components["schemas"]["Event"], "components": document["components"]}
     for event in subscriber.events:
         Draft202012Validator(schema).validate(event)
     nodes[0].seen.add(("get", "/events", 200))
