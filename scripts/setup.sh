@@ -208,12 +208,12 @@ optional() {
     say "missing: $* (Debian's names): what needs them will be skipped"
 }
 
-# A program of crates.io, in target/tools/bin.
+# A program of crates.io, in target/tools/bin. It runs for seconds, so it is not worth optimising.
 crate() {
     local program=$1 crate=$2 version=$3
     grep -qs "^\"$crate $version " target/tools/.crates.toml && return
     say "building $program $version into target/tools"
-    cargo install --quiet --locked --root target/tools --version "$version" "$crate"
+    CARGO_PROFILE_DEV_DEBUG=false cargo install --quiet --debug --locked --root target/tools --version "$version" "$crate"
 }
 
 setup_nix() {
