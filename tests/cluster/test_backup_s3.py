@@ -190,6 +190,7 @@ def test_a_restore_goes_on_after_a_break(node, db, s3, relay, tmp_path, is_encry
     assert rows(file) == 41 and list(tmp_path.glob("restored*")) == [file]
 
 
+@pytest.mark.slow
 def test_a_large_database_is_sent_and_copied_in_parts(node, db, s3, relay, tmp_path):
     target, file = s3.target(f"backups/{db}", relay.server_port), tmp_path / "restored.db"
     node.sql(db, WAL, TABLE)

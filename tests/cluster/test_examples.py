@@ -222,6 +222,7 @@ def test_a_configuration_is_taken(block, tmp_path):
     run(PROGRAM, "config", "check", file)
 
 
+@pytest.mark.slow
 def test_the_demo():
     """What `make demo` runs when it has built the program."""
     assert "python3 demo/demo.py" in run("make", "--dry-run", "demo", cwd=ROOT).stdout
