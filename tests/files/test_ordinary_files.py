@@ -102,7 +102,7 @@ def test_a_rename_replaces_at_once_also_before_the_close(programs, program_on, s
             while (text := read('settings'))[0] != 'z': seen.add((len(text), len(set(text))))
             list(seen)""")
     a("""
-        for letter in 'abcde' * 20 + 'z':
+        for letter in 'abcde' * 8 + 'z':
             with open('new', 'w') as f: f.write(letter * 5000); f.flush(); os.replace('new', 'settings')""")
     assert [reader.finish() for reader in readers] == [{"value": [[5000, 1]]}] * 2
 

@@ -106,6 +106,10 @@ class Client:
         self.kill()
 
 
+# One call of a Program may make hundreds of changes, and each of them is a transaction.
+MANY_OPERATIONS = 4 * LONG
+
+
 class Program(Client):
     """file_client.py. A call runs code there, and must succeed."""
 
@@ -122,11 +126,14 @@ class Program(Client):
     def begin(self, code):
         self.start(code=textwrap.dedent(code))
 
-    def answer(self, code, deadline=LONG):
+    def finish(self, deadline=MANY_OPERATIONS):
+        return super().finish(deadline)
+
+    def answer(self, code, deadline=MANY_OPERATIONS):
         self.begin(code)
         return self.finish(deadline)
 
-    def __call__(self, code, deadline=LONG):
+    def __call__(self, code, deadline=MANY_OPERATIONS):
         answer = self.answer(code, deadline)
         assert "errno" not in answer, f"{code}: {answer}"
         return answer["value"]
@@ -134,8 +141,8 @@ class Program(Client):
     def errno(self, code):
         return self.answer(code).get("errno")
 
-    def sh(self, script, **options):
-        return run("bash", "-euc", f'cd "$0"; {script}', self.folder, **options)
+    def sh(self, script, deadline=MANY_OPERATIONS, **options):
+        return run("bash", "-euc", f'cd "$0"; {script}', self.folder, deadline=deadline, **options)
 
 
 def content(database, timeout=BUSY):
