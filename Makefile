@@ -7,6 +7,8 @@
 # Which part of `make torture` (scripts/torture.py lists them); empty: all that has not passed yet. Which
 # parts of `make bench` (bench/bench.py lists them), and its options: PART='writes reads --quick'.
 PART ?=
+# `make verify` begins no step after so many minutes; empty: no limit.
+MINUTES ?=
 # Another machine than this one, of `make wheels`.
 ARCH ?=
 
@@ -58,7 +60,7 @@ test: ## the tests that find most, in under 15 minutes; ends with one table
 
 verify: ## what `make test` leaves out, in 45 minutes
 	@scripts/setup.sh system rust python uv web go packages
-	@python3 scripts/steps.py verify
+	@python3 scripts/steps.py verify $(MINUTES)
 
 torture: ## what takes longer, in parts of at most 40 minutes; PART=nemesis-3 for one; goes on where it was
 	@scripts/setup.sh system rust python uv packages images aarch64

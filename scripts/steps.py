@@ -4,11 +4,13 @@ the long ones.
 
 Each step's output goes to target/test-logs/STEP.log. At the end: one table, why tests were
 skipped, what failed, and the line `N passed, N failed, N skipped`. The exit code is 1 if anything failed.
+After the name of the plan may come a number of minutes. A step that has not begun by then counts as skipped.
 Standard library only: it runs before anything is installed.
 """
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import subprocess
@@ -342,25 +344,30 @@ def test_steps() -> list[Step]:
 
 
 def verify_steps() -> list[Step]:
-    """`make verify`: what `make test` leaves out, and `make torture` does not take."""
+    """`make verify`: what `make test` leaves out, and `make torture` does not take. A limit of time skips the last
+    steps, so those come last that `make torture` has in a longer form."""
     seen = [f"--ignore={path}" for path in QUICK_CLUSTER_TESTS]
     static, *packages = package_steps("quick", "--fast")
-    computing = [model_step("model"), cargo_step("more seeds", "--test=simulation"), static]
+    computing = [
+        *other_lint_steps(),
+        model_step("model"),
+        cargo_step("more seeds", "--test=simulation"),
+    ]
     return [
         cargo_step("power loss", "--test=power_loss", "--test=ltx_go"),
         pytest_step("more clusters", "tests/cluster", *seen),
         pytest_step("files", "tests/files"),
         browser_step(),
         pytest_step("nemesis", "tests/torture"),
-        pytest_step("programs", "tests/sqlite_programs"),
         pytest_step("security", "tests/security"),
         pytest_step("litefs", "tests/litefs"),
         pytest_step("mutants", "tests/mutants"),
         python_step("python", "-m", "integration"),
-        python_script("django", DJANGO_SUITE),
         *(replace(step, runs_ahead=True) for step in computing),
+        python_script("django", DJANGO_SUITE),
+        pytest_step("programs", "tests/sqlite_programs"),
+        replace(static, runs_ahead=True),
         *packages,
-        *(replace(step, runs_ahead=True) for step in other_lint_steps()),
     ]
 
 
@@ -401,6 +408,11 @@ def run(step: Step, log: Path) -> bool:
     return True
 
 
+def run_before(deadline: float, step: Step) -> bool | None:
+    """Whether the step passed. None: it is too late to begin it."""
+    return run(step, log_of(step.name)) if time.monotonic() < deadline else None
+
+
 def give_way() -> None:
     """This thread, and the processes that it starts, run only while nothing else wants to (sched(7))."""
     os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
@@ -421,37 +433,46 @@ def main() -> int:
         "test": test_steps,
         "verify": verify_steps,
     }
-    what = "".join(sys.argv[1:])
-    if what not in plans:
-        sys.exit(f"usage: {sys.argv[0]} {'|'.join(plans)}")
+    what, _, minutes = " ".join(sys.argv[1:]).partition(" ")
+    if what not in plans or not re.fullmatch(r"\d*", minutes):
+        sys.exit(f"usage: {sys.argv[0]} {'|'.join(plans)} [MINUTES]")
+    deadline = time.monotonic() + 60 * int(minutes) if minutes else math.inf
     LOGS.mkdir(parents=True, exist_ok=True)
     for old in LOGS.iterdir():
         old.unlink()
 
     background = ThreadPoolExecutor(1, initializer=give_way)
     try:
-        return report(run_all(plans[what](), background))
+        return report(run_all(plans[what](), background, deadline))
     finally:
         background.shutdown(cancel_futures=True)
 
 
-def run_all(steps: list[Step], background: ThreadPoolExecutor) -> list[tuple[str, Counts, float]]:
+def skipped(step: Step, reason: str) -> tuple[str, Counts, float]:
+    print(f"{step.name:<12} skipped: {reason}", flush=True)
+    return step.name, Counts(skipped=1, reasons=[f"{step.name}: {reason}"]), 0.0
+
+
+def run_all(
+    steps: list[Step], background: ThreadPoolExecutor, deadline: float
+) -> list[tuple[str, Counts, float]]:
     ahead = {
-        step.name: background.submit(run, step, log_of(step.name))
+        step.name: background.submit(run_before, deadline, step)
         for step in steps
         if step.runs_ahead and not step.skip
     }
     rows: list[tuple[str, Counts, float]] = []
     for step in steps:
-        print(f"{step.name:<12}", end=" ", flush=True)
         if step.skip:
-            print(f"skipped: {step.skip}")
-            rows.append((step.name, Counts(skipped=1, reasons=[f"{step.name}: {step.skip}"]), 0.0))
+            rows.append(skipped(step, step.skip))
             continue
         log = log_of(step.name)
         began = time.monotonic()
-        print("…", flush=True)
-        good = ahead[step.name].result() if step.runs_ahead else run(step, log)
+        print(f"{step.name:<12} …", flush=True)
+        good = ahead[step.name].result() if step.runs_ahead else run_before(deadline, step)
+        if good is None:
+            rows.append(skipped(step, "the time was up; make verify without MINUTES runs it"))
+            continue
         seconds = time.monotonic() - began
         counts = step.count(log, good)
         rows.append((step.name, counts, seconds))
