@@ -90,12 +90,17 @@ def test_notes(tmp_path, monkeypatch):
         assert httpx.get(f"{site.url}/count", timeout=60).json() == len(kept)
 
 
-@pytest.mark.filterwarnings("ignore::ResourceWarning")
-def test_the_board_in_a_browser(tmp_path, monkeypatch):
-    """A person who adds entries and sees each on the next page, whichever node serves it."""
-    playwright = pytest.importorskip("playwright.sync_api", reason="no Playwright")
+@pytest.fixture
+def playwright():
+    library = pytest.importorskip("playwright.sync_api", reason="no Playwright")
     if CHROMIUM is None:
         pytest.skip("no Chromium on this machine")
+    return library
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+def test_the_board_in_a_browser(tmp_path, monkeypatch, playwright):
+    """A person who adds entries and sees each on the next page, whichever node serves it."""
     run = example("django", monkeypatch)
     with run.site(tmp_path) as site, playwright.sync_playwright() as play:
         browser = play.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
@@ -150,10 +155,7 @@ def test_the_board_in_a_browser(tmp_path, monkeypatch):
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
-def test_the_live_page_refreshes_on_all_nodes(tmp_path, monkeypatch):
-    playwright = pytest.importorskip("playwright.sync_api", reason="no Playwright")
-    if CHROMIUM is None:
-        pytest.skip("no Chromium on this machine")
+def test_the_live_page_refreshes_on_all_nodes(tmp_path, monkeypatch, playwright):
     run = example("live", monkeypatch)
     with run.site(tmp_path) as site, playwright.sync_playwright() as play:
         browser = play.chromium.launch(executable_path=CHROMIUM)
