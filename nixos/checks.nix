@@ -85,9 +85,10 @@ in
   clippy = cargo "clippy" [
     pkgs.clippy
   ] "cargo clippy --offline --locked --all-targets -- -D warnings";
-  # Those that mount, or start programs, want a machine: the scenarios, and `make test`.
-  # Some of them start a Python.
-  tests = cargo "tests" [ pkgs.python3 ] "cargo test --offline --locked --lib";
+  # The sandbox cannot mount, so the tests that do are left to `make test`. Some of the others start Python.
+  tests = cargo "tests" [
+    pkgs.python3
+  ] "cargo test --offline --locked --lib -- --skip mount::tests:: --skip store::tests::space::";
   python-tests = over "python-tests" [ python ] ''
     cd python
     export LITEFS_PY=${lib.getExe litefs-py} HOME=$TMPDIR

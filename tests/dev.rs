@@ -71,8 +71,10 @@ impl Dev {
     }
 
     fn command(&self, more: &[&str]) -> Command {
-        let mut command = Command::new(PROGRAM);
+        // The program keeps ignoring a signal that its caller ignores, as SIGHUP under nohup.
+        let mut command = Command::new("env");
         command
+            .args(["--default-signal", PROGRAM])
             .arg("dev")
             .arg("--dir")
             .arg(self.dir())

@@ -1,7 +1,7 @@
 //! LTX files of ours read by the Go module `github.com/superfly/ltx`, and files of the Go module
 //! read by us: the same content, and a page index that finds each page.
 //!
-//! Wants Go, and its module proxy or cache; prints `SKIPPED ltx_go: …` without.
+//! It needs Go, and the module from its proxy or cache. `scripts/setup.sh go` installs both.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::fmt::Write as _;
@@ -24,7 +24,7 @@ struct File {
 
 #[test]
 fn go_reads_ours_and_we_read_gos() {
-    let Some(go) = find_go() else { return skip("no Go on this machine") };
+    let go = find_go().expect("this test needs Go; run scripts/setup.sh go");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/ltx_go");
     let dir = tempfile::tempdir().unwrap();
     let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));
@@ -32,10 +32,7 @@ fn go_reads_ours_and_we_read_gos() {
     fs::create_dir(&theirs).unwrap();
     let mut download = command(&go, &source);
     let got = download.args(["mod", "download"]).output().unwrap();
-    if !got.status.success() {
-        let why = String::from_utf8_lossy(&got.stderr);
-        return skip(&format!("the Go module cannot be had: {}", why.trim().replace('\n', "; ")));
-    }
+    assert!(got.status.success(), "go mod download: {}", String::from_utf8_lossy(&got.stderr));
 
     let files = files();
     let mut expected = String::new();
@@ -54,11 +51,6 @@ fn go_reads_ours_and_we_read_gos() {
         assert_eq!(decode(&file.name, &bytes), describe(file));
     }
     eprintln!("ltx_go: {} files, both ways", files.len());
-}
-
-fn skip(reason: &str) {
-    eprintln!("SKIPPED ltx_go: {reason}");
-    println!("skipped: {reason}");
 }
 
 /// In the path, or where Go's own installer puts it.

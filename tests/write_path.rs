@@ -6,7 +6,7 @@ mod common;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use common::{Client, Cluster, Newcomer, eventually, no_mounts, sqlite};
+use common::{Client, Cluster, Newcomer, eventually, sqlite};
 use litefs_py::cluster::State;
 use litefs_py::commit::door::{DatabaseFiles, Databases, Handle, LockRequest, Owner};
 use litefs_py::commit::{Database, Settings};
@@ -17,10 +17,6 @@ use litefs_py::sqlite::locks;
 
 /// Runs a test that needs mounts within a runtime of its own.
 fn with_cluster(nodes: u64, settings: Settings, test: impl FnOnce(&Cluster)) {
-    if let Some(reason) = no_mounts() {
-        eprintln!("SKIPPED write_path: {reason}");
-        return;
-    }
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let _inside = runtime.enter();
@@ -573,7 +569,7 @@ fn a_snapshot_is_not_installed_upon_another_life() {
     // Now and then the snapshot looks first: then nothing of the earlier life comes into the files.
     for _ in 0..3 {
         with_cluster(2, settings, |cluster| aside += tried(cluster));
-        if aside > 0 || no_mounts().is_some() {
+        if aside > 0 {
             return;
         }
     }

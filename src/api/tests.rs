@@ -631,7 +631,6 @@ async fn a_body_that_will_be_too_long_is_refused_at_once() {
         "PATCH /config HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\
          authorization: Bearer {TOKEN}\r\ncontent-length: 1000000000\r\n\r\n"
     );
-    let began = std::time::Instant::now();
+    // A server that waited for the body would answer 408.
     assert_eq!(exchange(&mut api.tcp().await, head.as_bytes()).await.code, 413);
-    assert!(began.elapsed() < request::BODY_TIMEOUT);
 }

@@ -13,6 +13,7 @@ use litefs_py::cluster::{Command, State};
 use litefs_py::commit::peers::{Group, Leadership};
 use litefs_py::commit::{AllDatabases, Arbiter, Database, Fetching, Service, Settings, Shared};
 use litefs_py::core::{Boot, DatabaseName, EntryId, Incarnation, NodeId, SystemClock};
+use litefs_py::files::{Files, Permissions};
 use litefs_py::mount::{Mount, MountConfig};
 use litefs_py::raft::{Content, IncomingDatabase, Replica, SnapshotDatabase};
 use litefs_py::store::Store;
@@ -209,14 +210,6 @@ pub struct Cluster {
     pub folder: tempfile::TempDir,
 }
 
-/// Why mounts cannot be tried on this machine.
-pub fn no_mounts() -> Option<&'static str> {
-    if !std::path::Path::new("/dev/fuse").exists() {
-        return Some("no /dev/fuse");
-    }
-    (!rustix::process::geteuid().is_root()).then_some("not root")
-}
-
 impl Cluster {
     pub fn start(count: u64, settings: Settings) -> Self {
         let folder = tempfile::tempdir().unwrap();
@@ -264,6 +257,10 @@ impl Cluster {
             databases: Arc::clone(&databases),
             fetching: Fetching::default(),
         };
+        let defaults = Permissions { mode: libc::S_IFREG | 0o660, uid: 0, gid: 0 };
+        let files =
+            Files::load(Arc::clone(&databases), data.join("files"), defaults, false).unwrap();
+        files.start().unwrap();
         let config = MountConfig {
             path: path.clone(),
             owner: 0,
@@ -273,10 +270,11 @@ impl Cluster {
             passthrough: true,
             immutable: false,
             data,
-            files: None,
+            files: Some(files),
             first_handle: 1,
         };
-        let mount = Mount::start(config, Arc::clone(&databases) as _).unwrap();
+        let mount = Mount::start(config, Arc::clone(&databases) as _)
+            .expect("the tests of the write path need root and /dev/fuse");
         Arc::new(Node {
             id,
             databases,

@@ -508,13 +508,3 @@ impl Node {
         all.iter().map(|one| Some((text(one, "name")?, text(one, "position")?))).collect()
     }
 }
-
-/// Whether this machine has what it takes, or what it lacks.
-pub fn lacks() -> Option<&'static str> {
-    let has = |program: &str| {
-        let path = std::env::var_os("PATH").unwrap_or_default();
-        std::env::split_paths(&path)
-            .any(|folder: PathBuf| Path::new(&folder).join(program).exists())
-    };
-    ["setpriv", "python3"].into_iter().find(|program| !has(program))
-}

@@ -103,7 +103,7 @@ impl Failures {
 
 /// Cuts the subject's run everywhere.
 pub fn everywhere<S: Subject>(name: &'static str, subject: &S, effort: Effort) {
-    let Some(rack) = Rack::or_skip(name) else { return };
+    let rack = Rack::new();
     println!("{name}: seed {}", effort.seed);
     let (ops, notes) = record(&rack, Disk::default(), |folder, notes| subject.work(folder, notes));
     let mut failures = Failures { name, found: Vec::new(), cuts: 0 };

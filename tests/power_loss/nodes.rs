@@ -11,7 +11,7 @@ use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 use sha2::{Digest, Sha256};
 
-use crate::cluster::{Cluster, SOON, lacks, program, until};
+use crate::cluster::{Cluster, SOON, program, until};
 use crate::disk::Tear;
 use crate::rack::Rack;
 
@@ -20,7 +20,7 @@ use crate::rack::Rack;
 fn nodes_come_back_with_all_they_acknowledged() {
     let seed = number("POWER_LOSS_SEED").unwrap_or(1);
     let rounds = number("POWER_LOSS_ROUNDS").unwrap_or(7);
-    run("nodes_come_back_with_all_they_acknowledged", seed, rounds);
+    run(seed, rounds);
 }
 
 /// As above, for long: batches of rounds with a seed each, those left out that this very program passed
@@ -39,9 +39,7 @@ fn nodes_come_back_from_hundreds_of_power_losses() {
             println!("seed {seed} passed before");
             continue;
         }
-        if !run("nodes_come_back_from_hundreds_of_power_losses", seed, 30) {
-            return;
-        }
+        run(seed, 30);
         fs::write(&passed, format!("{before}{mark}\n")).unwrap();
     }
 }
@@ -50,13 +48,7 @@ fn nodes_come_back_from_hundreds_of_power_losses() {
 /// its own; the next start sees to it.
 #[test]
 fn a_killed_node_without_passthrough_starts_again() {
-    let test = "a_killed_node_without_passthrough_starts_again";
-    if let Some(program) = lacks() {
-        println!("SKIPPED {test}: no {program}");
-        return;
-    }
-    let Some(rack) = Rack::or_skip(test) else { return };
-    let mut cluster = Cluster::new(rack, Passthrough::Off);
+    let mut cluster = Cluster::new(Rack::new(), Passthrough::Off);
     cluster.all_serve();
     cluster.create();
     for number in [0, 1, 2, 0] {
@@ -107,16 +99,10 @@ fn tear(rng: &mut StdRng) -> Tear {
     }
 }
 
-/// Whether this machine can.
-fn run(test: &str, seed: u64, rounds: u64) -> bool {
-    if let Some(program) = lacks() {
-        println!("SKIPPED {test}: no {program}");
-        return false;
-    }
-    let Some(rack) = Rack::or_skip(test) else { return false };
+fn run(seed: u64, rounds: u64) {
     println!("seed {seed} (POWER_LOSS_SEED), {rounds} rounds");
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut cluster = Cluster::new(rack, Passthrough::Auto);
+    let mut cluster = Cluster::new(Rack::new(), Passthrough::Auto);
     let begin = Instant::now();
     cluster.all_serve();
     cluster.create();
@@ -154,7 +140,6 @@ fn run(test: &str, seed: u64, rounds: u64) -> bool {
     println!(
         "seed {seed}: {rounds} rounds, {losses} power losses, {rows} rows and {files} files acknowledged, none lost"
     );
-    true
 }
 
 /// The power of these nodes goes when the first of them has done so many operations more. Returns how many

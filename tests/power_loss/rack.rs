@@ -132,11 +132,11 @@ fn keep_mounts_apart() -> io::Result<()> {
 }
 
 impl Rack {
-    /// # Errors
-    /// What this machine lacks.
-    pub fn new() -> Result<Self, String> {
-        keep_mounts_apart().map_err(|error| format!("no mounts of its own: {error}"))?;
-        let folder = tempfile::tempdir().map_err(|error| error.to_string())?;
+    /// # Panics
+    /// On a machine where this process cannot mount.
+    pub fn new() -> Self {
+        keep_mounts_apart().expect("the tests of power loss need root, for a mount namespace");
+        let folder = tempfile::tempdir().unwrap();
         let shelves = Arc::new(Mutex::new(Shelves::default()));
         let mut config = Config::default();
         config.mount_options = vec![MountOption::FSName("forgetting-disks".into())];
@@ -145,13 +145,8 @@ impl Rack {
         config.clone_fd = true;
         let files = Files(Arc::clone(&shelves));
         let session = fuser::spawn_mount(files, folder.path(), &config)
-            .map_err(|error| format!("no FUSE mount: {error}"))?;
-        Ok(Self { shelves, folder, session: Some(session) })
-    }
-
-    /// Or says why there is none.
-    pub fn or_skip(test: &str) -> Option<Self> {
-        Self::new().map_err(|why| println!("SKIPPED {test}: {why}")).ok()
+            .expect("the tests of power loss need /dev/fuse");
+        Self { shelves, folder, session: Some(session) }
     }
 
     /// Puts a disk into the rack.

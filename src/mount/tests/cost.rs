@@ -10,7 +10,7 @@ use super::fixture::{Fixture, Python};
 /// 4 locks. Whatever the synchronous setting: syncs are answered by the kernel.
 #[test]
 fn a_small_wal_transaction_is_eight_requests() {
-    let Some(fixture) = Fixture::start(true) else { return };
+    let fixture = Fixture::start(true);
     let mut python = Python::start();
     python.run(&format!(
         "c = sqlite3.connect('{}', isolation_level=None); c.execute('pragma journal_mode=wal'); \
@@ -44,7 +44,7 @@ fn a_small_wal_transaction_is_eight_requests() {
 #[ignore = "a figure, not a test"]
 fn speed() {
     for passthrough in [true, false] {
-        let Some(fixture) = Fixture::start(passthrough) else { return };
+        let fixture = Fixture::start(passthrough);
         for synchronous in ["normal", "full"] {
             let schema = format!(
                 "PRAGMA journal_mode=wal; PRAGMA synchronous={synchronous}; \

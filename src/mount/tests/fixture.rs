@@ -20,15 +20,11 @@ pub struct Fixture {
     _folders: tempfile::TempDir,
 }
 
-/// Says why there is nothing to test with, where there is not.
-pub fn skipped() -> bool {
+/// Fails the test on a machine where it cannot mount.
+pub fn require_fuse() {
     let device = std::fs::File::options().read(true).write(true).open("/dev/fuse");
-    match device {
-        Err(error) => println!("SKIPPED mount: /dev/fuse: {error}"),
-        Ok(_) if !rustix::process::geteuid().is_root() => println!("SKIPPED mount: not root"),
-        Ok(_) => return false,
-    }
-    true
+    assert!(device.is_ok(), "the tests of the mount need /dev/fuse: {device:?}");
+    assert!(rustix::process::geteuid().is_root(), "the tests of the mount need root");
 }
 
 pub fn config(path: &Path, data: &Path, passthrough: bool) -> MountConfig {
@@ -47,14 +43,12 @@ pub fn config(path: &Path, data: &Path, passthrough: bool) -> MountConfig {
 }
 
 impl Fixture {
-    pub fn start(passthrough: bool) -> Option<Self> {
+    pub fn start(passthrough: bool) -> Self {
         Self::with(passthrough, |_| ())
     }
 
-    pub fn with(passthrough: bool, change: impl FnOnce(&mut MountConfig)) -> Option<Self> {
-        if skipped() {
-            return None;
-        }
+    pub fn with(passthrough: bool, change: impl FnOnce(&mut MountConfig)) -> Self {
+        require_fuse();
         let folders = tempfile::tempdir().unwrap();
         // Other users are to reach the mount through it.
         let open = std::os::unix::fs::PermissionsExt::from_mode(0o755);
@@ -66,7 +60,7 @@ impl Fixture {
         let mut config = config(&path, &data, passthrough);
         change(&mut config);
         let mount = Mount::start(config, databases.clone()).unwrap();
-        Some(Self { mount: Some(mount), databases, path, _folders: folders })
+        Self { mount: Some(mount), databases, path, _folders: folders }
     }
 
     pub fn file(&self, name: &str) -> String {

@@ -26,7 +26,7 @@ fn names(fixture: &Fixture) -> Vec<String> {
 
 #[test]
 fn the_folder_lists_what_is_there() {
-    let Some(fixture) = Fixture::start(true) else { return };
+    let fixture = Fixture::start(true);
     assert_eq!(names(&fixture), [".lag"]);
     *fixture.databases.primary.lock().unwrap() = Some("node-2".into());
     fs::write(fixture.file("b.db"), "").unwrap();
@@ -53,7 +53,7 @@ fn the_folder_lists_what_is_there() {
 
 #[test]
 fn position_primary_and_lag_are_as_litefs_has_them() {
-    let Some(fixture) = Fixture::start(true) else { return };
+    let fixture = Fixture::start(true);
     fs::write(fixture.file("app.db"), "").unwrap();
     let files = fixture.databases.database("app.db");
     files.txid.store(0xab, Ordering::SeqCst);
@@ -85,7 +85,7 @@ fn position_primary_and_lag_are_as_litefs_has_them() {
 
 #[test]
 fn names_that_cannot_be_are_refused() {
-    let Some(fixture) = Fixture::start(true) else { return };
+    let fixture = Fixture::start(true);
     fs::write(fixture.file("app.db"), "").unwrap();
     let create = |name: &str| errno(File::create(fixture.file(name)));
     assert_eq!(create("app.db-mj0A1B2C9FF"), libc::EPERM);
@@ -107,7 +107,7 @@ fn names_that_cannot_be_are_refused() {
 
 #[test]
 fn a_super_journal_is_refused() {
-    let Some(fixture) = Fixture::start(true) else { return };
+    let fixture = Fixture::start(true);
     for name in ["a.db", "b.db"] {
         fixture.sql(name, "PRAGMA journal_mode=delete; CREATE TABLE t(n)");
     }
@@ -123,7 +123,7 @@ fn a_super_journal_is_refused() {
 
 #[test]
 fn what_makes_no_database_is_refused() {
-    let Some(fixture) = Fixture::start(true) else { return };
+    let fixture = Fixture::start(true);
     let (app, new) = (fixture.file("app.db"), fixture.file("new"));
     fs::write(&app, "").unwrap();
     assert_eq!(errno(fs::create_dir(&new)), libc::EPERM);
@@ -158,7 +158,7 @@ fn other_users_may_what_the_mode_says() {
             .unwrap();
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
-    let Some(fixture) = Fixture::with(true, |config| config.group = 4242) else { return };
+    let fixture = Fixture::with(true, |config| config.group = 4242);
     assert_eq!(fixture.sql("app.db", "PRAGMA journal_mode=wal; CREATE TABLE t(n)"), "wal");
     let insert = "INSERT INTO t VALUES(1)";
     assert_eq!(member(&fixture, "--groups=4242", insert), "", "of the group");
@@ -170,7 +170,7 @@ fn other_users_may_what_the_mode_says() {
 
 #[test]
 fn statfs_tells_the_data_folders_space() {
-    let Some(fixture) = Fixture::start(true) else { return };
+    let fixture = Fixture::start(true);
     let here = rustix::fs::statvfs(&fixture.path).unwrap();
     let data = rustix::fs::statvfs(std::env::temp_dir()).unwrap();
     assert_eq!((here.f_blocks, here.f_frsize), (data.f_blocks, data.f_frsize));
@@ -180,7 +180,7 @@ fn statfs_tells_the_data_folders_space() {
 /// Rule 17, converges: what another node deletes and makes anew is another file.
 #[test]
 fn a_database_that_was_made_anew_is_another_file() {
-    let Some(fixture) = Fixture::start(true) else { return };
+    let fixture = Fixture::start(true);
     let app = fixture.file("app.db");
     // The first came from another node and was looked up, the second is created here.
     fixture.databases.create(&DatabaseName::new("app.db").unwrap()).unwrap();

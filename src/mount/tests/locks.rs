@@ -20,7 +20,7 @@ fn with_lock_helpers(path: &str) -> Python {
 
 #[test]
 fn getlk_is_exact() {
-    let Some(fixture) = Fixture::start(true) else { return };
+    let fixture = Fixture::start(true);
     let path = fixture.file("app.db");
     let (mut one, mut two) = (with_lock_helpers(&path), with_lock_helpers(&path));
     assert_eq!(one.run("put(fcntl.F_RDLCK, 100, 10)"), "");
@@ -37,7 +37,7 @@ fn getlk_is_exact() {
 
 #[test]
 fn locks_end_with_a_close_by_their_owner_and_with_a_kill() {
-    let Some(fixture) = Fixture::start(true) else { return };
+    let fixture = Fixture::start(true);
     let path = fixture.file("app.db");
     let (mut one, mut two) = (with_lock_helpers(&path), with_lock_helpers(&path));
     let files = fixture.databases.database("app.db");
@@ -59,7 +59,7 @@ fn locks_end_with_a_close_by_their_owner_and_with_a_kill() {
 #[test]
 fn a_killed_writer_leaves_no_lock_and_no_change() {
     for passthrough in [true, false] {
-        let Some(fixture) = Fixture::start(passthrough) else { return };
+        let fixture = Fixture::start(passthrough);
         for mode in ["wal", "delete"] {
             let name = format!("{mode}.db");
             fixture.sql(
@@ -86,7 +86,7 @@ fn a_killed_writer_leaves_no_lock_and_no_change() {
 
 #[test]
 fn flock_stays_with_the_kernel_and_other_files_take_no_locks() {
-    let Some(fixture) = Fixture::start(true) else { return };
+    let fixture = Fixture::start(true);
     let path = fixture.file("app.db");
     let (mut one, mut two) = (with_lock_helpers(&path), with_lock_helpers(&path));
     let whole = "fcntl.flock(f, fcntl.LOCK_EX | fcntl.LOCK_NB)";

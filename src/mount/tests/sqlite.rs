@@ -12,7 +12,7 @@ const MODES: [&str; 4] = ["wal", "delete", "truncate", "persist"];
 #[test]
 fn every_journal_mode_writes_and_reads_with_and_without_passthrough() {
     for passthrough in [true, false] {
-        let Some(fixture) = Fixture::start(passthrough) else { return };
+        let fixture = Fixture::start(passthrough);
         for mode in MODES {
             let name = format!("{mode}.db");
             let set = format!("PRAGMA journal_mode={mode}");
@@ -31,7 +31,7 @@ fn every_journal_mode_writes_and_reads_with_and_without_passthrough() {
 #[test]
 fn two_processes_write_to_one_database() {
     for passthrough in [true, false] {
-        let Some(fixture) = Fixture::start(passthrough) else { return };
+        let fixture = Fixture::start(passthrough);
         for mode in ["wal", "delete"] {
             let name = format!("two-{mode}.db");
             fixture.sql(&name, &format!("PRAGMA journal_mode={mode}; CREATE TABLE t(who, n);"));
@@ -61,7 +61,7 @@ fn two_processes_write_to_one_database() {
 #[test]
 fn a_commit_is_seen_by_open_readers_at_once() {
     for passthrough in [true, false] {
-        let Some(fixture) = Fixture::start(passthrough) else { return };
+        let fixture = Fixture::start(passthrough);
         fixture
             .sql("app.db", "PRAGMA journal_mode=wal; CREATE TABLE t(n); INSERT INTO t VALUES(0)");
         let connect =
@@ -81,7 +81,7 @@ fn a_commit_is_seen_by_open_readers_at_once() {
 
 #[test]
 fn rule_3_the_daemon_has_the_shm_before_any_application() {
-    let Some(fixture) = Fixture::start(false) else { return };
+    let fixture = Fixture::start(false);
     assert!(!fixture.mount.as_ref().unwrap().passthrough());
     fixture.sql("app.db", "PRAGMA journal_mode=wal; CREATE TABLE t(n);");
     let connect = format!(
@@ -106,11 +106,9 @@ fn rule_3_the_daemon_has_the_shm_before_any_application() {
 
 #[test]
 fn with_passthrough_the_backing_file_is_the_live_wal_index() {
-    let Some(fixture) = Fixture::start(true) else { return };
-    if !fixture.mount.as_ref().unwrap().passthrough() {
-        println!("SKIPPED mount: no passthrough in this kernel");
-        return;
-    }
+    let fixture = Fixture::start(true);
+    let has_passthrough = fixture.mount.as_ref().unwrap().passthrough();
+    assert!(has_passthrough, "this test needs FUSE passthrough (Linux 6.9)");
     let mut writer = Python::start();
     let connect =
         format!("c = sqlite3.connect('{}', isolation_level=None)", fixture.file("app.db"));
@@ -132,7 +130,7 @@ fn with_passthrough_the_backing_file_is_the_live_wal_index() {
 /// write path answers, what it refuses fails, and others read on meanwhile.
 #[test]
 fn a_held_commit_keeps_nobody_else_waiting_and_a_refused_one_fails() {
-    let Some(fixture) = Fixture::start(true) else { return };
+    let fixture = Fixture::start(true);
     fixture.sql("app.db", "PRAGMA journal_mode=wal; CREATE TABLE t(n); INSERT INTO t VALUES(1)");
     let connect =
         format!("c = sqlite3.connect('{}', isolation_level=None)", fixture.file("app.db"));
@@ -160,7 +158,7 @@ fn a_held_commit_keeps_nobody_else_waiting_and_a_refused_one_fails() {
 
 #[test]
 fn backup_and_vacuum_into_the_mount() {
-    let Some(fixture) = Fixture::start(true) else { return };
+    let fixture = Fixture::start(true);
     let outside = tempfile::tempdir().unwrap();
     let source = outside.path().join("source.db");
     let make = "CREATE TABLE t(b); WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i+1 FROM n \
@@ -186,7 +184,7 @@ fn backup_and_vacuum_into_the_mount() {
 /// Rule 16: nothing but an explicit invalidation drops the kernel's pages, and that does.
 #[test]
 fn rule_16_the_cache_of_a_database_is_dropped_when_asked_only() {
-    let Some(fixture) = Fixture::start(true) else { return };
+    let fixture = Fixture::start(true);
     let (len, grown) = (1 << 20, (1 << 20) + (16 << 10));
     std::fs::write(fixture.file("raw.db"), vec![b'a'; len]).unwrap();
     let files = fixture.databases.database("raw.db");
@@ -220,7 +218,7 @@ fn rule_16_the_cache_of_a_database_is_dropped_when_asked_only() {
 /// page of zeros to SQLite, and the database malformed.
 #[test]
 fn rule_16_a_database_that_grew_is_read_to_its_end_whatever_is_invalidated_meanwhile() {
-    let Some(fixture) = Fixture::start(true) else { return };
+    let fixture = Fixture::start(true);
     std::fs::write(fixture.file("raw.db"), vec![b'a'; 1 << 16]).unwrap();
     let reader = std::fs::File::open(fixture.file("raw.db")).unwrap();
     let files = fixture.databases.database("raw.db");

@@ -54,12 +54,7 @@ fn run(command: &mut Command) -> Result<(), String> {
 /// the wal-index.
 #[test]
 fn rule_7_what_was_secured_can_be_overwritten_on_btrfs() {
-    let disk = match Btrfs::new() {
-        Ok(disk) => disk,
-        Err(why) => {
-            return println!("SKIPPED rule_7_what_was_secured_can_be_overwritten_on_btrfs: {why}");
-        }
-    };
+    let disk = Btrfs::new().expect("this test needs root, btrfs-progs and a kernel with btrfs");
     let (store, _) = Store::open(&disk.path(), SystemTime::UNIX_EPOCH).unwrap();
     let database = store.create_slot(&name()).unwrap();
     let mut origin = Origin::new(4096, true);
