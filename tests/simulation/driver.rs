@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 /// Those of `make verify`. `make test` runs the ones before.
-const SHORT: std::ops::Range<u64> = 20..44;
+const SHORT: std::ops::Range<u64> = 20..200;
 
 /// Beyond them: what once failed.
 const KEPT: [u64; 14] =

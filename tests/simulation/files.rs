@@ -5,6 +5,7 @@
 //! that create one name, only one succeeds (Rule 31).
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use litefs_py::files::{Entry, FileError, Files, Instance, NewEntry, Permissions, ROOT};
@@ -12,12 +13,12 @@ use litefs_py::files::{Entry, FileError, Files, Instance, NewEntry, Permissions,
 use crate::app::{self, COUNTS, add};
 use crate::checker::{Fate, hash_of};
 use crate::node::{Sim, Up};
-use crate::os::threads::{self, machine};
+use crate::os::threads::{self, NODES, machine};
 
 pub const LIST: &str = "list";
 pub const PERMISSIONS: Permissions = Permissions { mode: libc::S_IFREG | 0o644, uid: 0, gid: 0 };
 
-const ROUND_NS: u64 = 400_000_000;
+static RUNNING: [AtomicBool; NODES] = [const { AtomicBool::new(false) }; NODES];
 
 /// The names that some node was told it has created.
 static CREATED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
@@ -29,23 +30,28 @@ fn content(number: u64) -> Vec<u8> {
     number.to_be_bytes().repeat(if number.is_multiple_of(7) { 9000 } else { 30 })
 }
 
+/// Whether the program of this node has not ended yet.
+pub fn runs(node: usize) -> bool {
+    RUNNING[node].load(Ordering::Relaxed)
+}
+
+/// Starts the program of a node. It ends with the node's daemon.
 pub fn begin(sim: &Arc<Sim>, up: &Up) {
-    let Some(files) = up.files.clone() else { return };
-    let (sim, node) = (Arc::clone(sim), up.life.node);
+    let (sim, files, node) = (Arc::clone(sim), Arc::clone(&up.files), up.life.node);
     files.start().unwrap();
-    app::begins(node);
+    RUNNING[node].store(true, Ordering::Relaxed);
     let _runs = std::thread::spawn(move || {
         while !app::is_quiet() {
             let done = round(&sim, &files);
             add(if done.is_ok() { &COUNTS.files } else { &COUNTS.errors });
-            threads::sleep(app::chance().below(ROUND_NS));
+            threads::sleep(app::chance().below(sim.plan.file_pause_ns));
         }
-        app::ends(node);
+        RUNNING[node].store(false, Ordering::Relaxed);
     });
 }
 
 fn round(sim: &Sim, files: &Files) -> Result<()> {
-    create(sim, files, &format!("lock-{}", machine().now / ROUND_NS))?;
+    create(sim, files, &format!("lock-{}", machine().now / sim.plan.file_pause_ns))?;
     let number = app::number();
     let (draft, name) = (format!("{number}.new"), number.to_string());
     write(files, &create(sim, files, &draft)?, &content(number), None)?;
@@ -114,7 +120,7 @@ fn read_list(files: &Files) -> Result<Vec<u64>> {
 
 /// The list as this node has it at the end, and its hash.
 pub fn read_all(up: &Up, _name: &str) -> std::result::Result<(Vec<u64>, u64), String> {
-    let (files, text) = (up.files.as_ref().unwrap(), |error: FileError| error.to_string());
+    let (files, text) = (&*up.files, |error: FileError| error.to_string());
     let list = read_list(files).map_err(text)?;
     for number in &list {
         if read(files, &number.to_string()).map_err(text)? != content(*number) {

@@ -44,8 +44,8 @@ pub struct Plan {
     pub base: PathBuf,
     /// Mounts, and the applications on them, outlive their daemon.
     pub keeps_mount: bool,
-    /// Programs write ordinary files, too. They end with their daemon.
-    pub has_files: bool,
+    /// The longest pause of the programs that write ordinary files, in nanoseconds.
+    pub file_pause_ns: u64,
 }
 
 /// What the world knows of a run.
@@ -100,7 +100,7 @@ pub struct Up {
     pub runtime: Handle,
     pub calls: Arc<Calls>,
     pub databases: Arc<AllDatabases>,
-    pub files: Option<Arc<Files>>,
+    pub files: Arc<Files>,
     pub raft: Arc<RaftNode>,
     pub arbiter: Arc<Arbiter>,
     /// Its applications' one.
@@ -432,11 +432,11 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), String> {
     let (stop, stops) = oneshot::channel();
     let kernel =
         kept.clone().unwrap_or_else(|| Kernel::new((!plan.keeps_mount).then(|| daemon.clone())));
-    let load = || {
-        Files::load(Arc::clone(&databases), folder.join("files"), crate::files::PERMISSIONS, false)
-    };
+    // The programs that write files end with their daemon, so none of them has a file open.
+    let files =
+        Files::load(Arc::clone(&databases), folder.join("files"), crate::files::PERMISSIONS, false);
     let up = Up {
-        files: plan.has_files.then(load).transpose().map_err(|e| text(&e))?,
+        files: files.map_err(|e| text(&e))?,
         life,
         runtime,
         calls,
@@ -462,8 +462,8 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), String> {
         add(&COUNTS.taken_over);
     } else {
         crate::app::begin(sim, &up);
-        crate::files::begin(sim, &up);
     }
+    crate::files::begin(sim, &up);
     tokio::select! {
         _ = stops => {}
         why = failed.wait_for(Option::is_some) => {

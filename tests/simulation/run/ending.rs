@@ -63,13 +63,13 @@ impl World {
     fn compare(&mut self) -> Result<BTreeMap<String, Vec<u64>>, String> {
         type Read = Result<(Vec<u64>, u64), String>;
         let mut lists = self.sim.work.databases.clone();
-        lists.extend(self.sim.plan.has_files.then(|| files::LIST.to_owned()));
+        lists.push(files::LIST.to_owned());
         let others = comings::names(&self.sim);
         let results: Arc<Mutex<BTreeMap<(String, usize), Read>>> = Arc::default();
         let mut asked = 0;
         for node in self.nodes().filter(|node| self.status[*node] != Status::Damaged) {
             let up = self.up(node).ok_or_else(|| format!("n{node} does not serve"))?;
-            if app::runs(node) {
+            if app::runs(node) || files::runs(node) {
                 return Err(format!("an application of n{node} has had no answer yet"));
             }
             if up.databases.applied().borrow().index == 0 {

@@ -32,7 +32,7 @@ pub fn plan(seed: u64, chance: &mut Chance, base: &Path) -> (Plan, Work) {
         workers: *chance.pick(&[0, 0, 1, 2]).unwrap(),
         base: base.to_owned(),
         keeps_mount: seed % 3 == 1,
-        has_files: seed % 6 == 2,
+        file_pause_ns: if seed % 6 == 2 { 400 * MILLI } else { 3_000 * MILLI },
     };
     let databases = if chance.one_in(4) { 2 } else { 1 };
     let work = Work {
