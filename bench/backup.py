@@ -11,7 +11,7 @@ from table import Reach
 
 from harness import Node, run
 from harness.backups import Target, backing_up
-from harness.s3 import Relay, Seaweedfs, find_seaweedfs
+from harness.s3 import Minio, Relay, find_minio
 
 # Long enough for any of it on a slow disk.
 LONG = 900
@@ -21,13 +21,13 @@ def backup(bench: Bench) -> None:
     size = 200e6 if bench.options.quick else 1e9
     bench.needs(8 * size)
     cost_to_writers(bench)
-    program = find_seaweedfs()
-    if program is None:
-        raise Skipped("restores: there is no weed on PATH, and micromamba does not bring it")
+    programs = find_minio()
+    if programs is None:
+        raise Skipped("restores: there is no MinIO; scripts/setup.sh s3 installs it")
     (bench.folder / "s3").mkdir()
-    s3 = Seaweedfs(program, bench.folder / "s3")
+    s3 = Minio(programs, bench.folder / "s3")
     try:
-        requests(bench, s3.start())
+        requests(bench, s3.create())
         restores(bench, s3, size)
     finally:
         s3.kill()
@@ -52,9 +52,9 @@ def cost_to_writers(bench: Bench) -> None:
     bench.note(what, "/s", with_backup, without, Reach(ratio=0.95), "without")
 
 
-def requests(bench: Bench, s3: Seaweedfs) -> None:
+def requests(bench: Bench, s3: Minio) -> None:
     leader, seconds = bench.cluster.leader(), 20 * bench.options.seconds
-    with Relay(s3.ports["s3"]) as relay:
+    with Relay(s3.port) as relay:
         with backing_up(bench.cluster.nodes, s3.target("backups/small", relay.server_port)):
             back_up(bench, leader)
             relay.requests.clear()
@@ -67,7 +67,7 @@ def requests(bench: Bench, s3: Seaweedfs) -> None:
         bench.note(f"{kind} requests for a busy database", "/day", [count * 86_400 / seconds])
 
 
-def restores(bench: Bench, s3: Seaweedfs, size: float) -> None:
+def restores(bench: Bench, s3: Minio, size: float) -> None:
     """Beside a plain copy of the same file from the same target; both end with a sync."""
     node = bench.fresh_cluster(nodes=1).nodes[0]
     work("fill", node.db(DB), size, 100e6, deadline=LONG)
@@ -78,9 +78,7 @@ def restores(bench: Bench, s3: Seaweedfs, size: float) -> None:
     (whole,) = folder.folder.glob("*/*/ltx/9/*")
     listed = [bench.options.program, "backup", "list", "--from", bucket.url, *bucket.secrets]
     line = run(*listed).stdout.partition(f"/{DB}/")[2].partition("?")[0]
-    url = (
-        f"http://127.0.0.1:{s3.ports['filer']}/buckets/backups/large/{DB}/{line}/0009/{whole.name}"
-    )
+    url = f"http://127.0.0.1:{s3.port}/backups/large/{DB}/{line}/0009/{whole.name}"
     file = bench.folder / "restored.db"
     for name, target, copy in (
         ("a folder", folder, ["cp", "--reflink=never", whole, file]),

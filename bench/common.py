@@ -55,12 +55,12 @@ class Bench:
             self.filled = True
         return self._cluster
 
-    def fresh_cluster(self, nodes=3, folder=None, files=False):
+    def fresh_cluster(self, nodes=3, folder=None, flat=False):
         """One that nobody has used, in place of the one that there was."""
         self.put_away()
         self.made += 1
         folder = folder or self.folder / f"dev{self.made}"
-        self._cluster = DevCluster(folder, nodes=nodes, program=self.options.program, files=files)
+        self._cluster = DevCluster(folder, nodes=nodes, program=self.options.program, flat=flat)
         return self._cluster.start()
 
     def put_away(self):

@@ -24,8 +24,8 @@ print(count / (time.monotonic() - began))
 def files(bench: Bench) -> None:
     size, count = (200e6, 5000) if bench.options.quick else (1e9, 100_000)
     bench.needs(8 * size)
-    flat = transactions(bench, bench.fresh_cluster())
-    cluster = bench.fresh_cluster(files=True)
+    flat = transactions(bench, bench.fresh_cluster(flat=True))
+    cluster = bench.fresh_cluster()
     among_files = transactions(bench, cluster)
     bench.note(
         "small transactions with mount.files", "/s", among_files, flat, Reach(ratio=1), "without"
@@ -61,7 +61,7 @@ def large_file(bench: Bench, cluster: DevCluster, size: float) -> None:
 
 
 def many_files(bench: Bench, count: int) -> None:
-    cluster = bench.fresh_cluster(nodes=1, files=True)
+    cluster = bench.fresh_cluster(nodes=1)
     make_files(cluster.leader().mount / "many", count)
     cluster.stop()
     began = time.monotonic()

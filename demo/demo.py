@@ -106,9 +106,7 @@ def main():
     )
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="litefs-py-demo-") as folder:
-        cluster = DevCluster(
-            Path(folder) / "dev", program=arguments.program or fastest_build(), files=True
-        )
+        cluster = DevCluster(Path(folder) / "dev", program=arguments.program or fastest_build())
         try:
             failed = play(cluster, Path(folder))
             say("stopping")

@@ -2,11 +2,26 @@
 
 import http.server
 import os
+import sys
 import threading
 from pathlib import Path
 
+import hypothesis
 import pytest
 from litefs_py.adapters.mount import Mount
+
+# Namespaces and a known environment, as in the tests of the node.
+sys.path.append(str(Path(__file__).resolve().parents[1] / "tests"))
+pytest_plugins = ["harness.plugin"]
+
+# The same examples in each run, and no limit on their time. `--hypothesis-profile=default` draws new ones.
+hypothesis.settings.register_profile(
+    "repeatable",
+    derandomize=True,
+    deadline=None,
+    suppress_health_check=[hypothesis.HealthCheck.too_slow],
+)
+hypothesis.settings.load_profile("repeatable")
 
 # Many tests kill a node and are about the error. A statement waits that long for the node to come back.
 os.environ.setdefault("LITEFS_PY_DEV_KEEP_MS", "3000")

@@ -2,7 +2,6 @@
 
     pytest tests/cluster            needs root, /dev/fuse and target/debug/litefs-py (cargo build)
     LITEFS_PY=/path/to/litefs-py    another program
-    LITEFS_PY_FILES=1               all clusters have mount.files
     LITEFS_PY_SLOW=1                the slow ones too (make torture)
 
 A cluster serves the tests of one file, which run in their order; after each test everything that it
@@ -13,9 +12,7 @@ from harness.fixtures import (  # noqa: F401
     cluster,
     db,
     make_cluster,
-    measured,
     pytest_collection_modifyitems,
-    pytest_terminal_summary,
     settings,
     shared_cluster,
 )

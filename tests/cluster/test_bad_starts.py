@@ -23,10 +23,8 @@ from harness.processes import mounts_below, unmount_below
 def made(tmp_path_factory):
     """The folder of a cluster that does not run."""
     cluster = DevCluster(tmp_path_factory.mktemp("bad") / "dev", program=PROGRAM)
-    cluster.spawn()
+    cluster.set_up()
     try:
-        wait_for(lambda: (cluster.folder / "dev.json").exists(), 30, "dev.json")
-        assert cluster.stop() in (0, -15)
         yield cluster
         assert not cluster.leftovers()
     finally:

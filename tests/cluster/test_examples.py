@@ -5,7 +5,7 @@ Each block of code is found; one is run on n1 of a running cluster unless someth
 - a page that begins with `litefs-py init` is followed from nothing, on n1, and on n2 and n3 from `join` on;
 - `<!-- on n2 -->` before a block names the machine;
 - what a block needs to be there is in BEFORE;
-- what cannot be run here is in ELSEWHERE, with the reason, and counts as skipped; SHOWN are pictures, and what programs say.
+- what cannot be run here is in ELSEWHERE, with the reason; SHOWN are pictures, and what programs say.
 
 Of commands within the text the program has to know every word and flag.
 """
@@ -222,18 +222,16 @@ def test_a_configuration_is_taken(block, tmp_path):
     run(PROGRAM, "config", "check", file)
 
 
-@pytest.mark.slow
-def test_the_demo():
-    """What `make demo` runs when it has built the program."""
+def test_make_demo_runs_the_demo():
+    """`make test` runs the demo itself, as a step of its own."""
     assert "python3 demo/demo.py" in run("make", "--dry-run", "demo", cwd=ROOT).stdout
-    run(sys.executable, ROOT / "demo" / "demo.py", "--program", PROGRAM, deadline=120)
 
 
-@pytest.mark.parametrize("block", [b for b in BLOCKS if begins(b, ELSEWHERE)], ids=str)
-def test_a_block_for_another_machine(block):
-    if block.language == "yaml":
-        yaml.safe_load(block.text)
-    pytest.skip(begins(block, ELSEWHERE))
+@pytest.mark.parametrize(
+    "block", [b for b in BLOCKS if b.language == "yaml" and begins(b, ELSEWHERE)], ids=str
+)
+def test_yaml_for_another_program_is_well_formed(block):
+    assert isinstance(yaml.safe_load(block.text), dict)
 
 
 def test_each_block_is_run_or_named():

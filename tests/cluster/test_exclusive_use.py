@@ -440,16 +440,17 @@ def test_journal_size_limit(cluster, db, begin):
     cluster.same(db)
 
 
-def test_temporary_files_stay_outside_the_mount(cluster, db):
-    """They are no databases. A program that wants them on the mount gets an error, and the log says what to do."""
+def test_temporary_files_work_on_the_mount_and_beside_it(cluster, db):
+    """They are no databases, and nothing of them stays."""
     started(cluster, db)
     node = cluster.followers()[0]
     spills = ["PRAGMA temp.cache_size = 5", "CREATE TEMP TABLE copy AS SELECT * FROM t"]
     node.sql(db, FILL, *spills, "VACUUM")
-    with pytest.raises(SqlError):
-        node.sql(db, f"PRAGMA temp_store_directory = '{node.mount}'", *spills)
-    assert "SQLITE_TMPDIR" in node.log()
+    on_mount = f"PRAGMA temp_store_directory = '{node.mount}'"
+    copied = node.sql(db, on_mount, *spills, "SELECT count(*) FROM copy")
+    assert copied == node.sql(db, "SELECT count(*) FROM t")
     assert not list(node.mount.glob("etilqs*"))
+    assert not [name for name in node.databases() if name.startswith("etilqs")]
     cluster.same(db)
 
 

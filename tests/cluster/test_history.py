@@ -3,6 +3,7 @@ node, over restarts."""
 
 import json
 import signal
+import time
 
 from harness import run, wait_for
 
@@ -44,11 +45,11 @@ def test_each_change_has_its_reason(cluster):
 
     # Its process dies.
     leader = cluster.leader()
-    term = leader.term()
+    term, began = leader.term(), time.monotonic()
     cluster.kill(leader)
     change = change_after(cluster, term, "died")
     assert change["before"] == leader.name
-    assert 0 <= change["without_leader_ms"] < 5000
+    assert 0 <= change["without_leader_ms"] <= (time.monotonic() - began) * 1000
     cluster.heal()
 
     # It is frozen: nothing says so but that it is silent.

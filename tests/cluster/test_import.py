@@ -327,7 +327,6 @@ def test_a_node_that_leaves_in_the_middle(cluster, db, tmp_path, who):
     assert node.sql(db, "SELECT count(*) FROM t") == [[6000]]
 
 
-@pytest.mark.slow
 def test_others_commit_while_a_large_one_comes_in(cluster, db, tmp_path, measured):
     """The log does not wait for the file."""
     busy = f"busy-{db}"

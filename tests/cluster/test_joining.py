@@ -60,7 +60,6 @@ def pair(tmp_path_factory):
         yield first, second
 
 
-@pytest.mark.slow
 def test_a_new_node_gets_its_database_shown_and_resumed(pair, tmp_path):
     """converges: what came before it was killed is not sent again; nobody waits meanwhile."""
     first, second = pair
@@ -92,7 +91,6 @@ def test_a_new_node_gets_its_database_shown_and_resumed(pair, tmp_path):
     assert second.content(DB) == first.content(DB)
 
 
-@pytest.mark.slow
 def test_a_node_that_was_away_gets_only_the_pages_that_differ(pair):
     """The log does not reach back any more, and most of the database is here."""
     first, second = pair

@@ -1,11 +1,8 @@
 """A reader that stays for a long time."""
 
-import pytest
-
 from harness import LOG_SCHEMA, wait_for
 
 
-@pytest.mark.slow
 def test_a_reader_on_a_follower(cluster, db):
     """readers-go-on, both ways: thousands of writes elsewhere are not held up by it, its snapshot
     does not move, its node goes on applying, and afterwards it sees the new."""
@@ -62,7 +59,6 @@ def test_readers_see_whole_transactions_in_order(cluster, db):
     cluster.check_log(db, writers)
 
 
-@pytest.mark.slow
 def test_the_wal_that_a_reader_keeps(make_cluster):
     """readers-go-on has a price: one line now and then, which names the reader, and a metric; both go
     with it."""

@@ -4,8 +4,6 @@ import re
 import sys
 from pathlib import Path
 
-import pytest
-
 from harness import run, wait_for
 
 COUNT = 200
@@ -43,7 +41,6 @@ def held(node):
     return len(list((process / "fd").iterdir())), len(mapped), threads
 
 
-@pytest.mark.slow
 def test_databases_that_nobody_uses_cost_little_and_deleted_ones_nothing(cluster):
     """The files of a database are closed when nobody uses it, and those of a deleted one are gone."""
     files, mapped, _ = zip(*map(held, cluster.nodes), strict=True)

@@ -155,8 +155,9 @@ def test_a_learner_only_reads_until_it_is_promoted(three, machines):
     assert [2] in node.sql("app.db", "SELECT x FROM t")
     for statement in ("INSERT INTO t VALUES (3)", "CREATE TABLE u(x)"):
         with pytest.raises(SqlError) as refused:
-            node.sql("app.db", statement)
-        assert refused.value.name == "SQLITE_READONLY" and refused.value.seconds < 2
+            # The refusal does not wait for this busy timeout, which is far beyond the test's deadline.
+            node.sql("app.db", statement, timeout=600)
+        assert refused.value.name == "SQLITE_READONLY"
     made = node.cli_sqlite("new.db", "CREATE TABLE u(x)")
     assert made.returncode != 0 and "unable to open" in made.stderr, made
     first.ask_cli("member", "promote", "n8")

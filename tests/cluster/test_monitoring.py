@@ -106,7 +106,7 @@ def test_the_numbers_are_true(cluster, metrics, db):
     assert metrics.value("litefs_py_raft_role", role="leader") == 1
     assert metrics.value("litefs_py_raft_role", role="follower") == 0
     assert metrics.value("litefs_py_members") == metrics.value("litefs_py_members_up") == 3
-    assert metrics.value("litefs_py_quorum_age_seconds") < 1
+    wait_for(lambda: scrape(leader).value("litefs_py_quorum_age_seconds") < 1, 30, "a new contact")
     there = leader.databases()[db]
     assert metrics.value("litefs_py_database_txid", database=db) == int(there["position"][:16], 16)
     assert metrics.value("litefs_py_database_bytes", database=db) == 4096 * there["pages"]

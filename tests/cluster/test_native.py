@@ -19,11 +19,6 @@ INSERT = "INSERT INTO t VALUES (1)"
 library = pytest.fixture(native_library)
 
 
-@pytest.fixture(scope="module")
-def shared_cluster(make_cluster):
-    return make_cluster(files=True)
-
-
 @pytest.fixture
 def node(cluster, db):
     """It has a table with one row."""

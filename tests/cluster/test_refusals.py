@@ -4,63 +4,23 @@ import os
 import sys
 
 import pytest
+from refusals import filled, logged, node, refused, unharmed  # noqa: F401
 
-from harness import Client, SqlError, run, shell, wait_for
-
-BASH = "bash"
-
-
-@pytest.fixture
-def filled(cluster, db):
-    cluster.create(
-        db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)", "INSERT INTO t VALUES ('kept')"
-    )
-    return db
+from harness import Client, SqlError, run, shell
 
 
-@pytest.fixture(params=["leader", "follower"])
-def node(cluster, request):
-    return cluster.leader() if request.param == "leader" else cluster.followers()[0]
-
-
-def refused(node, *command, word):
-    """The command fails, and the node's log says why in a line that has this word: now or lately,
-    since a line of one kind is held back for ten seconds."""
-    done = run(*command, check=False)
-    assert done.returncode != 0, f"{command} was not refused"
-    logged(node, word)
-
-
-def logged(node, *words):
-    """A line about a refusal that has all these words."""
-
-    def there():
-        lines = [line for line in node.log().splitlines() if "refused" in line]
-        return any(all(word in line for word in words) for line in lines)
-
-    wait_for(there, 5, f"a log line about {words}")
-
-
-def unharmed(cluster, db):
-    cluster.same(db)
-    for node in cluster.nodes:
-        assert node.sql(db, "SELECT x FROM t") == [["kept"]]
-    cluster.leader().sql(db, "INSERT INTO t VALUES ('more')", "DELETE FROM t WHERE x = 'more'")
-
-
-def test_copying_over_a_database(cluster, node, filled, tmp_path):
-    """cp and dd write pages that nobody locked for."""
-    shell(
-        tmp_path / "other.db", "CREATE TABLE other(x); INSERT INTO other VALUES (zeroblob(50000))"
-    )
-    refused(node, "cp", tmp_path / "other.db", node.db(filled), word=filled)
-    logged(node, filled, ".restore")
-    refused(
-        node, "dd", f"if={tmp_path}/other.db", f"of={node.db(filled)}", "conv=notrunc", word=filled
-    )
-    refused(node, BASH, "-c", f": > {node.db(filled)}", word="truncate")
+def test_changing_a_database_without_sqlite(cluster, node, filled, tmp_path):
+    """dd writes pages that nobody locked for. tests/files has what cp and mv do."""
+    other = tmp_path / "other.db"
+    shell(other, "CREATE TABLE other(x); INSERT INTO other VALUES (zeroblob(50000))")
+    refused(node, "dd", f"if={other}", f"of={node.db(filled)}", "conv=notrunc", word=filled)
     refused(node, "truncate", "-s", "4096", node.db(filled), word="truncate")
+    refused(node, "ln", node.db(filled), node.db("linked.db"), word="hard links")
     unharmed(cluster, filled)
+
+
+def test_the_file_that_names_the_primary(node):
+    assert run("bash", "-c", f"echo n1 > {node.db('.primary')}", check=False).returncode != 0
 
 
 @pytest.mark.parametrize("size", [512, 4096])
@@ -89,52 +49,6 @@ def test_writing_over_the_wal(cluster, node, filled):
         )
         client.run("DELETE FROM t WHERE x = 'more'")
     unharmed(cluster, filled)
-
-
-def test_moving(cluster, node, filled, tmp_path):
-    refused(node, "mv", node.db(filled), node.db("moved.db"), word="rename")
-    shell(tmp_path / "in.db", "CREATE TABLE t(x)")
-    for command in (
-        ("mv", tmp_path / "in.db", node.db(filled)),
-        ("mv", node.db(filled), tmp_path / "out.db"),
-        ("cp", "--remove-destination", tmp_path / "in.db", node.db(filled)),
-    ):
-        refused(node, *command, word=".restore")
-        assert node.sql(filled, "SELECT x FROM t") == [["kept"]]
-    refused(node, "ln", node.db(filled), node.db("linked.db"), word='"link"')
-    unharmed(cluster, filled)
-
-
-def test_folders_and_links(cluster, node):
-    refused(node, "mkdir", node.db("folder"), word="mkdir")
-    refused(node, "ln", "-s", "/etc/passwd", node.db("link.db"), word="symlink")
-    refused(node, "mkfifo", node.db("pipe"), word="mknod")
-
-
-def test_no_database(cluster, node):
-    """A file that is no SQLite database never reaches the other nodes."""
-    name = f"text-{node}.db"
-    refused(node, BASH, "-c", f"echo hello > {node.db(name)}", word=name)
-    for other in cluster.nodes:
-        assert name not in other.databases() or other.databases()[name]["pages"] == 0
-    run("rm", "-f", node.db(name))
-    node.sql(name, "CREATE TABLE t(x)", "INSERT INTO t VALUES ('kept')")
-    unharmed(cluster, name)
-
-
-def test_a_name_that_is_too_long(cluster, node):
-    for name in ("x" * 248, "x" * 255):
-        assert run("touch", node.db(name), check=False).returncode != 0
-    logged(node, "at most 247")
-    longest = "y" * 247
-    node.sql(longest, "CREATE TABLE IF NOT EXISTS t(x)")
-    cluster.same(longest)
-
-
-def test_names_that_belong_to_others(cluster, node):
-    assert run("touch", node.db(".hidden"), check=False).returncode != 0
-    assert run(BASH, "-c", f"echo n1 > {node.db('.primary')}", check=False).returncode != 0
-    assert run("ls", node.db(".hidden"), check=False).returncode != 0
 
 
 @pytest.mark.parametrize("mode", ["memory", "off"])

@@ -7,7 +7,7 @@ import subprocess
 import pytest
 import yaml
 
-from harness import PROGRAM, ROOT, DevCluster, run, wait_for
+from harness import PROGRAM, ROOT, DevCluster, run
 
 FOLDERS = sorted((ROOT / "tests" / "fixtures").glob("data-folder-v*"))
 SETTINGS = {"journal: wal": "journal: any", "log_purge_bytes: 64MiB": "log_purge_bytes: 1MiB"}
@@ -22,13 +22,10 @@ QUESTIONS = [
 @pytest.mark.parametrize("folder", FOLDERS, ids=lambda folder: folder.name)
 def test_a_data_folder_of_an_earlier_version(folder, tmp_path):
     """Every row is there, in both journal modes, and what is written upon it stays."""
-    cluster = DevCluster(tmp_path / "dev", nodes=1, program=PROGRAM)
+    cluster = DevCluster(tmp_path / "dev", nodes=1, settings=SETTINGS)
     try:
         # Configuration and certificates are made anew: those of the fixture would expire.
-        cluster.spawn()
-        wait_for((cluster.folder / "dev.json").exists, 30, "dev.json")
-        cluster.stop()
-        cluster.configure(SETTINGS)
+        cluster.set_up()
         data = cluster.folder / "n1" / "data"
         shutil.rmtree(data, ignore_errors=True)
         # tarfile's filter is not in every Python 3.11.

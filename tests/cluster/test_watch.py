@@ -9,7 +9,7 @@ import subprocess
 import time
 from contextlib import contextmanager
 
-from harness import die_with_parent, end_process, wait_for
+from harness import die_with_parent, end_process, shell, wait_for
 
 
 @contextmanager
@@ -66,13 +66,15 @@ def test_on_a_terminal_it_is_drawn_in_place(cluster, db):
 
 def test_a_check_does_not_wait_for_who_is_away(cluster, db):
     """A machine that is off refuses nothing: each member is asked once, not for each database."""
-    names = [f"{number}-{db}" for number in range(6)]
+    # So many that a timeout for each of them would take far longer than the deadline below.
+    names = [f"{number}-{db}" for number in range(30)]
     for name in names:
-        cluster.create(name, "CREATE TABLE t(x)")
+        shell(cluster.leader().db(name), "CREATE TABLE t(x)")
+    for name in names:
+        cluster.settle(name)
     away = cluster.followers()[1]
     cluster.pause(away)
     main, terminal = pty.openpty()
-    began = time.monotonic()
     process = subprocess.Popen(
         [cluster.program, "check", *names, "--dir", cluster.folder, "--node", cluster.leader().name],
         stdout=subprocess.PIPE, stderr=terminal, text=True, preexec_fn=die_with_parent,
@@ -80,9 +82,8 @@ def test_a_check_does_not_wait_for_who_is_away(cluster, db):
     os.close(terminal)
     said = ""
     try:
-        rows = process.stdout.read().splitlines()[1:]
-        assert end_process(process, 10) == 75
-        assert time.monotonic() - began < 20
+        rows = process.communicate(timeout=60)[0].splitlines()[1:]
+        assert process.returncode == 75
         while select.select([main], [], [], 1)[0]:
             said += os.read(main, 65536).decode()
     except OSError:
@@ -92,10 +93,10 @@ def test_a_check_does_not_wait_for_who_is_away(cluster, db):
         process.kill()
         os.close(main)
         cluster.resume(away)
-    assert f"reading {names[5]} on every node, 6 of 6" in said, "how far it is"
+    assert f"reading {names[-1]} on every node, 30 of 30" in said, "how far it is"
     for node in cluster.nodes:
         found = [row for row in rows if f" {node.name} " in row]
-        assert len(found) == 6
+        assert len(found) == len(names)
         assert all(("not read" if node is away else "sound") in row for row in found), rows
 
 

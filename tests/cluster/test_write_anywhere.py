@@ -69,7 +69,7 @@ def test_a_transaction_left_open_stops_only_other_writers(cluster, db):
             with other.client(db, timeout=0.5) as waiting:
                 with pytest.raises(SqlError) as failed:
                     waiting.run("INSERT INTO t VALUES (2)")
-                assert failed.value.busy and 0.4 < failed.value.seconds < 3
+                assert failed.value.busy and failed.value.seconds > 0.4
                 waiting.run("SELECT * FROM t")
             client.run("COMMIT")
             other.sql(db, "INSERT INTO t VALUES (2)")

@@ -11,12 +11,11 @@ from harness.fixtures import (  # noqa: F401
     cluster,
     db,
     make_cluster,
-    measured,
     pytest_collection_modifyitems,
-    pytest_terminal_summary,
     settings,
     shared_cluster,
 )
+from harness.isolation import host_network
 
 HERE = Path(__file__).parent
 BUILT = ROOT / "target" / "drivers"
@@ -26,13 +25,13 @@ JARS = ("org.xerial:sqlite-jdbc:3.50.3.0", "org.slf4j:slf4j-api:2.0.17")
 
 
 def build(folder, *commands):
-    """Skips the test on a machine that cannot build the program."""
+    """Skips the test on a machine without the language's tools. A build that fails is a failure."""
     for command in commands:
         if not shutil.which(command[0]):
             pytest.skip(f"there is no {command[0]}")
-        made = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=900)
-        if made.returncode:
-            pytest.skip(f"{command[0]} cannot build it: {(made.stdout + made.stderr)[-300:]}")
+        with host_network():
+            made = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=900)
+        assert made.returncode == 0, f"{command}: {(made.stdout + made.stderr)[-2000:]}"
 
 
 def go(driver):

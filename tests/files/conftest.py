@@ -1,4 +1,4 @@
-"""Tests of a mount with `mount.files`. They need what those in tests/cluster need."""
+"""Tests of folders and ordinary files on the mount. They need what those in tests/cluster need."""
 
 import zlib
 from contextlib import ExitStack
@@ -11,13 +11,9 @@ from harness.fixtures import (  # noqa: F401
     cluster,
     make_cluster,
     pytest_collection_modifyitems,
-    pytest_terminal_summary,
+    settings,
+    shared_cluster,
 )
-
-
-@pytest.fixture(scope="module")
-def shared_cluster(make_cluster):  # noqa: F811
-    return make_cluster(files=True)
 
 
 @pytest.fixture

@@ -165,7 +165,7 @@ def test_a_node_that_lost_its_disk_gets_the_files(cluster, programs, program_on)
 
 
 def test_files_leave_room_for_the_databases(make_cluster, program_in):
-    cluster = make_cluster(nodes=1, files=True)
+    cluster = make_cluster(nodes=1)
     data = cluster.nodes[0].data
     cluster.stop()
     before = data.rename(data.with_name("before"))

@@ -19,6 +19,10 @@ from harness.processes import (
     wait_for,
 )
 
+# Settings below `raft` for tests that are not about the time of a failover. With the defaults of 150 and 300 ms, a node
+# that gets no processor for half a second loses its leadership in the middle of a test.
+SLOW_ELECTIONS = {"election_timeout_min": "600ms", "election_timeout_max": "900ms"}
+
 
 class Cluster:
     """Nodes in a folder. Killing and pausing is by signals to their processes."""
@@ -90,6 +94,20 @@ class Cluster:
         """All nodes are ready, and one of them leads."""
         wait_for(lambda: all(node.is_ready() for node in self.nodes), deadline, "all nodes ready")
         self.leader()
+
+    def wait_caught_up(self, deadline=60):
+        """The leader knows that every member has its whole log. A node can be ready before its leader has heard
+        of that, and a switchover to it is refused until then."""
+
+        def is_caught_up():
+            leader = self.leading()
+            code, members = leader.ask("/members") if leader else (0, None)
+            others = [one for one in members if one["role"] != "leader"] if code == 200 else None
+            return others is not None and all(
+                one["reachable"] and one["lag"] == 0 for one in others
+            )
+
+        wait_for(is_caught_up, deadline, "a leader that sees no lag")
 
     def create(self, name, *statements, on=None):
         """Makes a database on one node, and returns when all have it."""

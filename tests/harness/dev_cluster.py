@@ -2,28 +2,28 @@
 
 import contextlib
 import json
+import os
 import subprocess
 from pathlib import Path
 
 from harness.cluster import Cluster
 from harness.node import Node
-from harness.processes import LONG, Hung, run, spawn, wait_for
+from harness.processes import LONG, Hung, end_process, run, spawn, wait_for
 from harness.programs import PROGRAM
 
 
 class DevCluster(Cluster):
     node_type = Node
 
-    def __init__(self, folder, nodes=3, program=None, settings=None, user=None, files=False):
+    def __init__(self, folder, nodes=3, program=None, settings=None, user=None, flat=False):
         """`settings`: lines of each node's configuration to replace before the first start.
-        `user`: number of the user and group that run it, instead of root."""
+        `user`: number of the user and group that run it, instead of root.
+        `flat`: the mount takes only databases (`--flat`), which is not the default."""
         super().__init__(folder)
         self.count, self.program = nodes, Path(program or PROGRAM)
         self.settings, self.dev = settings or {}, None
         self.user = {"user": user, "group": user, "extra_groups": []} if user else {}
-        # Earlier versions know no other mount.
-        can_choose = "--flat" in self.command("dev", "--help").stdout
-        self.options = ["--flat"] if can_choose and not files else []
+        self.options = ["--flat"] if flat else []
         self.dev_log = self.folder.with_suffix(".dev.log")
 
     def command(self, *arguments, check=True, deadline=LONG):
@@ -35,14 +35,19 @@ class DevCluster(Cluster):
         command = [self.program, "dev", "--dir", self.folder, "--nodes", self.count, *options]
         self.dev = spawn(*command, *self.options, log=self.dev_log, **self.user, **environment)
 
+    def set_up(self):
+        """Creates the folder, the certificates and the configuration, and starts no node."""
+        self.spawn(env={**os.environ, "LITEFS_PY_DEV_NODE_PROGRAM": "/bin/false"})
+        end_process(self.dev, 60)
+        self.dev = None
+        assert (self.folder / "dev.json").exists(), self.dev_log.read_text(errors="replace")
+        self.dev_log.unlink()
+        self.configure(self.settings)
+
     def start(self, deadline=60):
         """Returns when all nodes serve."""
-        made = self.folder / "dev.json"
-        if self.settings and not made.exists():
-            self.spawn()
-            wait_for(lambda: made.exists() or self.dev.poll() is not None, deadline, "dev.json")
-            self.stop()
-            self.configure(self.settings)
+        if self.settings and not (self.folder / "dev.json").exists():
+            self.set_up()
         self.spawn()
         ready = self.folder / "ready.json"
 
@@ -126,10 +131,11 @@ class DevCluster(Cluster):
         )
 
     def heal(self, deadline=60):
-        """All nodes run and are ready, and one leads."""
+        """All nodes run and are ready, and one leads and knows that the others have caught up."""
         for node in self.nodes:
             self.resume(node)
         for node in self.nodes:
             if node.killed or not node.is_alive():
                 self.restart(node, deadline)
         self.wait_ready(deadline)
+        self.wait_caught_up(deadline)

@@ -1,4 +1,4 @@
-"""Fixtures for pytest: the skips, the figures, and clusters by `litefs-py dev`.
+"""Fixtures for pytest: the skips, and clusters by `litefs-py dev`.
 
 The conftest.py of each folder imports those that its tests use.
 """
@@ -8,6 +8,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from harness.cluster import SLOW_ELECTIONS
 from harness.dev_cluster import DevCluster
 from harness.programs import why_no_cluster
 
@@ -19,23 +20,6 @@ def pytest_collection_modifyitems(items):
             item.add_marker(pytest.mark.skip(reason=reason))
         elif "slow" in item.keywords and not os.environ.get("LITEFS_PY_SLOW"):
             item.add_marker(pytest.mark.skip(reason="slow: only with LITEFS_PY_SLOW=1"))
-
-
-def pytest_terminal_summary(terminalreporter):
-    """Says why something was skipped, also without -rs; and what was measured."""
-    for report in terminalreporter.stats.get("skipped", []):
-        terminalreporter.write_line(f"SKIPPED {report.nodeid}: {report.longrepr[2]}")
-    for line in MEASURED:
-        terminalreporter.write_line(f"MEASURED {line}")
-
-
-MEASURED = []
-
-
-@pytest.fixture
-def measured():
-    """Figures are reported, not asserted: machines differ."""
-    return MEASURED.append
 
 
 @contextmanager
@@ -54,12 +38,19 @@ def taking_down():
 
 
 @pytest.fixture(scope="module")
-def make_cluster(tmp_path_factory):
-    """Starts clusters, and takes them down after the file's last test."""
+def make_cluster(request, tmp_path_factory):
+    """Starts clusters, and takes them down after the file's last test. Their elections are slow, unless the file
+    has the marker `production_timers`."""
+    timers = {
+        "election_timeout_min: 150ms": f"election_timeout_min: {SLOW_ELECTIONS['election_timeout_min']}",
+        "election_timeout_max: 300ms": f"election_timeout_max: {SLOW_ELECTIONS['election_timeout_max']}",
+    }
+    if request.node.get_closest_marker("production_timers"):
+        timers = {}
 
-    def make(**options):
-        options.setdefault("files", bool(os.environ.get("LITEFS_PY_FILES")))
-        clusters.append(DevCluster(tmp_path_factory.mktemp("cluster") / "dev", **options))
+    def make(settings=None, **options):
+        folder = tmp_path_factory.mktemp("cluster") / "dev"
+        clusters.append(DevCluster(folder, settings=timers | (settings or {}), **options))
         return clusters[-1].start()
 
     with taking_down() as clusters:

@@ -78,14 +78,14 @@ class LitefsCluster(DevCluster):
         super().__init__(folder, **options)
         self.binary = litefs
 
-    def spawn(self):
+    def spawn(self, env=os.environ):
         """`litefs-py dev` looks for `litefs` on PATH; ours may have another name."""
         link = self.folder.parent / "bin" / "litefs"
         link.parent.mkdir(exist_ok=True)
         if not link.exists():
             link.symlink_to(self.binary)
         path = f"{link.parent}:{os.environ.get('PATH', '')}"
-        environment = {**os.environ, "PATH": path, "CONSUL_HTTP_ADDR": "http://127.0.0.1:1"}
+        environment = {**env, "PATH": path, "CONSUL_HTTP_ADDR": "http://127.0.0.1:1"}
         super().spawn("--engine", "litefs", env=environment)
 
     def create(self, name, *statements):

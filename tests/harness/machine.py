@@ -6,6 +6,7 @@ import os
 from contextlib import contextmanager
 from pathlib import Path
 
+from harness.cluster import SLOW_ELECTIONS
 from harness.exit_codes import TRY_AGAIN
 from harness.node import Daemon
 from harness.processes import LONG, end_process, free_port, run, unmount_below, wait_for
@@ -60,12 +61,14 @@ class Machine(Daemon):
         return joined
 
     def configure(self, **settings):
-        """What keeps nodes on one machine apart, and lines to add beneath a key."""
+        """What keeps nodes on one machine apart, slow elections, and lines to add beneath a key."""
         text = self.config.read_text()
+        timers = [f"{key}: {value}" for key, value in SLOW_ELECTIONS.items()]
         settings = {
             "api": [f"listen: 127.0.0.1:{self.api_port}", f"socket: {self.socket}"],
             "mount": ["immutable: off"],
             **settings,
+            "raft": [*timers, *settings.get("raft", ())],
         }
         for key, lines in settings.items():
             block = "".join(f"  {line}\n" for line in lines)

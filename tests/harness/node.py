@@ -3,6 +3,7 @@
 import http.client
 import os
 import signal
+from contextlib import contextmanager
 from pathlib import Path
 
 from harness.api import UnixConnection, request, try_request
@@ -39,6 +40,17 @@ class Node:
     def by_socket(self, path, method="GET", body=None, timeout=10.0):
         """The same through the Unix socket, which needs no token; an error when nobody answers."""
         return request(UnixConnection(self.socket, timeout), path, method, body)
+
+    @contextmanager
+    def changed(self, **sections):
+        """The node has these settings until the end of the block: `write={"commit_timeout": "3s"}`."""
+        code, answer = self.by_socket("/config", "PATCH", sections)
+        assert code == 200, answer
+        try:
+            yield
+        finally:
+            undone = {name: dict.fromkeys(section) for name, section in sections.items()}
+            self.by_socket("/config", "PATCH", undone)
 
     def is_primary(self):
         return self.ask("/primary")[0] == 200

@@ -7,10 +7,10 @@ import shutil
 import signal
 import subprocess
 from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
 
+from harness.isolation import MS_BIND, enter_own_root, mount
 from harness.network import Network
 from harness.processes import die_with_parent, run, spawn, wait_for
 from harness.programs import PROGRAM
@@ -39,22 +39,24 @@ class Place:
         self.node = None
         for own in (*OWN, "/work"):
             (self.folder / own.lstrip("/")).mkdir(parents=True)
-        binds = "".join(f"mount --bind {self.folder}{own} {own} && " for own in OWN)
         (folder / "share").mkdir(exist_ok=True)
-        binds += f"mount --bind {folder}/share {SHARE} && "
-        own_bin = self.folder / "bin"
-        own_bin.mkdir()
-        (own_bin / "litefs-py").symlink_to(PROGRAM.resolve())
-        programs = f"mount --bind {own_bin} /usr/local/sbin && "
+        for name in ("bin", "root"):
+            (self.folder / name).mkdir()
+        (self.folder / "bin" / "litefs-py").symlink_to(PROGRAM.resolve())
+        binds = {own: f"{self.folder}{own}" for own in OWN}
+        binds |= {SHARE: folder / "share", "/usr/local/sbin": self.folder / "bin"}
+
+        def enter():
+            die_with_parent()
+            enter_own_root(self.folder / "root", [*OWN, SHARE])
+            for path, source in binds.items():
+                mount(source, path, None, MS_BIND)
+
         self.holder = subprocess.Popen(
-            [
-                "ip", "netns", "exec", network.namespace(name),
-                "unshare", "--mount", "--propagation", "private",
-                "sh", "-c", f"{binds}{programs}echo ready && exec sleep 600",
-            ],
+            [*network.inside(self.name), "sh", "-c", "echo ready && exec sleep infinity"],
             stdout=subprocess.PIPE,
-            preexec_fn=die_with_parent,
-        )  # fmt: skip
+            preexec_fn=enter,
+        )
         assert self.holder.stdout.readline() == b"ready\n"
 
     def command(self, *command):
@@ -115,15 +117,9 @@ def three_places(folder):
     """{name: place}; gone at the end, with all that was made for them."""
     if os.geteuid() != 0 or not shutil.which("curl"):
         pytest.skip("needs root and curl")
-    if Path("/litefs").exists():
-        pytest.skip("/litefs is there: this machine has a litefs-py of its own")
     network = Network(["n1", "n2", "n3"], f"places-{os.getpid()}-", "10.0.0")
     made = []
-    # Mount points for each machine's own folders.
-    missing = [Path(own) for own in (*OWN, SHARE) if not Path(own).exists()]
     try:
-        for own in missing:
-            own.mkdir()
         network.make()
         for name in network.names:
             made.append(Place(name, folder, network))
@@ -132,7 +128,3 @@ def three_places(folder):
         for place in made:
             place.clear()
         network.clear()
-        for own in missing:
-            # The node looks beneath all mounts for the bare mount point that it makes immutable.
-            run("chattr", "-i", own, check=False)
-            own.rmdir()

@@ -1,108 +1,97 @@
-"""A real S3 server, SeaweedFS, and a relay before it that counts requests and brings faults."""
+"""A real S3 server, MinIO, and a relay before it that counts requests and brings faults."""
 
 import http.client
 import json
 import os
 import shutil
-import socket
-import subprocess
 import threading
 from contextlib import closing, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 
+from harness.api import try_request
 from harness.backups import Target
-from harness.processes import end_process, free_port, run, spawn, wait_until
+from harness.processes import end_process, free_port, run, spawn, wait_for
 from harness.programs import ROOT
 
-# What each key may do. The secret of all is "secret".
-KEYS = {"writer": ["Read", "Write", "List"], "reader": ["Read", "List"]}
+BUCKET = "backups"
+# Of all keys.
+SECRET = "secret-of-the-tests"
+# What each key may do.
+KEYS = {"writer": ["s3:*"], "reader": ["s3:Get*", "s3:List*"]}
 
 
-def find_seaweedfs():
-    """On PATH, or from conda-forge; None if it cannot be had."""
-    place = ROOT / "target" / "seaweedfs"
-    path = f"{os.environ['PATH']}:{place / 'bin'}"
-    if not shutil.which("weed", path=path) and shutil.which("micromamba"):
-        create = ["micromamba", "create", "-y", "-p", place, "-c", "conda-forge", "seaweedfs=4.09"]
-        run(*create, check=False, deadline=300)
-    return shutil.which("weed", path=path)
+def find_minio():
+    """The directory with MinIO's server and client, which `scripts/setup.sh s3` installs; None if there is none."""
+    path = f"{ROOT / 'target' / 'tools' / 'minio' / 'bin'}:{os.environ['PATH']}"
+    server = shutil.which("minio", path=path)
+    return Path(server).parent if server else None
 
 
-def is_listening(port):
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
+class Minio:
+    def __init__(self, programs, folder):
+        self.programs, self.folder, self.process = programs, folder, None
+        self.port = free_port()
+        self.environment = {
+            "HOME": str(folder),
+            "PATH": os.environ["PATH"],
+            "MINIO_ROOT_USER": "root",
+            "MINIO_ROOT_PASSWORD": SECRET,
+            "MINIO_BROWSER": "off",
+            "MINIO_UPDATE": "off",
+            "MC_HOST_s3": f"http://root:{SECRET}@127.0.0.1:{self.port}",
+        }
 
-
-class DoesNotServe(Exception):
-    """A fault of the S3 server, not of litefs-py."""
-
-
-class Seaweedfs:
-    def __init__(self, program, folder):
-        self.program, self.folder, self.process = program, folder, None
-        identities = [
-            {
-                "name": key,
-                "credentials": [{"accessKey": key, "secretKey": "secret"}],
-                "actions": may,
-            }
-            for key, may in KEYS.items()
-        ]
-        (folder / "identities.json").write_text(json.dumps({"identities": identities}))
-        ports = set()
-        while len(ports) < 4:
-            # Each part also listens 10,000 above its port.
-            if (port := free_port()) < 22_000 and not is_listening(port + 10_000):
-                ports.add(port)
-        self.ports = dict(zip(["master", "volume", "filer", "s3"], ports, strict=True))
+    def create(self):
+        """Starts a new server, with the bucket and the keys."""
+        self.start()
+        self.client("mb", f"s3/{BUCKET}")
+        # For `put`. A request that is signed has only the rights of its key.
+        self.client("anonymous", "set", "public", f"s3/{BUCKET}")
+        for key, actions in KEYS.items():
+            statement = {"Effect": "Allow", "Action": actions, "Resource": ["arn:aws:s3:::*"]}
+            policy = self.folder / f"{key}.json"
+            policy.write_text(json.dumps({"Version": "2012-10-17", "Statement": [statement]}))
+            self.client("admin", "policy", "create", "s3", key, policy)
+            self.client("admin", "user", "add", "s3", key, SECRET)
+            self.client("admin", "policy", "attach", "s3", key, "--user", key)
+        return self
 
     def start(self):
-        """Raises `DoesNotServe`. Now and then SeaweedFS 4.09 starts and takes no writes: it gets three tries."""
-        for _ in range(3):
-            self.spawn()
-            if wait_until(lambda: is_listening(self.ports["s3"]), 40):
-                self.shell("s3.bucket.create -name backups")
-                if wait_until(lambda: self.put("backups/ready", bytes(5000)), 30, pause=0.2):
-                    return self
-            self.kill()
-        last = (self.folder / "log").read_text(errors="replace").splitlines()[-1]
-        raise DoesNotServe(f"SeaweedFS takes no writes: {last}")
+        """Returns when the server takes writes."""
+        log = self.folder / "log"
+        command = ["server", "--address", f"127.0.0.1:{self.port}", self.folder / "data"]
+        self.process = spawn(self.programs / "minio", *command, log=log, env=self.environment)
 
-    def spawn(self):
-        self.process = spawn(
-            *(self.program, "server", f"-dir={self.folder}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1"),
-            *("-filer", "-s3", "-s3.port.iceberg=0", f"-s3.config={self.folder}/identities.json"),
-            *("-master.telemetry=false", "-volume.max=100", "-volume.minFreeSpace=0"),
-            # It then leads at once, and holds no election (`isSingleMasterMode`, weed/command/master.go).
-            "-master.peers=none",
-            *(f"-{part}.port={port}" for part, port in self.ports.items()),
-            log=self.folder / "log",
-            env={"TMPDIR": str(self.folder)},
-            cwd=self.folder,
-        )
+        def serves():
+            assert self.process.poll() is None, f"MinIO ended: {log.read_text()}"
+            return try_request(self.connection(), "/minio/health/cluster", "GET")[0] == 200
+
+        wait_for(serves, 120, "MinIO to serve")
 
     def kill(self):
-        self.process.kill()
-        end_process(self.process)
+        if self.process:
+            self.process.kill()
+            end_process(self.process)
 
-    def shell(self, *lines):
-        addresses = [f"-{part}=127.0.0.1:{self.ports[part]}" for part in ("master", "filer")]
-        command, text = [self.program, "shell", *addresses], "\n".join(lines) + "\n"
-        done = subprocess.run(command, input=text, capture_output=True, text=True, timeout=90)
-        return done.stdout + done.stderr
+    def connection(self):
+        return http.client.HTTPConnection("127.0.0.1", self.port, timeout=90)
+
+    def client(self, *arguments):
+        run(self.programs / "mc", "--quiet", *arguments, env=self.environment, deadline=120)
 
     def put(self, path, content):
-        """By the filer, which wants no signature."""
-        with closing(http.client.HTTPConnection("127.0.0.1", self.ports["filer"], 90)) as filer:
-            filer.request("PUT", f"/buckets/{path}", content)
-            return filer.getresponse().status < 300
+        """Stores an object, without a signature."""
+        with closing(self.connection()) as server:
+            server.request("PUT", f"/{path}", content)
+            return server.getresponse().status < 300
 
-    def target(self, path, port=None, key="writer", secret="secret", **files):
+    def target(self, path, port=None, key="writer", secret=SECRET, **files):
         credentials = self.folder / f"credentials-{key}-{secret}"
         text = f"[default]\naws_access_key_id = {key}\naws_secret_access_key = {secret}\n"
         if not credentials.exists():
             credentials.write_text(text)
-        url = f"s3://{path}?endpoint=http://127.0.0.1:{port or self.ports['s3']}"
+        url = f"s3://{path}?endpoint=http://127.0.0.1:{port or self.port}"
         return Target(f"{url}&forcePathStyle=true", credentials=credentials, **files)
 
 

@@ -11,8 +11,6 @@ from harness import LOG_SCHEMA, fixtures
 from harness.fixtures import (  # noqa: F401
     cluster,
     database_name,
-    measured,
-    pytest_terminal_summary,
     taking_down,
 )
 from harness.litefs_cluster import LitefsCluster

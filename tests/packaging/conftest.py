@@ -11,8 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from harness.fixtures import measured, pytest_terminal_summary  # noqa: F401
-
 HERE = Path(__file__).parent
 ROOT = HERE.parent.parent
 sys.path[:0] = [

@@ -6,7 +6,6 @@ It is run by crun where there is one, else by unshare and chroot, always in name
 import hashlib
 import json
 import os
-import shutil
 import signal
 import sys
 import tarfile
@@ -346,9 +345,3 @@ def test_a_killed_container_leaves_no_mount_in_the_way(ran):
     wait_for(restarted, 60, f"the health check; {ran.log()}")
     assert sql(ran, "select count(*) from t") == "1"
     assert ran.ends(signal.SIGTERM) == 0
-
-
-def test_crun_is_what_the_engines_use():
-    """One of both ways is always tried; this says which is not."""
-    if not shutil.which("crun"):
-        pytest.skip("there is no crun: containers are started by unshare alone")

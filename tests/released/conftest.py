@@ -6,5 +6,4 @@ pytest tests/released           needs root, /dev/fuse and target/debug/litefs-py
 from harness.fixtures import (  # noqa: F401
     make_cluster,
     pytest_collection_modifyitems,
-    pytest_terminal_summary,
 )

@@ -13,9 +13,7 @@ from fenced import Fenced, Watch
 from harness import LOG_SCHEMA, wait_for
 from harness.certificates import Authority
 from harness.fixtures import (  # noqa: F401
-    measured,
     pytest_collection_modifyitems,
-    pytest_terminal_summary,
 )
 
 # What any attack here may cost a node, MiB. One that were answered with what it asks for would cost
@@ -54,7 +52,7 @@ def writers(fenced):
 
 
 @pytest.fixture
-def attack(fenced, writers, measured, request):  # noqa: F811 (the imported fixture)
+def attack(fenced, writers, measured, request):
     """What an attack must not do, whatever comes of it: stop the cluster from committing, end a node,
     cost memory, or fill the log. Answers what watches the nodes."""
     with Watch(fenced) as watch:

@@ -31,7 +31,6 @@ def status(stream):
     return mesh.read(stream, 12)[9:12]
 
 
-@pytest.mark.slow
 def test_slow_and_silent_clients(fenced, attack, target):
     """A head that never ends and a connection that says nothing have half a minute, a body ten
     seconds; all three at once."""

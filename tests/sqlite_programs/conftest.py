@@ -13,19 +13,16 @@ import subprocess
 from dataclasses import dataclass
 
 import pytest
-from source import Missing, debian_source, version
+from source import VERSIONS, Missing, debian_source, version
 
 from harness import Hung, die_with_parent
 from harness.applications import content
 from harness.fixtures import (  # noqa: F401
     make_cluster,
-    measured,
     pytest_collection_modifyitems,
-    pytest_terminal_summary,
 )
 
 SLOW = bool(os.environ.get("LITEFS_PY_SLOW"))
-VERSIONS = ["debian", "newest", "old"]
 
 
 @dataclass

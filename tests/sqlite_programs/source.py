@@ -3,7 +3,7 @@
 The programs are of Debian's source package of SQLite, got by apt; the library is of three versions:
 Debian's, the one that the daemon's crate bundles (the newest), and one from before 3.35, of an old
 version of that crate, got by cargo. All of it lies below target/sqlite-programs, is made once, and is
-never committed. What cannot be had raises `Missing`, which says why.
+never committed. A machine without the tools for that raises `Missing`.
 """
 
 import json
@@ -15,8 +15,11 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
+from harness.isolation import installing
+
 ROOT = Path(__file__).resolve().parents[2]
 FOLDER = ROOT / "target" / "sqlite-programs"
+VERSIONS = ["debian", "newest", "old"]
 CLIENT = Path(__file__).with_name("client.c")
 
 # Of libsqlite3-sys; it bundles SQLite 3.33.0.
@@ -33,7 +36,7 @@ SHORTER = ("aTest[i].xTest(aTest[i].nMs);", "aTest[i].xTest(aTest[i].nMs*atoi(ge
 
 
 class Missing(Exception):
-    """This machine, or its package sources, lack something. The text says what."""
+    """This machine lacks a program. The text says which."""
 
 
 @dataclass(frozen=True)
@@ -48,8 +51,8 @@ class Version:
         return self.folder / name
 
 
-def command(*arguments, cwd=None, what="", error: type[Exception] = Missing) -> str:
-    """Its output; or `error`, if it fails."""
+def command(*arguments, cwd=None, what="") -> str:
+    """Its output. A machine that lacks the program skips the tests; a command that fails is a failure."""
     arguments = [str(argument) for argument in arguments]
     if shutil.which(arguments[0]) is None:
         raise Missing(f"there is no {arguments[0]}")
@@ -64,24 +67,19 @@ def command(*arguments, cwd=None, what="", error: type[Exception] = Missing) -> 
     )
     if done.returncode:
         last = (done.stderr.strip() or done.stdout.strip()).splitlines()[-1:]
-        raise error(f"{what or ' '.join(arguments)} failed: {' '.join(last)}")
+        raise AssertionError(f"{what or ' '.join(arguments)} failed: {' '.join(last)}")
     return done.stdout
-
-
-def compiled(*arguments, **options) -> None:
-    """With the tools there, a failure to build what was got is a fault of the test, and no reason to
-    skip it."""
-    command(*arguments, error=AssertionError, **options)
 
 
 def made_once(folder: Path, make) -> Path:
     """`make` fills a folder beside, which gets this name when it is complete."""
-    if not folder.exists():
-        rough = folder.with_name(folder.name + ".rough")
-        shutil.rmtree(rough, ignore_errors=True)
-        rough.mkdir(parents=True)
-        make(rough)
-        rough.rename(folder)
+    with installing(folder):
+        if not folder.exists():
+            rough = folder.with_name(folder.name + ".rough")
+            shutil.rmtree(rough, ignore_errors=True)
+            rough.mkdir(parents=True)
+            make(rough)
+            rough.rename(folder)
     return folder
 
 
@@ -110,13 +108,13 @@ def get_debian_source(folder: Path) -> None:
     )  # fmt: skip
     descriptions = list(apt.glob("*.dsc"))
     if len(descriptions) != 1:
-        raise Missing(f"apt-get source brought {len(descriptions)} packages")
+        raise AssertionError(f"apt-get source brought {len(descriptions)} packages")
     source = folder / "source"
     command("dpkg-source", "--no-check", "-x", descriptions[0], source)
     if shutil.which("tclsh") is None:
         raise Missing("there is no tclsh, which SQLite's build makes the amalgamation with")
-    compiled(source / "configure", "-q", "--disable-tcl", cwd=source)
-    compiled("make", "-s", "sqlite3.c", cwd=source)
+    command(source / "configure", "-q", "--disable-tcl", cwd=source)
+    command("make", "-s", "sqlite3.c", cwd=source)
     shutil.rmtree(apt)
 
 
@@ -143,7 +141,7 @@ def crate_sqlite(manifest: Path) -> Path:
     )
     found = [p["manifest_path"] for p in metadata["packages"] if p["name"] == "libsqlite3-sys"]
     if len(found) != 1 or not (folder := Path(found[0]).parent / "sqlite3").is_dir():
-        raise Missing(f"{manifest} leads to {len(found)} libsqlite3-sys with a SQLite in it")
+        raise AssertionError(f"{manifest} leads to {len(found)} libsqlite3-sys with a SQLite in it")
     return folder
 
 
@@ -170,10 +168,12 @@ def amalgamation(name: str) -> Path:
 @cache
 def version(name: str) -> Version:
     """`debian`, `newest` or `old`, with all programs built."""
-    source, sqlite = debian_source() / "source", amalgamation(name)
+    source = debian_source() / "source"
+    with installing(FOLDER / "crates"):
+        sqlite = amalgamation(name)
     number = re.search(r'define SQLITE_VERSION\s+"([\d.]+)"', (sqlite / "sqlite3.h").read_text())
     if number is None:
-        raise Missing(f"{sqlite}/sqlite3.h names no version")
+        raise AssertionError(f"{sqlite}/sqlite3.h names no version")
 
     def make(folder: Path) -> None:
         build(folder, source, sqlite)
@@ -192,7 +192,7 @@ def hash_of(*files: Path) -> int:
 def build(folder: Path, source: Path, sqlite: Path) -> None:
     library = folder / "sqlite3.o"
     compiler = ["cc", *FLAGS, f"-I{sqlite}"]
-    compiled(*compiler, "-c", sqlite / "sqlite3.c", "-o", library)
+    command(*compiler, "-c", sqlite / "sqlite3.c", "-o", library)
     threadtest = (source / "test" / "threadtest3.c").read_text()
     if SHORTER[0] not in threadtest:
         raise AssertionError("this threadtest3 is not the one that is known here")
@@ -207,4 +207,10 @@ def build(folder: Path, source: Path, sqlite: Path) -> None:
     includes = [f"-I{source}/src", f"-I{source}/test"]
     for name, files in programs.items():
         libraries = ["-lm", "-lpthread", "-ldl"]
-        compiled(*compiler, *includes, *files, library, "-o", folder / name, *libraries)
+        command(*compiler, *includes, *files, library, "-o", folder / name, *libraries)
+
+
+if __name__ == "__main__":
+    # `make verify` builds the programs before the tests need them.
+    for name in VERSIONS:
+        print(version(name).folder)

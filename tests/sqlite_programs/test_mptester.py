@@ -139,12 +139,11 @@ def test_across_all_nodes(cluster_for, versions, source, script, journal, tmp_pa
     (cluster.leader().mount / db).unlink()
 
 
-@pytest.mark.parametrize("script,piece,why", [
-    (name, piece, why) for name, pieces in REFUSED.items() for piece, why in pieces
+@pytest.mark.parametrize("piece", [
+    piece for pieces in REFUSED.values() for piece, _why in pieces
 ], ids=lambda part: re.sub(r"\W+", "-", part)[:40])  # fmt: skip
-def test_what_is_taken_out_is_refused(cluster_for, versions, script, piece, why):
-    """Counted as skipped: SQLite's programs do this, and here it cannot be done. A database of these
-    statements is refused on the mount, and works beside it."""
+def test_what_is_taken_out_is_refused(cluster_for, piece):
+    """SQLite's scripts have these statements. The mount refuses them, and the database stays as it was."""
     statement = re.search(r"PRAGMA (\w+)=(\w+)", piece)
     cluster = cluster_for("delete")
     db = f"refused-{statement[1]}-{statement[2]}.db"
@@ -155,4 +154,3 @@ def test_what_is_taken_out_is_refused(cluster_for, versions, script, piece, why)
         node.sql(db, statement[0], "INSERT INTO t VALUES (1)")
     assert content(node.db(db)) == before
     same_everywhere(cluster, db)
-    pytest.skip(f"taken out of {script}: {' '.join(piece.split())}: {why}")

@@ -69,7 +69,7 @@ def cases_passed(suite, name, parent, seconds):
 def test_tcl_files(suite, make_cluster, tmp_path, measured):
     LOGS.mkdir(exist_ok=True)
     # The files expect a new database to have a rollback journal.
-    cluster = make_cluster(files=True, settings={"journal: wal": "journal: any"})
+    cluster = make_cluster(settings={"journal: wal": "journal: any"})
     excepted = " ".join(yaml.safe_load(EXCEPTIONS.read_text()).values()).split()
 
     def run_all(names, parent, seconds):

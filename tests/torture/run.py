@@ -28,7 +28,7 @@ from disk_faults import STILL, STILL_TABLES
 from events import Events
 from faults import FAULTS
 from report import Report, fault_windows, table
-from version_faults import EARLIER, knows_members, left_out
+from version_faults import EARLIER, knows_files, knows_members, left_out
 from workloads import WORKLOADS
 
 from harness import ROOT, isolation, run
@@ -49,7 +49,7 @@ def settings(seed, nodes):
         "log_purge_bytes": rng.choice(["1MiB", "4MiB", "64MiB"]),
         "staged_above": rng.choice(["64KiB", "1MiB"]),
     }
-    told = {"raft": raft, "disk": "400m", "level": "info", "passthrough": "auto"}
+    told = {"raft": raft, "disk": "1500m", "level": "info", "passthrough": "auto"}
     # Whether the nodes may be told what an earlier version does not know.
     return {**told, "newer": not EARLIER or knows_members(), "backup": not EARLIER}
 
@@ -57,6 +57,8 @@ def settings(seed, nodes):
 class Run:
     # Whether all nodes have events with ids.
     has_events = not EARLIER
+    # Whether all nodes can have `mount.files`.
+    has_files = not EARLIER or knows_files()
     subscribers = ()
 
     def __init__(self, options, folder):
@@ -64,8 +66,7 @@ class Run:
         self.events = Events(folder / "events.jsonl")
         self.settings = settings(options.seed, options.nodes)
         self.settings["passthrough"] = options.passthrough
-        if options.files:
-            self.settings |= {"files": True, "disk": "1500m"}
+        self.settings["files"] = self.has_files = self.has_files and not options.flat
         nodes = folder / "nodes"
         self.daemons = SupervisedCluster(
             nodes, options.nodes, newest_build(), self.events, self.settings
@@ -135,7 +136,7 @@ class Run:
         self.leave_wal(names, random.Random(f"{seed}:journals"))
         names = sorted([*names, STILL])
         folder = self.folder / f"round-{number}"
-        if self.options.files:
+        if self.has_files:
             run("mkdir", self.daemons.nodes[0].mount / folder.name)
             spec = {"workload": "files", "program": "files", "db": folder.name}
             clients += [(node, spec) for node in self.daemons.nodes]
@@ -178,7 +179,7 @@ class Run:
 
     def verdict(self, folder, databases, begin):
         before = len(self.report.problems)
-        if self.options.files:
+        if self.has_files:
             self.look_at_files(folder)
         tally, found = judge.judge(folder, self.daemons, databases, self.events)
         for name, anomalies in found.items():
@@ -288,9 +289,7 @@ def parse():
     parser.add_argument("--nodes", type=int, choices=(3, 5), default=3)
     parser.add_argument("--faults", default="", help=f"of {', '.join(FAULTS)}")
     parser.add_argument("--without", default="", help="faults that are left out")
-    parser.add_argument(
-        "--files", action="store_true", help="with mount.files, and writers of files"
-    )
+    parser.add_argument("--flat", action="store_true", help="a mount that takes only databases")
     parser.add_argument("--keep", action="store_true", help="the histories of good rounds too")
     parser.add_argument("--passthrough", choices=("auto", "off"), default="auto")
     parser.add_argument("--no-savepoints", action="store_true", help="see workloads.Orders")

@@ -29,6 +29,11 @@ def knows_members():
     return asked.returncode == 0
 
 
+def knows_files():
+    asked = subprocess.run([EARLIER, "init", "--help"], capture_output=True, timeout=30)
+    return b"--flat" in asked.stdout
+
+
 @fault("other-version", 2)
 def other_version(world, rng):
     """A node is stopped, in order or not, and started by the other version; or all, one by one."""

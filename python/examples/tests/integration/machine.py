@@ -4,7 +4,6 @@
 standard input. Two further nodes are its peers.
 """
 
-import os
 import socket
 import subprocess
 import sys
@@ -13,15 +12,8 @@ from pathlib import Path
 
 from litefs_py.cluster import Cluster
 
-
-def place(path):
-    """An empty folder of this machine alone. What is made for that outside is taken away again."""
-    made = [path]
-    while not made[-1].parent.exists():
-        made.append(made[-1].parent)
-    there = path.exists()
-    path.mkdir(parents=True, exist_ok=True)
-    return [] if there else made
+sys.path.append(str(Path(__file__).resolve().parents[4] / "tests"))
+from harness.isolation import enter_own_root
 
 
 def forward(port, to):
@@ -45,14 +37,15 @@ def forward(port, to):
 
 def main():
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-    with Cluster(Path(sys.argv[1]) / "cluster") as cluster:
+    folder = Path(sys.argv[1])
+    (folder / "root").mkdir()
+    enter_own_root(folder / "root", ["/litefs", "/run/litefs-py"])
+    with Cluster(folder / "cluster") as cluster:
         node = cluster.nodes[0]
         sockets = Path(node.socket.removeprefix("unix:")).parent
-        made = []
-        binds = {Path("/litefs"): node.mount.path, Path("/run/litefs-py"): sockets}
+        binds = {"/litefs": node.mount.path, "/run/litefs-py": sockets}
         try:
             for path, source in binds.items():
-                made += place(path)
                 subprocess.run(["mount", "--bind", source, path], check=True)
             forward(8008, int(node.api.rpartition(":")[2]))
             print("ready", flush=True)
@@ -60,8 +53,6 @@ def main():
         finally:
             for path in binds:
                 subprocess.run(["umount", "--lazy", path], check=False)
-            for path in made:
-                os.rmdir(path)
 
 
 if __name__ == "__main__":

@@ -1,0 +1,43 @@
+"""Fixtures and checks for the tests of what a mount refuses."""
+
+import pytest
+
+from harness import run, wait_for
+
+
+@pytest.fixture
+def filled(cluster, db):
+    cluster.create(
+        db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)", "INSERT INTO t VALUES ('kept')"
+    )
+    return db
+
+
+@pytest.fixture(params=["leader", "follower"])
+def node(cluster, request):
+    return cluster.leader() if request.param == "leader" else cluster.followers()[0]
+
+
+def refused(node, *command, word):
+    """The command fails, and the node's log says why in a line that has this word: now or lately,
+    since a line of one kind is held back for ten seconds."""
+    done = run(*command, check=False)
+    assert done.returncode != 0, f"{command} was not refused"
+    logged(node, word)
+
+
+def logged(node, *words):
+    """A line about a refusal that has all these words."""
+
+    def there():
+        lines = [line for line in node.log().splitlines() if "refused" in line]
+        return any(all(word in line for word in words) for line in lines)
+
+    wait_for(there, 5, f"a log line about {words}")
+
+
+def unharmed(cluster, db):
+    cluster.same(db)
+    for node in cluster.nodes:
+        assert node.sql(db, "SELECT x FROM t") == [["kept"]]
+    cluster.leader().sql(db, "INSERT INTO t VALUES ('more')", "DELETE FROM t WHERE x = 'more'")
