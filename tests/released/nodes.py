@@ -40,7 +40,27 @@ DATABASES = {
     "staged.db": ("", "CREATE TABLE filler(x);"),
     "again.db": (WAL, ""),
     "deleted.db": (WAL, ""),
+    "shop/orders.db": (WAL, ""),
 }
+# A file of each kind: of several pieces, empty, sparse, appended to, replaced, renamed, and of another user.
+FILES = """
+cd /litefs
+mkdir -p shop/uploads/2026 shop/empty shop/gone
+seq 40000 >shop/uploads/2026/numbers.txt
+printf 'é\\0\\377' >'shop/uploads/Grüße und mehr.bin'
+touch shop/.hidden
+truncate -s 3M shop/sparse && echo end >>shop/sparse
+echo first >shop/log && echo old >shop/settings.yml && echo gone >shop/gone/file
+ln -s uploads/2026 shop/newest
+echo private >shop/private && chown 1234:4321 shop/private && chmod 600 shop/private
+chown 1234:4321 shop/orders.db && chmod 640 shop/orders.db && chmod 1777 shop/uploads
+touch -d '2001-02-03 04:05:06.789 UTC' shop/uploads/2026/numbers.txt
+"""
+LATER_FILES = """
+cd /litefs/shop
+echo second >>log && echo new >settings.new && mv settings.new settings.yml
+rm -r gone && mv uploads/2026/numbers.txt uploads/2026/renamed.txt
+"""
 
 
 def sql(place, name, text):
@@ -88,10 +108,14 @@ def members(place):
 
 
 def fill(places):
-    """Of all that a data folder may hold: a member that was removed, databases of each kind, a purged log."""
+    """Of all that a data folder may hold: a member that was removed, databases and files of each kind, and a
+    purged log."""
     found(places)
     join(places, "n2")
     join(places, "n3")
+    places["n1"].sh("mkdir /litefs/shop")
+    for place in places.values():
+        place.sh("litefs-py barrier")
     for number, (name, (first, more)) in enumerate(DATABASES.items()):
         place = places[f"n{number % 3 + 1}"]
         sql(place, name, first + ROWS + more + MANY.format(100, name))
@@ -107,18 +131,25 @@ def fill(places):
     join(places, "n2")
     n1.sh("litefs-py token create --learner\nlitefs-py config set write.lock_wait 60ms")
     sql(n1, "staged.db", FILL.format(500))
+    n1.sh(FILES)
+
+
+def change(places):
+    """The last writes, on all nodes."""
+    places["n3"].sh(f"litefs-py barrier{LATER_FILES}")
     for place in places.values():
         for name in ("wal.db", "rollback.db", "small-pages.db"):
             sql(place, name, MANY.format(20, f"the last of {place.name}"))
 
 
 def told(place):
-    """What a node shows of itself and its databases."""
+    """What a node shows of itself, its databases and its files."""
     place.sh("litefs-py barrier")
     databases = json.loads(place.sh("litefs-py databases --json").stdout)
     paths = " ".join(f"/litefs/{one['name']}" for one in databases)
     files = place.sh("ls /litefs").stdout.split()
     return {
+        "tree": json.loads(place.sh(f"{sys.executable} {HERE / 'tree.py'} /litefs").stdout),
         "databases": {one["name"]: one["position"] for one in databases},
         "files": sorted(name for name in files if name.endswith(".db")),
         "contents": json.loads(place.sh(f"{sys.executable} {HERE / 'contents.py'} {paths}").stdout),

@@ -14,6 +14,10 @@ import tempfile
 from contextlib import closing
 from pathlib import Path
 
+from harness import PROGRAM, wait_for
+from harness.backups import Target, back_up, backing_up
+from harness.event_stream import Receiver
+
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 # What --help does not list, and a page of docs/ names.
@@ -213,6 +217,21 @@ def http(program):
 # Metrics
 
 
+def scrape(leader, folder):
+    """`/metrics`, with those that only a node with a backup and a webhook has."""
+    with backing_up([leader], Target.in_folder(folder)), Receiver([leader]):
+        back_up(leader)
+        run(PROGRAM, "backup", "drill", "--config", leader.config)
+
+        def with_all():
+            text = leader.ask("/metrics")[1]
+            return (
+                all(f"\nlitefs_py_{name}" in text for name in ("backup_proven", "webhook")) and text
+            )
+
+        return wait_for(with_all, 30, "the metrics of the drill and of the webhook")
+
+
 def metrics(text):
     """Of `/metrics`, as a node answers it: type and labels."""
     types = dict(re.findall(r"^# TYPE (\S+) (\S+)$", text, re.M))
@@ -324,7 +343,7 @@ def offers(program, cluster):
         "commands": commands(program),
         "settings": settings(program),
         "http": http(program),
-        "metrics": metrics(leader.ask("/metrics")[1]),
+        "metrics": metrics(scrape(leader, cluster.folder / "backup")),
         "exit-codes": exit_codes(program, leader, cluster.folder / "exit-codes"),
         "debian": debian(program),
         "nixos": nixos(),

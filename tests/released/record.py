@@ -16,12 +16,13 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "packaging"))
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+import backups
 import nodes
 from common import version
 from offer import ROOT, offers
 from releases import RELEASED, write
 
-from harness import DevCluster
+from harness import DevCluster, isolation
 from harness.places import three_places
 
 
@@ -42,19 +43,27 @@ def offered(folder):
 
 
 def left_on_disk(folder):
-    """Three nodes, and what each showed."""
+    """Three nodes and their backups, and what each held."""
     with tempfile.TemporaryDirectory() as place, three_places(Path(place)) as places:
         nodes.fill(places)
+        at = backups.begin(places)
+        earlier = {"at": at, **backups.held(nodes.told(places["n1"]))}
+        nodes.change(places)
         told = {name: nodes.told(place) for name, place in places.items()}
+        backups.take(places)
         nodes.kill(places)
+        backups.pack(places, folder / "backups.tar.xz")
         nodes.pack(places, folder / "nodes.tar.xz")
     (folder / "nodes.json").write_text(json.dumps(told, indent=1) + "\n")
+    states = {"earlier": earlier, "newest": backups.held(told["n1"])}
+    (folder / "backups.json").write_text(json.dumps(states, indent=1) + "\n")
 
 
 def main():
     folder = RELEASED / (sys.argv[1] if sys.argv[1:] else version())
     if folder.exists():
         sys.exit(f"{folder} is there")
+    isolation.enter_network_and_mounts()
     offered(folder)
     left_on_disk(folder)
     for path in sorted(folder.iterdir()):

@@ -1,9 +1,10 @@
 """The nodes of each release, as they were on disk when they were killed, are opened by the program under test:
-configuration, certificates, logs and databases. tests/released/record.py made them."""
+configuration, certificates, logs, databases and files. Their backups are restored. tests/released/record.py made them."""
 
 import json
 import subprocess
 
+import backups
 import nodes
 import pytest
 from releases import RELEASED
@@ -13,6 +14,7 @@ from harness.certificates import Authority
 from harness.places import three_places
 
 RELEASES = sorted(RELEASED.glob("*/nodes.tar.xz"))
+BACKUPS = sorted(RELEASED.glob("*/backups.tar.xz"))
 WRITE = "INSERT INTO t(word) VALUES ('written by {}')"
 
 
@@ -46,6 +48,9 @@ def test_the_nodes_of_a_release_go_on(places, archive):
     for place in places.values():
         place.renew()
     nodes.unpack(archive, places)
+    has_backups = archive.with_name("backups.tar.xz") in BACKUPS
+    if has_backups:
+        backups.unpack(archive.with_name("backups.tar.xz"), places)
     for place in places.values():
         renew_certificate(place)
     start_all(places)
@@ -58,10 +63,30 @@ def test_the_nodes_of_a_release_go_on(places, archive):
     for name, place in places.items():
         for database in names:
             nodes.sql(place, database, WRITE.format(name))
+        if "tree" in expected[name]:
+            place.sh(f"litefs-py barrier; echo {name} >>/litefs/shop/log")
     written = {name: nodes.told(place) for name, place in places.items()}
-    for what in ("databases", "contents"):
+    for what in ("databases", "contents", "tree"):
         assert written["n1"][what] == written["n2"][what] == written["n3"][what], what
     nodes.kill(places)
     start_all(places)
     for name, place in places.items():
         assert nodes.told(place) == written[name], name
+    if has_backups:
+        assert places["n1"].sh("cat /litefs/shop/log").stdout.split()[-3:] == list(places)
+        backups.take(places)
+        nodes.kill(places)
+        assert backups.restore_cluster(places["n1"], "encrypted") == backups.held(written["n1"])
+
+
+@pytest.mark.parametrize("state", ["earlier", "newest"])
+@pytest.mark.parametrize("target", backups.TARGETS)
+@pytest.mark.parametrize("archive", BACKUPS, ids=lambda path: path.parent.name)
+def test_the_backups_of_a_release_are_restored(places, archive, target, state):
+    """With every row and file, and with their modes and owners."""
+    for place in places.values():
+        place.stop()
+    backups.unpack(archive, places)
+    expected = json.loads(archive.with_name("backups.json").read_text())[state]
+    options = ["--at", expected.pop("at")] if "at" in expected else []
+    assert backups.restore_cluster(places["n1"], target, *options) == expected
