@@ -7,8 +7,8 @@
 # Which part of `make torture` (scripts/torture.py lists them); empty: all that has not passed yet. Which
 # parts of `make bench` (bench/bench.py lists them), and its options: PART='writes reads --quick'.
 PART ?=
-# `make verify` begins no step after so many minutes; empty: no limit.
-MINUTES ?=
+# Some steps of `make lint`, `make test` or `make verify`, such as STEPS='files nemesis'; empty: all.
+STEPS ?=
 # Another machine than this one, of `make wheels`.
 ARCH ?=
 
@@ -50,24 +50,24 @@ fmt: ## formats all code
 	.venv/bin/ruff format $(wildcard tests demo bench scripts packaging vm-tests)
 	cd python && .venv/bin/ruff format
 
-lint: ## formatting, clippy, dependencies, Python and shell; changes nothing
-	@scripts/setup.sh system rust python uv
-	@python3 scripts/steps.py lint
+lint: ## formatting, clippy, dependencies, Python, shell and Nix; changes nothing
+	@scripts/setup.sh system rust packages
+	@python3 scripts/steps.py lint $(STEPS)
 
-test: ## the tests that find most, in under 15 minutes; ends with one table
-	@scripts/setup.sh system rust python uv
-	@python3 scripts/steps.py test
+test: ## the tests that find most, within 12 minutes; ends with one table
+	@scripts/setup.sh system rust
+	@python3 scripts/steps.py test $(STEPS)
 
-verify: ## what `make test` leaves out, in 45 minutes
-	@scripts/setup.sh system rust python uv web go packages
-	@python3 scripts/steps.py verify $(MINUTES)
+verify: ## the other tests and lints that CI runs
+	@scripts/setup.sh system rust web go s3 packages
+	@python3 scripts/steps.py verify $(STEPS)
 
 torture: ## what takes longer, in parts of at most 40 minutes; PART=nemesis-3 for one; goes on where it was
-	@scripts/setup.sh system rust python uv packages images aarch64
+	@scripts/setup.sh system rust python uv s3 packages images aarch64
 	@python3 scripts/torture.py $(PART)
 
 bench: ## measures beside plain SQLite, into bench/results; half an hour, 40 GB; PART='writes --quick'
-	@scripts/setup.sh system rust
+	@scripts/setup.sh system rust s3
 	cargo build --locked --release
 	python3 bench/bench.py $(PART)
 

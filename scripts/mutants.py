@@ -32,7 +32,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from steps import ROOT, git_files
+from runner import ROOT
+from steps import git_files
 
 PATCHES = ROOT / "tests" / "mutants"
 PLACE = ROOT / "target" / "mutants"
@@ -50,11 +51,6 @@ PYTHON = {
     "litefs": ["tests/litefs", "tests/cluster", "tests/torture"],
 }
 UNBROKEN, BROKEN = 3, 2
-# The crate is built anew for each patch, so quickly; its dependencies are built as ever.
-QUICK = [
-    "--config=profile.dev.package.litefs-py.opt-level=0",
-    "--config=profile.dev.package.litefs-py.debug=false",
-]
 # A package of its own, which compiles parts of this crate.
 MODEL = ["--locked", "--manifest-path=tests/model/Cargo.toml", "--test", "holds"]
 PROMISES = [
@@ -173,18 +169,18 @@ def command(test: str) -> list[str]:
     which = ["--lib"] if target == "lib" else ["--test", target]
     # A program of its own understands its own options only.
     shows = [] if any(argument.startswith("-") for argument in arguments) else ["--show-output"]
-    return ["cargo", *QUICK, "test", "--locked", *which, "--", *shows, *arguments]
+    return ["cargo", "test", "--locked", *which, "--", *shows, *arguments]
 
 
 def build(test: str) -> list[str]:
     target = test.split()[0]
     if target in PYTHON:
         # The program, with the dependencies as all other tests have them.
-        return ["cargo", *QUICK, "test", "--locked", "--no-run", "--test", "dev"]
+        return ["cargo", "test", "--locked", "--no-run", "--test", "dev"]
     if target == "model":
         return ["cargo", "test", "--no-run", *MODEL]
     which = ["--lib"] if target == "lib" else ["--test", target]
-    return ["cargo", *QUICK, "test", "--locked", "--no-run", *which]
+    return ["cargo", "test", "--locked", "--no-run", *which]
 
 
 def run(arguments: list[str], limit: float) -> tuple[bool, str]:

@@ -7,18 +7,27 @@
 #     rust    the toolchain of rust-toolchain.toml with rustfmt and clippy
 #     python  .venv with tests/requirements.txt
 #     uv      python/.venv with the Python packages and their tools, by uv
-#     web     nginx and Chromium, for the page and the examples of python/; done without if they fail
-#     go      Go, for the test that exchanges LTX files with the Go module; done without if it fails
-#     static  the target of static programs, and a C compiler for it; done without if they fail
-#     aarch64  the same for that machine, by Zig of PyPI in target/tools/zig; done without if it fails
-#     packages  `static`, and what packages are built and tried with; what cannot be had is done without
-#     images  what the disk image is made of, and started with; done without likewise
-#     nix     deadnix and nixfmt in target/tools; two minutes when they are built for the first time
-#     deny    cargo-deny in target/tools; some minutes when it is built for the first time
+#     nextest  cargo-nextest in target/tools
+#     web     nginx and Chromium, for the page and the examples of python/
+#     go      Go and its LTX module, for the test that exchanges LTX files with it
+#     s3      MinIO in target/tools/minio, for the tests of the backup; needs micromamba
+#     static  the target of static programs, and a C compiler for it
+#     aarch64  the same for that machine, by Zig of PyPI in target/tools/zig
+#     packages  `static`, and what packages are built and tried with
+#     images  what the disk image is made of, and started with
+#     nix     deadnix and nixfmt in target/tools
+#     deny    cargo-deny in target/tools
+#
+# Tools that are written in Rust come from conda-forge if the machine has micromamba. Otherwise they are compiled,
+# which takes some minutes. The parts from `web` to `images` only warn about what they cannot install; the tests that
+# need it then fail.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-CARGO_DENY=0.20.2
+CARGO_DENY=0.19.0
+NEXTEST=0.9.132
+MINIO_SERVER=2025.01.20.14.49.07
+MINIO_CLIENT=2025.08.13.08.35.41
 DEADNIX=1.3.1
 NIXFMT=0.5.3
 ZIG=0.17.1
@@ -52,7 +61,8 @@ debian() {
 system_missing() {
     local pair
     for pair in fusermount3:fuse3 sqlite3:sqlite3 python3:python3 nft:nftables ip:iproute2 \
-        pkg-config:pkg-config cc:build-essential patch:patch rsync:rsync; do
+        pkg-config:pkg-config cc:build-essential patch:patch rsync:rsync mkfs.btrfs:btrfs-progs \
+        strace:strace curl:curl openssl:openssl; do
         PATH="$PATH:/usr/sbin:/sbin" command -v "${pair%%:*}" >/dev/null || echo "${pair#*:}"
     done
     if ! command -v uv >/dev/null && ! python3 -c 'import ensurepip, venv' 2>/dev/null; then
@@ -70,7 +80,7 @@ setup_system() {
         say "apt-get install ${missing[*]}"
         debian "${missing[@]}"
     fi
-    [[ -e /dev/fuse ]] || say "no /dev/fuse: tests that mount will be skipped, and demo and bench fail"
+    [[ -e /dev/fuse ]] || say "no /dev/fuse: the tests that mount, the demo and the benchmarks will fail"
 }
 
 setup_rust() {
@@ -120,28 +130,41 @@ setup_web() {
     local missing=()
     PATH="$PATH:/usr/sbin" command -v nginx >/dev/null || missing+=(nginx-light)
     command -v chromium >/dev/null || missing+=(chromium)
-    ((${#missing[@]} == 0)) && return
-    if command -v apt-get >/dev/null && [[ $(id -u) == 0 ]]; then
-        say "apt-get install ${missing[*]}"
-        debian "${missing[@]}" && return
-    fi
-    say "no ${missing[*]}: tests of the page and the examples will be skipped"
+    optional "${missing[@]}"
 }
 
 setup_go() {
-    command -v go >/dev/null && return
-    if command -v apt-get >/dev/null && [[ $(id -u) == 0 ]]; then
-        say "apt-get install golang-go"
-        debian golang-go && return
+    command -v go >/dev/null || optional golang-go
+    # The test itself has no network.
+    if command -v go >/dev/null; then
+        (cd tests/ltx_go && GOTOOLCHAIN=local go mod download)
     fi
-    say "no Go: the test that exchanges LTX files with the Go module will be skipped"
+}
+
+# Packages of conda-forge, in the directory target/tools/$1.
+conda() {
+    local folder=$PWD/target/tools/$1
+    shift
+    [[ $(cat "$folder/.packages" 2>/dev/null) == "$*" ]] && return
+    say "micromamba create $*"
+    rm -rf "$folder"
+    micromamba create --quiet --yes --prefix "$folder" --override-channels --channel conda-forge "$@" >/dev/null
+    echo "$*" >"$folder/.packages"
+}
+
+setup_s3() {
+    if command -v micromamba >/dev/null; then
+        conda minio "minio-server=$MINIO_SERVER" "minio-client=$MINIO_CLIENT"
+    elif ! command -v minio >/dev/null; then
+        say "missing: MinIO. Install micromamba, or put minio and mc on PATH."
+    fi
 }
 
 # Debian's package for each command that packages are tried with.
 trying_missing() {
     local pair
     for pair in systemd-nspawn:systemd-container mmdebstrap:mmdebstrap crun:crun \
-        nix-instantiate:nix-bin dpkg-deb:dpkg readelf:binutils qemu-aarch64-static:qemu-user-static; do
+        nix-instantiate:nix-bin dpkg-deb:dpkg dpkg-source:dpkg-dev tclsh:tcl readelf:binutils qemu-aarch64-static:qemu-user-static; do
         command -v "${pair%%:*}" >/dev/null || echo "${pair#*:}"
     done
 }
@@ -205,7 +228,7 @@ optional() {
         say "apt-get install $*"
         debian "$@" && return
     fi
-    say "missing: $* (Debian's names): what needs them will be skipped"
+    say "missing: $* (Debian's names). The tests that need them cannot run."
 }
 
 # A program of crates.io, in target/tools/bin. It runs for seconds, so it is not worth optimising.
@@ -216,19 +239,37 @@ crate() {
     CARGO_PROFILE_DEV_DEBUG=false cargo install --quiet --debug --locked --root target/tools --version "$version" "$crate"
 }
 
+# The same for a program that conda-forge has under the name of its crate, in the same version.
+prebuilt() {
+    local program=$1 version=$2
+    if ! command -v micromamba >/dev/null; then
+        crate "$program" "$program" "$version"
+        return
+    fi
+    conda "$program" "$program=$version"
+    mkdir -p target/tools/bin
+    ln -sf "../$program/bin/$program" "target/tools/bin/$program"
+}
+
+setup_nextest() {
+    prebuilt cargo-nextest "$NEXTEST"
+}
+
 setup_nix() {
-    crate deadnix deadnix "$DEADNIX"
+    prebuilt deadnix "$DEADNIX"
     crate nixfmt nixfmt_rs "$NIXFMT"
 }
 
 setup_deny() {
-    crate cargo-deny cargo-deny "$CARGO_DENY"
+    prebuilt cargo-deny "$CARGO_DENY"
 }
 
-(($# > 0)) || set -- system rust python uv web go deny nix
+(($# > 0)) || set -- system rust python uv nextest web go s3 packages deny nix
 for part in "$@"; do
     case $part in
-    system | rust | python | uv | web | go | static | aarch64 | packages | images | deny | nix) "setup_$part" ;;
+    system | rust | python | uv | nextest | web | go | s3 | static | aarch64 | packages | images | deny | nix)
+        "setup_$part"
+        ;;
     *) fail "there is no part '$part'; see the head of this file" ;;
     esac
 done

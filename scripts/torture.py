@@ -13,30 +13,20 @@ import hashlib
 import json
 import subprocess
 import sys
-import time
 from collections.abc import Callable
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
+from reports import Counts, Result, count_cargo, count_closing_line, count_junit, report
+from runner import LOGS, ROOT, Step, run_step
 from steps import (
-    DJANGO_SUITE,
-    LOGS,
     PYTHON_TOOLS,
-    ROOT,
     STATIC,
     VENV,
-    Counts,
-    Step,
-    count_cargo,
-    count_closing_line,
-    count_pytest,
+    django_step,
     git_files,
-    last_lines,
     model_step,
     package_steps,
-    python_script,
     python_step,
-    report,
-    run,
 )
 
 RESULTS = ROOT / "target" / "torture" / "parts"
@@ -46,13 +36,15 @@ SEEDS = 2500
 
 
 def cargo(name: str, *arguments: str, **environment: str) -> Step:
-    return Step(name, [["cargo", "test", "--locked", *arguments]], count_cargo, environment)
+    return Step(
+        name, [["cargo", "test", "--locked", "--profile=dev", *arguments]], count_cargo, environment
+    )
 
 
 def pytest(name: str, *arguments: str) -> Step:
     command = [str(VENV / "pytest"), "-q", "-ra", f"--junitxml={LOGS / name}.xml", *arguments]
     environment = {"LITEFS_PY_SLOW": "1", "LITEFS_PY": str(ROOT / "target/release/litefs-py")}
-    return Step(name, [BUILD, command], count_pytest, environment)
+    return Step(name, [BUILD, command], count_junit, environment)
 
 
 def script(name: str, *command: str) -> Step:
@@ -74,7 +66,7 @@ def beside_earlier(step: Step) -> Step:
 
 def django(number: int) -> Step:
     """A fourth of Django's own tests, its databases on a mount."""
-    step = python_script(f"django-{number}", DJANGO_SUITE, "--part", f"{number}/4")
+    step = django_step(f"django-{number}", "--part", f"{number}/4")
     step.commands.insert(0, BUILD)
     step.environment["LITEFS_PY"] = str(ROOT / "target/release/litefs-py")
     return step
@@ -128,8 +120,7 @@ def litefs(name: str, rounds: int) -> Step:
 def packages() -> Step:
     """Of the program as it is shipped."""
     static, looked, _ = package_steps("dist")
-    if not static.skip:
-        looked.commands = static.commands + looked.commands
+    looked.commands[:0] = static.commands
     return looked
 
 
@@ -176,8 +167,8 @@ PARTS: dict[str, Callable[[], Step]] = {
     "programs-tcl": lambda: pytest("programs-tcl", "tests/sqlite_programs/test_tcl_files.py"),
     "nemesis-3": lambda: series("nemesis-3", 3, "1-4"),
     "nemesis-5": lambda: series("nemesis-5", 5, "1-4"),
-    "nemesis-files": lambda: script(
-        "nemesis-files", "tests/torture/run.py", "--files", "--seed=1", "--seconds=300"
+    "nemesis-flat": lambda: script(
+        "nemesis-flat", "tests/torture/run.py", "--flat", "--seed=1", "--seconds=300"
     ),
     "nemesis-versions": lambda: beside_earlier(series("nemesis-versions", 3, "11-12")),
     "nemesis-litefs": lambda: series("nemesis-litefs", 3, "1-4", "--litefs"),
@@ -213,36 +204,23 @@ def source() -> str:
     return digest.hexdigest()
 
 
-def kept(part: str, now: str) -> tuple[Counts, float] | None:
+def kept(part: str, now: str) -> Result | None:
     """What a part counted, if it passed on this source."""
     try:
-        result = json.loads((RESULTS / f"{part}.json").read_text())
+        stored = json.loads((RESULTS / f"{part}.json").read_text())
     except (OSError, json.JSONDecodeError):
         return None
-    counts = Counts(**result["counts"])
-    return (counts, result["seconds"]) if result["source"] == now and not counts.failed else None
+    if stored["source"] != now or stored["counts"]["failed"]:
+        return None
+    return Result(part, Counts(**stored["counts"]), stored["seconds"], stored["cpu_seconds"])
 
 
-def run_part(part: str, now: str) -> tuple[Counts, float]:
-    step = PARTS[part]()
-    log = LOGS / f"{part}.log"
-    if step.skip:
-        print(f"{part:<16} skipped: {step.skip}", flush=True)
-        return Counts(skipped=1, reasons=[f"{part}: {step.skip}"]), 0.0
+def run_part(part: str, now: str) -> Result:
     print(f"{part:<16} …", flush=True)
-    began = time.monotonic()
-    good = run(step, log)
-    seconds = time.monotonic() - began
-    counts = step.count(log, good)
+    result = replace(run_step(PARTS[part]()), name=part)
     RESULTS.mkdir(parents=True, exist_ok=True)
-    result = {"source": now, "counts": asdict(counts), "seconds": round(seconds, 1)}
-    (RESULTS / f"{part}.json").write_text(json.dumps(result))
-    if counts.failed:
-        print(f"{part:<16} FAILED after {seconds:.0f} s; the end of {log}:")
-        print(last_lines(log, 40))
-    else:
-        print(f"{part:<16} passed, {seconds:.0f} s", flush=True)
-    return counts, seconds
+    (RESULTS / f"{part}.json").write_text(json.dumps({"source": now, **asdict(result)}))
+    return result
 
 
 def main() -> int:
@@ -255,13 +233,13 @@ def main() -> int:
         wanted += [word] if word in found else found
     LOGS.mkdir(parents=True, exist_ok=True)
     now = source()
-    rows: list[tuple[str, Counts, float]] = []
+    results = []
     for part in wanted or PARTS:
         before = None if wanted else kept(part, now)
         if before:
             print(f"{part:<16} passed before on this source", flush=True)
-        rows.append((part, *(before or run_part(part, now))))
-    return report(rows)
+        results.append(before or run_part(part, now))
+    return report(results)
 
 
 if __name__ == "__main__":

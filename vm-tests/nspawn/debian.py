@@ -42,10 +42,6 @@ def base_folder():
     return KEPT / f"debian-{hashlib.sha256(wanted.encode()).hexdigest()[:12]}"
 
 
-class NoDebian(Exception):
-    """None could be made: no mirror, or not enough rights."""
-
-
 def base():
     """The folder of a Debian; LITEFS_PY_DEBIAN names another one. The first time takes minutes."""
     if named := os.environ.get("LITEFS_PY_DEBIAN"):
@@ -61,7 +57,7 @@ def base():
             done = subprocess.run(command, stdout=log, stderr=log)
         if done.returncode:
             shutil.rmtree(new, ignore_errors=True)
-            raise NoDebian(f"{maker()} could not make a Debian: see {KEPT / 'debian.log'}")
+            raise SystemExit(f"{maker()} could not make a Debian: see {KEPT / 'debian.log'}")
         settle(new)
         new.rename(folder)
     return folder

@@ -86,7 +86,11 @@ def main() -> int:
     parser.add_argument("--all", action="store_true")
     parser.add_argument("--part", metavar="N/M")
     parser.add_argument("--parallel", default="2")
+    parser.add_argument("--download", action="store_true", help="only fetch Django's tests")
     options = parser.parse_args()
+    if options.download:
+        print(tests())
+        return 0
     if reason := why_not():
         print(f"SKIPPED django suite: {reason}\n0 passed, 0 failed, 1 skipped")
         return 0
@@ -135,6 +139,8 @@ def report(code: int, output: str) -> int:
     total = int(ran[1]) if ran else 0
     if code and not failed:
         failed = 1
+    if skipped:
+        print("SKIPPED django suite: Django's own skips for SQLite, and those in skipped.py")
     print(f"{max(0, total - failed - skipped)} passed, {failed} failed, {skipped} skipped")
     return 1 if failed else 0
 
