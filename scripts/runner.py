@@ -55,6 +55,8 @@ def last_lines(log: Path, number: int) -> str:
 def run_commands(step: Step, log: Path) -> tuple[bool, float]:
     """Whether all commands succeeded, and the processor time that they and their children used."""
     environment = {**os.environ, "CARGO_TERM_COLOR": "never", **step.environment}
+    # Without bytecode, each of the thousands of Python programs that the tests start compiles its imports.
+    environment.pop("PYTHONDONTWRITEBYTECODE", None)
     # sched(7): SCHED_IDLE runs only when nothing else wants to.
     priority = ["chrt", "--idle", "0"] if step.is_background else []
     cpu_seconds = 0.0

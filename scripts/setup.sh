@@ -164,8 +164,9 @@ setup_s3() {
 trying_missing() {
     local pair
     for pair in systemd-nspawn:systemd-container mmdebstrap:mmdebstrap crun:crun \
-        nix-instantiate:nix-bin dpkg-deb:dpkg dpkg-source:dpkg-dev tclsh:tcl readelf:binutils qemu-aarch64-static:qemu-user-static; do
-        command -v "${pair%%:*}" >/dev/null || echo "${pair#*:}"
+        nix-instantiate:nix-bin dpkg-deb:dpkg dpkg-source:dpkg-dev tclsh:tcl readelf:binutils qemu-aarch64-static:qemu-user-static \
+        skopeo:skopeo sfdisk:fdisk mkfs.vfat:dosfstools mkfs.ext4:e2fsprogs; do
+        PATH="$PATH:/usr/sbin:/sbin" command -v "${pair%%:*}" >/dev/null || echo "${pair#*:}"
     done
 }
 
@@ -213,6 +214,21 @@ setup_packages() {
     setup_static
     mapfile -t missing < <(trying_missing)
     optional "${missing[@]}"
+    PATH="$PATH:target/tools/bin" command -v promtool >/dev/null || unpack_promtool
+}
+
+# Installing Debian's package would start a Prometheus server, so only this one program is taken from it.
+unpack_promtool() {
+    local folder=target/tools/prometheus
+    say "promtool of Debian's package prometheus into target/tools"
+    rm -rf "$folder"
+    mkdir -p "$folder" target/tools/bin
+    if (cd "$folder" && apt-get download -qq -o APT::Sandbox::User=root prometheus && dpkg-deb -x ./*.deb .); then
+        mv "$folder/usr/bin/promtool" target/tools/bin/
+    else
+        say "missing: promtool. The test of the alerts cannot run."
+    fi
+    rm -rf "$folder"
 }
 
 setup_images() {

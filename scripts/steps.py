@@ -26,7 +26,7 @@ from reports import (
     report,
     write_times,
 )
-from runner import LOGS, ROOT, Step, log_of, run_all
+from runner import LOGS, ROOT, SLOTS, Step, log_of, run_all
 
 VENV = ROOT / ".venv" / "bin"
 TOOLS = ROOT / "target" / "tools" / "bin"
@@ -36,7 +36,12 @@ PYTHON_TOOLS = PYTHON / ".venv" / "bin"
 PYTHON_FOLDERS = ["tests", "demo", "bench", "scripts", "packaging", "vm-tests"]
 
 ISOLATED = str(ROOT / "scripts" / "isolated")
-PROGRAM = {"LITEFS_PY": str(ROOT / "target" / "debug" / "litefs-py")}
+PROGRAM = str(ROOT / "target" / "debug" / "litefs-py")
+TEST_ENVIRONMENT = {
+    "LITEFS_PY": PROGRAM,
+    # The tests share the processors, so their deadlines are longer (tests/harness/processes.py).
+    "LITEFS_PY_PATIENCE": str(SLOTS),
+}
 STATIC = f"{os.uname().machine}-unknown-linux-musl"
 
 # Django's own tests on a mount: the part about databases; with --all, the whole.
@@ -75,8 +80,7 @@ def cargo_targets(names: list[str]) -> list[str]:
 
 
 def build_step(targets: list[str], *more: list[str]) -> Step:
-    """The optimised program with these test programs. `cargo build` would compile many dependencies a second time,
-    because the dependencies of the tests add features to them."""
+    """The optimised program, with these test programs."""
     command = ["cargo", "test", "--locked", "--no-run", "--profile=dev", *cargo_targets(targets)]
     return Step("build", [command, *more], count_nothing)
 
@@ -151,18 +155,22 @@ def nextest_step(name: str, *targets: str, slots: int) -> Step:
     junit = ROOT / "target" / "nextest" / profile / "junit.xml"
     link = ["ln", "-sf", str(junit), str(log_of(name).with_suffix(".xml"))]
     commands = [["rm", "-f", str(junit)], link, command]
-    return Step(name, commands, count_nextest, needs=("build", "tools"), slots=slots)
+    # Tests start `python3`, and the wrapper of a version manager takes longer than most of them.
+    path = {"PATH": f"{VENV}:{os.environ['PATH']}"}
+    return Step(name, commands, count_nextest, path, needs=("build", "tools"), slots=slots)
 
 
-def simulation_step(name: str, *options: str) -> Step:
-    command = ["cargo", "test", "--locked", "--profile=dev", "--test=simulation", "--", *options]
-    return Step(name, [[ISOLATED, *command]], count_cargo, needs=("build",))
+def simulation_step() -> Step:
+    command = ["cargo", "test", "--locked", "--profile=dev", "--test=simulation"]
+    return Step("simulation", [[ISOLATED, *command]], count_cargo, needs=("build",))
 
 
 def pytest_step(name: str, *arguments: str, slots: int = 1) -> Step:
     """A suite of tests/, with the program of the step `build`."""
     command = [str(VENV / "pytest"), "-q", junit_option(name), *parallel_options(slots), *arguments]
-    return Step(name, [command], count_junit, dict(PROGRAM), needs=("build", "tools"), slots=slots)
+    return Step(
+        name, [command], count_junit, dict(TEST_ENVIRONMENT), needs=("build", "tools"), slots=slots
+    )
 
 
 def python_step(name: str, *arguments: str, slots: int = 1) -> Step:
@@ -176,7 +184,9 @@ def django_step(name: str, *options: str) -> Step:
     command = [str(PYTHON_TOOLS / "python"), DJANGO_SUITE]
     commands = [[*command, "--download"], [ISOLATED, *command, *options]]
     needs = ("build", "tools")
-    return Step(name, commands, count_closing_line, dict(PROGRAM), PYTHON, needs=needs, slots=2)
+    return Step(
+        name, commands, count_closing_line, dict(TEST_ENVIRONMENT), PYTHON, needs=needs, slots=2
+    )
 
 
 def model_step(name: str, *options: str) -> Step:
@@ -189,7 +199,7 @@ def model_step(name: str, *options: str) -> Step:
 def package_steps(profile: str, *scenarios: str) -> tuple[Step, Step, Step]:
     """What is delivered is built, inspected, and run on machines of its own."""
     folder = ROOT / "target" / ("packages" if profile == "dist" else f"{profile}-packages")
-    environment = PROGRAM | {
+    environment = TEST_ENVIRONMENT | {
         "LITEFS_PY_STATIC": str(ROOT / "target" / STATIC / profile / "litefs-py"),
         "LITEFS_PY_PACKAGES": str(folder),
         "LITEFS_PY_PACKED": "9" if profile == "dist" else "1",
@@ -215,18 +225,16 @@ def lint_steps() -> list[Step]:
 
 def test_steps() -> list[Step]:
     units = ["cargo", "test", "--locked", "--no-run", "--lib"]
-    demo = [ISOLATED, sys.executable, "demo/demo.py", "--program", PROGRAM["LITEFS_PY"]]
+    demo = [ISOLATED, sys.executable, "demo/demo.py", "--program", PROGRAM]
     return [
-        build_step([*QUICK_TARGETS, "simulation"], units),
+        build_step(QUICK_TARGETS, units),
         *in_background(tools_step(), *quick_lint_steps()),
         pytest_step("cluster", *QUICK_CLUSTER_TESTS, slots=2),
         nextest_step("units", "--lib", slots=2),
-        pytest_step("released", "tests/released"),
         nextest_step("rust", "--cargo-profile=dev", *cargo_targets(QUICK_TARGETS), slots=2),
         python_step("python units", "-m", "not integration"),
         Step("demo", [demo], needs=("build",)),
         pytest_step("scripts", "tests/scripts"),
-        *in_background(simulation_step("simulation", "--seeds", "0..20", "--twice", "2")),
     ]
 
 
@@ -246,7 +254,7 @@ def verify_steps() -> list[Step]:
         *in_background(
             static,
             Step("sqlite", sqlite, count_nothing, {"PYTHONPATH": str(ROOT / "tests")}),
-            simulation_step("more seeds"),
+            simulation_step(),
             # It locks the build directory for minutes, in which cargo could start no test.
             clippy_step("power loss"),
             model_step("model"),
@@ -256,6 +264,7 @@ def verify_steps() -> list[Step]:
         pytest_step("nemesis", "tests/torture"),
         python_step("python", "-m", "integration", slots=2),
         browser,
+        pytest_step("released", "tests/released"),
         pytest_step("security", "tests/security"),
         django_step("django"),
         replace(programs, needs=(*programs.needs, "sqlite")),

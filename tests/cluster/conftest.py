@@ -1,6 +1,6 @@
 """Fixtures of the cluster tests: real daemons, real mounts, stock SQLite clients.
 
-    pytest tests/cluster            needs root, /dev/fuse and target/debug/litefs-py (cargo build)
+    pytest tests/cluster            needs root, /dev/fuse and target/debug/litefs-py (cargo build-for-tests)
     LITEFS_PY=/path/to/litefs-py    another program
     LITEFS_PY_SLOW=1                the slow ones too (make torture)
 

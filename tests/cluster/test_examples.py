@@ -43,7 +43,7 @@ SHOWN = [
 ]
 ELSEWHERE = {
     "make demo": "the step demo runs it, and `make test` runs this",
-    "cargo build && .venv/bin/python tests/released/record.py": "it writes down a release",
+    "cargo build-for-tests && .venv/bin/python tests/released/record.py": "it writes down a release",
     "make deb": "the steps packages and machines make the package",
     "apt install ./litefs-py": "the step machines installs the package, by vm-tests/debian/package_life.py",
     "make qcow2": "make torture PART=qemu makes the image",

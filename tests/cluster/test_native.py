@@ -10,6 +10,7 @@ import pytest
 
 from harness import LOG_SCHEMA, PROGRAM, Hung, run, shell, wait_for
 from harness.applications import Program, content
+from harness.processes import PATIENCE
 from harness.programs import native_library
 
 COUNT = "SELECT count(*) FROM t"
@@ -151,7 +152,7 @@ def test_a_program_does_not_read_for_ever_without_its_daemon(cluster, node, read
     """Rule 41."""
     cluster.pause(node)
     with pytest.raises(Hung):
-        wait_for(lambda: reader("count()", deadline=1) is None, 5, "a read that waits")
+        wait_for(lambda: reader("count()", deadline=1 / PATIENCE) is None, 5, "a read that waits")
     cluster.resume(node)
     assert reader.finish() == {"value": 1}
 
@@ -224,7 +225,7 @@ def test_a_commit_waits_for_the_majority(cluster, node, reader):
     for other in others:
         cluster.pause(other)
     with pytest.raises(Hung):
-        reader("db.commit()", deadline=0.5)
+        reader("db.commit()", deadline=0.5 / PATIENCE)
     for other in others:
         cluster.resume(other)
 

@@ -64,10 +64,10 @@ def test_on_a_terminal_it_is_drawn_in_place(cluster, db):
     assert any(db in line and holder in line for line in page.splitlines()), page
 
 
-def test_a_check_does_not_wait_for_who_is_away(cluster, db):
+def test_a_check_does_not_wait_for_who_is_away(cluster):
     """A machine that is off refuses nothing: each member is asked once, not for each database."""
     # So many that a timeout for each of them would take far longer than the deadline below.
-    names = [f"{number}-{db}" for number in range(30)]
+    names = [f"away-{number}.db" for number in range(30)]
     for name in names:
         shell(cluster.leader().db(name), "CREATE TABLE t(x)")
     for name in names:

@@ -5,9 +5,8 @@ import subprocess
 import time
 import urllib.request
 
-import pytest
-
-from harness import ROOT, die_with_parent, end_process, wait_for
+from harness import ROOT, die_with_parent, end_process, run, wait_for
+from harness.isolation import host_network
 from harness.processes import free_port
 
 RESTARTS = 5
@@ -67,13 +66,13 @@ def test_datasette_goes_on(cluster, db):
     cluster.create(db, "PRAGMA journal_mode=wal", "CREATE TABLE t(x)")
     node, port = cluster.followers()[0], free_port()
     uv = shutil.which("uv") or ROOT / "target" / "tools" / "uv" / "bin" / "uv"
-    command = [uv, "run", "--no-project", "--with", DATASETTE, "datasette", "serve", node.db(db)]
-    try:
-        served = subprocess.Popen(
-            [*command, "--port", str(port)], stderr=subprocess.DEVNULL, preexec_fn=die_with_parent
-        )
-    except FileNotFoundError:
-        pytest.skip("there is no uv")
+    datasette = ["run", "--no-project", "--with", DATASETTE, "datasette"]
+    with host_network():
+        run(uv, *datasette, "--version", deadline=600)
+    command = [uv, "--offline", *datasette, "serve", node.db(db)]
+    served = subprocess.Popen(
+        [*command, "--port", str(port)], stderr=subprocess.DEVNULL, preexec_fn=die_with_parent
+    )
     asked = f"http://127.0.0.1:{port}/{db.removesuffix('.db')}/t.json?_shape=array"
 
     def rows():

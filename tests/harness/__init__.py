@@ -19,6 +19,7 @@ from here, the rest from its file:
     programs.py          the programs under test, and whether this machine can run them
     backups.py, s3.py    targets of the backup, Litestream, and an S3 server
     event_stream.py      the events of a cluster, by a stream or a webhook
+    plugin.py            namespaces, a known environment and processor time, for every test that pytest runs
     exit_codes.py        what litefs-py ends with
 
 Ways to start nodes:
@@ -30,7 +31,7 @@ Ways to start nodes:
     litefs_cluster.py    `litefs-py dev` with LiteFS; bare_litefs.py: LiteFS alone, with consul.py
 
 What they stand on: network.py, partitions.py, certificates.py, isolation.py. And churn.py: what comes to a
-cluster and goes again. Only fixtures.py and places.py need pytest, the rest the standard library.
+cluster and goes again. Only fixtures.py, plugin.py and places.py need pytest, the rest the standard library.
 """
 
 from harness.applications import LOG_SCHEMA, Client, Rover, SqlError, Writer, shell

@@ -9,7 +9,7 @@ import textwrap
 import time
 from pathlib import Path
 
-from harness.processes import LONG, Hung, die_with_parent, end_process, run, wait_for
+from harness.processes import LONG, PATIENCE, Hung, die_with_parent, end_process, run, wait_for
 
 SQLITE_CLIENT = Path(__file__).with_name("sqlite_client.py")
 ROVER = Path(__file__).with_name("rover.py")
@@ -67,7 +67,7 @@ class Client:
 
     def finish(self, deadline=LONG):
         """The rows; or raises SqlError, or Hung."""
-        end = time.monotonic() + deadline
+        end = time.monotonic() + deadline * PATIENCE
         while b"\n" not in self.unread:
             left = max(0, end - time.monotonic())
             if not select.select([self.process.stdout], [], [], left)[0]:

@@ -16,6 +16,9 @@ from pathlib import Path
 
 # Longer than any operation may take, seconds: commit_timeout is 15 s by default.
 LONG = 30.0
+# Deadlines are written for a machine that runs one test at a time, and are multiplied by this. `make test` and
+# `make verify` set it, because they run several. A test that passes is not slower for it.
+PATIENCE = float(os.environ.get("LITEFS_PY_PATIENCE", "1"))
 
 
 class Hung(Exception):
@@ -32,7 +35,7 @@ def wait_until(condition, seconds, pause=0.01):
 
 def wait_for(condition, deadline=10.0, what=""):
     """What `condition` returns, as soon as it is true. Fails if it is not in time."""
-    if result := wait_until(condition, deadline):
+    if result := wait_until(condition, deadline * PATIENCE):
         return result
     raise AssertionError(f"not within {deadline} s: {what or condition.__doc__ or condition}")
 
@@ -55,7 +58,7 @@ def run(*command, deadline=LONG, check=True, **options):
         **options,
     )
     try:
-        out, err = process.communicate(timeout=deadline)
+        out, err = process.communicate(timeout=deadline * PATIENCE)
     except subprocess.TimeoutExpired:
         process.kill()
         raise Hung(f"{command} gave no answer in {deadline} s") from None
@@ -83,7 +86,7 @@ def spawn(*command, log, **options):
 def end_process(process, deadline=LONG):
     """Waits until it has ended; its exit code."""
     try:
-        return process.wait(deadline)
+        return process.wait(deadline * PATIENCE)
     except subprocess.TimeoutExpired:
         process.kill()
         raise Hung(f"process {process.pid} does not end: it waits for the mount") from None

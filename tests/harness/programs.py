@@ -8,7 +8,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 BUILDS = {profile: ROOT / "target" / profile / "litefs-py" for profile in ("release", "debug")}
-# What the tests run: LITEFS_PY, or the build of `cargo build`.
+# What the tests run: LITEFS_PY, or the build of `cargo build-for-tests`.
 PROGRAM = Path(os.environ.get("LITEFS_PY", BUILDS["debug"]))
 
 
@@ -35,7 +35,7 @@ def why_no_cluster(program=PROGRAM, tools=()):
         if not shutil.which(tool):
             return f"there is no {tool}"
     if not Path(program).exists():
-        return f"there is no {program}: cargo build"
+        return f"there is no {program}: cargo build-for-tests"
     return None
 
 

@@ -18,6 +18,9 @@ sys.path[:0] = [
     str(ROOT / "vm-tests"),
 ]
 
+# scripts/setup.sh puts promtool there.
+os.environ["PATH"] += f":{ROOT / 'target' / 'tools' / 'bin'}"
+
 # What NixOS runs.
 SCENARIOS = sorted(
     path for part in ("scenarios", "nixos") for path in (ROOT / "vm-tests" / part).glob("*.py")

@@ -46,7 +46,7 @@ pub struct Effort {
 }
 
 impl Effort {
-    /// As much as `make test` has time for, or more if it is asked for.
+    /// As much as `make verify` has time for, or more if it is asked for.
     pub fn asked(process: usize, twice: usize) -> Self {
         let thorough = std::env::var_os("POWER_LOSS_THOROUGH").is_some();
         let seed = std::env::var("POWER_LOSS_SEED").ok().and_then(|seed| seed.parse().ok());

@@ -45,7 +45,7 @@ def rows(node, name, first, last):
 
 def main():
     with tempfile.TemporaryDirectory() as folder:
-        cluster = DevCluster(Path(folder) / "dev", nodes=1, settings=SETTINGS)
+        cluster = DevCluster(Path(folder) / "dev", nodes=1, settings=SETTINGS, flat=True)
         try:
             (node,) = cluster.start().nodes
             fill(cluster, node)

@@ -1,6 +1,6 @@
 """Holds what a release offers against the program under test; one cluster, then three machines; half a minute.
 
-pytest tests/released           needs root, /dev/fuse and target/debug/litefs-py (cargo build)
+pytest tests/released           needs root, /dev/fuse and target/debug/litefs-py (cargo build-for-tests)
 """
 
 from harness.fixtures import (  # noqa: F401

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Writes what a version offers, and what it leaves on disk, when it is released: tests/fixtures/released/VERSION.
 
-    cargo build && .venv/bin/python tests/released/record.py [VERSION]
+    cargo build-for-tests && .venv/bin/python tests/released/record.py [VERSION]
 
 Needs root, /dev/fuse and python/.venv (`make setup`); a minute. VERSION is Cargo.toml's unless it is named.
 What is there stays as it is: it is what people have.

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-/// Those of `make verify`. `make test` runs the ones before.
-const SHORT: std::ops::Range<u64> = 20..200;
+/// Those of `make verify`.
+const SHORT: std::ops::Range<u64> = 0..200;
 
-/// Beyond them: what once failed.
+/// Further seeds, which once failed.
 const KEPT: [u64; 14] =
     [213, 228, 230, 280, 349, 951, 1347, 2686, 3771, 5063, 5230, 6926, 7581, 8247];
 

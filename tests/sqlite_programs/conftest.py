@@ -21,6 +21,7 @@ from harness.fixtures import (  # noqa: F401
     make_cluster,
     pytest_collection_modifyitems,
 )
+from harness.processes import PATIENCE
 
 SLOW = bool(os.environ.get("LITEFS_PY_SLOW"))
 
@@ -65,7 +66,7 @@ def run_in(folder, program, *arguments, deadline=120.0, called=None, **environme
         env={**os.environ, **environment},
     )
     try:
-        output, _ = process.communicate(timeout=deadline)
+        output, _ = process.communicate(timeout=deadline * PATIENCE)
     except subprocess.TimeoutExpired:
         end_group(process.pid)
         raise Hung(f"{program} {arguments} in {folder}: no end in {deadline} s") from None

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import yaml
 from conftest import or_skip, run_in
-from source import FOLDER, Missing, compiled, made_once
+from source import FOLDER, Missing, command, made_once
 
 from harness import Hung, run
 
@@ -30,8 +30,8 @@ def suite(source):
     def make(folder):
         if not list(Path("/usr/include").glob("**/tcl.h")):
             raise Missing("there is no tcl.h (Debian: tcl-dev)")
-        compiled(source / "configure", "-q", "CFLAGS=-O1 -w", cwd=folder)
-        compiled("make", "-s", "testfixture", cwd=folder)
+        command(source / "configure", "-q", "CFLAGS=-O1 -w", cwd=folder)
+        command("make", "-s", "testfixture", cwd=folder)
         shutil.copytree(source / "test", folder / "test")
         for script in [*folder.glob("test/*.tcl"), *folder.glob("test/*.test")]:
             moved = rb"(sqlite3_test_control_pending_byte) 0x[0-9]+"

@@ -5,7 +5,6 @@ readers. As on the plain file system: no errors. And no checkpoint of the daemon
 that SQLite gives it up as a broken protocol, which takes it ten seconds (bounded-answer).
 """
 
-import re
 import time
 
 import pytest
@@ -37,15 +36,6 @@ TESTS = {
     "shared1": 10,
 }
 
-# What the product refuses: the errors that the test then reports, all of them, and why.
-REFUSED = {
-    "walthread5": (
-        r'Error: \(1\) "Operation not permitted" at line \d+',
-        "it copies the database and its WAL as files: only SQLite, which locks first, writes here",
-    ),
-}
-IN_THE_LONG_ROUND = {"walthread5": "it fills 64 MB; slow: only with LITEFS_PY_SLOW=1"}
-
 CASES = (
     [(test, version) for version in VERSIONS for test in TESTS]
     if SLOW
@@ -55,8 +45,6 @@ CASES = (
 
 @pytest.mark.parametrize("test,version", CASES, ids=lambda part: part)
 def test_without_errors(cluster_for, versions, measured, test, version, tmp_path):
-    if test in IN_THE_LONG_ROUND and not SLOW:
-        pytest.skip(IN_THE_LONG_ROUND[test])
     cluster = cluster_for("wal")
     program = versions[version].program("threadtest3")
     library = native_library() if CASES.index((test, version)) % 2 == 0 else ""
@@ -79,8 +67,4 @@ def test_without_errors(cluster_for, versions, measured, test, version, tmp_path
     for node in cluster.nodes:
         assert "locking protocol" not in node.log(), f"{node} gave up a checkpoint"
     errors = [line for line in done.output.splitlines() if line.startswith("Error: ")]
-    if test in REFUSED:
-        expected, why = REFUSED[test]
-        assert len(errors) == 1 and re.fullmatch(expected, errors[0]), done.output[-5000:]
-        pytest.skip(why)
     assert done.code == 0 and not errors, done.output[-5000:]

@@ -34,12 +34,13 @@ def choose(names, rng):
     return rng.choices(names, [FAULTS[name].weight for name in names])[0]
 
 
-def torment(world, seed, seconds, names, stopping):
-    """Faults for so many seconds. The same seed picks the same faults in the same order. Answers whether
-    all of them could be undone: if not, there is no going on."""
+def torment(world, seed, seconds, names, stopping, faults_min=0):
+    """Faults for so many seconds, and at least `faults_min` of them. The same seed picks the same faults in the
+    same order. Answers whether all of them could be undone: if not, there is no going on."""
     rng = random.Random(seed)
     end, whole = time.monotonic() + seconds, True
-    while whole and time.monotonic() < end and not stopping():
+    while whole and (time.monotonic() < end or faults_min > 0) and not stopping():
+        faults_min -= 1
         name = choose(names, rng)
         own = random.Random(rng.getrandbits(64))
         rest, patient = rng.uniform(0.3, 1.5), rng.random() < 0.7

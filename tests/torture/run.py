@@ -143,7 +143,14 @@ class Run:
         begin = time.monotonic_ns()
         self.applications.start(folder, clients, seed)
         world = nemesis.World(self.daemons, self.applications, self.events)
-        whole = nemesis.torment(world, seed, seconds, self.options.faults, lambda: self.stopping)
+        whole = nemesis.torment(
+            world,
+            seed,
+            seconds,
+            self.options.faults,
+            lambda: self.stopping,
+            self.options.faults_min,
+        )
         # Whoever did not come back will not: there is no other round.
         self.stopping |= not whole
         databases = self.heal()
@@ -288,6 +295,9 @@ def parse():
     parser.add_argument("--round", type=float, default=100, help="seconds of one round")
     parser.add_argument("--nodes", type=int, choices=(3, 5), default=3)
     parser.add_argument("--faults", default="", help=f"of {', '.join(FAULTS)}")
+    parser.add_argument(
+        "--faults-min", type=int, default=0, help="of a round, however long they take"
+    )
     parser.add_argument("--without", default="", help="faults that are left out")
     parser.add_argument("--flat", action="store_true", help="a mount that takes only databases")
     parser.add_argument("--keep", action="store_true", help="the histories of good rounds too")

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from harness import isolation
+from harness.processes import PATIENCE
 from harness.programs import newest_build
 
 HERE = Path(__file__).parent
@@ -31,7 +32,7 @@ def test_the_promises_hold_under_a_nemesis(tmp_path, seed, nodes, seconds, which
         pytest.skip(reason)
     folder = tmp_path / "run"
     arguments = ["--seed", seed, "--nodes", nodes, "--seconds", seconds, "--folder", folder]
-    arguments += [which, MEMBERS_AND_DISKS]
+    arguments += [which, MEMBERS_AND_DISKS, "--faults-min", least]
     process = subprocess.Popen(
         [sys.executable, str(HERE / "run.py"), *map(str, arguments)],
         stdout=subprocess.PIPE,
@@ -40,7 +41,7 @@ def test_the_promises_hold_under_a_nemesis(tmp_path, seed, nodes, seconds, which
         env={**os.environ, "PYTHONUNBUFFERED": "1"},
     )
     try:
-        said, _ = process.communicate(timeout=seconds + BEYOND)
+        said, _ = process.communicate(timeout=seconds + BEYOND * PATIENCE)
     finally:
         # Its namespaces end with it, and all that is in them.
         process.kill()

@@ -31,7 +31,15 @@ class Machine:
     """Runs programs beside the node, in a folder outside the checkout."""
 
     def __init__(self, pid, folder):
-        self.enter = ["nsenter", "--target", str(pid), "--mount", "--net", "--wd=" + str(folder)]
+        self.enter = [
+            "nsenter",
+            "--target",
+            str(pid),
+            "--mount",
+            "--net",
+            "env",
+            f"--chdir={folder}",
+        ]
         self.folder = folder
 
     def environment(self, **more):

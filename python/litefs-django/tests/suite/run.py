@@ -110,7 +110,7 @@ def run(labels: list[str], parallel: str, folder: Path) -> tuple[int, str]:
     """Shows the output as it comes, and keeps it."""
     command = [sys.executable, "-W", "ignore", "runtests.py", "--settings", "suite_settings"]
     command += ["--parallel", parallel, "--noinput", *labels]
-    environment = {**os.environ, "PYTHONPATH": str(folder), "PYTHONDONTWRITEBYTECODE": "1"}
+    environment = {**os.environ, "PYTHONPATH": str(folder)}
     process = subprocess.Popen(
         command,
         cwd=tests(),
