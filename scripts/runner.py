@@ -71,6 +71,7 @@ def run_commands(step: Step, log: Path) -> tuple[bool, float]:
                     stdin=subprocess.DEVNULL,
                     stdout=output,
                     stderr=subprocess.STDOUT,
+                    umask=0o022,
                 )
             except OSError as error:
                 output.write(f"cannot run {command[0]}: {error}\n".encode())
