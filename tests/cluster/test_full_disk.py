@@ -155,11 +155,16 @@ def test_the_others_go_on_and_it_comes_back_by_itself(three, db, who, writer):
 def test_a_writer_is_told_that_the_disk_is_full(three, db):
     """And nothing of it is anywhere. Nobody else writes, so that the node has nothing to step out for."""
     node = next(node for node in three if not node.is_primary())
-    with full(node):
-        with pytest.raises(SqlError) as refused:
-            node.sql(db, "INSERT INTO log VALUES (randomblob(100000), 1)")
-        assert refused.value.name == "SQLITE_FULL", refused.value
-        assert node.process.poll() is None and node.is_ready()
+    node.barrier()
+    wait_for(lambda: node.sql(db, "PRAGMA journal_mode") == [["wal"]], 30, "WAL mode")
+    # The connection comes first. The node closes the files of an unused database, and needs space to open them again.
+    with node.client(db) as client:
+        assert client.one("SELECT count(*) FROM log") == 0
+        with full(node):
+            with pytest.raises(SqlError) as refused:
+                client.run("INSERT INTO log VALUES (randomblob(100000), 1)")
+            assert refused.value.name == "SQLITE_FULL", refused.value
+            assert node.process.poll() is None and node.is_ready()
     node.sql(db, "INSERT INTO log VALUES ('there is space', 1)")
     for each in three:
         each.barrier()
