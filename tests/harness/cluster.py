@@ -99,15 +99,13 @@ class Cluster:
         """The leader knows that every member has its whole log. A node can be ready before its leader has heard
         of that, and a switchover to it is refused until then."""
 
-        def is_caught_up():
-            leader = self.leading()
-            code, members = leader.ask("/members") if leader else (0, None)
-            others = [one for one in members if one["role"] != "leader"] if code == 200 else None
-            return others is not None and all(
-                one["reachable"] and one["lag"] == 0 for one in others
-            )
+        def sees_no_lag(node):
+            code, members = node.ask("/members")
+            others = [one for one in members if one["name"] != node.name] if code == 200 else []
+            return code == 200 and all(one["reachable"] and one["lag"] == 0 for one in others)
 
-        wait_for(is_caught_up, deadline, "a leader that sees no lag")
+        # Only Raft's leader knows any lag. With LiteFS as the engine, it need not be the primary.
+        wait_for(lambda: any(map(sees_no_lag, self.nodes)), deadline, "a leader that sees no lag")
 
     def create(self, name, *statements, on=None):
         """Makes a database on one node, and returns when all have it."""
