@@ -32,7 +32,7 @@ from steps import (
 RESULTS = ROOT / "target" / "torture" / "parts"
 BUILD = ["cargo", "build", "--locked", "--release"]
 # So many seeds of the simulation make a part.
-SEEDS = 2500
+SEEDS = 1250
 
 
 def cargo(name: str, *arguments: str, **environment: str) -> Step:
@@ -190,7 +190,7 @@ PARTS: dict[str, Callable[[], Step]] = {
     "mutants-1": lambda: script("mutants-1", "scripts/mutants.py", "--part", "1/2"),
     "mutants-2": lambda: script("mutants-2", "scripts/mutants.py", "--part", "2/2"),
 }
-PARTS |= {f"simulation-{n + 1}": lambda n=n: simulation(n) for n in range(4)}
+PARTS |= {f"simulation-{n + 1}": lambda n=n: simulation(n) for n in range(8)}
 PARTS |= {f"django-{n + 1}": lambda n=n: django(n + 1) for n in range(4)}
 
 
