@@ -49,10 +49,10 @@ impl Shared {
                 self.refuse(request.operation.describe().0, name, FLAT, reply);
             }
             Operation::Rename { from, to, .. } => self.refuse("rename", &(from, to), FLAT, reply),
-            Operation::Unlink { name } => self.unlink(thread, path.unwrap_or(name), reply),
+            Operation::Unlink { name } => self.unlink(request, path.unwrap_or(name), reply),
             Operation::Open { flags } => self.open(thread, inode, *flags, reply),
             Operation::Create { name, flags, .. } => {
-                self.create(thread, path.unwrap_or(name), *flags, reply);
+                self.create(request, path.unwrap_or(name), *flags, reply);
             }
             Operation::Read { handle, offset, len } => {
                 self.read(inode, *handle, *offset, *len, reply);

@@ -9,7 +9,9 @@ use super::nodes::special;
 use super::process;
 use super::shared::Shared;
 use crate::core::{NameError, Position};
-use crate::fuse::{Errno, FileHandle, FileType, FolderListing, FopenFlags, INodeNo, Opened, Reply};
+use crate::fuse::{
+    Errno, FileHandle, FileType, FolderListing, FopenFlags, INodeNo, Opened, Reply, Request,
+};
 use crate::mount::nodes::caching::NEVER;
 use crate::mount::nodes::inodes::{GENERATION, Inode};
 use crate::mount::nodes::names::{BadName, Name, Part, Special};
@@ -152,11 +154,17 @@ impl Shared {
     }
 
     /// Unlinking a journal is a commit point: the write path answers.
-    pub(super) fn unlink(&self, thread: u32, name: &OsStr, reply: Reply) {
+    pub(super) fn unlink(&self, request: &Request<'_>, name: &OsStr, reply: Reply) {
+        let thread = request.thread;
+        // The kernel had found the name. If it is gone when the request is sent again, the last daemon removed it and was
+        // killed before it answered. SQLite would take ENOENT for a failed COMMIT (`unixDelete` in os_unix.c).
+        let missing = |reply: Reply| {
+            if request.is_resent() { reply.ok() } else { reply.error(Errno::ENOENT) }
+        };
         let Ok(Name::File(base, part)) = self.parse(name) else {
             return self.refuse("unlink", &name, "the mount makes this file itself", reply);
         };
-        let Some(known) = self.tree.find(&base) else { return reply.error(Errno::ENOENT) };
+        let Some(known) = self.tree.find(&base) else { return missing(reply) };
         match (part, part.file()) {
             (Part::Database, _)
                 if is_copier(thread) && known.files.position() != Position::EMPTY =>
@@ -180,7 +188,7 @@ impl Shared {
                 };
                 known.files.unlink_file(kind, process, Box::new(answer));
             }
-            (Part::Journal | Part::Wal | Part::Shm, _) => reply.error(Errno::ENOENT),
+            (Part::Journal | Part::Wal | Part::Shm, _) => missing(reply),
             (Part::Position, _) => {
                 self.refuse("unlink", &name, "the mount makes this file itself", reply);
             }

@@ -9,7 +9,10 @@ use super::nodes::special;
 use super::shared::Shared;
 use super::{folder, process, shm_opener};
 use crate::commit::door::{FileKind, Handle, Owner};
-use crate::fuse::{BackingId, Errno, FileHandle, FopenFlags, LockOwner, OpenFlags, Opened, Reply};
+use crate::core::Position;
+use crate::fuse::{
+    BackingId, Errno, FileHandle, FopenFlags, LockOwner, OpenFlags, Opened, Reply, Request,
+};
 use crate::mount::nodes::caching::{MADE_AT_READ, NEVER, OWN_SHM, open_flags};
 use crate::mount::nodes::inodes::{GENERATION, Inode};
 use crate::mount::nodes::names::{Name, Part};
@@ -145,10 +148,15 @@ impl Shared {
     }
 
     /// `open(O_CREAT)` of a name that was not there when the kernel looked.
-    pub(super) fn create(&self, thread: u32, name: &OsStr, flags: OpenFlags, reply: Reply) {
+    pub(super) fn create(
+        &self,
+        request: &Request<'_>,
+        name: &OsStr,
+        flags: OpenFlags,
+        reply: Reply,
+    ) {
         let write = flags.writes();
-        let exclusive = flags.is_exclusive();
-        let made = match self.make(thread, name, exclusive) {
+        let made = match self.make(request, name, flags.is_exclusive()) {
             Ok(made) => made,
             Err(error) => return reply.error(error),
         };
@@ -180,7 +188,7 @@ impl Shared {
         }
     }
 
-    fn make(&self, thread: u32, name: &OsStr, exclusive: bool) -> Result<Created, Errno> {
+    fn make(&self, request: &Request<'_>, name: &OsStr, exclusive: bool) -> Result<Created, Errno> {
         let (base, part) = match self.parse(name) {
             Ok(Name::File(base, part)) => (base, part),
             Ok(Name::Special(_)) => return Err(Errno::EACCES),
@@ -190,8 +198,16 @@ impl Shared {
             }
         };
         let Some(kind) = part.file() else { return Err(Errno::EACCES) };
+        // The last daemon may have created the file, and was killed before it answered. Only this node knows an empty
+        // database or a journal, and the kernel has kept the folder locked since it found that the name was free.
+        let is_made = |known: &Known| {
+            request.is_resent()
+                && (part != Part::Database || known.files.position() == Position::EMPTY)
+        };
         let known = match self.tree.find(&base) {
-            Some(_) if part == Part::Database && exclusive => return Err(Errno::EEXIST),
+            Some(known) if part == Part::Database && exclusive && !is_made(&known) => {
+                return Err(Errno::EEXIST);
+            }
             Some(known) => known,
             None if exclusive && base.as_str().starts_with(TEMPORARY) => {
                 let why = "the mount takes no temporary files of SQLite; set SQLITE_TMPDIR, or PRAGMA \
@@ -215,12 +231,12 @@ impl Shared {
             return Err(Errno::ESTALE);
         }
         if part != Part::Database {
-            if exclusive && known.files.exists(kind) {
+            if exclusive && known.files.exists(kind) && !is_made(&known) {
                 return Err(Errno::EEXIST);
             }
             known
                 .files
-                .create_file(kind, process::of_thread(thread))
+                .create_file(kind, process::of_thread(request.thread))
                 .map_err(|e| Errno::from_i32(e.0))?;
         }
         Ok(Created { known, part, kind })

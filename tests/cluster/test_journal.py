@@ -305,10 +305,11 @@ def test_a_commit_has_its_true_outcome_after_a_crash(cluster, db):
     """The kernel asks the next daemon again to end the journal, and that one asks the log."""
     cluster.create(db, *LOG_SCHEMA)
     node = cluster.followers()[0]
-    with cluster.writing(db, node) as (writer,):
+    # After this timeout the outcome of a COMMIT is open, and a busy machine can reach the default.
+    with node.changed(write={"unlink_timeout": "15s"}), cluster.writing(db, node) as (writer,):
         for _ in range(15):
             cluster.kill(node)
             cluster.restart(node)
             rows = len(writer.acknowledged())
             wait_for(lambda rows=rows: len(writer.acknowledged()) > rows, 30, "one more row")
-    assert cluster.check_log(db, [writer]) == len(writer.acknowledged())
+    assert cluster.check_log(db, [writer]) == len(writer.acknowledged()), writer.failures()

@@ -20,6 +20,7 @@ from here, the rest from its file:
     backups.py, s3.py    targets of the backup, Litestream, and an S3 server
     event_stream.py      the events of a cluster, by a stream or a webhook
     plugin.py            namespaces, a known environment and processor time, for every test that pytest runs
+    crashes.py           a daemon that is killed between its work and its answer; answer_killer.py does that
     exit_codes.py        what litefs-py ends with
 
 Ways to start nodes:
