@@ -289,11 +289,8 @@ def test_a_daemon_killed_while_it_takes_over_is_followed_too(cluster, node, db):
         cluster.kill(node, signal.SIGKILL)
         for _ in range(9):
             restarting = cluster.restarting(node)
-            wait_for(
-                lambda: cluster.newest_pid(node) not in (None, node.pid), 10, "the next daemon"
-            )
+            node.pid = wait_for(lambda: cluster.next_pid(node), 10, "the next daemon")
             time.sleep(moments.uniform(0, 0.2))
-            node.pid = cluster.newest_pid(node)
             cluster.kill(node, signal.SIGKILL)
             restarting.kill()
             restarting.wait()

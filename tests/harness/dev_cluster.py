@@ -113,12 +113,14 @@ class DevCluster(Cluster):
         node.pid = next(told["pid"] for told in self.told() if told["name"] == node.name)
         node.killed = False
 
-    def newest_pid(self, node):
-        """The node's process, also while it does not serve yet; None if there is none."""
+    def next_pid(self, node):
+        """The process that follows `node.pid`, also while it does not serve yet; None if there is none.
+        Keep the result: the process has no command line while it calls exec, and is not found then."""
         children = Path(f"/proc/{self.dev.pid}/task/{self.dev.pid}/children").read_text()
         for pid in reversed(children.split()):
             with contextlib.suppress(OSError):
-                if str(node.folder) in Path(f"/proc/{pid}/cmdline").read_text():
+                line = Path(f"/proc/{pid}/cmdline").read_text()
+                if int(pid) != node.pid and str(node.folder) in line:
                     return int(pid)
         return None
 
