@@ -318,6 +318,9 @@ def test_a_name_is_free_as_soon_as_it_is_deleted(cluster):
     """Whoever deletes a database makes it anew without waiting, also without a busy timeout."""
     node = cluster.followers()[0]
     path = node.mount / "again.db"
-    for _ in range(30):
-        node.sql(path.name, "CREATE TABLE t(a)", "INSERT INTO t VALUES (1)", timeout=0)
-        path.unlink()
+    # Without a busy timeout, the one request for a lock must be granted within this time. On a busy machine the round
+    # trip to the leader can take longer than the default.
+    with node.changed(write={"lock_wait": "1s"}):
+        for _ in range(30):
+            node.sql(path.name, "CREATE TABLE t(a)", "INSERT INTO t VALUES (1)", timeout=0)
+            path.unlink()

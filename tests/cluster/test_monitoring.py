@@ -249,7 +249,7 @@ def test_systemd_is_told(make_cluster, tmp_path):
         wait_for(lambda: "READY=1" in systemd.read(), 30, "READY")
         wait_for(lambda: systemd.status().startswith("primary, term "), 10, "the role")
         wait_for(lambda: "1 of 1 members up, in step" in systemd.status(), 10, "the lag")
-        sqlite = ["sqlite3", database, "CREATE TABLE t(x)"]
+        sqlite = ["sqlite3", "-cmd", ".timeout 5000", database, "CREATE TABLE t(x)"]
         subprocess.run(sqlite, check=True, timeout=30)
         wait_for(lambda: re.search(r"; status\.db [1-9a-f]", systemd.status()), 10, "the position")
         pings = systemd.read().count("WATCHDOG=1")

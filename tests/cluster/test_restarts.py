@@ -81,8 +81,10 @@ def test_a_read_transaction_goes_on(cluster, restart, node, db):
         writer.run("INSERT INTO t VALUES ('after')")
         cluster.settle(db)
         for value in ("newer", "newest"):
-            with node.client(db, timeout=0.1) as client:
+            with node.client(db) as client:
                 client.run("UPDATE u SET x = ?", value)
+                # The checkpoint waits for the reader for all of this time.
+                client.run("PRAGMA busy_timeout = 100")
                 [[busy, frames, copied]] = client.run("PRAGMA wal_checkpoint(RESTART)")
             assert busy and copied < frames, "the checkpoint does not know of the reader"
         assert reader.one("SELECT x FROM u") == "old"

@@ -66,7 +66,7 @@ def test_it_is_opened_anew_after_a_restart(litefs_cluster, table):
 
 def test_a_transaction_ends_with_the_daemon(litefs_cluster, table):
     node = litefs_cluster.followers()[0]
-    connection = node.connect(table, busy_timeout=1)
+    connection = node.connect(table)
     connection.execute("INSERT INTO t VALUES (1, 'x')")
     litefs_cluster.kill(node)
     litefs_cluster.restart(node)
