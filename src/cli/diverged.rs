@@ -117,11 +117,11 @@ fn shown(diverged: &[Diverged], now: u64) -> String {
 }
 
 async fn export(args: &ExportArgs) -> Result<String, Failure> {
-    let mut new = NewFile::begin(&args.file, args.force)?;
+    NewFile::check_name(&args.file, args.force)?;
     let client = args.target.client().await?;
     let which = args.database.as_ref().map(|name| format!("?database={}", in_path(name.as_str())));
     let path = format!("/diverged/{}/export{}", in_path(&args.id), which.unwrap_or_default());
-    fetch(&client, &path, &mut new).await?;
+    let (new, _) = fetch(&client, &path, &args.file, args.force).await?;
     new.finish()?;
     let why = quick_check(&args.file).err().map(|error| error.to_string());
     let (id, file) = (args.id.clone(), args.file.clone());

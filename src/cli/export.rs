@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::Serialize;
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::arguments::database_name;
 use super::client::{Client, in_path};
@@ -55,27 +56,39 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 }
 
 async fn ask(args: &Args) -> Result<Exported, Failure> {
-    let mut new = NewFile::begin(&args.file, args.force)?;
+    NewFile::check_name(&args.file, args.force)?;
     let client = args.target.client().await?;
     let path = format!("/databases/{}/export?timeout=30s", in_path(args.database.as_str()));
-    let position = fetch(&client, &path, &mut new).await?;
+    let (new, position) = fetch(&client, &path, &args.file, args.force).await?;
     let bytes = new.bytes;
     new.finish()?;
     let database = args.database.clone();
     Ok(Exported { database, position, bytes, file: args.file.clone() })
 }
 
-/// Downloads a database, and returns its position. Ctrl-C leaves nothing behind.
-pub async fn fetch(client: &Client, path: &str, new: &mut NewFile) -> Result<String, Failure> {
+/// Downloads a database into a new file, and returns that file and the database's position.
+/// Ctrl-C leaves nothing behind.
+pub async fn fetch(
+    client: &Client,
+    path: &str,
+    file: &Path,
+    force: bool,
+) -> Result<(NewFile, String), Failure> {
+    // The handler must be there before the temporary file is. `tokio::signal::ctrl_c` would
+    // install it only when it is first polled.
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(|error| {
+        Failure::new(Exit::OsError, format!("cannot listen for signals: {error}"))
+    })?;
+    let mut new = NewFile::begin(file, force)?;
     let fetched = client.download(path, |bytes| new.write(bytes));
     let head = tokio::select! {
         head = fetched => head?,
-        _ = tokio::signal::ctrl_c() => {
+        _ = interrupt.recv() => {
             return Err(Failure::new(Exit::TryAgain, "ended; nothing was written"));
         }
     };
     let position = head.get(crate::api::POSITION).and_then(|position| position.to_str().ok());
-    Ok(position.unwrap_or("-").to_owned())
+    Ok((new, position.unwrap_or("-").to_owned()))
 }
 
 /// A file that gets its name when it is complete. If this is dropped before, it is removed.
@@ -110,7 +123,7 @@ impl NewFile {
 
     /// # Errors
     /// The name is taken, or a file cannot be made there.
-    pub fn begin(path: &Path, force: bool) -> Result<Self, Failure> {
+    fn begin(path: &Path, force: bool) -> Result<Self, Failure> {
         Self::check_name(path, force)?;
         let making = beside(path, &format!(".{}.part", std::process::id()));
         let file = File::options().read(true).write(true).create_new(true).open(&making);
