@@ -110,6 +110,7 @@ class Applications:
             "wid": self.wid,
             "seed": f"{self.seed}:{self.wid}",
             "db": name,
+            "node": node.name,
             "mount": str(node.mount),
             "socket": str(node.socket),
             "history": str(history),

@@ -1,4 +1,4 @@
-"""The faults, but for those of disks, members and versions, which have files of their own. Each is a function of the world and random numbers; it returns when what it did is undone
+"""The faults, but for those of disks, files, members and versions, which have files of their own. Each is a function of the world and random numbers; it returns when what it did is undone
 (a killed daemon counts as undone when it may be started again).
 
 `world`: `daemons`, `applications`, `network`, and `note`, which adds facts to the fault's event.

@@ -80,13 +80,14 @@ def is_write(op):
     return op.op["f"] not in ("read", "long")
 
 
-def refused(op, lives):
+def refused(op, lives, is_exclusive):
     """Whether a COMMIT that failed is one that did not happen: its daemon lived on, and answered
     before `commit_timeout`, so it knew the verdict (README.md, "A COMMIT that fails")."""
     if op.status != "unknown" or op.end is None:
         return False
-    # The end of a rollback journal is answered after `unlink_timeout`.
-    has_journal = any(name in op.error for name in ("IOERR_DELETE", "IOERR_TRUNCATE"))
+    # The end of a rollback journal is answered after `unlink_timeout`. In exclusive use, SQLite ends it by a write.
+    ends = ("IOERR_DELETE", "IOERR_TRUNCATE", *(["IOERR_WRITE"] if is_exclusive else []))
+    has_journal = any(name in op.error for name in ends)
     limit = UNLINK_TIMEOUT if has_journal else COMMIT_TIMEOUT
     if op.end - op.begin > limit * 1e9:
         return False
@@ -100,7 +101,7 @@ def load(folder, name, tally, lives):
     for path in sorted(folder.glob(f"{name}.*.jsonl")):
         _, workload, node, wid, _ = path.name.rsplit(".", 4)
         for op in read_history(path, int(wid), node):
-            if refused(op, lives):
+            if refused(op, lives, is_exclusive=name.startswith("alone-")):
                 op.status = "fail"
             tally.add(op, is_write(op), workload, lives.outlived(op))
             operations.append(op)

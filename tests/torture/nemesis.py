@@ -4,6 +4,7 @@ import random
 import time
 
 import disk_faults  # noqa: F401
+import file_faults  # noqa: F401
 import member_faults  # noqa: F401
 import version_faults  # noqa: F401
 from faults import FAULTS
@@ -34,14 +35,14 @@ def choose(names, rng):
     return rng.choices(names, [FAULTS[name].weight for name in names])[0]
 
 
-def torment(world, seed, seconds, names, stopping, faults_min=0):
+def torment(world, seed, seconds, names, stopping, faults_min=0, first=()):
     """Faults for so many seconds, and at least `faults_min` of them. The same seed picks the same faults in the
-    same order. Answers whether all of them could be undone: if not, there is no going on."""
-    rng = random.Random(seed)
+    same order, after those in `first`. Answers whether all of them could be undone: if not, there is no going on."""
+    rng, first = random.Random(seed), list(first)
     end, whole = time.monotonic() + seconds, True
     while whole and (time.monotonic() < end or faults_min > 0) and not stopping():
         faults_min -= 1
-        name = choose(names, rng)
+        name = first.pop(0) if first else choose(names, rng)
         own = random.Random(rng.getrandbits(64))
         rest, patient = rng.uniform(0.3, 1.5), rng.random() < 0.7
         whole = one_fault(world, name, own)

@@ -8,6 +8,7 @@ the histories of the rounds in which something was wrong. The exit code is 1 if 
 """
 
 import argparse
+import os
 import random
 import shutil
 import signal
@@ -18,7 +19,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-import file_worker
+import file_faults
+import file_judge
 import final
 import judge
 import nemesis
@@ -138,8 +140,7 @@ class Run:
         folder = self.folder / f"round-{number}"
         if self.has_files:
             run("mkdir", self.daemons.nodes[0].mount / folder.name)
-            spec = {"workload": "files", "program": "files", "db": folder.name}
-            clients += [(node, spec) for node in self.daemons.nodes]
+            clients += file_judge.plan(self.daemons.nodes, folder, not EARLIER)
         begin = time.monotonic_ns()
         self.applications.start(folder, clients, seed)
         world = nemesis.World(self.daemons, self.applications, self.events)
@@ -150,6 +151,7 @@ class Run:
             self.options.faults,
             lambda: self.stopping,
             self.options.faults_min,
+            self.options.first,
         )
         # Whoever did not come back will not: there is no other round.
         self.stopping |= not whole
@@ -215,15 +217,11 @@ class Run:
             shutil.rmtree(folder)
 
     def look_at_files(self, folder):
-        histories = list(folder.glob(f"{folder.name}.*.jsonl"))
-        for node in self.daemons.nodes:
-            node.barrier()
-            check = [sys.executable, file_worker.__file__, "check", node.mount / folder.name]
-            done = run(*check, *histories, check=False, deadline=120)
-            if done.returncode:
-                self.problem("files", f"{node}: {done.stderr}")
-            else:
-                self.say(f"{node} has all {done.stdout.strip()} acknowledged files")
+        nodes = self.daemons.nodes
+        counts, anomalies = file_judge.judge(folder, nodes, self.events, not EARLIER, CONVERGENCE)
+        for anomaly in anomalies:
+            self.problem(anomaly.kind, f"files: {anomaly}")
+        self.say(f"acknowledged to the writers of files: {dict(counts)}")
 
     def look_at_events(self, begin):
         for event in self.events.of("end", since=begin):
@@ -237,6 +235,8 @@ class Run:
             "client-ended", "fault-failed", "hung-switchover", "hung-visitor", since=begin
         ):
             self.problem(event["what"], str(event))
+        for event in self.events.of("not-written-back", since=begin):
+            self.problem("not written back", event["text"])
         for event in self.events.of("ready", since=begin):
             self.report.recoveries.append(event["seconds"])
 
@@ -298,6 +298,7 @@ def parse():
     parser.add_argument(
         "--faults-min", type=int, default=0, help="of a round, however long they take"
     )
+    parser.add_argument("--first", default="", help="faults with which each round begins")
     parser.add_argument("--without", default="", help="faults that are left out")
     parser.add_argument("--flat", action="store_true", help="a mount that takes only databases")
     parser.add_argument("--keep", action="store_true", help="the histories of good rounds too")
@@ -307,10 +308,15 @@ def parse():
     options = parser.parse_args()
     named = [name for name in options.faults.split(",") if name]
     without = [name for name in options.without.split(",") if name]
-    if unknown := set(named + without) - set(FAULTS):
+    first = [name for name in options.first.split(",") if name]
+    if unknown := set(named + without + first) - set(FAULTS):
         parser.error(f"no such faults: {', '.join(unknown)}")
     picked = named or list(FAULTS)
-    options.left_out = {name: why for name, why in left_out().items() if name in picked}
+    impossible = left_out()
+    if options.flat or EARLIER:
+        impossible |= dict.fromkeys(file_faults.NAMES, "needs files, and this version on all nodes")
+    options.left_out = {name: why for name, why in impossible.items() if name in picked + first}
+    options.first = [name for name in first if name not in impossible]
     options.faults = [name for name in picked if name not in [*without, *options.left_out]]
     if options.seed is None:
         options.seed = random.SystemRandom().randrange(10**6)
@@ -331,6 +337,9 @@ def main():
     for fault, why in options.left_out.items():
         print(f"left out: {fault}: {why}")
     isolation.enter()
+    # An earlier version would go on trusting locks that the others have ended.
+    if not EARLIER:
+        os.environ["LITEFS_PY_DEV_LEASE_MS"] = str(file_faults.LEASE_MS)
     torture = Run(options, folder)
     signal.signal(signal.SIGTERM, lambda *_: setattr(torture, "stopping", True))
     signal.signal(signal.SIGINT, lambda *_: setattr(torture, "stopping", True))

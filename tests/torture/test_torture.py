@@ -21,18 +21,21 @@ MEMBERS_AND_DISKS = "guest,demoted,removed,wiped,rot-while-stopped,rot-while-run
 
 
 @pytest.mark.parametrize(
-    ("seed", "nodes", "seconds", "which", "least"),
-    [(1, 3, 25, "--without", 5), (1, 3, 25, "--faults", 3)],
+    ("seed", "nodes", "seconds", "which", "first", "least"),
+    [
+        (1, 3, 25, "--without", "cut-in-close,lease-ends", 5),
+        (1, 3, 25, "--faults", "machine-lost", 3),
+    ],
     ids=["processes-and-network", "members-and-disks"],
 )
-def test_the_promises_hold_under_a_nemesis(tmp_path, seed, nodes, seconds, which, least):
+def test_the_promises_hold_under_a_nemesis(tmp_path, seed, nodes, seconds, which, first, least):
     """no-lost-ack, one-history, invisible-until-committed, caught-up, bounded-answer, readers-go-on,
-    converges: what the clients recorded is judged by the checker."""
+    converges, newest-wins, written-back, lock-protects: what the clients recorded is judged by the checker."""
     if reason := isolation.why_not(newest_build()):
         pytest.skip(reason)
     folder = tmp_path / "run"
     arguments = ["--seed", seed, "--nodes", nodes, "--seconds", seconds, "--folder", folder]
-    arguments += [which, MEMBERS_AND_DISKS, "--faults-min", least]
+    arguments += [which, MEMBERS_AND_DISKS, "--first", first, "--faults-min", least]
     process = subprocess.Popen(
         [sys.executable, str(HERE / "run.py"), *map(str, arguments)],
         stdout=subprocess.PIPE,

@@ -25,6 +25,7 @@ BANDS = {
     "rot-while-stopped": "#7f5539",
     "rot-while-running": "#7f5539",
     "wiped": "#344e41",
+    "machine-lost": "#370617",
     "guest": "#588157",
     "demoted": "#588157",
     "removed": "#344e41",

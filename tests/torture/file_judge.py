@@ -1,0 +1,83 @@
+"""The writers of ordinary files in a round, and the verdict on what they recorded."""
+
+import json
+import sys
+import time
+from collections import Counter
+
+import file_worker
+from checker import files
+from checker.operations import Anomaly, read_history
+
+from harness import run
+from harness.processes import PATIENCE, wait_until
+
+
+def spec(folder, workload):
+    """The folder on the mount has the name of the folder with the histories."""
+    return {"workload": workload, "program": "files", "db": folder.name}
+
+
+def plan(nodes, folder, is_strict):
+    """`is_strict` says that all nodes promise newest-wins and lock-protects, which an earlier version does not."""
+    clients = [(node, spec(folder, "files")) for node in nodes]
+    ranges = spec(folder, "ranges") | {"origin": time.monotonic(), "lanes": len(nodes)}
+    for lane, node in enumerate(nodes if is_strict else ()):
+        clients += [(node, ranges | {"lane": lane}), (node, spec(folder, "flock"))]
+    return clients
+
+
+def load(folder, workload="*"):
+    """All operations that the writers of this workload have recorded so far."""
+    operations = []
+    for path in folder.glob(f"{folder.name}.{workload}.*.jsonl"):
+        *_, node, wid, _ = path.name.split(".")
+        operations += read_history(path, int(wid), node)
+    return operations
+
+
+def shown(node, folder):
+    node.barrier()
+    command = [sys.executable, file_worker.__file__, "show", node.mount / folder.name]
+    done = run(*command, check=False, deadline=120)
+    return {"error": done.stderr} if done.returncode else json.loads(done.stdout)
+
+
+def judge(folder, nodes, events, is_strict, seconds):
+    """Returns the number of acknowledged operations of each kind, and the anomalies. A node shows a late draft until
+    it has published it or put it aside, so the nodes have `seconds` to show the same."""
+    seen = {}
+
+    def is_same():
+        seen.update({node.name: shown(node, folder) for node in nodes})
+        return all(each == seen[nodes[0].name] for each in seen.values())
+
+    anomalies = []
+    if not wait_until(is_same, seconds * PATIENCE, 0.5):
+        anomalies.append(Anomaly("not the same everywhere", "the nodes show different files"))
+    operations = load(folder)
+    files.end_with_machines(operations, events.times("machine-lost"))
+    counts = Counter(op.op["f"] for op in files.acknowledged(operations))
+    for kind in ["file", "append", *(["range", "count"] if is_strict else [])]:
+        if not counts[kind]:
+            anomalies.append(Anomaly("no progress", f"no {kind} was acknowledged"))
+    for name in seen if anomalies else [nodes[0].name]:
+        for anomaly in check(operations, seen[name], is_strict):
+            anomaly.text += f" on {name}"
+            anomalies.append(anomaly)
+    return counts, anomalies
+
+
+def check(operations, final, is_strict):
+    def of(kind):
+        return [op for op in operations if op.op["f"] == kind]
+
+    if "error" in final:
+        return [Anomaly("unreadable", final["error"])]
+    return [
+        *files.check_files(of("file"), final["files"]),
+        *files.check_appends(of("append"), final["log"]),
+        *(files.check_order(of("append"), final["log"]) if is_strict else ()),
+        *files.check_ranges(of("range"), final["ranges"]),
+        *files.check_counter(of("count"), final["counter"]),
+    ]
