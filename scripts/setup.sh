@@ -17,6 +17,8 @@
 #     images  what the disk image is made of, and started with
 #     nix     deadnix and nixfmt in target/tools
 #     deny    cargo-deny in target/tools
+#     posix   pjdfstest and fsx in target/tools, always compiled
+#     applications  Gitea, ChromaDB and Prometheus in target/tools; Gitea needs micromamba
 #
 # Tools that are written in Rust come from conda-forge if the machine has micromamba. Otherwise they are compiled,
 # which takes some minutes. The parts from `web` to `images` only warn about what they cannot install; the tests that
@@ -32,6 +34,9 @@ DEADNIX=1.3.1
 NIXFMT=0.5.3
 ZIG=0.17.1
 ZIGBUILD=0.24.1
+PJDFSTEST=0.2.2
+FSX=0.3.2
+GITEA=1.25.5
 
 say() { printf 'setup: %s\n' "$*"; }
 fail() {
@@ -94,20 +99,24 @@ setup_rust() {
     fi
 }
 
-setup_python() {
-    local wanted
-    wanted=$(sha256sum <tests/requirements.txt)
-    [[ -x .venv/bin/python && $(cat .venv/.requirements 2>/dev/null) == "$wanted" ]] && return
-    say "making .venv with tests/requirements.txt"
+# An environment of Python in the directory $1, with the requirements in the file $2.
+venv() {
+    local folder=$1 requirements=$2 wanted
+    wanted=$(sha256sum <"$requirements")
+    [[ -x $folder/bin/python && $(cat "$folder/.requirements" 2>/dev/null) == "$wanted" ]] && return
+    say "making $folder with $requirements"
     if command -v uv >/dev/null; then
-        uv venv --quiet --allow-existing .venv
-        uv pip install --quiet --python .venv/bin/python -r tests/requirements.txt
+        uv venv --quiet --allow-existing "$folder"
+        uv pip install --quiet --python "$folder/bin/python" -r "$requirements"
     else
-        python3 -m venv .venv
-        .venv/bin/python -m pip install --quiet --disable-pip-version-check \
-            -r tests/requirements.txt
+        python3 -m venv "$folder"
+        "$folder/bin/python" -m pip install --quiet --disable-pip-version-check -r "$requirements"
     fi
-    printf '%s\n' "$wanted" >.venv/.requirements
+    printf '%s\n' "$wanted" >"$folder/.requirements"
+}
+
+setup_python() {
+    venv .venv tests/requirements.txt
 }
 
 setup_uv() {
@@ -214,19 +223,19 @@ setup_packages() {
     setup_static
     mapfile -t missing < <(trying_missing)
     optional "${missing[@]}"
-    PATH="$PATH:target/tools/bin" command -v promtool >/dev/null || unpack_promtool
+    PATH="$PATH:target/tools/bin" command -v promtool >/dev/null || unpack_prometheus promtool
 }
 
-# Installing Debian's package would start a Prometheus server, so only this one program is taken from it.
-unpack_promtool() {
-    local folder=target/tools/prometheus
-    say "promtool of Debian's package prometheus into target/tools"
+# Installing Debian's package would start a Prometheus server, so only the program $1 is taken from it.
+unpack_prometheus() {
+    local program=$1 folder=target/tools/prometheus
+    say "$program of Debian's package prometheus into target/tools"
     rm -rf "$folder"
     mkdir -p "$folder" target/tools/bin
     if (cd "$folder" && apt-get download -qq -o APT::Sandbox::User=root prometheus && dpkg-deb -x ./*.deb .); then
-        mv "$folder/usr/bin/promtool" target/tools/bin/
+        mv "$folder/usr/bin/$program" target/tools/bin/
     else
-        say "missing: promtool. The test of the alerts cannot run."
+        say "missing: $program. The tests that need it cannot run."
     fi
     rm -rf "$folder"
 }
@@ -280,10 +289,26 @@ setup_deny() {
     prebuilt cargo-deny "$CARGO_DENY"
 }
 
+setup_posix() {
+    crate pjdfstest pjdfstest "$PJDFSTEST"
+    crate fsx fsx "$FSX"
+}
+
+setup_applications() {
+    if command -v micromamba >/dev/null; then
+        conda gitea "gitea=$GITEA"
+    elif ! command -v gitea >/dev/null; then
+        say "missing: Gitea. Install micromamba, or put gitea on PATH."
+    fi
+    venv target/tools/chromadb tests/applications/requirements.txt
+    PATH="$PATH:target/tools/bin" command -v prometheus >/dev/null || unpack_prometheus prometheus
+}
+
 (($# > 0)) || set -- system rust python uv nextest web go s3 packages deny nix
 for part in "$@"; do
     case $part in
-    system | rust | python | uv | nextest | web | go | s3 | static | aarch64 | packages | images | deny | nix)
+    system | rust | python | uv | nextest | web | go | s3 | static | aarch64 | packages | images | deny | nix | \
+        posix | applications)
         "setup_$part"
         ;;
     *) fail "there is no part '$part'; see the head of this file" ;;

@@ -47,6 +47,13 @@ def pytest(name: str, *arguments: str) -> Step:
     return Step(name, [BUILD, command], count_junit, environment)
 
 
+def with_tools(name: str) -> Step:
+    """The suite tests/NAME, after the part of setup.sh that installs its programs."""
+    step = pytest(name, f"tests/{name}")
+    step.commands.insert(0, ["scripts/setup.sh", name])
+    return step
+
+
 def script(name: str, *command: str) -> Step:
     return Step(name, [BUILD, [sys.executable, *command]], count_closing_line)
 
@@ -159,6 +166,8 @@ def site() -> Step:
 
 PARTS: dict[str, Callable[[], Step]] = {
     "drivers": lambda: pytest("drivers", "tests/drivers"),
+    "posix": lambda: with_tools("posix"),
+    "applications": lambda: with_tools("applications"),
     "cluster": lambda: pytest("cluster", "tests/cluster"),
     "programs-1": lambda: pytest("programs-1", "tests/sqlite_programs", "-k", "mptester"),
     "programs-2": lambda: pytest(

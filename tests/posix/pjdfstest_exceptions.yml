@@ -1,0 +1,37 @@
+# The tests of pjdfstest that do not pass on the mount, and why. `*` stands for any characters.
+# Each test that is named here has to have that outcome, and every other test has to pass.
+# pjdfstest has no test of extended attributes, which the mount does not keep either.
+
+fail:
+  - reason: The mount keeps no devices, so mknod gives EPERM.
+    tests:
+      - "*::block"
+      - "*::char"
+
+  - reason: The mount has no hard links, so link gives EPERM.
+    tests:
+      - link::changed_ctime_success::*
+      - link::remove_link::*
+      - link::share_metadata::*
+      - rename::to_multiply_linked::*
+      # These make a second link to look at the file afterwards.
+      - rename::preserve_metadata::*
+      - unlink::unchanged_ctime_failed::*
+      - unlink::update_ctime_success::*
+
+  - reason: The time of the last access is not kept, so stat does not show the one that was set.
+    tests:
+      - utimensat::changes_timestamps::*
+      - utimensat::follow_symlink
+      - utimensat::subsecond
+      - utimensat::utime_omit
+      - utimensat::y2038
+
+not run:
+  - reason: They would remount the file system read-only, which the configuration here does not allow.
+    tests:
+      - "*::erofs_*"
+
+  - reason: The C library knows no limit of hard links for a FUSE file system.
+    tests:
+      - link::link_count_max
