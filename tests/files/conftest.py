@@ -1,11 +1,14 @@
 """Tests of folders and ordinary files on the mount. They need what those in tests/cluster need."""
 
+import itertools
+import time
 import zlib
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
-from harness import run
+from harness import LONG, run, wait_for
 from harness.applications import Program
 from harness.fixtures import (  # noqa: F401
     cluster,
@@ -33,8 +36,15 @@ def folder(cluster, settle, request):  # noqa: F811
 
 @pytest.fixture
 def program_in():
+    """Starts programs that have file_calls.py as `calls`."""
+
+    def start(folder):
+        program = programs.enter_context(Program(folder, PYTHONPATH=str(Path(__file__).parent)))
+        program("import file_calls as calls")
+        return program
+
     with ExitStack() as programs:
-        yield lambda folder: programs.enter_context(Program(folder))
+        yield start
 
 
 @pytest.fixture
@@ -42,7 +52,6 @@ def program_on(folder, program_in):
     def start(node):
         program = program_in(node.mount / folder)
         program.node = node
-        program("None")
         return program
 
     return start
@@ -52,3 +61,63 @@ def program_on(folder, program_in):
 def programs(cluster, program_on):  # noqa: F811
     """One on each node. That of the leader is the last."""
     return [program_on(node) for node in [*cluster.followers(), cluster.leader()]]
+
+
+@pytest.fixture
+def set_aside(folder):
+    """Returns the texts that lost+found has of a path in the test's folder, as a program sees them."""
+
+    def texts(program, path):
+        path = Path("../lost+found", folder, path)
+        pattern = path.with_name(f"{'[0-9a-f]' * 16}-{path.name}")
+        return program(f"import glob; sorted(map(read, glob.glob('{pattern}')))")
+
+    return texts
+
+
+@pytest.fixture
+def before_writeback(settle):
+    """Arranges what has to happen within a second, because a file that stays open for longer may be published.
+
+    `prepare` and then `steps` get the name of a new file. If the machine was too slow, the result says nothing, and they
+    get another name. The name and the result of the steps that were in time are returned, and are judged only once."""
+
+    def arrange(prepare, steps):
+        names = (f"file-{number}" for number in itertools.count())
+
+        def in_time():
+            prepare(name := next(names))
+            settle()
+            began = time.monotonic()
+            result = steps(name)
+            return time.monotonic() - began < 1 and (name, result)
+
+        return wait_for(in_time, LONG, "steps that take less than a second")
+
+    return arrange
+
+
+@pytest.fixture(scope="session")
+def samples(tmp_path_factory):
+    """A plain folder with small files to copy. Each database has a table `t`, and the writer of two was killed."""
+    path = tmp_path_factory.mktemp("samples")
+    with Program(path) as writer:
+        writer("""
+            def database(name, mode, rows, more=''):
+                db = sqlite3.connect(name, isolation_level=None)
+                db.executescript(f'PRAGMA journal_mode = {mode}; CREATE TABLE t(x)')
+                db.executescript("INSERT INTO t VALUES (printf('%.1500c', 'x'));" * rows + more)
+                return db
+
+            database('rollback', 'delete', 5).close()
+            database('wal', 'wal', 6).close()
+            killed = database('killed', 'wal', 7, 'PRAGMA wal_checkpoint(TRUNCATE); INSERT INTO t SELECT x FROM t')
+            hot = database('hot', 'delete', 30, 'PRAGMA cache_size = 1; BEGIN; UPDATE t SET x = upper(x)')
+            with open('rollback', 'rb') as file: sound = file.read()
+            write('damaged', sound[:4096] + b'?' * (len(sound) - 4096))
+            write('cut', sound[:9000])
+            # The header counts one more page, which nothing uses. That is all that quick_check remarks on.
+            write('unused-page', sound[:28] + (len(sound) // 4096 + 1).to_bytes(4, 'big') + sound[32:] + bytes(4096))
+            write('text', 'This is no database. ' * 50)
+            write('empty', '')""")
+    return path

@@ -168,18 +168,22 @@ def test_an_imported_database_has_one_flock(cluster, programs, folder, crashed, 
 
 
 def test_a_file_that_is_no_sound_database_stays_a_file(programs, folder, crashed, settle):
+    """database-is-a-file: SQLite gives its own answers, and takes the file as soon as it is whole."""
     a, b, _ = programs
     sql(crashed, "bank.db", COUNT)
     a(f"whole = open('{crashed.folder}/bank.db', 'rb').read()")
-    a("write('cipher.db', whole[:100] + os.urandom(len(whole) - 100)); write('text.db', 'text')")
-    a("half = open('half.db', 'wb', 0); half.write(whole[:9000])")
+    a(
+        "write('cipher.db', whole[:100] + random.Random(1).randbytes(len(whole) - 100)); write('text.db', 'text')"
+    )
+    a("half = open('half.db', 'wb', 0); half.write(whole[:9000]); os.fsync(half)")
     settle()
     before = b("listing()")
-    for name in ("cipher.db", "text.db", "half.db"):
-        with pytest.raises(SqlError, match="locked"):
-            b.node.sql(f"{folder}/{name}", TABLE, timeout=0.1)
-    assert b("listing()") == before and "damaged or encrypted" in b.node.log()
+    for name, answer in [("cipher.db", "CORRUPT"), ("text.db", "NOTADB"), ("half.db", "CORRUPT")]:
+        with pytest.raises(SqlError, match=f"SQLITE_{answer}"):
+            b.node.sql(f"{folder}/{name}", TABLE)
+    assert b("listing()") == before
     a("half.write(whole[9000:]); half.close()")
+    settle()
     assert sql(b, "half.db", COUNT) == "40"
 
 

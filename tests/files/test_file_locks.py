@@ -1,5 +1,6 @@
 """flock and lockf, for the whole cluster."""
 
+import os
 import time
 
 import pytest
@@ -52,15 +53,17 @@ def test_a_job_runs_once_and_a_waiter_can_be_ended(programs, is_database):
     assert c.finish() == {"value": None}
 
 
-def test_a_lock_outlives_the_daemon_and_ends_with_the_node(cluster, programs, settle):
-    """Rule 37."""
+def test_a_lock_outlives_the_daemon_and_ends_with_the_node(cluster, programs, settle, set_aside):
+    """Rule 37, lock-protects: the lease has the length that it has in production."""
     a, b, c = programs
     a(TRY)
     c("flock(f := open('other', 'a'), LOCK_EX)")
     cluster.kill(a.node)
     cluster.restart(a.node)
     assert b.errno(TRY) == "EAGAIN"
-    a("flock(state := open('state', 'wb', 0), LOCK_EX); state.write(b'late')")
+    a("import signal; flock(state := open('state', 'wb', 0), LOCK_EX)")
+    # The program itself stops the daemon, so that no writeback comes in between.
+    a(f"state.write(b'late'); os.kill({a.node.pid}, signal.SIGSTOP)")
     cluster.pause(a.node)
     began = time.monotonic()
     b("flock(f, LOCK_EX); write('state', 'next')", deadline=60)
@@ -68,8 +71,87 @@ def test_a_lock_outlives_the_daemon_and_ends_with_the_node(cluster, programs, se
     assert b.errno("flock(open('other'), LOCK_EX | LOCK_NB)") == "EAGAIN", "that one is renewed"
     cluster.resume(a.node)
     assert a.errno("state.write(b'r')") == a.errno("state.close()") == "EIO"
-    wait_for(
-        lambda: b.sh("cat ../lost+found/*-state", check=False).stdout == "late", 30, "its copy"
-    )
+    wait_for(lambda: set_aside(b, "state") == ["late"], 30, "its copy")
     settle()
     assert a("read('state')") == "next"
+
+
+def test_records_that_two_nodes_lock_are_both_updated(programs, settle, set_aside):
+    """newest-wins, lock-protects: both programs have their locks at the same time."""
+    a, b, c = programs
+    a("write('records', '0000')")
+    settle()
+    for program, offset in [(a, 0), (b, 2)]:
+        program(f"f = os.open('records', os.O_RDWR); lockf(f, LOCK_EX, 2, {offset})")
+    a("os.pwrite(f, b'aa', 0)")
+    b("os.pwrite(f, b'bb', 2)")
+    for program in (a, b):
+        program("lockf(f, LOCK_UN)")
+    assert c("lockf(f := open('records'), LOCK_SH); f.read()") == "aabb"
+    assert set_aside(c, "records") == []
+
+
+@pytest.mark.parametrize("lock", ["flock", "lockf"])
+@pytest.mark.parametrize("locked", ["counter", "another"])
+@pytest.mark.parametrize("is_mapped", [True, False], ids=["mapped", "written"])
+def test_a_lock_protects_a_file_that_stays_open(programs, settle, lock, locked, is_mapped):
+    """lock-protects: two nodes count in turns, and neither syncs nor closes the counter."""
+    a, b, c = programs
+    a("write('counter', bytes(4096)); write('another', '')")
+    settle()
+    increment = "os.pwrite(counter, bytes([n := os.pread(counter, 1, 0)[0] + 1]), 0)"
+    for program in (a, b):
+        program("counter = os.open('counter', os.O_RDWR); another = os.open('another', os.O_RDWR)")
+        if is_mapped:
+            program("mapping = mmap.mmap(counter, 4096); mapping[0]")
+            increment = "mapping[0] = n = mapping[0] + 1"
+    turn = f"{lock}({locked}, LOCK_EX); {increment}; {lock}({locked}, LOCK_UN); n"
+    assert [program(turn) for program in [a, b] * 5] == list(range(1, 11))
+    settle()
+    assert c("ord(read('counter')[0])") == 10
+
+
+@pytest.mark.parametrize("lock", ["flock", "lockf"])
+def test_a_close_that_ends_a_lock_publishes_other_files_first(programs, program_on, settle, lock):
+    """lock-protects: one of the files is written by another process on the holder's node, as a job's child does it."""
+    a, b, _ = programs
+    child = program_on(a.node)
+    a("write('job', ''); write('state', 'old'); write('output', 'old')")
+    settle()
+    a(f"{lock}(job := open('job', 'r+'), LOCK_EX)")
+    b.begin(f"{lock}(job := open('job', 'r+'), LOCK_EX); read('state'), read('output')")
+    a("state = open('state', 'r+b', 0); state.write(b'new')")
+    child("output = open('output', 'wb', 0); output.write(b'done')")
+    a("job.close()")
+    assert b.finish() == {"value": ["new", "done"]}
+
+
+def check_waiters(programs, program_on, count):
+    a, b, _ = programs
+    waiters = program_on(a.node)
+    a(f"{TRY}; flock(busy := open('busy', 'a'), LOCK_EX)")
+    threads = f"/proc/{a.node.pid}/task"
+    before = len(os.listdir(threads))
+    waiters(f"waiters = calls.Waiters('busy', {count})")
+    # The daemon's pools may grow by a few threads for any work.
+    assert len(os.listdir(threads)) < before + 16
+    used = a.node.cpu()
+    # This waits for nothing. It is the span over which the processor time is measured.
+    time.sleep(1)
+    assert a.node.cpu() - used < 0.3
+    assert waiters("waiters.turns") == []
+    a("busy.close()")
+    assert waiters("waiters.join()", deadline=count / 5) == list(range(count))
+    assert b.errno(TRY) == "EAGAIN", "the node has lost another lock"
+    a("f.write('still held'); f.close()")
+
+
+def test_500_waiters_cost_no_threads_and_get_the_lock_in_turn(programs, program_on):
+    """lock-protects: the load does not end the node's lease either."""
+    check_waiters(programs, program_on, 500)
+
+
+@pytest.mark.slow
+def test_5000_waiters_cost_no_threads_and_get_the_lock_in_turn(programs, program_on):
+    """lock-protects: the load does not end the node's lease either."""
+    check_waiters(programs, program_on, 5000)

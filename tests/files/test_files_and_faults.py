@@ -72,8 +72,8 @@ def test_writers_on_all_nodes_while_daemons_are_killed(
         assert program(f"all(read(name) == name[2:] * 999 for name in {names})")
 
 
-def test_what_a_failed_close_left_is_published_later(cluster, programs, program_on, folder):
-    """Rule 34."""
+def test_what_a_failed_close_left_is_published_later(cluster, programs, folder, set_aside):
+    """Rule 34: nobody has changed these files meanwhile, so their late drafts are published."""
     a, b, c = programs
     a("write('old', 'old'); write('log', 'one '); write('report', ''); write('open', 'whole')")
     for other in (b, c):
@@ -87,10 +87,10 @@ def test_what_a_failed_close_left_is_published_later(cluster, programs, program_
     cluster.kill(a.node, signal.SIGTERM)
     run(PROGRAM, "unmount", a.node.mount, check=False)
     cluster.heal()
-    both = "read('log'), read('report'), read('open')"
-    wait_for(lambda: b(both) == ["one two", "kept", "whole"], 30, "the files")
-    wait_for(lambda: b.sh("cat ../lost+found/*-open", check=False).stdout == "half", 30, "the rest")
-    assert unpublished(a.node) == []
+    texts = "read('log'), read('report'), read('open')"
+    wait_for(lambda: b(texts) == ["one two", "kept", "half"], 30, "the files")
+    wait_for(lambda: unpublished(a.node) == [], 30, "the end of the drafts")
+    assert [set_aside(b, name) for name in ("log", "report", "open")] == [[], [], []]
 
 
 def test_a_page_that_the_disk_changed_is_mended(programs, settle):

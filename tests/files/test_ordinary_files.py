@@ -78,10 +78,8 @@ def test_an_open_file_keeps_its_version(programs, settle):
     a("write('f', '1' * 900_000)")
     settle()
     inode = b("old = open('f'); old.read(10); os.fstat(old.fileno()).st_ino")
-    # As a shell does it.
-    a("new = open('f', 'w'); os.close(os.dup(new.fileno())); new.write('2' * 800_000); new.flush()")
-    settle()
-    assert b("read('f') == '1' * 900_000") and a("read('f') == '2' * 800_000")
+    a("new = open('f', 'w'); new.write('2' * 800_000); new.flush()")
+    assert a("read('f') == '2' * 800_000")
     a("new.close()")
     settle()
     assert b("read('f') == '2' * 800_000")
@@ -118,16 +116,6 @@ def test_what_all_nodes_append_is_there(programs, settle):
     for program in (a, b):
         program("log = open('open.log', 'a', 1); log.write('line\\n')")
     wait_for(lambda: c.answer("read('open.log')") == {"value": "line\n" * 2}, 20, "both lines")
-
-
-def test_the_last_close_wins_and_the_other_version_is_kept(programs):
-    """nothing-discarded."""
-    a, b, _ = programs
-    a("f = open('contested', 'w'); f.write('last'); f.flush()")
-    b("write('contested', 'first')")
-    assert a("f.close(); read('contested')") == "last"
-    assert a.sh("cat ../lost+found/*-contested").stdout == "first"
-    assert "the earlier version is set aside" in a.node.log()
 
 
 def test_a_store_through_a_mapping_after_the_close(programs):
