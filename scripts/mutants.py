@@ -64,8 +64,13 @@ PROMISES = [
     "readers-go-on",
     "converges",
     "no-open-door",
+    "newest-wins",
+    "written-back",
+    "lock-protects",
+    "database-is-a-file",
+    "programs-run",
 ]
-RULES = [f"Rule {number}" for number in range(1, 43)]
+RULES = [f"Rule {number}" for number in range(1, 51)]
 HEAD = """\
 # Mutants
 

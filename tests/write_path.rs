@@ -511,8 +511,10 @@ fn a_stop_keeps_what_is_applied() {
     with_cluster(1, Settings::default(), |cluster| {
         let (mut newcomer, database, half, all) = halfway(cluster, 300);
         eventually("half of it is applied", || database.begin_to_serve().unwrap());
-        newcomer.more(all);
+        // The node may apply entries as fast as they come, so the last one comes after the stop.
+        newcomer.more(all - 1);
         newcomer.databases.keep_what_is_applied(Duration::ZERO).unwrap();
+        newcomer.more(all);
         let kept = database.store().record().applied.index;
         assert!((half as u64..all as u64).contains(&kept), "{kept} of {all}");
         newcomer.databases.begin_to_serve().unwrap();

@@ -102,6 +102,7 @@ fn primary() -> Status {
         snapshots: Vec::new(),
         backups: Vec::new(),
         unpublished_files: Vec::new(),
+        unpublished_age_ms: 0,
         webhooks: Vec::new(),
     }
 }

@@ -166,6 +166,8 @@ fn cluster(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
     if let Some(lag) = s.lag_ms {
         seconds(to, "lag_seconds", "How old what this node shows may be", lag)?;
     }
+    let help = "The age of the oldest write to a file that only this node has";
+    seconds(to, "unpublished_age_seconds", help, s.unpublished_age_ms)?;
     let up = s.members.iter().filter(|member| member.reachable).count() as u64;
     gauge(to, "members", "Members of the cluster", s.members.len() as u64)?;
     gauge(to, "members_up", "Members that this node is connected to, and itself", up)?;

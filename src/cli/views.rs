@@ -31,6 +31,10 @@ pub fn cluster(status: &Status) -> String {
         let behind = time(webhook.behind_ms / 1000);
         let _ = writeln!(text, "webhook {}: {behind} behind{failure}", webhook.url);
     }
+    if status.unpublished_age_ms > 0 {
+        let age = time(status.unpublished_age_ms / 1000);
+        let _ = writeln!(text, "the oldest write to a file that only this node has is {age} old");
+    }
     for path in &status.unpublished_files {
         let _ = writeln!(text, "only this node has the newest content of {path:?}");
     }

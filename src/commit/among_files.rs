@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures::future::join_all;
 
 use super::consensus::rpc::{Answer, Request, UNREADABLE, Usage};
+use super::database::Database;
 use super::databases::AllDatabases;
 use super::door::DatabaseFiles;
 use super::settings::CALL_TIMEOUT;
@@ -13,6 +14,16 @@ use crate::cluster::{Command, Verdict};
 use crate::core::transfer::TransferError;
 use crate::core::{DatabaseName, Incarnation, NodeId, Position};
 use crate::store::SqliteFile;
+
+/// Who may have a database open on this node while it becomes an ordinary file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Except {
+    Nobody,
+    /// This process, if it is idle.
+    Process(u32),
+    /// Programs that have the main file open without using SQLite on it.
+    PlainHandles,
+}
 
 impl AllDatabases {
     pub(super) fn usage_here(&self, name: &DatabaseName) -> Usage {
@@ -26,26 +37,32 @@ impl AllDatabases {
     }
 
     /// What the other nodes say that can be reached. `None`: it does not know the question.
-    fn usage_elsewhere(
-        &self,
-        name: &DatabaseName,
-    ) -> Result<Vec<(NodeId, Option<Usage>)>, TransferError> {
-        let (group, request) =
-            (Arc::clone(&self.shared().group), Request::Usage { database: name.clone() });
+    fn ask_others(&self, request: Request) -> Result<Vec<(NodeId, Option<Answer>)>, TransferError> {
+        let group = Arc::clone(&self.shared().group);
         self.wait_for(async move {
             let (group, request) = (&group, &request);
             let ask = |node| async move {
                 match group.call(node, request.encode().ok()?, CALL_TIMEOUT).await {
-                    Ok(answer) => match Answer::decode(&answer) {
-                        Ok(Answer::Usage(usage)) => Some((node, Some(usage))),
-                        _ => None,
-                    },
+                    Ok(answer) => Some((node, Some(Answer::decode(&answer).ok()?))),
                     Err(why) => why.contains(UNREADABLE).then_some((node, None)),
                 }
             };
             let reached = group.others().into_iter().filter(|node| group.reaches(*node));
             join_all(reached.map(ask)).await.into_iter().flatten().collect()
         })
+    }
+
+    fn usage_elsewhere(
+        &self,
+        name: &DatabaseName,
+    ) -> Result<Vec<(NodeId, Option<Usage>)>, TransferError> {
+        let answers = self.ask_others(Request::Usage { database: name.clone() })?;
+        let usage = |(node, answer)| match answer {
+            Some(Answer::Usage(usage)) => Some((node, Some(usage))),
+            Some(_) => None,
+            None => Some((node, None)),
+        };
+        Ok(answers.into_iter().filter_map(usage).collect())
     }
 
     /// The name of a member that runs a version without files, as far as the members answer.
@@ -55,30 +72,61 @@ impl AllDatabases {
     }
 
     /// The name of a node that uses this path in such a way. One that cannot be asked does not count: the log refuses
-    /// what it commits to a database that has ended. Nor does the process `except` on this node.
+    /// what it commits to a database that has ended. Nor does `except`.
     pub fn user_of(
         &self,
         name: &DatabaseName,
         counts: fn(Usage) -> bool,
-        except: Option<u32>,
+        except: Except,
     ) -> Result<Option<String>, TransferError> {
-        let is_excepted =
-            self.find(name).zip(except).is_some_and(|(database, pid)| database.is_idle_in(pid));
+        let is_excepted = self.find(name).is_some_and(|database| match except {
+            Except::Nobody => false,
+            Except::Process(pid) => database.is_idle_in(pid),
+            Except::PlainHandles => !database.is_used(),
+        });
         if !is_excepted && counts(self.usage_here(name)) {
             return Ok(Some(self.name_of(self.shared().group.me())));
         }
+        self.user_elsewhere(name, counts)
+    }
+
+    /// Like [`Self::user_of`], of the other nodes only.
+    pub fn user_elsewhere(
+        &self,
+        name: &DatabaseName,
+        counts: fn(Usage) -> bool,
+    ) -> Result<Option<String>, TransferError> {
         let mut answers = self.usage_elsewhere(name)?.into_iter();
         Ok(answers.find(|(_, usage)| usage.is_some_and(counts)).map(|(node, _)| self.name_of(node)))
     }
 
-    /// Makes a database of a file that the caller has checked.
+    /// Asks the other nodes when a database was last committed to. Returns whether all of them answered.
+    pub fn ask_commit_time(&self, database: &Database) -> Result<bool, TransferError> {
+        let first_index = database.incarnation().map_or(u64::MAX, |incarnation| incarnation.0);
+        let answers = self.ask_others(Request::CommitTime { database: database.name.clone() })?;
+        for (_, answer) in &answers {
+            if let Some(Answer::CommitTime(Some(time))) = answer
+                && time.index >= first_index
+            {
+                database.set_commit_time(*time);
+            }
+        }
+        Ok(answers.len() == self.shared().group.others().len())
+    }
+
+    /// Makes a database of a file that the caller has checked. Its bytes stay as they are, and so does its journal mode.
     pub fn import_file(
         self: &Arc<Self>,
         name: &DatabaseName,
         file: &SqliteFile,
     ) -> Result<(), TransferError> {
-        let prepared =
-            prepare_file(self.shared(), name, file, &format!("{:016x}", rand::random::<u64>()))?;
+        let prepared = prepare_file(
+            self.shared(),
+            name,
+            file,
+            &format!("{:016x}", rand::random::<u64>()),
+            true,
+        )?;
         let (me, name) = (Arc::clone(self), name.clone());
         self.wait_for(async move { me.bring_in(name, prepared).await.map(drop) })?
     }
@@ -105,10 +153,15 @@ impl AllDatabases {
     }
 
     /// Removes a database to which nothing was committed, unless a program has it open. Returns whether it did.
-    pub fn discard_empty(&self, name: &DatabaseName) -> bool {
-        let is_deleted = self
-            .find(name)
-            .is_some_and(|database| !database.is_open() && database.delete_if_only_here());
+    pub fn discard_empty(&self, name: &DatabaseName, except: Except) -> bool {
+        let is_deleted = self.find(name).is_some_and(|database| {
+            let is_needed = if except == Except::PlainHandles {
+                database.is_used()
+            } else {
+                database.is_open()
+            };
+            !is_needed && database.delete_if_only_here()
+        });
         if is_deleted {
             self.remove(name);
         }

@@ -10,6 +10,7 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::announcements::Announcements;
 use super::door::{self, DatabaseFiles, Errno, Reply};
 use super::gate::{self, Queued};
 use crate::cluster::{Command, Effect, State, Ticket, Verdict};
@@ -43,6 +44,7 @@ pub struct AllDatabases {
     serving: AtomicBool,
     catching_up: AtomicBool,
     pub(super) is_written_as_file: OnceLock<IsWritten>,
+    pub announcements: Arc<Announcements>,
 }
 
 impl AllDatabases {
@@ -64,6 +66,7 @@ impl AllDatabases {
             serving: AtomicBool::new(false),
             catching_up: AtomicBool::new(false),
             is_written_as_file: OnceLock::new(),
+            announcements: Arc::default(),
         };
         for store in found {
             let (name, incarnation) = (store.name().clone(), store.incarnation());
@@ -226,6 +229,9 @@ impl AllDatabases {
             (command, verdict, fresh)
         {
             self.knows(&commit.database, entry.index);
+            if let Some(database) = self.find(&commit.database) {
+                database.note_commit(entry.index, commit);
+            }
             if !self.shared.proposer.decide(commit.id, verdict, entry) {
                 self.enqueue(entry, commit, incarnation);
             }
@@ -260,6 +266,9 @@ impl AllDatabases {
                 Ok(database) => database,
                 Err(_logged) => super::stop::stop_to_recover(),
             };
+            if !known {
+                database.note_commit(entry.index, commit);
+            }
             // Recovery: files that already hold this entry are not changed by it again.
             if database.store().applied().index >= entry.index {
                 return;

@@ -154,6 +154,29 @@ pub trait DatabaseFiles: Send + Sync {
         false
     }
 
+    /// Whether SQLite uses it: a program has locked it, or has one of the files beside it open.
+    fn is_used(&self) -> bool {
+        false
+    }
+
+    /// The handles of the main file.
+    fn main_handles(&self) -> Vec<Handle> {
+        Vec::new()
+    }
+
+    /// The size that the main file has once the WAL is copied into it.
+    fn complete_size(&self) -> Option<u64> {
+        None
+    }
+
+    /// Copies the WAL into the main file, as far as readers let it. Blocks.
+    fn complete_main_file(&self) {}
+
+    /// The time of the last commit, in milliseconds since 1970, if this node knows it.
+    fn committed_ms(&self) -> Option<i64> {
+        None
+    }
+
     /// The number, and how many have the shm open, if that was so before this daemon was started.
     fn inherited_backing(&self) -> Option<(u32, u64)> {
         None

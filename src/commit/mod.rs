@@ -13,6 +13,7 @@
 //! May know: raft, store, cluster, capture, locks, mesh's calls through [`consensus::group`].
 
 mod among_files;
+mod announcements;
 mod closing;
 mod consensus;
 mod counters;
@@ -33,6 +34,7 @@ mod transfer;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+pub use among_files::Except;
 pub use consensus::arbiter::{Arbiter, Holder};
 pub use consensus::group as peers;
 pub use consensus::propose::Proposer;

@@ -1,9 +1,11 @@
-//! A database that only daemons write, each with its own SQLite. All calls block.
+//! A database that only daemons write, each with its own SQLite. Calls that are not `async` block.
 //!
 //! The log refuses a transaction whose base is not the last position, and that alone keeps the history one. The cluster's
 //! write lock only makes the nodes take turns: without it, the leader would win every race.
 
+use std::pin::pin;
 use std::sync::Arc;
+use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 
 use super::consensus::propose::Event;
@@ -13,9 +15,9 @@ use super::database::staging::Target;
 use super::databases::AllDatabases;
 use super::gate::{self, ClusterLock, Life};
 use crate::cluster::{Command, Commit, Verdict};
-use crate::core::DatabaseName;
 use crate::core::clock::signed_unix_ms;
 use crate::core::transfer::TransferError;
+use crate::core::{DatabaseName, Position};
 use crate::store::{OwnConnection, OwnTransaction, StoreError};
 
 /// How long a reader tries while a transaction is being applied, and how often.
@@ -24,6 +26,11 @@ const READ_RETRY_DELAY: Duration = Duration::from_micros(100);
 
 /// Between two looks at what no step of the gate announces, such as a lost majority.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// readers-go-on: the kernel keeps a folder locked while a name in it is changed, and SQLite looks into the folder with
+/// each new connection. So a change fails when no majority has been heard for this long.
+const SILENCE_MAX: Duration = Duration::from_millis(2500);
+const SILENCE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// This node has the cluster's write lock, and shows all that was committed before.
 pub struct Turn(Option<Arc<Database>>);
@@ -76,11 +83,64 @@ impl AllDatabases {
             .is_some_and(|pgno| self.find(name).is_some_and(|database| database.report_rot(pgno)))
     }
 
+    /// Whether a change of such a database may be tried.
+    pub fn hears_majority(&self) -> bool {
+        self.shared().group.silence() < SILENCE_MAX
+    }
+
+    /// What a new reader on this node sees.
+    pub fn position_of(&self, name: &DatabaseName) -> Position {
+        self.find(name).map_or(Position::EMPTY, |found| found.store().position())
+    }
+
+    /// Waits until this node shows the transaction `txid` of a database, but no longer than `timeout`.
+    pub async fn until_at(self: &Arc<Self>, name: &DatabaseName, txid: u64, timeout: Duration) {
+        let (me, name) = (Arc::clone(self), name.clone());
+        let reached = async move {
+            loop {
+                let Some(database) = me.find(&name) else {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                    continue;
+                };
+                let mut applied = pin!(database.applied.notified());
+                applied.as_mut().enable();
+                if database.store().position().txid.0 >= txid {
+                    return;
+                }
+                applied.await;
+            }
+        };
+        // The caller looks at the database again, whatever the outcome is.
+        let _ = self
+            .shared()
+            .runtime
+            .spawn(async move { tokio::time::timeout(timeout, reached).await })
+            .await;
+    }
+
+    /// Waits until this node shows all that was committed to a database before the call, but no longer than `timeout`.
+    pub async fn catch_up(self: &Arc<Self>, name: &DatabaseName, timeout: Duration) {
+        let (me, name) = (Arc::clone(self), name.clone());
+        let shown = async move {
+            if let Ok(index) = me.until_applied(timeout).await
+                && let Some(database) = me.find(&name)
+            {
+                database.until_shown(index).await;
+            }
+        };
+        // The caller goes on with what this node has.
+        let _ = self
+            .shared()
+            .runtime
+            .spawn(async move { tokio::time::timeout(timeout, shown).await })
+            .await;
+    }
+
     /// Fails at once without a majority.
     pub fn take_turn(&self, name: &DatabaseName, deadline: Instant) -> Result<Turn, TransferError> {
         let shared = self.shared();
         loop {
-            if !shared.group.in_touch() || Instant::now() >= deadline {
+            if !self.hears_majority() || Instant::now() >= deadline {
                 return Err(unavailable("no majority of the nodes answers in time"));
             }
             let Some(database) = self.find(name) else { return Ok(Turn(None)) };
@@ -105,11 +165,12 @@ impl AllDatabases {
     }
 
     /// Returns when this node shows the transaction. False: another one came first. After an error it may still be
-    /// committed.
+    /// committed. `keys`: what it changes, for the other nodes' [`super::announcements`].
     pub fn commit_own(
         &self,
         name: &DatabaseName,
         transaction: &OwnTransaction,
+        keys: Vec<u64>,
         timeout: Duration,
     ) -> Result<bool, TransferError> {
         let shared = self.shared();
@@ -138,9 +199,12 @@ impl AllDatabases {
                 payload,
             })
         };
+        let announced = self.announcements.send(shared, new.txid.0, keys);
         let Verdict::Accepted { index, .. } = self.verdict_on(make, timeout)? else {
             return Ok(false);
         };
+        // It only fails if the node is stopping.
+        let _ = announced.map(futures::executor::block_on);
         let deadline = Instant::now() + shared.settings.now().commit_timeout;
         while Instant::now() < deadline {
             let Some(database) = self.find(name) else {
@@ -169,9 +233,16 @@ impl AllDatabases {
             timeout,
             Box::new(move |_, event| _ = tell.send(event)),
         );
-        match told.recv() {
-            Ok(Event::Verdict { verdict, .. }) => Ok(verdict),
-            _ => Err(unavailable("no majority answered in time, and the outcome is open")),
+        loop {
+            match told.recv_timeout(SILENCE_POLL_INTERVAL) {
+                Ok(Event::Verdict { verdict, .. }) => return Ok(verdict),
+                Err(RecvTimeoutError::Timeout) if self.hears_majority() => {}
+                _ => {
+                    return Err(unavailable(
+                        "no majority answered in time, and the outcome is open",
+                    ));
+                }
+            }
         }
     }
 

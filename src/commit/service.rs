@@ -14,7 +14,7 @@ use crate::cluster::{Command, Payload};
 use crate::commit::consensus::arbiter::{Arbiter, Holder};
 use crate::commit::consensus::group::SharedGroup;
 use crate::commit::consensus::rpc::{Answer, Request};
-use crate::core::NodeId;
+use crate::core::{DatabaseName, NodeId};
 
 /// What became of each fetch, once it is over.
 pub type Fetching = Arc<Mutex<HashMap<[u8; 32], watch::Receiver<Option<Result<(), String>>>>>>;
@@ -66,6 +66,14 @@ impl Service {
                     tokio::task::spawn_blocking(move || databases.usage_here(&database)).await;
                 Answer::Usage(usage.map_err(|error| error.to_string())?)
             }
+            Request::Announce { txid, keys } => {
+                let shown = self.databases.position_of(&DatabaseName::of_tree()).txid.0;
+                self.databases.announcements.hear(txid, keys, shown);
+                Answer::Ok
+            }
+            Request::CommitTime { database } => Answer::CommitTime(
+                self.databases.find(&database).and_then(|found| found.commit_time()),
+            ),
             Request::Held { term } => Answer::Held { databases: self.databases.held(term) },
         };
         answer.encode().map_err(|error| error.to_string())

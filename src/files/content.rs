@@ -1,13 +1,28 @@
 //! Opening, reading, writing and closing ordinary files.
-//!
-//! Calls with `may_wait` fail with `WouldWait` if they have to wait and may not. They can then be repeated.
 
+use std::ops::Range;
 use std::sync::Arc;
+use std::time::Instant;
 
 use super::error::{FileError, Result};
-use super::open::{Change, Draft, Instance, OpenFile};
+use super::open::{Change, Draft, Instance, OpenFile, Opener};
+use super::publish::Cause;
 use super::state::Files;
-use super::tables::{Entry, FileId};
+use super::tables::Entry;
+use super::tree::check_room;
+
+/// The unit in which the kernel splits writes. Larger pages end at multiples of it, too.
+const PAGE_BYTES: u64 = 4096;
+
+/// How the bytes of a write find their place.
+#[derive(Debug, Clone, Copy)]
+pub enum Writing {
+    AtOffset,
+    /// With `O_APPEND`. The number of the request, by which a repeated one is known.
+    Append(u64),
+    /// The kernel writes back pages of a mapping of this handle.
+    Mapped(u64),
+}
 
 impl Files {
     /// The instance that a program gets if it opens the file now (Rule 32).
@@ -35,26 +50,24 @@ impl Files {
             .ok_or(FileError::Errno(libc::ENFILE))
     }
 
-    /// What `stat` shows.
-    pub fn attributes(&self, instance: Instance) -> Result<Entry> {
-        self.with_draft(instance, self.tree.read(|tables| tables.entry(instance.file))?)
-    }
-
-    /// The entry, with the size and the time that programs see through this instance.
-    pub fn with_draft(&self, instance: Instance, entry: Option<Entry>) -> Result<Entry> {
-        let Ok(open) = self.open_file(instance) else {
-            return entry.ok_or(FileError::Errno(libc::ESTALE));
+    /// Whether a program that looked the name up again would get another instance.
+    pub fn is_superseded(&self, instance: Instance) -> Result<bool> {
+        let Some(entry) = self.tree.read(|tables| tables.named(instance.file))? else {
+            return Ok(true);
         };
-        let state = &open.draft.lock().state;
-        let Entry { size, mtime_ns, version, .. } = state.entry;
-        Ok(match entry {
-            Some(entry) if entry.version == version && state.change == Change::None => entry,
-            Some(entry) => Entry { size, mtime_ns, ..entry },
-            None => Entry { parent: 0, ..state.entry.clone() },
-        })
+        Ok(self.open_file(instance).is_ok_and(|open| {
+            let state = &open.draft.lock().state;
+            state.is_fenced || (!state.is_unpublished() && state.entry.version < entry.version)
+        }))
     }
 
-    pub fn open(&self, instance: Instance, handle: u64, writes: bool) -> Result<()> {
+    pub fn open(
+        &self,
+        instance: Instance,
+        handle: u64,
+        writes: bool,
+        opener: Opener,
+    ) -> Result<()> {
         if writes {
             self.tree.check_writable()?;
         }
@@ -62,37 +75,40 @@ impl Files {
         let mut all = self.open.lock();
         let version = self.tree.read(|tables| {
             let Some(entry) = tables.entry(instance.file)? else { return Ok(None) };
-            if !entry.is_removed()
-                && let Some(name) = self.database_at(&tables.path(entry.id)?)?
+            let path = (!entry.is_removed()).then(|| tables.path(entry.id)).transpose()?;
+            if let Some(name) =
+                path.as_ref().map(|path| self.database_at(path)).transpose()?.flatten()
             {
                 return Err(FileError::IsDatabase(name));
             }
-            Ok(Some((entry, tables.pieces(instance.file)?)))
+            Ok(Some((entry, tables.pieces(instance.file)?, path)))
         })?;
-        if let Some((entry, pieces)) = version {
+        let mut path = None;
+        if let Some((entry, pieces, named)) = version {
+            path = named;
             all.entry(instance).or_insert_with(|| {
                 Arc::new(OpenFile::new(Draft::new(&self.tree.folder, instance, entry, pieces)))
             });
         }
         let mut draft = all.get(&instance).ok_or(FileError::Errno(libc::ESTALE))?.draft.lock();
-        draft.state.handles.insert(handle, writes);
+        let state = &mut draft.state;
+        state.handles.insert(handle, writes);
+        state.users.openers.insert(handle, opener);
+        if let Some(path) = path {
+            state.users.path = path;
+        }
         draft.note();
         Ok(())
     }
 
-    /// Rule 37.
-    pub(super) fn check_lease(&self, file: FileId) -> Result<()> {
-        if self.holdings.lock().has_lapsed(file) {
+    pub(super) fn usable(&self, instance: Instance) -> Result<Arc<OpenFile>> {
+        // Rule 37.
+        if self.holdings.lock().has_lapsed(instance.file) {
             return Err(FileError::refused(
                 libc::EIO,
                 "the file's lock could not be renewed, and another node may have it",
             ));
         }
-        Ok(())
-    }
-
-    fn usable(&self, instance: Instance) -> Result<Arc<OpenFile>> {
-        self.check_lease(instance.file)?;
         let open = self.open_file(instance)?;
         if open.draft.lock().state.is_fenced {
             return Err(FileError::refused(
@@ -107,91 +123,143 @@ impl Files {
         self.usable(instance)?.draft.lock().read(&self.tree, offset, len.into())
     }
 
-    fn edit(
+    /// `thread`: who makes the change.
+    async fn edit(
         &self,
         instance: Instance,
-        may_wait: bool,
-        edit: impl FnOnce(&mut Draft) -> Result<()>,
+        thread: u32,
+        edit: impl FnOnce(&Arc<OpenFile>, &mut Draft) -> Result<()>,
     ) -> Result<()> {
-        let open = self.usable(instance)?;
-        let _writer = if may_wait {
-            open.writer.lock()
-        } else {
-            open.writer.try_lock().ok_or(FileError::WouldWait)?
-        };
+        let open = self.open_file(instance)?;
+        let writer = open.writer.lock().await;
+        self.throttle(&writer, &open).await;
+        self.usable(instance)?;
         let mut draft = open.draft.lock();
         // A database has taken its handles meanwhile.
         if draft.state.handles.is_empty() {
             return Err(FileError::Errno(libc::ESTALE));
         }
-        edit(&mut draft)
+        self.note_guards(&mut draft, thread)?;
+        draft.split_append = None;
+        let done = edit(&open, &mut draft);
+        if draft.state.change == Change::None {
+            draft.guarded = None;
+            draft.state.edits.guards.clear();
+        }
+        done
     }
 
-    /// `append`: the number of the request, if the file is open with `O_APPEND`.
-    pub fn write(
+    pub async fn write(
         &self,
         instance: Instance,
         offset: u64,
         bytes: &[u8],
-        append: Option<u64>,
-        may_wait: bool,
+        how: Writing,
+        thread: u32,
     ) -> Result<()> {
-        self.edit(instance, may_wait, |draft| {
-            let Some(request) = append else { return draft.write(&self.tree, offset, bytes) };
-            // The kernel has not heard yet what other nodes appended.
-            if draft.append(&self.tree, request, bytes)? != offset {
-                self.drop_cache_soon(instance, draft.state.entry.size);
+        let tree = &*self.tree;
+        match how {
+            Writing::AtOffset => {
+                self.edit(instance, thread, |_, draft| draft.write(tree, offset, bytes)).await
             }
-            Ok(())
-        })
+            Writing::Append(request) => {
+                let append = |open: &Arc<OpenFile>, draft: &mut Draft| {
+                    // The kernel has not heard yet what other nodes appended.
+                    if draft.append(tree, request, bytes)? != offset {
+                        self.changed_beneath_kernel(open, draft, None);
+                    }
+                    // The kernel ends a request after a part of a page that it has not cached (`fuse_fill_write_pages`).
+                    let within = offset % PAGE_BYTES;
+                    let may_go_on =
+                        within > 0 && (offset + bytes.len() as u64).is_multiple_of(PAGE_BYTES);
+                    draft.split_append = may_go_on.then(|| (thread, Instant::now()));
+                    Ok(())
+                };
+                self.edit(instance, thread, append).await
+            }
+            Writing::Mapped(handle) => {
+                let opener = self
+                    .open_file(instance)?
+                    .draft
+                    .lock()
+                    .state
+                    .users
+                    .openers
+                    .get(&handle)
+                    .copied();
+                let write = |open: &Arc<OpenFile>, draft: &mut Draft| {
+                    draft.write_mapped(tree, offset, bytes, &open.cache.lock().earlier)
+                };
+                self.edit(instance, opener.map_or(0, |opener| opener.pid), write).await
+            }
+        }
     }
 
     /// `O_TRUNC`.
-    pub fn empty(&self, instance: Instance) -> Result<()> {
-        self.edit(instance, true, |draft| draft.truncate(&self.tree, 0, Change::Emptied))
+    pub async fn empty(&self, instance: Instance, thread: u32) -> Result<()> {
+        self.edit(instance, thread, |_, draft| draft.truncate(&self.tree, 0, Change::Emptied)).await
     }
 
-    pub fn truncate(&self, instance: Instance, size: u64) -> Result<()> {
-        self.edit(instance, true, |draft| draft.truncate(&self.tree, size, Change::Rewritten))
+    pub async fn truncate(&self, instance: Instance, size: u64, thread: u32) -> Result<()> {
+        self.edit(instance, thread, |_, draft| draft.truncate(&self.tree, size, Change::Rewritten))
+            .await
     }
 
-    pub fn sync(&self, instance: Instance) -> Result<()> {
-        self.publish(&*self.open_file(instance)?)?;
+    /// fallocate(2). It reserves no space, but fails if this node has none. `zeroes`: it discards what the range holds.
+    pub async fn allocate(
+        &self,
+        instance: Instance,
+        range: Range<u64>,
+        zeroes: bool,
+        grows: bool,
+        thread: u32,
+    ) -> Result<()> {
+        let allocate = |_: &Arc<OpenFile>, draft: &mut Draft| {
+            if grows && range.end > draft.state.entry.size {
+                super::tables::check_size(range.end)?;
+                check_room(&self.tree.folder, range.end - range.start.max(draft.state.entry.size))?;
+                draft.truncate(&self.tree, range.end, Change::Rewritten)?;
+            }
+            if zeroes { draft.punch_hole(&self.tree, range) } else { Ok(()) }
+        };
+        self.edit(instance, thread, allocate).await
+    }
+
+    pub async fn sync(&self, instance: Instance, thread: u32) -> Result<()> {
+        let open = self.open_file(instance)?;
+        let published = self.publish(&open, Cause::Call(thread)).await;
+        published.and(report_lost_writes(&open))?;
         self.usable(instance).map(drop)
     }
 
     /// A process closes a handle. A shell does that once before it writes to `> file`, so a file that was only emptied
     /// waits for the last close.
-    pub fn flush(&self, instance: Instance, handle: u64, may_wait: bool) -> Result<()> {
+    pub async fn flush(&self, instance: Instance, handle: u64, thread: u32) -> Result<()> {
         let open = self.open_file(instance)?;
-        let is_due = {
+        let (writes, change) = {
             let state = &open.draft.lock().state;
-            state.is_unpublished()
-                && state.change != Change::Emptied
-                && state.handles.get(&handle) == Some(&true)
+            (state.handles.get(&handle) == Some(&true), state.change)
         };
-        match (is_due, may_wait) {
-            (false, _) => Ok(()),
-            (true, false) => Err(FileError::WouldWait),
-            (true, true) => self.publish(&open),
+        if !writes || change == Change::Emptied {
+            return Ok(());
         }
+        self.publish(&open, Cause::Call(thread)).await.and(report_lost_writes(&open))
     }
 
     /// The last close of a handle. What a program stored through a mapping may have come after its last flush.
-    pub fn release(&self, instance: Instance, handle: u64, may_wait: bool) -> Result<()> {
+    pub async fn release(&self, instance: Instance, handle: u64) -> Result<()> {
         let open = self.open_file(instance)?;
-        let is_due = {
-            let state = &open.draft.lock().state;
-            state.is_unpublished()
-                && state.handles.iter().all(|(other, writes)| *other == handle || !writes)
+        let is_last_writer = {
+            let handles = &open.draft.lock().state.handles;
+            handles.get(&handle) == Some(&true)
+                && handles.iter().all(|(other, writes)| *other == handle || !writes)
         };
-        if is_due && !may_wait {
-            return Err(FileError::WouldWait);
-        }
-        let published = if is_due { self.publish(&open) } else { Ok(()) };
+        let published =
+            if is_last_writer { self.publish(&open, Cause::Call(0)).await } else { Ok(()) };
         {
             let mut draft = open.draft.lock();
             draft.state.handles.remove(&handle).ok_or(FileError::Errno(libc::ESTALE))?;
+            draft.state.users.openers.remove(&handle);
             draft.note();
         }
         self.close_if_unused(instance);
@@ -202,31 +270,49 @@ impl Files {
         let mut all = self.open.lock();
         let Some(open) = all.get(&instance).cloned() else { return };
         let (writer, mut draft) = (open.writer.try_lock(), open.draft.lock());
-        if writer.is_some() && draft.state.handles.is_empty() && !draft.state.is_unpublished() {
+        if writer.is_ok() && draft.state.handles.is_empty() && !draft.state.is_unpublished() {
             draft.discard();
             all.remove(&instance);
         }
     }
 
-    /// Shows the newest version through this instance, unless programs have changed it. Must not run on a FUSE worker.
-    pub fn refresh(&self, instance: Instance) -> Result<()> {
-        let mut new_size = None;
-        self.edit(instance, true, |draft| {
-            let own = &draft.state;
-            let newer = self.tree.read(|tables| {
-                let entry =
-                    tables.named(instance.file)?.filter(|entry| entry.version > own.entry.version);
+    /// Shows the newest version through this instance, with what programs on this node have written on top of it.
+    pub async fn refresh(&self, instance: Instance) -> Result<()> {
+        let open = self.usable(instance)?;
+        let newer = |draft: &Draft| {
+            self.tree.read(|tables| {
+                let entry = tables.named(instance.file)?;
+                let entry = entry.filter(|entry| entry.version > draft.state.entry.version);
                 entry.map(|entry| Ok((entry, tables.pieces(instance.file)?))).transpose()
-            })?;
-            if let Some((entry, pieces)) = newer.filter(|_| own.change == Change::None) {
-                new_size = Some(entry.size);
-                draft.rebase(entry, pieces);
+            })
+        };
+        if newer(&open.draft.lock())?.is_some() {
+            self.publish(&open, Cause::Writeback).await?;
+            let _writer = open.writer.lock().await;
+            let mut draft = open.draft.lock();
+            if draft.state.change == Change::None
+                && !draft.state.handles.is_empty()
+                && let Some((entry, pieces)) = newer(&draft)?
+            {
+                let earlier = draft.rebase(entry, pieces);
+                self.changed_beneath_kernel(&open, &draft, Some(earlier));
             }
-            Ok(())
-        })?;
-        if let Some((drop_cache, size)) = self.drop_cache.get().zip(new_size) {
-            drop_cache(instance, size);
         }
-        Ok(())
+        let is_cached = {
+            let cache = open.cache.lock();
+            cache.told < cache.changes
+        };
+        if is_cached { self.drop_cache(&open).await } else { Ok(()) }
     }
+}
+
+/// As on a disk, the next `close` or `fsync` reports a writeback that failed.
+fn report_lost_writes(open: &OpenFile) -> Result<()> {
+    let mut draft = open.draft.lock();
+    if !draft.state.users.has_lost_writes {
+        return Ok(());
+    }
+    draft.state.users.has_lost_writes = draft.state.is_fenced;
+    draft.note();
+    Err(FileError::Errno(libc::EIO))
 }

@@ -15,8 +15,6 @@ pub enum FileError {
     IsDatabase(DatabaseName),
     #[error("the file was replaced long ago, and its content is gone; open it again")]
     PieceGone,
-    #[error("it has to wait, and this thread must not")]
-    WouldWait,
     #[error(transparent)]
     Cluster(#[from] TransferError),
     #[error("the disk failed: {0}")]
@@ -32,13 +30,38 @@ impl FileError {
         Self::Refused { errno, why: why.into() }
     }
 
+    pub(super) fn stopping() -> Self {
+        TransferError::Unavailable("the node is stopping".to_owned()).into()
+    }
+
+    /// Whether the cluster could not be used, which passes by itself.
+    pub fn is_unavailable(&self) -> bool {
+        matches!(self, Self::Cluster(TransferError::Unavailable(_)))
+    }
+
+    /// `status` says when the cluster cannot be used, and a plain error number is for the program alone.
+    pub(super) fn is_worth_logging(&self) -> bool {
+        !matches!(self, Self::Cluster(_) | Self::Errno(_))
+    }
+
+    /// The same error for another change of the same transaction.
+    pub(super) fn duplicate(&self) -> Self {
+        match self {
+            Self::Errno(errno) => Self::Errno(*errno),
+            Self::Cluster(TransferError::Unavailable(why)) => {
+                TransferError::Unavailable(why.clone()).into()
+            }
+            other => Self::refused(other.errno(), other.to_string()),
+        }
+    }
+
     pub fn errno(&self) -> i32 {
         match self {
             Self::Errno(errno) | Self::Refused { errno, .. } => *errno,
             Self::IsDatabase(_) | Self::PieceGone => libc::ESTALE,
             Self::Cluster(TransferError::NoSpace(_)) => libc::ENOSPC,
             Self::Io(error) if error.kind() == std::io::ErrorKind::StorageFull => libc::ENOSPC,
-            Self::WouldWait | Self::Cluster(_) | Self::Io(_) | Self::Tree(_) => libc::EIO,
+            Self::Cluster(_) | Self::Io(_) | Self::Tree(_) => libc::EIO,
         }
     }
 }

@@ -1,21 +1,36 @@
 //! Which locks programs on this node have. The tree follows this list, and the next daemon reads it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
+use super::process::{Lineage, parent_and_start_ticks};
 use super::tables::{FileId, Locker};
 
-/// Rule 37: a node's locks hold for so long after it began its last renewal that succeeded.
-pub const LEASE: Duration = Duration::from_secs(15);
+const LEASE: Duration = Duration::from_secs(15);
+
+/// Tests shorten the lease with this variable. It must be the same on all nodes.
+const LEASE_VARIABLE: &str = "LITEFS_PY_DEV_LEASE_MS";
 
 const NAME: &str = "locks";
+
+/// Rule 37: a node's locks hold for so long after it began its last renewal that succeeded.
+pub fn lease() -> Duration {
+    static TIME: LazyLock<Duration> = LazyLock::new(|| {
+        std::env::var(LEASE_VARIABLE)
+            .ok()
+            .and_then(|ms| ms.parse().ok())
+            .map_or(LEASE, Duration::from_millis)
+    });
+    *TIME
+}
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct Holder {
@@ -23,23 +38,33 @@ pub struct Holder {
     pub handle: Option<u64>,
     pub(super) pid: u32,
     start_ticks: Option<u64>,
+    #[serde(skip)]
+    parent: Option<u32>,
 }
 
 impl Holder {
     pub fn new(handle: u64, pid: u32) -> Self {
-        Self { handle: Some(handle), pid, start_ticks: start_ticks(pid) }
+        let (parent, start_ticks) = parent_and_start_ticks(pid).unzip();
+        Self { handle: Some(handle), pid, start_ticks, parent }
+    }
+
+    fn is_alive(&self) -> bool {
+        parent_and_start_ticks(self.pid).is_some_and(|(_, ticks)| Some(ticks) == self.start_ticks)
     }
 
     pub(super) fn has_ended(&self) -> bool {
-        self.handle.is_none()
-            && (self.start_ticks.is_none() || start_ticks(self.pid) != self.start_ticks)
+        self.handle.is_none() && !self.is_alive()
     }
-}
 
-/// `proc_pid_stat(5)`, field 22. The second one is the program's name, in parentheses.
-fn start_ticks(pid: u32) -> Option<u64> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
+    /// Whether a process works under this lock: it is the holder, or descends from it. `flock 9` in a script ends at
+    /// once, and leaves the lock to its parent. Processes that the daemon cannot see count as one.
+    pub(super) fn acts_for(&self, process: &Lineage) -> bool {
+        if self.pid == 0 {
+            return process.is_unknown();
+        }
+        process.contains(self.pid)
+            || (self.parent.is_some_and(|parent| process.contains(parent)) && !self.is_alive())
+    }
 }
 
 /// This clock also runs while the machine is suspended.
@@ -52,6 +77,12 @@ pub struct Holdings {
     pub holders: BTreeMap<Locker, Holder>,
     /// By [`since_boot`].
     pub renewed: Duration,
+    /// Those whose locks have ended with the lease, until their programs let go of them.
+    #[serde(skip)]
+    pub lost: BTreeMap<Locker, Holder>,
+    /// It rises with each new or lost holder.
+    #[serde(skip)]
+    pub generation: u64,
 }
 
 impl Holdings {
@@ -78,9 +109,43 @@ impl Holdings {
         }
     }
 
+    /// A transaction that began at `began` has renewed the lease.
+    pub fn renew(&mut self, began: Duration, granted: Option<(Locker, Holder)>, folder: &Path) {
+        if let Some((locker, holder)) = granted {
+            self.lost.remove(&locker);
+            self.holders.insert(locker, holder);
+            self.generation += 1;
+        }
+        self.renewed = began;
+        self.save(folder);
+    }
+
+    pub fn release(&mut self, which: impl Fn(&Locker, &Holder) -> bool, folder: &Path) {
+        self.lost.retain(|locker, holder| !which(locker, holder));
+        if self.holders.extract_if(.., |locker, holder| which(locker, holder)).count() > 0 {
+            self.save(folder);
+        }
+    }
+
+    /// Returns the holders whose locks the tree does not have any more.
+    pub fn lose_all_but(
+        &mut self,
+        in_tree: &BTreeSet<Locker>,
+        folder: &Path,
+    ) -> Vec<(Locker, Holder)> {
+        let lost: Vec<_> =
+            self.holders.extract_if(.., |locker, _| !in_tree.contains(locker)).collect();
+        if !lost.is_empty() {
+            self.lost.extend(lost.iter().copied());
+            self.generation += 1;
+            self.save(folder);
+        }
+        lost
+    }
+
     /// Whether a program has locked this file, and other nodes may have ended that.
     pub fn has_lapsed(&self, file: FileId) -> bool {
-        since_boot() > self.renewed + LEASE
+        since_boot() > self.renewed + lease()
             && self
                 .holders
                 .iter()

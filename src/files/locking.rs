@@ -1,22 +1,79 @@
-//! `flock` and `fcntl` locks, for the whole cluster.
+//! `flock` and `fcntl` locks, for the whole cluster (lock-protects).
 //!
-//! Rule 37: a node that has locks renews its lease. It stops trusting them after [`LEASE`], and the other nodes free them
-//! when they have seen no renewal for longer than that. No node compares its clock with another's.
+//! As on NFS, a lock shows its holder the newest version, and its release publishes what the holder wrote. Here that
+//! holds for all files that the holder has open.
 
-use std::collections::BTreeMap;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::future::{Either, join_all, select};
+
 use super::error::{FileError, Result};
-use super::holdings::{Holder, LEASE, since_boot};
+use super::holdings::Holder;
+use super::leases::LockChange;
+use super::open::{OpenFile, Opener};
+use super::process::Lineage;
+use super::publish::Cause;
+use super::queue::Kind;
 use super::state::Files;
-use super::tables::{FileLock, Locker, Tables};
+use super::tables::{FileLock, Locker, Tables, Wanted};
 use crate::core::ports::{ByteRange, LockKind};
 
-/// How much longer than the lease the other nodes wait.
-const LEASE_MARGIN: Duration = Duration::from_secs(5);
+/// For how long a free lock is left to another node that has waited longer. That node may be gone.
+const PRECEDENCE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Between two looks whether a lock has become free.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The first waiter looks at the lock at least this often, in case the tree was replaced.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What a program asks for.
+#[derive(Clone, Copy)]
+pub struct LockRequest {
+    pub locker: Locker,
+    pub holder: Holder,
+    pub range: ByteRange,
+    pub kind: LockKind,
+    /// It waits for as long as it takes, so it has a place among the waiters of all nodes.
+    pub waits: bool,
+    pub thread: u32,
+}
+
+impl LockRequest {
+    fn wanted(&self) -> Wanted {
+        let Locker { file, is_flock, .. } = self.locker;
+        let is_exclusive = self.kind == LockKind::Exclusive;
+        Wanted {
+            file,
+            is_flock,
+            first_byte: self.range.start,
+            last_byte: self.range.end,
+            is_exclusive,
+        }
+    }
+}
+
+enum Attempt {
+    Granted,
+    Conflict,
+    /// The lock is free, but another node has waited longer.
+    NotYet,
+}
+
+fn no_lock(error: &FileError) -> FileError {
+    // EAGAIN would say that somebody else does the job.
+    FileError::refused(libc::ENOLCK, error.to_string())
+}
+
+/// Waits for `work`, unless `give_up` ends first with an error number.
+async fn unless<T>(
+    give_up: Pin<&mut impl Future<Output = i32>>,
+    work: impl Future<Output = T>,
+) -> Result<T> {
+    match select(pin!(work), give_up).await {
+        Either::Left((value, _)) => Ok(value),
+        Either::Right((errno, _)) => Err(FileError::Errno(errno)),
+    }
+}
 
 impl Files {
     /// The lock that is in the way, as far as this node has heard.
@@ -29,132 +86,233 @@ impl Files {
         self.tree.read(|tables| tables.conflict(locker, range, kind))
     }
 
-    pub fn has_lock(&self, locker: Locker) -> bool {
-        self.holdings.lock().holders.contains_key(&locker)
+    /// Whether some locker of this node holds a lock, or believes so.
+    pub fn has_lock(&self, which: impl Fn(&Locker, &Holder) -> bool) -> bool {
+        let holdings = self.holdings.lock();
+        holdings.holders.iter().chain(&holdings.lost).any(|(locker, holder)| which(locker, holder))
     }
 
-    /// Takes, changes or releases a lock. While another one is in the way, it waits until `keep_waiting` fails.
-    pub fn lock(
+    /// Takes or changes a lock. While another one is in the way, it waits until `give_up` ends with an error number.
+    pub async fn lock(
         &self,
-        locker: Locker,
-        holder: Holder,
-        range: ByteRange,
-        kind: LockKind,
-        keep_waiting: impl Fn() -> Result<()>,
+        request: LockRequest,
+        give_up: impl Future<Output = i32>,
     ) -> Result<()> {
-        loop {
-            let take = |tables: &Tables<'_>| {
-                Ok(Some((locker, tables.lock(locker, holder.pid, range, kind)?.then_some(holder))))
-            };
-            match self.change_locks(take) {
-                Err(FileError::Errno(libc::EAGAIN)) => {}
-                // EAGAIN would say that somebody else does the job.
-                Err(error) => return Err(FileError::refused(libc::ENOLCK, error.to_string())),
-                Ok(()) => return Ok(()),
+        let LockRequest { locker, holder, thread, .. } = request;
+        let held = self.holdings.lock().holders.get(&locker).copied();
+        if let Some(held) = held.filter(|_| request.kind == LockKind::Shared) {
+            self.publish_under(&[(locker, held)], thread).await?;
+        }
+        // Whoever has a lock on the file already may be the one that the first in line waits for.
+        let request = LockRequest { waits: request.waits && held.is_none(), ..request };
+        if let Err(error) = self.acquire(request, pin!(give_up)).await {
+            if request.waits && error.errno() == libc::EINTR {
+                // Nobody needs the answer: a place that stays is skipped after a moment.
+                drop(self.queue.submit(Kind::Small, move |tables| {
+                    tables.stop_waiting(request.wanted(), false)
+                }));
             }
-            // flock(2): a conversion lets go of the old lock first.
-            self.unlock(|other, _| locker.is_flock && *other == locker, true)?;
-            loop {
-                keep_waiting()?;
-                std::thread::sleep(POLL_INTERVAL);
-                if self.conflict(locker, range, kind)?.is_none() {
-                    break;
+            return Err(error);
+        }
+        let shown = self.show_newest(locker, holder).await;
+        if shown.is_err() && held.is_none() {
+            self.unlock(|other, _| *other == locker, thread).await?;
+        }
+        shown
+    }
+
+    async fn acquire(
+        &self,
+        request: LockRequest,
+        mut give_up: Pin<&mut impl Future<Output = i32>>,
+    ) -> Result<()> {
+        let LockRequest { locker, range, kind, .. } = request;
+        let _place = if request.waits {
+            Some(unless(give_up.as_mut(), self.waiters.until_first(request.wanted())).await?)
+        } else {
+            None
+        };
+        let mut free_since: Option<Instant> = None;
+        loop {
+            let overtakes = free_since.is_some_and(|since| since.elapsed() >= PRECEDENCE_TIMEOUT);
+            let attempt =
+                self.change_locks(move |tables| attempt(tables, &request, overtakes)).await;
+            match attempt.map_err(|error| no_lock(&error))? {
+                Attempt::Granted => return Ok(()),
+                Attempt::NotYet => {
+                    let since = *free_since.get_or_insert_with(Instant::now);
+                    let left = PRECEDENCE_TIMEOUT.saturating_sub(since.elapsed());
+                    unless(give_up.as_mut(), self.until_changed(self.position(), left)).await?;
+                }
+                Attempt::Conflict => {
+                    free_since = None;
+                    // flock(2): a conversion lets go of the old lock first.
+                    self.unlock(|other, _| locker.is_flock && *other == locker, request.thread)
+                        .await?;
+                    unless(give_up.as_mut(), async {
+                        let mut seen = self.position();
+                        while self.conflict(locker, range, kind)?.is_some() {
+                            self.until_changed(seen, WATCH_TIMEOUT).await;
+                            seen = self.position();
+                        }
+                        Ok::<_, FileError>(())
+                    })
+                    .await??;
                 }
             }
         }
     }
 
-    /// Releases all locks of some lockers. Without a majority, the tree learns of it with the next renewal.
-    pub fn unlock(&self, which: impl Fn(&Locker, &Holder) -> bool, may_wait: bool) -> Result<()> {
-        let mut holdings = self.holdings.lock();
-        if !holdings.holders.iter().any(|(locker, holder)| which(locker, holder)) {
+    /// Refreshes the locked file, and the other files that its holder has open.
+    async fn show_newest(&self, locker: Locker, holder: Holder) -> Result<()> {
+        let open_files = self.open_files();
+        let versions: Vec<_> =
+            open_files.iter().map(|open| open.draft.lock().state.entry.version).collect();
+        let newest: Vec<_> = self.tree.read(|tables| {
+            open_files.iter().map(|open| tables.named(open.instance.file)).collect()
+        })?;
+        for ((open, version), newest) in open_files.iter().zip(versions).zip(newest) {
+            let has_handle = holder
+                .handle
+                .is_some_and(|handle| open.draft.lock().state.handles.contains_key(&handle));
+            if has_handle && open.instance.file == locker.file {
+                self.refresh(open.instance).await?;
+                continue;
+            }
+            let is_behind = newest.is_some_and(|entry| entry.version > version) || {
+                let cache = open.cache.lock();
+                cache.told < cache.changes
+            };
+            if is_behind && is_opened_for(open, &holder, |_| true) {
+                // A file that cannot be refreshed is fenced or overdue, and its own calls say so.
+                let _ = self.refresh(open.instance).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Has the kernel write the mappings of the locked files, and those of their holders.
+    async fn collect_mappings(&self, held: &[(Locker, Holder)]) -> Result<()> {
+        for open in self.open_files() {
+            let is_used = |(locker, holder): &(Locker, Holder)| {
+                locker.file == open.instance.file
+                    || is_opened_for(&open, holder, |opener| opener.may_map)
+            };
+            let may_be_mapped = open.draft.lock().state.may_be_mapped();
+            if may_be_mapped && held.iter().any(is_used) {
+                self.drop_cache(&open).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Publishes the locked files, and all that was written under these locks.
+    async fn publish_guarded(&self, held: &[(Locker, Holder)], thread: u32) -> Result<()> {
+        let mut guarded = self.open_files();
+        guarded.retain(|open| {
+            let state = &open.draft.lock().state;
+            held.iter().any(|(locker, _)| {
+                locker.file == open.instance.file || state.edits.guards.contains(locker)
+            })
+        });
+        join_all(guarded.iter().map(|open| self.publish(open, Cause::Call(thread))))
+            .await
+            .into_iter()
+            .collect()
+    }
+
+    async fn publish_under(&self, held: &[(Locker, Holder)], thread: u32) -> Result<()> {
+        self.collect_mappings(held).await?;
+        self.publish_guarded(held, thread).await
+    }
+
+    /// Releases a part of a locker's record locks.
+    pub async fn unlock_range(&self, locker: Locker, range: ByteRange, thread: u32) -> Result<()> {
+        let holder = self.holdings.lock().holders.get(&locker).copied();
+        let keeps_some = |tables: &Tables<'_>| tables.has_lock_outside(locker, range);
+        let Some(holder) = holder.filter(|_| self.tree.read(keeps_some).unwrap_or(true)) else {
+            return self.unlock(|other, _| *other == locker, thread).await;
+        };
+        self.publish_under(&[(locker, holder)], thread).await?;
+        let release = move |tables: &Tables<'_>| {
+            let keeps_some = tables.has_lock_outside(locker, range)?;
+            if keeps_some {
+                tables.lock(locker, holder.pid, range, LockKind::Unlock)?;
+            }
+            Ok(LockChange { value: keeps_some, granted: None })
+        };
+        if self.change_locks(release).await.map_err(|error| no_lock(&error))? {
             return Ok(());
         }
-        if !may_wait {
-            return Err(FileError::WouldWait);
+        self.unlock(|other, _| *other == locker, thread).await
+    }
+
+    /// Releases all locks of some lockers. An error says that something which was written under them is not published yet.
+    /// The locks then stay in the tree until it is, or until the lease ends.
+    pub async fn unlock(
+        &self,
+        which: impl Fn(&Locker, &Holder) -> bool,
+        thread: u32,
+    ) -> Result<()> {
+        let held: Vec<_> = {
+            let holders = &self.holdings.lock().holders;
+            holders
+                .iter()
+                .filter(|(locker, holder)| which(locker, holder))
+                .map(|(locker, holder)| (*locker, *holder))
+                .collect()
+        };
+        let collected = if held.is_empty() { Ok(()) } else { self.collect_mappings(&held).await };
+        self.holdings.lock().release(which, &self.tree.folder);
+        if held.is_empty() {
+            return Ok(());
         }
-        let released: Vec<_> =
-            holdings.holders.extract_if(.., |locker, holder| which(locker, holder)).collect();
-        holdings.save(&self.tree.folder);
-        drop(holdings);
-        // What could not be published under the lock must not replace the next holder's work.
-        for open in released.iter().flat_map(|(locker, _)| self.instances(locker.file)) {
-            let mut draft = open.draft.lock();
-            draft.state.is_fenced |= draft.state.is_overdue;
-            draft.note();
-        }
-        if let Err(error) = self.change_locks(|_| Ok(None)) {
+        let published = self.publish_guarded(&held, thread).await;
+        if let Err(error) = self.renew_lease().await {
             tracing::warn!(%error, "a lock is released later");
         }
-        Ok(())
+        collected.and(published)
     }
+}
 
-    /// One transaction that makes the tree agree with the holdings, runs `work`, and renews the lease. `work` may return
-    /// a locker with its new holder.
-    fn change_locks(
-        &self,
-        work: impl Fn(&Tables<'_>) -> Result<Option<(Locker, Option<Holder>)>>,
-    ) -> Result<()> {
-        let _alone = self.locking.lock();
-        let began = since_boot();
-        let (lost, changed) = self.tree.change(|tables| {
-            let mut lost = self.holdings.lock().holders.clone();
-            for locker in tables.lockers()? {
-                if lost.remove(&locker).is_none() {
-                    tables.unlock(locker)?;
-                }
-            }
-            let changed = work(tables)?;
-            tables.renew_lease().map(|()| (lost, changed))
-        })?;
-        for (locker, holder) in &lost {
-            tracing::warn!(
-                pid = holder.pid,
-                "a program has lost its lock of a file, because this node was away for too long"
-            );
-            for open in self.instances(locker.file) {
-                let mut draft = open.draft.lock();
-                draft.state.is_fenced = true;
-                draft.note();
-            }
+fn attempt(
+    tables: &Tables<'_>,
+    request: &LockRequest,
+    overtakes: bool,
+) -> Result<LockChange<Attempt>> {
+    let LockRequest { locker, holder, range, kind, waits, .. } = *request;
+    // Shared locks do not take turns.
+    let (wanted, takes_turns) = (request.wanted(), waits && kind == LockKind::Exclusive);
+    let value = if tables.conflict(locker, range, kind)?.is_some() {
+        Attempt::Conflict
+    } else if takes_turns && !overtakes && tables.has_earlier_waiter(wanted)? {
+        Attempt::NotYet
+    } else {
+        tables.lock(locker, holder.pid, range, kind)?;
+        if takes_turns {
+            tables.stop_waiting(wanted, overtakes)?;
         }
-        let mut holdings = self.holdings.lock();
-        holdings.holders.retain(|locker, _| !lost.contains_key(locker));
-        match changed {
-            Some((locker, Some(holder))) => _ = holdings.holders.insert(locker, holder),
-            Some((locker, None)) => _ = holdings.holders.remove(&locker),
-            None => {}
-        }
-        holdings.renewed = began;
-        holdings.save(&self.tree.folder);
-        Ok(())
+        return Ok(LockChange { value: Attempt::Granted, granted: Some((locker, holder)) });
+    };
+    if takes_turns {
+        tables.begin_waiting(wanted)?;
     }
+    Ok(LockChange { value, granted: None })
+}
 
-    /// Renews this node's lease, and ends those of silent nodes. `seen`: since when each has had its last renewal.
-    #[expect(
-        clippy::redundant_closure_for_method_calls,
-        reason = "the method is for one lifetime only"
-    )]
-    pub(super) fn tend_leases(&self, seen: &mut BTreeMap<(i64, i64), Instant>) -> Result<()> {
-        // Without a majority nobody could renew.
-        if !self.tree.databases.shared().group.in_touch() {
-            seen.clear();
-            return Ok(());
-        }
-        self.unlock(|_, holder| holder.has_ended(), true)?;
-        let leases = self.tree.read(|tables| tables.leases())?;
-        let has_locks = !self.holdings.lock().holders.is_empty();
-        if has_locks || leases.iter().any(|(node, _)| *node == self.tree.node()) {
-            self.change_locks(|_| Ok(None))?;
-        }
-        seen.retain(|lease, _| leases.contains(lease));
-        for (node, renewal) in leases {
-            let is_silent = seen.entry((node, renewal)).or_insert_with(Instant::now).elapsed()
-                > LEASE + LEASE_MARGIN;
-            if is_silent && self.tree.change(|tables| tables.end_lease(node, renewal))? {
-                tracing::warn!(node, "a node has not renewed its locks of files; they are free");
-            }
-        }
-        Ok(())
-    }
+/// Whether the holder, one of its children, or a process that it has inherited descriptors from has the file open.
+fn is_opened_for(open: &Arc<OpenFile>, holder: &Holder, counts: impl Fn(&Opener) -> bool) -> bool {
+    let mut pids: Vec<u32> = open
+        .draft
+        .lock()
+        .state
+        .users
+        .openers
+        .values()
+        .filter(|opener| counts(opener))
+        .map(|opener| opener.pid)
+        .collect();
+    pids.dedup();
+    let ancestors = Lineage::of(holder.pid);
+    pids.into_iter().any(|pid| ancestors.contains(pid) || holder.acts_for(&Lineage::of(pid)))
 }

@@ -2,83 +2,108 @@
 
 use super::error::FileError::{self, Errno};
 use super::error::Result;
-use super::open::{Change, Instance};
+use super::publish::Cause;
+use super::queue::Kind;
 use super::state::Files;
 use super::tables::{Entry, FileId, Permissions, ROOT, Tables, join};
+use crate::commit::Except;
 use crate::core::DatabaseName;
 
-/// How the files end that the mount shows beside a database.
-const COMPANIONS: [&str; 4] = ["-journal", "-wal", "-shm", "-pos"];
+/// How the files end that SQLite keeps beside a database.
+const COMPANIONS: [&str; 3] = ["-journal", "-wal", "-shm"];
+
+/// The mount shows a database's position under this name, unless an ordinary file has it.
+const POSITION: &str = "-pos";
 
 /// What a name stands for.
 pub enum Found {
     Database(DatabaseName),
-    /// The path of a file that belongs to a database, whether it is there or not.
-    Companion(Vec<u8>),
+    /// A file that belongs to a database, whether it is there or not: the database, and the suffix.
+    Companion(DatabaseName, &'static str),
     Entry(Entry),
     Nothing,
 }
 
-pub struct NewEntry<'a> {
-    pub permissions: Permissions,
-    /// Of a symbolic link.
-    pub target: &'a [u8],
-    /// The kernel's number of the request, and whether the last daemon has seen it.
-    pub request: u64,
+/// The kernel's number of a request, and whether the last daemon has seen it.
+#[derive(Clone, Copy)]
+pub struct RequestId {
+    pub number: u64,
     pub is_resent: bool,
 }
 
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub struct NewAttributes {
-    pub mode: Option<u32>,
-    pub uid: Option<u32>,
-    pub gid: Option<u32>,
-    pub mtime_ns: Option<i64>,
+pub struct NewEntry {
+    pub permissions: Permissions,
+    /// Of a symbolic link.
+    pub target: Vec<u8>,
+    pub request: RequestId,
 }
 
-impl NewAttributes {
-    fn apply(self, tables: &Tables<'_>, old: &Entry) -> Result<()> {
-        let Permissions { mode, uid, gid } = old.permissions;
-        let mode = self.mode.map_or(mode, |bits| old.kind() | bits & 0o7777);
-        let permissions =
-            Permissions { mode, uid: self.uid.unwrap_or(uid), gid: self.gid.unwrap_or(gid) };
-        let mut new =
-            Entry { permissions, mtime_ns: self.mtime_ns.unwrap_or(old.mtime_ns), ..old.clone() };
-        if new == *old { Ok(()) } else { tables.update(&mut new) }
-    }
+#[derive(Clone, Copy)]
+pub enum Renaming {
+    Replace,
+    NoReplace,
+    Exchange(RequestId),
 }
 
 impl Files {
     pub fn find(&self, parent: FileId, name: &[u8]) -> Result<Found> {
         // The databases of the top folder do not depend on the tree.
-        if parent == ROOT
-            && let Some(found) = self.find_database(name)?
-        {
-            return Ok(found);
+        let in_top = if parent == ROOT { self.find_database(name)? } else { None };
+        match in_top {
+            Some(found @ Found::Companion(_, POSITION)) => {
+                Ok(self.tree.read(|tables| self.find_in(tables, parent, name)).unwrap_or(found))
+            }
+            Some(found) => Ok(found),
+            None => self.tree.read(|tables| self.find_in(tables, parent, name)),
         }
-        self.tree.read(|tables| self.find_in(tables, parent, name))
     }
 
     fn find_in(&self, tables: &Tables<'_>, parent: FileId, name: &[u8]) -> Result<Found> {
-        match self.find_database(&join(&tables.path(parent)?, name))? {
-            Some(found) => Ok(found),
-            None => Ok(tables.child(parent, name)?.map_or(Found::Nothing, Found::Entry)),
-        }
+        let child = || {
+            Ok::<_, FileError>(tables.child(parent, name)?.filter(|entry| !entry.is_tombstone()))
+        };
+        Ok(match self.find_database(&join(&tables.path(parent)?, name))? {
+            Some(found @ Found::Companion(_, POSITION)) => child()?.map_or(found, Found::Entry),
+            Some(found) => found,
+            None => child()?.map_or(Found::Nothing, Found::Entry),
+        })
     }
 
     fn find_database(&self, path: &[u8]) -> Result<Option<Found>> {
-        Ok(match COMPANIONS.iter().find_map(|suffix| path.strip_suffix(suffix.as_bytes())) {
-            Some(base) => self.database_at(base)?.map(|_| Found::Companion(path.to_vec())),
+        let base = |suffix: &'static str| Some((path.strip_suffix(suffix.as_bytes())?, suffix));
+        Ok(match COMPANIONS.into_iter().chain([POSITION]).find_map(base) {
+            Some((base, suffix)) => {
+                self.database_at(base)?.map(|name| Found::Companion(name, suffix))
+            }
             None => self.database_at(path)?.map(Found::Database),
         })
     }
 
+    /// Like [`Self::find_in`], for a transaction that may take the name.
+    fn find_to_change(&self, tables: &Tables<'_>, parent: FileId, name: &[u8]) -> Result<Found> {
+        match self.find_in(tables, parent, name)? {
+            Found::Nothing | Found::Companion(_, POSITION) => {
+                tables
+                    .child(parent, name)?
+                    .map_or(Ok(()), |tombstone| tables.remove(&tombstone, false))?;
+                Ok(Found::Nothing)
+            }
+            found => Ok(found),
+        }
+    }
+
+    /// The stamp by which a request finds again what it has done.
+    fn stamp_of(&self, request: RequestId) -> i64 {
+        request.number.cast_signed() ^ self.tree.node().rotate_right(16)
+    }
+
     /// The entries of a folder, and the databases in it. Most databases have an entry, too.
     pub fn list(&self, folder: FileId) -> Result<(Vec<Entry>, Vec<DatabaseName>)> {
-        let (path, entries) =
+        let (path, mut entries) =
             self.tree.read(|tables| Ok((tables.path(folder)?, tables.children(folder)?)))?;
         let mut databases = self.databases_below(&path)?;
         databases.retain(|name| name.split().0.as_bytes() == path);
+        entries.retain(|entry| !entry.is_tombstone());
         Ok((entries, databases))
     }
 
@@ -86,17 +111,20 @@ impl Files {
         self.tree.read(|tables| tables.content(link))
     }
 
-    pub fn make(&self, parent: FileId, name: &[u8], new: &NewEntry<'_>) -> Result<Entry> {
-        let stamp = new.request.cast_signed() ^ self.tree.node().rotate_right(16);
-        self.tree.add_name(|tables| match self.find_in(tables, parent, name)? {
+    pub async fn make(&self, parent: FileId, name: &[u8], new: NewEntry) -> Result<Entry> {
+        let (stamp, name) = (self.stamp_of(new.request), name.to_vec());
+        let make = move |files: &Self, tables: &Tables<'_>| match files
+            .find_to_change(tables, parent, &name)?
+        {
             Found::Nothing => {
                 let mut entry =
-                    Entry { stamp, ..tables.insert(parent, name, new.permissions, new.target)? };
+                    Entry { stamp, ..tables.insert(parent, &name, new.permissions, &new.target)? };
                 tables.update(&mut entry).map(|()| entry)
             }
-            Found::Entry(entry) if new.is_resent && entry.stamp == stamp => Ok(entry),
+            Found::Entry(entry) if new.request.is_resent && entry.stamp == stamp => Ok(entry),
             _ => Err(Errno(libc::EEXIST)),
-        })
+        };
+        self.change(Kind::NewName, make).await
     }
 
     /// The entry of a name that is to be removed or renamed. `errno`: the answer if databases lie below it.
@@ -107,25 +135,28 @@ impl Files {
         name: &[u8],
         errno: i32,
     ) -> Result<Option<Entry>> {
-        match self.find_in(tables, parent, name)? {
+        match self.find_to_change(tables, parent, name)? {
             Found::Nothing => Ok(None),
             Found::Entry(entry) if self.databases_below(&tables.path(entry.id)?)?.is_empty() => {
                 Ok(Some(entry))
             }
             Found::Entry(_) => Err(Errno(errno)),
-            Found::Database(_) | Found::Companion(_) => Err(FileError::refused(
+            Found::Database(_) | Found::Companion(..) => Err(FileError::refused(
                 libc::EBUSY,
                 "the name belongs to a database; close that, and move or remove its main file alone",
             )),
         }
     }
 
-    pub fn remove(&self, parent: FileId, name: &[u8], as_folder: bool) -> Result<()> {
-        let removed = self.tree.change(|tables| {
-            let entry =
-                self.movable(tables, parent, name, libc::ENOTEMPTY)?.ok_or(Errno(libc::ENOENT))?;
-            tables.remove(&entry, as_folder).map(|()| entry.id)
-        })?;
+    pub async fn remove(&self, parent: FileId, name: &[u8], as_folder: bool) -> Result<()> {
+        let name = name.to_vec();
+        let remove = move |files: &Self, tables: &Tables<'_>| {
+            let entry = files
+                .movable(tables, parent, &name, libc::ENOTEMPTY)?
+                .ok_or(Errno(libc::ENOENT))?;
+            remove_entry(tables, &entry, as_folder).map(|()| entry.id)
+        };
+        let removed = self.change(Kind::Small, remove).await?;
         self.forget_drafts(removed);
         Ok(())
     }
@@ -139,65 +170,75 @@ impl Files {
         }
     }
 
-    /// `mover`: the process that asks.
-    pub fn rename(
+    /// `thread`, `process`: who asks.
+    pub async fn rename(
         &self,
         from: (FileId, &[u8]),
         to: (FileId, &[u8]),
-        replaces: bool,
-        mover: u32,
+        how: Renaming,
+        (thread, process): (u32, u32),
     ) -> Result<()> {
-        let mut databases = match self.find(from.0, from.1)? {
-            Found::Database(name) => vec![name],
-            Found::Entry(entry) => {
-                // Otherwise other nodes would see the new name with the old content.
-                self.instances(entry.id).iter().try_for_each(|open| self.publish(open))?;
-                self.databases_below(&self.tree.read(|tables| tables.path(entry.id))?)?
+        let (mut databases, mut companions): (_, &[&str]) = (Vec::new(), &[]);
+        for ((parent, name), is_moved) in [(from, true), (to, matches!(how, Renaming::Exchange(_)))]
+        {
+            match self.find(parent, name)? {
+                Found::Entry(entry) if is_moved => {
+                    // Otherwise other nodes would see the new name with the old content.
+                    for open in self.instances(entry.id) {
+                        self.publish(&open, Cause::Call(thread)).await?;
+                    }
+                    databases.extend(
+                        self.databases_below(&self.tree.read(|tables| tables.path(entry.id))?)?,
+                    );
+                }
+                Found::Database(name) if is_moved => databases.push(name),
+                Found::Entry(_) | Found::Nothing | Found::Companion(_, POSITION) => {}
+                found @ (Found::Database(_) | Found::Companion(..)) => {
+                    if let (Found::Companion(_, suffix), true) = (&found, is_moved) {
+                        companions =
+                            if *suffix == "-journal" { &["-journal"] } else { &["-wal", "-shm"] };
+                    }
+                    if let Found::Database(name) | Found::Companion(name, _) = found {
+                        self.check_unused(&name, Except::Nobody).await?;
+                        databases.push(name);
+                    }
+                }
             }
-            Found::Companion(_) | Found::Nothing => Vec::new(),
-        };
-        if let Found::Database(name) = self.find(to.0, to.1)? {
-            self.check_unused(&name, None)?;
-            databases.push(name);
         }
-        self.turn_into_files(&databases, Some(mover))?;
-        let replaced = self.tree.change(|tables| {
+        self.turn_into_files(&databases, Except::Process(process), companions).await?;
+        let (from, to) = ((from.0, from.1.to_vec()), (to.0, to.1.to_vec()));
+        let rename = move |files: &Self, tables: &Tables<'_>| {
             let entry =
-                self.movable(tables, from.0, from.1, libc::EBUSY)?.ok_or(Errno(libc::ENOENT))?;
-            let replaced = self.movable(tables, to.0, to.1, libc::ENOTEMPTY)?.filter(|_| replaces);
-            if let Some(replaced) = &replaced {
-                tables.remove(replaced, entry.is_folder())?;
+                files.movable(tables, from.0, &from.1, libc::EBUSY)?.ok_or(Errno(libc::ENOENT))?;
+            let other = files.movable(tables, to.0, &to.1, libc::ENOTEMPTY)?;
+            match (how, other) {
+                (Renaming::Exchange(request), other) => {
+                    let (other, stamp) =
+                        (other.ok_or(Errno(libc::ENOENT))?, files.stamp_of(request));
+                    if !request.is_resent || other.stamp != stamp {
+                        tables.update(&mut Entry { stamp, ..entry.clone() })?;
+                        tables.exchange(&entry, &other)?;
+                    }
+                    Ok(None)
+                }
+                (Renaming::Replace, Some(other)) => {
+                    remove_entry(tables, &other, entry.is_folder())?;
+                    tables.rename(&entry, to.0, &to.1).map(|()| Some(other.id))
+                }
+                _ => tables.rename(&entry, to.0, &to.1).map(|()| None),
             }
-            tables.rename(&entry, to.0, to.1).map(|()| replaced)
-        })?;
-        if let Some(replaced) = replaced {
-            self.forget_drafts(replaced.id);
+        };
+        if let Some(replaced) = self.change(Kind::Small, rename).await? {
+            self.forget_drafts(replaced);
         }
         Ok(())
     }
+}
 
-    pub fn set_attributes(&self, instance: Instance, mut new: NewAttributes) -> Result<()> {
-        if let Ok(open) = self.open_file(instance) {
-            let (_writer, mut draft) = (open.writer.lock(), open.draft.lock());
-            // It goes with the content.
-            if let Some(mtime_ns) = new.mtime_ns.take_if(|_| draft.state.change != Change::None) {
-                draft.state.entry.mtime_ns = mtime_ns;
-                draft.note();
-            }
-        }
-        if new == NewAttributes::default() {
-            return Ok(());
-        }
-        self.tree.change(|tables| {
-            tables.entry(instance.file)?.map_or(Ok(()), |entry| new.apply(tables, &entry))
-        })
+/// A folder without databases takes along the entries that deleted ones have left (Rule 50).
+fn remove_entry(tables: &Tables<'_>, entry: &Entry, as_folder: bool) -> Result<()> {
+    while let Some(tombstone) = tables.any_child(entry.id)?.filter(Entry::is_tombstone) {
+        tables.remove(&tombstone, false)?;
     }
-
-    pub fn set_database_attributes(
-        &self,
-        database: &DatabaseName,
-        new: NewAttributes,
-    ) -> Result<()> {
-        self.tree.change(|tables| new.apply(tables, &self.entry_beneath(tables, database)?))
-    }
+    tables.remove(entry, as_folder)
 }

@@ -1,49 +1,136 @@
-//! Makes a draft the next version of its file.
+//! Makes a draft the next version of its file (newest-wins).
 //!
 //! The pieces of a large file go ahead in transactions of their own. The last one changes the entry, so other nodes see
 //! whole versions. A try whose outcome stayed open can be repeated: the tree knows the draft by its stamp.
 
-use super::error::{FileError, Result};
-use super::open::{Change, DraftState, LOCAL, OpenFile};
-use super::state::Files;
-use super::tables::{Entry, PIECE_BYTES, Piece, PieceId, Tables};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
-/// How many pieces go into one transaction. It then fits into an entry of the log, and delays no COMMIT for long.
-const PIECES_AT_ONCE: usize = 12;
+use tokio::sync::MutexGuard;
+
+use super::error::{FileError, Result};
+use super::merge::{Difference, Upload};
+use super::open::{Change, DraftState, LOCAL, OpenFile};
+use super::queue::{BATCH_BYTES, Kind};
+use super::state::Files;
+use super::tables::{Entry, PIECE_BYTES, Piece, PieceId, Tables, now_ns};
+
+/// Appends of up to this size are published in one transaction, so no other node's append comes between them.
+const APPEND_BYTES_MAX: u64 = 2 << 20;
+
+/// Rule 44: a draft is late if its writeback begins this long after its first change. Whatever else publishes it, it is
+/// late if its transaction runs this long after its last change. Then its node was paused, or had no daemon.
+const LATE_WRITEBACK_NS: i64 = 5_000_000_000;
+const LATE_TRANSACTION_NS: i64 = 30_000_000_000;
+
+/// How long the second part of an append is waited for, and how often it is looked for.
+const SPLIT_APPEND_TIMEOUT: Duration = Duration::from_secs(1);
+const SPLIT_APPEND_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Why a draft is published.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Cause {
+    /// This thread closes, syncs, renames or unlocks.
+    Call(u32),
+    /// No program has asked for it.
+    Writeback,
+}
+
+struct Version {
+    entry: Entry,
+    pieces: Vec<PieceId>,
+}
 
 enum Outcome {
-    /// `replaced`: where the version is kept that had come in between.
+    /// `is_merged`: it has bytes of other drafts. `replaced`: where the version is kept that lost against it.
     Published {
-        entry: Entry,
-        pieces: Vec<PieceId>,
+        version: Version,
+        is_merged: bool,
         replaced: Option<String>,
     },
-    SetAside(String),
+    /// `newest`: the version with which its programs go on.
+    SetAside {
+        kept: String,
+        newest: Option<Version>,
+    },
     Nameless,
+}
+
+/// What one attempt knows of the draft. Nobody changes the draft meanwhile.
+struct Attempt {
+    open: Arc<OpenFile>,
+    state: DraftState,
+    cause: Cause,
+    is_late: bool,
+}
+
+impl Attempt {
+    /// Whether somebody else has made a version since the first change of the draft.
+    fn is_overtaken_by(&self, entry: &Entry) -> bool {
+        entry.version > self.state.edits.seen_version && entry.stamp != self.state.entry.stamp
+    }
+
+    /// Rule 44.
+    fn loses_against(&self, entry: &Entry, now_ns: i64) -> bool {
+        self.is_overtaken_by(entry)
+            && (self.is_late || now_ns - self.state.edits.last_ns > LATE_TRANSACTION_NS)
+    }
 }
 
 impl Files {
     /// Returns when a majority has what was written. Rule 34: after an error the draft stays, and is tried again.
-    pub(super) fn publish(&self, open: &OpenFile) -> Result<()> {
-        let _writer = open.writer.lock();
+    pub(super) async fn publish(&self, open: &Arc<OpenFile>, cause: Cause) -> Result<()> {
+        if !open.draft.lock().state.is_unpublished() {
+            return Ok(());
+        }
+        let writer = self.between_writes(open, cause).await;
+        self.publish_as(&writer, open, cause).await
+    }
+
+    /// Takes the writer's lock at a moment when the draft ends with a whole `write`.
+    async fn between_writes<'a>(&self, open: &'a OpenFile, cause: Cause) -> MutexGuard<'a, ()> {
+        loop {
+            let writer = open.writer.lock().await;
+            let split = open.draft.lock().split_append;
+            if split.is_none_or(|(thread, at)| {
+                cause == Cause::Call(thread) || at.elapsed() > SPLIT_APPEND_TIMEOUT
+            }) {
+                return writer;
+            }
+            drop(writer);
+            self.sleep(SPLIT_APPEND_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Like [`Self::publish`], for whoever has the writer's lock.
+    pub(super) async fn publish_as(
+        &self,
+        _writer: &MutexGuard<'_, ()>,
+        open: &Arc<OpenFile>,
+        cause: Cause,
+    ) -> Result<()> {
         let state = open.draft.lock().state.clone();
         if !state.is_unpublished() {
             return Ok(());
         }
-        let outcome = self.send(open, &state);
+        let is_stale =
+            cause == Cause::Writeback && now_ns() - state.edits.first_ns > LATE_WRITEBACK_NS;
+        let is_late = state.is_overdue || is_stale;
+        let outcome =
+            self.send(Arc::new(Attempt { open: Arc::clone(open), state, cause, is_late })).await;
         let mut draft = open.draft.lock();
         match outcome {
-            Ok(Outcome::Published { entry, pieces, replaced }) => {
+            Ok(Outcome::Published { version: Version { entry, pieces }, is_merged, replaced }) => {
                 if let Some(kept) = replaced {
                     tracing::warn!(
                         kept,
                         "two programs have changed a file at once; the earlier version is set aside"
                     );
                 }
-                let size = entry.size;
-                draft.rebase(entry, pieces);
-                if size != state.entry.size {
-                    self.drop_cache_soon(open.instance, size);
+                let earlier = draft.rebase(entry, pieces);
+                if is_merged {
+                    self.changed_beneath_kernel(open, &draft, Some(earlier));
                 }
                 Ok(())
             }
@@ -52,147 +139,243 @@ impl Files {
                 draft.note();
                 Ok(())
             }
-            Ok(Outcome::SetAside(kept)) => {
-                (draft.state.is_nameless, draft.state.is_fenced) = (true, true);
-                draft.note();
+            Ok(Outcome::SetAside { kept, newest }) => {
                 tracing::warn!(
                     kept,
                     "what a program wrote cannot become the file's next version, and is set aside"
                 );
+                draft.state.users.has_lost_writes = true;
+                if let Some(Version { entry, pieces }) = newest {
+                    let earlier = draft.rebase(entry, pieces);
+                    self.changed_beneath_kernel(open, &draft, Some(earlier));
+                } else {
+                    draft.state.is_nameless = true;
+                    draft.fence();
+                }
                 Err(FileError::Errno(libc::EIO))
             }
             Err(error) => {
+                // A released lock waits for its drafts while there is no majority, but not for room on a disk.
+                let holdings = self.holdings.lock();
+                let is_released = |guard| !holdings.holders.contains_key(guard);
+                let is_waited_for = draft.state.edits.guards.iter().any(is_released);
+                drop(holdings);
+                draft.state.is_fenced |= is_waited_for && !error.is_unavailable();
                 draft.keep()?;
                 Err(error)
             }
         }
     }
 
-    fn send(&self, open: &OpenFile, state: &DraftState) -> Result<Outcome> {
-        let is_gone = |tables: &Tables<'_>| Ok(tables.named(state.entry.id)?.is_none());
-        if !state.is_overdue && self.tree.read(is_gone)? && self.tree.change(is_gone)? {
+    async fn send(&self, attempt: Arc<Attempt>) -> Result<Outcome> {
+        let (open, state) = (&attempt.open, &attempt.state);
+        let file = state.entry.id;
+        let is_gone = move |tables: &Tables<'_>| Ok(tables.named(file)?.is_none());
+        if !state.is_overdue
+            && self.tree.read(is_gone)?
+            && self.queue.submit(Kind::Small, is_gone).await?
+        {
             return Ok(Outcome::Nameless);
         }
         if state.change == Change::Appended
-            && let Some(outcome) = self.append(open, state)?
+            && let Some(outcome) = self.append(&attempt).await?
         {
             return Ok(outcome);
         }
         // A piece that was there already may expire meanwhile, and is sent the second time. One that this node lacks, too,
         // is lost.
         for _ in 0..2 {
-            match self.replace(open, state) {
-                Err(FileError::PieceGone) => {}
+            match self.replace(&attempt).await {
+                Err(FileError::PieceGone) => open.draft.lock().sent.clear(),
                 outcome => return outcome,
             }
         }
-        self.replace(open, &DraftState { is_fenced: true, ..state.clone() })
+        open.draft.lock().fence();
+        self.replace(&attempt).await
     }
 
     /// The entry that may take the draft as its next version.
-    fn target(
-        &self,
-        tables: &Tables<'_>,
-        open: &OpenFile,
-        state: &DraftState,
-    ) -> Result<Option<Entry>> {
-        self.check_lease(state.entry.id)?;
-        let is_fenced = state.is_fenced || open.draft.lock().state.is_fenced;
-        let Some(entry) = tables.named(state.entry.id)?.filter(|_| !is_fenced) else {
+    fn target(&self, tables: &Tables<'_>, attempt: &Attempt) -> Result<Option<Entry>> {
+        // Rule 45: this very transaction finds the locks that the draft was written under.
+        for guard in &attempt.state.edits.guards {
+            if !tables.has_lock(*guard)? {
+                return Ok(None);
+            }
+        }
+        let is_fenced = attempt.open.draft.lock().state.is_fenced;
+        let Some(entry) = tables.named(attempt.state.entry.id)?.filter(|_| !is_fenced) else {
             return Ok(None);
         };
-        Ok(self.database_at(&tables.path(entry.id)?)?.is_none().then_some(entry))
+        let is_hidden =
+            entry.is_tombstone() || self.database_at(&tables.path(entry.id)?)?.is_some();
+        Ok((!is_hidden).then_some(entry))
     }
 
-    /// Adds what was appended to the newest version, whoever made that.
-    fn append(&self, open: &OpenFile, state: &DraftState) -> Result<Option<Outcome>> {
-        let own = &state.entry;
+    /// Adds what was appended to the newest version, whoever made that. `None`: the draft has to be set aside.
+    async fn append(&self, attempt: &Arc<Attempt>) -> Result<Option<Outcome>> {
+        let size = attempt.state.entry.size;
+        let kind =
+            Kind::Content(size.saturating_sub(attempt.state.base_size).min(APPEND_BYTES_MAX));
         loop {
-            let step = self.tree.add(|tables| {
-                let Some(mut entry) = self.target(tables, open, state)? else { return Ok(None) };
-                let start = tables.appended(own.id, own.stamp)?.unwrap_or(state.base_size);
-                let bytes = open.draft.lock().read(
-                    &self.tree,
-                    start,
-                    PIECES_AT_ONCE as u64 * PIECE_BYTES,
-                )?;
-                let end = start + bytes.len() as u64;
-                entry.mtime_ns = own.mtime_ns;
-                tables.append(&mut entry, &bytes, own.stamp, end)?;
-                Ok(Some((
-                    end,
-                    Outcome::Published { entry, pieces: tables.pieces(own.id)?, replaced: None },
-                )))
-            })?;
-            if step.as_ref().is_none_or(|(end, _)| *end >= own.size) {
+            let attempt = Arc::clone(attempt);
+            let step = self.change(kind, move |files, tables| {
+                let own = &attempt.state.entry;
+                let Some(mut entry) = files.target(tables, &attempt)? else { return Ok(None) };
+                let mut end =
+                    tables.appended(own.id, own.stamp)?.unwrap_or(attempt.state.base_size);
+                let is_merged = entry.version != own.version;
+                if end < own.size {
+                    if attempt.loses_against(&entry, tables.now_ns) {
+                        return Ok(None);
+                    }
+                    let bytes =
+                        attempt.open.draft.lock().read(&files.tree, end, APPEND_BYTES_MAX)?;
+                    (end, entry.mtime_ns) = (end + bytes.len() as u64, own.mtime_ns);
+                    tables.append(&mut entry, &bytes, own.stamp, end)?;
+                }
+                let version = Version { entry, pieces: tables.pieces(own.id)? };
+                Ok(Some((end, Outcome::Published { version, is_merged, replaced: None })))
+            });
+            let step = step.await?;
+            if step.as_ref().is_none_or(|(end, _)| *end >= size) {
                 return Ok(step.map(|(_, outcome)| outcome));
             }
         }
     }
 
-    fn replace(&self, open: &OpenFile, state: &DraftState) -> Result<Outcome> {
-        let (own, pieces) = (&state.entry, open.draft.lock().pieces.clone());
-        let read = |offset| open.draft.lock().read(&self.tree, offset, PIECE_BYTES);
-        self.send_pieces(pieces, read, |tables, pieces| {
-            let Some(mut entry) = self.target(tables, open, state)? else {
-                // After a power loss, a draft may come back that was published.
-                let is_needless = match tables.named(own.id)? {
-                    Some(entry) => {
-                        state.handles.is_empty()
-                            && entry.size == own.size
-                            && tables.pieces(own.id)? == pieces
-                    }
-                    None => !state.is_overdue,
-                };
-                return if is_needless {
-                    Ok(Outcome::Nameless)
-                } else {
-                    tables.set_aside(own, &pieces, self.defaults).map(Outcome::SetAside)
-                };
-            };
-            let theirs = tables.pieces(own.id)?;
-            let is_conflict = entry.version != own.version
-                && entry.stamp != own.stamp
-                && entry.size > 0
-                && theirs != pieces;
-            let replaced = is_conflict
-                .then(|| tables.set_aside(&entry, &theirs, self.defaults))
-                .transpose()?;
-            (entry.mtime_ns, entry.stamp) = (own.mtime_ns, own.stamp);
-            tables.set_content(&mut entry, &pieces, own.size)?;
-            Ok(Outcome::Published { entry, pieces, replaced })
+    async fn replace(&self, attempt: &Arc<Attempt>) -> Result<Outcome> {
+        let (state, upload) = (&attempt.state, self.send_ahead(&attempt.open).await?);
+        let difference = {
+            let mut draft = attempt.open.draft.lock();
+            let (cut, base_size, size) = (state.edits.cut, state.base_size, state.entry.size);
+            Difference { base: draft.base.clone(), written: draft.written()?, cut, base_size, size }
+        };
+        let (attempt, kind) = (Arc::clone(attempt), Kind::Content(upload.bytes()));
+        self.change(kind, move |files, tables| {
+            files.make_version(tables, &attempt, &upload, &difference)
         })
+        .await
     }
 
-    /// Stores the pieces that are [`LOCAL`]. `read` gives each one by its offset, in order. `finish` runs in the last
-    /// transaction, with the ids of all.
-    pub(super) fn send_pieces<T>(
+    fn make_version(
         &self,
-        mut pieces: Vec<PieceId>,
-        mut read: impl FnMut(u64) -> Result<Vec<u8>>,
-        finish: impl Fn(&Tables<'_>, Vec<PieceId>) -> Result<T>,
-    ) -> Result<T> {
-        let mut batch: Vec<(usize, Piece)> = Vec::new();
-        let store = |tables: &Tables<'_>, batch: &[(usize, Piece)]| -> Result<Vec<_>> {
-            batch.iter().map(|(index, piece)| Ok((*index, tables.store(piece)?))).collect()
+        tables: &Tables<'_>,
+        attempt: &Attempt,
+        upload: &Upload,
+        difference: &Difference,
+    ) -> Result<Outcome> {
+        let (state, own) = (&attempt.state, &attempt.state.entry);
+        let Some(mut entry) = self.target(tables, attempt)? else {
+            return self.set_aside(tables, state, upload, None);
         };
-        for index in 0..pieces.len() {
-            if batch.len() == PIECES_AT_ONCE {
-                for (index, id) in self.tree.add(|tables| store(tables, &batch))? {
-                    pieces[index] = id;
-                }
-                batch.clear();
-            }
-            if pieces[index] == LOCAL {
-                batch.push((index, Piece::new(read(index as u64 * PIECE_BYTES)?)));
-            }
+        let theirs = tables.pieces(own.id)?;
+        let newest = || Version { entry: entry.clone(), pieces: theirs.clone() };
+        let is_late = attempt.loses_against(&entry, tables.now_ns);
+        // The other version was written after `O_TRUNC`, so there is nothing to lose.
+        if state.change == Change::Emptied
+            && attempt.is_overtaken_by(&entry)
+            && (is_late || attempt.cause == Cause::Writeback)
+        {
+            return Ok(Outcome::Published { version: newest(), is_merged: true, replaced: None });
         }
-        self.tree.add(|tables| {
-            let mut pieces = pieces.clone();
-            for (index, id) in store(tables, &batch)? {
-                pieces[index] = id;
+        // A log goes on without the lines that came late.
+        if state.change == Change::Appended {
+            return self.set_aside(tables, state, upload, Some(newest()));
+        }
+        if is_late {
+            return self.set_aside(tables, state, upload, None);
+        }
+        let (is_merged, mut replaced) = (entry.version != own.version, None);
+        let (pieces, size) = if is_merged {
+            let merged = difference.merge(tables, upload, &theirs, entry.size)?;
+            if merged.is_conflict && entry.stamp != own.stamp {
+                // Of two versions with the same bytes changed, a close wins, and otherwise the one that was written last.
+                let is_older =
+                    attempt.is_overtaken_by(&entry) && state.edits.last_ns < entry.ctime_ns;
+                if attempt.cause == Cause::Writeback && is_older {
+                    return self.set_aside(tables, state, upload, None);
+                }
+                replaced = Some(tables.set_aside(
+                    &entry,
+                    &theirs,
+                    &tables.path(entry.id)?,
+                    self.defaults,
+                )?);
             }
-            finish(tables, pieces)
-        })
+            (merged.pieces, merged.size)
+        } else {
+            (upload.store(tables)?, own.size)
+        };
+        (entry.mtime_ns, entry.stamp) = (own.mtime_ns, own.stamp);
+        tables.set_content(&mut entry, &pieces, size)?;
+        Ok(Outcome::Published { version: Version { entry, pieces }, is_merged, replaced })
+    }
+
+    /// nothing-discarded.
+    fn set_aside(
+        &self,
+        tables: &Tables<'_>,
+        state: &DraftState,
+        upload: &Upload,
+        newest: Option<Version>,
+    ) -> Result<Outcome> {
+        let (own, pieces) = (&state.entry, upload.store(tables)?);
+        let (is_needless, path) = match tables.named(own.id)? {
+            // After a power loss, a draft may come back that was published.
+            Some(entry) => {
+                let is_same = entry.size == own.size && tables.pieces(own.id)? == pieces;
+                (state.handles.is_empty() && (is_same || own.size == 0), tables.path(own.id)?)
+            }
+            None => (!state.is_overdue, state.users.path.clone()),
+        };
+        if is_needless {
+            return Ok(Outcome::Nameless);
+        }
+        let kept = tables.set_aside(own, &pieces, &path, self.defaults)?;
+        Ok(Outcome::SetAside { kept, newest })
+    }
+
+    /// Sends the pieces that the tree lacks, except for the last few. The caller has the writer's lock.
+    pub(super) async fn send_ahead(&self, open: &OpenFile) -> Result<Upload> {
+        let pieces = {
+            let mut draft = open.draft.lock();
+            draft.unsent_bytes = 0;
+            let mut pieces = draft.pieces.clone();
+            for (index, id) in &draft.sent {
+                pieces[*index] = *id;
+            }
+            pieces
+        };
+        let read = |offset| open.draft.lock().read(&self.tree, offset, PIECE_BYTES);
+        self.send_pieces(pieces, read, |index, id| _ = open.draft.lock().sent.insert(index, id))
+            .await
+    }
+
+    /// Stores the pieces that are [`LOCAL`], except for the last few. `read` gives each one by its offset, in order, and
+    /// `sent` learns its id.
+    pub(super) async fn send_pieces(
+        &self,
+        pieces: Vec<PieceId>,
+        mut read: impl FnMut(u64) -> Result<Vec<u8>>,
+        sent: impl Fn(usize, PieceId),
+    ) -> Result<Upload> {
+        let mut upload = Upload { pieces, last: BTreeMap::new() };
+        for index in 0..upload.pieces.len() {
+            if upload.pieces[index] != LOCAL {
+                continue;
+            }
+            if upload.bytes() >= BATCH_BYTES {
+                let batch = std::mem::take(&mut upload.last);
+                let store = move |tables: &Tables<'_>| -> Result<Vec<_>> {
+                    batch.iter().map(|(index, piece)| Ok((*index, tables.store(piece)?))).collect()
+                };
+                for (index, id) in self.queue.submit(Kind::Content(BATCH_BYTES), store).await? {
+                    upload.pieces[index] = id;
+                    sent(index, id);
+                }
+            }
+            upload.last.insert(index, Piece::new(read(index as u64 * PIECE_BYTES)?));
+        }
+        Ok(upload)
     }
 }

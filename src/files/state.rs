@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
-use std::sync::{Arc, OnceLock};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
 use std::{fmt, fs, io};
 
 use parking_lot::Mutex;
@@ -11,28 +13,58 @@ use parking_lot::Mutex;
 use super::error::{FileError, Result};
 use super::holdings::Holdings;
 use super::open::{Draft, Instance, OpenFile};
-use super::tables::{Entry, FileId, Permissions};
+use super::pool::Pool;
+use super::queue::{CommitQueue, Kind};
+use super::tables::{Entry, FileId, Permissions, Subject, Tables};
 use super::tree::Tree;
-use crate::commit::AllDatabases;
+use super::waiters::Waiters;
+use crate::commit::{AllDatabases, Except};
 use crate::core::{DatabaseName, Position};
 use crate::store::durable;
 
-/// Tells the kernel that the content of an instance has changed, and has this size now. It may wait for programs that
-/// read or write the file.
-type DropCache = Arc<dyn Fn(Instance, u64) + Send + Sync>;
+/// The threads of each pool.
+const POOL_THREADS: usize = 4;
+
+/// How long a writer waits for this node to show the newest tree. Then it goes on with what the node has.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The kernel's cache of ordinary files. Both calls may wait for requests of the mount.
+pub trait Kernel: Send + Sync {
+    /// Has it write the changed pages of an instance, and drop all of them. `size`: the file has this size now.
+    fn drop_cache(&self, instance: Instance, size: Option<u64>);
+
+    /// Has it begin to write the changed pages of all files.
+    fn write_back(&self) -> io::Result<()>;
+}
+
+/// The last file that was found to be no database. SQLite asks again and again.
+#[derive(Default)]
+pub(super) struct LastUnfit {
+    /// The versions of its parts, and why.
+    pub last: Option<(Vec<i64>, String)>,
+    pub logged: FileId,
+}
 
 pub struct Files {
-    pub(super) tree: Tree,
+    me: Weak<Self>,
+    pub(super) tree: Arc<Tree>,
+    pub(super) queue: CommitQueue,
     /// Those of the settings, for what no program has made.
     pub(super) defaults: Permissions,
     /// It is taken before any draft.
     pub(super) open: Mutex<BTreeMap<Instance, Arc<OpenFile>>>,
+    /// It is taken after any draft.
     pub(super) holdings: Mutex<Holdings>,
-    /// Held while the tree's locks are changed.
-    pub(super) locking: Mutex<()>,
-    /// The last version that was found to be no database, and why. SQLite asks again and again.
-    pub(super) unfit: Mutex<(i64, String)>,
-    pub drop_cache: OnceLock<DropCache>,
+    /// Held while the tree's locks are changed. It has the time at which the last renewal of the lease began.
+    pub(super) locking: tokio::sync::Mutex<Option<Instant>>,
+    pub(super) waiters: Waiters,
+    pub(super) unfit: Mutex<LastUnfit>,
+    pub kernel: OnceLock<Arc<dyn Kernel>>,
+    /// For calls that wait for the kernel.
+    pub kernel_pool: Pool,
+    /// For calls that copy databases, or ask other nodes.
+    pub slow_pool: Pool,
+    pub listing_pool: Pool,
 }
 
 impl fmt::Debug for Files {
@@ -55,6 +87,7 @@ impl Files {
         if !goes_on {
             for draft in &mut drafts {
                 draft.state.handles.clear();
+                draft.state.users.openers.clear();
                 draft.state.is_fenced |= !draft.state.is_overdue;
                 draft.note();
             }
@@ -63,19 +96,90 @@ impl Files {
         }
         let open =
             drafts.into_iter().map(|draft| (draft.instance(), Arc::new(OpenFile::new(draft))));
-        let files = Self {
-            tree: Tree::new(databases, folder),
+        let runtime = databases.shared().runtime.clone();
+        let tree = Arc::new(Tree::new(databases, folder));
+        let queue = CommitQueue::start(Arc::clone(&tree))?;
+        let files = Arc::new_cyclic(|me| Self {
+            me: Weak::clone(me),
+            tree,
+            queue,
             defaults,
             open: Mutex::new(open.collect()),
             holdings: Mutex::new(holdings),
-            locking: Mutex::default(),
+            locking: tokio::sync::Mutex::default(),
+            waiters: Waiters::default(),
             unfit: Mutex::default(),
-            drop_cache: OnceLock::new(),
-        };
+            kernel: OnceLock::new(),
+            kernel_pool: Pool::new(&runtime, POOL_THREADS),
+            slow_pool: Pool::new(&runtime, POOL_THREADS),
+            listing_pool: Pool::new(&runtime, POOL_THREADS),
+        });
         // Best effort: the last daemon may have ended while it converted a file.
         let _ = fs::remove_dir_all(files.scratch());
         fs::create_dir_all(files.scratch())?;
-        Ok(Arc::new(files))
+        Ok(files)
+    }
+
+    pub(super) fn is_stopped(&self) -> bool {
+        self.tree.databases.shared().stopped.load(Ordering::Acquire)
+    }
+
+    /// Runs `work` on the newest tree, and returns when a majority has what it changed. It runs again if another node
+    /// came first.
+    pub(super) async fn change<T: Send + 'static>(
+        &self,
+        kind: Kind,
+        work: impl Fn(&Self, &Tables<'_>) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let me = self.me.upgrade().ok_or_else(FileError::stopping)?;
+        self.queue.submit(kind, move |tables| work(&me, tables)).await
+    }
+
+    pub(super) async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let me = self.me.upgrade().ok_or_else(FileError::stopping)?;
+        self.slow_pool.run(move || work(&me)).await?
+    }
+
+    /// Works with any executor, because the node's runtime keeps the time.
+    pub async fn sleep(&self, time: Duration) {
+        let slept = self
+            .tree
+            .databases
+            .shared()
+            .runtime
+            .spawn(async move { tokio::time::sleep(time).await });
+        if slept.await.is_err() {
+            // The runtime has ended. Callers that wait in a loop must not spin until the process does.
+            std::thread::sleep(time);
+        }
+    }
+
+    /// Waits until the tree has moved on from `seen`, but no longer than `timeout`.
+    pub(super) async fn until_changed(&self, seen: Position, timeout: Duration) {
+        self.tree.databases.until_at(&self.tree.name, seen.txid.0 + 1, timeout).await;
+    }
+
+    /// Rule 49: waits for a change of this that another node has announced.
+    pub async fn await_announced(&self, subject: Subject<'_>) {
+        if let Some((txid, timeout)) = self.tree.databases.announcements.pending(subject.key())
+            && self.position().txid.0 < txid
+        {
+            self.tree.databases.until_at(&self.tree.name, txid, timeout).await;
+        }
+    }
+
+    /// Waits until this node shows all that was published before the call, if a majority can say what that is.
+    pub async fn catch_up(&self) {
+        if self.tree.databases.hears_majority() {
+            self.tree.databases.catch_up(&self.tree.name, CATCH_UP_TIMEOUT).await;
+        }
+    }
+
+    pub(super) fn open_files(&self) -> Vec<Arc<OpenFile>> {
+        self.open.lock().values().cloned().collect()
     }
 
     pub(super) fn scratch(&self) -> PathBuf {
@@ -110,9 +214,16 @@ impl Files {
         };
         // Until its first commit, the other nodes see an empty file. They may have filled or removed that.
         let is_outdated = database.incarnation().is_none()
-            && self.entry_at(path)?.is_none_or(|entry| entry.size > 0 || !entry.is_file())
-            && self.tree.databases.discard_empty(&database.name);
+            && self
+                .entry_at(path)?
+                .is_none_or(|entry| entry.size > 0 || !entry.is_file() || entry.is_tombstone())
+            && self.tree.databases.discard_empty(&database.name, Except::Nobody);
         Ok((!is_outdated).then(|| database.name.clone()))
+    }
+
+    /// Rule 50: whether the entry has gone with its database.
+    pub(super) fn is_deleted(&self, tables: &Tables<'_>, entry: &Entry) -> Result<bool> {
+        Ok(entry.is_tombstone() && self.database_at(&tables.path(entry.id)?)?.is_none())
     }
 
     /// The databases in this folder, and in the folders below it.
@@ -129,15 +240,5 @@ impl Files {
     pub(super) fn folder_defaults(&self) -> Permissions {
         let mode = self.defaults.mode & 0o666;
         Permissions { mode: libc::S_IFDIR | mode | (mode & 0o444) >> 2, ..self.defaults }
-    }
-
-    /// Rule 16: on a thread that nobody waits for.
-    pub(super) fn drop_cache_soon(&self, instance: Instance, size: u64) {
-        if let Some(drop_cache) = self.drop_cache.get().cloned()
-            && let Err(error) =
-                std::thread::Builder::new().spawn(move || drop_cache(instance, size))
-        {
-            tracing::error!(%error, "the kernel keeps old bytes of a file until it is opened again");
-        }
     }
 }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::{FairMutex, Mutex};
+use parking_lot::Mutex;
 
 use super::error::{FileError, Result};
 use super::tables::{Tables, now_ns};
@@ -19,23 +19,16 @@ const VERDICT_TIMEOUT: Duration = Duration::from_secs(5);
 const MEND_TIMEOUT: Duration = Duration::from_secs(3);
 const MEND_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Rule 7: content leaves this much of the disk to the log and the databases.
-const FREE_BYTES_MIN: u64 = 512 << 20;
-/// A name needs little, and a new database needs a name.
-const FREE_BYTES_FOR_NAMES: u64 = 1 << 20;
-
 /// How many connections are kept, each with a cache of 2 MB; and how many statements each one keeps.
 const IDLE_MAX: usize = 4;
-const STATEMENTS_MAX: usize = 64;
+const STATEMENTS_MAX: usize = 96;
 
 pub struct Tree {
     pub databases: Arc<AllDatabases>,
-    name: DatabaseName,
+    pub name: DatabaseName,
     /// On the disk of the data folder.
     pub folder: PathBuf,
     idle: Mutex<Vec<OwnConnection>>,
-    /// This node makes one change at a time.
-    writer: FairMutex<()>,
 }
 
 pub fn check_room(folder: &Path, bytes: u64) -> Result<()> {
@@ -57,13 +50,7 @@ pub fn check_reserve(folder: &Path, bytes: u64) -> Result<()> {
 
 impl Tree {
     pub fn new(databases: Arc<AllDatabases>, folder: PathBuf) -> Self {
-        Self {
-            databases,
-            name: DatabaseName::of_tree(),
-            folder,
-            idle: Mutex::default(),
-            writer: FairMutex::default(),
-        }
+        Self { databases, name: DatabaseName::of_tree(), folder, idle: Mutex::default() }
     }
 
     pub fn node(&self) -> i64 {
@@ -71,7 +58,7 @@ impl Tree {
     }
 
     pub fn position(&self) -> Position {
-        self.databases.find(&self.name).map_or(Position::EMPTY, |tree| tree.store().position())
+        self.databases.position_of(&self.name)
     }
 
     pub fn check_writable(&self) -> Result<()> {
@@ -87,36 +74,31 @@ impl Tree {
         self.transaction(&work, |_| ()).map(|(value, ())| value)
     }
 
+    /// By when a change that is asked for now has to be done.
+    pub fn deadline(&self) -> Instant {
+        Instant::now() + self.databases.shared().settings.now().commit_timeout
+    }
+
     /// Runs `work` on the newest tree, and returns when a majority has what it changed. It runs again if another node
-    /// came first.
-    pub fn change<T>(&self, work: impl Fn(&Tables<'_>) -> Result<T>) -> Result<T> {
-        self.change_with(0, &work)
-    }
-
-    /// Like [`Self::change`], for what must not fill the disk.
-    pub fn add<T>(&self, work: impl Fn(&Tables<'_>) -> Result<T>) -> Result<T> {
-        self.change_with(FREE_BYTES_MIN, &work)
-    }
-
-    pub fn add_name<T>(&self, work: impl Fn(&Tables<'_>) -> Result<T>) -> Result<T> {
-        self.change_with(FREE_BYTES_FOR_NAMES, &work)
-    }
-
-    fn change_with<T>(
+    /// came first. A tree that grows must leave `reserve_bytes` of the disk free. Only the commit queue calls this.
+    pub fn commit(
         &self,
         reserve_bytes: u64,
-        work: &dyn Fn(&Tables<'_>) -> Result<T>,
-    ) -> Result<T> {
+        work: &dyn Fn(&Tables<'_>) -> Result<()>,
+    ) -> Result<()> {
         self.check_writable()?;
-        let deadline = Instant::now() + self.databases.shared().settings.now().commit_timeout;
-        let _writer = self.writer.lock();
+        let deadline = self.deadline();
+        let work = |tables: &Tables<'_>| {
+            tables.extend()?;
+            work(tables).map(|()| tables.changed.take())
+        };
         loop {
             let _turn = self.databases.take_turn(&self.name, deadline)?;
             let take = |connection: &mut OwnConnection| {
                 connection.has_written().then(|| connection.take_transaction())
             };
-            let (value, written) = self.transaction(work, take)?;
-            let Some(transaction) = written else { return Ok(value) };
+            let (mut keys, written) = self.transaction(&work, take)?;
+            let Some(transaction) = written else { return Ok(()) };
             let Some(transaction) = transaction else { continue };
             if transaction.grows {
                 check_reserve(&self.folder, reserve_bytes)?;
@@ -124,8 +106,10 @@ impl Tree {
             if transaction.incarnation.is_none() {
                 self.check_members()?;
             }
-            if self.databases.commit_own(&self.name, &transaction, VERDICT_TIMEOUT)? {
-                return Ok(value);
+            keys.sort_unstable();
+            keys.dedup();
+            if self.databases.commit_own(&self.name, &transaction, keys, VERDICT_TIMEOUT)? {
+                return Ok(());
             }
         }
     }
@@ -153,7 +137,7 @@ impl Tree {
             let mut connection = idle.map_or_else(OwnConnection::open, Ok)?;
             connection.sql.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
             let exists = self.databases.begin_own(&self.name, &mut connection)?;
-            let tables = Tables { sql: &connection.sql, node: self.node(), now_ns: now_ns() };
+            let tables = Tables::new(&connection.sql, self.node(), now_ns());
             let done = tables.run("BEGIN", []).and_then(|_| {
                 if exists { tables.check_format() } else { tables.create() }?;
                 let value = work(&tables)?;

@@ -31,7 +31,7 @@ pub fn unpack(tree: &Path, into: &Path) -> Result<usize> {
         immutable_uri(tree),
         OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI,
     )?;
-    let tables = Tables { sql: &sql, node: 0, now_ns: 0 };
+    let tables = Tables::new(&sql, 0, 0);
     tables.check_format()?;
     DirBuilder::new().mode(0o700).create(into)?;
     let (mut waiting, mut folders, mut count) = (vec![(ROOT, into.to_owned())], Vec::new(), 0);

@@ -3,18 +3,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use super::error::{FileError, Result};
-use super::open::{Change, OpenFile};
-use super::state::Files;
-use super::tables::{HOLE, now_ns};
-use crate::core::DatabaseName;
+use futures::executor::block_on;
 
-const PUBLISH_PERIOD: Duration = Duration::from_secs(1);
-const LEASE_PERIOD: Duration = Duration::from_secs(2);
+use super::error::{FileError, Result};
+use super::holdings::lease;
+use super::open::OpenFile;
+use super::queue::Kind;
+use super::state::Files;
+use super::tables::HOLE;
+use super::writeback::MAPPINGS_PERIOD;
+use crate::core::{DatabaseName, Position};
+
 const TIDY_PERIOD: Duration = Duration::from_secs(10);
+const COMMIT_TIMES_PERIOD: Duration = Duration::from_secs(2);
 
 impl Files {
     /// The threads end with the node.
@@ -23,10 +26,20 @@ impl Files {
         self.tree.databases.lie_among_files(Box::new(move |name| {
             me.upgrade().is_some_and(|files| files.is_written(name))
         }));
+        let me = Arc::downgrade(self);
+        std::thread::Builder::new()
+            .name("files-writeback".into())
+            .spawn(|| block_on(Self::write_back(me)))?;
+        self.every(MAPPINGS_PERIOD, "files-mappings", Self::write_back_mappings)?;
         let mut seen = BTreeMap::new();
-        self.every(LEASE_PERIOD, "files-leases", move |files| files.tend_leases(&mut seen))?;
-        self.every(PUBLISH_PERIOD, "files-publish", Self::publish_due)?;
+        self.every(lease() * 2 / 15, "files-leases", move |files| {
+            block_on(files.tend_leases(&mut seen))
+        })?;
         self.every(TIDY_PERIOD, "files-keep", Self::keep_open_versions)?;
+        let mut asked = BTreeMap::new();
+        self.every(COMMIT_TIMES_PERIOD, "files-times", move |files| {
+            files.ask_commit_times(&mut asked)
+        })?;
         let mut checked = BTreeSet::new();
         self.every(TIDY_PERIOD, "files-tidy", move |files| files.tidy(&mut checked))
     }
@@ -40,15 +53,9 @@ impl Files {
         let me = Arc::downgrade(self);
         let run = move || {
             let mut has_failed = false;
-            while let Some(files) = me
-                .upgrade()
-                .filter(|files| !files.tree.databases.shared().stopped.load(Ordering::Acquire))
-            {
+            while let Some(files) = me.upgrade().filter(|files| !files.is_stopped()) {
                 let began = Instant::now();
-                // Status says when the cluster cannot be used.
-                let failure = job(&files)
-                    .err()
-                    .filter(|error| !matches!(error, FileError::Cluster(_) | FileError::Errno(_)));
+                let failure = job(&files).err().filter(FileError::is_worth_logging);
                 if let Some(error) = failure.as_ref().filter(|_| !has_failed) {
                     tracing::warn!(job = name, %error, "upkeep of the files fails, and is tried again");
                 }
@@ -65,48 +72,32 @@ impl Files {
         std::thread::Builder::new().name(name.into()).spawn(run).map(drop)
     }
 
-    fn open_files(&self) -> Vec<Arc<OpenFile>> {
-        self.open.lock().values().cloned().collect()
-    }
-
-    /// The names of the files that only this node has, because a close or a sync failed.
-    pub fn unpublished(&self) -> Vec<String> {
-        let one = |open: &Arc<OpenFile>| {
-            let state = &open.draft.lock().state;
-            let path = || {
-                self.tree
-                    .read(|tables| tables.path(state.entry.id))
-                    .unwrap_or_else(|_| state.entry.name.clone())
-            };
-            (state.is_overdue && state.is_unpublished())
-                .then(|| String::from_utf8_lossy(&path()).into_owned())
-        };
-        self.open_files().iter().filter_map(one).collect()
-    }
-
-    /// Publishes what failed closes have left, and what was appended to files that stay open.
-    fn publish_due(&self) -> Result<()> {
-        let mut done = Ok(());
-        for open in self.open_files() {
-            let state = open.draft.lock().state.clone();
-            // The kernel may split one write(2) at the end of a page (`fuse_fill_write_pages`).
-            let is_within_write = state.entry.size.is_multiple_of(4096)
-                && (0..100_000_000).contains(&(now_ns() - state.entry.mtime_ns));
-            let has_writer = state.handles.values().any(|writes| *writes);
-            if (!has_writer || (state.change == Change::Appended && !is_within_write))
-                && self.tree.databases.shared().group.in_touch()
-            {
-                done = done.and(self.publish(&open));
+    /// Learns from the other nodes when the databases were changed that came in a snapshot. `asked`: the position of each
+    /// at which all nodes have answered.
+    fn ask_commit_times(&self, asked: &mut BTreeMap<DatabaseName, Position>) -> Result<()> {
+        let databases = &self.tree.databases;
+        asked.retain(|name, _| databases.find(name).is_some());
+        for database in databases.all() {
+            let position = database.store().position();
+            let is_settled =
+                position == Position::EMPTY || asked.get(&database.name) == Some(&position);
+            if is_settled || database.name.is_tree() || database.commit_time().is_some() {
+                continue;
             }
-            self.close_if_unused(open.instance);
+            if !databases.hears_majority() || self.is_stopped() {
+                break;
+            }
+            if databases.ask_commit_time(&database)? {
+                asked.insert(database.name.clone(), position);
+            }
         }
-        done
+        Ok(())
     }
 
     /// Copies the pieces that only programs on this node still read, before they expire.
     fn keep_open_versions(&self) -> Result<()> {
         let keep = |open: &OpenFile| {
-            let Some(_writer) = open.writer.try_lock() else { return Ok(()) };
+            let Ok(_writer) = open.writer.try_lock() else { return Ok(()) };
             let version = open.draft.lock().state.entry.version;
             if self
                 .tree
@@ -137,7 +128,7 @@ impl Files {
             return Ok(());
         }
         while self.tree.read(|tables| tables.has_expired())? {
-            self.tree.change(|tables| tables.expire())?;
+            block_on(self.queue.submit(Kind::Small, |tables| tables.expire()))?;
         }
         let all: BTreeSet<_> = self.databases_below(b"")?.into_iter().collect();
         // A backup may have a database that is newer than its tree.
@@ -145,16 +136,21 @@ impl Files {
         made.into_iter().collect::<Result<()>>().map(|()| *checked = all)
     }
 
-    /// Makes the folders of a database that no program has created.
+    /// Makes the folders of a database that no program has created. Blocks.
     pub fn make_folder_of(&self, database: &DatabaseName) -> Result<()> {
         let folder = database.split().0.as_bytes();
         if folder.is_empty() || self.entry_at(folder)?.is_some_and(|entry| entry.is_folder()) {
             return Ok(());
         }
-        self.tree.change(|tables| match self.tree.databases.find(database) {
-            Some(_) => tables.make_folders(folder, self.folder_defaults()).map(drop),
-            None => Ok(()),
-        })
+        let database = database.clone();
+        block_on(self.change(Kind::Small, move |files, tables| {
+            match files.tree.databases.find(&database) {
+                Some(_) => tables
+                    .make_folders(database.split().0.as_bytes(), files.folder_defaults())
+                    .map(drop),
+                None => Ok(()),
+            }
+        }))
     }
 
     /// Whether an import under this name would hide a file, or lie below one.
@@ -171,6 +167,6 @@ impl Files {
         Ok(database.is_tree()
             || self
                 .entry_at(path.as_bytes())?
-                .is_some_and(|entry| entry.size > 0 || !entry.is_file()))
+                .is_some_and(|entry| (entry.size > 0 && !entry.is_tombstone()) || !entry.is_file()))
     }
 }

@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::types::{FileAttr, INodeNo};
 
@@ -76,12 +76,12 @@ impl Body {
         self.inode(of.ino)
             .u64(of.size)
             .u64(of.blocks)
-            .u64(atime.as_secs())
-            .u64(mtime.as_secs())
-            .u64(ctime.as_secs())
-            .u32(atime.subsec_nanos())
-            .u32(mtime.subsec_nanos())
-            .u32(ctime.subsec_nanos())
+            .u64(atime.0.cast_unsigned())
+            .u64(mtime.0.cast_unsigned())
+            .u64(ctime.0.cast_unsigned())
+            .u32(atime.1)
+            .u32(mtime.1)
+            .u32(ctime.1)
             .u32(of.kind.mode() | u32::from(of.perm))
             .u32(of.nlink)
             .u32(of.uid)
@@ -98,6 +98,11 @@ impl Body {
     }
 }
 
-fn since_1970(time: SystemTime) -> Duration {
-    time.duration_since(UNIX_EPOCH).unwrap_or_default()
+/// Seconds, which are negative before 1970, and the nanoseconds that follow them.
+fn since_1970(time: SystemTime) -> (i64, u32) {
+    let nanos = match time.duration_since(UNIX_EPOCH) {
+        Ok(after) => after.as_nanos().cast_signed(),
+        Err(before) => -before.duration().as_nanos().cast_signed(),
+    };
+    (nanos.div_euclid(1_000_000_000) as i64, nanos.rem_euclid(1_000_000_000) as u32)
 }

@@ -26,7 +26,7 @@ mod types;
 pub use connection::{BackingId, Connection};
 pub use device::inherited_descriptors;
 pub use init::Limits;
-pub use mounting::{MountOptions, mount};
+pub use mounting::{MountOptions, mount, set_exec};
 pub use notifier::Notifier;
 pub use reply::{FolderListing, Opened, Reply};
 pub use request::{Attributes, Lock, Operation, Request, parse};

@@ -26,6 +26,8 @@ pub struct MountOptions<'a> {
     pub source: &'a str,
     /// Whether other users may use it.
     pub allow_other: bool,
+    /// Whether programs on it may be executed.
+    pub exec: bool,
     /// Threads that will read requests, each from a descriptor of its own.
     pub workers: usize,
     pub wanted: Features,
@@ -64,17 +66,32 @@ fn mount_as_root(path: &Path, options: &MountOptions<'_>) -> io::Result<Device> 
         data += ",allow_other";
     }
     let data = CString::new(data)?;
-    let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC | MountFlags::NOATIME;
-    rustix::mount::mount(options.source, path, "fuse", flags, Some(data.as_c_str()))?;
+    rustix::mount::mount(options.source, path, "fuse", flags(options.exec), Some(data.as_c_str()))?;
     Ok(device)
+}
+
+fn flags(exec: bool) -> MountFlags {
+    let mut flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOATIME;
+    flags.set(MountFlags::NOEXEC, !exec);
+    flags
+}
+
+/// Changes whether programs on a mount may be executed. With `MS_BIND` the kernel does not ask the file system
+/// (mount(2), "Remounting an existing mount").
+///
+/// # Errors
+/// The kernel refuses it to all but root.
+pub fn set_exec(path: &Path, exec: bool) -> io::Result<()> {
+    Ok(rustix::mount::mount_remount(path, flags(exec) | MountFlags::BIND, "")?)
 }
 
 /// `fusermount3(1)` sends the descriptor of what it mounted over a Unix socket, which is its standard input here.
 fn mount_as_user(path: &Path, options: &MountOptions<'_>) -> io::Result<Device> {
     let source = options.source;
     let allow_other = if options.allow_other { ",allow_other" } else { "" };
+    let exec = if options.exec { "exec" } else { "noexec" };
     let wanted = format!(
-        "fsname={source},subtype={source},default_permissions,nosuid,nodev,noexec,noatime{allow_other}"
+        "fsname={source},subtype={source},default_permissions,nosuid,nodev,{exec},noatime{allow_other}"
     );
     let (ours, its) = UnixStream::pair()?;
     let child = Command::new("fusermount3")

@@ -15,6 +15,9 @@ const RESENT: u64 = 1 << 63;
 const WRITE_HAS_OWNER: u32 = 1 << 1;
 const RELEASE_HAS_OWNER: u32 = 1 << 1;
 
+/// `FUSE_WRITE_CACHE`: the kernel writes back pages that a program has changed through a mapping.
+const WRITE_IS_CACHED: u32 = 1;
+
 /// What SETATTR changes (`FATTR_…`).
 const SETS_MODE: u32 = 1;
 const SETS_OWNER: u32 = 1 << 1;
@@ -35,7 +38,7 @@ pub struct Request<'a> {
     pub thread: u32,
     pub uid: u32,
     pub gid: u32,
-    /// All of it, for [`parse`] on another thread.
+    /// All of it, for a task that outlives the buffer.
     pub message: &'a [u8],
     pub operation: Operation<'a>,
 }
@@ -102,6 +105,14 @@ pub enum Operation<'a> {
         owner: Option<LockOwner>,
         flags: OpenFlags,
         data: &'a [u8],
+        /// The bytes are whole pages of a mapping, of which a program may have changed only a few.
+        is_mapped: bool,
+    },
+    /// fallocate(2).
+    Allocate {
+        offset: u64,
+        len: u64,
+        mode: u32,
     },
     Sync,
     /// The program that waits for the request of this number has got a signal.
@@ -148,7 +159,7 @@ impl<'a> Operation<'a> {
             Self::Rename { from, .. } => ("rename", Some(from)),
             Self::Unlink { name } | Self::RemoveFolder { name } => ("remove", Some(name)),
             Self::Open { .. } => ("open", None),
-            Self::Write { .. } | Self::SetAttributes(_) => ("write", None),
+            Self::Write { .. } | Self::Allocate { .. } | Self::SetAttributes(_) => ("write", None),
             Self::Flush { .. } | Self::Release { .. } | Self::Sync => ("close or fsync", None),
             Self::GetLock(_) | Self::SetLock(_) => ("lock", None),
             _ => ("read", None),
@@ -293,6 +304,10 @@ fn operation<'a>(opcode: u32, node: INodeNo, fields: &mut Fields<'a>) -> Option<
         36 => Operation::Interrupt(fields.u64()? & !RESENT),
         38 => Operation::Destroy,
         42 => forget_many(fields)?,
+        43 => {
+            fields.skip(8)?;
+            Operation::Allocate { offset: fields.u64()?, len: fields.u64()?, mode: fields.u32()? }
+        }
         45 => rename(true, fields)?,
         other => Operation::Other(other),
     })
@@ -317,11 +332,19 @@ fn reading(fields: &mut Fields<'_>) -> Option<(FileHandle, u64, u32)> {
 
 fn write<'a>(fields: &mut Fields<'a>) -> Option<Operation<'a>> {
     let (handle, offset, len) = reading(fields)?;
-    let has_owner = fields.u32()? & WRITE_HAS_OWNER != 0;
+    let kind = fields.u32()?;
+    let (has_owner, is_mapped) = (kind & WRITE_HAS_OWNER != 0, kind & WRITE_IS_CACHED != 0);
     let owner = LockOwner(fields.u64()?);
     let (flags, _padding) = (OpenFlags(fields.u32()?), fields.u32()?);
     let data = fields.0.get(..len as usize)?;
-    Some(Operation::Write { handle, offset, owner: has_owner.then_some(owner), flags, data })
+    Some(Operation::Write {
+        handle,
+        offset,
+        owner: has_owner.then_some(owner),
+        flags,
+        data,
+        is_mapped,
+    })
 }
 
 fn release<'a>(fields: &mut Fields<'a>) -> Option<Operation<'a>> {

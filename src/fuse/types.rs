@@ -21,6 +21,7 @@ impl Errno {
     pub const ENOLCK: Self = Self(libc::ENOLCK);
     pub const ENOSYS: Self = Self(libc::ENOSYS);
     pub const ENOTDIR: Self = Self(libc::ENOTDIR);
+    pub const EOPNOTSUPP: Self = Self(libc::EOPNOTSUPP);
     pub const EOVERFLOW: Self = Self(libc::EOVERFLOW);
     pub const EPERM: Self = Self(libc::EPERM);
     pub const ESTALE: Self = Self(libc::ESTALE);
@@ -66,6 +67,15 @@ pub struct OpenFlags(pub u32);
 impl OpenFlags {
     pub fn writes(self) -> bool {
         self.0 & libc::O_ACCMODE.cast_unsigned() != libc::O_RDONLY.cast_unsigned()
+    }
+
+    /// `O_RDWR`: only such a file can be changed through a mapping (mmap(2), EACCES).
+    pub fn reads_and_writes(self) -> bool {
+        self.0 & libc::O_ACCMODE.cast_unsigned() == libc::O_RDWR.cast_unsigned()
+    }
+
+    pub fn has(self, flag: i32) -> bool {
+        self.0 & flag.cast_unsigned() != 0
     }
 
     /// `O_TRUNC`. The kernel passes it on with [`Features::ATOMIC_O_TRUNC`].

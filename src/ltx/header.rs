@@ -84,7 +84,7 @@ impl Header {
     }
 
     /// Parses a header and checks it. Ignores the last 20 bytes, which are reserved.
-    pub(super) fn from_bytes(bytes: [u8; Self::SIZE]) -> Result<Self, LtxError> {
+    pub fn from_bytes(bytes: [u8; Self::SIZE]) -> Result<Self, LtxError> {
         let (flags, mut header) = Self::decode(bytes)?;
         if flags != 0 {
             return Err(LtxError::NoChecksums);

@@ -18,6 +18,8 @@ pub struct MountConfig {
     pub mode: u16,
     /// Whether users other than the daemon's may use the mount, as `mode` says.
     pub allow_other: bool,
+    /// Whether programs on the mount may be executed.
+    pub exec: bool,
     /// Whether to hand the shm to the kernel, where it takes it.
     pub passthrough: bool,
     /// Whether nobody is to make files in the folder beneath while nothing is mounted.

@@ -1,12 +1,13 @@
-//! FUSE: the kernel's requests in, answers out. The databases are the files of one flat folder. With
-//! `mount.files`, [`folders`] sees each request first.
+//! FUSE: the kernel's requests in, answers out. The [`dispatcher`] hands each request to the handlers of a
+//! database's files, or to [`folders`]. A mount without `mount.files` is flat: it has databases only.
 //!
 //! What stands here is the kernel's side only: names, inode numbers, attributes, what the kernel
 //! may cache, and how each request becomes a call of [`commit::door`](crate::commit::door).
 //! What a write, a lock or an unlink *means* is decided behind that door.
 //!
 //! ```text
-//! kernel -> fuse -> filesystem (one match over all requests)
+//! kernel -> fuse -> dispatcher -> folders (a task for each request about the tree)
+//!          -> database_requests (one match over all requests)
 //!             -> folder    lookup, readdir, unlink; what is refused
 //!             -> open      open, create, flush, release
 //!             -> shm       passthrough, or through the mount itself
@@ -23,6 +24,7 @@
 //!   back later, so no reader sees a page that the write path has not let through ([`caching`]).
 //! - **bounded-answer**, its kernel half: a handler that panics or loses its reply answers EIO;
 //!   unmounting ends within [`session`]'s bounds.
+//! - **programs-run**: files on the mount can be executed and mapped, unless `mount.exec` is off.
 //! - **Rule 3**: no application opens a shm before the daemon maps it ([`shm`]).
 //! - **Rule 16**: the kernel's pages of a database are dropped only when asked for ([`caching`]),
 //!   through `notify`, whose calls belong to no FUSE worker.
@@ -45,7 +47,8 @@
 
 mod config;
 mod content;
-mod filesystem;
+mod database_requests;
+mod dispatcher;
 mod folder;
 mod folders;
 mod listings;

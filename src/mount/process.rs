@@ -7,8 +7,17 @@ pub(super) fn of_thread(thread: u32) -> u32 {
     status.ok().as_deref().and_then(group).unwrap_or(thread)
 }
 
+/// Programs that remove a file because they put, or have put, a copy of its bytes elsewhere.
+const COPIERS: [&str; 3] = ["mv", "cp", "install"];
+
+/// `mv` into or out of the mount first tries rename(2), which the kernel itself answers (EXDEV), and
+/// then copies and unlinks: the unlink is the first that is seen here.
+pub(super) fn is_copier(thread: u32) -> bool {
+    program_of(thread).is_some_and(|program| COPIERS.contains(&program.as_str()))
+}
+
 /// The name of the program (`proc_pid_comm(5)`: its first 15 bytes).
-pub(super) fn program_of(thread: u32) -> Option<String> {
+fn program_of(thread: u32) -> Option<String> {
     let name = std::fs::read_to_string(format!("/proc/{thread}/comm")).ok()?;
     Some(name.trim_end().to_owned())
 }

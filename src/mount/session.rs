@@ -13,8 +13,7 @@ use rustix::mount::UnmountFlags;
 use tokio::sync::watch;
 
 use super::config::MountConfig;
-use super::filesystem::Filesystem;
-use super::folders::Router;
+use super::dispatcher::Dispatcher;
 use super::mountpoint::{self, MountError, SOURCE};
 use super::record;
 use super::shared::Shared;
@@ -86,13 +85,8 @@ impl Mount {
         let MountConfig { path, data, files, .. } = config;
         let failed = |source| MountError::Mount { path: path.clone(), source };
         let passthrough = shared.passthrough();
-        let workers = match files.clone() {
-            Some(files) => {
-                fuse::serve(&connection, &Arc::new(Router::new(shared, files, &connection)))
-            }
-            None => fuse::serve(&connection, &Arc::new(Filesystem(shared))),
-        };
-        let workers = workers.map_err(failed)?;
+        let dispatcher = Dispatcher::new(shared, files.clone(), &connection).map_err(failed)?;
+        let workers = fuse::serve(&connection, &Arc::new(dispatcher)).map_err(failed)?;
         let (end, ended) = watch::channel(false);
         let (finish, finished) = mpsc::channel();
         let (mounted, served) = (path.clone(), Arc::clone(&connection));
@@ -208,6 +202,7 @@ fn mount(config: &MountConfig, shared: &Shared) -> Result<Arc<Connection>, Mount
     let options = MountOptions {
         source: SOURCE,
         allow_other: config.allow_other,
+        exec: config.exec,
         workers: WORKERS,
         // Explicit invalidation: only `notify` drops pages, no change of time or size does.
         // Parallel folder operations: a held unlink blocks as little as the kernel allows.

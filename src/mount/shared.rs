@@ -6,12 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::SystemTime;
 
+use parking_lot::Mutex;
+
 use super::config::MountConfig;
 use super::listings::Listings;
 use super::lock_caches::Offers;
 use super::refusals::Refusals;
 use crate::commit::door::Databases;
-use crate::fuse::{Errno, FileHandle, Reply};
+use crate::fuse::{Errno, FileAttr, FileHandle, Reply};
 use crate::mount::nodes::attributes::Ownership;
 use crate::mount::nodes::names::{self, BadName, Name};
 use crate::mount::nodes::special::Texts;
@@ -23,6 +25,8 @@ const NAME_MAX: u32 = 255;
 pub(super) struct Shared {
     pub(super) tree: Tree,
     pub(super) ownership: Ownership,
+    /// The attributes of the top folder as they were last read, with `mount.files`.
+    pub(super) top_folder: Mutex<FileAttr>,
     pub(super) texts: Texts,
     pub(super) listings: Listings,
     pub(super) lock_caches: Offers,
@@ -47,6 +51,7 @@ impl Shared {
         Arc::new(Self {
             tree: Tree::new(databases, config.files.clone(), config.data.join("files/inodes")),
             ownership,
+            top_folder: Mutex::new(ownership.folder()),
             texts: Texts::default(),
             listings: Listings::default(),
             lock_caches: Offers::default(),

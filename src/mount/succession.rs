@@ -100,6 +100,10 @@ impl PausedMount {
         self.shared.tree.forget_closed_files();
         // Before anything is read: that would be sent again, too.
         Notifier::new(&self.connection).resend().map_err(failed)?;
+        // The last daemon may have had another setting.
+        if let Err(error) = fuse::set_exec(&self.config.path, self.config.exec) {
+            tracing::warn!(%error, "mount.exec stays as it was until the folder is mounted anew");
+        }
         waiting::is_over(&self.config.data);
         Mount::run(self.connection, self.shared, self.config)
     }

@@ -45,6 +45,7 @@ mod apply;
 mod changed_pages;
 mod checkpoint;
 mod checksums;
+mod commit_time;
 mod database;
 mod end_of_mount;
 mod error;
@@ -70,12 +71,15 @@ mod tests;
 pub use changed_pages::{PageSet, PageWatch};
 pub use checkpoint::{CheckpointMode, Checkpointed};
 pub use checksums::{ChangeError, Changes, Preview};
+pub use commit_time::CommitTime;
 pub use database::{Database, Sizes};
 pub use error::StoreError;
 pub use external::bare;
 pub use external::error::SqliteFileError;
 pub use external::replace::replace;
-pub use external::sqlite_check::{beside, find_corruption, immutable_uri, play_back, quick_check};
+pub use external::sqlite_check::{
+    beside, find_corruption, immutable_uri, play_back, quick_check, read_schema,
+};
 pub use external::sqlite_file::{Encoded, SqliteFile};
 pub use files::bytes::read_or_zeros;
 pub use files::durable;

@@ -267,6 +267,7 @@ impl Cluster {
             group: 0,
             mode: 0o660,
             allow_other: true,
+            exec: true,
             passthrough: true,
             immutable: false,
             data,

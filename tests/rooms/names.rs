@@ -8,9 +8,9 @@ use std::fs;
 
 use crate::source::{files_below, rooms, root};
 
-const RULES: std::ops::RangeInclusive<u32> = 1..=42;
+const RULES: std::ops::RangeInclusive<u32> = 1..=50;
 
-const PROMISES: [&str; 10] = [
+const PROMISES: [&str; 15] = [
     "no-lost-ack",
     "one-history",
     "invisible-until-committed",
@@ -21,6 +21,11 @@ const PROMISES: [&str; 10] = [
     "readers-go-on",
     "converges",
     "no-open-door",
+    "newest-wins",
+    "written-back",
+    "lock-protects",
+    "database-is-a-file",
+    "programs-run",
 ];
 
 #[test]

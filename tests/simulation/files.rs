@@ -3,12 +3,22 @@
 //! A program on each node writes a file, renames it, and appends its number to a list that all share. A number whose
 //! append was answered is in the list once (no-lost-ack). Whoever reads a number finds its file, whole. And of the nodes
 //! that create one name, only one succeeds (Rule 31).
+//!
+//! Between these rounds it writes rising numbers into its own slot of a shared file, and counts under a lock:
+//! - newest-wins: no slot ever shows less than was acknowledged for it, and no failed write replaces a later one.
+//! - written-back: a file that stays open is published without any call.
+//! - lock-protects: the counter lies in another file than the lock, and no value is acknowledged twice.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use litefs_py::files::{Entry, FileError, Files, Instance, NewEntry, Permissions, ROOT};
+use futures::executor::block_on;
+use litefs_py::core::ports::{ByteRange, LockKind};
+use litefs_py::files::{
+    Entry, FileError, Files, Holder, Instance, LockRequest, Locker, NewEntry, Opener, Permissions,
+    ROOT, Renaming, RequestId, Writing,
+};
 
 use crate::app::{self, COUNTS, add};
 use crate::checker::{Fate, hash_of};
@@ -18,7 +28,17 @@ use crate::os::threads::{self, NODES, machine};
 pub const LIST: &str = "list";
 pub const PERMISSIONS: Permissions = Permissions { mode: libc::S_IFREG | 0o644, uid: 0, gid: 0 };
 
+const SECOND: u64 = 1_000_000_000;
+
+/// The thread and the process of a program that the daemon cannot see.
+const UNSEEN: u32 = 0;
+
 static RUNNING: [AtomicBool; NODES] = [const { AtomicBool::new(false) }; NODES];
+
+/// The last number that was acknowledged for each node's slot, and the last value of the counter.
+static SLOTS: [AtomicU64; NODES] = [const { AtomicU64::new(0) }; NODES];
+static COUNTED: AtomicU64 = AtomicU64::new(0);
+static ROUNDS: AtomicUsize = AtomicUsize::new(0);
 
 /// The names that some node was told it has created.
 static CREATED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
@@ -42,7 +62,13 @@ pub fn begin(sim: &Arc<Sim>, up: &Up) {
     RUNNING[node].store(true, Ordering::Relaxed);
     let _runs = std::thread::spawn(move || {
         while !app::is_quiet() {
-            let done = round(&sim, &files);
+            let done = round(&sim, &files).and_then(|()| {
+                match ROUNDS.fetch_add(1, Ordering::Relaxed) % 4 {
+                    0 => write_slot(&files, &sim, node),
+                    1 => leave_open(&files, &sim),
+                    _ => count(&files, &sim),
+                }
+            });
             add(if done.is_ok() { &COUNTS.files } else { &COUNTS.errors });
             threads::sleep(app::chance().below(sim.plan.file_pause_ns));
         }
@@ -55,7 +81,8 @@ fn round(sim: &Sim, files: &Files) -> Result<()> {
     let number = app::number();
     let (draft, name) = (format!("{number}.new"), number.to_string());
     write(files, &create(sim, files, &draft)?, &content(number), None)?;
-    files.rename((ROOT, draft.as_bytes()), (ROOT, name.as_bytes()), true, 0)?;
+    let (from, to) = ((ROOT, draft.as_bytes()), (ROOT, name.as_bytes()));
+    block_on(files.rename(from, to, Renaming::Replace, (UNSEEN, UNSEEN)))?;
 
     let list = create(sim, files, LIST)?;
     sim.ledger.lock().unwrap().fate(LIST, number, Fate::Unknown);
@@ -70,15 +97,100 @@ fn round(sim: &Sim, files: &Files) -> Result<()> {
     Ok(())
 }
 
+fn number_in(bytes: &[u8], slot: usize) -> u64 {
+    bytes.as_chunks().0.get(slot).map_or(0, |bytes| u64::from_be_bytes(*bytes))
+}
+
+fn put(files: &Files, instance: Instance, slot: usize, number: u64) -> Result<()> {
+    block_on(files.write(
+        instance,
+        slot as u64 * 8,
+        &number.to_be_bytes(),
+        Writing::AtOffset,
+        UNSEEN,
+    ))
+}
+
+/// Without a barrier or a lock, so the draft may begin with an old version.
+fn write_slot(files: &Files, sim: &Sim, node: usize) -> Result<()> {
+    let number = app::number();
+    with_open(files, &create(sim, files, "slots")?, true, |instance| {
+        put(files, instance, node, number)?;
+        threads::sleep(app::chance().below(SECOND / 2));
+        block_on(files.sync(instance, UNSEEN))
+    })?;
+    SLOTS[node].store(number, Ordering::Relaxed);
+    Ok(())
+}
+
+fn leave_open(files: &Files, sim: &Sim) -> Result<()> {
+    let name = format!("{}.open", app::number());
+    with_open(files, &create(sim, files, &name)?, true, |instance| {
+        put(files, instance, 0, 1)?;
+        let is_published = || {
+            files
+                .entry_at(name.as_bytes())
+                .is_ok_and(|entry| entry.is_some_and(|entry| entry.size == 8))
+        };
+        // A fault may delay the attempt, or make it fail. It must be made all the same.
+        for _ in 0..120 {
+            if is_published()
+                || !files.unpublished().is_empty()
+                || files.unpublished_age().is_zero()
+                || app::is_quiet()
+            {
+                return Ok(());
+            }
+            threads::sleep(SECOND / 4);
+        }
+        sim.ledger
+            .lock()
+            .unwrap()
+            .wrong(&format!("written-back: nothing has tried to publish {name}"))
+    })
+}
+
+fn count(files: &Files, sim: &Sim) -> Result<()> {
+    let (lock, counter) = (create(sim, files, "counter.lock")?, create(sim, files, "counter")?);
+    let locker = Locker { file: lock.id, is_flock: true, owner: app::number().cast_signed() };
+    let (range, holder) = (ByteRange { start: 0, end: u64::MAX }, Holder::new(0, UNSEEN));
+    let request = LockRequest {
+        locker,
+        holder,
+        range,
+        kind: LockKind::Exclusive,
+        waits: true,
+        thread: UNSEEN,
+    };
+    let give_up = async {
+        files.sleep(std::time::Duration::from_secs(1)).await;
+        libc::EINTR
+    };
+    match block_on(files.lock(request, give_up)) {
+        Err(FileError::Errno(libc::EINTR)) => return Ok(()),
+        locked => locked?,
+    }
+    let counted = with_open(files, &counter, true, |instance| {
+        block_on(files.refresh(instance))?;
+        let value = number_in(&files.read(instance, 0, 8)?, 0) + 1;
+        threads::sleep(app::chance().below(SECOND / 2));
+        put(files, instance, 0, value)?;
+        block_on(files.sync(instance, UNSEEN))?;
+        Ok(value)
+    });
+    if let Ok(value) = counted
+        && COUNTED.swap(value, Ordering::Relaxed) >= value
+    {
+        sim.ledger.lock().unwrap().wrong(&format!("lock-protects: the counter gave {value} again"));
+    }
+    block_on(files.unlock(|other, _| *other == locker, UNSEEN)).and(counted.map(drop))
+}
+
 /// Finds the file if it is there.
 fn create(sim: &Sim, files: &Files, name: &str) -> Result<Entry> {
-    let new = NewEntry {
-        permissions: PERMISSIONS,
-        target: b"",
-        request: app::number(),
-        is_resent: false,
-    };
-    match files.make(ROOT, name.as_bytes(), &new) {
+    let request = RequestId { number: app::number(), is_resent: false };
+    let new = NewEntry { permissions: PERMISSIONS, target: Vec::new(), request };
+    match block_on(files.make(ROOT, name.as_bytes(), new)) {
         Err(error @ FileError::Errno(libc::EEXIST)) => {
             files.entry_at(name.as_bytes())?.ok_or(error)
         }
@@ -96,15 +208,16 @@ fn with_open<T>(
     work: impl FnOnce(Instance) -> Result<T>,
 ) -> Result<T> {
     let (instance, handle) = (files.instance_of(entry, |_| false)?, app::number());
-    files.open(instance, handle, writes)?;
+    files.open(instance, handle, writes, Opener::default())?;
     let done = work(instance);
-    files.release(instance, handle, true).and(done)
+    block_on(files.release(instance, handle)).and(done)
 }
 
 fn write(files: &Files, entry: &Entry, bytes: &[u8], append: Option<u64>) -> Result<()> {
     with_open(files, entry, true, |instance| {
-        files.write(instance, entry.size, bytes, append, true)?;
-        files.sync(instance)
+        let how = append.map_or(Writing::AtOffset, Writing::Append);
+        block_on(files.write(instance, entry.size, bytes, how, UNSEEN))?;
+        block_on(files.sync(instance, UNSEEN))
     })
 }
 
@@ -126,6 +239,18 @@ pub fn read_all(up: &Up, _name: &str) -> std::result::Result<(Vec<u64>, u64), St
         if read(files, &number.to_string()).map_err(text)? != content(*number) {
             return Err(format!("the file {number} is not what was written"));
         }
+    }
+    let (slots, counter) =
+        (read(files, "slots").map_err(text)?, read(files, "counter").map_err(text)?);
+    if let Some(node) =
+        (0..NODES).find(|node| number_in(&slots, *node) < SLOTS[*node].load(Ordering::Relaxed))
+    {
+        return Err(format!(
+            "newest-wins: the slot of n{node} has an older number than was acknowledged"
+        ));
+    }
+    if number_in(&counter, 0) < COUNTED.load(Ordering::Relaxed) {
+        return Err("newest-wins: the counter has gone back".to_owned());
     }
     let hash = hash_of(&list);
     Ok((list, hash))

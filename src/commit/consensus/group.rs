@@ -38,6 +38,11 @@ pub trait Group: Send + Sync + 'static {
     /// with the leader. If not, nothing that is committed here would get its verdict soon.
     fn in_touch(&self) -> bool;
 
+    /// For how long this node has not been in touch, if it can tell that more exactly than [`Self::in_touch`].
+    fn silence(&self) -> Duration {
+        if self.in_touch() { Duration::ZERO } else { Duration::MAX }
+    }
+
     fn leadership(&self) -> watch::Receiver<Leadership>;
 
     /// Puts a command into this node's log, if it leads `term`. Done when it is queued there; its

@@ -1,4 +1,4 @@
-//! What nodes say to each other about writing: ten questions over the mesh's `rpc` purpose.
+//! What nodes say to each other about writing: questions over the mesh's `rpc` purpose.
 //!
 //! A message is a version byte and a postcard body. Method numbers from 64 on are this room's; the
 //! lower ones are `raft`'s.
@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::{Command, Ticket};
 use crate::core::{DatabaseName, NodeId};
+use crate::store::CommitTime;
 
 /// The method number of every message of this room.
 pub const METHOD: u8 = 64;
@@ -43,6 +44,11 @@ pub enum Request {
     KnowsResize,
     /// What do programs on your node do with this path? An earlier version answers with an error.
     Usage { database: DatabaseName },
+    /// I am about to commit this transaction of the tree, which changes what these keys stand for (Rule 49). An earlier
+    /// version answers with an error.
+    Announce { txid: u64, keys: Vec<u64> },
+    /// When was this database last committed to? An earlier version answers with an error.
+    CommitTime { database: DatabaseName },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,6 +89,7 @@ pub enum Answer {
         program: Option<Program>,
     },
     Usage(Usage),
+    CommitTime(Option<CommitTime>),
 }
 
 /// Bytes that are not a message of this room, or of a version it does not know.

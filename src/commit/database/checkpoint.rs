@@ -52,7 +52,7 @@ impl Database {
         }
     }
 
-    fn checkpoint_locked(&self) -> Result<(), StoreError> {
+    pub(super) fn checkpoint_locked(&self) -> Result<(), StoreError> {
         if self.mode() != JournalMode::Wal {
             return Ok(());
         }

@@ -4,6 +4,7 @@
 //! last changes the version numbers in its first page.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::state::{Database, Later};
 use super::writing::{Follow, JournalAnswer, JournalEnd, JournalFollow, Withheld, Writing};
@@ -41,6 +42,7 @@ impl Database {
                 pages_before: self.store.pages(),
             };
             let withheld = Withheld::Journal { end: JournalEnd::None, commit, answer };
+            self.is_converting.store(true, Ordering::Release);
             self.commit(&mut state, withheld, &mut later);
         }
         drop(state);
@@ -58,6 +60,7 @@ impl Database {
     }
 
     fn converted(self: &Arc<Self>, result: Result<(), Errno>) {
+        self.is_converting.store(false, Ordering::Release);
         if result.is_err() {
             // Its first page says WAL, which it is not (or not yet).
             self.store.overlay_drop();

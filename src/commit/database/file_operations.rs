@@ -292,6 +292,35 @@ impl DatabaseFiles for Database {
         !self.state.lock().open.is_empty()
     }
 
+    fn is_used(&self) -> bool {
+        let state = self.state.lock();
+        state
+            .open
+            .values()
+            .any(|opened| opened.kind != FileKind::Database || !opened.lockers.is_empty())
+    }
+
+    fn main_handles(&self) -> Vec<Handle> {
+        let state = self.state.lock();
+        let of_main = state.open.iter().filter(|(_, opened)| opened.kind == FileKind::Database);
+        of_main.map(|(handle, _)| *handle).collect()
+    }
+
+    fn complete_size(&self) -> Option<u64> {
+        self.has_frames().then(|| u64::from(self.store.pages()) * u64::from(self.store.page_size()))
+    }
+
+    fn complete_main_file(&self) {
+        let _one = self.checkpointing.lock();
+        if let Err(error) = self.checkpoint_locked() {
+            self.checkpoint_failed(&error);
+        }
+    }
+
+    fn committed_ms(&self) -> Option<i64> {
+        self.commit_time().map(|time| time.unix_ms)
+    }
+
     fn inherited_backing(&self) -> Option<(u32, u64)> {
         let state = self.state.lock();
         let open = state.open.values().filter(|opened| opened.kind == FileKind::Shm).count();

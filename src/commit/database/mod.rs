@@ -15,6 +15,7 @@ mod blocking_locks;
 mod bound_file;
 mod bytes;
 mod checkpoint;
+pub mod commit_time;
 mod committing;
 mod conversion;
 mod corrupt_pages;

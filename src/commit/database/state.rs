@@ -95,6 +95,9 @@ pub struct Database {
     pub(in crate::commit) tried_frames: AtomicU32,
     /// How often applications have read from the WAL since then.
     pub(in crate::commit) wal_reads: AtomicU32,
+    pub(in crate::commit) last_commit: Mutex<LastCommit>,
+    /// The transaction that is being made only turns the database to WAL.
+    pub(in crate::commit) is_converting: AtomicBool,
     /// In WAL mode.
     wal: AtomicBool,
     pub(in crate::commit) me: Weak<Database>,
@@ -133,6 +136,14 @@ pub(in crate::commit) struct LastUse {
     pub at: Instant,
     /// Somebody looks soon whether it can be put away.
     pub is_watched: bool,
+}
+
+/// What this node knows of the time of the last commit ([`super::commit_time`]).
+#[derive(Default)]
+pub(in crate::commit) struct LastCommit {
+    pub time: Option<store::CommitTime>,
+    pub is_loaded: bool,
+    pub is_unsaved: bool,
 }
 
 /// An open file.
@@ -226,6 +237,8 @@ impl Database {
             checkpointing: Mutex::new(()),
             tried_frames: AtomicU32::new(0),
             wal_reads: AtomicU32::new(0),
+            last_commit: Mutex::default(),
+            is_converting: AtomicBool::new(false),
             wal: AtomicBool::new(false),
             me: Weak::clone(me),
         });

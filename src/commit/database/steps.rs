@@ -70,6 +70,10 @@ impl Database {
             JournalMode::Rollback if self.store.pages() == 0 => Mode::Empty,
             // Programs have chosen it.
             JournalMode::Rollback if self.store.is_wal_unused() => Mode::Rollback,
+            // Reading changes no byte of a file.
+            JournalMode::Rollback if self.commit_time().is_some_and(|time| time.is_copy) => {
+                Mode::Rollback
+            }
             JournalMode::Rollback if self.shared.settings.now().turn_to_wal => Mode::New,
             JournalMode::Rollback => Mode::Rollback,
         }

@@ -159,12 +159,15 @@ impl Database {
         self.store.reserve(page_size, pages, frames)?;
         // A database makes one at a time: its write lock is held.
         let target = Target::new(&self.shared, bytes, &format!("making-{}", self.slot))?;
+        // The daemon's own change of the journal mode leaves the modification time as it is.
+        let is_converting = self.is_converting.load(std::sync::atomic::Ordering::Acquire);
+        let unchanged_time = is_converting.then(|| self.commit_time()).flatten();
         let header = Header {
             page_size,
             commit: pages,
             min_txid: new.txid,
             max_txid: new.txid,
-            timestamp_ms: signed_unix_ms(),
+            timestamp_ms: unchanged_time.map_or_else(signed_unix_ms, |time| time.unix_ms),
             pre_apply: base.checksum,
             node_id: self.shared.group.me().0,
             wal: ltx::WalSpan::default(),

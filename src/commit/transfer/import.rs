@@ -22,6 +22,7 @@ use super::uploads::Intake;
 use crate::cluster::{Command, Commit, Payload, Refusal, Verdict};
 use crate::commit::consensus::propose::Event;
 use crate::commit::consensus::stage::StagedPayload;
+use crate::commit::database::commit_time::NO_WRITER;
 use crate::commit::database::staging::Target;
 use crate::commit::database::state::Shared;
 use crate::commit::databases::AllDatabases;
@@ -69,19 +70,22 @@ pub fn look_through(upload: &Upload, data: &Path) -> Result<SqliteFile, Transfer
     Ok(outside)
 }
 
-/// Writes it as LTX. `id`: of nothing else that is prepared now. Blocks, for as long as the disk takes.
+/// Writes it as LTX. `id`: of nothing else that is prepared now. `is_copy`: it is an ordinary file of the mount, and
+/// keeps its journal mode until a program writes to it. Blocks, for as long as the disk takes.
 pub(in crate::commit) fn prepare_file(
     shared: &Shared,
     database: &DatabaseName,
     outside: &SqliteFile,
     id: &str,
+    is_copy: bool,
 ) -> Result<Prepared, TransferError> {
     let unfit = |error| unfit(database, error);
     let full = |error: io::Error| disk(database, &error);
     let name = format!("making-{id}");
     let target = Target::new(shared, outside.bytes(), &name).map_err(full)?;
-    let node = shared.group.me().0;
-    let encoded = outside.encode(target, node, signed_unix_ms(), shared.settings.now().turn_to_wal);
+    let node = if is_copy { NO_WRITER } else { shared.group.me().0 };
+    let as_wal = !is_copy && shared.settings.now().turn_to_wal;
+    let encoded = outside.encode(target, node, signed_unix_ms(), as_wal);
     let (target, encoded) = encoded.map_err(unfit)?;
     let payload = target.finish(shared).map_err(full)?;
     Ok(Prepared { encoded, payload })
@@ -102,7 +106,8 @@ impl Intake for AllDatabases {
         Box::pin(async move {
             let (me, what) = (Arc::clone(&self), upload.clone());
             let prepared = tokio::task::spawn_blocking(move || {
-                prepare_file(me.shared(), &what.database, &look_through(&what, &data)?, id.as_str())
+                let file = look_through(&what, &data)?;
+                prepare_file(me.shared(), &what.database, &file, id.as_str(), false)
             });
             let stopped = |_| TransferError::Unavailable("the node is stopping".to_owned());
             let prepared = prepared.await.map_err(stopped).flatten()?;

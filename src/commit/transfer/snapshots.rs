@@ -438,6 +438,7 @@ pub(in crate::commit) fn durable(database: &Database, up_to: EntryId) -> Result<
     if database.is_nowhere_else() || database.is_lost() {
         return Ok(());
     }
+    database.save_commit_time();
     match database.make_durable(up_to) {
         // Deleted meanwhile: there is nothing to keep.
         Err(_) if database.is_deleted() => Ok(()),

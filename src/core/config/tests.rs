@@ -236,7 +236,7 @@ prop_compose! {
             path: path.into(),
             group: owner.clone(),
             owner,
-            mode: Mode(mode), files: off,
+            mode: Mode(mode), files: off, exec: !off,
             allow_other,
             passthrough: if off { Passthrough::Off } else { Passthrough::Auto },
             immutable: if off { Immutable::Off } else { Immutable::Auto },

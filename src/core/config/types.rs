@@ -145,6 +145,8 @@ pub struct MountSettings {
     /// Whether the mount also takes folders and ordinary files. `init` sets it for a new cluster, and `join` as
     /// the cluster has it. LiteFS ignores it.
     pub files: bool,
+    /// Whether programs and libraries on the mount can be executed. Set-user-ID bits never count. LiteFS ignores it.
+    pub exec: bool,
 }
 
 /// Whether the bare mount point is made immutable.
@@ -525,6 +527,7 @@ impl Default for MountSettings {
             passthrough: Passthrough::default(),
             immutable: Immutable::default(),
             files: false,
+            exec: true,
         }
     }
 }

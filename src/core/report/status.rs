@@ -61,9 +61,12 @@ pub struct Status {
     /// The targets of the backup.
     #[serde(default)]
     pub backups: Vec<BackupStatus>,
-    /// Files whose newest content only this node has, because a close or a sync failed.
+    /// Files whose newest content only this node has, because a close, a sync or a writeback failed.
     #[serde(default)]
     pub unpublished_files: Vec<String>,
+    /// The age of the oldest write to a file that only this node has; 0 if there is none.
+    #[serde(default)]
+    pub unpublished_age_ms: u64,
     /// The webhooks. Only the leader knows.
     #[serde(default)]
     pub webhooks: Vec<WebhookStatus>,

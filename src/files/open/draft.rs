@@ -4,11 +4,13 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
-use serde::{Deserialize, Serialize};
-
-use super::spool::{Instance, Spool};
+use super::edits::{joined, take_changes};
+use super::spool::{Instance, RANGES_MAX, Spool};
+use super::state::{Change, DraftState};
 use crate::files::error::{FileError, Result};
 use crate::files::tables::{Entry, HOLE, PIECE_BYTES, PieceId, check_size, now_ns};
 use crate::files::tree::{Tree, check_reserve};
@@ -19,44 +21,21 @@ pub const LOCAL: PieceId = -1;
 /// Drafts leave this much of the disk to the log and the databases.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Change {
-    #[default]
-    None,
-    /// By `O_TRUNC`, and nothing was written since.
-    Emptied,
-    /// With `O_APPEND` alone.
-    Appended,
-    Rewritten,
-}
-
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct DraftState {
-    /// Its version is the one that was opened. Size, time and stamp are the draft's own.
-    pub entry: Entry,
-    pub base_size: u64,
-    pub change: Change,
-    /// Whether each handle may write.
-    pub handles: BTreeMap<u64, bool>,
-    /// A close or a sync has failed.
-    pub is_overdue: bool,
-    /// Nothing of it is published any more.
-    pub is_nameless: bool,
-    /// It must not become the file's next version: its lock is lost, or its program never closed it.
-    pub is_fenced: bool,
-    /// The last request that appended.
-    pub last_append: u64,
-}
-
-impl DraftState {
-    pub fn is_unpublished(&self) -> bool {
-        self.change != Change::None && !self.is_nameless
-    }
-}
-
 pub struct Draft {
     pub(in crate::files) state: DraftState,
     pub(in crate::files) pieces: Vec<PieceId>,
+    /// The pieces of the version that it began with. `None`: only the last daemon knew them.
+    pub(in crate::files) base: Option<Vec<PieceId>>,
+    /// Local pieces that the tree has already, by their index.
+    pub(in crate::files) sent: BTreeMap<usize, PieceId>,
+    /// How much was changed since pieces were last sent.
+    pub(in crate::files) unsent_bytes: u64,
+    /// When it was first changed. `None` with a change: under the last daemon.
+    pub(in crate::files) changed_at: Option<Instant>,
+    /// A thread whose append may have a second part to come, and when the first one came.
+    pub(in crate::files) split_append: Option<(u32, Instant)>,
+    /// The thread that wrote last, and the generation of the node's locks for which its guards were noted.
+    pub(in crate::files) guarded: Option<(u32, u64)>,
     folder: PathBuf,
     instance: Instance,
     serial: u64,
@@ -71,7 +50,20 @@ impl Draft {
             entry: Entry { stamp: rand::random(), ..entry },
             ..DraftState::default()
         };
-        Self { state, pieces, folder: folder.to_owned(), instance, serial: 0, spool: None }
+        Self {
+            state,
+            base: Some(pieces.clone()),
+            pieces,
+            sent: BTreeMap::new(),
+            unsent_bytes: 0,
+            changed_at: None,
+            split_append: None,
+            guarded: None,
+            folder: folder.to_owned(),
+            instance,
+            serial: 0,
+            spool: None,
+        }
     }
 
     /// Those that the last daemon left.
@@ -79,17 +71,15 @@ impl Draft {
         let mut drafts: Vec<Self> = Vec::new();
         for (instance, serial) in Spool::list(folder)?.into_iter().rev() {
             let spool = Spool::open(folder, instance, serial, false)?;
-            match postcard::from_bytes::<DraftState>(&spool.state()?) {
-                Ok(state) if drafts.last().is_none_or(|later| later.instance != instance) => {
-                    let pieces = spool.pieces(state.entry.size)?;
-                    drafts.push(Self {
-                        state,
-                        pieces,
-                        folder: folder.to_owned(),
+            match DraftState::decode(&spool.state()?) {
+                Some(state) if drafts.last().is_none_or(|later| later.instance != instance) => {
+                    let draft = Self::new(
+                        folder,
                         instance,
-                        serial,
-                        spool: Some(spool),
-                    });
+                        Entry::default(),
+                        spool.pieces(state.entry.size)?,
+                    );
+                    drafts.push(Self { state, base: None, serial, spool: Some(spool), ..draft });
                 }
                 _ => spool.remove(false),
             }
@@ -101,15 +91,18 @@ impl Draft {
         self.instance
     }
 
-    /// Begins anew with this version, for the same programs.
-    pub fn rebase(&mut self, entry: Entry, pieces: Vec<PieceId>) {
+    /// Begins anew with this version, for the same programs. Returns the draft of before, which can still be read.
+    pub fn rebase(&mut self, entry: Entry, pieces: Vec<PieceId>) -> Self {
         let mut new = Self::new(&self.folder, self.instance, entry, pieces);
         new.serial = self.serial + 1;
         new.state.handles = std::mem::take(&mut self.state.handles);
+        new.state.users = std::mem::take(&mut self.state.users);
         (new.state.last_append, new.state.is_fenced) =
             (self.state.last_append, self.state.is_fenced);
         new.note();
-        std::mem::replace(self, new).discard();
+        let old = std::mem::replace(self, new);
+        old.spool.iter().for_each(|spool| spool.remove(old.state.is_overdue));
+        old
     }
 
     pub fn discard(&mut self) {
@@ -130,7 +123,7 @@ impl Draft {
     }
 
     fn save(&mut self) -> io::Result<()> {
-        let state = postcard::to_allocvec(&self.state).map_err(io::Error::other)?;
+        let state = self.state.encode()?;
         self.spool()?.write_state(&state)
     }
 
@@ -141,11 +134,44 @@ impl Draft {
         }
     }
 
+    pub fn fence(&mut self) {
+        self.state.is_fenced = true;
+        self.note();
+    }
+
     /// Rule 34: from now on it survives a power loss, until it is published.
     pub fn keep(&mut self) -> io::Result<()> {
         self.state.is_overdue = true;
         self.save()?;
         self.spool()?.sync()
+    }
+
+    /// The ranges that programs have written, in order.
+    pub fn written(&mut self) -> io::Result<Vec<Range<u64>>> {
+        let (count, last) = (self.state.edits.ranges, self.state.edits.last_range.clone());
+        let mut ranges = self.spool()?.ranges(count)?;
+        ranges.push(last);
+        Ok(joined(ranges))
+    }
+
+    /// Whether the spool is running out of room for written ranges.
+    pub fn is_scattered(&self) -> bool {
+        self.state.edits.ranges > RANGES_MAX / 2
+    }
+
+    fn mark_written(&mut self, range: Range<u64>) -> io::Result<()> {
+        let (count, last) = (self.state.edits.ranges, self.state.edits.last_range.clone());
+        self.state.edits.last_range = if last.is_empty() {
+            range
+        } else if count == RANGES_MAX || (range.start <= last.end && last.start <= range.end) {
+            // The spool only fills up while the draft is overdue. Such a draft is never merged (Rule 44).
+            last.start.min(range.start)..last.end.max(range.end)
+        } else {
+            self.spool()?.write_range(count, &last)?;
+            self.state.edits.ranges += 1;
+            range
+        };
+        Ok(())
     }
 
     /// Returns fewer bytes only at the end of the file.
@@ -180,23 +206,59 @@ impl Draft {
             let bytes = tree.read(|tables| tables.piece(id))?;
             self.spool()?.write(index as u64 * PIECE_BYTES, &bytes)?;
         }
-        self.spool()?.write_pieces(index, &[LOCAL])?;
-        self.pieces[index] = LOCAL;
+        self.unsent_bytes += PIECE_BYTES;
+        Ok(self.set_piece(index, LOCAL)?)
+    }
+
+    fn set_piece(&mut self, index: usize, id: PieceId) -> io::Result<()> {
+        self.spool()?.write_pieces(index, &[id])?;
+        self.pieces[index] = id;
         Ok(())
+    }
+
+    /// Makes a piece ready to be changed.
+    fn edit_piece(&mut self, tree: &Tree, index: usize) -> Result<()> {
+        if self.sent.remove(&index).is_some() {
+            self.unsent_bytes += PIECE_BYTES;
+        }
+        self.make_local(tree, index)
     }
 
     pub fn write(&mut self, tree: &Tree, offset: u64, bytes: &[u8]) -> Result<()> {
         self.put(tree, offset, bytes)?;
-        self.changed(Change::Rewritten)
+        self.mark_written(offset..offset + bytes.len() as u64)?;
+        self.changed(tree, Change::Rewritten)
+    }
+
+    /// Takes pages of a mapping. `earlier`: the drafts from which the kernel may have read them.
+    pub fn write_mapped(
+        &mut self,
+        tree: &Tree,
+        offset: u64,
+        pages: &[u8],
+        earlier: &[Self],
+    ) -> Result<()> {
+        let read = |draft: &Self| draft.read(tree, offset, pages.len() as u64);
+        let (mut bytes, earlier) =
+            (read(self)?, earlier.iter().map(read).collect::<Result<Vec<_>>>()?);
+        let changes = take_changes(&mut bytes, pages, &earlier);
+        let (Some(first), Some(last)) = (changes.first(), changes.last()) else { return Ok(()) };
+        self.put(tree, offset + first.start as u64, &bytes[first.start..last.end])?;
+        for range in changes {
+            self.mark_written(offset + range.start as u64..offset + range.end as u64)?;
+        }
+        self.changed(tree, Change::Rewritten)
     }
 
     /// Returns where the bytes begin.
     pub fn append(&mut self, tree: &Tree, request: u64, bytes: &[u8]) -> Result<u64> {
         if self.state.last_append != request {
-            self.put(tree, self.state.entry.size, bytes)?;
+            let start = self.state.entry.size;
+            self.put(tree, start, bytes)?;
+            self.mark_written(start..self.state.entry.size)?;
             self.state.last_append = request;
             let only_appends = matches!(self.state.change, Change::None | Change::Appended);
-            self.changed(if only_appends { Change::Appended } else { Change::Rewritten })?;
+            self.changed(tree, if only_appends { Change::Appended } else { Change::Rewritten })?;
         }
         Ok(self.state.entry.size.saturating_sub(bytes.len() as u64))
     }
@@ -205,7 +267,7 @@ impl Draft {
         let (size, end) = (self.state.entry.size, offset.saturating_add(bytes.len() as u64));
         self.resize(size.max(end))?;
         let mut touched = offset / PIECE_BYTES..end.div_ceil(PIECE_BYTES);
-        let done = touched.try_for_each(|index| self.make_local(tree, index as usize));
+        let done = touched.try_for_each(|index| self.edit_piece(tree, index as usize));
         let done = done.and_then(|()| Ok(self.spool()?.write(offset, bytes)?));
         if done.is_err() {
             self.resize(size)?;
@@ -214,11 +276,35 @@ impl Draft {
     }
 
     pub fn truncate(&mut self, tree: &Tree, size: u64, change: Change) -> Result<()> {
-        if size < self.state.entry.size && !size.is_multiple_of(PIECE_BYTES) {
-            self.make_local(tree, (size / PIECE_BYTES) as usize)?;
+        let shrinks = size < self.state.entry.size;
+        if shrinks && !size.is_multiple_of(PIECE_BYTES) {
+            self.edit_piece(tree, (size / PIECE_BYTES) as usize)?;
         }
         self.resize(size)?;
-        self.changed(change)
+        if shrinks || size == 0 {
+            self.state.edits.cut = Some(self.state.edits.cut.map_or(size, |cut| cut.min(size)));
+        }
+        self.changed(tree, change)
+    }
+
+    /// Fills a range with zeros, up to the end of the file. Whole pieces become holes.
+    pub fn punch_hole(&mut self, tree: &Tree, range: Range<u64>) -> Result<()> {
+        let (mut at, end) = (range.start, range.end.min(self.state.entry.size));
+        let zeros = vec![0; PIECE_BYTES as usize];
+        while at < end {
+            let (index, len) =
+                ((at / PIECE_BYTES) as usize, (PIECE_BYTES - at % PIECE_BYTES).min(end - at));
+            // A piece that is made local again must find zeros in the spool.
+            if self.pieces[index] == LOCAL || (len < PIECE_BYTES && self.pieces[index] != HOLE) {
+                self.put(tree, at, &zeros[..len as usize])?;
+            }
+            if len == PIECE_BYTES {
+                self.set_piece(index, HOLE)?;
+            }
+            at += len;
+        }
+        self.mark_written(range.start.min(end)..end)?;
+        self.changed(tree, Change::Rewritten)
     }
 
     fn resize(&mut self, size: u64) -> Result<()> {
@@ -226,6 +312,7 @@ impl Draft {
         let (old, new) = (self.pieces.len(), size.div_ceil(PIECE_BYTES) as usize);
         if size < self.state.entry.size {
             self.spool()?.truncate(size)?;
+            self.sent.split_off(&new);
         }
         self.spool()?.write_pieces(old, &vec![HOLE; new.saturating_sub(old)])?;
         self.pieces.resize(new, HOLE);
@@ -233,8 +320,14 @@ impl Draft {
         Ok(())
     }
 
-    fn changed(&mut self, change: Change) -> Result<()> {
-        (self.state.change, self.state.entry.mtime_ns) = (change, now_ns());
+    fn changed(&mut self, tree: &Tree, change: Change) -> Result<()> {
+        let (now_ns, state) = (now_ns(), &mut self.state);
+        if state.change == Change::None {
+            let newest = tree.read(|tables| tables.entry(self.instance.file)).ok().flatten();
+            state.edits.seen_version = newest.map_or(state.entry.version, |entry| entry.version);
+            (state.edits.first_ns, self.changed_at) = (now_ns, Some(Instant::now()));
+        }
+        (state.change, state.entry.mtime_ns, state.edits.last_ns) = (change, now_ns, now_ns);
         Ok(self.save()?)
     }
 }

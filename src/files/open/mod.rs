@@ -1,22 +1,43 @@
 //! The files that programs on this node have open, each with its draft.
 
 mod draft;
+mod edits;
 mod spool;
+mod state;
 
 use parking_lot::Mutex;
 
-pub use draft::{Change, Draft, DraftState, LOCAL};
+pub use draft::{Draft, LOCAL};
 pub use spool::Instance;
+pub use state::{Change, DraftState, Opener};
 
 pub struct OpenFile {
     pub instance: Instance,
     /// Held while the content is changed or published, which may take long. It is taken before the draft.
-    pub(super) writer: Mutex<()>,
+    pub(super) writer: tokio::sync::Mutex<()>,
     pub(super) draft: Mutex<Draft>,
+    pub(super) cache: Mutex<KernelView>,
+}
+
+/// Whether the kernel may have cached other bytes than the draft has.
+#[derive(Default)]
+pub(super) struct KernelView {
+    /// How often the draft has changed beneath the kernel, and how many of these changes the kernel was told of.
+    pub changes: u64,
+    pub told: u64,
+    /// A thread is about to tell it.
+    pub is_scheduled: bool,
+    /// The drafts from before those changes, if the file may be mapped.
+    pub earlier: Vec<Draft>,
 }
 
 impl OpenFile {
     pub(super) fn new(draft: Draft) -> Self {
-        Self { instance: draft.instance(), writer: Mutex::default(), draft: Mutex::new(draft) }
+        Self {
+            instance: draft.instance(),
+            writer: tokio::sync::Mutex::default(),
+            draft: Mutex::new(draft),
+            cache: Mutex::default(),
+        }
     }
 }

@@ -1,18 +1,23 @@
 //! The file in the data folder that has a draft, so that the next daemon finds it.
 //!
-//! It is sparse: the draft's state, the ids of its pieces, and the pieces that only this node has, each at a fixed offset.
+//! It is sparse: the draft's state, the ranges that were written, the ids of its pieces, and the pieces that only this node has, each at a fixed offset.
 //! A draft that begins anew gets a file with a higher serial number, whose state is written last.
 
 use std::fs::{self, File};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use crate::files::tables::{FILE_BYTES_MAX, FileId, PIECE_BYTES, PieceId, pack, unpack};
 use crate::store::{durable, read_or_zeros};
 
+const RANGES_OFFSET: u64 = 1 << 19;
 const PIECES_OFFSET: u64 = 1 << 20;
 const CONTENT_OFFSET: u64 = PIECES_OFFSET + FILE_BYTES_MAX / PIECE_BYTES * 8;
+
+/// How many written ranges a spool has room for, each with two numbers.
+pub const RANGES_MAX: usize = (PIECES_OFFSET - RANGES_OFFSET) as usize / 16;
 
 /// One of the versions of a file that are open on this node. Rule 32: the kernel has an inode for each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,7 +62,7 @@ impl Spool {
     }
 
     pub fn write_state(&self, state: &[u8]) -> io::Result<()> {
-        if state.len() as u64 + 4 > PIECES_OFFSET {
+        if state.len() as u64 + 4 > RANGES_OFFSET {
             return Err(io::Error::other("the file is open too many times"));
         }
         self.file.write_all_at(&[&(state.len() as u32).to_be_bytes(), state].concat(), 0)
@@ -68,6 +73,18 @@ impl Spool {
         read_or_zeros(&self.file, &mut len, 0)?;
         let mut state = vec![0; PIECES_OFFSET.min(u32::from_be_bytes(len).into()) as usize];
         read_or_zeros(&self.file, &mut state, 4).map(|()| state)
+    }
+
+    pub fn write_range(&self, index: usize, range: &Range<u64>) -> io::Result<()> {
+        let bytes = pack(&[range.start.cast_signed(), range.end.cast_signed()]);
+        self.file.write_all_at(&bytes, RANGES_OFFSET + index as u64 * 16)
+    }
+
+    pub fn ranges(&self, count: usize) -> io::Result<Vec<Range<u64>>> {
+        let mut bytes = vec![0; count.min(RANGES_MAX) * 16];
+        read_or_zeros(&self.file, &mut bytes, RANGES_OFFSET)?;
+        let range = |[start, end]: &[i64; 2]| start.cast_unsigned()..end.cast_unsigned();
+        Ok(unpack(&bytes).as_chunks().0.iter().map(range).collect())
     }
 
     pub fn write_pieces(&self, first: usize, pieces: &[PieceId]) -> io::Result<()> {
@@ -97,7 +114,7 @@ impl Spool {
     }
 
     /// `is_durable`: it must not come back after a power loss.
-    pub fn remove(self, is_durable: bool) {
+    pub fn remove(&self, is_durable: bool) {
         let removed = fs::remove_file(&self.path)
             .and_then(|()| if is_durable { durable::sync_parent(&self.path) } else { Ok(()) });
         if let Err(error) = removed {

@@ -1,5 +1,6 @@
 //! The names of the tree, and what `stat` shows of each.
 
+use crc_fast::{CrcAlgorithm, checksum};
 use rusqlite::{Params, params};
 use serde::{Deserialize, Serialize};
 
@@ -14,9 +15,15 @@ pub const ROOT: FileId = 1;
 /// The parent of removed entries. They stay for a moment, for programs that have just looked them up.
 pub(super) const REMOVED: FileId = 0;
 
+/// Rule 50: the stamp of an entry whose database is being deleted.
+pub const TOMBSTONE: i64 = i64::MIN;
+
+/// A folder with more folders in it than this has the link count 1, as on ext4 beyond its own limit.
+const SUBFOLDERS_COUNTED_MAX: u32 = 1000;
+
 const ENTRIES_MAX: i64 = 10_000_000;
 const NAME_BYTES_MAX: usize = 255;
-const PATH_BYTES_MAX: usize = 4095;
+pub(super) const PATH_BYTES_MAX: usize = 4095;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Permissions {
@@ -56,6 +63,31 @@ impl Entry {
 
     pub fn is_removed(&self) -> bool {
         self.parent == REMOVED
+    }
+
+    pub fn is_tombstone(&self) -> bool {
+        self.stamp == TOMBSTONE
+    }
+}
+
+/// What a program may ask for, and a transaction may change.
+#[derive(Clone, Copy)]
+pub enum Subject<'a> {
+    Entry(FileId),
+    Name(FileId, &'a [u8]),
+    Listing(FileId),
+}
+
+impl Subject<'_> {
+    /// The number by which nodes announce it to each other.
+    pub fn key(self) -> u64 {
+        match self {
+            Self::Entry(id) => id.cast_unsigned(),
+            Self::Listing(id) => !id.cast_unsigned(),
+            Self::Name(parent, name) => {
+                checksum(CrcAlgorithm::Crc64Nvme, name) ^ parent.cast_unsigned()
+            }
+        }
     }
 }
 
@@ -117,6 +149,30 @@ impl Tables<'_> {
             }
         }
         Ok(found)
+    }
+
+    /// The regular file of this path.
+    pub fn file_at(&self, path: &[u8]) -> Result<Option<Entry>> {
+        Ok(self.at(path)?.filter(Entry::is_file))
+    }
+
+    /// Any one of the entries in a folder.
+    pub fn any_child(&self, parent: FileId) -> Result<Option<Entry>> {
+        Ok(self.entries("parent = ? AND node IN (0, ?) LIMIT 1", [parent, self.node])?.pop())
+    }
+
+    /// Its own name, its `.`, and the `..` of each folder in it. Programs take 1 for "not counted" (ext4(5), `dir_nlink`).
+    pub fn links_of_folder(&self, folder: FileId) -> u32 {
+        let query = "SELECT count(*) FROM (
+            SELECT 1 FROM entries INDEXED BY subfolders WHERE parent = ? AND mode & 61440 = 16384 LIMIT ?)";
+        // A tree that version 0.1.0 changed last lacks the index.
+        let count =
+            self.value::<u32>(query, params![folder, SUBFOLDERS_COUNTED_MAX + 1]).ok().flatten();
+        count.filter(|count| *count <= SUBFOLDERS_COUNTED_MAX).map_or(1, |count| count + 2)
+    }
+
+    fn announce(&self, subjects: &[Subject<'_>]) {
+        self.changed.borrow_mut().extend(subjects.iter().map(|subject| subject.key()));
     }
 
     /// The entry and the folders that it lies in, from the top one's child on.
@@ -210,6 +266,9 @@ impl Tables<'_> {
     /// Stores all but its place and its content.
     pub fn update(&self, entry: &mut Entry) -> Result<()> {
         entry.ctime_ns = self.now_ns;
+        if !entry.is_removed() {
+            self.announce(&[Subject::Entry(entry.id), Subject::Name(entry.parent, &entry.name)]);
+        }
         let Entry {
             id,
             permissions: Permissions { mode, uid, gid },
@@ -228,7 +287,12 @@ impl Tables<'_> {
         .map(drop)
     }
 
+    pub fn set_ctime(&self, id: FileId, ctime_ns: i64) -> Result<()> {
+        self.run("UPDATE entries SET ctime_ns = ? WHERE id = ?", [ctime_ns, id]).map(drop)
+    }
+
     fn touch(&self, folder: FileId) -> Result<()> {
+        self.announce(&[Subject::Listing(folder)]);
         self.run(
             "UPDATE entries SET mtime_ns = ?1, ctime_ns = ?1 WHERE id = ?2",
             [self.now_ns, folder],
@@ -241,8 +305,7 @@ impl Tables<'_> {
         if entry.is_folder() != as_folder {
             return Err(Errno(if as_folder { libc::ENOTDIR } else { libc::EISDIR }));
         }
-        if !self.entries("parent = ? AND node IN (0, ?) LIMIT 1", [entry.id, self.node])?.is_empty()
-        {
+        if self.any_child(entry.id)?.is_some() {
             return Err(Errno(libc::ENOTEMPTY));
         }
         // The sockets of other nodes go with their folder.
@@ -263,7 +326,24 @@ impl Tables<'_> {
         self.touch(parent)
     }
 
+    /// Gives each of two entries the name of the other (`RENAME_EXCHANGE`).
+    pub fn exchange(&self, one: &Entry, other: &Entry) -> Result<()> {
+        if self.lineage(one.parent)?.iter().any(|folder| folder.id == other.id)
+            || self.lineage(other.parent)?.iter().any(|folder| folder.id == one.id)
+        {
+            return Err(Errno(libc::EINVAL));
+        }
+        self.place(one, REMOVED, &one.id.to_be_bytes())?;
+        self.place(other, one.parent, &one.name)?;
+        self.place(one, other.parent, &other.name)
+    }
+
     fn place(&self, entry: &Entry, parent: FileId, name: &[u8]) -> Result<()> {
+        self.announce(&[
+            Subject::Entry(entry.id),
+            Subject::Name(entry.parent, &entry.name),
+            Subject::Name(parent, name),
+        ]);
         self.run(
             "UPDATE entries SET parent = ?, name = ?, ctime_ns = ? WHERE id = ?",
             params![parent, name, self.now_ns, entry.id],

@@ -17,6 +17,19 @@ pub struct Locker {
     pub owner: i64,
 }
 
+/// A lock that programs wait for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct Wanted {
+    pub file: FileId,
+    pub is_flock: bool,
+    pub first_byte: u64,
+    pub last_byte: u64,
+    pub is_exclusive: bool,
+}
+
+/// The rows of `lock_waiters` for one lock.
+const OF_WANTED: &str = "file = ?1 AND is_flock = ?2 AND first_byte = ?3 AND last_byte = ?4";
+
 /// Its owner is a node, and an owner on it.
 pub type FileLock = Lock<(i64, i64)>;
 
@@ -80,6 +93,56 @@ impl Tables<'_> {
             values,
         )
         .map(drop)
+    }
+
+    pub fn has_lock(&self, locker: Locker) -> Result<bool> {
+        let query = "SELECT 1 FROM locks WHERE file = ? AND is_flock = ? AND node = ? AND owner = ? LIMIT 1";
+        Ok(self
+            .value::<i64>(query, params![locker.file, locker.is_flock, self.node, locker.owner])?
+            .is_some())
+    }
+
+    /// Whether the locker would still have a lock if it released this range.
+    pub fn has_lock_outside(&self, locker: Locker, range: ByteRange) -> Result<bool> {
+        let (mut table, owner) = (self.lock_table(locker)?, (self.node, locker.owner));
+        table.unlock(owner, range);
+        Ok(table.locks().any(|lock| lock.owner == owner))
+    }
+
+    /// The ranges of a file that have record locks, on any node.
+    pub fn locked_ranges(&self, file: FileId) -> Result<Vec<ByteRange>> {
+        let table = self.lock_table(Locker { file, is_flock: false, owner: 0 })?;
+        Ok(table.locks().map(|lock| lock.range).collect())
+    }
+
+    fn waiter(&self, wanted: Wanted) -> [i64; 5] {
+        let Wanted { file, is_flock, first_byte, last_byte, .. } = wanted;
+        [file, is_flock.into(), first_byte.cast_signed(), last_byte.cast_signed(), self.node]
+    }
+
+    /// Gives this node the last place among those that wait, unless it has a place.
+    pub fn begin_waiting(&self, wanted: Wanted) -> Result<()> {
+        let insert = format!(
+            "INSERT OR IGNORE INTO lock_waiters
+             SELECT ?1, ?2, ?3, ?4, ?5, coalesce(max(number), 0) + 1 FROM lock_waiters WHERE {OF_WANTED}"
+        );
+        self.run(&insert, self.waiter(wanted)).map(drop)
+    }
+
+    pub fn has_earlier_waiter(&self, wanted: Wanted) -> Result<bool> {
+        let first = format!(
+            "SELECT node <> ?5 FROM lock_waiters WHERE {OF_WANTED} ORDER BY number LIMIT 1"
+        );
+        Ok(self.value(&first, self.waiter(wanted))?.unwrap_or(false))
+    }
+
+    /// Gives up this node's place. `overtakes`: the first node has not taken its turn, and loses its place, too.
+    pub fn stop_waiting(&self, wanted: Wanted, overtakes: bool) -> Result<()> {
+        let first = format!("number = (SELECT min(number) FROM lock_waiters WHERE {OF_WANTED})");
+        let others = if overtakes { first.as_str() } else { "FALSE" };
+        let delete =
+            format!("DELETE FROM lock_waiters WHERE {OF_WANTED} AND (node = ?5 OR {others})");
+        self.run(&delete, self.waiter(wanted)).map(drop)
     }
 
     /// Those of this node.

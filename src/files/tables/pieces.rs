@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use rusqlite::params;
 use sha2::{Digest, Sha256};
 
-use super::entries::{Entry, FileId, Permissions, REMOVED, ROOT};
+use super::entries::{Entry, FileId, PATH_BYTES_MAX, Permissions, REMOVED, ROOT, join};
 use super::schema::Tables;
 use crate::files::error::{FileError, Result};
 
@@ -36,6 +36,10 @@ pub struct Piece {
 impl Piece {
     pub fn new(bytes: Vec<u8>) -> Self {
         Self { sha256: Sha256::digest(&bytes).into(), bytes }
+    }
+
+    pub fn bytes(&self) -> &[u8] {
+        &self.bytes
     }
 }
 
@@ -147,20 +151,29 @@ impl Tables<'_> {
         self.set_content(entry, &pieces, entry.size + bytes.len() as u64)
     }
 
-    /// Keeps a version as a file of its own, and returns its path. Pieces that have expired become zeros. `keeper`: the
-    /// owner of the folder, who alone may enter it.
+    /// Keeps a version as a file of its own, and returns its path. That repeats the folders of `path`, the file's own
+    /// path. Pieces that have expired become zeros. `keeper`: the owner of these folders, who alone may enter them.
     pub fn set_aside(
         &self,
         version: &Entry,
         pieces: &[PieceId],
+        path: &[u8],
         keeper: Permissions,
     ) -> Result<String> {
         let permissions = Permissions { mode: libc::S_IFDIR | 0o700, ..keeper };
-        // Somebody's file may have the folder's name.
-        let is_taken = self.child(ROOT, ASIDE)?.is_some_and(|entry| !entry.is_folder());
-        let folder = if is_taken { ROOT } else { self.make_folders(ASIDE, permissions)? };
-        let end = &version.name[version.name.len().saturating_sub(200)..];
+        let (folders, name) =
+            path.split_at(path.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1));
+        let end = &name[name.len().saturating_sub(200)..];
         let name = [format!("{:016x}-", version.stamp ^ version.version).as_bytes(), end].concat();
+        // The path may be too long, or somebody's file may have the name of one of the folders.
+        let within = join(ASIDE, folders);
+        let places = [&within[..], ASIDE]
+            .into_iter()
+            .filter(|place| place.len() + name.len() < PATH_BYTES_MAX);
+        let folder = places
+            .map(|place| self.make_folders(place, permissions))
+            .find_map(Result::ok)
+            .unwrap_or(ROOT);
         let mut entry = match self.child(folder, &name)?.filter(Entry::is_file) {
             Some(entry) => entry,
             None => self.insert(folder, &name, version.permissions, b"")?,
@@ -196,6 +209,7 @@ impl Tables<'_> {
             }
             self.run("DELETE FROM entries WHERE id = ?", [entry.id])?;
             self.run("DELETE FROM appends WHERE file = ?", [entry.id])?;
+            self.run("DELETE FROM lock_waiters WHERE file = ?", [entry.id])?;
         }
         for id in pieces {
             self.run("DELETE FROM pieces WHERE id = ?", [id])?;

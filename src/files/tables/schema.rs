@@ -1,5 +1,6 @@
 //! The format of the tree.
 
+use std::cell::RefCell;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use rusqlite::types::FromSql;
@@ -37,6 +38,18 @@ CREATE TABLE locks (
 CREATE TABLE leases (node INTEGER PRIMARY KEY, renewal);
 ";
 
+/// What version 0.2.0 has added. The format stays the same: version 0.1.0 ignores the table, and its SQLite keeps the
+/// index up to date. A tree of that version gets them with its next change.
+const ADDITIONS: [&str; 2] = [
+    // For the link counts of folders.
+    "CREATE INDEX IF NOT EXISTS subfolders ON entries (parent) WHERE mode & 61440 = 16384",
+    // The nodes that wait for an exclusive lock, and in which order.
+    "CREATE TABLE IF NOT EXISTS lock_waiters (
+        file, is_flock, first_byte, last_byte, node, number,
+        PRIMARY KEY (file, is_flock, first_byte, last_byte, node)
+    ) WITHOUT ROWID",
+];
+
 pub fn now_ns() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as i64)
 }
@@ -46,11 +59,32 @@ pub struct Tables<'a> {
     /// The node that reads or writes, and its time.
     pub node: i64,
     pub now_ns: i64,
+    /// The keys of what the transaction has changed, for the other nodes (Rule 49).
+    pub changed: RefCell<Vec<u64>>,
 }
 
-impl Tables<'_> {
+impl<'a> Tables<'a> {
+    pub fn new(sql: &'a Connection, node: i64, now_ns: i64) -> Self {
+        Self { sql, node, now_ns, changed: RefCell::default() }
+    }
+
     pub fn create(&self) -> Result<()> {
-        Ok(self.sql.execute_batch(SCHEMA)?)
+        self.sql.execute_batch(SCHEMA)?;
+        self.extend()
+    }
+
+    pub fn extend(&self) -> Result<()> {
+        ADDITIONS.iter().try_for_each(|statement| self.run(statement, []).map(drop))
+    }
+
+    /// Undoes what `work` has changed, unless it returns true. Returns what it returned.
+    pub fn under_savepoint(&self, work: impl FnOnce() -> bool) -> Result<bool> {
+        self.run("SAVEPOINT change", [])?;
+        let has_succeeded = work();
+        if !has_succeeded {
+            self.run("ROLLBACK TO change", [])?;
+        }
+        self.run("RELEASE change", []).map(|_| has_succeeded)
     }
 
     pub fn check_format(&self) -> Result<()> {

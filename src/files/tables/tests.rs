@@ -14,7 +14,7 @@ fn tree() -> Connection {
 }
 
 fn on(sql: &Connection, node: i64, seconds: i64) -> Tables<'_> {
-    Tables { sql, node, now_ns: seconds * 1_000_000_000 }
+    Tables::new(sql, node, seconds * 1_000_000_000)
 }
 
 /// Rule 31: each of these was right for the kernel that asked.

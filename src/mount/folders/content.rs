@@ -1,84 +1,128 @@
 //! Requests about the content and the attributes of one entry.
 
-use super::call::{Answer, Call, Result};
-use crate::files::{FileError, Instance, NewAttributes, ROOT};
+use rustix::fs::FallocateFlags;
+
+use super::call::{Answer, Call, Result, errno};
+use crate::files::{Instance, NewAttributes, Opener, Subject, Writing};
 use crate::fuse::{Attributes, FileHandle, OpenFlags, Operation};
 
 impl Call<'_> {
-    pub fn on_content(&self, instance: Instance) -> Result<Answer> {
-        let (files, may_wait) = (self.files, self.may_wait);
-        match self.request.operation {
-            Operation::GetAttributes => self.attributes(instance).map(Answer::Attributes),
-            Operation::SetAttributes(wanted) if instance.file != ROOT => {
-                self.set_attributes(instance, wanted)
+    pub async fn on_content(&self, instance: Instance) -> Result<Answer> {
+        let (files, thread) = (self.files, self.request.thread);
+        let done = match self.request.operation {
+            Operation::SetAttributes(wanted) => return self.set_attributes(instance, wanted).await,
+            Operation::Open { flags } => {
+                return self.open(instance, flags).await.map(Answer::Opened);
             }
-            Operation::Open { flags } => self.open(instance, flags).map(Answer::Opened),
-            Operation::Read { offset, len, .. } => {
-                files.read(instance, offset, len).map(Answer::Data)
+            Operation::Write { handle, offset, data, flags, is_mapped, .. } => {
+                let how = match (is_mapped, flags.appends()) {
+                    (true, _) => Writing::Mapped(handle.0),
+                    (false, true) => Writing::Append(self.request.number()),
+                    (false, false) => Writing::AtOffset,
+                };
+                files.write(instance, offset, data, how, thread).await?;
+                return Ok(Answer::Written(data.len() as u32));
             }
-            Operation::Write { offset, data, flags, .. } => {
-                files.write(
-                    instance,
-                    offset,
-                    data,
-                    flags.appends().then_some(self.request.number()),
-                    may_wait,
-                )?;
-                Ok(Answer::Written(data.len() as u32))
+            Operation::Allocate { offset, len, mode } => {
+                self.allocate(instance, offset, len, mode).await
             }
-            Operation::Sync => {
-                self.waits().and_then(|()| files.sync(instance)).map(|()| Answer::Done)
+            Operation::Sync => files.sync(instance, thread).await,
+            Operation::Flush { handle, owner } => {
+                let flushed = files.flush(instance, handle.0, thread).await;
+                flushed.and(self.unlock_owner(instance.file, owner).await)
             }
-            // The next holder of a lock must find what was written under it.
-            Operation::Flush { handle, owner } => match files.flush(instance, handle.0, may_wait) {
-                Err(FileError::WouldWait) => Err(FileError::WouldWait),
-                flushed => {
-                    self.unlock_owner(instance.file, owner).and(flushed).map(|()| Answer::Done)
-                }
-            },
             Operation::Release { handle, .. } => {
-                if !may_wait {
-                    self.unlock_handle(handle)?;
-                }
-                let released = files.release(instance, handle.0, may_wait);
-                self.unlock_handle(handle).and(released).map(|()| Answer::Done)
+                let released = files.release(instance, handle.0).await;
+                released.and(self.unlock_handle(handle).await)
             }
-            Operation::GetLock(asked) => self.get_lock(instance.file, &asked),
-            Operation::SetLock(asked) => self.lock_file(instance, &asked),
-            _ => Ok(Answer::Flat),
-        }
+            Operation::GetLock(asked) => return self.get_lock(instance.file, &asked),
+            Operation::SetLock(asked) => return self.lock_file(instance, &asked).await,
+            _ => return Ok(Answer::Database),
+        };
+        done.map(|()| Answer::Done)
     }
 
-    fn open(&self, instance: Instance, flags: OpenFlags) -> Result<FileHandle> {
-        let handle = self.new_handle();
-        if flags.truncates() {
-            self.waits()?;
+    pub async fn get_attributes(&self, instance: Instance) -> Result<Answer> {
+        self.files.await_announced(Subject::Entry(instance.file)).await;
+        self.attributes(instance).map(Answer::Attributes)
+    }
+
+    async fn open(&self, instance: Instance, flags: OpenFlags) -> Result<FileHandle> {
+        let (files, handle, is_retry) = (self.files, self.new_handle(), self.is_retry());
+        // Rule 43: a writer starts from the newest version. Appends and `O_TRUNC` do not depend on what the file holds.
+        let needs_newest = flags.writes() && !flags.truncates() && !flags.appends();
+        if needs_newest {
+            files.catch_up().await;
         }
-        self.files.open(instance, handle.0, flags.writes())?;
+        if flags.writes() && !is_retry && files.is_superseded(instance)? {
+            return self.retry_open();
+        }
+        files.open(instance, handle.0, flags.writes() || flags.truncates(), self.opener(flags))?;
+        if needs_newest {
+            // Without a majority the program gets what this node has, and its `close` fails.
+            let _ = files.refresh(instance).await;
+        }
         if flags.truncates()
-            && let Err(error) = self.files.empty(instance)
+            && let Err(error) = self.empty(instance).await
         {
-            return self.files.release(instance, handle.0, true).and(Err(error));
+            return files.release(instance, handle.0).await.and(Err(error));
         }
         Ok(handle)
     }
 
-    fn set_attributes(&self, instance: Instance, wanted: Attributes) -> Result<Answer> {
-        self.waits()?;
-        let files = self.files;
+    /// With `FUSE_ATOMIC_O_TRUNC` the kernel leaves it to the daemon to drop the bits that a write drops
+    /// (`setattr_should_drop_suidgid`).
+    async fn empty(&self, instance: Instance) -> Result<()> {
+        if self.request.uid != 0 {
+            let mode = self.files.stat(instance)?.entry.permissions.mode;
+            let group_bit = if mode & libc::S_IXGRP == 0 { 0 } else { libc::S_ISGID };
+            let without =
+                Some(mode & !(libc::S_ISUID | group_bit)).filter(|without| *without != mode);
+            self.files
+                .set_attributes(
+                    instance,
+                    NewAttributes { mode: without, ..NewAttributes::default() },
+                )
+                .await?;
+        }
+        self.files.empty(instance, self.request.thread).await
+    }
+
+    async fn allocate(&self, instance: Instance, offset: u64, len: u64, mode: u32) -> Result<()> {
+        let (mode, zeroing) = (
+            FallocateFlags::from_bits_retain(mode),
+            FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE,
+        );
+        if !(zeroing | FallocateFlags::KEEP_SIZE).contains(mode) {
+            return errno(libc::EOPNOTSUPP);
+        }
+        let (range, grows) =
+            (offset..offset.saturating_add(len), !mode.contains(FallocateFlags::KEEP_SIZE));
+        self.files
+            .allocate(instance, range, mode.intersects(zeroing), grows, self.request.thread)
+            .await
+    }
+
+    async fn set_attributes(&self, instance: Instance, wanted: Attributes) -> Result<Answer> {
+        let (files, thread) = (self.files, self.request.thread);
         match (wanted.size, wanted.handle) {
-            (Some(size), Some(_)) => files.truncate(instance, size)?,
+            (Some(size), Some(_)) => files.truncate(instance, size, thread).await?,
             // truncate(2): no close follows.
             (Some(size), None) => {
                 let handle = self.new_handle().0;
-                files.open(instance, handle, true)?;
-                let done = files.truncate(instance, size).and_then(|()| files.sync(instance));
-                done.and(files.release(instance, handle, true))?;
+                files.catch_up().await;
+                files.open(instance, handle, true, Opener::default())?;
+                let truncate = async {
+                    files.refresh(instance).await?;
+                    files.truncate(instance, size, thread).await?;
+                    files.sync(instance, thread).await
+                };
+                truncate.await.and(files.release(instance, handle).await)?;
             }
             (None, _) => {}
         }
         let Attributes { mode, owner: uid, group: gid, mtime_ns, .. } = wanted;
-        files.set_attributes(instance, NewAttributes { mode, uid, gid, mtime_ns })?;
+        files.set_attributes(instance, NewAttributes { mode, uid, gid, mtime_ns }).await?;
         self.attributes(instance).map(Answer::Attributes)
     }
 }

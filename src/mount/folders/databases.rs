@@ -1,30 +1,54 @@
-//! What is different for a database when it lies among files. The flat mount does the rest.
+//! What is different for a database when it lies among files (database-is-a-file).
+//!
+//! While SQLite uses a database on this node, only SQLite changes it. Otherwise it is one complete file, and a call that
+//! changes it, or puts a file beside it, makes an ordinary file of it first.
 
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
+use std::slice::from_ref;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use super::call::{Answer, Call, Result, errno};
-use crate::commit::door::{self, Handle};
+use crate::commit::Except;
+use crate::commit::door::{self, FileKind, Handle};
 use crate::core::DatabaseName;
-use crate::files::{self, FileError, FileId, Instance, NewAttributes};
+use crate::files::{self, FileError, FileId, Instance, NewAttributes, Opener};
 use crate::fuse::{Attributes, FileType, OpenFlags, Operation};
-use crate::mount::folder::is_copier;
 use crate::mount::listings::Entry;
 use crate::mount::nodes::inodes::{Inode, instance_of, node_of};
-use crate::mount::nodes::names::{Name, Part};
+use crate::mount::nodes::names::Part;
 use crate::mount::nodes::tree::Known;
+use crate::mount::process::is_copier;
+
+/// How long the main file may take to become complete, or the kernel to report its last close.
+const COMPLETE_TIMEOUT: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+pub fn path_of(name: &DatabaseName, suffix: &str) -> Vec<u8> {
+    format!("{name}{suffix}").into_bytes()
+}
+
+/// Whether the `-wal` and the `-shm` of a database are there. The top folder keeps them until somebody removes them, as a
+/// flat mount does.
+pub fn shows_wal(known: &Known) -> bool {
+    known.files.is_used()
+        || (known.name.split().0.is_empty() && !known.is_wal_removed.load(Ordering::Relaxed))
+}
 
 impl Call<'_> {
+    fn known(&self, name: &DatabaseName) -> Result<Arc<Known>> {
+        self.shared.tree.find(name).ok_or(FileError::Errno(libc::ESTALE))
+    }
+
     /// Decides once which inode the kernel has for a database. There must be only one, since each has its own cache.
-    pub fn bind(&self, name: &DatabaseName, preferred: Option<Instance>) -> Result<()> {
-        let tree = &self.shared.tree;
-        let known = tree.find(name).ok_or(FileError::Errno(libc::ESTALE))?;
+    pub async fn bind(&self, name: &DatabaseName, preferred: Option<Instance>) -> Result<()> {
+        let (tree, known) = (&self.shared.tree, self.known(name)?);
         if known.main.get().is_some() {
             return Ok(());
         }
-        self.waits()?;
-        let _alone = self.folders.binding.lock();
+        let _alone = self.folders.binding.lock().await;
         if known.main.get().is_some() {
             return Ok(());
         }
@@ -32,7 +56,7 @@ impl Call<'_> {
             for (handle, writes) in handles {
                 known
                     .files
-                    .open(door::FileKind::Database, Handle(*handle), *writes)
+                    .open(FileKind::Database, Handle(*handle), *writes)
                     .map_err(|error| FileError::Errno(error.0))?;
             }
             tree.bindings.add(node_of(instance), known.slot);
@@ -42,101 +66,225 @@ impl Call<'_> {
         let instance = entry.map(|entry| {
             self.files.hand_over(&entry, preferred, |other| self.is_database(other), take)
         });
-        tree.set_main(&known, instance.transpose()?.map(node_of), true);
-        Ok(())
+        let (shared, node) = (Arc::clone(&self.folders.shared), instance.transpose()?.map(node_of));
+        self.files.kernel_pool.run(move || shared.tree.set_main(&known, node, true)).await
     }
 
-    pub fn on_database(&self, inode: Option<Inode>) -> Result<Answer> {
-        let known = |slot| self.shared.tree.of(slot).ok_or(FileError::Errno(libc::ESTALE));
-        match (inode, &self.request.operation) {
+    /// The reverse of [`Self::bind`]: the database becomes an ordinary file, with the same inode and handles. It ends with
+    /// ESTALE, so that the request is routed again.
+    async fn unbind(&self, known: &Known) -> Result<Answer> {
+        self.files.turn_into_files(from_ref(&known.name), Except::PlainHandles, &[]).await?;
+        let (_alone, node) = (self.folders.binding.lock().await, self.request.node);
+        let Some(entry) = self.files.entry_at(known.name.as_str().as_bytes())? else {
+            return errno(libc::ESTALE);
+        };
+        let own = instance_of(node).filter(|instance| instance.file == entry.id);
+        let instance = own
+            .map_or_else(|| self.files.instance_of(&entry, |other| self.is_database(other)), Ok)?;
+        let opener =
+            Opener { pid: crate::mount::process::of_thread(self.request.thread), may_map: true };
+        let handles = known.files.main_handles();
+        handles.iter().try_for_each(|handle| self.files.open(instance, handle.0, true, opener))?;
+        if own.is_none() {
+            self.folders.aliases.write().insert(node, instance);
+        }
+        self.shared.tree.bindings.remove(node, known.slot);
+        for handle in handles {
+            // It may have been closed meanwhile.
+            if !known.files.release(FileKind::Database, handle, None) {
+                self.files.release(instance, handle.0).await?;
+            }
+        }
+        errno(libc::ESTALE)
+    }
+
+    pub async fn on_database(&self, inode: Option<Inode>) -> Result<Answer> {
+        let (known, part) = match (inode, &self.request.operation) {
             // What counts is the daemon's own order of syncs (Rule 12).
-            (_, Operation::Sync) => Ok(Answer::Done),
+            (_, Operation::Sync) => return Ok(Answer::Done),
             (_, Operation::Release { handle, .. }) => {
-                self.unlock_handle(*handle).map(|()| Answer::Flat)
+                // The kernel does not look at the answer, and the database has to hear of the close in any case.
+                let _ = self.unlock_handle(*handle).await;
+                return Ok(Answer::Database);
             }
-            (Some(Inode::Part { slot, part: Part::Database }), Operation::SetLock(asked)) => {
-                let known = known(slot)?;
-                self.check_bound(&known)?;
-                if asked.is_flock {
-                    self.set_lock(self.lock_id(&known)?, asked)
-                } else {
-                    Ok(Answer::Flat)
-                }
-            }
-            (_, Operation::SetLock(asked)) if asked.is_flock => errno(libc::ENOLCK),
-            (Some(Inode::Part { slot, part: Part::Database }), Operation::Open { flags }) => {
-                self.open_database(&*known(slot)?, *flags)
-            }
-            (_, Operation::Open { flags }) if flags.truncates() => Err(FileError::refused(
-                libc::EPERM,
-                "only SQLite writes the files beside a database; copy the main file first",
-            )),
-            (Some(Inode::Part { slot, part }), Operation::SetAttributes(wanted))
+            // `chown -R` comes by these files, too. They have the rights of the settings.
+            (Some(Inode::Special(which)), Operation::SetAttributes(wanted))
                 if wanted.size.is_none() =>
             {
-                self.set_permissions(&*known(slot)?, part, wanted)
+                let attributes = self.shared.ownership.special(which, &self.shared.tree);
+                return attributes
+                    .map(Answer::Attributes)
+                    .map_err(|error| FileError::Errno(error.code()));
             }
-            _ => Ok(Answer::Flat),
+            (Some(Inode::Part { slot, part }), _) => {
+                (self.shared.tree.of(slot).ok_or(FileError::Errno(libc::ESTALE))?, part)
+            }
+            (_, Operation::SetLock(asked)) if asked.is_flock => return errno(libc::ENOLCK),
+            _ => return Ok(Answer::Database),
+        };
+        let is_plain = || {
+            part == Part::Database && !known.files.is_used() && self.shared.tree.is_current(&known)
+        };
+        match &self.request.operation {
+            Operation::SetLock(asked) if part == Part::Database => {
+                self.check_bound(&known).await?;
+                if asked.is_flock {
+                    self.set_lock(self.lock_id(&known).await?, asked).await
+                } else {
+                    Ok(Answer::Database)
+                }
+            }
+            Operation::SetLock(asked) if asked.is_flock => errno(libc::ENOLCK),
+            Operation::Open { flags } if part == Part::Database => {
+                self.open_database(&known, *flags).await
+            }
+            Operation::Open { flags } => self.open_companion(&known, part, *flags).await,
+            Operation::SetAttributes(wanted) if wanted.size.is_none() => {
+                self.set_permissions(&known, part, wanted).await
+            }
+            Operation::Write { .. } | Operation::SetAttributes(_) | Operation::Allocate { .. }
+                if is_plain() =>
+            {
+                self.unbind(&known).await
+            }
+            // truncate(2) of a file beside it. The kernel looks the name up again (`do_sys_truncate`).
+            Operation::SetAttributes(_)
+                if part.file().is_some() && self.is_closed(&known).await =>
+            {
+                self.turn_into_file_with(&known, part).await.and(errno(libc::ESTALE))
+            }
+            _ => Ok(Answer::Database),
         }
     }
 
-    fn lock_id(&self, known: &Known) -> Result<FileId> {
-        self.waits()?;
+    async fn lock_id(&self, known: &Known) -> Result<FileId> {
         match instance_of(self.request.node) {
             Some(instance) => Ok(instance.file),
-            None if self.shared.tree.is_current(known) => self.files.id_of(&known.name),
+            None if self.shared.tree.is_current(known) => self.files.id_of(&known.name).await,
             None => errno(libc::ESTALE),
         }
     }
 
     /// Rule 16: nobody gets in before the kernel has dropped what it cached of the file.
-    fn check_bound(&self, known: &Known) -> Result<()> {
+    async fn check_bound(&self, known: &Known) -> Result<()> {
         if known.main.get().is_none() {
-            self.bind(&known.name, None)?;
+            self.bind(&known.name, None).await?;
         }
         if known.main.get() == Some(&self.request.node) { Ok(()) } else { errno(libc::ESTALE) }
     }
 
-    fn open_database(&self, known: &Known, flags: OpenFlags) -> Result<Answer> {
-        self.check_bound(known)?;
+    /// Whether no program on this node has the database open. The kernel reports a last close a moment late.
+    async fn is_closed(&self, known: &Known) -> bool {
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
+        while known.files.is_open() {
+            if known.files.is_used() || Instant::now() >= deadline {
+                return false;
+            }
+            self.files.sleep(POLL_INTERVAL).await;
+        }
+        self.shared.tree.is_current(known)
+    }
+
+    async fn open_database(&self, known: &Known, flags: OpenFlags) -> Result<Answer> {
+        self.check_bound(known).await?;
         if flags.truncates() && self.shared.tree.is_current(known) {
-            self.waits()?;
-            self.files.turn_into_files(std::slice::from_ref(&known.name), None)?;
-            // The kernel looks the name up again, and finds the file.
-            return errno(libc::ESTALE);
+            return self.unbind(known).await;
+        }
+        known.is_wal_removed.store(false, Ordering::Relaxed);
+        // SQLite opens all files with `O_NOFOLLOW` (`unixOpen`), and reads the WAL by itself.
+        let is_sqlite = || {
+            flags.has(libc::O_NOFOLLOW)
+                && !flags.has(libc::O_NONBLOCK)
+                && (flags.reads_and_writes() || !is_copier(self.request.thread))
+        };
+        if !known.files.is_used() && known.files.has_frames() && !is_sqlite() {
+            self.complete(known).await?;
         }
         if !flags.writes() {
             let position = known.files.position();
             *known.last_copy.lock() =
                 (self.request.thread, (!known.files.has_frames()).then_some(position));
         }
-        Ok(Answer::Flat)
+        Ok(Answer::Database)
+    }
+
+    /// SQLite empties the WAL at its last close, so that the main file alone is the database. Here that is done when
+    /// somebody wants the file. A database that is being written has no such promise.
+    async fn complete(&self, known: &Known) -> Result<()> {
+        let (position, deadline) = (known.files.position(), Instant::now() + COMPLETE_TIMEOUT);
+        loop {
+            let files = Arc::clone(&known.files);
+            self.files.slow_pool.run(move || files.complete_main_file()).await?;
+            if !known.files.has_frames()
+                || known.files.is_used()
+                || known.files.position() != position
+            {
+                return Ok(());
+            }
+            if Instant::now() >= deadline {
+                let why = "the file lacks the database's last transactions while an export or a backup reads it; try again";
+                return Err(FileError::refused(libc::EBUSY, why));
+            }
+            self.files.sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn open_companion(&self, known: &Known, part: Part, flags: OpenFlags) -> Result<Answer> {
+        let changes = part.file().is_some() && (flags.writes() || flags.truncates());
+        if changes && !known.shm.is_opener(self.request.thread) && self.is_closed(known).await {
+            self.turn_into_file_with(known, part).await?;
+            return self.retry_open();
+        }
+        if flags.truncates() {
+            let why = "only SQLite writes the files beside a database that is open; close the database first";
+            return Err(FileError::refused(libc::EPERM, why));
+        }
+        Ok(Answer::Database)
+    }
+
+    /// The database becomes an ordinary file, and this one of its companions an empty one.
+    async fn turn_into_file_with(&self, known: &Known, part: Part) -> Result<()> {
+        let companions: &[&str] = match part {
+            Part::Journal => &["-journal"],
+            Part::Wal => &["-wal"],
+            Part::Shm => &["-shm"],
+            Part::Database | Part::Position => &[],
+        };
+        self.files.turn_into_files(from_ref(&known.name), Except::Nobody, companions).await
+    }
+
+    /// Somebody wants to put a file beside a database. Returns whether that has become an ordinary file for it.
+    pub async fn makes_way(&self, name: &DatabaseName) -> Result<bool> {
+        let is_closed = self.is_closed(&*self.known(name)?).await;
+        if is_closed {
+            self.files.turn_into_files(from_ref(name), Except::Nobody, &[]).await?;
+        }
+        Ok(is_closed)
     }
 
     /// The files beside a database always have its permissions, which is what SQLite asks for.
-    fn set_permissions(&self, known: &Known, part: Part, wanted: &Attributes) -> Result<Answer> {
-        let new = NewAttributes {
-            mode: wanted.mode,
-            uid: wanted.owner,
-            gid: wanted.group,
-            mtime_ns: None,
-        };
+    async fn set_permissions(
+        &self,
+        known: &Known,
+        part: Part,
+        wanted: &Attributes,
+    ) -> Result<Answer> {
+        let Attributes { mode, owner: uid, group: gid, mtime_ns, .. } = *wanted;
+        let new = NewAttributes { mode, uid, gid, mtime_ns };
         if part == Part::Database
             && new != NewAttributes::default()
             && self.shared.tree.is_current(known)
         {
-            self.waits()?;
-            self.files.set_database_attributes(&known.name, new)?;
+            self.files.set_database_attributes(known.name.clone(), new).await?;
         }
         let attributes = self.shared.ownership.part(known, part, &self.shared.tree);
         attributes.map(Answer::Attributes).map_err(|error| FileError::Errno(error.code()))
     }
 
-    pub fn delete(&self, name: &DatabaseName) -> Result<()> {
-        self.waits()?;
-        let (tree, thread) = (&self.shared.tree, self.request.thread);
-        if let Some(known) = tree.find(name).filter(|_| is_copier(thread)) {
-            self.files.check_unused(name, None)?;
+    pub async fn delete(&self, name: &DatabaseName) -> Result<()> {
+        let thread = self.request.thread;
+        if let Some(known) = self.shared.tree.find(name).filter(|_| is_copier(thread)) {
+            self.files.check_unused(name, Except::Nobody).await?;
             let (reader, position) = *known.last_copy.lock();
             if reader == thread && position != Some(known.files.position()) {
                 return Err(FileError::refused(
@@ -145,31 +293,33 @@ impl Call<'_> {
                 ));
             }
         }
-        let (tell, told) = std::sync::mpsc::channel();
-        tree.databases.unlink(name, Box::new(move |deleted| _ = tell.send(deleted)));
-        told.recv()
-            .unwrap_or(Err(door::Errno(libc::EIO)))
-            .map_err(|error| FileError::Errno(error.0))
+        self.files.delete_database(name).await
     }
 
-    /// `rm -r` removes a WAL before its database. The WAL goes with that.
-    pub fn unlink_companion(&self, path: Vec<u8>) -> Answer {
-        match self.shared.parse(OsStr::from_bytes(&path)) {
-            Ok(Name::File(name, part))
-                if part != Part::Journal
-                    && self.shared.tree.find(&name).is_some_and(|known| !known.files.is_open()) =>
-            {
-                Answer::Done
-            }
-            _ => Answer::FlatAt(path),
+    pub fn find_companion(&self, name: &DatabaseName, suffix: &str) -> Result<Answer> {
+        let is_of_wal = [Part::Wal.suffix(), Part::Shm.suffix()].contains(&suffix);
+        let is_hidden =
+            |known: Arc<Known>| !known.shm.is_opener(self.request.thread) && !shows_wal(&known);
+        if is_of_wal && self.shared.tree.find(name).is_none_or(is_hidden) {
+            return errno(libc::ENOENT);
         }
+        Ok(Answer::DatabaseAt(path_of(name, suffix)))
+    }
+
+    /// The WAL of a closed database has nothing that its main file would not show, so removing it only hides it.
+    pub async fn unlink_companion(&self, name: &DatabaseName, suffix: &str) -> Result<Answer> {
+        let known = self.known(name)?;
+        if suffix == Part::Journal.suffix() || !self.is_closed(&known).await {
+            return Ok(Answer::DatabaseAt(path_of(name, suffix)));
+        }
+        if suffix != Part::Position.suffix() {
+            known.is_wal_removed.store(true, Ordering::Relaxed);
+        }
+        Ok(Answer::Done)
     }
 
     /// The companions that a copy needs, and the main files.
-    pub(in crate::mount) fn list_databases(
-        &self,
-        names: &[DatabaseName],
-    ) -> (Vec<Entry>, Vec<Entry>) {
+    pub fn list_databases(&self, names: &[DatabaseName]) -> (Vec<Entry>, Vec<Entry>) {
         let (mut companions, mut main_files) = (Vec::new(), Vec::new());
         for (name, files) in names
             .iter()
@@ -185,9 +335,19 @@ impl Call<'_> {
             };
             companions
                 .extend(entry(Part::Journal).filter(|_| files.exists(door::FileKind::Journal)));
-            companions.extend(entry(Part::Wal).filter(|_| files.has_frames()));
+            companions.extend(entry(Part::Wal).filter(|_| files.is_used() && files.has_frames()));
             main_files.extend(entry(Part::Database));
         }
         (companions, main_files)
+    }
+
+    /// Whether a name that a flat mount would list in the top folder is there.
+    pub fn is_listed(&self, entry: &Entry) -> bool {
+        match Inode::of(entry.inode) {
+            Some(Inode::Part { slot, part: Part::Wal | Part::Shm }) => {
+                self.shared.tree.of(slot).is_none_or(|known| shows_wal(&known))
+            }
+            _ => true,
+        }
     }
 }

@@ -1,13 +1,15 @@
 //! The mount with `mount.files`: folders and ordinary files, with the databases among them.
 //!
-//! Each request becomes a [`call`]. A FUSE worker tries it first. If it has to wait for other nodes, the [`router`] runs
-//! it again on a thread of its own. What concerns a database's files goes on to the handlers of the flat mount.
+//! Each request that the dispatcher hands over becomes a [`call`]. [`routing`] finds what it is about, and gives the answer.
+//! What SQLite does with a database's files goes on to the handlers that a flat mount has, too.
 
 mod call;
 mod content;
 mod databases;
+mod interrupts;
+mod kernel;
 mod locks;
 mod names;
-mod router;
+mod routing;
 
-pub(super) use router::Router;
+pub(super) use call::Folders;

@@ -5,10 +5,15 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::sync::Arc;
 
+use rustix::fs::RenameFlags;
+
 use super::call::{Answer, Call, Result, errno, folder_of};
+use super::databases::path_of;
 use crate::core::DatabaseName;
-use crate::files::{FileError, FileId, Found, Instance, NewEntry, Permissions, ROOT};
-use crate::fuse::{FileAttr, FileHandle, FileType, INodeNo, OpenFlags};
+use crate::files::{
+    FileError, FileId, Found, Instance, NewEntry, Permissions, ROOT, Renaming, Subject,
+};
+use crate::fuse::{FileAttr, FileHandle, FileType, INodeNo, OpenFlags, Operation};
 use crate::mount::listings::Entry;
 use crate::mount::nodes::inodes::number_of;
 use crate::mount::nodes::names::{BadName, Special, database_of_super_journal};
@@ -30,21 +35,43 @@ fn check_name(folder: FileId, name: &OsStr) -> Result<()> {
 }
 
 impl Call<'_> {
-    pub fn lookup(&self, folder: FileId, name: &OsStr) -> Result<Answer> {
+    pub async fn lookup(&self, folder: FileId, name: &OsStr) -> Result<Answer> {
         if is_reserved(folder, name) {
-            return Ok(Answer::Flat);
+            return Ok(Answer::Database);
         }
+        self.files.await_announced(Subject::Name(folder, name.as_bytes())).await;
         match self.files.find(folder, name.as_bytes())? {
             Found::Database(name) => {
-                self.bind(&name, None).map(|()| Answer::FlatAt(String::from(name).into()))
+                self.bind(&name, None).await.map(|()| Answer::DatabaseAt(path_of(&name, "")))
             }
-            Found::Companion(path) => Ok(Answer::FlatAt(path)),
+            Found::Companion(name, suffix) => self.find_companion(&name, suffix),
             Found::Entry(entry) => Ok(Answer::Entry(self.show(entry)?.1)),
             Found::Nothing => errno(libc::ENOENT),
         }
     }
 
-    pub fn make(
+    pub async fn change_name(&self, folder: FileId) -> Result<Answer> {
+        match self.request.operation {
+            Operation::Make { name, mode, target } => {
+                if let Found::Companion(database, _) = self.files.find(folder, name.as_bytes())? {
+                    self.makes_way(&database).await?;
+                }
+                Ok(Answer::Entry(self.make(folder, name, mode, target).await?.1))
+            }
+            Operation::Create { name, flags, mode } => self.create(folder, name, flags, mode).await,
+            Operation::Unlink { name } => self.unlink(folder, name).await,
+            Operation::RemoveFolder { name } => self.remove(folder, name, true).await,
+            Operation::Rename { from, folder: other, to, flags } => {
+                self.rename((folder, from), (other, to), flags).await
+            }
+            _ => Err(FileError::refused(
+                libc::EPERM,
+                "the mount has no hard links; copy the file, or use a symbolic link",
+            )),
+        }
+    }
+
+    async fn make(
         &self,
         folder: FileId,
         name: &OsStr,
@@ -55,80 +82,73 @@ impl Call<'_> {
         if FileType::of(mode).is_none() {
             return Err(FileError::refused(libc::EPERM, "the mount has no devices"));
         }
-        self.waits()?;
-        let request = self.request;
-        let new = NewEntry {
-            permissions: Permissions { mode, uid: request.uid, gid: request.gid },
-            target: target.as_bytes(),
-            request: request.number(),
-            is_resent: request.is_resent(),
-        };
-        self.show(self.files.make(folder, name.as_bytes(), &new)?)
+        let permissions = Permissions { mode, uid: self.request.uid, gid: self.request.gid };
+        let new = NewEntry { permissions, target: target.as_bytes().to_vec(), request: self.id() };
+        self.show(self.files.make(folder, name.as_bytes(), new).await?)
     }
 
-    pub fn create(
+    async fn create(
         &self,
         folder: FileId,
         name: &OsStr,
         flags: OpenFlags,
         mode: u32,
     ) -> Result<Answer> {
-        if let Found::Companion(path) = self.files.find(folder, name.as_bytes())? {
-            return Ok(Answer::FlatAt(path));
+        self.is_retry();
+        if let Found::Companion(database, suffix) = self.files.find(folder, name.as_bytes())?
+            && !self.makes_way(&database).await?
+        {
+            return Ok(Answer::DatabaseAt(path_of(&database, suffix)));
         }
         if let Some(database) = name.to_str().and_then(database_of_super_journal)
             && let Found::Database(_) = self.files.find(folder, database.as_bytes())?
         {
             return Err(FileError::refused(libc::EPERM, BadName::SuperJournal.to_string()));
         }
-        let (instance, attributes) = match self.make(folder, name, mode, "".as_ref()) {
-            // Another node was quicker. The kernel looks the name up again, and checks its permissions (`do_filp_open`).
-            Err(FileError::Errno(libc::EEXIST)) if !flags.is_exclusive() => errno(libc::ESTALE),
+        let (instance, attributes) = match self.make(folder, name, mode, "".as_ref()).await {
+            // Another node was quicker. The kernel checks the permissions of its file.
+            Err(FileError::Errno(libc::EEXIST)) if !flags.is_exclusive() => self.retry_open(),
             made => made,
         }?;
-        self.files.open(instance, self.new_handle().0, flags.writes())?;
-        Ok(Answer::Created(attributes, self.new_handle()))
-    }
-
-    pub fn unlink(&self, folder: FileId, name: &OsStr) -> Result<Answer> {
-        match self.files.find(folder, name.as_bytes())? {
-            Found::Companion(path) => Ok(self.unlink_companion(path)),
-            Found::Database(database) => {
-                self.delete(&database)?;
-                match self.remove(folder, name, false) {
-                    Err(FileError::Errno(libc::ENOENT)) => Ok(Answer::Done),
-                    removed => removed,
-                }
-            }
-            Found::Entry(_) | Found::Nothing => self.remove(folder, name, false),
+        match self.files.open(instance, self.new_handle().0, flags.writes(), self.opener(flags)) {
+            // SQLite on another node has already found the new file.
+            Err(FileError::IsDatabase(_)) => self.retry_open(),
+            opened => opened.map(|()| Answer::Created(attributes, self.new_handle())),
         }
     }
 
-    pub fn remove(&self, folder: FileId, name: &OsStr, as_folder: bool) -> Result<Answer> {
-        check_name(folder, name)?;
-        self.waits()?;
-        self.unless_done_before(self.files.remove(folder, name.as_bytes(), as_folder))
+    async fn unlink(&self, folder: FileId, name: &OsStr) -> Result<Answer> {
+        match self.files.find(folder, name.as_bytes())? {
+            Found::Companion(database, suffix) => self.unlink_companion(&database, suffix).await,
+            Found::Database(database) => self.unless_done_before(self.delete(&database).await),
+            Found::Entry(_) | Found::Nothing => self.remove(folder, name, false).await,
+        }
     }
 
-    pub fn rename(
+    async fn remove(&self, folder: FileId, name: &OsStr, as_folder: bool) -> Result<Answer> {
+        check_name(folder, name)?;
+        self.unless_done_before(self.files.remove(folder, name.as_bytes(), as_folder).await)
+    }
+
+    async fn rename(
         &self,
         from: (FileId, &OsStr),
         to: (INodeNo, &OsStr),
         flags: u32,
     ) -> Result<Answer> {
-        // rename(2): what a file system answers that lacks a flag.
-        if flags & !rustix::fs::RenameFlags::NOREPLACE.bits() != 0 {
-            return errno(libc::EINVAL);
-        }
-        let folder = folder_of(to.0)?;
+        let how = match RenameFlags::from_bits_retain(flags) {
+            flags if flags.is_empty() => Renaming::Replace,
+            RenameFlags::NOREPLACE => Renaming::NoReplace,
+            RenameFlags::EXCHANGE => Renaming::Exchange(self.id()),
+            // rename(2): what a file system answers that lacks a flag.
+            _ => return errno(libc::EINVAL),
+        };
+        let (folder, thread) = (folder_of(to.0)?, self.request.thread);
         check_name(from.0, from.1).and(check_name(folder, to.1))?;
-        self.waits()?;
-        self.unless_done_before(self.files.rename(
-            (from.0, from.1.as_bytes()),
-            (folder, to.1.as_bytes()),
-            flags == 0,
-            process::of_thread(self.request.thread),
-        ))
+        let (from, to) = ((from.0, from.1.as_bytes()), (folder, to.1.as_bytes()));
+        self.unless_done_before(
+            self.files.rename(from, to, how, (thread, process::of_thread(thread))).await,
+        )
     }
 
     /// The kernel had found the name. If it is gone now, the last daemon did that and was killed before it answered.
@@ -139,14 +159,17 @@ impl Call<'_> {
         }
     }
 
-    /// Makes the listing, which the flat mount hands out in parts.
-    pub fn list(&self, folder: FileId, handle: FileHandle, offset: u64) -> Result<Answer> {
+    /// Makes the listing, which is then handed out in parts.
+    pub async fn list(&self, folder: FileId, handle: FileHandle, offset: u64) -> Result<Answer> {
         if offset > 0 && self.shared.listings.0.lock().get(&handle.0).is_some_and(Option::is_some) {
-            return Ok(Answer::Flat);
+            return Ok(Answer::Database);
         }
-        self.waits()?;
-        let (entries, databases) = self.files.list(folder)?;
-        let parent = self.files.attributes(Instance { file: folder, number: 0 })?.parent.max(ROOT);
+        self.files.await_announced(Subject::Listing(folder)).await;
+        // A large folder takes long, and the FUSE workers are needed for commits.
+        let files = Arc::clone(&self.folders.files);
+        let (entries, databases) =
+            self.files.listing_pool.run(move || files.list(folder)).await??;
+        let parent = self.files.stat(Instance { file: folder, number: 0 })?.entry.parent.max(ROOT);
         let dots = [(".", folder), ("..", parent)];
         let mut listing = Vec::from(dots.map(|(name, id)| Entry {
             inode: number_of(id),
@@ -164,11 +187,11 @@ impl Call<'_> {
         }));
         listing.extend(main_files);
         if folder == ROOT {
-            listing.extend(self.shared.list());
+            listing.extend(self.shared.list().into_iter().filter(|entry| self.is_listed(entry)));
         }
         let mut seen = HashSet::new();
         listing.retain(|entry| seen.insert(entry.name.clone()));
         self.shared.listings.0.lock().insert(handle.0, Some(Arc::new(listing)));
-        Ok(Answer::Flat)
+        Ok(Answer::Database)
     }
 }

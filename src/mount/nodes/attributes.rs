@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::files::{Entry, Instance, Permissions};
+use crate::files::{Instance, Permissions, Stat, database_mtime_ns};
 use crate::fuse::{Errno, FileAttr, FileType, INodeNo};
 use crate::mount::nodes::inodes::{Inode, instance_of, node_of, number_of};
 use crate::mount::nodes::names::{Part, Special};
@@ -28,16 +28,19 @@ pub(in crate::mount) struct Ownership {
     pub(in crate::mount) since: SystemTime,
 }
 
-pub(in crate::mount) fn of_entry(instance: Instance, entry: &Entry) -> FileAttr {
-    let time =
-        |ns: i64| SystemTime::UNIX_EPOCH + Duration::from_nanos(ns.try_into().unwrap_or_default());
-    let own = Ownership::of(entry.permissions);
+fn time(ns: i64) -> SystemTime {
+    let distance = Duration::from_nanos(ns.unsigned_abs());
+    if ns < 0 { SystemTime::UNIX_EPOCH - distance } else { SystemTime::UNIX_EPOCH + distance }
+}
+
+pub(in crate::mount) fn of_entry(instance: Instance, stat: &Stat) -> FileAttr {
+    let (entry, own) = (&stat.entry, Ownership::of(stat.entry.permissions));
     FileAttr {
         node: node_of(instance),
         kind: FileType::of(entry.permissions.mode).unwrap_or(FileType::RegularFile),
         ctime: time(entry.ctime_ns),
-        // Also for a folder, as on btrfs: programs then do not count on the number.
-        nlink: (!entry.is_removed()).into(),
+        nlink: stat.links,
+        blocks: stat.stored_bytes.div_ceil(SECTOR),
         blksize: FILE_BLOCK,
         ..own.attributes(number_of(entry.id), own.mode, entry.size, time(entry.mtime_ns))
     }
@@ -81,9 +84,19 @@ impl Ownership {
         // The mount itself promises the shm, where the daemon opens it through the mount.
         let promised = matches!(part, Part::Shm | Part::Position);
         let there = part.file().is_some_and(|kind| known.files.exists(kind));
-        let own = tree.permissions(known)?.map_or(*self, Self::of);
+        let entry = tree.entry(known)?;
+        let own = entry.as_ref().map_or(*self, |entry| Self::of(entry.permissions));
+        // A closed database is one file, which is made complete when a program opens it.
+        let is_closed = || part == Part::Database && tree.files.is_some() && !known.files.is_used();
         let perm = if part.file().is_some() { own.mode } else { own.mode & READ_BITS };
         let size = match part.file() {
+            Some(_)
+                if there
+                    && is_closed()
+                    && let Some(size) = known.files.complete_size() =>
+            {
+                size
+            }
             Some(kind) if there => known.files.size(kind).map_err(|e| Errno::from_i32(e.0))?,
             Some(_) => 0,
             None => len(&special::position(known)),
@@ -91,7 +104,14 @@ impl Ownership {
         let nlink = u32::from((there || promised) && tree.is_current(known));
         let node = known.main.get().copied().filter(|_| part == Part::Database).unwrap_or(number);
         let number = instance_of(node).map_or(number, |instance| number_of(instance.file));
-        Ok(FileAttr { node, nlink, ..own.attributes(number, perm, size, known.modified()) })
+        let mtime_ns = database_mtime_ns(known.files.as_ref(), entry.as_deref());
+        let mtime = mtime_ns.map_or_else(|| known.modified(), time);
+        let ctime = match entry {
+            Some(entry) if Some(entry.mtime_ns) == mtime_ns => time(entry.ctime_ns),
+            Some(entry) => mtime.max(time(entry.ctime_ns)),
+            None => mtime,
+        };
+        Ok(FileAttr { node, nlink, ctime, ..own.attributes(number, perm, size, mtime) })
     }
 
     /// Whether a change of mode or owner would change nothing. SQLite, run by root, gives each

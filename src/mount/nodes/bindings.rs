@@ -55,9 +55,11 @@ impl Bindings {
         self.slots.write().insert(inode, slot);
     }
 
-    pub(in crate::mount) fn remove(&self, inode: INodeNo) {
-        let removed = self.slots.write().remove(&inode);
-        if let Some(slot) = removed {
+    /// Does nothing if the inode stands for another database by now.
+    pub(in crate::mount) fn remove(&self, inode: INodeNo, slot: u64) {
+        let mut slots = self.slots.write();
+        if slots.get(&inode) == Some(&slot) {
+            slots.remove(&inode);
             // Best effort: the next new mount removes it.
             let _ = fs::remove_file(self.path(inode, slot));
         }

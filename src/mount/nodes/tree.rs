@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
@@ -15,7 +15,7 @@ use parking_lot::{Mutex, RwLock};
 use crate::commit::door::{DatabaseFiles, Databases};
 use crate::core::ports::KernelCache;
 use crate::core::{DatabaseName, Position};
-use crate::files::{Files, Permissions};
+use crate::files::{Entry, Files};
 use crate::fuse::{Connection, Errno, INodeNo, Notifier};
 use crate::mount::nodes::bindings::Bindings;
 use crate::mount::nodes::inodes::{self, Inode};
@@ -41,8 +41,10 @@ pub(in crate::mount) struct Known {
     pub(in crate::mount) main: OnceLock<INodeNo>,
     /// The thread that last opened it to read only, and the position if the file alone was complete then.
     pub(in crate::mount) last_copy: Mutex<(u32, Option<Position>)>,
-    /// Those of its entry, as of a position of the tree.
-    permissions: Mutex<Option<(Position, Option<Permissions>)>>,
+    /// A program has removed its `-wal` or `-shm` since it was last opened.
+    pub(in crate::mount) is_wal_removed: AtomicBool,
+    /// Its entry, as of a position of the tree.
+    entry: Mutex<Option<(Position, Option<Arc<Entry>>)>>,
     /// How many references the kernel holds to its inodes, all together.
     references: Mutex<u64>,
     modified: Mutex<(Position, SystemTime)>,
@@ -62,7 +64,8 @@ impl Known {
             shm: Shm::default(),
             main: OnceLock::new(),
             last_copy: Mutex::default(),
-            permissions: Mutex::default(),
+            is_wal_removed: AtomicBool::new(false),
+            entry: Mutex::default(),
             references: Mutex::new(0),
             modified: Mutex::new((position, SystemTime::now())),
             wal_in_use: AtomicU64::new(NO_INODE),
@@ -101,8 +104,8 @@ impl Known {
         self.wal_in_use.store(NO_INODE, Ordering::Release);
     }
 
-    /// When a transaction was last seen to have arrived, for `ls` and for programs that copy what
-    /// changed. The kernel decides nothing by it (`FUSE_EXPLICIT_INVAL_DATA`).
+    /// When a transaction was last seen to have arrived, for a database whose last commit has no known
+    /// time. The kernel decides nothing by it (`FUSE_EXPLICIT_INVAL_DATA`).
     pub(in crate::mount) fn modified(&self) -> SystemTime {
         let position = self.files.position();
         let mut seen = self.modified.lock();
@@ -254,19 +257,16 @@ impl Tree {
         Some(DatabaseCache { notifier, inode, slot: known.slot, name, removals })
     }
 
-    /// Those of the entry that a database hides. While that cannot be read, the last ones stay.
-    pub(in crate::mount) fn permissions(
-        &self,
-        known: &Known,
-    ) -> Result<Option<Permissions>, Errno> {
+    /// The entry that a database hides. While that cannot be read, the last one stays.
+    pub(in crate::mount) fn entry(&self, known: &Known) -> Result<Option<Arc<Entry>>, Errno> {
         let Some(files) = &self.files else { return Ok(None) };
-        let (now, mut seen) = (files.position(), known.permissions.lock());
-        if seen.is_none_or(|(then, _)| then != now)
+        let (now, mut seen) = (files.position(), known.entry.lock());
+        if seen.as_ref().is_none_or(|(then, _)| *then != now)
             && let Ok(entry) = files.entry_at(known.name.as_str().as_bytes())
         {
-            *seen = Some((now, entry.map(|entry| entry.permissions)));
+            *seen = Some((now, entry.map(Arc::new)));
         }
-        seen.map(|(_, permissions)| permissions).ok_or(Errno::EIO)
+        seen.as_ref().map(|(_, entry)| entry.clone()).ok_or(Errno::EIO)
     }
 
     /// The kernel gives `count` references back.
@@ -298,7 +298,7 @@ impl Tree {
         let mut table = self.known.write();
         if known.forget(0) {
             table.remove(&known.slot);
-            known.main.get().inspect(|node| self.bindings.remove(**node));
+            known.main.get().inspect(|node| self.bindings.remove(**node, known.slot));
         }
     }
 }

@@ -34,6 +34,7 @@ pub fn config(path: &Path, data: &Path, passthrough: bool) -> MountConfig {
         group: 0,
         mode: 0o660,
         allow_other: true,
+        exec: false,
         passthrough,
         immutable: false,
         data: data.to_owned(),

@@ -204,7 +204,11 @@ impl Group for NodeGroup {
     }
 
     fn in_touch(&self) -> bool {
-        self.in_touch.lock().is_some_and(|at| at.elapsed() < CONTACT_TIMEOUT)
+        self.silence() < CONTACT_TIMEOUT
+    }
+
+    fn silence(&self) -> Duration {
+        self.in_touch.lock().map_or(Duration::MAX, |at| at.elapsed())
     }
 
     fn leadership(&self) -> watch::Receiver<Leadership> {

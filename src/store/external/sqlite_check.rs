@@ -34,11 +34,26 @@ pub fn find_corruption(path: &Path) -> Option<String> {
     })
 }
 
-fn run_quick_check(path: &Path) -> rusqlite::Result<Option<String>> {
+/// Reads the schema of a file that nobody changes at the same time.
+///
+/// # Errors
+/// The file is encrypted, or so damaged that SQLite can run no statement on it.
+pub fn read_schema(path: &Path) -> Result<(), SqliteFileError> {
+    let count = "SELECT count(*) FROM sqlite_schema";
+    open_immutable(path)
+        .and_then(|connection| connection.query_row(count, [], |_| Ok(())))
+        .map_err(|error| SqliteFileError::Damaged { path: path.to_owned(), why: error.to_string() })
+}
+
+fn open_immutable(path: &Path) -> rusqlite::Result<Connection> {
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY
         | OpenFlags::SQLITE_OPEN_URI
         | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    let connection = Connection::open_with_flags(immutable_uri(path), flags)?;
+    Connection::open_with_flags(immutable_uri(path), flags)
+}
+
+fn run_quick_check(path: &Path) -> rusqlite::Result<Option<String>> {
+    let connection = open_immutable(path)?;
     // A CHECK constraint may call a function that only the application defines.
     let settings = format!(
         "PRAGMA cache_size = -{CHECK_CACHE_KIB}; PRAGMA ignore_check_constraints = ON; \

@@ -200,6 +200,10 @@ impl Engine for EmbeddedEngine {
             snapshots,
             backups: self.services.backups.status(),
             unpublished_files: self.files.as_deref().map(Files::unpublished).unwrap_or_default(),
+            unpublished_age_ms: self
+                .files
+                .as_ref()
+                .map_or(0, |files| files.unpublished_age().as_millis() as u64),
             webhooks: self.services.webhooks.status(),
         }
     }

@@ -45,6 +45,7 @@ pub fn mount_config(
         group,
         mode: settings.mode.0,
         allow_other: settings.allow_other,
+        exec: settings.exec && settings.files,
         passthrough: settings.passthrough == Passthrough::Auto,
         immutable: settings.immutable == Immutable::Auto,
         data: folder.path().to_owned(),

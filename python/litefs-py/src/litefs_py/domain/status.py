@@ -126,6 +126,7 @@ class Status:
     backups: list[Backup] = field(default_factory=list)
     unpublished_files: list[str] = field(default_factory=list)
     webhooks: list[Webhook] = field(default_factory=list)
+    unpublished_age_ms: int = 0
 
     @property
     def can_write(self) -> bool:

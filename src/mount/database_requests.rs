@@ -1,4 +1,4 @@
-//! Where the kernel's requests arrive, each handed to the file that knows what it means.
+//! The requests about the files of databases, each handed to the file that knows what it means.
 
 use std::ffi::OsStr;
 use std::sync::Arc;
@@ -6,24 +6,12 @@ use std::sync::Arc;
 use super::content::By;
 use super::lock_caches::key_of;
 use super::shared::Shared;
-use crate::fuse::{self, Errno, INodeNo, Operation, Reply, Request};
+use crate::fuse::{Errno, INodeNo, Operation, Reply, Request};
 use crate::mount::nodes::inodes::Inode;
 
 /// Why what makes a folder, a link or another name is refused.
 const FLAT: &str = "the folder is flat and holds databases only, each under one name for life; \
                     set mount.files for folders and other files, and use VACUUM INTO for a copy";
-
-pub(super) struct Filesystem(pub(super) Arc<Shared>);
-
-impl fuse::Filesystem for Filesystem {
-    fn answer(&self, request: &Request<'_>, reply: Reply) {
-        self.0.answer(request.node, None, request, reply);
-    }
-
-    fn forget(&self, inode: INodeNo, count: u64) {
-        self.0.forget(inode, count);
-    }
-}
 
 impl Shared {
     /// `node` and `path` count in place of the inode and the name in the request.
@@ -71,6 +59,8 @@ impl Shared {
             }
             Operation::ReleaseFolder { handle } => self.close_folder(*handle, reply),
             Operation::FileSystem => self.statfs(reply),
+            // Not ENOSYS, after which the kernel would ask for no other file either.
+            Operation::Allocate { .. } => reply.error(Errno::EOPNOTSUPP),
             // ENOSYS makes the kernel answer by itself from then on. That is wanted of FSYNC, since an application's
             // sync means nothing here: what counts is the daemon's own order. And of GETXATTR, which would be asked
             // before each write.

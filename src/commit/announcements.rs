@@ -1,0 +1,107 @@
+//! Rule 49: a node tells the others what it is about to change in the tree, while the log commits that change.
+//!
+//! A follower applies an entry a moment after the writer got its answer. If a program there asks for something that was
+//! announced, it waits for that moment. Nothing but the freshness of reads depends on this.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tokio::task::JoinHandle;
+
+use super::consensus::rpc::Request;
+use super::database::Shared;
+use crate::core::NodeId;
+
+/// How long a writer waits until another node has heard it.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// How long an announcement holds readers back (readers-go-on). Its change may never be committed.
+const LIFETIME: Duration = Duration::from_millis(500);
+
+struct Announcement {
+    txid: u64,
+    keys: Vec<u64>,
+    until: Instant,
+}
+
+#[derive(Default)]
+pub struct Announcements {
+    heard: Mutex<Vec<Announcement>>,
+    /// The nodes that did not answer the last one in time. Nobody waits for them until they answer again.
+    silent: Mutex<BTreeSet<NodeId>>,
+}
+
+impl Announcements {
+    /// The transaction `txid` of the tree will change what these keys stand for. `shown`: how far this node is.
+    pub(super) fn hear(&self, txid: u64, keys: Vec<u64>, shown: u64) {
+        let (now, mut heard) = (Instant::now(), self.heard.lock());
+        heard.retain(|one| one.txid > shown && one.until > now);
+        heard.push(Announcement { txid, keys, until: now + LIFETIME });
+    }
+
+    /// The last transaction that was announced to change this key, and for how much longer it may be waited for.
+    pub fn pending(&self, key: u64) -> Option<(u64, Duration)> {
+        let heard = self.heard.lock();
+        let last = heard.iter().filter(|one| one.keys.contains(&key)).max_by_key(|one| one.txid)?;
+        Some((last.txid, last.until.checked_duration_since(Instant::now())?))
+    }
+
+    /// The task ends when all nodes have heard it that usually answer.
+    pub(super) fn send(
+        self: &Arc<Self>,
+        shared: &Shared,
+        txid: u64,
+        keys: Vec<u64>,
+    ) -> Option<JoinHandle<()>> {
+        let mut nodes = shared.group.others();
+        nodes.retain(|node| shared.group.reaches(*node));
+        if nodes.is_empty() || keys.is_empty() {
+            return None;
+        }
+        let request = Request::Announce { txid, keys }.encode().ok()?;
+        let tell = |node: NodeId| {
+            let (me, group, request) =
+                (Arc::clone(self), Arc::clone(&shared.group), request.clone());
+            async move {
+                match group.call(node, request, ANSWER_TIMEOUT).await {
+                    Ok(_) => me.silent.lock().remove(&node),
+                    Err(_) => me.silent.lock().insert(node),
+                };
+            }
+        };
+        let silent = self.silent.lock().clone();
+        for node in nodes.extract_if(.., |node| silent.contains(node)) {
+            shared.runtime.spawn(tell(node));
+        }
+        let told = join_all(nodes.into_iter().map(tell));
+        Some(shared.runtime.spawn(async { drop(told.await) }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Rule 49.
+    #[test]
+    fn only_what_was_announced_is_waited_for() {
+        let announcements = Announcements::default();
+        announcements.hear(7, vec![1, 2], 5);
+        announcements.hear(8, vec![2], 5);
+        let txid = |key| {
+            announcements
+                .heard
+                .lock()
+                .iter()
+                .rfind(|one| one.keys.contains(&key))
+                .map(|one| one.txid)
+        };
+        assert!(announcements.pending(3).is_none());
+        assert!(announcements.pending(2).is_none_or(|(txid, left)| txid == 8 && left <= LIFETIME));
+        announcements.hear(9, vec![3], 7);
+        assert_eq!((txid(1), txid(3)), (None, Some(9)));
+    }
+}

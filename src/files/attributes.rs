@@ -1,0 +1,143 @@
+//! What `stat` shows of an entry, and what `chmod`, `chown` and `touch` change.
+
+use super::error::{FileError, Result};
+use super::open::{Change, Instance};
+use super::queue::Kind;
+use super::state::Files;
+use super::tables::{Entry, HOLE, PIECE_BYTES, Permissions, PieceId, ROOT, Tables};
+use crate::commit::door::DatabaseFiles;
+use crate::core::DatabaseName;
+
+/// The stamp of the top folder once a program has given it an owner or a mode. Until then the settings decide.
+const HAS_OWN_PERMISSIONS: i64 = 1;
+
+pub struct Stat {
+    pub entry: Entry,
+    pub links: u32,
+    /// The size without the holes.
+    pub stored_bytes: u64,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub struct NewAttributes {
+    pub mode: Option<u32>,
+    pub uid: Option<u32>,
+    pub gid: Option<u32>,
+    pub mtime_ns: Option<i64>,
+}
+
+impl NewAttributes {
+    fn apply_to(self, entry: &mut Entry) {
+        let Permissions { mode, uid, gid } = entry.permissions;
+        let mode = self.mode.map_or(mode, |bits| entry.kind() | bits & 0o7777);
+        entry.permissions =
+            Permissions { mode, uid: self.uid.unwrap_or(uid), gid: self.gid.unwrap_or(gid) };
+        entry.mtime_ns = self.mtime_ns.unwrap_or(entry.mtime_ns);
+    }
+}
+
+/// The time of a database's last change, the same on all nodes: that of its last commit, unless its entry has got a time
+/// since. The entry's stamp then is the time of that commit. A file that has just become a database keeps its time.
+pub fn database_mtime_ns(database: &dyn DatabaseFiles, entry: Option<&Entry>) -> Option<i64> {
+    let committed_ms = database.committed_ms();
+    let is_set = |entry: &&Entry| {
+        committed_ms.is_none_or(|ms| ms == entry.stamp)
+            || (entry.size > 0 && database.position().txid.0 == 1)
+    };
+    entry
+        .filter(is_set)
+        .map(|entry| entry.mtime_ns)
+        .or(committed_ms.map(|ms| ms.saturating_mul(1_000_000)))
+}
+
+fn stored_bytes(size: u64, pieces: &[PieceId]) -> u64 {
+    let stored = (0..).zip(pieces).filter(|(_, id)| **id != HOLE);
+    stored
+        .map(|(index, _): (u64, _)| size.saturating_sub(index * PIECE_BYTES).min(PIECE_BYTES))
+        .sum()
+}
+
+impl Files {
+    pub fn stat(&self, instance: Instance) -> Result<Stat> {
+        self.stat_of(instance, self.tree.read(|tables| tables.entry(instance.file))?)
+    }
+
+    /// The entry as programs see it through this instance, with the size and the time of its draft.
+    pub fn stat_of(&self, instance: Instance, entry: Option<Entry>) -> Result<Stat> {
+        if let Ok(open) = self.open_file(instance) {
+            let draft = open.draft.lock();
+            let Entry { size, mtime_ns, version, .. } = draft.state.entry;
+            let entry = match entry {
+                Some(entry) if entry.version == version && draft.state.change == Change::None => {
+                    entry
+                }
+                Some(entry) => Entry {
+                    size,
+                    mtime_ns,
+                    ctime_ns: entry.ctime_ns.max(draft.state.edits.last_ns),
+                    ..entry
+                },
+                None => Entry { parent: 0, ..draft.state.entry.clone() },
+            };
+            let links = (!entry.is_removed()).into();
+            return Ok(Stat { entry, links, stored_bytes: stored_bytes(size, &draft.pieces) });
+        }
+        let mut entry = entry.ok_or(FileError::Errno(libc::ESTALE))?;
+        let (mut links, mut stored) = ((!entry.is_removed()).into(), entry.size);
+        if entry.is_folder() && !entry.is_removed() {
+            links = self.tree.read(|tables| Ok(tables.links_of_folder(entry.id)))?;
+        } else if entry.is_file() && entry.size >= PIECE_BYTES {
+            stored = stored_bytes(entry.size, &self.tree.read(|tables| tables.pieces(entry.id))?);
+        }
+        if entry.id == ROOT && entry.stamp != HAS_OWN_PERMISSIONS {
+            entry.permissions = self.folder_defaults();
+        }
+        Ok(Stat { entry, links, stored_bytes: stored })
+    }
+
+    pub async fn set_attributes(&self, instance: Instance, mut new: NewAttributes) -> Result<()> {
+        if let Ok(open) = self.open_file(instance) {
+            let _writer = open.writer.lock().await;
+            let mut draft = open.draft.lock();
+            // It goes with the content.
+            if let Some(mtime_ns) = new.mtime_ns.take_if(|_| draft.state.change != Change::None) {
+                draft.state.entry.mtime_ns = mtime_ns;
+                draft.note();
+            }
+        }
+        if new == NewAttributes::default() {
+            return Ok(());
+        }
+        let set = move |files: &Self, tables: &Tables<'_>| {
+            let Some(old) = tables.entry(instance.file)? else { return Ok(()) };
+            let mut entry = old.clone();
+            let sets_permissions =
+                NewAttributes { mtime_ns: None, ..new } != NewAttributes::default();
+            if entry.id == ROOT && entry.stamp != HAS_OWN_PERMISSIONS && sets_permissions {
+                (entry.permissions, entry.stamp) = (files.folder_defaults(), HAS_OWN_PERMISSIONS);
+            }
+            new.apply_to(&mut entry);
+            if entry == old { Ok(()) } else { tables.update(&mut entry) }
+        };
+        self.change(Kind::Small, set).await
+    }
+
+    pub async fn set_database_attributes(
+        &self,
+        name: DatabaseName,
+        new: NewAttributes,
+    ) -> Result<()> {
+        let set = move |files: &Self, tables: &Tables<'_>| {
+            let database =
+                files.tree.databases.find(&name).ok_or(FileError::Errno(libc::ESTALE))?;
+            let old = files.entry_beneath(tables, &name)?;
+            let mut entry = old.clone();
+            if new.mtime_ns.is_some() {
+                entry.stamp = database.committed_ms().unwrap_or_default();
+            }
+            new.apply_to(&mut entry);
+            if entry == old { Ok(()) } else { tables.update(&mut entry) }
+        };
+        self.change(Kind::Small, set).await
+    }
+}

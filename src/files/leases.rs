@@ -1,0 +1,149 @@
+//! A node's lease, under which it has all its locks of files (lock-protects).
+//!
+//! Rule 37: a node that has locks renews its lease. It stops trusting them after the lease's time, and the other nodes free
+//! them when they have seen no renewal for longer than that. No node compares its clock with another's.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use super::error::{FileError, Result};
+use super::holdings::{Holder, lease, since_boot};
+use super::open::Draft;
+use super::process::Lineage;
+use super::queue::Kind;
+use super::state::Files;
+use super::tables::{Locker, Tables};
+
+/// What a transaction has done with the locks.
+pub(super) struct LockChange<T> {
+    pub value: T,
+    /// A locker that has got a lock.
+    pub granted: Option<(Locker, Holder)>,
+}
+
+impl Files {
+    /// Rule 45: notes the locks under which a thread changes a draft. These are the locks on the file itself, and those
+    /// of the thread's process and its ancestors. Fails if that process has lost a lock.
+    pub(super) fn note_guards(&self, draft: &mut Draft, thread: u32) -> Result<()> {
+        {
+            let holdings = self.holdings.lock();
+            let has_locks = !holdings.holders.is_empty() || !holdings.lost.is_empty();
+            if !has_locks || draft.guarded == Some((thread, holdings.generation)) {
+                return Ok(());
+            }
+        }
+        let (writer, file) = (Lineage::of(thread), draft.instance().file);
+        let holdings = self.holdings.lock();
+        if holdings.lost.values().any(|holder| holder.acts_for(&writer)) {
+            return Err(FileError::refused(
+                libc::EIO,
+                "the program has lost a lock, and another node may have it; close the locked file, and lock it again",
+            ));
+        }
+        let guards = holdings
+            .holders
+            .iter()
+            .filter(|(locker, holder)| locker.file == file || holder.acts_for(&writer));
+        draft.state.edits.guards.extend(guards.map(|(locker, _)| *locker));
+        draft.guarded = Some((thread, holdings.generation));
+        Ok(())
+    }
+
+    /// Makes the tree agree with the holdings. Returns whether it removed a lock.
+    fn reconcile(&self, tables: &Tables<'_>) -> Result<bool> {
+        let mut unneeded: BTreeSet<Locker> = tables.lockers()?.into_iter().collect();
+        let in_tree = unneeded.clone();
+        let lost = self.holdings.lock().lose_all_but(&in_tree, &self.tree.folder);
+        for (_, holder) in &lost {
+            tracing::warn!(
+                pid = holder.pid,
+                "a program has lost its lock of a file, because this node was away for too long"
+            );
+        }
+        // In this order: a draft gets no new guard from a locker that has left the holdings.
+        for locker in self.holdings.lock().holders.keys() {
+            unneeded.remove(locker);
+        }
+        for open in self.open_files() {
+            let mut draft = open.draft.lock();
+            let guards = &draft.state.edits.guards;
+            if draft.state.is_fenced {
+                continue;
+            }
+            if !guards.is_subset(&in_tree)
+                || lost.iter().any(|(locker, _)| locker.file == open.instance.file)
+            {
+                draft.fence();
+            } else if draft.state.is_unpublished() {
+                // The next holder must find what was written under the lock.
+                unneeded.retain(|locker| !guards.contains(locker));
+            }
+        }
+        unneeded.iter().try_for_each(|locker| tables.unlock(*locker))?;
+        Ok(!unneeded.is_empty())
+    }
+
+    /// One transaction that makes the tree agree with the holdings and runs `work`. Rule 47: it also renews the lease if
+    /// that is due, so that programs which keep the node busy with locks cannot delay the renewal.
+    pub(super) async fn change_locks<T: Send + 'static>(
+        &self,
+        work: impl Fn(&Tables<'_>) -> Result<LockChange<T>> + Send + 'static,
+    ) -> Result<T> {
+        let mut last_renewal = self.locking.lock().await;
+        let (began, began_since_boot) = (Instant::now(), since_boot());
+        let is_due = last_renewal.is_none_or(|at| at.elapsed() >= lease() / 15);
+        let change = self.change(Kind::Locks, move |files, tables| {
+            let has_removed = files.reconcile(tables)?;
+            let change = work(tables)?;
+            let renews = is_due || has_removed || change.granted.is_some();
+            if renews {
+                tables.renew_lease()?;
+            }
+            Ok((change, renews))
+        });
+        let (LockChange { value, granted }, has_renewed) = change.await?;
+        if has_renewed {
+            *last_renewal = Some(began);
+            self.holdings.lock().renew(began_since_boot, granted, &self.tree.folder);
+        }
+        Ok(value)
+    }
+
+    pub(super) async fn renew_lease(&self) -> Result<()> {
+        self.change_locks(|_| Ok(LockChange { value: (), granted: None })).await
+    }
+
+    /// Renews this node's lease, and ends those of silent nodes. `seen`: since when each has had its last renewal.
+    #[expect(
+        clippy::redundant_closure_for_method_calls,
+        reason = "the method is for one lifetime only"
+    )]
+    pub(super) async fn tend_leases(&self, seen: &mut BTreeMap<(i64, i64), Instant>) -> Result<()> {
+        // Without a majority nobody could renew.
+        if !self.tree.databases.hears_majority() {
+            seen.clear();
+            return Ok(());
+        }
+        // What these processes wrote is published by the writeback, and their locks stay until then.
+        self.holdings.lock().release(|_, holder| holder.has_ended(), &self.tree.folder);
+        let leases = self.tree.read(|tables| tables.leases())?;
+        let has_locks = !self.holdings.lock().holders.is_empty();
+        if has_locks || leases.iter().any(|(node, _)| *node == self.tree.node()) {
+            self.renew_lease().await?;
+        }
+        seen.retain(|lease, _| leases.contains(lease));
+        for (node, renewal) in leases {
+            let is_silent = seen.entry((node, renewal)).or_insert_with(Instant::now).elapsed()
+                > lease() * 4 / 3;
+            if is_silent
+                && self
+                    .queue
+                    .submit(Kind::Locks, move |tables| tables.end_lease(node, renewal))
+                    .await?
+            {
+                tracing::warn!(node, "a node has not renewed its locks of files; they are free");
+            }
+        }
+        Ok(())
+    }
+}

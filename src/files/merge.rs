@@ -1,0 +1,195 @@
+//! Rule 43: puts what programs on this node have written onto a version that came while they wrote.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use super::error::Result;
+use super::open::LOCAL;
+use super::tables::{HOLE, PIECE_BYTES, Piece, PieceId, Tables};
+
+/// The pieces of a new version. Those that are [`LOCAL`] come with the last transaction, which stores them if it needs them.
+pub struct Upload {
+    pub pieces: Vec<PieceId>,
+    pub last: BTreeMap<usize, Piece>,
+}
+
+impl Upload {
+    pub fn bytes(&self) -> u64 {
+        self.last.values().map(|piece| piece.bytes().len() as u64).sum()
+    }
+
+    fn id(&self, tables: &Tables<'_>, index: usize) -> Result<PieceId> {
+        match self.last.get(&index) {
+            Some(piece) => tables.store(piece),
+            None => Ok(self.pieces.get(index).copied().filter(|id| *id != LOCAL).unwrap_or(HOLE)),
+        }
+    }
+
+    pub fn store(&self, tables: &Tables<'_>) -> Result<Vec<PieceId>> {
+        (0..self.pieces.len()).map(|index| self.id(tables, index)).collect()
+    }
+
+    fn piece(&self, tables: &Tables<'_>, index: usize) -> Result<Vec<u8>> {
+        match self.last.get(&index) {
+            Some(piece) => Ok(padded(piece.bytes().to_vec())),
+            None => tables.piece(self.id(tables, index)?).map(padded),
+        }
+    }
+}
+
+fn padded(mut piece: Vec<u8>) -> Vec<u8> {
+    piece.resize(PIECE_BYTES as usize, 0);
+    piece
+}
+
+/// How a draft differs from the version that it began with.
+pub struct Difference {
+    /// The pieces of that version, if they are known.
+    pub base: Option<Vec<PieceId>>,
+    /// Sorted, and apart from each other.
+    pub written: Vec<Range<u64>>,
+    /// All from here on is the draft's, and so is the end of the file.
+    pub cut: Option<u64>,
+    pub base_size: u64,
+    pub size: u64,
+}
+
+pub struct Merged {
+    pub pieces: Vec<PieceId>,
+    pub size: u64,
+    /// Something is replaced that the other version had changed.
+    pub is_conflict: bool,
+}
+
+impl Difference {
+    /// `theirs`, `their_size`: the newest version.
+    pub fn merge(
+        &self,
+        tables: &Tables<'_>,
+        upload: &Upload,
+        theirs: &[PieceId],
+        their_size: u64,
+    ) -> Result<Merged> {
+        let written_end = self.written.last().map_or(0, |range| range.end);
+        let size = match self.cut {
+            Some(_) => self.size,
+            None if self.size > self.base_size => their_size.max(self.size),
+            None => their_size.max(written_end),
+        };
+        let id_in = |pieces: &[PieceId], index: usize| pieces.get(index).copied().unwrap_or(HOLE);
+        let mut merged = Merged { pieces: theirs.to_vec(), size, is_conflict: false };
+        merged.pieces.resize(size.div_ceil(PIECE_BYTES) as usize, HOLE);
+        for (index, ranges) in self.by_piece(size.max(their_size)) {
+            let (their_id, base_id) =
+                (id_in(theirs, index), self.base.as_ref().map(|base| id_in(base, index)));
+            let is_covered = ranges.iter().any(|range| range.len() == PIECE_BYTES as usize);
+            let is_unchanged = base_id == Some(their_id);
+            let mut id = None;
+            if !is_unchanged && (!is_covered || !merged.is_conflict) {
+                let (own, mut piece) =
+                    (upload.piece(tables, index)?, padded(tables.piece(their_id)?));
+                // If the first version is unknown or has expired, all but zeros counts as their change.
+                let base = padded(base_id.and_then(|id| tables.piece(id).ok()).unwrap_or_default());
+                for at in ranges.into_iter().flatten() {
+                    merged.is_conflict |= piece[at] != base[at] && piece[at] != own[at];
+                    piece[at] = own[at];
+                }
+                if !is_covered && index < merged.pieces.len() {
+                    piece.truncate((size - index as u64 * PIECE_BYTES) as usize);
+                    id = Some(tables.store(&Piece::new(piece))?);
+                }
+            }
+            if let Some(piece) = merged.pieces.get_mut(index) {
+                *piece = id.map_or_else(|| upload.id(tables, index), Ok)?;
+            }
+        }
+        Ok(merged)
+    }
+
+    /// The changed ranges within each piece, of a file that ends at `end`.
+    fn by_piece(&self, end: u64) -> BTreeMap<usize, Vec<Range<usize>>> {
+        let cut = self.cut.map(|cut| cut..end.next_multiple_of(PIECE_BYTES));
+        let before_cut =
+            |range: &Range<u64>| range.start..range.end.min(self.cut.unwrap_or(u64::MAX));
+        let mut pieces = BTreeMap::<_, Vec<_>>::new();
+        for range in
+            self.written.iter().map(before_cut).chain(cut).filter(|range| !range.is_empty())
+        {
+            for index in range.start / PIECE_BYTES..range.end.div_ceil(PIECE_BYTES) {
+                let within =
+                    |at: u64| at.saturating_sub(index * PIECE_BYTES).min(PIECE_BYTES) as usize;
+                pieces
+                    .entry(index as usize)
+                    .or_default()
+                    .push(within(range.start)..within(range.end));
+            }
+        }
+        pieces
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use rusqlite::Connection;
+
+    use super::*;
+
+    /// A program cuts the file, perhaps, and then writes one range.
+    type Edit = (Option<usize>, usize, usize);
+
+    fn edited(mut file: Vec<u8>, (cut, start, len): Edit, byte: u8) -> Vec<u8> {
+        file.truncate(cut.unwrap_or(usize::MAX));
+        file.resize(file.len().max(start + len), 0);
+        file[start..start + len].fill(byte);
+        file
+    }
+
+    fn upload(file: &[u8]) -> Upload {
+        let last: BTreeMap<_, _> = file
+            .chunks(PIECE_BYTES as usize)
+            .map(|bytes| Piece::new(bytes.to_vec()))
+            .enumerate()
+            .collect();
+        Upload { pieces: vec![LOCAL; last.len()], last }
+    }
+
+    fn edit() -> impl Strategy<Value = Edit> {
+        let place = || (0..5_usize, 0..3_usize).prop_map(|(half, more)| half * 32_768 + more);
+        (proptest::option::weighted(0.3, place()), place(), place().prop_map(|len| len + 1))
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+
+        /// Rule 43, newest-wins.
+        #[test]
+        fn the_merge_is_what_a_disk_has_after_both_edits(ours in edit(), theirs in edit()) {
+            let sql = Connection::open_in_memory().unwrap();
+            let tables = Tables::new(&sql, 1, 0);
+            tables.create().unwrap();
+            let base = vec![1; 140_000];
+            let (own, other) = (edited(base.clone(), ours, 2), edited(base.clone(), theirs, 3));
+            let written = ours.1 as u64..(ours.1 + ours.2) as u64;
+            let difference = Difference {
+                base: Some(upload(&base).store(&tables).unwrap()),
+                written: vec![written],
+                cut: ours.0.map(|cut| cut as u64),
+                base_size: base.len() as u64,
+                size: own.len() as u64,
+            };
+            let their_pieces = upload(&other).store(&tables).unwrap();
+            let merged = difference.merge(&tables, &upload(&own), &their_pieces, other.len() as u64).unwrap();
+            let mut bytes: Vec<u8> = merged.pieces.iter().flat_map(|id| padded(tables.piece(*id).unwrap())).collect();
+            prop_assert!(bytes.split_off(merged.size as usize).iter().all(|byte| *byte == 0));
+            let mut expected = edited(other.clone(), ours, 2);
+            if ours.0.is_some() {
+                expected.resize(own.len(), 0);
+            }
+            prop_assert!(bytes == expected);
+            let count = |file: &[u8]| file.iter().map(|byte| usize::from(*byte == 3)).sum::<usize>();
+            prop_assert!(merged.is_conflict || count(&bytes) == count(&other));
+            prop_assert!(!merged.is_conflict || count(&bytes) < count(&other) || theirs.0.is_some());
+        }
+    }
+}

@@ -1,0 +1,38 @@
+//! A bounded number of threads for work that blocks. Rule 46: whoever waits for one of them occupies no thread.
+
+use std::sync::Arc;
+
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+
+use super::error::{FileError, Result};
+
+#[derive(Clone)]
+pub struct Pool {
+    runtime: Handle,
+    threads: Arc<Semaphore>,
+}
+
+impl Pool {
+    pub fn new(runtime: &Handle, threads: usize) -> Self {
+        Self { runtime: runtime.clone(), threads: Arc::new(Semaphore::new(threads)) }
+    }
+
+    pub async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T> {
+        let thread = Arc::clone(&self.threads).acquire_owned().await;
+        let run = move || {
+            let _thread = thread;
+            work()
+        };
+        self.runtime.spawn_blocking(run).await.map_err(|_| FileError::stopping())
+    }
+
+    /// Like [`Self::run`], for work that nobody waits for.
+    pub fn start(&self, work: impl FnOnce() + Send + 'static) {
+        let pool = self.clone();
+        self.runtime.spawn(async move { pool.run(work).await });
+    }
+}

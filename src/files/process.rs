@@ -1,0 +1,65 @@
+//! What `/proc` says about the processes that use files.
+
+use std::fs;
+
+/// A chain of parents is not followed further than this.
+const ANCESTORS_MAX: usize = 64;
+
+/// A process with its ancestors, the process first. It is empty if the daemon cannot see the process.
+pub struct Lineage(Vec<u32>);
+
+impl Lineage {
+    /// `thread`: any thread of the process.
+    pub fn of(thread: u32) -> Self {
+        let (mut lineage, mut next) = (Vec::new(), thread);
+        // The first process is everybody's ancestor.
+        while (next > 1 || lineage.is_empty()) && lineage.len() < ANCESTORS_MAX {
+            let Some((process, parent)) = process_and_parent(next) else { break };
+            lineage.push(process);
+            next = parent;
+        }
+        Self(lineage)
+    }
+
+    pub fn is_unknown(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn contains(&self, pid: u32) -> bool {
+        self.0.contains(&pid)
+    }
+}
+
+/// `proc_pid_status(5)`.
+fn process_and_parent(thread: u32) -> Option<(u32, u32)> {
+    let status = fs::read(format!("/proc/{thread}/status")).ok()?;
+    let status = String::from_utf8_lossy(&status);
+    let field = |name| status.lines().find_map(|line| line.strip_prefix(name))?.trim().parse().ok();
+    field("Tgid:").zip(field("PPid:"))
+}
+
+/// The parent of a process, and when the process was started: `proc_pid_stat(5)`, fields 4 and 22. The second field is
+/// the program's name, in parentheses.
+pub fn parent_and_start_ticks(pid: u32) -> Option<(u32, u64)> {
+    let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
+    let stat = String::from_utf8_lossy(&stat);
+    let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
+    Some((fields.nth(1)?.parse().ok()?, fields.nth(17)?.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_child_descends_from_its_parent() {
+        let mut child =
+            std::process::Command::new("cat").stdin(std::process::Stdio::piped()).spawn().unwrap();
+        let (lineage, stat) = (Lineage::of(child.id()), parent_and_start_ticks(child.id()));
+        child.wait().unwrap();
+        assert!(lineage.contains(child.id()) && lineage.contains(std::process::id()));
+        assert!(!Lineage::of(std::process::id()).contains(child.id()));
+        assert_eq!(stat.unwrap().0, std::process::id());
+        assert!(Lineage::of(0).is_unknown());
+    }
+}

@@ -1,0 +1,186 @@
+//! The changes of the tree that wait for their commit.
+//!
+//! Rule 46: one thread commits all that are waiting in one transaction, each under a savepoint. A request that waits for
+//! its change occupies no thread.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::time::Instant;
+
+use parking_lot::{Condvar, Mutex};
+use tokio::sync::oneshot;
+
+use super::error::{FileError, Result};
+use super::tables::{PIECE_BYTES, Tables};
+use super::tree::Tree;
+
+/// A transaction with this much content still fits into an entry of the log, and delays no COMMIT for long.
+pub const BATCH_BYTES: u64 = 12 * PIECE_BYTES;
+const BATCH_CHANGES: usize = 64;
+
+/// Rule 7: content leaves this much of the disk to the log and the databases.
+const FREE_BYTES_MIN: u64 = 512 << 20;
+/// A name needs little, and a new database needs a name.
+const FREE_BYTES_FOR_NAMES: u64 = 1 << 20;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// It needs no room on the disk worth mentioning.
+    Small,
+    NewName,
+    /// It stores about so many bytes.
+    Content(u64),
+    /// Rule 47: it renews the lease, so it goes ahead of all others.
+    Locks,
+}
+
+impl Kind {
+    fn reserve_bytes(self) -> u64 {
+        match self {
+            Self::Small | Self::Locks => 0,
+            Self::NewName => FREE_BYTES_FOR_NAMES,
+            Self::Content(_) => FREE_BYTES_MIN,
+        }
+    }
+}
+
+trait Work: Send {
+    /// Returns whether it succeeded. It may be run again on a newer tree.
+    fn run(&mut self, tables: &Tables<'_>) -> bool;
+
+    /// `failure`: why the transaction was not committed.
+    fn answer(self: Box<Self>, failure: Option<FileError>);
+}
+
+struct Pending<T, F> {
+    work: F,
+    outcome: Option<Result<T>>,
+    answer: oneshot::Sender<Result<T>>,
+}
+
+impl<T: Send, F: Fn(&Tables<'_>) -> Result<T> + Send> Work for Pending<T, F> {
+    fn run(&mut self, tables: &Tables<'_>) -> bool {
+        self.outcome.insert((self.work)(tables)).is_ok()
+    }
+
+    fn answer(self: Box<Self>, failure: Option<FileError>) {
+        if let Some(outcome) = failure.map(Err).or(self.outcome) {
+            // The caller may not wait for it.
+            let _ = self.answer.send(outcome);
+        }
+    }
+}
+
+struct Change {
+    kind: Kind,
+    deadline: Instant,
+    work: Box<dyn Work>,
+}
+
+struct Shared {
+    /// `None`: the queue is closed.
+    waiting: Mutex<Option<VecDeque<Change>>>,
+    arrived: Condvar,
+    tree: Arc<Tree>,
+}
+
+/// Its thread ends when it is dropped.
+pub struct CommitQueue(Arc<Shared>);
+
+impl CommitQueue {
+    pub fn start(tree: Arc<Tree>) -> io::Result<Self> {
+        let shared = Arc::new(Shared {
+            waiting: Mutex::new(Some(VecDeque::new())),
+            arrived: Condvar::new(),
+            tree,
+        });
+        let queue = Self(Arc::clone(&shared));
+        let run = move || {
+            while let Some(batch) = shared.next_batch() {
+                // The callers of a batch that panics get an error.
+                let _ = catch_unwind(AssertUnwindSafe(|| shared.commit(batch)));
+            }
+        };
+        std::thread::Builder::new().name("files-commit".into()).spawn(run).map(|_| queue)
+    }
+
+    /// Queues `work` at once, to be run on the newest tree. The future ends when a majority has what it changed.
+    pub fn submit<T, F>(&self, kind: Kind, work: F) -> impl Future<Output = Result<T>> + use<T, F>
+    where
+        T: Send + 'static,
+        F: Fn(&Tables<'_>) -> Result<T> + Send + 'static,
+    {
+        let (answer, answered) = oneshot::channel();
+        let work = Box::new(Pending { work, outcome: None, answer });
+        let change = Change { kind, deadline: self.0.tree.deadline(), work };
+        if let Some(waiting) = &mut *self.0.waiting.lock() {
+            if kind == Kind::Locks { waiting.push_front(change) } else { waiting.push_back(change) }
+        }
+        self.0.arrived.notify_one();
+        async { answered.await.unwrap_or_else(|_| Err(FileError::stopping())) }
+    }
+}
+
+impl Drop for CommitQueue {
+    fn drop(&mut self) {
+        let unanswered = self.0.waiting.lock().take();
+        self.0.arrived.notify_one();
+        drop(unanswered);
+    }
+}
+
+impl Shared {
+    fn next_batch(&self) -> Option<Vec<Change>> {
+        let mut waiting = self.waiting.lock();
+        while waiting.as_ref()?.is_empty() {
+            self.arrived.wait(&mut waiting);
+        }
+        let waiting = waiting.as_mut()?;
+        let mut bytes = 0;
+        let fits = |change: &&Change| {
+            if let Kind::Content(more) = change.kind {
+                bytes += more;
+            }
+            bytes <= BATCH_BYTES
+        };
+        let count = waiting.iter().take(BATCH_CHANGES).take_while(fits).count();
+        Some(waiting.drain(..count.max(1)).collect())
+    }
+
+    fn commit(&self, batch: Vec<Change>) {
+        let reserve_bytes = batch.iter().map(|change| change.kind.reserve_bytes()).max();
+        let batch = RefCell::new(batch);
+        let run_all = |tables: &Tables<'_>| {
+            let mut has_succeeded = false;
+            for change in &mut *batch.borrow_mut() {
+                has_succeeded |= tables.under_savepoint(|| change.work.run(tables))?;
+            }
+            if has_succeeded { Ok(()) } else { Err(FileError::Errno(libc::ECANCELED)) }
+        };
+        let committed = self.tree.commit(reserve_bytes.unwrap_or(0), &run_all);
+        let mut batch = batch.into_inner();
+        let failure = match committed {
+            // Each change has its own error.
+            Ok(()) | Err(FileError::Errno(libc::ECANCELED)) => None,
+            // There may be room for some of them, and a removal needs none.
+            Err(error) if error.errno() == libc::ENOSPC && batch.len() > 1 => {
+                return batch.into_iter().for_each(|change| self.commit(vec![change]));
+            }
+            Err(error) => Some(error),
+        };
+        // bounded-answer: those that have waited long enough do not get a try of their own.
+        if let (Some(FileError::Cluster(_)), Some(waiting)) = (&failure, &mut *self.waiting.lock())
+        {
+            let now = Instant::now();
+            while let Some(late) = waiting.pop_front_if(|change| change.deadline <= now) {
+                batch.push(late);
+            }
+        }
+        for change in batch {
+            change.work.answer(failure.as_ref().map(FileError::duplicate));
+        }
+    }
+}

@@ -1,0 +1,411 @@
+//! Turns an ordinary file into a database (database-is-a-file).
+//!
+//! That takes two entries of the log. The database is made first and the file's content is dropped second. The database
+//! hides the file meanwhile, so a node may die between the two.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::error::{FileError, Result};
+use super::open::{Change, Instance};
+use super::publish::Cause;
+use super::queue::Kind;
+use super::state::Files;
+use super::tables::{Entry, FileId, ROOT, Tables};
+use super::tree::check_room;
+use super::unpack::write_out;
+use crate::commit::door::{DatabaseFiles, Databases, is_of_sqlite};
+use crate::core::DatabaseName;
+use crate::store::{SqliteFile, SqliteFileError, beside, play_back, read_schema};
+
+/// The files that make a database together: their suffixes, and how each begins (SQLite file format, 1.3.1, 4.1 and 3).
+const PARTS: [(&str, &[u8]); 4] = [
+    ("", b"SQLite format 3\0"),
+    ("-wal", &[0x37, 0x7f, 0x06]),
+    ("-journal", &JOURNAL_MAGIC),
+    ("-shm", b""),
+];
+
+/// The size of a `-pos` that was copied along with its database.
+const POSITION_BYTES: u64 = 34;
+
+/// A journal begins with this. One that names a super-journal also ends with it (`writeSuperJournal`, pager.c).
+const JOURNAL_MAGIC: [u8; 8] = [0xd9, 0xd5, 0x05, 0xf9, 0x20, 0xa1, 0x63, 0xd7];
+
+/// The entries of [`PARTS`].
+type Parts = Vec<Option<Entry>>;
+
+/// Who asks for SQLite's first lock.
+#[derive(Clone, Copy)]
+pub struct Caller {
+    pub uid: u32,
+    pub thread: u32,
+    pub handle: u64,
+}
+
+/// Why a file cannot be a database. SQLite then uses it as an ordinary file, and gives its own answers.
+struct Unfit(String);
+
+fn part(tables: &Tables<'_>, name: &DatabaseName, suffix: &str) -> Result<Option<Entry>> {
+    tables.file_at(format!("{name}{suffix}").as_bytes())
+}
+
+fn parts(tables: &Tables<'_>, name: &DatabaseName) -> Result<Parts> {
+    PARTS.iter().map(|(suffix, _)| tables.at(format!("{name}{suffix}").as_bytes())).collect()
+}
+
+/// What keeps these files from being one database, as far as that can be told without copying them. The daemon absorbs
+/// the files beside the main one, so they must be the database's, or the caller's to remove.
+fn look_at(
+    tables: &Tables<'_>,
+    main: &Entry,
+    parts: &Parts,
+    uid: u32,
+    writes: bool,
+) -> Result<Option<Unfit>> {
+    for ((suffix, magic), entry) in PARTS.iter().zip(parts) {
+        let Some(entry) = entry else { continue };
+        let owner = entry.permissions.uid;
+        if !entry.is_file() || !(owner == main.permissions.uid || owner == uid || uid == 0) {
+            return Ok(Some(Unfit(format!("its {suffix} belongs to another user, or is no file"))));
+        }
+        let first = tables.pieces(entry.id)?.first().map(|id| tables.piece(*id)).transpose()?;
+        // A journal that is kept between transactions begins with zeros.
+        let is_foreign = first.is_some_and(|bytes| {
+            !bytes.starts_with(magic)
+                && (suffix.is_empty() || bytes.first().is_some_and(|byte| *byte != 0))
+        });
+        if is_foreign && suffix.is_empty() {
+            return Ok(Some(Unfit("it is encrypted, or no database".to_owned())));
+        }
+        if !writes && !suffix.is_empty() && (is_foreign || main.size == 0) {
+            return Ok(Some(Unfit(format!(
+                "its {suffix} is not SQLite's, and a reader may not remove it"
+            ))));
+        }
+    }
+    Ok(None)
+}
+
+impl Files {
+    /// Rule 35: SQLite has asked for a lock in this file. Returns the database that it is from now on. `None`: it stays an
+    /// ordinary file.
+    pub async fn turn_into_database(
+        &self,
+        instance: Instance,
+        caller: Caller,
+    ) -> Result<Option<DatabaseName>> {
+        let (open, file) = (self.open_file(instance)?, instance.file);
+        // Some connection is using it as an ordinary file.
+        let is_locked = move |tables: &Tables<'_>| {
+            Ok(tables.locked_ranges(file)?.into_iter().any(is_of_sqlite))
+        };
+        if self.has_lock(|locker, _| locker.file == file && !locker.is_flock)
+            && self.tree.read(is_locked)?
+        {
+            return Ok(None);
+        }
+        self.publish(&open, Cause::Call(caller.thread)).await?;
+        let path =
+            move |tables: &Tables<'_>| tables.named(file)?.map(|_| tables.path(file)).transpose();
+        if let Some(name) =
+            self.tree.read(path)?.map(|path| self.database_at(&path)).transpose()?.flatten()
+        {
+            return Ok(Some(name));
+        }
+        let Some(path) = self.queue.submit(Kind::Small, path).await? else { return Ok(None) };
+        let name = str::from_utf8(&path).map_err(|_| "its path is not UTF-8".to_owned());
+        let name = match name
+            .and_then(|path| DatabaseName::of_path(path).map_err(|why| why.to_string()))
+        {
+            Ok(name) => name,
+            Err(why) => return Ok(self.leave_ordinary(file, &path, &Unfit(why))),
+        };
+        self.publish_parts(&name, caller.thread).await?;
+        let _writer = open.writer.lock().await;
+        let writes = open.draft.lock().state.handles.get(&caller.handle) == Some(&true);
+        let asked = name.clone();
+        let look = move |files: &Self, tables: &Tables<'_>| {
+            let parts = parts(tables, &asked)?;
+            let Some(main) = parts[0].clone().filter(|main| main.id == file) else {
+                return Err(FileError::Errno(libc::EAGAIN));
+            };
+            if files.database_at(asked.as_str().as_bytes())?.is_some() {
+                return Ok(None);
+            }
+            let in_use = is_locked(tables)?
+                .then(|| Unfit("another connection is using it as an ordinary file".to_owned()));
+            Ok(Some((in_use.or(look_at(tables, &main, &parts, caller.uid, writes)?), main, parts)))
+        };
+        let Some((unfit, main, parts)) = self.change(Kind::Small, look).await? else {
+            return Ok(Some(name));
+        };
+        let parts = Arc::new(parts);
+        let unfit = match unfit {
+            None if main.size == 0 => {
+                self.tree.databases.create(&name).map_err(|errno| FileError::Errno(errno.0))?;
+                None
+            }
+            None => {
+                let (imported, parts) = (name.clone(), Arc::clone(&parts));
+                self.blocking(move |files| files.import(&imported, &parts)).await.or_else(
+                    |error| {
+                        // Another node was quicker.
+                        self.database_at(&path)?.map(|_| None).ok_or(error)
+                    },
+                )?
+            }
+            unfit => unfit,
+        };
+        if let Some(unfit) = unfit {
+            return Ok(self.leave_ordinary(file, &path, &unfit));
+        }
+        let (dropped, is_own) = (name.clone(), writes && caller.uid == main.permissions.uid);
+        self.change(Kind::Small, move |files, tables| {
+            files.drop_parts(tables, &dropped, &parts, is_own)
+        })
+        .await?;
+        Ok(Some(name))
+    }
+
+    /// Publishes what programs on this node have written to the parts. Fails while a program elsewhere copies them.
+    async fn publish_parts(&self, name: &DatabaseName, thread: u32) -> Result<()> {
+        for entry in self.tree.read(|tables| parts(tables, name))?.into_iter().flatten() {
+            for open in self.instances(entry.id) {
+                self.publish(&open, Cause::Call(thread)).await?;
+            }
+        }
+        let asked = name.clone();
+        let writer = self.blocking(move |files| {
+            Ok(files.tree.databases.user_elsewhere(&asked, |usage| usage.is_written_as_file)?)
+        });
+        writer.await?.map_or(Ok(()), |node| {
+            let why = format!(
+                "a program on {node} is writing {name} without SQLite; let it close the file"
+            );
+            Err(FileError::refused(libc::EAGAIN, why))
+        })
+    }
+
+    fn leave_ordinary(
+        &self,
+        file: FileId,
+        path: &[u8],
+        Unfit(why): &Unfit,
+    ) -> Option<DatabaseName> {
+        // SQLite asks again with each transaction.
+        if std::mem::replace(&mut self.unfit.lock().logged, file) != file {
+            let path = String::from_utf8_lossy(path);
+            tracing::warn!(%path, "SQLite uses this file as an ordinary file, which is slow: {why}");
+        }
+        None
+    }
+
+    /// Whether a program on this node is in the middle of copying this database.
+    pub(super) fn is_written(&self, name: &DatabaseName) -> bool {
+        let entries = self.tree.read(|tables| parts(tables, name)).unwrap_or_default();
+        entries.iter().flatten().flat_map(|entry| self.instances(entry.id)).any(|open| {
+            let state = &open.draft.lock().state;
+            state.is_unpublished() && !state.is_fenced
+        })
+    }
+
+    /// Blocks.
+    fn import(&self, name: &DatabaseName, parts: &Parts) -> Result<Option<Unfit>> {
+        let versions: Vec<_> = parts.iter().flatten().map(|entry| entry.version).collect();
+        if let Some((_, why)) =
+            self.unfit.lock().last.as_ref().filter(|(known, _)| *known == versions)
+        {
+            return Ok(Some(Unfit(why.clone())));
+        }
+        // Two copies here, the transaction, and the database.
+        check_room(
+            &self.scratch(),
+            4 * parts.iter().flatten().map(|entry| entry.size).sum::<u64>(),
+        )?;
+        let folder = self.scratch().join(format!("{:016x}", rand::random::<u64>()));
+        fs::create_dir(&folder)?;
+        let imported =
+            self.copy_out(parts, &folder.join("database")).and_then(|copied| match copied {
+                Ok(file) => Ok(self.tree.databases.import_file(name, &file).map(|()| None)?),
+                Err(unfit) => {
+                    self.unfit.lock().last = Some((versions, unfit.0.clone()));
+                    Ok(Some(unfit))
+                }
+            });
+        fs::remove_dir_all(&folder)?;
+        imported
+    }
+
+    /// Makes one file of the parts, as SQLite would find them after a crash.
+    fn copy_out(
+        &self,
+        parts: &Parts,
+        path: &Path,
+    ) -> Result<std::result::Result<SqliteFile, Unfit>> {
+        for ((suffix, _), entry) in
+            PARTS.iter().zip(parts).filter(|((suffix, _), _)| *suffix != "-shm")
+        {
+            let Some(entry) = entry else { continue };
+            let pieces = self.tree.read(|tables| match tables.entry(entry.id)? {
+                Some(now) if now.version == entry.version => tables.pieces(entry.id),
+                _ => Err(FileError::Errno(libc::EAGAIN)),
+            })?;
+            let (file, mut end) = (File::create_new(beside(path, suffix))?, [0; 8]);
+            write_out(&file, entry.size, &pieces, |id| self.tree.read(|tables| tables.piece(id)))?;
+            file.read_at(&mut end, entry.size.saturating_sub(8))?;
+            // The daemon's SQLite would open and delete whatever path that is (`pager_delsuper`).
+            if *suffix == "-journal" && end == JOURNAL_MAGIC {
+                return Ok(Err(Unfit("its journal names a super-journal".to_owned())));
+            }
+        }
+        let whole = beside(path, "-whole");
+        let merge = || {
+            play_back(path)?;
+            let file = SqliteFile::open(path)?;
+            file.copy_to(&whole, file.checksum()?, false)?;
+            read_schema(&whole)?;
+            SqliteFile::open(&whole)
+        };
+        Ok(match merge() {
+            Ok(file) => Ok(file),
+            Err(SqliteFileError::Io { source, .. }) => return Err(source.into()),
+            Err(SqliteFileError::NotADatabase { source, .. }) => Err(Unfit(source.to_string())),
+            Err(SqliteFileError::Damaged { why, .. }) => {
+                Err(Unfit(format!("it is damaged or encrypted: {why}")))
+            }
+            Err(error) => Err(Unfit(error.to_string())),
+        })
+    }
+
+    /// The main file's entry stays, for the database's mode, owner, times and inode number. `is_own`: the caller owns the
+    /// file, and has opened it for writing.
+    fn drop_parts(
+        &self,
+        tables: &Tables<'_>,
+        name: &DatabaseName,
+        taken: &Parts,
+        is_own: bool,
+    ) -> Result<()> {
+        let id = |entry: &Option<Entry>| entry.as_ref().map(|entry| entry.id);
+        let Some(database) = self.tree.databases.find(name) else { return Ok(()) };
+        if id(&part(tables, name, "")?) != id(&taken[0]) {
+            return Ok(());
+        }
+        for ((suffix, _), taken) in PARTS.iter().zip(taken) {
+            let Some(mut entry) = part(tables, name, suffix)? else { continue };
+            let is_newer = taken.as_ref().is_none_or(|taken| taken.version != entry.version);
+            // The database is about to be a file again, and this is its copy.
+            if is_newer && suffix.is_empty() && Some(entry.stamp) == database.committed_ms() {
+                return Ok(());
+            }
+            if entry.size > 0 && is_newer && *suffix != "-shm" {
+                let kept = tables.set_aside(
+                    &entry,
+                    &tables.pieces(entry.id)?,
+                    &tables.path(entry.id)?,
+                    self.defaults,
+                )?;
+                tracing::warn!(database = %name, kept, "a file was written while it became a database, and is set aside");
+            }
+            if !suffix.is_empty() {
+                tables.remove(&entry, false)?;
+            } else if entry.size > 0 {
+                if database.position().txid.0 == 1 {
+                    entry.stamp = database.committed_ms().unwrap_or_default();
+                }
+                let ctime_ns = entry.ctime_ns;
+                tables.set_content(&mut entry, &[], 0)?;
+                tables.set_ctime(entry.id, ctime_ns)?;
+            } else if is_own
+                && !is_newer
+                && entry.parent == ROOT
+                && entry.ctime_ns == entry.mtime_ns
+            {
+                // The settings decide on a new database of the top folder, unless somebody has run chmod or chown.
+                entry.permissions = self.defaults;
+                tables.update(&mut entry)?;
+            }
+        }
+        let owner = taken[0].as_ref().map(|main| main.permissions.uid);
+        match part(tables, name, "-pos")? {
+            Some(entry)
+                if is_own
+                    && Some(entry.permissions.uid) == owner
+                    && is_position(tables, &entry)? =>
+            {
+                tables.remove(&entry, false)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Gives up the instance that is the database from now on: `preferred`, or else the newest one that is open. `take`
+    /// gets it with its handles, and with whether each may write.
+    pub fn hand_over(
+        &self,
+        entry: &Entry,
+        preferred: Option<Instance>,
+        is_taken: impl Fn(Instance) -> bool,
+        take: impl FnOnce(Instance, &BTreeMap<u64, bool>) -> Result<()>,
+    ) -> Result<Instance> {
+        let mut all = self.open.lock();
+        let unchanged =
+            all.values().filter(|open| open.instance.file == entry.id).filter_map(|open| {
+                let draft = open.draft.lock();
+                (draft.state.change == Change::None).then_some(draft)
+            });
+        let newest = unchanged
+            .max_by_key(|draft| (Some(draft.instance()) == preferred, draft.state.entry.version));
+        let handed = newest.map(|mut draft| {
+            draft.discard();
+            draft.state.users.openers.clear();
+            (draft.instance(), std::mem::take(&mut draft.state.handles))
+        });
+        let mut others = (0..=u16::MAX).map(|number| Instance { file: entry.id, number });
+        let free = || {
+            Some((
+                others.find(|instance| !is_taken(*instance) && !all.contains_key(instance))?,
+                BTreeMap::new(),
+            ))
+        };
+        let (instance, handles) = handed.or_else(free).ok_or(FileError::Errno(libc::ENFILE))?;
+        all.remove(&instance);
+        take(instance, &handles).map(|()| instance)
+    }
+
+    /// The entry that a database hides. One that was imported, or is older than the tree, gets it now.
+    pub(super) fn entry_beneath(
+        &self,
+        tables: &Tables<'_>,
+        database: &DatabaseName,
+    ) -> Result<Entry> {
+        if let Some(entry) = part(tables, database, "")? {
+            return Ok(entry);
+        }
+        let (folder, name) = database.split();
+        let folder = tables.make_folders(folder.as_bytes(), self.folder_defaults())?;
+        tables.insert(folder, name.as_bytes(), self.defaults, b"")
+    }
+
+    /// The id by which all nodes `flock` a database.
+    pub async fn id_of(&self, database: &DatabaseName) -> Result<FileId> {
+        if let Some(entry) = self.tree.read(|tables| part(tables, database, ""))? {
+            return Ok(entry.id);
+        }
+        let database = database.clone();
+        self.change(Kind::Small, move |files, tables| {
+            Ok(files.entry_beneath(tables, &database)?.id)
+        })
+        .await
+    }
+}
+
+/// Whether a file is a copy of the `-pos` that the mount shows: two numbers of 16 digits, with a slash between them.
+fn is_position(tables: &Tables<'_>, entry: &Entry) -> Result<bool> {
+    let [piece] = tables.pieces(entry.id)?[..] else { return Ok(false) };
+    Ok(entry.size == POSITION_BYTES && tables.piece(piece)?.get(16) == Some(&b'/'))
+}

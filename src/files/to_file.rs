@@ -1,0 +1,181 @@
+//! Turns a database into an ordinary file, or deletes it (database-is-a-file).
+//!
+//! A database has one name for life, and only SQLite changes it. For all other calls the node first copies it into its
+//! entry, and then ends it. These are two entries of the log. The database hides the file meanwhile, so a node may die
+//! between the two.
+
+use std::io::Read;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::executor::block_on;
+use tokio::sync::oneshot;
+
+use super::attributes::database_mtime_ns;
+use super::error::{FileError, Result};
+use super::open::LOCAL;
+use super::queue::Kind;
+use super::state::Files;
+use super::tables::{PIECE_BYTES, TOMBSTONE, Tables, check_size};
+use crate::commit::door::{DatabaseFiles, Databases};
+use crate::commit::{Database, Except};
+use crate::core::DatabaseName;
+use crate::core::transfer::TransferError;
+
+/// The kernel reports a last close after `close` has returned. So long is waited for it.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How long a copy waits for what is being applied, and how often it is made if the database moves on.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(2);
+const ATTEMPTS: u32 = 3;
+
+impl Files {
+    /// Rule 36: fails if a program on any node has the database open.
+    pub async fn check_unused(&self, name: &DatabaseName, except: Except) -> Result<()> {
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
+        loop {
+            let asked = name.clone();
+            let user = self.blocking(move |files| {
+                Ok(files.tree.databases.user_of(&asked, |usage| usage.is_open, except)?)
+            });
+            let Some(node) = user.await? else { return Ok(()) };
+            if Instant::now() >= deadline {
+                let why = format!(
+                    "a program on {node} has the database {name} open; stop it, or use SQLite's .backup and .restore"
+                );
+                return Err(FileError::refused(libc::EBUSY, why));
+            }
+            self.sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Makes ordinary files of databases. `companions`: the suffixes of the files beside each that the caller has seen.
+    /// They are there afterwards, empty.
+    pub async fn turn_into_files(
+        &self,
+        names: &[DatabaseName],
+        except: Except,
+        companions: &'static [&'static str],
+    ) -> Result<()> {
+        for name in names {
+            self.check_unused(name, except).await?;
+        }
+        'names: for name in names {
+            for _ in 0..ATTEMPTS {
+                if self.turn_into_file(name, except, companions).await? {
+                    continue 'names;
+                }
+                self.sleep(POLL_INTERVAL).await;
+            }
+            return Err(FileError::refused(
+                libc::EBUSY,
+                format!("the database {name} keeps changing; stop the programs that use it"),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns false if the database has moved on meanwhile.
+    async fn turn_into_file(
+        &self,
+        name: &DatabaseName,
+        except: Except,
+        companions: &'static [&'static str],
+    ) -> Result<bool> {
+        let Some(database) = self.tree.databases.find(name) else { return Ok(true) };
+        let Some(incarnation) = database.incarnation() else {
+            return Ok(self.tree.databases.discard_empty(name, except));
+        };
+        // A program that moves its open database has seen a WAL in the folder, and moves that next.
+        let companions =
+            if companions.is_empty() && database.is_used() { &["-wal"] } else { companions };
+        let copied = self.blocking(move |files| files.copy_into_entry(&database, companions));
+        let Some(position) = copied.await? else { return Ok(false) };
+        self.check_unused(name, except).await?;
+        let name = name.clone();
+        self.blocking(move |files| {
+            Ok(files.tree.databases.delete_at(&name, incarnation, position)?)
+        })
+        .await
+    }
+
+    /// Returns the position of the copy, unless the database has moved on. Blocks.
+    fn copy_into_entry(
+        &self,
+        database: &Arc<Database>,
+        companions: &'static [&'static str],
+    ) -> Result<Option<crate::core::Position>> {
+        let mut export =
+            match self.tree.databases.export(&database.name, &self.scratch(), EXPORT_TIMEOUT) {
+                Err(TransferError::Missing(_)) => return Ok(None),
+                export => export?,
+            };
+        let (position, size) = (export.position.unwrap_or_default(), export.bytes);
+        check_size(size)?;
+        let read = move |_| {
+            let mut piece = Vec::new();
+            export.file.by_ref().take(PIECE_BYTES).read_to_end(&mut piece)?;
+            Ok(piece)
+        };
+        let pieces = vec![LOCAL; size.div_ceil(PIECE_BYTES) as usize];
+        let (upload, database) =
+            (block_on(self.send_pieces(pieces, read, |_, _| ()))?, Arc::clone(database));
+        block_on(self.change(Kind::Content(upload.bytes()), move |files, tables| {
+            if database.is_deleted()
+                || !database.shows(u64::MAX)
+                || database.store().position() != position
+            {
+                return Ok(None);
+            }
+            let name = &database.name;
+            let mut entry = files.entry_beneath(tables, name)?;
+            // SQLite must find no old WAL or journal beside the file.
+            for suffix in ["-wal", "-journal", "-shm"] {
+                if let Some(hidden) = tables.file_at(format!("{name}{suffix}").as_bytes())? {
+                    tables.remove(&hidden, false)?;
+                }
+                if companions.contains(&suffix) {
+                    tables.insert(
+                        entry.parent,
+                        &[&entry.name, suffix.as_bytes()].concat(),
+                        entry.permissions,
+                        b"",
+                    )?;
+                }
+            }
+            entry.mtime_ns = database_mtime_ns(&*database, Some(&entry)).unwrap_or(entry.mtime_ns);
+            entry.stamp = database.committed_ms().unwrap_or_default();
+            tables.set_content(&mut entry, &upload.store(tables)?, size)?;
+            Ok(Some(position))
+        }))
+    }
+
+    /// Rule 50: the entry is marked first. It counts as removed from the moment at which the database ends, so the name
+    /// stands for the whole database or for nothing, wherever this is interrupted.
+    pub async fn delete_database(&self, name: &DatabaseName) -> Result<()> {
+        let entry =
+            |name: &DatabaseName, tables: &Tables<'_>| tables.file_at(name.as_str().as_bytes());
+        let (marked, removed) = (name.clone(), name.clone());
+        let mark = move |tables: &Tables<'_>| match entry(&marked, tables)? {
+            Some(mut entry) if !entry.is_tombstone() => {
+                entry.stamp = TOMBSTONE;
+                tables.update(&mut entry)
+            }
+            _ => Ok(()),
+        };
+        self.queue.submit(Kind::Small, mark).await?;
+        let (tell, told) = oneshot::channel();
+        self.tree.databases.unlink(name, Box::new(move |deleted| _ = tell.send(deleted)));
+        told.await
+            .map_err(|_| FileError::stopping())?
+            .map_err(|error| FileError::Errno(error.0))?;
+        let remove = move |files: &Self, tables: &Tables<'_>| match entry(&removed, tables)? {
+            Some(entry) if files.is_deleted(tables, &entry)? => tables.remove(&entry, false),
+            _ => Ok(()),
+        };
+        // If this fails, the mark stays until the name or its folder is changed again.
+        let _ = self.change(Kind::Small, remove).await;
+        Ok(())
+    }
+}

@@ -1,0 +1,140 @@
+//! written-back: what programs have written is published although they neither close nor sync the file.
+
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::StreamExt;
+use futures::future::{Either, select};
+use futures::stream::FuturesUnordered;
+use tokio::sync::MutexGuard;
+
+use super::error::Result;
+use super::open::{Change, Draft, OpenFile};
+use super::publish::Cause;
+use super::state::Files;
+use super::tables::now_ns;
+
+/// Rule 48: a draft is published this long after its first change. With the two periods below, that leaves more than a
+/// second of the promised five for the commit.
+const WRITEBACK_DELAY: Duration = Duration::from_secs(2);
+const WRITEBACK_PERIOD: Duration = Duration::from_millis(500);
+pub(super) const MAPPINGS_PERIOD: Duration = Duration::from_secs(1);
+
+/// A writer waits when it is this far ahead of the tree, so that little is left to send when its draft is due.
+const UNSENT_BYTES_MAX: u64 = 4 << 20;
+const UNPUBLISHED_APPEND_BYTES_MAX: u64 = 640 << 10;
+
+/// How many drafts are written back at the same time.
+const RUNNING_MAX: usize = 64;
+
+/// After a failure, a draft rests for this many times as long as the attempt took. A large file that finds no room must
+/// not keep a processor busy.
+const REST_FACTOR: u32 = 10;
+
+fn is_due(draft: &Draft) -> bool {
+    let state = &draft.state;
+    let is_old = draft.changed_at.is_none_or(|at| at.elapsed() >= WRITEBACK_DELAY);
+    state.is_unpublished() && (is_old || state.is_overdue || !state.has_writer())
+}
+
+impl Files {
+    /// Publishes the drafts that are due, until the node stops. A large file delays no other one.
+    pub(super) async fn write_back(me: std::sync::Weak<Self>) {
+        let (mut running, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
+        while let Some(files) = me.upgrade().filter(|files| !files.is_stopped()) {
+            let (mut period, mut waiting) =
+                (pin!(files.sleep(WRITEBACK_PERIOD)), files.open_files());
+            loop {
+                while busy.len() < RUNNING_MAX
+                    && let Some(open) = waiting.pop()
+                {
+                    if !is_due(&open.draft.lock()) {
+                        files.close_if_unused(open.instance);
+                    } else if busy.insert(open.instance) {
+                        running.push(Arc::clone(&files).write_back_one(open));
+                    }
+                }
+                match select(period.as_mut(), running.next()).await {
+                    Either::Right((Some(instance), _)) => busy.remove(&instance),
+                    Either::Right((None, _)) => break period.await,
+                    Either::Left(_) => break,
+                };
+            }
+        }
+    }
+
+    async fn write_back_one(self: Arc<Self>, open: Arc<OpenFile>) -> super::open::Instance {
+        let (began, was_overdue) = (Instant::now(), open.draft.lock().state.is_overdue);
+        // The first attempt is made in any case: its failure makes the draft survive a power loss.
+        if (!was_overdue || self.tree.databases.hears_majority())
+            && let Err(error) = self.publish(&open, Cause::Writeback).await
+            && error.is_worth_logging()
+        {
+            if !was_overdue {
+                tracing::warn!(%error, "a file cannot be written back; the node keeps it and tries again");
+            }
+            self.sleep(began.elapsed() * REST_FACTOR).await;
+        }
+        self.close_if_unused(open.instance);
+        open.instance
+    }
+
+    /// Has the kernel write the pages that programs have changed through mappings.
+    pub(super) fn write_back_mappings(&self) -> Result<()> {
+        let may_be_mapped = |open: &Arc<OpenFile>| open.draft.lock().state.may_be_mapped();
+        match self.kernel.get() {
+            Some(kernel) if self.open_files().iter().any(may_be_mapped) => Ok(kernel.write_back()?),
+            _ => Ok(()),
+        }
+    }
+
+    /// Lets the tree catch up with a fast writer. If that fails, the draft takes the write all the same.
+    pub(super) async fn throttle(&self, writer: &MutexGuard<'_, ()>, open: &Arc<OpenFile>) {
+        let (publishes, sends) = {
+            let draft = open.draft.lock();
+            let state = &draft.state;
+            if state.is_overdue || !state.is_unpublished() || draft.split_append.is_some() {
+                return;
+            }
+            let appended = state.entry.size.saturating_sub(state.base_size);
+            let is_long =
+                state.change == Change::Appended && appended >= UNPUBLISHED_APPEND_BYTES_MAX;
+            (is_long || draft.is_scattered(), draft.unsent_bytes >= UNSENT_BYTES_MAX)
+        };
+        // The next `close` or `fsync` meets the same error, or reports what was set aside.
+        if publishes {
+            let _ = self.publish_as(writer, open, Cause::Writeback).await;
+        } else if sends {
+            let _ = self.send_ahead(open).await;
+        }
+    }
+
+    /// The paths of the files that only this node has, because an attempt to publish them failed.
+    pub fn unpublished(&self) -> Vec<String> {
+        let one = |open: &Arc<OpenFile>| {
+            let state = &open.draft.lock().state;
+            let path = || {
+                self.tree
+                    .read(|tables| tables.path(state.entry.id))
+                    .unwrap_or_else(|_| state.users.path.clone())
+            };
+            (state.is_overdue && state.is_unpublished())
+                .then(|| String::from_utf8_lossy(&path()).into_owned())
+        };
+        self.open_files().iter().filter_map(one).collect()
+    }
+
+    /// The age of the oldest write that only this node has. It is zero if there is none.
+    pub fn unpublished_age(&self) -> Duration {
+        let first_ns = |open: &Arc<OpenFile>| {
+            let state = &open.draft.lock().state;
+            state.is_unpublished().then_some(state.edits.first_ns)
+        };
+        let oldest_ns = self.open_files().iter().filter_map(first_ns).min();
+        oldest_ns.map_or(Duration::ZERO, |oldest_ns| {
+            Duration::from_nanos((now_ns() - oldest_ns).max(1_000_000).cast_unsigned())
+        })
+    }
+}

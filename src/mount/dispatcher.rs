@@ -1,0 +1,104 @@
+//! Where all requests of the kernel arrive.
+//!
+//! Requests about the files of a database go straight to their handlers. So do all requests of a flat mount, which has no
+//! other files. Each of the rest becomes a task. Rule 46: the FUSE worker runs that task until it has to wait, and it then
+//! occupies no thread until it can go on.
+
+use std::io;
+use std::sync::Arc;
+use std::task::{Context, Waker};
+
+use tokio::runtime::{Builder, Handle, Runtime};
+
+use super::folders::Folders;
+use super::shared::Shared;
+use crate::files::Files;
+use crate::fuse::{self, Connection, INodeNo, Operation, Reply, Request};
+
+/// The threads on which tasks go on after they have waited.
+const TASK_THREADS: usize = 2;
+
+pub(super) struct Dispatcher {
+    shared: Arc<Shared>,
+    /// `None`: the mount is flat.
+    tasks: Option<Arc<Tasks>>,
+}
+
+/// Each task keeps this alive, so the end of the mount cuts none off.
+struct Tasks {
+    folders: Folders,
+    handle: Handle,
+    runtime: Option<Runtime>,
+}
+
+impl Drop for Tasks {
+    fn drop(&mut self) {
+        // The last owner may be a task on one of the runtime's own threads.
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+impl Dispatcher {
+    pub(super) fn new(
+        shared: Arc<Shared>,
+        files: Option<Arc<Files>>,
+        connection: &Arc<Connection>,
+    ) -> io::Result<Self> {
+        let start = |files| {
+            let runtime = Builder::new_multi_thread()
+                .worker_threads(TASK_THREADS)
+                .thread_name("fuse-task")
+                .enable_time()
+                .build()?;
+            let folders = Folders::new(Arc::clone(&shared), files, connection);
+            Ok::<_, io::Error>(Arc::new(Tasks {
+                folders,
+                handle: runtime.handle().clone(),
+                runtime: Some(runtime),
+            }))
+        };
+        let tasks = files.map(start).transpose()?;
+        Ok(Self { shared, tasks })
+    }
+
+    fn start_task(&self, tasks: &Arc<Tasks>, request: &Request<'_>, reply: Reply) {
+        let (owner, message) = (Arc::clone(tasks), request.message.to_vec());
+        let mut task = Box::pin(async move {
+            if let Some(request) = fuse::parse(&message) {
+                owner.folders.answer(&request, reply).await;
+            }
+        });
+        let _for_timers = tasks.handle.enter();
+        if task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+            // The kernel keeps the folder locked while a name is changed.
+            let removal = request.operation.describe().1.map(|_| self.shared.tree.removals.begin());
+            tasks.handle.spawn(async move {
+                task.await;
+                drop(removal);
+            });
+        }
+    }
+}
+
+impl fuse::Filesystem for Dispatcher {
+    fn answer(&self, request: &Request<'_>, reply: Reply) {
+        let Some(tasks) = &self.tasks else {
+            return self.shared.answer(request.node, None, request, reply);
+        };
+        if let Operation::Interrupt(number) = request.operation {
+            tasks.folders.interrupts.raise(number);
+            reply.none();
+        } else if let Some(node) = tasks.folders.database_alone(request) {
+            self.shared.answer(node, None, request, reply);
+        } else {
+            self.start_task(tasks, request, reply);
+        }
+    }
+
+    fn forget(&self, inode: INodeNo, count: u64) {
+        let node = self.tasks.as_ref().map_or(inode, |tasks| tasks.folders.forget(inode));
+        self.shared.forget(node, count);
+    }
+}

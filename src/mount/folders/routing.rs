@@ -1,0 +1,138 @@
+//! Finds out whether a request is about a database or about the tree, and gives its answer.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+
+use super::call::{Answer, Call, Folders, Result};
+use crate::files::FileError;
+use crate::fuse::{Errno, FopenFlags, INodeNo, Opened, Operation, Reply, Request};
+use crate::mount::lock_caches::key_of;
+use crate::mount::nodes::caching::{FOLDER, NEVER};
+use crate::mount::nodes::inodes::{GENERATION, Inode, instance_of, node_of};
+use crate::mount::nodes::names::Part;
+
+impl Folders {
+    /// What an inode stands for now: an entry of the tree, or a file of a database.
+    fn resolve(&self, node: INodeNo) -> INodeNo {
+        let node = self.aliases.read().get(&node).map_or(node, |instance| node_of(*instance));
+        let slot = self.shared.tree.bindings.slot_of(node);
+        slot.and_then(|slot| Inode::Part { slot, part: Part::Database }.number()).unwrap_or(node)
+    }
+
+    /// The kernel forgets an inode. Returns the number under which its references are counted.
+    pub fn forget(&self, node: INodeNo) -> INodeNo {
+        let was_alias = self.aliases.write().remove(&node).is_some();
+        if was_alias { node } else { self.resolve(node) }
+    }
+
+    /// The inode of a database's file, if the tree has nothing to do with this request. All that SQLite asks in a
+    /// transaction is of that kind.
+    pub fn database_alone(&self, request: &Request<'_>) -> Option<INodeNo> {
+        if key_of(request).is_some() {
+            return Some(request.node);
+        }
+        let node = self.resolve(request.node);
+        if instance_of(node).is_some() {
+            return None;
+        }
+        let main = || match Inode::of(node) {
+            Some(Inode::Part { slot, part: Part::Database }) => self.shared.tree.of(slot),
+            _ => None,
+        };
+        let is_alone = match &request.operation {
+            Operation::Read { .. }
+            | Operation::GetAttributes
+            | Operation::GetLock(_)
+            | Operation::Flush { .. } => true,
+            Operation::Write { .. } => main().is_none_or(|known| known.files.is_used()),
+            Operation::SetLock(asked) => {
+                !asked.is_flock
+                    && main().is_none_or(|known| known.main.get() == Some(&request.node))
+            }
+            Operation::Release { handle, .. } => {
+                !self.files.has_lock(|_, holder| holder.handle == Some(handle.0))
+            }
+            _ => false,
+        };
+        is_alone.then_some(node)
+    }
+
+    pub async fn answer(&self, request: &Request<'_>, reply: Reply) {
+        let call = Call { folders: self, shared: &self.shared, files: &self.files, request };
+        let mut node = self.resolve(request.node);
+        loop {
+            match call.run(node).await {
+                Ok(answer) => return self.give(answer, node, request, reply),
+                // Rule 35: the file has become a database meanwhile, or the database a file.
+                Err(_) if self.resolve(request.node) != node => node = self.resolve(request.node),
+                // The kernel asks the next daemon.
+                Err(_) if reply.is_left() => return,
+                Err(error) => {
+                    self.log(node, request, &error);
+                    return reply.error(Errno::from_i32(error.errno()));
+                }
+            }
+        }
+    }
+
+    fn log(&self, node: INodeNo, request: &Request<'_>, error: &FileError) {
+        if !matches!(error, FileError::Errno(_) | FileError::IsDatabase(_)) {
+            let (what, name) = request.operation.describe();
+            let stat = instance_of(node).and_then(|instance| self.files.stat(instance).ok());
+            let own_name = stat.map(|stat| stat.entry.name).unwrap_or_default();
+            self.shared.refusals.log(what, &name.unwrap_or(OsStr::from_bytes(&own_name)), error);
+        }
+    }
+
+    fn give(&self, answer: Answer, node: INodeNo, request: &Request<'_>, reply: Reply) {
+        // Each open drops the kernel's cache: the inode may have stood for an earlier version.
+        let opened = |handle| Opened::new(handle, FopenFlags::empty());
+        match answer {
+            Answer::Done => reply.ok(),
+            Answer::Data(bytes) => reply.data(&bytes),
+            Answer::Written(len) => reply.written(len),
+            Answer::Attributes(attributes) => {
+                reply.attr(if node == INodeNo::ROOT { &FOLDER } else { &NEVER }, &attributes);
+            }
+            Answer::Entry(attributes) => reply.entry(&NEVER, &attributes, GENERATION),
+            Answer::Opened(handle) => reply.opened(&opened(handle)),
+            Answer::Created(attributes, handle) => {
+                reply.created(&NEVER, &attributes, GENERATION, &opened(handle));
+            }
+            Answer::Locked { start, end, kind, pid } => reply.locked(start, end, kind, pid),
+            Answer::Database => self.shared.answer(node, None, request, reply),
+            Answer::DatabaseAt(path) => {
+                self.shared.answer(INodeNo::ROOT, Some(OsStr::from_bytes(&path)), request, reply);
+            }
+        }
+    }
+}
+
+impl Call<'_> {
+    /// The futures that wait are boxed, so that a lookup or a read allocates little.
+    async fn run(&self, node: INodeNo) -> Result<Answer> {
+        let Some(instance) = instance_of(node) else {
+            return Box::pin(self.on_database(Inode::of(node))).await;
+        };
+        let folder = instance.file;
+        let answer = match self.request.operation {
+            Operation::Lookup { name } => self.lookup(folder, name).await,
+            Operation::GetAttributes => self.get_attributes(instance).await,
+            Operation::Read { offset, len, .. } => {
+                self.files.read(instance, offset, len).map(Answer::Data)
+            }
+            Operation::ReadLink => self.files.read_link(instance.file).map(Answer::Data),
+            Operation::ReadFolder { handle, offset, .. } => {
+                Box::pin(self.list(folder, handle, offset)).await
+            }
+            _ if self.request.operation.describe().1.is_some() => {
+                Box::pin(self.change_name(folder)).await
+            }
+            _ => Box::pin(self.on_content(instance)).await,
+        };
+        if let Err(FileError::IsDatabase(name)) = &answer {
+            self.bind(name, Some(instance)).await?;
+        }
+        answer
+    }
+}
