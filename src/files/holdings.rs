@@ -56,6 +56,11 @@ impl Holder {
         self.handle.is_none() && !self.is_alive()
     }
 
+    /// Whether the process of `other` had this lock on a mount that has ended.
+    pub(super) fn is_left_by(&self, other: &Self) -> bool {
+        self.handle.is_none() && (self.pid, self.start_ticks) == (other.pid, other.start_ticks)
+    }
+
     /// Whether a process works under this lock: it is the holder, or descends from it. `flock 9` in a script ends at
     /// once, and leaves the lock to its parent. Processes that the daemon cannot see count as one.
     pub(super) fn acts_for(&self, process: &Lineage) -> bool {

@@ -35,6 +35,8 @@ pub struct LockRequest {
     pub kind: LockKind,
     /// It waits for as long as it takes, so it has a place among the waiters of all nodes.
     pub waits: bool,
+    /// It rises with each request of this node.
+    pub number: u64,
     pub thread: u32,
 }
 
@@ -99,6 +101,11 @@ impl Files {
         give_up: impl Future<Output = i32>,
     ) -> Result<()> {
         let LockRequest { locker, holder, thread, .. } = request;
+        // A process whose mount has ended cannot release what it had locked there, and would wait for itself.
+        let is_its_own = |other: &Locker, earlier: &Holder| {
+            other.file == locker.file && earlier.is_left_by(&holder)
+        };
+        self.unlock(is_its_own, thread).await?;
         let held = self.holdings.lock().holders.get(&locker).copied();
         if let Some(held) = held.filter(|_| request.kind == LockKind::Shared) {
             self.publish_under(&[(locker, held)], thread).await?;
@@ -127,13 +134,12 @@ impl Files {
         mut give_up: Pin<&mut impl Future<Output = i32>>,
     ) -> Result<()> {
         let LockRequest { locker, range, kind, .. } = request;
-        let _place = if request.waits {
-            Some(unless(give_up.as_mut(), self.waiters.until_first(request.wanted())).await?)
-        } else {
-            None
-        };
+        let place = request.waits.then(|| self.waiters.join(request.wanted(), request.number));
         let mut free_since: Option<Instant> = None;
         loop {
+            if let Some(place) = &place {
+                unless(give_up.as_mut(), place.until_first()).await?;
+            }
             let overtakes = free_since.is_some_and(|since| since.elapsed() >= PRECEDENCE_TIMEOUT);
             let attempt =
                 self.change_locks(move |tables| attempt(tables, &request, overtakes)).await;

@@ -38,13 +38,27 @@ fn process_and_parent(thread: u32) -> Option<(u32, u32)> {
     field("Tgid:").zip(field("PPid:"))
 }
 
-/// The parent of a process, and when the process was started: `proc_pid_stat(5)`, fields 4 and 22. The second field is
-/// the program's name, in parentheses.
+/// A field of `proc_pid_stat(5)` after the second one, which is the program's name in parentheses.
+fn field(stat: &[u8], number: usize) -> Option<u64> {
+    String::from_utf8_lossy(stat)
+        .rsplit_once(')')?
+        .1
+        .split_whitespace()
+        .nth(number - 3)?
+        .parse()
+        .ok()
+}
+
+/// The parent of a process, and when the process was started.
 pub fn parent_and_start_ticks(pid: u32) -> Option<(u32, u64)> {
     let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
-    let stat = String::from_utf8_lossy(&stat);
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
-    Some((fields.nth(1)?.parse().ok()?, fields.nth(17)?.parse().ok()?))
+    Some((field(&stat, 4)? as u32, field(&stat, 22)?))
+}
+
+/// Whether a signal has ended the process, which still waits for its files to be closed (`PF_SIGNALED`, `linux/sched.h`).
+pub fn is_killed(pid: u32) -> bool {
+    let flags = fs::read(format!("/proc/{pid}/stat")).ok().and_then(|stat| field(&stat, 9));
+    flags.is_some_and(|flags| flags & 0x400 != 0)
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use tokio::sync::MutexGuard;
 use super::error::{FileError, Result};
 use super::merge::{Difference, Upload};
 use super::open::{Change, DraftState, LOCAL, OpenFile};
+use super::process::is_killed;
 use super::queue::{BATCH_BYTES, Kind};
 use super::state::Files;
 use super::tables::{Entry, PIECE_BYTES, Piece, PieceId, Tables, now_ns};
@@ -114,9 +115,11 @@ impl Files {
         if !state.is_unpublished() {
             return Ok(());
         }
-        let is_stale =
-            cause == Cause::Writeback && now_ns() - state.edits.first_ns > LATE_WRITEBACK_NS;
-        let is_late = state.is_overdue || is_stale;
+        let is_old = now_ns() - state.edits.first_ns > LATE_WRITEBACK_NS;
+        // Nobody waits for the close of a program that was killed while its node had no daemon.
+        let is_abandoned = (is_old || open.draft.lock().changed_at.is_none())
+            && state.users.openers.values().any(|opener| is_killed(opener.pid));
+        let is_late = state.is_overdue || is_abandoned || (is_old && cause == Cause::Writeback);
         let outcome =
             self.send(Arc::new(Attempt { open: Arc::clone(open), state, cause, is_late })).await;
         let mut draft = open.draft.lock();

@@ -21,18 +21,16 @@ use crate::commit::door::{DatabaseFiles, Databases, is_of_sqlite};
 use crate::core::DatabaseName;
 use crate::store::{SqliteFile, SqliteFileError, beside, play_back, read_schema};
 
-/// The files that make a database together: their suffixes, and how each begins (SQLite file format, 1.3.1, 4.1 and 3).
-const PARTS: [(&str, &[u8]); 4] = [
-    ("", b"SQLite format 3\0"),
-    ("-wal", &[0x37, 0x7f, 0x06]),
-    ("-journal", &JOURNAL_MAGIC),
-    ("-shm", b""),
-];
+/// The files that make a database together, by their suffixes.
+const PARTS: [&str; 4] = ["", "-wal", "-journal", "-shm"];
+
+/// A database file begins with this (SQLite file format, 1.3.1).
+const MAGIC: &[u8] = b"SQLite format 3\0";
 
 /// The size of a `-pos` that was copied along with its database.
 const POSITION_BYTES: u64 = 34;
 
-/// A journal begins with this. One that names a super-journal also ends with it (`writeSuperJournal`, pager.c).
+/// A journal that names a super-journal ends with this (`writeSuperJournal`, pager.c).
 const JOURNAL_MAGIC: [u8; 8] = [0xd9, 0xd5, 0x05, 0xf9, 0x20, 0xa1, 0x63, 0xd7];
 
 /// The entries of [`PARTS`].
@@ -54,11 +52,12 @@ fn part(tables: &Tables<'_>, name: &DatabaseName, suffix: &str) -> Result<Option
 }
 
 fn parts(tables: &Tables<'_>, name: &DatabaseName) -> Result<Parts> {
-    PARTS.iter().map(|(suffix, _)| tables.at(format!("{name}{suffix}").as_bytes())).collect()
+    PARTS.iter().map(|suffix| tables.at(format!("{name}{suffix}").as_bytes())).collect()
 }
 
 /// What keeps these files from being one database, as far as that can be told without copying them. The daemon absorbs
-/// the files beside the main one, so they must be the database's, or the caller's to remove.
+/// the files beside the main one, so the caller must be one whose SQLite would recover them. `writes`: it has opened the
+/// main file for writing.
 fn look_at(
     tables: &Tables<'_>,
     main: &Entry,
@@ -66,28 +65,21 @@ fn look_at(
     uid: u32,
     writes: bool,
 ) -> Result<Option<Unfit>> {
-    for ((suffix, magic), entry) in PARTS.iter().zip(parts) {
+    for (suffix, entry) in PARTS.iter().zip(parts).skip(1) {
         let Some(entry) = entry else { continue };
-        let owner = entry.permissions.uid;
-        if !entry.is_file() || !(owner == main.permissions.uid || owner == uid || uid == 0) {
-            return Ok(Some(Unfit(format!("its {suffix} belongs to another user, or is no file"))));
-        }
-        let first = tables.pieces(entry.id)?.first().map(|id| tables.piece(*id)).transpose()?;
-        // A journal that is kept between transactions begins with zeros.
-        let is_foreign = first.is_some_and(|bytes| {
-            !bytes.starts_with(magic)
-                && (suffix.is_empty() || bytes.first().is_some_and(|byte| *byte != 0))
-        });
-        if is_foreign && suffix.is_empty() {
-            return Ok(Some(Unfit("it is encrypted, or no database".to_owned())));
-        }
-        if !writes && !suffix.is_empty() && (is_foreign || main.size == 0) {
+        // SQLite gives them the mode of the main file, through which the caller has got its rights.
+        let is_as_main = entry.permissions == main.permissions;
+        if !writes || !entry.is_file() || !(is_as_main || entry.permissions.uid == uid || uid == 0)
+        {
             return Ok(Some(Unfit(format!(
-                "its {suffix} is not SQLite's, and a reader may not remove it"
+                "it has a {suffix} that this connection may not remove"
             ))));
         }
     }
-    Ok(None)
+    let first = tables.pieces(main.id)?.first().map(|id| tables.piece(*id)).transpose()?;
+    Ok(first
+        .filter(|bytes| !bytes.starts_with(MAGIC))
+        .map(|_| Unfit("it is encrypted, or no database".to_owned())))
 }
 
 impl Files {
@@ -246,9 +238,7 @@ impl Files {
         parts: &Parts,
         path: &Path,
     ) -> Result<std::result::Result<SqliteFile, Unfit>> {
-        for ((suffix, _), entry) in
-            PARTS.iter().zip(parts).filter(|((suffix, _), _)| *suffix != "-shm")
-        {
+        for (suffix, entry) in PARTS.iter().zip(parts).filter(|(suffix, _)| **suffix != "-shm") {
             let Some(entry) = entry else { continue };
             let pieces = self.tree.read(|tables| match tables.entry(entry.id)? {
                 Some(now) if now.version == entry.version => tables.pieces(entry.id),
@@ -295,7 +285,7 @@ impl Files {
         if id(&part(tables, name, "")?) != id(&taken[0]) {
             return Ok(());
         }
-        for ((suffix, _), taken) in PARTS.iter().zip(taken) {
+        for (suffix, taken) in PARTS.iter().zip(taken) {
             let Some(mut entry) = part(tables, name, suffix)? else { continue };
             let is_newer = taken.as_ref().is_none_or(|taken| taken.version != entry.version);
             // The database is about to be a file again, and this is its copy.

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
-use futures::future::{Either, select};
+use futures::executor::block_on;
+use futures::future::{Either, join_all, select};
 use futures::stream::FuturesUnordered;
 use tokio::sync::MutexGuard;
 
@@ -79,6 +80,15 @@ impl Files {
         }
         self.close_if_unused(open.instance);
         open.instance
+    }
+
+    /// Publishes all drafts, because the mount is about to end. Those that fail are kept for the next start. Blocks.
+    pub fn write_back_all(&self) {
+        if let Err(error) = self.write_back_mappings() {
+            tracing::warn!(%error, "what programs have stored through mappings may be lost");
+        }
+        let open_files = self.open_files();
+        block_on(join_all(open_files.iter().map(|open| self.publish(open, Cause::Writeback))));
     }
 
     /// Has the kernel write the pages that programs have changed through mappings.

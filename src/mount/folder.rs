@@ -41,7 +41,12 @@ impl Shared {
                 .tree
                 .find(&base)
                 .filter(|known| self.is_there(known, part))
-                .ok_or(Errno::ENOENT)
+                // With `mount.files`, the database that was just found may be an ordinary file by now.
+                .ok_or(if part == Part::Database && self.tree.files.is_some() {
+                    Errno::ESTALE
+                } else {
+                    Errno::ENOENT
+                })
                 .and_then(|known| {
                     let mut attributes = self.ownership.part(&known, part, &self.tree)?;
                     if part == Part::Wal {

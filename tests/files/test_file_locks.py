@@ -112,18 +112,23 @@ def test_a_lock_protects_a_file_that_stays_open(programs, settle, lock, locked, 
 
 
 @pytest.mark.parametrize("lock", ["flock", "lockf"])
-def test_a_close_that_ends_a_lock_publishes_other_files_first(programs, program_on, settle, lock):
-    """lock-protects: one of the files is written by another process on the holder's node, as a job's child does it."""
+def test_a_close_that_ends_a_lock_publishes_other_files_first(programs, settle, lock):
+    """lock-protects: one of the files is written by a child of the holder, which keeps it open."""
     a, b, _ = programs
-    child = program_on(a.node)
     a("write('job', ''); write('state', 'old'); write('output', 'old')")
     settle()
     a(f"{lock}(job := open('job', 'r+'), LOCK_EX)")
     b.begin(f"{lock}(job := open('job', 'r+'), LOCK_EX); read('state'), read('output')")
     a("state = open('state', 'r+b', 0); state.write(b'new')")
-    child("output = open('output', 'wb', 0); output.write(b'done')")
+    a("""
+        import sys
+        from subprocess import PIPE, Popen
+        code = "f = open('output', 'wb', 0); f.write(b'done'); print(flush=True); input()"
+        child = Popen([sys.executable, '-c', code], stdin=PIPE, stdout=PIPE)
+        _ = child.stdout.readline()""")
     a("job.close()")
     assert b.finish() == {"value": ["new", "done"]}
+    a("_ = child.communicate(b'end')")
 
 
 def check_waiters(programs, program_on, count):

@@ -160,6 +160,7 @@ fn count(files: &Files, sim: &Sim) -> Result<()> {
         range,
         kind: LockKind::Exclusive,
         waits: true,
+        number: app::number(),
         thread: UNSEEN,
     };
     let give_up = async {

@@ -205,6 +205,10 @@ impl Draft {
         if id != HOLE {
             let bytes = tree.read(|tables| tables.piece(id))?;
             self.spool()?.write(index as u64 * PIECE_BYTES, &bytes)?;
+            // After a power loss an overdue draft is published, and must not have zeros in place of these bytes.
+            if self.state.is_overdue {
+                self.spool()?.sync()?;
+            }
         }
         self.unsent_bytes += PIECE_BYTES;
         Ok(self.set_piece(index, LOCAL)?)

@@ -64,7 +64,15 @@ impl Call<'_> {
             libc::EAGAIN
         };
         let holder = Holder::new(asked.handle.0, asked.pid);
-        let request = LockRequest { locker, holder, range, kind, waits: asked.wait, thread };
+        let request = LockRequest {
+            locker,
+            holder,
+            range,
+            kind,
+            waits: asked.wait,
+            number: self.request.number(),
+            thread,
+        };
         self.files.lock(request, give_up).await.map(|()| Answer::Done)
     }
 

@@ -84,6 +84,10 @@ impl Ownership {
         // The mount itself promises the shm, where the daemon opens it through the mount.
         let promised = matches!(part, Part::Shm | Part::Position);
         let there = part.file().is_some_and(|kind| known.files.exists(kind));
+        // It has ended since the kernel looked its name up. The kernel looks again (`vfs_statx`).
+        if part == Part::Database && !there && tree.files.is_some() && !known.files.is_open() {
+            return Err(Errno::ESTALE);
+        }
         let entry = tree.entry(known)?;
         let own = entry.as_ref().map_or(*self, |entry| Self::of(entry.permissions));
         // A closed database is one file, which is made complete when a program opens it.

@@ -135,6 +135,9 @@ pub async fn run(
         databases.until_decided(VERDICTS_TIMEOUT).await;
         return Ok(outcome);
     }
+    if let Some(files) = mount.files.clone() {
+        run_blocking(move || files.write_back_all()).await?;
+    }
     if !databases.close_to_writers(WRITERS_TIMEOUT).await {
         tracing::warn!(
             "an application keeps a transaction open, or its COMMIT has no verdict; it is cut off"
