@@ -168,6 +168,7 @@ PARTS: dict[str, Callable[[], Step]] = {
     "drivers": lambda: pytest("drivers", "tests/drivers"),
     "posix": lambda: with_tools("posix"),
     "applications": lambda: with_tools("applications"),
+    "files": lambda: pytest("files", "tests/files"),
     "cluster": lambda: pytest("cluster", "tests/cluster"),
     "programs-1": lambda: pytest("programs-1", "tests/sqlite_programs", "-k", "mptester"),
     "programs-2": lambda: pytest(

@@ -36,17 +36,17 @@ pub struct Announcements {
 
 impl Announcements {
     /// The transaction `txid` of the tree will change what these keys stand for. `shown`: how far this node is.
-    pub(super) fn hear(&self, txid: u64, keys: Vec<u64>, shown: u64) {
-        let (now, mut heard) = (Instant::now(), self.heard.lock());
+    pub(super) fn hear(&self, txid: u64, keys: Vec<u64>, shown: u64, now: Instant) {
+        let mut heard = self.heard.lock();
         heard.retain(|one| one.txid > shown && one.until > now);
         heard.push(Announcement { txid, keys, until: now + LIFETIME });
     }
 
     /// The last transaction that was announced to change this key, and for how much longer it may be waited for.
-    pub fn pending(&self, key: u64) -> Option<(u64, Duration)> {
+    pub fn pending(&self, key: u64, now: Instant) -> Option<(u64, Duration)> {
         let heard = self.heard.lock();
         let last = heard.iter().filter(|one| one.keys.contains(&key)).max_by_key(|one| one.txid)?;
-        Some((last.txid, last.until.checked_duration_since(Instant::now())?))
+        Some((last.txid, last.until.checked_duration_since(now)?))
     }
 
     /// The task ends when all nodes have heard it that usually answer.
@@ -88,20 +88,14 @@ mod tests {
     /// Rule 49.
     #[test]
     fn only_what_was_announced_is_waited_for() {
-        let announcements = Announcements::default();
-        announcements.hear(7, vec![1, 2], 5);
-        announcements.hear(8, vec![2], 5);
-        let txid = |key| {
-            announcements
-                .heard
-                .lock()
-                .iter()
-                .rfind(|one| one.keys.contains(&key))
-                .map(|one| one.txid)
-        };
-        assert!(announcements.pending(3).is_none());
-        assert!(announcements.pending(2).is_none_or(|(txid, left)| txid == 8 && left <= LIFETIME));
-        announcements.hear(9, vec![3], 7);
-        assert_eq!((txid(1), txid(3)), (None, Some(9)));
+        let (announcements, now) = (Announcements::default(), Instant::now());
+        let pending =
+            |at| [1, 2, 3].map(|key| announcements.pending(key, at).map(|(txid, _)| txid));
+        announcements.hear(7, vec![1, 2], 5, now);
+        announcements.hear(8, vec![2], 5, now);
+        assert_eq!(pending(now), [Some(7), Some(8), None]);
+        announcements.hear(9, vec![3], 7, now);
+        assert_eq!(pending(now), [None, Some(8), Some(9)]);
+        assert_eq!(pending(now + 2 * LIFETIME), [None; 3]);
     }
 }

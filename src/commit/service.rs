@@ -68,7 +68,7 @@ impl Service {
             }
             Request::Announce { txid, keys } => {
                 let shown = self.databases.position_of(&DatabaseName::of_tree()).txid.0;
-                self.databases.announcements.hear(txid, keys, shown);
+                self.databases.announcements.hear(txid, keys, shown, std::time::Instant::now());
                 Answer::Ok
             }
             Request::CommitTime { database } => Answer::CommitTime(

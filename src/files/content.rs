@@ -103,7 +103,7 @@ impl Files {
 
     pub(super) fn usable(&self, instance: Instance) -> Result<Arc<OpenFile>> {
         // Rule 37.
-        if self.holdings.lock().has_lapsed(instance.file) {
+        if self.holdings.lock().has_lapsed(instance.file, self.lease) {
             return Err(FileError::refused(
                 libc::EIO,
                 "the file's lock could not be renewed, and another node may have it",

@@ -5,7 +5,6 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
@@ -14,22 +13,21 @@ use serde::{Deserialize, Serialize};
 use super::process::{Lineage, parent_and_start_ticks};
 use super::tables::{FileId, Locker};
 
-const LEASE: Duration = Duration::from_secs(15);
-
-/// Tests shorten the lease with this variable. It must be the same on all nodes.
-const LEASE_VARIABLE: &str = "LITEFS_PY_DEV_LEASE_MS";
-
 const NAME: &str = "locks";
 
-/// Rule 37: a node's locks hold for so long after it began its last renewal that succeeded.
-pub fn lease() -> Duration {
-    static TIME: LazyLock<Duration> = LazyLock::new(|| {
-        std::env::var(LEASE_VARIABLE)
-            .ok()
-            .and_then(|ms| ms.parse().ok())
-            .map_or(LEASE, Duration::from_millis)
-    });
-    *TIME
+/// Rule 37: a node's locks hold for this time after it began its last renewal that succeeded.
+#[derive(Clone, Copy)]
+pub struct Lease {
+    /// It must be the same on all nodes.
+    pub time: Duration,
+    /// The time since the machine was started, which the next daemon reads, too.
+    pub clock: fn() -> Duration,
+}
+
+impl Default for Lease {
+    fn default() -> Self {
+        Self { time: Duration::from_secs(15), clock: since_boot }
+    }
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -73,14 +71,14 @@ impl Holder {
 }
 
 /// This clock also runs while the machine is suspended.
-pub fn since_boot() -> Duration {
+fn since_boot() -> Duration {
     clock_gettime(ClockId::Boottime).try_into().unwrap_or_default()
 }
 
 #[derive(Default, Serialize, Deserialize)]
 pub struct Holdings {
     pub holders: BTreeMap<Locker, Holder>,
-    /// By [`since_boot`].
+    /// By [`Lease::clock`].
     pub renewed: Duration,
     /// Those whose locks have ended with the lease, until their programs let go of them.
     #[serde(skip)]
@@ -149,8 +147,8 @@ impl Holdings {
     }
 
     /// Whether a program has locked this file, and other nodes may have ended that.
-    pub fn has_lapsed(&self, file: FileId) -> bool {
-        since_boot() > self.renewed + lease()
+    pub fn has_lapsed(&self, file: FileId, lease: Lease) -> bool {
+        (lease.clock)() > self.renewed + lease.time
             && self
                 .holders
                 .iter()

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use super::error::{FileError, Result};
-use super::holdings::{Holder, lease, since_boot};
+use super::holdings::Holder;
 use super::open::Draft;
 use super::process::Lineage;
 use super::queue::Kind;
@@ -90,8 +90,8 @@ impl Files {
         work: impl Fn(&Tables<'_>) -> Result<LockChange<T>> + Send + 'static,
     ) -> Result<T> {
         let mut last_renewal = self.locking.lock().await;
-        let (began, began_since_boot) = (Instant::now(), since_boot());
-        let is_due = last_renewal.is_none_or(|at| at.elapsed() >= lease() / 15);
+        let (began, began_since_boot) = (Instant::now(), (self.lease.clock)());
+        let is_due = last_renewal.is_none_or(|at| at.elapsed() >= self.lease.time / 15);
         let change = self.change(Kind::Locks, move |files, tables| {
             let has_removed = files.reconcile(tables)?;
             let change = work(tables)?;
@@ -134,7 +134,7 @@ impl Files {
         seen.retain(|lease, _| leases.contains(lease));
         for (node, renewal) in leases {
             let is_silent = seen.entry((node, renewal)).or_insert_with(Instant::now).elapsed()
-                > lease() * 4 / 3;
+                > self.lease.time * 4 / 3;
             if is_silent
                 && self
                     .queue

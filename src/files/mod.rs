@@ -36,7 +36,7 @@ mod writeback;
 pub use attributes::{NewAttributes, Stat, database_mtime_ns};
 pub use content::Writing;
 pub use error::FileError;
-pub use holdings::Holder;
+pub use holdings::{Holder, Lease};
 pub use locking::LockRequest;
 pub use names::{Found, NewEntry, Renaming, RequestId};
 pub use open::{Instance, Opener};

@@ -80,6 +80,23 @@ struct Change {
     work: Box<dyn Work>,
 }
 
+fn insert(waiting: &mut VecDeque<Change>, change: Change) {
+    if change.kind == Kind::Locks { waiting.push_front(change) } else { waiting.push_back(change) }
+}
+
+/// Takes the first changes that fit into one transaction, and at least one.
+fn take_batch(waiting: &mut VecDeque<Change>) -> Vec<Change> {
+    let mut bytes = 0;
+    let fits = |change: &&Change| {
+        if let Kind::Content(more) = change.kind {
+            bytes += more;
+        }
+        bytes <= BATCH_BYTES
+    };
+    let count = waiting.iter().take(BATCH_CHANGES).take_while(fits).count();
+    waiting.drain(..count.max(1).min(waiting.len())).collect()
+}
+
 struct Shared {
     /// `None`: the queue is closed.
     waiting: Mutex<Option<VecDeque<Change>>>,
@@ -117,7 +134,7 @@ impl CommitQueue {
         let work = Box::new(Pending { work, outcome: None, answer });
         let change = Change { kind, deadline: self.0.tree.deadline(), work };
         if let Some(waiting) = &mut *self.0.waiting.lock() {
-            if kind == Kind::Locks { waiting.push_front(change) } else { waiting.push_back(change) }
+            insert(waiting, change);
         }
         self.0.arrived.notify_one();
         async { answered.await.unwrap_or_else(|_| Err(FileError::stopping())) }
@@ -138,16 +155,7 @@ impl Shared {
         while waiting.as_ref()?.is_empty() {
             self.arrived.wait(&mut waiting);
         }
-        let waiting = waiting.as_mut()?;
-        let mut bytes = 0;
-        let fits = |change: &&Change| {
-            if let Kind::Content(more) = change.kind {
-                bytes += more;
-            }
-            bytes <= BATCH_BYTES
-        };
-        let count = waiting.iter().take(BATCH_CHANGES).take_while(fits).count();
-        Some(waiting.drain(..count.max(1)).collect())
+        waiting.as_mut().map(take_batch)
     }
 
     fn commit(&self, batch: Vec<Change>) {
@@ -182,5 +190,27 @@ impl Shared {
         for change in batch {
             change.work.answer(failure.as_ref().map(FileError::duplicate));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Rule 47.
+    #[test]
+    fn a_change_of_locks_does_not_wait_for_content() {
+        let (mut waiting, full) = (VecDeque::new(), Kind::Content(BATCH_BYTES));
+        for kind in [full, full, Kind::NewName, Kind::Locks] {
+            let work = Box::new(Pending {
+                work: |_: &Tables<'_>| Ok(()),
+                outcome: None,
+                answer: oneshot::channel().0,
+            });
+            insert(&mut waiting, Change { kind, deadline: Instant::now(), work });
+        }
+        let mut next =
+            || take_batch(&mut waiting).iter().map(|change| change.kind).collect::<Vec<_>>();
+        assert_eq!([next(), next()], [[Kind::Locks, full], [full, Kind::NewName]]);
     }
 }

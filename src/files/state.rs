@@ -11,7 +11,7 @@ use std::{fmt, fs, io};
 use parking_lot::Mutex;
 
 use super::error::{FileError, Result};
-use super::holdings::Holdings;
+use super::holdings::{Holdings, Lease};
 use super::open::{Draft, Instance, OpenFile};
 use super::pool::Pool;
 use super::queue::{CommitQueue, Kind};
@@ -51,6 +51,7 @@ pub struct Files {
     pub(super) queue: CommitQueue,
     /// Those of the settings, for what no program has made.
     pub(super) defaults: Permissions,
+    pub(super) lease: Lease,
     /// It is taken before any draft.
     pub(super) open: Mutex<BTreeMap<Instance, Arc<OpenFile>>>,
     /// It is taken after any draft.
@@ -79,6 +80,7 @@ impl Files {
         databases: Arc<AllDatabases>,
         folder: PathBuf,
         defaults: Permissions,
+        lease: Lease,
         goes_on: bool,
     ) -> io::Result<Arc<Self>> {
         durable::make_folder(&folder)?;
@@ -104,6 +106,7 @@ impl Files {
             tree,
             queue,
             defaults,
+            lease,
             open: Mutex::new(open.collect()),
             holdings: Mutex::new(holdings),
             locking: tokio::sync::Mutex::default(),
@@ -164,7 +167,8 @@ impl Files {
 
     /// Rule 49: waits for a change of this that another node has announced.
     pub async fn await_announced(&self, subject: Subject<'_>) {
-        if let Some((txid, timeout)) = self.tree.databases.announcements.pending(subject.key())
+        if let Some((txid, timeout)) =
+            self.tree.databases.announcements.pending(subject.key(), Instant::now())
             && self.position().txid.0 < txid
         {
             self.tree.databases.until_at(&self.tree.name, txid, timeout).await;

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use futures::executor::block_on;
 
 use super::error::{FileError, Result};
-use super::holdings::lease;
 use super::open::OpenFile;
 use super::queue::Kind;
 use super::state::Files;
@@ -32,7 +31,7 @@ impl Files {
             .spawn(|| block_on(Self::write_back(me)))?;
         self.every(MAPPINGS_PERIOD, "files-mappings", Self::write_back_mappings)?;
         let mut seen = BTreeMap::new();
-        self.every(lease() * 2 / 15, "files-leases", move |files| {
+        self.every(self.lease.time * 2 / 15, "files-leases", move |files| {
             block_on(files.tend_leases(&mut seen))
         })?;
         self.every(TIDY_PERIOD, "files-keep", Self::keep_open_versions)?;

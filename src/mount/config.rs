@@ -7,6 +7,7 @@ use crate::files::Files;
 
 /// Where and how the databases are mounted.
 #[derive(Debug, Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a setting of its own")]
 pub struct MountConfig {
     /// An empty folder.
     pub path: PathBuf,

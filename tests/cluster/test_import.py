@@ -9,6 +9,7 @@ import sqlite3
 import subprocess
 import threading
 from contextlib import contextmanager
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -209,8 +210,8 @@ def test_a_file_that_is_written_meanwhile(cluster, db, tmp_path):
         [cluster.program, "import", path, db, "--dir", cluster.folder, "--node", node.name],
         stderr=subprocess.PIPE, text=True, preexec_fn=die_with_parent,
     )  # fmt: skip
-    # It has read the file once, and waits for the node that it sends it to.
-    wait_for(lambda: is_connected(process.pid), 20, "the import's connection")
+    # It notes the state of the file before it opens it, and cannot finish while the node is paused.
+    wait_for(lambda: has_open(process.pid, path), 20, "the import to open the file")
     sqlite3.connect(path, isolation_level=None).execute("UPDATE t SET b = 'other' WHERE id = 1")
     cluster.resume(node)
     assert process.wait(60) == TRY_AGAIN
@@ -218,9 +219,12 @@ def test_a_file_that_is_written_meanwhile(cluster, db, tmp_path):
     assert node.position(db) is None and not spooled(node)
 
 
-def is_connected(pid):
-    links = Path(f"/proc/{pid}/fd").iterdir()
-    return any("socket:" in os.readlink(link) for link in links if link.is_symlink())
+def has_open(pid, path):
+    for link in Path(f"/proc/{pid}/fd").iterdir():
+        with suppress(FileNotFoundError):
+            if link.samefile(path):
+                return True
+    return False
 
 
 def test_an_upload_goes_on_where_it_was(cluster, db, tmp_path):

@@ -13,7 +13,7 @@ use litefs_py::cluster::{Command, State};
 use litefs_py::commit::peers::{Group, Leadership};
 use litefs_py::commit::{AllDatabases, Arbiter, Database, Fetching, Service, Settings, Shared};
 use litefs_py::core::{Boot, DatabaseName, EntryId, Incarnation, NodeId, SystemClock};
-use litefs_py::files::{Files, Permissions};
+use litefs_py::files::{Files, Lease, Permissions};
 use litefs_py::mount::{Mount, MountConfig};
 use litefs_py::raft::{Content, IncomingDatabase, Replica, SnapshotDatabase};
 use litefs_py::store::Store;
@@ -258,8 +258,14 @@ impl Cluster {
             fetching: Fetching::default(),
         };
         let defaults = Permissions { mode: libc::S_IFREG | 0o660, uid: 0, gid: 0 };
-        let files =
-            Files::load(Arc::clone(&databases), data.join("files"), defaults, false).unwrap();
+        let files = Files::load(
+            Arc::clone(&databases),
+            data.join("files"),
+            defaults,
+            Lease::default(),
+            false,
+        )
+        .unwrap();
         files.start().unwrap();
         let config = MountConfig {
             path: path.clone(),

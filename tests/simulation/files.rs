@@ -12,12 +12,13 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use futures::executor::block_on;
 use litefs_py::core::ports::{ByteRange, LockKind};
 use litefs_py::files::{
-    Entry, FileError, Files, Holder, Instance, LockRequest, Locker, NewEntry, Opener, Permissions,
-    ROOT, Renaming, RequestId, Writing,
+    Entry, FileError, Files, Holder, Instance, Lease, LockRequest, Locker, NewEntry, Opener,
+    Permissions, ROOT, Renaming, RequestId, Writing,
 };
 
 use crate::app::{self, COUNTS, add};
@@ -27,6 +28,10 @@ use crate::os::threads::{self, NODES, machine};
 
 pub const LIST: &str = "list";
 pub const PERMISSIONS: Permissions = Permissions { mode: libc::S_IFREG | 0o644, uid: 0, gid: 0 };
+
+/// It is short enough to end during a fault.
+pub const LEASE: Lease =
+    Lease { time: Duration::from_millis(1500), clock: || Duration::from_nanos(machine().now) };
 
 const SECOND: u64 = 1_000_000_000;
 
@@ -164,7 +169,7 @@ fn count(files: &Files, sim: &Sim) -> Result<()> {
         thread: UNSEEN,
     };
     let give_up = async {
-        files.sleep(std::time::Duration::from_secs(1)).await;
+        files.sleep(Duration::from_secs(1)).await;
         libc::EINTR
     };
     match block_on(files.lock(request, give_up)) {

@@ -433,8 +433,13 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), String> {
     let kernel =
         kept.clone().unwrap_or_else(|| Kernel::new((!plan.keeps_mount).then(|| daemon.clone())));
     // The programs that write files end with their daemon, so none of them has a file open.
-    let files =
-        Files::load(Arc::clone(&databases), folder.join("files"), crate::files::PERMISSIONS, false);
+    let files = Files::load(
+        Arc::clone(&databases),
+        folder.join("files"),
+        crate::files::PERMISSIONS,
+        crate::files::LEASE,
+        false,
+    );
     let up = Up {
         files: files.map_err(|e| text(&e))?,
         life,

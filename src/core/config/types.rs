@@ -262,7 +262,7 @@ pub struct WriteSettings {
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub commit_timeout: Duration,
-    /// The same for a commit that deletes a rollback journal, which blocks every open in the mount.
+    /// The same for a commit with a rollback journal, which blocks every open in the mount.
     /// At most `commit_timeout`.
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]

@@ -115,7 +115,7 @@ impl Ownership {
             Some(entry) => mtime.max(time(entry.ctime_ns)),
             None => mtime,
         };
-        Ok(FileAttr { node, nlink, ctime, ..own.attributes(number, perm, size, mtime) })
+        Ok(FileAttr { node, ctime, nlink, ..own.attributes(number, perm, size, mtime) })
     }
 
     /// Whether a change of mode or owner would change nothing. SQLite, run by root, gives each

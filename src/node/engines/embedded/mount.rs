@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use crate::commit::AllDatabases;
 use crate::core::config::{Config, Immutable, Passthrough};
-use crate::files::{Files, Permissions};
+use crate::files::{Files, Lease, Permissions};
 use crate::mount::{Mount, MountConfig, MountError, PausedMount};
 use crate::node::accounts;
 use crate::node::data_folder::DataFolder;
@@ -19,6 +19,15 @@ use crate::node::takeover::{KILL_VISIBLE_TIMEOUT, RETRY_DELAY};
 
 /// So many files may be opened between two starts of the node, each of which has a number of its own.
 const HANDLE_BITS: u32 = 24;
+
+/// Tests shorten the lease of file locks with this variable.
+const LEASE_VARIABLE: &str = "LITEFS_PY_DEV_LEASE_MS";
+
+fn lease() -> Lease {
+    let (usual, set_ms) = (Lease::default(), std::env::var(LEASE_VARIABLE).ok());
+    let time = set_ms.and_then(|ms| ms.parse().ok()).map_or(usual.time, Duration::from_millis);
+    Lease { time, ..usual }
+}
 
 /// How the databases are to be mounted. `goes_on`: with the mount of the last daemon.
 pub fn mount_config(
@@ -35,9 +44,9 @@ pub fn mount_config(
         uid: owner,
         gid: group,
     };
-    let files = settings
-        .files
-        .then(|| Files::load(Arc::clone(databases), folder.part("files"), defaults, goes_on));
+    let files = settings.files.then(|| {
+        Files::load(Arc::clone(databases), folder.part("files"), defaults, lease(), goes_on)
+    });
     Ok(MountConfig {
         files: files.transpose().map_err(NodeError::io("read the drafts of files"))?,
         path: settings.path.clone(),

@@ -135,14 +135,7 @@ pub async fn run(
         databases.until_decided(VERDICTS_TIMEOUT).await;
         return Ok(outcome);
     }
-    if let Some(files) = mount.files.clone() {
-        run_blocking(move || files.write_back_all()).await?;
-    }
-    if !databases.close_to_writers(WRITERS_TIMEOUT).await {
-        tracing::warn!(
-            "an application keeps a transaction open, or its COMMIT has no verdict; it is cut off"
-        );
-    }
+    finish_writes(databases, mount.files.clone()).await?;
     if parts.membership.leads() {
         // There may be no next leader to send the last transactions. The backup logs its own failures.
         let _ = parts.services.backups.now_as_leader(false, BACKUP_TIMEOUT).await;
@@ -163,6 +156,22 @@ pub async fn run(
         Ended::Stopped(Ok(())) => Ended::Stopped(unmounted.map_err(NodeError::from)),
         outcome => outcome,
     })
+}
+
+/// The mount is about to end: drafts are published, and transactions get a moment to end.
+async fn finish_writes(
+    databases: &AllDatabases,
+    files: Option<Arc<Files>>,
+) -> Result<(), NodeError> {
+    if let Some(files) = files {
+        run_blocking(move || files.write_back_all()).await?;
+    }
+    if !databases.close_to_writers(WRITERS_TIMEOUT).await {
+        tracing::warn!(
+            "an application keeps a transaction open, or its COMMIT has no verdict; it is cut off"
+        );
+    }
+    Ok(())
 }
 
 fn start_engine(

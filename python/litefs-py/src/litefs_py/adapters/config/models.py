@@ -187,6 +187,10 @@ class Mount(Section):
         default=True,
         description="Whether users other than the one that runs the node may use the mount.",
     )
+    exec: bool = Field(
+        default=True,
+        description="Whether programs and libraries on the mount can be executed. Set-user-ID bits never count. LiteFS ignores it.",
+    )
     files: bool = Field(
         default=False,
         description="Whether the mount also takes folders and ordinary files. `init` sets it for a new cluster, and `join` as the cluster has it. LiteFS ignores it.",
@@ -274,7 +278,7 @@ class Write(Section):
     )
     unlink_timeout: Annotated[str, Field(pattern="^[0-9]+ ?(us|ms|s|m|h)$")] = Field(
         default="2s",
-        description="The same for a commit that deletes a rollback journal, which blocks every open in the mount. At most `commit_timeout`.",
+        description="The same for a commit with a rollback journal, which blocks every open in the mount. At most `commit_timeout`.",
     )
 
 
