@@ -1,30 +1,31 @@
-# The container image by Nix; `make oci` makes one without.
+# The container image by Nix. packaging/container.json describes it, and also the one that `make oci` makes.
 {
   cacert,
   dockerTools,
   pkgsStatic,
 }:
 
+let
+  described = builtins.fromJSON (builtins.readFile ../packaging/container.json);
+  inherit (pkgsStatic) litefs-py;
+
+  lines = builtins.concatStringsSep "\n";
+  each = line: set: lines (builtins.attrValues (builtins.mapAttrs line set));
+  folder = path: mode: "install -d -m ${mode} ${path}";
+  file = path: text: "printf %s '${text}' >${path}";
+  version."org.opencontainers.image.version" = litefs-py.version;
+in
 dockerTools.buildLayeredImage {
   name = "litefs-py";
-  tag = pkgsStatic.litefs-py.version;
-  contents = [
-    pkgsStatic.litefs-py
-    cacert
-    dockerTools.fakeNss
-  ];
+  tag = litefs-py.version;
+  contents = [ litefs-py ];
   extraCommands = ''
-    mkdir -p etc/litefs-py var/lib/litefs-py run/litefs-py litefs
-    mkdir -m 1777 tmp
+    ${each folder described.folders}
+    ${each file described.files}
+    ln -s ${litefs-py}/bin/litefs-py ${described.program}
+    ln -s ${cacert}/etc/ssl/certs/ca-bundle.crt ${described.certificates}
   '';
-  config = {
-    Entrypoint = [ "/bin/litefs-py" ];
-    Cmd = [ "node" ];
-    ExposedPorts = {
-      "4321/tcp" = { };
-      "8008/tcp" = { };
-    };
-    Volumes."/var/lib/litefs-py" = { };
-    StopSignal = "SIGTERM";
+  config = described.config // {
+    Labels = described.config.Labels // version;
   };
 }

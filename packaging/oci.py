@@ -3,16 +3,18 @@
 
 An OCI image layout in a tar (github.com/opencontainers/image-spec, image-layout.md), for `podman load` and
 `skopeo copy oci-archive:…`; with the manifest.json beside it that `docker load` reads, as `docker save` writes both.
-One layer, nothing in it but the program and the folders that it uses. No container daemon and no Nix; standard
-library only.
+One layer, with the program, the folders that it uses, and the CA certificates for HTTPS: Mozilla's, or the PEM file that
+LITEFS_PY_CA_BUNDLE names. No container daemon and no Nix; standard library only.
 """
 
 import gzip
 import hashlib
 import io
 import json
+import os
 import tarfile
 from datetime import UTC, datetime
+from pathlib import Path
 
 from common import (
     BUILT,
@@ -25,16 +27,13 @@ from common import (
     version,
 )
 
-ACCOUNTS = {
-    "etc/passwd": "root:x:0:0:root:/root:/usr/bin/litefs-py\nnobody:x:65534:65534:nobody:/:/\n",
-    "etc/group": "root:x:0:\nlitefs-py:x:990:\nnogroup:x:65534:\n",
-}
-FOLDERS = {
-    "etc": 0o755, "etc/litefs-py": 0o750, "litefs": 0o755, "proc": 0o755, "dev": 0o755, "sys": 0o755,
-    "run": 0o755, "run/litefs-py": 0o750, "tmp": 0o1777, "usr": 0o755, "usr/bin": 0o755, "var": 0o755,
-    "var/lib": 0o755, "var/lib/litefs-py": 0o700,
-}  # fmt: skip
-SECOND = 1_000_000_000  # in nanoseconds, as health checks are configured
+# images/container.nix makes its image from the same description. The command is `node --restart`, whose first process
+# starts the node again and keeps the mount until then. `Healthcheck` is Docker's addition to the specification, and its
+# times are in nanoseconds.
+DESCRIBED = json.loads(Path(__file__).with_name("container.json").read_text())
+# Mozilla's authorities, in Debian's package ca-certificates. The bundle in /etc/ssl would also have those that the
+# administrator of the building machine has added.
+AUTHORITIES = Path("/usr/share/ca-certificates/mozilla")
 
 MEDIA = "application/vnd.oci.image"
 # What engines call it once it is loaded.
@@ -47,14 +46,28 @@ def entry(name, kind, mode, seconds, size=0):
     return info
 
 
+def certificates():
+    """The authorities that backups and webhooks trust."""
+    named_bundle = os.environ.get("LITEFS_PY_CA_BUNDLE")
+    files = [Path(named_bundle)] if named_bundle else sorted(AUTHORITIES.glob("*.crt"))
+    bundle = b"".join(file.read_bytes().rstrip() + b"\n" for file in files if file.is_file())
+    if b"-----BEGIN CERTIFICATE-----" not in bundle:
+        raise SystemExit(
+            f"there are no CA certificates in {named_bundle or AUTHORITIES}: install Debian's "
+            "ca-certificates, or name a PEM file in LITEFS_PY_CA_BUNDLE"
+        )
+    return bundle
+
+
 def layer(program, seconds):
     """The root file system, as a tar."""
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w", format=tarfile.USTAR_FORMAT) as tar:
-        for name, mode in FOLDERS.items():
-            tar.addfile(entry(name, tarfile.DIRTYPE, mode, seconds))
-        files = {name: (text.encode(), 0o644) for name, text in ACCOUNTS.items()}
-        files["usr/bin/litefs-py"] = (program.read_bytes(), 0o755)
+        for name, mode in DESCRIBED["folders"].items():
+            tar.addfile(entry(name, tarfile.DIRTYPE, int(mode, 8), seconds))
+        files = {name: (text.encode(), 0o644) for name, text in DESCRIBED["files"].items()}
+        files[DESCRIBED["certificates"]] = (certificates(), 0o644)
+        files[DESCRIBED["program"]] = (program.read_bytes(), 0o755)
         for name, (data, mode) in files.items():
             info = entry(name, tarfile.REGTYPE, mode, seconds, len(data))
             tar.addfile(info, io.BytesIO(data))
@@ -66,25 +79,7 @@ def configuration(diff_id, created):
         "created": created,
         "architecture": architecture(),
         "os": "linux",
-        "config": {
-            "Entrypoint": ["/usr/bin/litefs-py"],
-            # Its first process starts the node again, and keeps the mount until then.
-            "Cmd": ["node", "--restart"],
-            "Env": ["PATH=/usr/bin"],
-            "WorkingDir": "/",
-            "ExposedPorts": {"4321/tcp": {}, "8008/tcp": {}},
-            "Volumes": {"/var/lib/litefs-py": {}},
-            "StopSignal": "SIGTERM",
-            "Labels": labels(created),
-            # Docker's own addition to the specification; Kubernetes asks /readiness instead.
-            "Healthcheck": {
-                "Test": ["CMD", "/usr/bin/litefs-py", "status"],
-                "Interval": 10 * SECOND,
-                "Timeout": 5 * SECOND,
-                "StartPeriod": 30 * SECOND,
-                "Retries": 3,
-            },
-        },
+        "config": DESCRIBED["config"] | {"Labels": labels(created)},
         "rootfs": {"type": "layers", "diff_ids": [diff_id]},
         "history": [{"created": created, "created_by": "packaging/oci.py"}],
     }
@@ -92,12 +87,8 @@ def configuration(diff_id, created):
 
 def labels(created):
     name = "org.opencontainers.image"
-    return {
-        f"{name}.title": "litefs-py",
-        f"{name}.version": version(),
-        f"{name}.licenses": "MIT",
-        f"{name}.created": created,
-    }
+    built = {f"{name}.version": version(), f"{name}.created": created}
+    return DESCRIBED["config"]["Labels"] | built
 
 
 class Layout:

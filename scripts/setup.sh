@@ -177,6 +177,7 @@ trying_missing() {
         skopeo:skopeo sfdisk:fdisk mkfs.vfat:dosfstools mkfs.ext4:e2fsprogs; do
         PATH="$PATH:/usr/sbin:/sbin" command -v "${pair%%:*}" >/dev/null || echo "${pair#*:}"
     done
+    [[ -e /usr/share/ca-certificates/mozilla ]] || echo ca-certificates
 }
 
 # And for each that a disk image is made and started with.

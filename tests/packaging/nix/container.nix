@@ -1,0 +1,12 @@
+# images/container.nix without nixpkgs: what it asks of dockerTools.
+#   nix-instantiate --eval --strict --json --argstr version VERSION container.nix
+{ version }:
+
+import ../../../images/container.nix {
+  cacert = "/nix/store/cacert";
+  dockerTools.buildLayeredImage = image: removeAttrs image [ "contents" ];
+  pkgsStatic.litefs-py = {
+    inherit version;
+    outPath = "/nix/store/litefs-py";
+  };
+}
