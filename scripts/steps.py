@@ -196,8 +196,8 @@ def model_step(name: str, *options: str) -> Step:
     return Step(name, [command], count_cargo)
 
 
-def package_steps(profile: str, *scenarios: str) -> tuple[Step, Step, Step]:
-    """What is delivered is built, inspected, and run on machines of its own."""
+def package_steps(profile: str, *options: str) -> tuple[Step, Step, Step]:
+    """What is delivered is built, inspected, and run on machines of its own; `options` are those of vm-tests/run."""
     folder = ROOT / "target" / ("packages" if profile == "dist" else f"{profile}-packages")
     environment = TEST_ENVIRONMENT | {
         "LITEFS_PY_STATIC": str(ROOT / "target" / STATIC / profile / "litefs-py"),
@@ -206,8 +206,8 @@ def package_steps(profile: str, *scenarios: str) -> tuple[Step, Step, Step]:
     }
     build = [["cargo", "build", "--locked", "--profile", profile, "--target", STATIC]]
     build += [[sys.executable, f"packaging/{kind}.py"] for kind in ("deb", "oci")]
-    run = [sys.executable, "vm-tests/run"]
-    machines = [[*run, "--prepare"], [ISOLATED, *run, *scenarios]]
+    run = [sys.executable, "vm-tests/run", *options]
+    machines = [[*run, "--prepare"], [ISOLATED, *run]]
     inspect = pytest_step("packages", "tests/packaging")
     return (
         Step("static", build, count_nothing, environment),

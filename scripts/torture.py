@@ -193,6 +193,7 @@ PARTS: dict[str, Callable[[], Step]] = {
     "pythons": pythons,
     "packages": packages,
     "machines": machines,
+    "machines-debian13": lambda: machines("--debian", "13"),
     "upgrade-package": upgrade_package,
     "machines-litefs": lambda: machines("--engine", "litefs"),
     "qemu": qemu,

@@ -10,11 +10,13 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 KEPT = ROOT / "target" / "vm-tests"
-SUITE = "bookworm"
-# Beyond the smallest Debian: systemd, and what scenarios and their load use.
+# The suite of each release. Debian 12 has systemd 252, and Debian 13 has 257.
+SUITES = {"12": "bookworm", "13": "trixie"}
+DEFAULT = "12"
+# Beyond the smallest Debian: systemd, what the package depends on, and what scenarios and their load use.
 INCLUDED = [
     "systemd", "systemd-sysv", "dbus", "iproute2", "nftables", "python3-minimal", "python3", "sqlite3",
-    "curl", "netcat-openbsd", "procps", "e2fsprogs", "fuse3",
+    "curl", "netcat-openbsd", "procps", "e2fsprogs", "fuse3", "ca-certificates", "passwd",
 ]  # fmt: skip
 # Nothing of it is of use in a container of a few minutes.
 MASKED = [
@@ -24,9 +26,9 @@ MASKED = [
 ]  # fmt: skip
 
 
-def missing():
+def missing(release):
     """Why there is no Debian, and none can be made; nothing when there is."""
-    if base_folder().exists() or os.environ.get("LITEFS_PY_DEBIAN") or maker():
+    if base_folder(release).exists() or os.environ.get("LITEFS_PY_DEBIAN") or maker():
         return None
     return (
         "there is no mmdebstrap or debootstrap to make a Debian with (LITEFS_PY_DEBIAN names one)"
@@ -37,23 +39,25 @@ def maker():
     return next((name for name in ("mmdebstrap", "debootstrap") if shutil.which(name)), None)
 
 
-def base_folder():
-    wanted = f"{SUITE} {INCLUDED} {MASKED}"
+def base_folder(release):
+    wanted = f"{SUITES[release]} {INCLUDED} {MASKED}"
     return KEPT / f"debian-{hashlib.sha256(wanted.encode()).hexdigest()[:12]}"
 
 
-def base():
+def base(release):
     """The folder of a Debian; LITEFS_PY_DEBIAN names another one. The first time takes minutes."""
     if named := os.environ.get("LITEFS_PY_DEBIAN"):
         return Path(named)
-    folder = base_folder()
+    folder = base_folder(release)
     if not folder.exists():
         KEPT.mkdir(parents=True, exist_ok=True)
-        print(f"making a Debian in {folder.relative_to(ROOT)}, once; some minutes", flush=True)
+        where = folder.relative_to(ROOT)
+        print(f"making a Debian {release} in {where}, once; some minutes", flush=True)
         new = folder.with_suffix(".new")
         shutil.rmtree(new, ignore_errors=True)
         with open(KEPT / "debian.log", "w") as log:
-            command = [maker(), "--variant=minbase", f"--include={','.join(INCLUDED)}", SUITE, new]
+            options = ["--variant=minbase", f"--include={','.join(INCLUDED)}"]
+            command = [maker(), *options, SUITES[release], new]
             done = subprocess.run(command, stdout=log, stderr=log)
         if done.returncode:
             shutil.rmtree(new, ignore_errors=True)
