@@ -66,8 +66,8 @@ def test_what_it_says_of_itself(package):
 
     assert (name, version) == ("litefs-py", f"{common.version()}-1")
     assert architecture == common.architecture()
-    # Static: nothing that changes from one Debian to the next.
-    assert depends == "passwd"
+    # Static: nothing that changes from one Debian to the next. Backups and webhooks over HTTPS need the certificates.
+    assert depends == "ca-certificates, passwd"
     told = run("dpkg-deb", "--info", package, "conffiles")
     assert told.stdout == "/etc/default/litefs-py\n"
 

@@ -1,6 +1,8 @@
 """The systemd unit: that systemd understands it, how exposed it is, and that the mount stays visible."""
 
+import os
 import re
+import shutil
 import subprocess
 
 import pytest
@@ -47,6 +49,17 @@ def test_20000_databases_have_their_files_open():
     assert int(dict(settings())["LimitNOFILE"]) >= 200_000
 
 
+def test_a_backup_may_set_the_times_of_files_that_show_another_owner(tmp_path):
+    """As on a share that is mounted with `uid=`. A backup to a folder sets the time of each file."""
+    need("setpriv", root=True)
+    file = tmp_path / "file"
+    file.touch()
+    os.chown(file, 65534, 65534)
+    kept = dict(settings())["CapabilityBoundingSet"].lower().replace("cap_", "+").replace(" ", ",")
+    command = ["setpriv", f"--bounding-set=-all,{kept}", "--inh-caps=-all"]
+    subprocess.run([*command, "touch", "--date=@1", file], check=True, timeout=60)
+
+
 def test_systemd_understands_it(tmp_path):
     need("systemd-analyze")
     program = tmp_path / "litefs-py"
@@ -75,7 +88,10 @@ def test_how_exposed_it_is(measured):
     [
         ("Type", "notify"),
         ("NoNewPrivileges", "yes"),
-        ("CapabilityBoundingSet", "CAP_SYS_ADMIN CAP_LINUX_IMMUTABLE CAP_CHOWN CAP_DAC_OVERRIDE"),
+        (
+            "CapabilityBoundingSet",
+            "CAP_SYS_ADMIN CAP_LINUX_IMMUTABLE CAP_CHOWN CAP_DAC_OVERRIDE CAP_FOWNER",
+        ),
         ("DevicePolicy", "closed"),
         ("KillMode", "mixed"),
         ("RestartPreventExitStatus", "78"),
