@@ -380,10 +380,12 @@ in
         stopIfChanged = false;
         serviceConfig = {
           EnvironmentFile = mkIf (cfg.environmentFile != null) cfg.environmentFile;
-          # After a crash, too, the applications go on (systemd.service(5), from version 254 on).
+          # A crash does not put the unit into the state `failed` (systemd.service(5), from version 254 on).
           RestartMode = "direct";
         };
       };
+      # NixOS gives a unit its PATH, with systemctl, only if the unit is named here.
+      systemd.services.litefs-py-stop.restartIfChanged = false;
     }
 
     (mkIf (!cfg.declarative) {

@@ -24,6 +24,7 @@ rustPlatform.buildRustPackage (finalAttrs: {
       ../src
       ../stand-in
       ../packaging/litefs-py.service
+      ../packaging/litefs-py-stop.service
       ../packaging/litefs-py.target
       ../packaging/exec.conf
       # Cargo.toml names some of them.
@@ -39,7 +40,7 @@ rustPlatform.buildRustPackage (finalAttrs: {
   doCheck = false;
 
   postInstall = ''
-    install -Dm644 -t $out/lib/systemd/system packaging/litefs-py.service packaging/litefs-py.target
+    install -Dm644 -t $out/lib/systemd/system packaging/litefs-py.service packaging/litefs-py-stop.service packaging/litefs-py.target
     install -Dm644 -t $out/share/litefs-py packaging/exec.conf
     substituteInPlace $out/lib/systemd/system/litefs-py.service --replace-fail /usr/bin $out/bin
   ''

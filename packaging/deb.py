@@ -29,6 +29,7 @@ from common import (
 
 HERE = Path(__file__).resolve().parent
 SCRIPTS = ["postinst", "prerm", "postrm"]
+UNITS = ["litefs-py.service", "litefs-py-stop.service", "litefs-py.target"]
 COMPLETIONS = {
     "bash": "usr/share/bash-completion/completions/litefs-py",
     "zsh": "usr/share/zsh/vendor-completions/_litefs-py",
@@ -92,7 +93,7 @@ def write_control(root, full_version):
 def fill(root, full_version):
     program = static_program()
     install(program, root, "usr/bin/litefs-py", 0o755)
-    for unit in ("litefs-py.service", "litefs-py.target"):
+    for unit in UNITS:
         install(HERE / unit, root, f"usr/lib/systemd/system/{unit}")
     install(HERE / "litefs-py.sysusers", root, "usr/lib/sysusers.d/litefs-py.conf")
     install(HERE / "exec.conf", root, "usr/share/litefs-py/exec.conf")

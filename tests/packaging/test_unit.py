@@ -9,6 +9,8 @@ import pytest
 from conftest import ROOT, need
 
 UNIT = ROOT / "packaging" / "litefs-py.service"
+TARGET = UNIT.with_name("litefs-py.target")
+STOPPER = UNIT.with_name("litefs-py-stop.service")
 
 # systemd.exec(5): each of these gives the unit a mount namespace of its own, and hides the databases from
 # everyone else (measured with systemd 252).
@@ -44,6 +46,19 @@ def test_the_drop_in_for_applications_takes_all_hardening_back():
     assert set(taken_back.values()) == {"", "no", "~", "auto"}
 
 
+def test_no_dependency_passes_a_restart_on_to_the_applications():
+    """Each of these does from systemd 253 on. vm-tests/debian/package_life.py restarts a node on machines."""
+    passing = {"Requires", "Requisite", "BindsTo", "PartOf", "StopPropagatedFrom"}
+    assert passing.isdisjoint(dict(settings(TARGET)))
+    for unit in (UNIT, STOPPER):
+        assert "PropagatesStopTo" not in dict(settings(unit))
+
+
+def test_it_knows_the_words_by_which_the_program_says_that_the_mount_stays():
+    words = re.search(r'case \$\$told in \*"(.+?)"', UNIT.read_text())[1]
+    assert words in (ROOT / "src/cli/unmount.rs").read_text()
+
+
 def test_20000_databases_have_their_files_open():
     """Some ten each, when all are in use."""
     assert int(dict(settings())["LimitNOFILE"]) >= 200_000
@@ -67,9 +82,8 @@ def test_systemd_understands_it(tmp_path):
     program.chmod(0o755)
     copy = tmp_path / UNIT.name
     copy.write_text(UNIT.read_text().replace("/usr/bin/litefs-py", str(program)))
-    target = tmp_path / "litefs-py.target"
-    target.write_text((ROOT / "packaging" / target.name).read_text())
-    command = ["systemd-analyze", "verify", "--man=no", "--recursive-errors=no", copy, target]
+    others = [shutil.copy(unit, tmp_path) for unit in (TARGET, STOPPER)]
+    command = ["systemd-analyze", "verify", "--man=no", "--recursive-errors=no", copy, *others]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stderr) == (0, "")
 

@@ -9,6 +9,7 @@ Requires=litefs-py.target
 After=litefs-py.target
 [Service]
 ExecStart=/bin/sh -c 'grep -q " /litefs fuse" /proc/mounts && exec sleep infinity'
+ExecStop=/bin/sh -c 'sleep 0.3; sqlite3 /litefs/app.db "select a from t" > /root/last-read'
 [Install]
 WantedBy=litefs-py.target
 """
@@ -19,6 +20,18 @@ mmap.mmap(-1, 4096, prot=mmap.PROT_READ | mmap.PROT_WRITE | mmap.PROT_EXEC)
 os.setgroups([]); os.setgid(65534); os.setuid(65534)
 """
 DROP_IN = "/etc/systemd/system/litefs-py.service.d"
+
+
+def application_goes_on(command):
+    """The command replaces the daemon, and leaves the application alone."""
+    application = n1.get_unit_property("myapp", "MainPID")
+    daemon = n1.get_unit_property("litefs-py", "MainPID")
+    n1.succeed(command, timeout=60)
+    n1.wait_until_fails(f"test -e /proc/{daemon}", timeout=60)
+    ready(n1)
+    n1.wait_until_succeeds('test -z "$(systemctl list-jobs --no-legend)"', timeout=60)
+    t.assertEqual(n1.get_unit_property("myapp", "MainPID"), application, command)
+
 
 start_all()
 n1.wait_for_unit("multi-user.target", timeout=120)
@@ -50,15 +63,30 @@ with subtest("an application starts with the node, each time"):
     n1.wait_until_succeeds("systemctl is-active myapp", timeout=30)
     n1.succeed("systemctl stop litefs-py", timeout=60)
     n1.fail("systemctl is-active myapp")
+    t.assertEqual(n1.succeed("cat /root/last-read").strip(), "1", "it stops before the mount goes")
     n1.succeed("systemctl start litefs-py", timeout=60)
     n1.wait_until_succeeds("systemctl is-active myapp", timeout=30)
 
 with subtest("it goes on while the node is restarted"):
-    application = n1.get_unit_property("myapp", "MainPID")
-    n1.succeed("systemctl restart litefs-py", timeout=60)
-    ready(n1)
-    t.assertEqual(n1.get_unit_property("myapp", "MainPID"), application)
-    n1.succeed("systemctl disable --now myapp")
+    application_goes_on("systemctl restart litefs-py")
+
+with subtest("after a crash it goes on if the mount is kept, and otherwise starts again"):
+    crash = "systemctl kill --kill-whom=main --signal=KILL litefs-py"
+    if keeps_its_mount(n1):
+        application_goes_on(crash)
+    else:
+        before = n1.get_unit_property("myapp", "MainPID")
+        n1.succeed(crash)
+        n1.wait_until_fails(f"test -e /proc/{before}", timeout=60)
+        n1.wait_until_succeeds("systemctl is-active myapp", timeout=60)
+
+with subtest("it stops when the node does not come back"):
+    n1.succeed("echo 'misspelt: 1' >> /etc/litefs-py/config.yml")
+    n1.fail("systemctl restart litefs-py", timeout=60)
+    n1.wait_until_succeeds("test $(systemctl show -P MainPID myapp) = 0", timeout=60)
+    n1.succeed("sed -i /^misspelt/d /etc/litefs-py/config.yml")
+    n1.succeed("systemctl start litefs-py", timeout=60)
+    n1.wait_until_succeeds("systemctl is-active myapp", timeout=30)
 
 with subtest("the socket is for the group, and for nobody else"):
     ask = "setpriv --reuid 65534 --regid 65534 {} litefs-py databases"
@@ -71,10 +99,8 @@ with subtest("the socket is for the group, and for nobody else"):
 
 with subtest("upgraded from itself: restarted, and what the administrator wrote stays"):
     n1.succeed("echo '#mine' >> /etc/default/litefs-py")
-    before = n1.get_unit_property("litefs-py", "MainPID")
-    n1.succeed(INSTALL, timeout=60)
-    ready(n1)
-    t.assertEqual(n1.get_unit_property("litefs-py", "MainPID") == before, False)
+    application_goes_on(INSTALL)
+    n1.succeed("systemctl disable --now myapp")
     t.assertEqual(sql(n1, "select a from t"), "1")
     n1.succeed("grep -q '#mine' /etc/default/litefs-py")
 
