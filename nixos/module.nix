@@ -21,7 +21,14 @@ let
   program = lib.getExe cfg.package;
 
   # What is null is left out: the daemon's own default, or its complaint.
-  withoutNull = lib.filterAttrsRecursive (_: value: value != null);
+  withoutNull =
+    value:
+    if lib.isList value then
+      map withoutNull value
+    else if lib.isAttrs value && !lib.isDerivation value then
+      lib.mapAttrs (_: withoutNull) (lib.filterAttrs (_: each: each != null) value)
+    else
+      value;
   said = withoutNull cfg.settings;
   # What somebody has set, without the defaults of the options: all else in a machine's own file is its own.
   given = withoutNull (
@@ -43,6 +50,15 @@ let
   # One with a default; and one that may be left out.
   string = default: description: option types.str description // { inherit default; };
   text = description: option (types.nullOr types.str) description // { default = null; };
+  optional = type: description: option (types.nullOr type) description // { default = null; };
+  texts = optional (types.listOf types.str);
+  # Part of the configuration. The program checks the keys that have no option.
+  section =
+    options:
+    types.submodule {
+      freeformType = format.type;
+      inherit options;
+    };
   hostName =
     description:
     string config.networking.hostName description
@@ -50,9 +66,37 @@ let
       defaultText = lib.literalExpression "config.networking.hostName";
     };
 
+  backupTarget = section {
+    url = option types.str "`file:///PATH` or `s3://BUCKET/FOLDER?region=REGION`.";
+    credentials = text "For S3: a file like `~/.aws/credentials`; not in the store.";
+    key_file = text "File with the key that encrypts the backup; not in the store.";
+  };
+  backup = section {
+    targets = optional (types.listOf backupTarget) "Where the backup goes.";
+    interval = text "How often changes are sent, such as `1s`.";
+    keep = text "For how long every state can be restored, such as `168h`.";
+    exclude = texts "Databases that are left out. `*` stands for any characters.";
+    drill_interval = text "How often a follower restores everything as a test.";
+    drill_changed_interval = text "How often it restores what has changed.";
+  };
+  eventType = types.enum [
+    "position"
+    "deleted"
+    "leader"
+    "members"
+    "health"
+  ];
+  webhook = section {
+    url = option types.str "Where events are posted. Every local user can read it.";
+    secret_file = text "File with the key that signs requests; not in the store.";
+    databases = texts "Only events of these databases. `*` stands for any characters.";
+    types = optional (types.listOf eventType) "Only events of these types.";
+  };
+
+  isNative = pkgs.stdenv.buildPlatform.canExecute pkgs.stdenv.hostPlatform;
   # One that runs where the system is built.
   checker =
-    if pkgs.stdenv.buildPlatform.canExecute pkgs.stdenv.hostPlatform then
+    if isNative then
       program
     else
       lib.getExe (pkgs.buildPackages.litefs-py or (pkgs.buildPackages.callPackage ./package.nix { }));
@@ -87,7 +131,12 @@ let
     }
     // given
   );
-  inPlace = !cfg.declarative && given != { };
+  # `given` has the definitions as they were written. Nix checks the type of an option only when its value is used.
+  typed = {
+    inherit (cfg.settings) backup webhooks;
+    inherit (cfg.settings.mount) exec files;
+  };
+  inPlace = !cfg.declarative && builtins.deepSeq typed (given != { });
 
   # `join` listens on the port where the others reach the machine.
   meshAddress =
@@ -107,11 +156,24 @@ let
   );
   wipedRoot = (config.fileSystems."/".fsType or "") == "tmpfs" && !isKept;
 
+  # Of each entry of a list in `settings`, the file under this key.
+  filesOf =
+    name: entries: key:
+    let
+      named = index: "settings.${name}.${toString index}.${key}";
+      pair = index: entry: lib.nameValuePair (named index) (entry.${key} or null);
+    in
+    lib.listToAttrs (lib.imap0 pair entries);
+  targetFiles = filesOf "backup.targets" (said.backup.targets or [ ]);
+  webhookFiles = filesOf "webhooks" (said.webhooks or [ ]);
   # Files that hold secrets, by the option that names them.
   secrets =
     lib.optionalAttrs (cfg.join != null) { "join.tokenFile" = cfg.join.tokenFile; }
     // lib.optionalAttrs (cfg.environmentFile != null) { environmentFile = cfg.environmentFile; }
-    // lib.filterAttrs (_: file: file != null) {
+    // targetFiles "credentials"
+    // targetFiles "key_file"
+    // webhookFiles "secret_file"
+    // {
       "settings.mesh.tls.key" = cfg.settings.mesh.tls.key;
       "settings.mesh.tls.ca_key" = cfg.settings.mesh.tls.ca_key or null;
       "settings.api.token_file" = cfg.settings.api.token_file or null;
@@ -119,6 +181,8 @@ let
   withLitefs = cfg.engine == "litefs";
 
   inStore = file: lib.hasPrefix builtins.storeDir (toString file);
+  # A path without quotes is copied into the store when the configuration is written.
+  isCopied = option: file: lib.hasPrefix "settings." option && builtins.isPath file;
 in
 {
   imports = [
@@ -218,6 +282,8 @@ in
             );
           };
           data_dir = string "/var/lib/litefs-py" "Folder of all that the node keeps.";
+          backup = optional backup "Continuous backup (docs/backup.md).";
+          webhooks = optional (types.listOf webhook) "Where events go (docs/events.md).";
           mount = mkOption {
             default = { };
             description = "Where applications find the databases.";
@@ -228,6 +294,13 @@ in
                 owner = string "root" "Owner of the files.";
                 group = string "root" "Group of the files.";
                 mode = text "Mode of the files, in octal, as text.";
+                files = optional types.bool ''
+                  Whether the mount also takes folders and ordinary files; the same on all machines. With `null` a cluster
+                  keeps the mode that it has.
+                '';
+                exec = optional types.bool ''
+                  Whether programs and libraries on the mount can be executed. They can unless this is `false`.
+                '';
               };
             };
           };
@@ -308,13 +381,28 @@ in
         Services that use the databases, without `.service`: started once the mount is there, stopped before it goes.
       '';
     };
+
+    native.services = mkOption {
+      type = types.listOf types.str;
+      default = [ ];
+      example = [ "myapp" ];
+      description = ''
+        Services that get the native library by `LD_PRELOAD` (docs/performance.md), without `.service`.
+      '';
+    };
+
+    native.writes = mkOption {
+      type = types.bool;
+      default = true;
+      description = "Whether the library also speeds up the writes of those services.";
+    };
   };
 
   config = mkIf cfg.enable (mkMerge [
     {
       assertions =
         lib.mapAttrsToList (option: file: {
-          assertion = !inStore file;
+          assertion = !inStore file && !isCopied option file;
           message = "services.litefs-py.${option} is in the Nix store, which everyone can read: name a file outside, as text.";
         }) secrets
         ++ [
@@ -337,6 +425,10 @@ in
           {
             assertion = !lib.any (lib.hasSuffix ".service") cfg.applications;
             message = "services.litefs-py.applications has names of services without `.service`.";
+          }
+          {
+            assertion = !lib.any (lib.hasSuffix ".service") cfg.native.services;
+            message = "services.litefs-py.native.services has names of services without `.service`.";
           }
           {
             assertion = cfg.declarative || !lib.any (key: given ? ${key}) identity;
@@ -454,6 +546,18 @@ in
           systemctl start --no-block litefs-py.service
         '';
       };
+    })
+
+    (mkIf (cfg.native.services != [ ]) {
+      warnings = lib.optional (!isNative) ''
+        services.litefs-py.native.services: a package that is built on another kind of machine has no native library.
+      '';
+      environment.pathsToLink = [ "/lib/litefs-py" ];
+      systemd.services = lib.genAttrs cfg.native.services (_: {
+        # With a path of the store, each upgrade of litefs-py would change these units, and restart them.
+        environment.LD_PRELOAD = "/run/current-system/sw/lib/litefs-py/native.so";
+        environment.LITEFS_PY_NATIVE = mkIf (!cfg.native.writes) "reads";
+      });
     })
 
     {

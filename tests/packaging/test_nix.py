@@ -12,6 +12,8 @@ from pathlib import Path
 import pytest
 from conftest import ROOT, SCENARIOS, named_nixpkgs, need
 
+from harness import PROGRAM, run
+
 sys.path.insert(0, str(ROOT / "scripts"))
 import nix_options  # noqa: E402
 
@@ -162,6 +164,26 @@ WRONG = {
         '{ join = { tokenFile = "/nix/store/x-token"; servers = [ "a:1" ]; address = "b:1"; }; }',
         "join.tokenFile is in the Nix store",
     ),
+    "a backup's key in the store": (
+        '{ settings.backup.targets = [ { url = "a"; } { url = "b"; key_file = "/nix/store/x"; } ]; }',
+        "settings.backup.targets.1.key_file is in the Nix store",
+    ),
+    "credentials in the store": (
+        '{ settings.backup.targets = [ { url = "a"; credentials = "/nix/store/x"; } ]; }',
+        "settings.backup.targets.0.credentials is in the Nix store",
+    ),
+    "a webhook's secret in the store": (
+        '{ settings.webhooks = [ { url = "a"; secret_file = "/nix/store/x"; } ]; }',
+        "settings.webhooks.0.secret_file is in the Nix store",
+    ),
+    "a secret that Nix would copy into the store": (
+        f"{{ settings.api.token_file = {DECLARATIVE}; }}",
+        "settings.api.token_file is in the Nix store",
+    ),
+    "a preloaded service by its file's name": (
+        '{ native.services = [ "myapp.service" ]; }',
+        "native.services has names of services without `.service`",
+    ),
     "no LiteFS": (
         '{ engine = "litefs"; litefsPackage = null; }',
         "needs `litefsPackage`",
@@ -225,6 +247,70 @@ def test_what_is_set_is_written_into_the_machine_s_own(evaluate, tmp_path):
     wanted = '# mine\ncluster: app\nmount:\n  path: /data\n  mode: "0640"\n  group: myapp\nwrite:\n  lock_wait: 20ms\n'
     assert own.read_text() == wanted
     assert own.stat().st_mode & 0o777 == 0o644
+
+
+def test_backup_webhooks_and_files_reach_the_program_as_they_were_set(evaluate, tmp_path):
+    """In both ways to configure a machine, and without the options that nobody has set."""
+    wanted = {
+        "backup": {
+            "keep": "720h",
+            "targets": [
+                {"url": "file:///mnt/backup"},
+                {"url": "s3://b/f?region=eu-west-1", "credentials": "/run/c", "key_file": "/run/k"},
+            ],
+        },
+        "webhooks": [{"url": "https://a.example", "secret_file": "/run/s", "types": ["leader"]}],
+    }
+    settings = f"settings = builtins.fromJSON ''{json.dumps(wanted)}'';"
+    for besides, options in (("", ""), (f"imports = [ {DECLARATIVE} ];", "declarative = true;")):
+        told = evaluate(module(f"{options} {settings}", besides))
+        assert told["failed"] == []
+        (made,) = told["made"]
+        assert {key: made["source"][key] for key in wanted} == wanted
+        config = tmp_path / "config.yml"
+        config.write_text(json.dumps(made["checked"]))
+        run(PROGRAM, "config", "check", config)
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        'mount.files = "yes"',
+        "mount.exec = 1",
+        "backup.keep = 7",
+        'backup.targets = [ "file:///mnt/backup" ]',
+        'backup.targets = [ { key_file = "/run/k"; } ]',
+        f'backup.targets = [ {{ url = "a"; key_file = {DECLARATIVE}; }} ]',
+        'webhooks = [ { url = "a"; types = [ "commit" ]; } ]',
+    ],
+    ids=lambda setting: setting.replace(str(ROOT), ""),
+)
+def test_a_setting_of_the_wrong_type_is_named(evaluate, setting):
+    with pytest.raises(
+        RuntimeError, match=f"option `services.litefs-py.settings.{setting.split()[0]}"
+    ):
+        evaluate(module(f"settings.{setting};"))
+
+
+def test_the_module_changes_the_mode_of_no_mount_by_itself(evaluate):
+    for options in ("declarative = true;", 'settings.mount.group = "myapp";'):
+        (made,) = evaluate(module(options))["made"]
+        assert {"files", "exec"}.isdisjoint(made["source"]["mount"])
+        assert {"backup", "webhooks"}.isdisjoint(made["source"])
+    (made,) = evaluate(module("settings.mount = { files = false; exec = false; };"))["made"]
+    assert made["source"] == {"mount": {"files": False, "exec": False}}
+    assert evaluate(f"(import {DECLARATIVE})")["configuration"]["mount"]["files"] is True
+
+
+def test_the_native_library_is_preloaded_by_a_path_that_no_upgrade_changes(evaluate):
+    options = 'applications = [ "myapp" "other" ]; native.services = [ "myapp" ];'
+    told = evaluate(module(options))
+    preloaded = {"LD_PRELOAD": "/run/current-system/sw/lib/litefs-py/native.so"}
+    assert (told["services"]["myapp"]["environment"], told["warnings"]) == (preloaded, [])
+    assert "environment" not in told["services"]["other"]
+    told = evaluate(module(f"{options} native.writes = false;"), cross=True)
+    assert told["services"]["myapp"]["environment"] == preloaded | {"LITEFS_PY_NATIVE": "reads"}
+    assert "has no native library" in told["warnings"][0]
 
 
 def test_the_firewall_opens_the_port_where_others_reach_the_machine(evaluate):

@@ -40,6 +40,7 @@ in
       settings = {
         cluster = "app";
         node.id = 3;
+        mount.files = true;
         members =
           map
             (number: {

@@ -88,6 +88,7 @@ let
           warnings = list;
           boot.kernelModules = list;
           environment.etc = anything;
+          environment.pathsToLink = list;
           environment.systemPackages = list;
           environment.sessionVariables = anything;
           fileSystems = anything;
