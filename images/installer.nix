@@ -13,6 +13,7 @@ let
     runtimeInputs = [
       pkgs.dosfstools
       pkgs.e2fsprogs
+      pkgs.gawk
       pkgs.util-linux
       config.system.build.nixos-install
     ];

@@ -37,6 +37,7 @@ let
     packages.litefs-django
     packages.litefs-fastapi
     packages.aiosqlite
+    packages.alembic
     packages.anyio
     packages.django-debug-toolbar
     packages.flask
@@ -103,9 +104,9 @@ in
         pkgs.shellcheck
       ]
       ''
-        nixfmt --check flake.nix $(find nixos images -name '*.nix')
-        deadnix --fail flake.nix nixos images
-        shellcheck scripts/*.sh images/install images/machine/*
+        nixfmt --check $(find . -name '*.nix')
+        deadnix --fail .
+        shellcheck .ci/run scripts/*.sh scripts/isolated packaging/deb/p* images/install images/machine/*
       '';
 }
 // lib.mapAttrs' (name: module: lib.nameValuePair "module-${name}" (evaluated name module)) modules

@@ -45,12 +45,18 @@ rustPlatform.buildRustPackage (finalAttrs: {
     substituteInPlace $out/lib/systemd/system/litefs-py.service --replace-fail /usr/bin $out/bin
   ''
   + lib.optionalString (stdenv.buildPlatform.canExecute stdenv.hostPlatform) ''
-    $out/bin/litefs-py native --to $out/lib/litefs-py/native.so
     $out/bin/litefs-py man man1
     installManPage man1/*
     for shell in bash zsh fish; do
       installShellCompletion --cmd litefs-py --$shell <($out/bin/litefs-py completions $shell)
     done
+  '';
+
+  # The fixup strips and patches libraries, and the program only accepts a copy with its own bytes. The second line
+  # fails the build if the program does not find this one.
+  postFixup = lib.optionalString (stdenv.buildPlatform.canExecute stdenv.hostPlatform) ''
+    $out/bin/litefs-py native --to $out/lib/litefs-py/native.so
+    test "$($out/bin/litefs-py native)" = $out/lib/litefs-py/native.so
   '';
 
   passthru.tests = {
