@@ -11,6 +11,9 @@ use crate::core::DatabaseName;
 /// The stamp of the top folder once a program has given it an owner or a mode. Until then the settings decide.
 const HAS_OWN_PERMISSIONS: i64 = 1;
 
+/// For how many folders the link count is kept.
+const FOLDER_LINKS_MAX: usize = 4096;
+
 pub struct Stat {
     pub entry: Entry,
     pub links: u32,
@@ -59,7 +62,7 @@ fn stored_bytes(size: u64, pieces: &[PieceId]) -> u64 {
 
 impl Files {
     pub fn stat(&self, instance: Instance) -> Result<Stat> {
-        self.stat_of(instance, self.tree.read(|tables| tables.entry(instance.file))?)
+        self.stat_of(instance, self.tree.entry(instance.file)?)
     }
 
     /// The entry as programs see it through this instance, with the size and the time of its draft.
@@ -85,7 +88,7 @@ impl Files {
         let mut entry = entry.ok_or(FileError::Errno(libc::ESTALE))?;
         let (mut links, mut stored) = ((!entry.is_removed()).into(), entry.size);
         if entry.is_folder() && !entry.is_removed() {
-            links = self.tree.read(|tables| Ok(tables.links_of_folder(entry.id)))?;
+            links = self.links_of_folder(&entry)?;
         } else if entry.is_file() && entry.size >= PIECE_BYTES {
             stored = stored_bytes(entry.size, &self.tree.read(|tables| tables.pieces(entry.id))?);
         }
@@ -93,6 +96,21 @@ impl Files {
             entry.permissions = self.folder_defaults();
         }
         Ok(Stat { entry, links, stored_bytes: stored })
+    }
+
+    /// Each walk of a path asks for the folders on it, so the count is kept until the folder changes.
+    fn links_of_folder(&self, folder: &Entry) -> Result<u32> {
+        let known = self.folder_links.lock().get(&folder.id).copied();
+        if let Some((_, links)) = known.filter(|(ctime_ns, _)| *ctime_ns == folder.ctime_ns) {
+            return Ok(links);
+        }
+        let links = self.tree.read(|tables| Ok(tables.links_of_folder(folder.id)))?;
+        let mut all = self.folder_links.lock();
+        if all.len() >= FOLDER_LINKS_MAX {
+            all.clear();
+        }
+        all.insert(folder.id, (folder.ctime_ns, links));
+        Ok(links)
     }
 
     pub async fn set_attributes(&self, instance: Instance, mut new: NewAttributes) -> Result<()> {

@@ -52,7 +52,8 @@ impl Files {
 
     /// Whether a program that looked the name up again would get another instance.
     pub fn is_superseded(&self, instance: Instance) -> Result<bool> {
-        let Some(entry) = self.tree.read(|tables| tables.named(instance.file))? else {
+        let Some(entry) = self.tree.entry(instance.file)?.filter(|entry| !entry.is_removed())
+        else {
             return Ok(true);
         };
         Ok(self.open_file(instance).is_ok_and(|open| {

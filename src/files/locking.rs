@@ -318,6 +318,9 @@ fn is_opened_for(open: &Arc<OpenFile>, holder: &Holder, counts: impl Fn(&Opener)
         .filter(|opener| counts(opener))
         .map(|opener| opener.pid)
         .collect();
+    if pids.is_empty() || pids.contains(&holder.pid) {
+        return !pids.is_empty();
+    }
     pids.dedup();
     let ancestors = Lineage::of(holder.pid);
     pids.into_iter().any(|pid| ancestors.contains(pid) || holder.acts_for(&Lineage::of(pid)))

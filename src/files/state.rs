@@ -59,6 +59,8 @@ pub struct Files {
     /// Held while the tree's locks are changed. It has the time at which the last renewal of the lease began.
     pub(super) locking: tokio::sync::Mutex<Option<Instant>>,
     pub(super) waiters: Waiters,
+    /// The link count of a folder, as of its change time.
+    pub(super) folder_links: Mutex<BTreeMap<FileId, (i64, u32)>>,
     pub(super) unfit: Mutex<LastUnfit>,
     pub kernel: OnceLock<Arc<dyn Kernel>>,
     /// For calls that wait for the kernel.
@@ -111,6 +113,7 @@ impl Files {
             holdings: Mutex::new(holdings),
             locking: tokio::sync::Mutex::default(),
             waiters: Waiters::default(),
+            folder_links: Mutex::default(),
             unfit: Mutex::default(),
             kernel: OnceLock::new(),
             kernel_pool: Pool::new(&runtime, POOL_THREADS),

@@ -1,5 +1,6 @@
 //! Reads and changes the tree.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,7 +8,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::error::{FileError, Result};
-use super::tables::{Tables, now_ns};
+use super::tables::{Entry, FileId, Tables, now_ns};
 use crate::commit::AllDatabases;
 use crate::core::{DatabaseName, Position};
 use crate::store::OwnConnection;
@@ -23,12 +24,16 @@ const MEND_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const IDLE_MAX: usize = 4;
 const STATEMENTS_MAX: usize = 96;
 
+const RECENT_MAX: usize = 256;
+
 pub struct Tree {
     pub databases: Arc<AllDatabases>,
     pub name: DatabaseName,
     /// On the disk of the data folder.
     pub folder: PathBuf,
     idle: Mutex<Vec<OwnConnection>>,
+    /// Entries that were read at this position.
+    recent: Mutex<(Position, BTreeMap<FileId, Entry>)>,
 }
 
 pub fn check_room(folder: &Path, bytes: u64) -> Result<()> {
@@ -50,7 +55,13 @@ pub fn check_reserve(folder: &Path, bytes: u64) -> Result<()> {
 
 impl Tree {
     pub fn new(databases: Arc<AllDatabases>, folder: PathBuf) -> Self {
-        Self { databases, name: DatabaseName::of_tree(), folder, idle: Mutex::default() }
+        Self {
+            databases,
+            name: DatabaseName::of_tree(),
+            folder,
+            idle: Mutex::default(),
+            recent: Mutex::default(),
+        }
     }
 
     pub fn node(&self) -> i64 {
@@ -72,6 +83,23 @@ impl Tree {
     /// Reads what this node shows.
     pub fn read<T>(&self, work: impl Fn(&Tables<'_>) -> Result<T>) -> Result<T> {
         self.transaction(&work, |_| ()).map(|(value, ())| value)
+    }
+
+    /// The kernel asks for the same few entries with each walk of a path, so they are kept until the tree changes.
+    pub fn entry(&self, id: FileId) -> Result<Option<Entry>> {
+        let position = self.position();
+        if let (seen, entries) = &*self.recent.lock()
+            && let Some(entry) = entries.get(&id).filter(|_| *seen == position)
+        {
+            return Ok(Some(entry.clone()));
+        }
+        let entry = self.read(|tables| tables.entry(id))?;
+        let (seen, entries) = &mut *self.recent.lock();
+        if std::mem::replace(seen, position) != position || entries.len() >= RECENT_MAX {
+            entries.clear();
+        }
+        entries.extend(entry.clone().map(|entry| (id, entry)));
+        Ok(entry)
     }
 
     /// By when a change that is asked for now has to be done.

@@ -8,8 +8,7 @@ import signal
 import sqlite3
 import subprocess
 import threading
-from contextlib import contextmanager
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest

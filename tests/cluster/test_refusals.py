@@ -10,11 +10,13 @@ from harness import Client, SqlError, run, shell
 
 
 def test_changing_a_database_without_sqlite(cluster, node, filled, tmp_path):
-    """dd writes pages that nobody locked for. tests/files has what cp and mv do."""
+    """dd writes pages that nobody locked for, while the database is open. tests/files has a closed one."""
     other = tmp_path / "other.db"
     shell(other, "CREATE TABLE other(x); INSERT INTO other VALUES (zeroblob(50000))")
-    refused(node, "dd", f"if={other}", f"of={node.db(filled)}", "conv=notrunc", word=filled)
-    refused(node, "truncate", "-s", "4096", node.db(filled), word="truncate")
+    with node.client(filled) as client:
+        client.one("SELECT count(*) FROM t")
+        refused(node, "dd", f"if={other}", f"of={node.db(filled)}", "conv=notrunc", word=filled)
+        refused(node, "truncate", "-s", "4096", node.db(filled), word="truncate")
     refused(node, "ln", node.db(filled), node.db("linked.db"), word="hard links")
     unharmed(cluster, filled)
 
@@ -30,8 +32,10 @@ def test_the_kernel_keeps_nothing_of_a_refused_write(cluster, filled, size):
     node.sql(filled, "PRAGMA wal_checkpoint(truncate)")
     before = run("sha256sum", node.db(filled)).stdout
     zeros = ["if=/dev/zero", f"of={node.db(filled)}", f"bs={size}", "count=1", "conv=notrunc"]
-    assert run("dd", *zeros, check=False).returncode
-    assert run("sha256sum", node.db(filled)).stdout == before
+    with node.client(filled) as client:
+        client.one("SELECT count(*) FROM t")
+        assert run("dd", *zeros, check=False).returncode
+        assert run("sha256sum", node.db(filled)).stdout == before
 
 
 def test_writing_over_the_wal(cluster, node, filled):

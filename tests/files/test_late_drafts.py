@@ -33,7 +33,7 @@ def wait_for_no_majority(node):
 def test_a_failed_close_loses_against_what_was_acknowledged_meanwhile(
     cluster, programs, program_on, settle, set_aside
 ):
-    """newest-wins: that holds for an overwrite under a lock, for another range of the file, and for an append."""
+    """newest-wins, Rule 44: that holds for an overwrite under a lock, for another range of the file, and for an append."""
     a, b, c = programs
     modes = {"counter": "r+b", "ranges": "r+b", "log": "ab"}
     b("write('counter', '0'); write('ranges', '. .'); write('log', '1 '); write('lock', '')")
@@ -92,7 +92,7 @@ def test_the_appends_of_a_dead_node_do_not_follow_those_of_its_successor(
 def test_a_process_whose_lease_has_ended_publishes_nothing(
     cluster, programs, program_on, settle, set_aside
 ):
-    """lock-protects: that holds for the locked file and for other files, also if the next holder leaves them alone."""
+    """lock-protects, Rule 45: that holds for the locked file and for other files, also if the next holder leaves them alone."""
     a, b, _ = programs
     bystander = program_on(a.node)
     names = ["locked", "changed", "untouched"]

@@ -327,7 +327,7 @@ impl Draft {
     fn changed(&mut self, tree: &Tree, change: Change) -> Result<()> {
         let (now_ns, state) = (now_ns(), &mut self.state);
         if state.change == Change::None {
-            let newest = tree.read(|tables| tables.entry(self.instance.file)).ok().flatten();
+            let newest = tree.entry(self.instance.file).ok().flatten();
             state.edits.seen_version = newest.map_or(state.entry.version, |entry| entry.version);
             (state.edits.first_ns, self.changed_at) = (now_ns, Some(Instant::now()));
         }

@@ -230,8 +230,9 @@ impl Call<'_> {
     }
 
     async fn open_companion(&self, known: &Known, part: Part, flags: OpenFlags) -> Result<Answer> {
-        let changes = part.file().is_some() && (flags.writes() || flags.truncates());
-        if changes && !known.shm.is_opener(self.request.thread) && self.is_closed(known).await {
+        // A program that opens it to read and write may only want its locks.
+        let changes = flags.truncates() || (flags.writes() && !flags.reads_and_writes());
+        if changes && part.file().is_some() && self.is_closed(known).await {
             self.turn_into_file_with(known, part).await?;
             return self.retry_open();
         }
