@@ -176,7 +176,9 @@ impl Files {
                     draft.split_append = may_go_on.then(|| (thread, Instant::now()));
                     Ok(())
                 };
-                self.edit(instance, thread, append).await
+                self.edit(instance, thread, append).await?;
+                self.publish_before_sync(&self.open_file(instance)?, thread).await;
+                Ok(())
             }
             Writing::Mapped(handle) => {
                 let opener = self
@@ -193,6 +195,21 @@ impl Files {
                 };
                 self.edit(instance, opener.map_or(0, |opener| opener.pid), write).await
             }
+        }
+    }
+
+    /// If a program syncs each append, the append itself waits for the commit that the `fsync` would wait for. That costs
+    /// it nothing, and the record is safe even if the machine is lost between the two calls.
+    async fn publish_before_sync(&self, open: &Arc<OpenFile>, thread: u32) {
+        let is_expected = {
+            let mut habit = open.appends.lock();
+            habit.since_sync += 1;
+            habit.syncs_each && habit.since_sync == 1
+        };
+        let is_ready = |draft: &Draft| draft.split_append.is_none() && !draft.state.is_overdue;
+        if is_expected && is_ready(&open.draft.lock()) {
+            // The `fsync` reports a failure.
+            let _ = self.publish(open, Cause::Call(thread)).await;
         }
     }
 
@@ -228,6 +245,10 @@ impl Files {
 
     pub async fn sync(&self, instance: Instance, thread: u32) -> Result<()> {
         let open = self.open_file(instance)?;
+        {
+            let mut habit = open.appends.lock();
+            habit.syncs_each = std::mem::take(&mut habit.since_sync) == 1;
+        }
         let published = self.publish(&open, Cause::Call(thread)).await;
         published.and(report_lost_writes(&open))?;
         self.usable(instance).map(drop)

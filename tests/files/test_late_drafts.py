@@ -72,7 +72,7 @@ def test_the_appends_of_a_dead_node_do_not_follow_those_of_its_successor(
 ):
     """newest-wins: the next daemon either takes the mount over, or begins without one."""
     a, b, _ = programs
-    a("import signal; log = open('log', 'ab', 0); log.write(b'1 '); os.fsync(log)")
+    a("import signal; log = open('log', 'ab', 0); log.write(b'1'); log.write(b' '); os.fsync(log)")
     # The program itself stops the daemon, so that no writeback comes in between.
     a(f"log.write(b'2 '); os.kill({a.node.pid}, signal.SIGSTOP)")
     cluster.kill(a.node)
@@ -87,6 +87,16 @@ def test_the_appends_of_a_dead_node_do_not_follow_those_of_its_successor(
     settle()
     assert b("read('log')") == program_on(a.node)("read('log')") == "1 3 "
     assert set_aside(b, "log") in (["2 "], ["1 2 "])
+
+
+def test_a_log_that_is_synced_after_each_append_loses_no_append(cluster, programs, settle):
+    """written-back: the machine is lost between an append and its fsync."""
+    a, b, _ = programs
+    a("import signal; log = open('log', 'ab', 0); log.write(b'1 '); os.fsync(log)")
+    a(f"log.write(b'2 '); os.kill({a.node.pid}, signal.SIGSTOP)")
+    cluster.pause(a.node)
+    settle()
+    assert b("read('log')") == "1 2 "
 
 
 def test_a_process_whose_lease_has_ended_publishes_nothing(

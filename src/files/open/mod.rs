@@ -17,6 +17,15 @@ pub struct OpenFile {
     pub(super) writer: tokio::sync::Mutex<()>,
     pub(super) draft: Mutex<Draft>,
     pub(super) cache: Mutex<KernelView>,
+    pub(super) appends: Mutex<AppendHabit>,
+}
+
+/// How a program uses a log.
+#[derive(Default)]
+pub(super) struct AppendHabit {
+    pub since_sync: u64,
+    /// Its last `fsync` followed exactly one append.
+    pub syncs_each: bool,
 }
 
 /// Whether the kernel may have cached other bytes than the draft has.
@@ -38,6 +47,7 @@ impl OpenFile {
             writer: tokio::sync::Mutex::default(),
             draft: Mutex::new(draft),
             cache: Mutex::default(),
+            appends: Mutex::default(),
         }
     }
 }

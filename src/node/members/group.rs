@@ -71,6 +71,8 @@ pub struct NodeGroup {
     up_to_date: Mutex<Option<Instant>>,
     /// When it last had a leader in reach, or led a majority.
     in_touch: Mutex<Option<Instant>>,
+    /// When a majority last answered this node, or elected a leader.
+    heard: Mutex<Option<Instant>>,
 }
 
 impl NodeGroup {
@@ -91,6 +93,7 @@ impl NodeGroup {
             heartbeat,
             up_to_date: Mutex::new(None),
             in_touch: Mutex::new(None),
+            heard: Mutex::new(None),
         })
     }
 
@@ -117,6 +120,11 @@ impl NodeGroup {
         *self.in_touch.lock() = Some(Instant::now());
     }
 
+    fn hear_majority(&self) {
+        self.touch();
+        *self.heard.lock() = Some(Instant::now());
+    }
+
     async fn measure_contact(self: Arc<Self>, raft: Arc<RaftNode>) {
         // On a leader: when the heartbeat was sent that a majority acknowledged last.
         let mut acknowledged = None;
@@ -131,7 +139,7 @@ impl NodeGroup {
                     // A new answer counts however old its heartbeat is: a slow disk delays answers.
                     if sent > acknowledged.map(|last: Instant| last + CLOCK_NOISE) {
                         acknowledged = sent;
-                        self.touch();
+                        self.hear_majority();
                     }
                     if age.is_some_and(|age| age < QUORUM_FRESH) {
                         *self.up_to_date.lock() = Some(now);
@@ -171,7 +179,7 @@ impl NodeGroup {
                 };
                 // A majority has just elected the leader, so this node is in touch with one.
                 if mapped.ready || mapped.leader.is_some_and(|leader| leader != group.me) {
-                    group.touch();
+                    group.hear_majority();
                 }
                 group.leadership.send_if_modified(|known| {
                     let changed = *known != mapped;
@@ -204,11 +212,14 @@ impl Group for NodeGroup {
     }
 
     fn in_touch(&self) -> bool {
-        self.silence() < CONTACT_TIMEOUT
+        self.in_touch.lock().is_some_and(|at| at.elapsed() < CONTACT_TIMEOUT)
     }
 
+    /// A follower stays in touch for as long as its connection to the leader is open. Here the heartbeats count.
     fn silence(&self) -> Duration {
-        self.in_touch.lock().map_or(Duration::MAX, |at| at.elapsed())
+        let heartbeat = self.raft.get().and_then(|raft| raft.leader_committed()).map(|(at, _)| at);
+        let heard = self.heard.lock().max(heartbeat).filter(|_| self.in_touch());
+        heard.map_or(Duration::MAX, |at| at.elapsed().saturating_sub(self.heartbeat))
     }
 
     fn leadership(&self) -> watch::Receiver<Leadership> {
