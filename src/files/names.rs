@@ -1,16 +1,15 @@
 //! Finds, makes, removes and renames the names of the mount. Rule 31: a majority has each change before it returns.
 
+use std::collections::BTreeSet;
+
 use super::error::FileError::{self, Errno};
 use super::error::Result;
 use super::publish::Cause;
 use super::queue::Kind;
-use super::state::Files;
+use super::state::{COMPANIONS, Files};
 use super::tables::{Entry, FileId, Permissions, ROOT, Tables, join};
 use crate::commit::Except;
 use crate::core::DatabaseName;
-
-/// How the files end that SQLite keeps beside a database.
-const COMPANIONS: [&str; 3] = ["-journal", "-wal", "-shm"];
 
 /// The mount shows a database's position under this name, unless an ordinary file has it.
 const POSITION: &str = "-pos";
@@ -103,7 +102,13 @@ impl Files {
             self.tree.read(|tables| Ok((tables.path(folder)?, tables.children(folder)?)))?;
         let mut databases = self.databases_below(&path)?;
         databases.retain(|name| name.split().0.as_bytes() == path);
-        entries.retain(|entry| !entry.is_tombstone());
+        let names: BTreeSet<_> = databases.iter().map(|name| name.split().1.as_bytes()).collect();
+        let is_hidden = |name: &[u8]| {
+            COMPANIONS.iter().any(|suffix| {
+                name.strip_suffix(suffix.as_bytes()).is_some_and(|base| names.contains(base))
+            })
+        };
+        entries.retain(|entry| !entry.is_tombstone() && !is_hidden(&entry.name));
         Ok((entries, databases))
     }
 

@@ -18,9 +18,13 @@ use super::queue::{CommitQueue, Kind};
 use super::tables::{Entry, FileId, Permissions, Subject, Tables};
 use super::tree::Tree;
 use super::waiters::Waiters;
+use crate::commit::door::DatabaseFiles;
 use crate::commit::{AllDatabases, Except};
 use crate::core::{DatabaseName, Position};
 use crate::store::durable;
+
+/// How the files end that SQLite keeps beside a database.
+pub(super) const COMPANIONS: [&str; 3] = ["-journal", "-wal", "-shm"];
 
 /// The threads of each pool.
 const POOL_THREADS: usize = 4;
@@ -219,11 +223,19 @@ impl Files {
         else {
             return Ok(None);
         };
-        // Until its first commit, the other nodes see an empty file. They may have filled or removed that.
+        // Until its first commit, the other nodes see an empty file. They may have filled or removed that, or have put a
+        // file beside it.
+        let has_changed = |tables: &Tables<'_>| {
+            for suffix in COMPANIONS {
+                if tables.at(&[path, suffix.as_bytes()].concat())?.is_some() {
+                    return Ok(true);
+                }
+            }
+            Ok(tables.file_at(path)?.is_none_or(|entry| entry.size > 0 || entry.is_tombstone()))
+        };
         let is_outdated = database.incarnation().is_none()
-            && self
-                .entry_at(path)?
-                .is_none_or(|entry| entry.size > 0 || !entry.is_file() || entry.is_tombstone())
+            && !database.is_open()
+            && self.tree.read(has_changed)?
             && self.tree.databases.discard_empty(&database.name, Except::Nobody);
         Ok((!is_outdated).then(|| database.name.clone()))
     }

@@ -17,7 +17,7 @@ use super::state::Files;
 use super::tables::{Entry, FileId, ROOT, Tables};
 use super::tree::check_room;
 use super::unpack::write_out;
-use crate::commit::door::{DatabaseFiles, Databases, is_of_sqlite};
+use crate::commit::door::{Databases, is_of_sqlite};
 use crate::core::DatabaseName;
 use crate::store::{SqliteFile, SqliteFileError, beside, play_back, read_schema};
 
@@ -77,9 +77,23 @@ fn look_at(
         }
     }
     let first = tables.pieces(main.id)?.first().map(|id| tables.piece(*id)).transpose()?;
-    Ok(first
-        .filter(|bytes| !bytes.starts_with(MAGIC))
-        .map(|_| Unfit("it is encrypted, or no database".to_owned())))
+    let Some(first) = first else { return Ok(None) };
+    if !first.starts_with(MAGIC) {
+        return Ok(Some(Unfit("it is encrypted, or no database".to_owned())));
+    }
+    let is_padded = !writes && size_in_header(&first).is_some_and(|size| size < main.size);
+    Ok(is_padded.then(|| {
+        Unfit("it has bytes after its last page, which a reader may not cut off".to_owned())
+    }))
+}
+
+/// The size of the database, if its header has a valid one (SQLite file format, 1.3.2 and 1.3.7).
+fn size_in_header(header: &[u8]) -> Option<u64> {
+    let number = |at: usize, len: usize| {
+        Some(header.get(at..at + len)?.iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte)))
+    };
+    let page_bytes = number(16, 2).map(|bytes| if bytes == 1 { 65_536 } else { bytes })?;
+    (number(24, 4)? == number(92, 4)?).then_some(page_bytes * number(28, 4)?)
 }
 
 impl Files {
@@ -130,37 +144,37 @@ impl Files {
             }
             let in_use = is_locked(tables)?
                 .then(|| Unfit("another connection is using it as an ordinary file".to_owned()));
-            Ok(Some((in_use.or(look_at(tables, &main, &parts, caller.uid, writes)?), main, parts)))
+            let unfit = in_use.or(look_at(tables, &main, &parts, caller.uid, writes)?);
+            let is_own = writes && caller.uid == main.permissions.uid;
+            if unfit.is_none() && main.size == 0 {
+                files.drop_parts(tables, &asked, &parts, is_own)?;
+            }
+            Ok(Some((unfit, main.size == 0, is_own, Arc::new(parts))))
         };
-        let Some((unfit, main, parts)) = self.change(Kind::Small, look).await? else {
+        let Some((unfit, is_empty, is_own, parts)) = self.change(Kind::Small, look).await? else {
             return Ok(Some(name));
-        };
-        let parts = Arc::new(parts);
-        let unfit = match unfit {
-            None if main.size == 0 => {
-                self.tree.databases.create(&name).map_err(|errno| FileError::Errno(errno.0))?;
-                None
-            }
-            None => {
-                let (imported, parts) = (name.clone(), Arc::clone(&parts));
-                self.blocking(move |files| files.import(&imported, &parts)).await.or_else(
-                    |error| {
-                        // Another node was quicker.
-                        self.database_at(&path)?.map(|_| None).ok_or(error)
-                    },
-                )?
-            }
-            unfit => unfit,
         };
         if let Some(unfit) = unfit {
             return Ok(self.leave_ordinary(file, &path, &unfit));
         }
-        let (dropped, is_own) = (name.clone(), writes && caller.uid == main.permissions.uid);
-        self.change(Kind::Small, move |files, tables| {
-            files.drop_parts(tables, &dropped, &parts, is_own)
-        })
-        .await?;
-        Ok(Some(name))
+        if is_empty {
+            self.tree.databases.create(&name).map_err(|errno| FileError::Errno(errno.0))?;
+            return Ok(Some(name));
+        }
+        let (imported, taken) = (name.clone(), Arc::clone(&parts));
+        match self.blocking(move |files| files.import(&imported, &taken)).await {
+            Ok(Some(unfit)) => return Ok(self.leave_ordinary(file, &path, &unfit)),
+            // Unless another node was quicker.
+            Err(error) if self.database_at(&path)?.is_none() => return Err(error),
+            _ => {}
+        }
+        let dropped = name.clone();
+        let drop_parts =
+            move |files: &Self, tables: &Tables<'_>| match files.tree.databases.find(&dropped) {
+                Some(_) => files.drop_parts(tables, &dropped, &parts, is_own),
+                None => Ok(()),
+            };
+        self.change(Kind::Small, drop_parts).await.map(|()| Some(name))
     }
 
     /// Publishes what programs on this node have written to the parts. Fails while a program elsewhere copies them.
@@ -281,7 +295,8 @@ impl Files {
         is_own: bool,
     ) -> Result<()> {
         let id = |entry: &Option<Entry>| entry.as_ref().map(|entry| entry.id);
-        let Some(database) = self.tree.databases.find(name) else { return Ok(()) };
+        let last_commit =
+            self.tree.databases.find(name).and_then(|database| database.commit_time());
         if id(&part(tables, name, "")?) != id(&taken[0]) {
             return Ok(());
         }
@@ -289,7 +304,10 @@ impl Files {
             let Some(mut entry) = part(tables, name, suffix)? else { continue };
             let is_newer = taken.as_ref().is_none_or(|taken| taken.version != entry.version);
             // The database is about to be a file again, and this is its copy.
-            if is_newer && suffix.is_empty() && Some(entry.stamp) == database.committed_ms() {
+            if is_newer
+                && suffix.is_empty()
+                && last_commit.is_some_and(|time| time.unix_ms == entry.stamp)
+            {
                 return Ok(());
             }
             if entry.size > 0 && is_newer && *suffix != "-shm" {
@@ -304,8 +322,8 @@ impl Files {
             if !suffix.is_empty() {
                 tables.remove(&entry, false)?;
             } else if entry.size > 0 {
-                if database.position().txid.0 == 1 {
-                    entry.stamp = database.committed_ms().unwrap_or_default();
+                if let Some(import) = last_commit.filter(|time| time.is_copy) {
+                    entry.stamp = import.unix_ms;
                 }
                 let ctime_ns = entry.ctime_ns;
                 tables.set_content(&mut entry, &[], 0)?;

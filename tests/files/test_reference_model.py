@@ -14,6 +14,7 @@ These differences are intended, and the comparison allows them:
 
 import os
 import random
+import re
 from dataclasses import dataclass, replace
 
 import pytest
@@ -157,6 +158,12 @@ class Place:
         return program.answer(str(step))
 
 
+def is_padded(file):
+    """Only the file calls make a file this long."""
+    size = re.match(r"(\d+) bytes", str(file["content"]))
+    return size is not None and int(size[1]) >= 100_000
+
+
 class Model:
     """Takes each step on the mount and in the plain folder, and compares the two."""
 
@@ -285,6 +292,9 @@ class Model:
         answer = self.on_both(step)["value"]
         if step.writes_sql and not self.only_reads(step):
             self.has_changed(database)
+        elif file is not None and not self.only_reads(step) and is_padded(file):
+            # A connection that may write drops the bytes after the last page.
+            self.written.add(database)
         if step.call == "connect":
             self.open[database] = step
             self.readers |= {database} if self.only_reads(step) else set()
