@@ -354,6 +354,8 @@ class Model:
 
     def recover(self, node, database):
         """Does in both folders what SQLite has left undone, and the daemon may have done already."""
+        if database in self.files and is_padded(self.files[database]):
+            self.written.add(database)
         self.on_both(Step(node, ROOT, "sql", [database], ("rw", SELECT)))
         self.on_both(Step(node, ROOT, "remove", companions_of(database)))
 

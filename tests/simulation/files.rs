@@ -137,8 +137,11 @@ fn leave_open(files: &Files, sim: &Sim) -> Result<()> {
                 .entry_at(name.as_bytes())
                 .is_ok_and(|entry| entry.is_some_and(|entry| entry.size == 8))
         };
-        // A fault may delay the attempt, or make it fail. It must be made all the same.
-        for _ in 0..120 {
+        for tick in 0..20 {
+            // A fault may delay the writeback, but then it also delays this change, which is queued later.
+            if tick == 12 {
+                create(sim, files, &format!("{name}.later"))?;
+            }
             if is_published()
                 || !files.unpublished().is_empty()
                 || files.unpublished_age().is_zero()
