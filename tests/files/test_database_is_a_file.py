@@ -117,6 +117,16 @@ def test_sqlite_removes_no_files_of_another_user_from_a_sticky_folder(programs, 
         assert program("calls.survey(left_out=['notes'])") == before
 
 
+def test_a_user_commits_to_the_database_of_another_in_a_sticky_folder(programs):
+    """database-is-a-file: the commit removes the journal, so that has to be the writer's own."""
+    a = programs[0]
+    a(
+        "os.chmod('.', 0o1777); write('app.db', ''); os.chown('app.db', 1001, 1001); os.chmod('app.db', 0o666)"
+    )
+    script = "'CREATE TABLE t AS SELECT 7', 'SELECT * FROM t'"
+    assert a(f"calls.as_user(1002, calls.sql, 'app.db', 'rw', {script})") == [[7]]
+
+
 def test_a_new_database_hides_no_file_with_the_name_of_its_position(programs, settle):
     """database-is-a-file: the position shows only when the ordinary file is gone."""
     a, b, _ = programs

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use rustix::fs::RenameFlags;
 
@@ -16,7 +17,7 @@ use crate::files::{
 use crate::fuse::{FileAttr, FileHandle, FileType, INodeNo, OpenFlags, Operation};
 use crate::mount::listings::Entry;
 use crate::mount::nodes::inodes::number_of;
-use crate::mount::nodes::names::{BadName, Special, database_of_super_journal};
+use crate::mount::nodes::names::{BadName, Part, Special, database_of_super_journal};
 use crate::mount::process;
 
 fn is_reserved(folder: FileId, name: &OsStr) -> bool {
@@ -98,6 +99,11 @@ impl Call<'_> {
         if let Found::Companion(database, suffix) = self.files.find(folder, name.as_bytes())?
             && !self.makes_way(&database).await?
         {
+            if let Some(known) =
+                self.shared.tree.find(&database).filter(|_| suffix == Part::Journal.suffix())
+            {
+                known.journal_creator.store(self.request.uid, Ordering::Relaxed);
+            }
             return Ok(Answer::DatabaseAt(path_of(&database, suffix)));
         }
         if let Some(database) = name.to_str().and_then(database_of_super_journal)

@@ -1,5 +1,6 @@
 //! Owner, mode, size and times of the files, and what `chmod` and its like may ask.
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use crate::files::{Instance, Permissions, Stat, database_mtime_ns};
@@ -89,7 +90,12 @@ impl Ownership {
             return Err(Errno::ESTALE);
         }
         let entry = tree.entry(known)?;
-        let own = entry.as_ref().map_or(*self, |entry| Self::of(entry.permissions));
+        let mut own = entry.as_ref().map_or(*self, |entry| Self::of(entry.permissions));
+        // In a sticky folder only its owner may remove a journal, and that is how SQLite commits.
+        let creator = known.journal_creator.load(Ordering::Relaxed);
+        if part == Part::Journal && creator != 0 {
+            own.owner = creator;
+        }
         // A closed database is one file, which is made complete when a program opens it.
         let is_closed = || part == Part::Database && tree.files.is_some() && !known.files.is_used();
         let perm = if part.file().is_some() { own.mode } else { own.mode & READ_BITS };

@@ -43,6 +43,8 @@ pub(in crate::mount) struct Known {
     pub(in crate::mount) last_copy: Mutex<(u32, Option<Position>)>,
     /// A program has removed its `-wal` or `-shm` since it was last opened.
     pub(in crate::mount) is_wal_removed: AtomicBool,
+    /// The user who created its journal last; 0 if that was root, who gives it away (`robustFchown`, `os_unix.c`).
+    pub(in crate::mount) journal_creator: AtomicU32,
     /// Its entry, as of a position of the tree.
     entry: Mutex<Option<(Position, Option<Arc<Entry>>)>>,
     /// How many references the kernel holds to its inodes, all together.
@@ -65,6 +67,7 @@ impl Known {
             main: OnceLock::new(),
             last_copy: Mutex::default(),
             is_wal_removed: AtomicBool::new(false),
+            journal_creator: AtomicU32::new(0),
             entry: Mutex::default(),
             references: Mutex::new(0),
             modified: Mutex::new((position, SystemTime::now())),
