@@ -146,9 +146,14 @@ impl Holdings {
         lost
     }
 
+    /// Whether other nodes may have ended this node's locks.
+    pub fn is_expired(&self, lease: Lease) -> bool {
+        (lease.clock)() > self.renewed + lease.time
+    }
+
     /// Whether a program has locked this file, and other nodes may have ended that.
     pub fn has_lapsed(&self, file: FileId, lease: Lease) -> bool {
-        (lease.clock)() > self.renewed + lease.time
+        self.is_expired(lease)
             && self
                 .holders
                 .iter()

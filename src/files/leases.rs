@@ -23,21 +23,24 @@ pub(super) struct LockChange<T> {
 
 impl Files {
     /// Rule 45: notes the locks under which a thread changes a draft. These are the locks on the file itself, and those
-    /// of the thread's process and its ancestors. Fails if that process has lost a lock.
+    /// of the thread's process and its ancestors. Fails if that process may have lost a lock.
     pub(super) fn note_guards(&self, draft: &mut Draft, thread: u32) -> Result<()> {
         {
             let holdings = self.holdings.lock();
             let has_locks = !holdings.holders.is_empty() || !holdings.lost.is_empty();
-            if !has_locks || draft.guarded == Some((thread, holdings.generation)) {
+            let is_noted = draft.guarded == Some((thread, holdings.generation));
+            if !has_locks || (is_noted && !holdings.is_expired(self.lease)) {
                 return Ok(());
             }
         }
         let (writer, file) = (Lineage::of(thread), draft.instance().file);
         let holdings = self.holdings.lock();
-        if holdings.lost.values().any(|holder| holder.acts_for(&writer)) {
+        let is_expired = holdings.is_expired(self.lease);
+        let doubtful = holdings.holders.values().filter(|_| is_expired);
+        if holdings.lost.values().chain(doubtful).any(|holder| holder.acts_for(&writer)) {
             return Err(FileError::refused(
                 libc::EIO,
-                "the program has lost a lock, and another node may have it; close the locked file, and lock it again",
+                "the program's lock could not be renewed, and another node may have it; close the locked file, and lock it again",
             ));
         }
         let guards = holdings

@@ -96,7 +96,9 @@ def test_a_log_that_is_synced_after_each_append_loses_no_append(cluster, program
     a(f"log.write(b'2 '); os.kill({a.node.pid}, signal.SIGSTOP)")
     cluster.pause(a.node)
     settle()
-    assert b("read('log')") == "1 2 "
+    found = b("read('log')")
+    cluster.resume(a.node)
+    assert found == "1 2 "
 
 
 def test_a_process_whose_lease_has_ended_publishes_nothing(
