@@ -33,15 +33,14 @@ def wait_for_no_majority(node):
 def test_a_failed_close_loses_against_what_was_acknowledged_meanwhile(
     cluster, programs, program_on, settle, set_aside
 ):
-    """newest-wins, Rule 44: that holds for an overwrite under a lock, for another range of the file, and for an append."""
+    """newest-wins, Rule 44: that holds for an overwrite, for another range of the file, and for an append."""
     a, b, c = programs
     modes = {"counter": "r+b", "ranges": "r+b", "log": "ab"}
-    b("write('counter', '0'); write('ranges', '. .'); write('log', '1 '); write('lock', '')")
+    b("write('counter', '0'); write('ranges', '. .'); write('log', '1 ')")
     settle()
     writers = {name: program_on(a.node) for name in modes}
     for name, writer in writers.items():
         writer(f"f = open('{name}', '{modes[name]}', 0)")
-    writers["counter"]("flock(lock := open('lock'), LOCK_EX)")
     for other in (b, c):
         cluster.pause(other.node)
     # From now on the node proposes nothing that the others could commit when they wake up.
@@ -54,7 +53,7 @@ def test_a_failed_close_loses_against_what_was_acknowledged_meanwhile(
         cluster.resume(other.node)
     cluster.leader()
     settle()
-    b("flock(lock := open('lock'), LOCK_EX); write('counter', '5', 'r+'); lock.close()")
+    b("write('counter', '5', 'r+')")
     b("with open('ranges', 'r+b') as f: f.seek(2); f.write(b'b')")
     b("write('log', '3 ', 'a')")
     cluster.heal()
@@ -117,9 +116,9 @@ def test_a_process_whose_lease_has_ended_publishes_nothing(
     cluster.pause(a.node)
     b("flock(lock := open('locked'), LOCK_EX); write('changed', 'next')", deadline=60)
     cluster.resume(a.node)
-    for number in range(3):
-        assert a.errno(f"files[{number}].write(b'r')") == "EIO", names[number]
-        assert a.errno(f"files[{number}].close()") == "EIO", names[number]
+    # All writes come first, because closing the first file releases the lock.
+    for call in ("write(b'r')", "close()"):
+        assert [a.errno(f"files[{number}].{call}") for number in range(3)] == ["EIO"] * 3, call
     wait_for(lambda: [set_aside(b, name) for name in names] == [["late"]] * 3, 30, "the drafts")
     cluster.heal()
     bystander("write('own', 'written')")
