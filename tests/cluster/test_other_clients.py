@@ -154,3 +154,24 @@ def test_a_file_bound_without_its_folder(cluster, db, tmp_path):
     answer = run("unshare", "--mount", "sh", "-c", script, "sh", node.db(db), bound, check=False)
     assert "disk I/O error" in answer.stderr
     assert "Bind the folder" in node.log()
+
+
+CLOSES_ITS_LAST_CONNECTION = """
+import fcntl, os, sys
+SHARED_FIRST, SHARED_SIZE, DMS = 0x40000002, 510, 128
+main = os.open(sys.argv[1], os.O_RDWR | os.O_NOFOLLOW)
+fcntl.lockf(main, fcntl.LOCK_SH, SHARED_SIZE, SHARED_FIRST)
+index = os.open(sys.argv[1] + "-shm", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW)
+fcntl.lockf(index, fcntl.LOCK_SH, 1, DMS)
+os.close(index)
+os.posix_fadvise(main, 0, 0, os.POSIX_FADV_DONTNEED)
+print(os.pread(main, 15, 0).decode())
+"""
+
+
+def test_a_connection_opens_while_the_last_one_of_its_process_closes(cluster, db):
+    """A threaded server with a connection per request does this. The closing one has given up the wal-index and still
+    holds SHARED. The new one reads the header through a descriptor that SQLite has kept."""
+    cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
+    answer = run(sys.executable, "-c", CLOSES_ITS_LAST_CONNECTION, cluster.leader().db(db))
+    assert answer.stdout == "SQLite format 3\n"

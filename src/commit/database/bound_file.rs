@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::state::{Database, Later, State};
-use crate::commit::door::{Errno, Handle, LockRequest, Reply};
+use crate::commit::door::{Errno, Handle, LockRequest, Owner, Reply};
 use crate::core::ports::LockFile;
 use crate::store::JournalMode;
 
@@ -23,6 +23,17 @@ const REFUSAL: &str = "a database file without its folder";
 const ADVICE: &str = "a program reads this database, which is in WAL mode, but not its WAL: perhaps the \
                    file alone is bound into a container, where changes would be lost. Bind the folder, \
                    not the file";
+
+impl State {
+    /// A process whose last connection closes gives up the wal-index before SHARED (`sqlite3PagerClose`, pager.c). In
+    /// between, another thread may open a connection, which takes over the descriptor of an earlier one and reads the
+    /// header through it (`findReusableFd`, `os_unix.c`). That read must not be refused.
+    pub(in crate::commit) fn note_closed_index(&mut self, owner: Owner) {
+        for opened in self.open.values_mut() {
+            opened.has_used_index |= opened.lockers.contains(&owner);
+        }
+    }
+}
 
 impl Database {
     /// Notes which owner locks through which open file.
@@ -67,7 +78,9 @@ impl Database {
     fn look_for_its_index(self: &Arc<Self>, request: LockRequest) {
         {
             let mut state = self.state.lock();
-            if !state.gate.locks().lacks_the_index(request.owner) {
+            let is_in_doubt =
+                state.open.get(&request.handle).is_some_and(|opened| !opened.has_used_index);
+            if !is_in_doubt || !state.gate.locks().lacks_the_index(request.owner) {
                 return;
             }
             for opened in state.open.values_mut() {
@@ -91,6 +104,7 @@ impl Database {
         let state = self.state.lock();
         let lacks_it = state.open.get(&handle).is_some_and(|opened| {
             !opened.before_wal
+                && !opened.has_used_index
                 && opened.lockers.iter().any(|owner| state.gate.locks().lacks_the_index(*owner))
         });
         drop(state);

@@ -119,8 +119,7 @@ impl DatabaseFiles for Database {
         }
         self.refuse_if_closed(&state)?;
         let is_first = state.open.is_empty();
-        let opened = Opened { kind, lockers: Vec::new(), before_wal: false, elsewhere: false };
-        state.open.insert(handle, opened);
+        state.open.insert(handle, Opened::new(kind));
         self.keep_users(&mut state, is_first);
         Ok(())
     }
@@ -164,6 +163,9 @@ impl DatabaseFiles for Database {
         if let Some(opened) = state.open.get_mut(&handle) {
             has_locked |= opened.lockers.contains(&owner);
             opened.lockers.retain(|locker| *locker != owner);
+        }
+        if has_locked && file == LockFile::Shm {
+            state.note_closed_index(owner);
         }
         drop(state);
         if has_locked {

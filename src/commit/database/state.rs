@@ -157,6 +157,21 @@ pub(in crate::commit) struct Opened {
     pub before_wal: bool,
     /// It was not opened by its name in the folder.
     pub elsewhere: bool,
+    /// One of them has used the wal-index of this mount and closed it again ([`super::bound_file`]).
+    #[serde(skip)]
+    pub has_used_index: bool,
+}
+
+impl Opened {
+    pub fn new(kind: FileKind) -> Self {
+        Self {
+            kind,
+            lockers: Vec::new(),
+            before_wal: false,
+            elsewhere: false,
+            has_used_index: false,
+        }
+    }
 }
 
 /// What is done after a database's mutex was let go: answers, and work for other threads.

@@ -96,6 +96,8 @@ class Site:
             except subprocess.TimeoutExpired:
                 os.killpg(process.pid, signal.SIGKILL)
                 process.wait(10)
+            # pytest shows this if the test fails.
+            sys.stderr.write(log.read_text())
 
     @staticmethod
     def answers(url, process, log):
