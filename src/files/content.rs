@@ -52,10 +52,7 @@ impl Files {
 
     /// Whether a program that looked the name up again would get another instance.
     pub fn is_superseded(&self, instance: Instance) -> Result<bool> {
-        let Some(entry) = self.tree.entry(instance.file)?.filter(|entry| !entry.is_removed())
-        else {
-            return Ok(true);
-        };
+        let Some(entry) = self.tree.named(instance.file)? else { return Ok(true) };
         Ok(self.open_file(instance).is_ok_and(|open| {
             let state = &open.draft.lock().state;
             state.is_fenced || (!state.is_unpublished() && state.entry.version < entry.version)
@@ -308,7 +305,8 @@ impl Files {
                 entry.map(|entry| Ok((entry, tables.pieces(instance.file)?))).transpose()
             })
         };
-        if newer(&open.draft.lock())?.is_some() {
+        let version = open.draft.lock().state.entry.version;
+        if self.tree.named(instance.file)?.is_some_and(|entry| entry.version > version) {
             self.publish(&open, Cause::Writeback).await?;
             let _writer = open.writer.lock().await;
             let mut draft = open.draft.lock();
@@ -320,10 +318,7 @@ impl Files {
                 self.changed_beneath_kernel(&open, &draft, Some(earlier));
             }
         }
-        let is_cached = {
-            let cache = open.cache.lock();
-            cache.told < cache.changes
-        };
+        let is_cached = open.cache.lock().is_behind();
         if is_cached { self.drop_cache(&open).await } else { Ok(()) }
     }
 }

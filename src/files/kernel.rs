@@ -40,7 +40,7 @@ impl Files {
 fn drop_cache(open: &OpenFile, kernel: &dyn super::state::Kernel) {
     let (changes, is_behind) = {
         let cache = open.cache.lock();
-        (cache.changes, cache.told < cache.changes)
+        (cache.changes, cache.is_behind())
     };
     let size = is_behind.then(|| open.draft.lock().state.entry.size);
     kernel.drop_cache(open.instance, size);

@@ -185,10 +185,8 @@ impl Files {
                 self.refresh(open.instance).await?;
                 continue;
             }
-            let is_behind = newest.is_some_and(|entry| entry.version > version) || {
-                let cache = open.cache.lock();
-                cache.told < cache.changes
-            };
+            let is_behind = newest.is_some_and(|entry| entry.version > version)
+                || open.cache.lock().is_behind();
             if is_behind && is_opened_for(open, &holder, |_| true) {
                 // A file that cannot be refreshed is fenced or overdue, and its own calls say so.
                 let _ = self.refresh(open.instance).await;

@@ -1,9 +1,13 @@
 //! What `/proc` says about the processes that use files.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::Read;
 
 /// A chain of parents is not followed further than this.
 const ANCESTORS_MAX: usize = 64;
+
+/// The first seven lines of a status file fit into this. The longest one has a name of at most 64 escaped bytes.
+const STATUS_HEAD_BYTES: usize = 512;
 
 /// A process with its ancestors, the process first. It is empty if the daemon cannot see the process.
 pub struct Lineage(Vec<u32>);
@@ -30,10 +34,16 @@ impl Lineage {
     }
 }
 
-/// `proc_pid_status(5)`.
+/// The process that a thread belongs to.
+pub fn process_of(thread: u32) -> Option<u32> {
+    process_and_parent(thread).map(|(process, _)| process)
+}
+
+/// `proc_pid_status(5)`. The kernel gives the file no size, so `fs::read` would read it in many small steps.
 fn process_and_parent(thread: u32) -> Option<(u32, u32)> {
-    let status = fs::read(format!("/proc/{thread}/status")).ok()?;
-    let status = String::from_utf8_lossy(&status);
+    let mut status = [0; STATUS_HEAD_BYTES];
+    let len = File::open(format!("/proc/{thread}/status")).ok()?.read(&mut status).ok()?;
+    let status = String::from_utf8_lossy(&status[..len]);
     let field = |name| status.lines().find_map(|line| line.strip_prefix(name))?.trim().parse().ok();
     field("Tgid:").zip(field("PPid:"))
 }

@@ -175,7 +175,7 @@ impl Files {
         let file = state.entry.id;
         let is_gone = move |tables: &Tables<'_>| Ok(tables.named(file)?.is_none());
         if !state.is_overdue
-            && self.tree.read(is_gone)?
+            && self.tree.named(file)?.is_none()
             && self.queue.submit(Kind::Small, is_gone).await?
         {
             return Ok(Outcome::Nameless);

@@ -19,7 +19,7 @@ use super::tree::check_room;
 use super::unpack::write_out;
 use crate::commit::door::{Databases, is_of_sqlite};
 use crate::core::DatabaseName;
-use crate::store::{SqliteFile, SqliteFileError, beside, play_back, read_schema};
+use crate::store::{DatabaseHeader, SqliteFile, SqliteFileError, beside, play_back, read_schema};
 
 /// The files that make a database together, by their suffixes.
 const PARTS: [&str; 4] = ["", "-wal", "-journal", "-shm"];
@@ -87,13 +87,10 @@ fn look_at(
     }))
 }
 
-/// The size of the database, if its header has a valid one (SQLite file format, 1.3.2 and 1.3.7).
-fn size_in_header(header: &[u8]) -> Option<u64> {
-    let number = |at: usize, len: usize| {
-        Some(header.get(at..at + len)?.iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte)))
-    };
-    let page_bytes = number(16, 2).map(|bytes| if bytes == 1 { 65_536 } else { bytes })?;
-    (number(24, 4)? == number(92, 4)?).then_some(page_bytes * number(28, 4)?)
+/// The size of the database in bytes, if its header has a valid one.
+fn size_in_header(first_page: &[u8]) -> Option<u64> {
+    let header = DatabaseHeader::parse(first_page).ok()?;
+    Some(u64::from(header.pages?) * u64::from(header.page_size))
 }
 
 impl Files {

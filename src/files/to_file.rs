@@ -15,7 +15,7 @@ use super::attributes::database_mtime_ns;
 use super::error::{FileError, Result};
 use super::open::LOCAL;
 use super::queue::Kind;
-use super::state::Files;
+use super::state::{COMPANIONS, Files};
 use super::tables::{PIECE_BYTES, TOMBSTONE, Tables, check_size};
 use crate::commit::door::{DatabaseFiles, Databases};
 use crate::commit::{Database, Except};
@@ -23,7 +23,7 @@ use crate::core::DatabaseName;
 use crate::core::transfer::TransferError;
 
 /// The kernel reports a last close after `close` has returned. So long is waited for it.
-const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
+pub const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long a copy waits for what is being applied, and how often it is made if the database moves on.
@@ -131,7 +131,7 @@ impl Files {
             let name = &database.name;
             let mut entry = files.entry_beneath(tables, name)?;
             // SQLite must find no old WAL or journal beside the file.
-            for suffix in ["-wal", "-journal", "-shm"] {
+            for suffix in COMPANIONS {
                 if let Some(hidden) = tables.file_at(format!("{name}{suffix}").as_bytes())? {
                     tables.remove(&hidden, false)?;
                 }

@@ -102,6 +102,11 @@ impl Tree {
         Ok(entry)
     }
 
+    /// An entry that still has a name.
+    pub fn named(&self, id: FileId) -> Result<Option<Entry>> {
+        Ok(self.entry(id)?.filter(|entry| !entry.is_removed()))
+    }
+
     /// By when a change that is asked for now has to be done.
     pub fn deadline(&self) -> Instant {
         Instant::now() + self.databases.shared().settings.now().commit_timeout

@@ -3,8 +3,7 @@
 /// FUSE names the thread that asked; locks are known by their process. The thread itself when
 /// /proc does not say (it has ended, or lives where this daemon does not see it).
 pub(super) fn of_thread(thread: u32) -> u32 {
-    let status = std::fs::read_to_string(format!("/proc/{thread}/status"));
-    status.ok().as_deref().and_then(group).unwrap_or(thread)
+    crate::files::process_of(thread).unwrap_or(thread)
 }
 
 /// Programs that remove a file because they put, or have put, a copy of its bytes elsewhere.
@@ -20,11 +19,6 @@ pub(super) fn is_copier(thread: u32) -> bool {
 fn program_of(thread: u32) -> Option<String> {
     let name = std::fs::read_to_string(format!("/proc/{thread}/comm")).ok()?;
     Some(name.trim_end().to_owned())
-}
-
-/// `proc_pid_status(5)`: "Tgid: Thread group ID (i.e., Process ID)".
-fn group(status: &str) -> Option<u32> {
-    status.lines().find_map(|line| line.strip_prefix("Tgid:"))?.trim().parse().ok()
 }
 
 #[cfg(test)]

@@ -97,3 +97,4 @@ pub use read::{Image, Reading, Scrubbed, Snapshot};
 pub use record::Record;
 
 pub use crate::core::JournalMode;
+pub use crate::sqlite::DatabaseHeader;

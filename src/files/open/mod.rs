@@ -40,6 +40,12 @@ pub(super) struct KernelView {
     pub earlier: Vec<Draft>,
 }
 
+impl KernelView {
+    pub fn is_behind(&self) -> bool {
+        self.told < self.changes
+    }
+}
+
 impl OpenFile {
     pub(super) fn new(draft: Draft) -> Self {
         Self {

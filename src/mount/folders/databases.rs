@@ -13,7 +13,7 @@ use super::call::{Answer, Call, Result, errno};
 use crate::commit::Except;
 use crate::commit::door::{self, FileKind, Handle};
 use crate::core::DatabaseName;
-use crate::files::{self, FileError, FileId, Instance, NewAttributes, Opener};
+use crate::files::{self, CLOSE_TIMEOUT, FileError, FileId, Instance, NewAttributes, Opener};
 use crate::fuse::{Attributes, FileType, OpenFlags, Operation};
 use crate::mount::listings::Entry;
 use crate::mount::nodes::inodes::{Inode, instance_of, node_of};
@@ -21,9 +21,8 @@ use crate::mount::nodes::names::Part;
 use crate::mount::nodes::tree::Known;
 use crate::mount::process::is_copier;
 
-/// How long the main file may take to become complete, or the kernel to report its last close.
+/// How long the main file may take to become complete.
 const COMPLETE_TIMEOUT: Duration = Duration::from_secs(2);
-const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 pub fn path_of(name: &DatabaseName, suffix: &str) -> Vec<u8> {
