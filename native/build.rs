@@ -1,15 +1,38 @@
-//! Compiles the native library, which the program carries within itself.
+//! Compiles the native library, which the program carries within itself, and finds the commit for `--version`.
 
 use std::env;
 use std::error::Error;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 fn run(command: &mut Command) -> Result<(), Box<dyn Error>> {
     if command.status()?.success() { Ok(()) } else { Err(format!("{command:?} has failed").into()) }
 }
 
+/// From `LITEFS_PY_COMMIT`, which packagers set, or from Git. A source archive has neither.
+fn commit() -> Option<String> {
+    println!("cargo::rerun-if-env-changed=LITEFS_PY_COMMIT");
+    if let Ok(commit) = env::var("LITEFS_PY_COMMIT") {
+        return Some(commit);
+    }
+    let git = |arguments: &[&str]| {
+        let done = Command::new("git")
+            .args(["--git-dir=.git", "rev-parse"])
+            .args(arguments)
+            .output()
+            .ok()?;
+        done.status.success().then(|| String::from_utf8_lossy(&done.stdout).trim().to_owned())
+    };
+    // This file grows with each commit and each checkout.
+    if let Some(log) = git(&["--git-path", "logs/HEAD"]).filter(|log| Path::new(log).exists()) {
+        println!("cargo::rerun-if-changed={log}");
+    }
+    git(&["--short=7", "HEAD"])
+}
+
 fn main() -> Result<(), Box<dyn Error>> {
+    let commit = commit().map(|commit| format!(" ({commit})")).unwrap_or_default();
+    println!("cargo::rustc-env=LITEFS_PY_VERSION={}{commit}", env::var("CARGO_PKG_VERSION")?);
     println!("cargo::rerun-if-changed=native");
     // Only its path: the flags of a static program do not fit a shared library.
     let compiler = cc::Build::new().try_get_compiler()?.path().to_owned();

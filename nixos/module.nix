@@ -109,7 +109,7 @@ let
         checked = format.generate name whole;
       }
       ''
-        ${checker} config check $checked
+        ${checker} config check --text-only $checked
         cp $source $out
       '';
   configuration = checked "litefs-py.yml" said said;

@@ -70,7 +70,7 @@ PROMISES = [
     "database-is-a-file",
     "programs-run",
 ]
-RULES = [f"Rule {number}" for number in range(1, 51)]
+RULES = [f"Rule {number}" for number in range(1, 53)]
 HEAD = """\
 # Mutants
 

@@ -356,7 +356,10 @@ fn the_program_speaks_sysexits() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("config.yml");
     let path = file.to_str().unwrap();
-    assert_eq!(run(&["--version"]).0, 0);
+    let (code, version, _) = run(&["--version"]);
+    assert_eq!(code, 0);
+    let is_checkout = Path::new(env!("CARGO_MANIFEST_DIR")).join(".git").exists();
+    assert!(!is_checkout || version.trim_end().ends_with(')'), "no commit in {version}");
     assert_eq!(run(&["nonsense"]).0, 64);
     assert_eq!(run(&["dev", "--dir", path, "--engine", "nonsense"]).0, 64);
     assert_eq!(run(&["config", "check", path]).0, 78);

@@ -89,7 +89,13 @@ def kind_of(value: dict[str, Any]) -> str:
 
 def models(schema: dict[str, Any]) -> str:
     """The whole module, formatted."""
-    text = HEAD + "".join(sections("Config", schema)) + "\n"
+    classes, constants = "".join(sections("Config", schema)), "\n\n"
+    # Many settings share these long patterns.
+    for name, key in (("_DURATION", "scrub_interval"), ("_SIZE", "wal_warn_bytes")):
+        pattern = repr(schema["properties"][key]["pattern"])
+        classes = classes.replace(pattern, name)
+        constants += f"{name} = {pattern}\n"
+    text = HEAD + constants + classes + "\n"
     ruff = Path(sys.executable).with_name("ruff")
     return subprocess.run(
         [ruff, "format", "--stdin-filename", TARGET, "-"],

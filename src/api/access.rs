@@ -1,5 +1,7 @@
 //! Decides which requests need a token (no-open-door).
 
+use std::io::Read;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,9 +11,9 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::Response;
 use sha2::{Digest, Sha256};
-use tokio::io::AsyncReadExt;
 
 use super::answer::error;
+use super::logins::Logins;
 use crate::core::text;
 
 /// The longest token, in bytes.
@@ -56,26 +58,41 @@ pub(super) struct Guard {
     pub door: Door,
     pub expose_metrics: Arc<AtomicBool>,
     pub token_file: Option<Arc<PathBuf>>,
+    pub logins: Arc<Logins>,
+}
+
+/// Whether the request could also change something, and so may see secrets.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct IsOperator(pub bool);
+
+/// Whether a request names this machine. A page of another site whose name was pointed at a loopback address (DNS rebinding)
+/// names that site, and nobody can register a name without a dot.
+fn is_for_this_machine(headers: &HeaderMap) -> bool {
+    let Some(host) = headers.get(header::HOST) else { return true };
+    let Ok(authority) = axum::http::uri::Authority::try_from(host.as_bytes()) else { return false };
+    let name = authority.host().trim_matches(['[', ']']).to_ascii_lowercase();
+    let name = name.strip_suffix('.').unwrap_or(&name);
+    name.parse::<IpAddr>().is_ok() || matches!(name.rsplit_once('.'), None | Some((_, "localhost")))
 }
 
 impl Guard {
     /// Whether a request is allowed without a token.
-    fn is_open(&self, access: Access) -> bool {
+    fn is_open(&self, access: Access, headers: &HeaderMap) -> bool {
         match (self.door, access) {
             (Door::Socket, _) | (_, Access::Health) => true,
-            (Door::Loopback, _) => access != Access::Change,
-            (Door::Network, _) => {
-                access == Access::Metrics && self.expose_metrics.load(Ordering::Relaxed)
-            }
+            (Door::Loopback, _) if is_for_this_machine(headers) => access != Access::Change,
+            _ => access == Access::Metrics && self.expose_metrics.load(Ordering::Relaxed),
         }
     }
 
     async fn refuse(&self, access: Access, headers: &HeaderMap) -> Option<Response> {
-        if self.is_open(access) {
+        if self.is_open(access, headers)
+            || bearer(headers).is_some_and(|token| self.logins.is_valid(&token))
+        {
             return None;
         }
         let Some(file) = &self.token_file else {
-            let why = "api.token_file is not set: ask through the Unix socket, or set it";
+            let why = "api.token_file is not set: ask through the Unix socket, get a token from litefs-py login, or set it";
             return Some(error(StatusCode::FORBIDDEN, why));
         };
         let Some(given) = bearer(headers) else {
@@ -103,6 +120,11 @@ pub(super) async fn guard(
     if let Some(refusal) = guard.refuse(access, request.headers()).await {
         return refusal;
     }
+    let is_operator = access == Access::Change
+        || guard.door == Door::Socket
+        || (bearer(request.headers()).is_some()
+            && guard.refuse(Access::Change, request.headers()).await.is_none());
+    request.extensions_mut().insert(IsOperator(is_operator));
     request.extensions_mut().insert(guard.door);
     next.run(request).await
 }
@@ -126,15 +148,23 @@ fn bearer(headers: &HeaderMap) -> Option<String> {
 /// # Errors
 /// It cannot be read, holds no token, is too long, or any user may read it.
 pub(super) async fn read_token(file: &Path) -> Result<String, String> {
+    let file = file.to_owned();
+    tokio::task::spawn_blocking(move || read_token_now(&file))
+        .await
+        .map_err(|error| error.to_string())?
+}
+
+/// The same, for a caller that may block.
+pub fn read_token_now(file: &Path) -> Result<String, String> {
     use std::os::unix::fs::MetadataExt;
 
     let failed = |error: std::io::Error| error.to_string();
-    let file = tokio::fs::File::open(file).await.map_err(failed)?;
-    if file.metadata().await.map_err(failed)?.mode() & 0o007 != 0 {
+    let file = std::fs::File::open(file).map_err(failed)?;
+    if file.metadata().map_err(failed)?.mode() & 0o007 != 0 {
         return Err("any user can open it; take that away with chmod o-rwx".to_owned());
     }
     let mut bytes = Vec::new();
-    file.take(TOKEN_BYTES_MAX + 1).read_to_end(&mut bytes).await.map_err(failed)?;
+    file.take(TOKEN_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(failed)?;
     if bytes.len() as u64 > TOKEN_BYTES_MAX {
         return Err(format!("it is longer than {TOKEN_BYTES_MAX} bytes"));
     }

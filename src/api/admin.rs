@@ -14,7 +14,7 @@ use super::access::Door;
 use super::answer::error;
 use super::request::{Asked, TimeoutQuery, read};
 use crate::core::DatabaseName;
-use crate::core::engine::{BackupRefusal, Engine, Switchover, SwitchoverError};
+use crate::core::engine::{BackupRefusal, BackupRequest, Engine, Switchover, SwitchoverError};
 
 /// `POST /barrier?timeout=5s`: 200 when all that was committed before is visible here.
 pub(super) async fn barrier(
@@ -82,24 +82,17 @@ pub(super) async fn check(
     }
 }
 
-#[derive(Debug, Default, Deserialize, JsonSchema)]
-#[serde(default, deny_unknown_fields)]
-pub(super) struct BackupBody {
-    /// Go on in a target that has the backup of another cluster, or transactions that this one lacks.
-    take_over: bool,
-}
-
 /// `POST /backup`: 200 when every target has all that was committed before, 412 if one fails, 503 not yet.
 pub(super) async fn backup(
     State(engine): State<Arc<dyn Engine>>,
     Asked(query): Asked<TimeoutQuery>,
     body: Body,
 ) -> Response {
-    let (timeout, body) = match read::<BackupBody>(&query, body).await {
+    let (timeout, body) = match read::<BackupRequest>(&query, body).await {
         Ok(asked) => asked,
         Err((code, why)) => return error(code, &why),
     };
-    match engine.back_up(body.take_over, timeout).await {
+    match engine.back_up(body, timeout).await {
         Ok(targets) => Json(targets).into_response(),
         Err(BackupRefusal::Failed(why)) => error(StatusCode::PRECONDITION_FAILED, &why),
         Err(BackupRefusal::Unavailable(why)) => error(StatusCode::SERVICE_UNAVAILABLE, &why),

@@ -4,28 +4,53 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::body::Body;
-use axum::extract::State;
+use axum::extract::{Extension, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use serde::Deserialize;
 
+use super::access::IsOperator;
 use super::answer::error;
-use super::request::read_body;
+use super::request::{Asked, read_body};
 use crate::core::config::{ChangeError, ConfigView};
 use crate::core::engine::Engine;
 
 /// `GET /config`: what the file said, what was changed since, and what runs.
-pub(super) async fn config(State(engine): State<Arc<dyn Engine>>) -> Json<ConfigView> {
-    Json(engine.config())
+pub(super) async fn config(
+    State(engine): State<Arc<dyn Engine>>,
+    Extension(IsOperator(is_operator)): Extension<IsOperator>,
+) -> Json<ConfigView> {
+    let mut view = engine.config();
+    if !is_operator {
+        view.hide_tokens();
+    }
+    Json(view)
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Scope {
+    /// The settings of the backup and the webhooks change on all nodes.
+    #[serde(default)]
+    everywhere: bool,
 }
 
 /// `PATCH /config` with `{"log": {"level": "debug"}}`: 200 with the new configuration, 412 if a setting needs a
 /// restart, 422 if a key or a value is wrong. Only 200 changes anything.
-pub(super) async fn change(State(engine): State<Arc<dyn Engine>>, body: Body) -> Response {
+pub(super) async fn change(
+    State(engine): State<Arc<dyn Engine>>,
+    Asked(scope): Asked<Scope>,
+    body: Body,
+) -> Response {
     let patch = match read_body::<serde_json::Value>(body).await {
         Ok(patch) => patch,
         Err((code, why)) => return error(code, &why),
     };
-    match engine.change_config(patch).await {
+    let changed = if scope.everywhere {
+        engine.change_config_everywhere(patch)
+    } else {
+        engine.change_config(patch)
+    };
+    match changed.await {
         Ok(view) => Json(view).into_response(),
         Err(why) => {
             let code = match &why {

@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 
 use super::answer::error;
 use super::request::{Asked, TimeoutQuery, read};
-use crate::core::console::{Console, ReportedNode, RestoreRequest, RestoreStatus};
+use crate::core::console::{Console, ContentsRequest, ReportedNode, RestoreRequest, RestoreStatus};
 
 type Shared = Extension<Arc<dyn Console>>;
 
@@ -43,6 +43,17 @@ pub(super) async fn restore(
         Ok(status) if status.is_under_way() => (StatusCode::ACCEPTED, Json(status)).into_response(),
         Ok(status) => Json(status).into_response(),
         Err(other) => error(StatusCode::CONFLICT, &other.to_string()),
+    }
+}
+
+/// `GET /backup/contents?path=shop&at=1h`: 412 if the backup has nothing there, or cannot be read.
+pub(super) async fn backup_contents(
+    Extension(console): Shared,
+    Asked(request): Asked<ContentsRequest>,
+) -> Response {
+    match console.backup_contents(request).await {
+        Ok(contents) => Json(contents).into_response(),
+        Err(why) => error(StatusCode::PRECONDITION_FAILED, &why.to_string()),
     }
 }
 

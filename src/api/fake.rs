@@ -9,13 +9,13 @@ use futures::{StreamExt, stream};
 
 use crate::core::config::{ChangeError, ConfigView, Overlay, example};
 use crate::core::console::{
-    Check, Console, Event, EventBatch, EventData, EventFilter, EventStart, EventStream,
-    ReportedNode, RestoreRequest, RestoreStatus, RestoreUnderWay,
+    BackupContents, Check, Console, ContentsRequest, Event, EventBatch, EventData, EventFilter,
+    EventStart, EventStream, ReportedNode, RestoreRequest, RestoreStatus, RestoreUnderWay,
 };
 use crate::core::engine::{
-    BackupRefusal, BackupStatus, BarrierPassed, CheckedDatabase, Copy, DatabaseStatus, Disk,
-    Engine, JournalMode, Latency, Later, Machine, MemberRole, MemberStatus, Metrics, Quorum,
-    RaftRole, Role, Status, Switchover, SwitchoverError, Unavailable, Writer,
+    BackupRefusal, BackupRequest, BackupStatus, BarrierPassed, CheckedDatabase, Copy,
+    DatabaseStatus, Disk, Engine, JournalMode, Latency, Later, Machine, MemberRole, MemberStatus,
+    Metrics, Quorum, RaftRole, Role, Status, Switchover, SwitchoverError, Unavailable, Writer,
 };
 use crate::core::history::{Cause, LeaderChange};
 use crate::core::members::{CaStep, NotDone, Told, Wish};
@@ -97,6 +97,8 @@ fn primary() -> Status {
         serving: true,
         not_ready: Vec::new(),
         stuck: None,
+        config_differences: Vec::new(),
+        catch_up_failures: Vec::new(),
         members: vec![member(1, MemberRole::Leader), member(2, MemberRole::Voter)],
         indeterminate: Vec::new(),
         snapshots: Vec::new(),
@@ -226,7 +228,11 @@ impl Engine for FakeEngine {
         })
     }
 
-    fn back_up(&self, _: bool, _: Duration) -> Later<'_, Result<Vec<BackupStatus>, BackupRefusal>> {
+    fn back_up(
+        &self,
+        _: BackupRequest,
+        _: Duration,
+    ) -> Later<'_, Result<Vec<BackupStatus>, BackupRefusal>> {
         Box::pin(async { Ok(self.status().backups) })
     }
 
@@ -262,6 +268,13 @@ impl Console for FakeEngine {
         _: Duration,
     ) -> Later<'_, Result<RestoreStatus, RestoreUnderWay>> {
         Box::pin(async { Err(RestoreUnderWay(request.database)) })
+    }
+
+    fn backup_contents(
+        &self,
+        request: ContentsRequest,
+    ) -> Later<'_, Result<BackupContents, Unavailable>> {
+        Box::pin(async { Err(Unavailable(request.path.unwrap_or_default())) })
     }
 
     fn last_restore(&self) -> Option<RestoreStatus> {

@@ -188,6 +188,8 @@ fn cluster(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
         MetricType::Gauge,
         reachable,
     )?;
+    let help = "Settings that have to be equal on all nodes, and are not";
+    gauge(to, "config_differences", help, s.config_differences.len() as u64)?;
     backups(to, &s.backups)?;
     let behind =
         s.webhooks.iter().map(|one| ([("target", one.url.as_str())], one.behind_ms / 1000));

@@ -17,6 +17,7 @@ mod config;
 mod console;
 mod events;
 mod health;
+mod logins;
 mod members;
 mod metrics;
 mod openapi;
@@ -33,6 +34,7 @@ pub(crate) mod fake;
 #[cfg(test)]
 mod tests;
 
+pub use access::read_token_now;
 pub use openapi::document;
 pub use server::{ApiError, Options, Serving, serve};
 pub use socket::{ShortPath, bind_socket};

@@ -25,7 +25,8 @@ use super::access::{Access, Door, Guard, guard};
 use super::events::{STREAMS_MAX, Streams};
 use super::socket::bind_socket;
 use super::{
-    admin, answer, config, console, events, health, members, metrics, openapi, status, transfer, ui,
+    admin, answer, config, console, events, health, logins, members, metrics, openapi, status,
+    transfer, ui,
 };
 use crate::core::config::ApiSettings;
 use crate::core::console::Console;
@@ -151,6 +152,7 @@ pub async fn serve(
         door: Door::Socket,
         expose_metrics: options.expose_metrics,
         token_file: options.token_file.map(Arc::new),
+        logins: Arc::default(),
     };
     let mut local_addr = None;
     if let Some(listener) = unix {
@@ -209,6 +211,8 @@ fn router(
         .route("/config", patch(config::change))
         .route("/switchover", post(admin::switchover))
         .route("/backup", post(admin::backup))
+        .route("/logins", post(logins::create))
+        .route("/backup/contents", get(console::backup_contents))
         .route("/restore", post(console::restore))
         .route("/check", post(admin::check))
         .route("/members", post(members::add))
@@ -229,6 +233,7 @@ fn router(
         .method_not_allowed_fallback(answer::wrong_method)
         .layer(from_fn(limit_time))
         .layer(Extension(Arc::clone(console)))
+        .layer(Extension(Arc::clone(&guards.logins)))
         .layer(Extension(Streams::new(stop.clone())))
         .with_state(engine.clone())
 }
@@ -248,7 +253,8 @@ fn probe(route: MethodRouter<Arc<dyn Engine>>) -> MethodRouter<Arc<dyn Engine>> 
 /// Answers an error when a request takes too long (bounded-answer).
 async fn limit_time(request: Request, next: Next) -> Response {
     let reads = matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
-    let is_short = reads && !transfer::is_long(request.uri().path());
+    let path = request.uri().path();
+    let is_short = reads && !transfer::is_long(path) && path != "/backup/contents";
     let timeout = if is_short { READ_TIMEOUT } else { ANSWER_TIMEOUT };
     tokio::time::timeout(timeout, next.run(request)).await.unwrap_or_else(|_| {
         answer::error(StatusCode::SERVICE_UNAVAILABLE, "the node did not answer in time")

@@ -34,6 +34,9 @@ pub struct Claims {
     /// Those whose backup was found ahead of this cluster. With enough transactions of its own, a clone would no longer
     /// look like one.
     forked: BTreeSet<Claim>,
+    /// That of the cluster whose backup `litefs-py init --restore` read, and when it did so.
+    #[serde(default)]
+    inherited: Option<(Claim, i64)>,
 }
 
 impl Claims {
@@ -43,6 +46,15 @@ impl Claims {
 
     pub fn of_fork(claim: Claim) -> Self {
         Self { forked: [claim].into(), ..Self::of(claim) }
+    }
+
+    pub fn of_original(claim: Claim, restored_ms: i64) -> Self {
+        Self { inherited: Some((claim, restored_ms)), ..Self::of(claim) }
+    }
+
+    /// When this cluster was restored from the backup with this claim, if it was.
+    pub fn restored_ms(&self, claim: Claim) -> Option<i64> {
+        self.inherited.filter(|(inherited, _)| *inherited == claim).map(|(_, ms)| ms)
     }
 
     pub fn is_forked(&self, claim: Claim) -> bool {
@@ -65,6 +77,7 @@ impl Claims {
         self.known.extend(&other.known);
         self.abandoned.extend(&other.abandoned);
         self.forked.extend(&other.forked);
+        self.inherited = self.inherited.max(other.inherited);
         while self.known.len() > CLAIMS_MAX {
             self.known.pop_first();
         }

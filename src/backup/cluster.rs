@@ -2,6 +2,7 @@
 //! simulation its own.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use super::claims::{Claim, Claims};
 use super::error::BackupError;
@@ -31,8 +32,21 @@ pub struct Committed {
     pub databases: BTreeMap<DatabaseName, Version>,
 }
 
+/// The leader puts no transaction into its log until all clones of this are dropped, or some milliseconds have passed.
+pub type Pause = Arc<dyn Send + Sync>;
+
 pub trait Cluster: Send + Sync {
     fn name(&self) -> String;
+
+    /// Where the members listen.
+    fn addresses(&self) -> Vec<String>;
+
+    /// Whether somebody accepts connections at this address.
+    fn is_listening(&self, address: &str) -> bool;
+
+    /// Begins a pause, and returns when the transactions that were under way can be read. The pause may end early, so
+    /// the positions that are read say whether it has worked.
+    fn pause(&self) -> Pause;
 
     /// The last entry that this node has applied.
     fn index(&self) -> u64;

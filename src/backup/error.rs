@@ -22,6 +22,16 @@ pub enum BackupError {
     )]
     Url { url: String },
     #[error(
+        "{url:?} is no target: {why}; write s3://BUCKET/FOLDER?region=REGION, or \
+         s3://BUCKET/FOLDER?endpoint=https://HOST:9000"
+    )]
+    BucketUrl { url: String, why: String },
+    #[error(
+        "{} has no {key} in its section [default]; rename the section that is meant to [default]",
+        path.display()
+    )]
+    CredentialsFile { path: PathBuf, key: &'static str },
+    #[error(
         "there are no credentials for {place}: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or \
          name a file that has them (`credentials` of the target)"
     )]
@@ -40,6 +50,8 @@ pub enum BackupError {
         "{place} has transactions that this cluster lacks, so it is a clone or was set back; {TAKE_OVER}"
     )]
     Fork { place: String },
+    #[error("{place} belongs to the cluster that this one was restored from, {why}; {TAKE_OVER}")]
+    OriginalLives { place: String, why: String },
     #[error("{place} holds a backup by Litestream {version}; litefs-py needs a folder of its own")]
     Litestream { place: String, version: &'static str },
     #[error("{place} has no backup by litefs-py; check the URL")]
@@ -90,6 +102,11 @@ impl BackupError {
     /// The target holds something wrong, so another try would fail in the same way.
     pub fn is_damage(&self) -> bool {
         matches!(self, Self::Gap { .. } | Self::Damaged { .. })
+    }
+
+    /// The database was not in the backup at that time.
+    pub fn is_absence(&self) -> bool {
+        matches!(self, Self::NoBackup(_) | Self::Deleted { .. } | Self::TooEarly { .. })
     }
 
     /// A file could not be read to its end.

@@ -2,17 +2,19 @@
 //! running node.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use hyper::Method;
 use serde_json::Value;
 
-use super::client::CHANGE_TIMEOUT;
+use super::client::{Address, CHANGE_TIMEOUT, Client};
 use super::config_file::{load_config, read_file};
 use super::output::{json, print, table, tell};
 use super::target::Target;
-use super::{CONFIG_PATH, Exit, Failure, block_on};
-use crate::core::config::{self, ConfigView, flat};
+use super::{CONFIG_PATH, Exit, Failure, block_on, named_files};
+use crate::core::config::{self, ConfigView, flat, is_shared, patch_of};
+use crate::core::engine::Status;
+use crate::core::report::doctor::{Check, State};
 use crate::litefs::{ImportOptions, import_config};
 
 #[derive(Debug, clap::Args)]
@@ -23,24 +25,31 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum What {
-    /// Check a file: one line for each problem, and exit code 78.
+    /// Check a file and the secrets that it names: one line for each problem, and exit code 78.
     Check {
         #[arg(default_value = CONFIG_PATH)]
         file: PathBuf,
+        /// Check only the text, as on a machine that does not have the secrets.
+        #[arg(long)]
+        text_only: bool,
     },
     /// Print a file with every default.
     Show {
         #[arg(default_value = CONFIG_PATH)]
         file: PathBuf,
     },
-    /// Change a setting of the running node. The change survives restarts; `null` undoes it.
+    /// Change a setting of the running node; backup.* and webhooks change on all nodes. The change survives restarts, and
+    /// `null` undoes it.
     Set {
         #[command(flatten)]
         target: Target,
         /// The setting, such as `write.lock_wait`.
         key: String,
-        /// Its value, such as 20ms. Write a list in JSON.
+        /// Its value, such as 20ms. Write a list in JSON; one URL may stand by itself.
         value: String,
+        /// Change only this node.
+        #[arg(long)]
+        local: bool,
     },
     /// Show which settings of the running node differ from its file.
     Diff {
@@ -77,10 +86,7 @@ struct ImportLitefs {
 
 pub fn run(args: &Args) -> Result<(), Failure> {
     match &args.what {
-        What::Check { file } => {
-            load_config(file)?;
-            print(&format!("{}: fine\n", file.display()))
-        }
+        What::Check { file, text_only } => check(file, *text_only),
         What::Show { file } => {
             let shown = config::show(&load_config(file)?).map_err(|error| {
                 Failure::new(Exit::Software, format!("cannot show {}: {error}", file.display()))
@@ -92,6 +98,38 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         What::Schema => print(&json(&config::schema())?),
         What::Docs => print(&config::manual()),
     }
+}
+
+fn check(file: &Path, text_only: bool) -> Result<(), Failure> {
+    let (config, shown) = (load_config(file)?, file.display());
+    if text_only {
+        return print(&format!("{shown}: fine\n"));
+    }
+    let line = |check: &Check| {
+        format!(
+            "{shown}: {}: {}; {}",
+            check.name,
+            check.found,
+            check.advice.as_deref().unwrap_or_default()
+        )
+    };
+    let files = [named_files::certificates(&config), named_files::secrets(&config)].concat();
+    let wrong: Vec<_> =
+        files.iter().filter(|check| check.state == State::Wrong).map(line).collect();
+    if !wrong.is_empty() {
+        return Err(Failure::new(Exit::Config, wrong.join("\n")));
+    }
+    // What the running node reports is no fault of the file, so it changes no exit code.
+    let client = Client { address: Address::Socket(config.api.socket), token: None };
+    let status = block_on(client.get::<Status>("/cluster")).ok();
+    let running =
+        status.map(|status| named_files::of_cluster(&status.backups, &status.config_differences));
+    let running = running.unwrap_or_default();
+    for check in files.iter().chain(&running).filter(|check| check.state != State::Fine) {
+        tell(&format!("warning: {}", line(check)));
+    }
+    let fails = running.iter().any(|check| check.state == State::Wrong);
+    print(&format!("{shown}: {}\n", if fails { "valid, but the backup fails" } else { "fine" }))
 }
 
 /// Prints the configuration to standard output, and the notes to standard error.
@@ -117,21 +155,43 @@ fn import_litefs(args: &ImportLitefs) -> Result<(), Failure> {
 /// The subcommands that ask a running node.
 pub async fn ask(args: &Args) -> Result<String, Failure> {
     match &args.what {
-        What::Set { target, key, value } => set(target, key, value).await,
+        What::Set { target, key, value, local } => {
+            set(target, key, value, !local && is_shared(key)).await
+        }
         What::Diff { target, json } => diff(target, *json).await,
         _ => Ok(String::new()),
     }
 }
 
 /// Changes a setting, and shows what differs from the file afterwards.
-async fn set(target: &Target, key: &str, value: &str) -> Result<String, Failure> {
+async fn set(target: &Target, key: &str, value: &str, everywhere: bool) -> Result<String, Failure> {
     // `true`, `3` and `null` mean what they mean in YAML. Anything else is text.
-    let value = serde_json::from_str(value).unwrap_or_else(|_| Value::String(value.to_owned()));
-    let patch = key.rsplit('.').fold(value, |value, key| serde_json::json!({ key: value }));
-    let client = target.client().await?;
-    let answer =
-        client.ask(Method::PATCH, "/config", Some(patch.to_string()), CHANGE_TIMEOUT).await?;
-    answer.read::<ConfigView>(&client.address)?;
+    let value = serde_json::from_str(value).unwrap_or_else(|_| match key {
+        _ if value.trim_start().starts_with(['[', '{']) => {
+            config::parse_yaml(value).unwrap_or_else(|_| value.into())
+        }
+        "backup.targets" | "webhooks" => serde_json::json!([{ "url": value }]),
+        "backup.exclude" => serde_json::json!([value]),
+        _ => value.into(),
+    });
+    let (client, patch) = (target.client().await?, patch_of(key, value).to_string());
+    let path = if everywhere { "/config?everywhere=true" } else { "/config" };
+    client
+        .ask(Method::PATCH, path, Some(patch), CHANGE_TIMEOUT)
+        .await?
+        .read::<ConfigView>(&client.address)?;
+    if everywhere {
+        let status: Status = client.get("/cluster").await?;
+        for member in status.members.iter().filter(|member| !member.reachable) {
+            tell(&format!(
+                "{} cannot be reached, and gets the change when it is back",
+                member.name
+            ));
+        }
+        for difference in status.config_differences.iter().filter(|one| one.key == key) {
+            tell(&format!("warning: {difference}; see the log there"));
+        }
+    }
     diff(target, false).await
 }
 
@@ -167,6 +227,8 @@ async fn diff(target: &Target, as_json: bool) -> Result<String, Failure> {
             },
         })
         .filter(|one| one.file != one.running)
+        // The node decides that by itself if the file does not.
+        .filter(|one| one.key != "mount.files" || !one.file.is_null())
         .collect();
     if as_json {
         return json(&differing);

@@ -56,7 +56,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let conversion = Conversion { to, from, into, config: &config, check };
     let converted = convert(&conversion).map_err(|error| failure(&error))?;
     converted.databases.iter().filter(|one| one.cut).for_each(|one| tell_of_cut(&one.name));
-    if to == EngineKind::Litefs && config.mount.files {
+    if to == EngineKind::Litefs && config.mount.files == Some(true) {
         tell("LiteFS takes databases only: folders and ordinary files stay in the old data folder");
     }
     print(&if args.json { json(&converted)? } else { shown(to, &converted) })

@@ -76,7 +76,7 @@ pub fn init(args: &InitArgs) -> Result<(), Failure> {
     let place = &args.place;
     let mut config = place.begin(&args.cluster, 1, vec![place.member(1)])?;
     config.bootstrap = true;
-    config.mount.files = !args.flat;
+    config.mount.files = Some(!args.flat);
     let data_dir = &config.data_dir;
     let failed = |error: DataFolderError| {
         let exit =
@@ -161,7 +161,7 @@ pub fn join(args: &JoinArgs) -> Result<(), Failure> {
         address: member.address.clone(),
     });
     let mut config = place.begin(&admission.cluster, admission.node.0, members.collect())?;
-    config.mount.files = has_files;
+    config.mount.files = Some(has_files);
     let tls = config.mesh.tls.clone();
     place.write(
         &mut config,

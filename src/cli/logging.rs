@@ -57,7 +57,12 @@ fn targets(level: LogLevel) -> Targets {
     };
     let quiet = level <= LevelFilter::INFO;
     let others = if quiet { LevelFilter::ERROR.min(level) } else { level };
-    Targets::new().with_default(level).with_target("openraft", others)
+    // It logs an error for each message that another node sends while this one stops.
+    let stopping = if quiet { LevelFilter::OFF } else { level };
+    Targets::new()
+        .with_default(level)
+        .with_target("openraft", others)
+        .with_target("openraft::raft::raft_inner", stopping)
 }
 
 /// systemd.exec(5): `$JOURNAL_STREAM` holds the device and inode of the journal's end of standard

@@ -26,8 +26,10 @@ mod import;
 mod join;
 mod litefs_guard;
 mod logging;
+mod login;
 mod manual;
 mod member;
+mod named_files;
 mod native;
 mod node;
 mod output;
@@ -57,7 +59,7 @@ pub(crate) use runtime::block_on;
 
 /// SQLite on more than one machine.
 #[derive(Debug, Parser)]
-#[command(name = "litefs-py", version, about, propagate_version = true)]
+#[command(name = "litefs-py", version = env!("LITEFS_PY_VERSION"), about, propagate_version = true)]
 pub struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -85,6 +87,8 @@ enum Command {
     Status(status::Args),
     /// Follow the cluster on the whole terminal, with the busy databases first; q ends it.
     Top(top::Args),
+    /// Print a link to the page of the cluster, with which its buttons work.
+    Login(login::Args),
     /// List the databases with their positions.
     Databases(databases::Args),
     /// Show who led when, and why that changed.
@@ -101,7 +105,7 @@ enum Command {
     Export(export::Args),
     /// Show the backup, bring it up to date, or prove that it can be restored.
     Backup(backup::commands::Args),
-    /// Restore a database from the backup, to a file or into the cluster.
+    /// Restore a database, a file or a folder from the backup, to a new place or into the cluster.
     Restore(backup::restore::Args),
     /// Write the folders and ordinary files of an export or a restore to a plain folder.
     Unpack(unpack::Args),
@@ -153,6 +157,7 @@ impl Cli {
             Command::Dev(args) => dev::run(&args),
             Command::Status(args) => status::run(&args),
             Command::Top(args) => top::run(&args),
+            Command::Login(args) => login::run(&args),
             Command::Databases(args) => databases::run(&args),
             Command::History(args) => history::run(&args),
             Command::Switchover(args) => switchover::run(&args),

@@ -2,12 +2,13 @@
 //! Rules 40 to 42.
 
 use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use sha2::{Digest, Sha256};
 
-use super::output::print;
+use super::output::{print, tell};
 use super::{Exit, Failure, file_failure};
 use crate::core::hex;
 
@@ -33,7 +34,15 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         return io::stdout().write_all(LIBRARY).and_then(|()| io::stdout().flush()).map_err(failed);
     }
     let whole = std::path::absolute(&path).map_err(failed)?;
-    if !is_library(&whole) {
+    if let Some(folder) = whole.parent().and_then(open_to_others) {
+        let why = format!("another user could replace the library through {}", folder.display());
+        if args.to.is_none() {
+            let advice = "take that right away, or name a file in a folder of your own with --to";
+            return Err(Failure::new(Exit::NoPermission, format!("{why}; {advice}")));
+        }
+        tell(&format!("warning: {why}"));
+    }
+    if !is_library(&whole) || open_to_others(&whole).is_some() {
         write(&whole).map_err(failed)?;
     }
     print(&format!("{}\n", whole.display()))
@@ -43,9 +52,28 @@ fn is_library(path: &Path) -> bool {
     fs::read(path).is_ok_and(|bytes| bytes == LIBRARY)
 }
 
+/// The first part of a path that somebody else could change. Programs run whatever lies there, with their own rights.
+/// Whoever could replace this program is trusted anyway.
+fn open_to_others(path: &Path) -> Option<PathBuf> {
+    let (user, group) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+    let program = env::current_exe().unwrap_or_default();
+    let packager = program.metadata().map_or(0, |program| program.uid());
+    let is_open = |found: fs::Metadata| {
+        let is_sticky = found.is_dir() && found.mode() & libc::S_ISVTX != 0;
+        // Many systems give each user a group of their own, and the umask 002.
+        let writers = if found.gid() == group { 0o002 } else { 0o022 };
+        ![0, user, packager].contains(&found.uid())
+            || (found.mode() & writers != 0 && !is_sticky && !found.is_symlink())
+    };
+    let real = path.ancestors().find_map(|part| part.canonicalize().ok()).unwrap_or_default();
+    let mut parts =
+        path.ancestors().chain(real.ancestors()).filter(|part| !program.starts_with(part));
+    parts.find(|part| part.symlink_metadata().is_ok_and(is_open)).map(Path::to_owned)
+}
+
 fn packaged() -> Option<PathBuf> {
     Some(env::current_exe().ok()?.ancestors().nth(2)?.join(PACKAGED))
-        .filter(|path| is_library(path))
+        .filter(|path| is_library(path) && open_to_others(path).is_none())
 }
 
 fn cached() -> Option<PathBuf> {
@@ -56,9 +84,12 @@ fn cached() -> Option<PathBuf> {
 
 /// By a rename, since programs may have the old file mapped.
 fn write(path: &Path) -> io::Result<()> {
-    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    path.parent().map_or(Ok(()), |folder| {
+        fs::DirBuilder::new().recursive(true).mode(0o755).create(folder)
+    })?;
     let new = path.with_added_extension(format!("{:08x}", rand::random::<u32>()));
-    fs::write(&new, LIBRARY)
+    let file = fs::File::options().write(true).create_new(true).mode(0o644).open(&new);
+    file.and_then(|mut file| file.write_all(LIBRARY))
         .and_then(|()| fs::rename(&new, path))
         .inspect_err(|_| _ = fs::remove_file(&new))
 }

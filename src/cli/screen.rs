@@ -43,7 +43,6 @@ pub fn drawing(lines: &[String]) -> String {
 pub fn page(look: &Look, databases: &str, size: Size) -> Vec<String> {
     let Size { columns, lines } = size;
     let change = look.history.last().map(change).unwrap_or_default();
-    let change = wrapped(&change, columns, lines);
     let moving: Vec<String> =
         look.status.snapshots.iter().map(|snapshot| cut(&progress(snapshot), columns)).collect();
     let mut page = wrapped(&summary(&look.status), columns, lines);
@@ -51,6 +50,9 @@ pub fn page(look: &Look, databases: &str, size: Size) -> Vec<String> {
     // Of many databases at least one has a place beside the members: with an empty line, a title, and one
     // that says how many more there are.
     let one_database = if look.databases.is_empty() { 0 } else { 4 };
+    // The members matter more than the last change of the leader, which gets the lines that they leave.
+    let needed = page.len() + 2 + look.status.members.len() + one_database + below(&moving);
+    let change = wrapped(&change, columns, lines.saturating_sub(needed + 1));
     let room = |page: &[String]| lines.saturating_sub(page.len() + below(&change) + 1);
     let for_members = room(&page).saturating_sub(one_database + below(&moving));
     page.extend(spaced(fitting(&members(&look.status), columns, for_members, "members")));

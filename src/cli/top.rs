@@ -216,6 +216,9 @@ mod tests {
                 let page = sample.page(Size { columns, lines });
                 assert!(page.len() <= lines, "{page:#?}");
                 assert!(page.iter().all(|line| line.width() <= columns), "{columns}: {page:#?}");
+                if columns >= 40 && lines >= 12 {
+                    assert!(page.iter().any(|line| line.starts_with("n2 ")), "{page:#?}");
+                }
                 if columns >= 40 && lines >= 24 {
                     assert!(page.iter().any(|line| line.contains("WRITER")), "{page:#?}");
                 }

@@ -31,6 +31,12 @@ pub fn cluster(status: &Status) -> String {
         let behind = time(webhook.behind_ms / 1000);
         let _ = writeln!(text, "webhook {}: {behind} behind{failure}", webhook.url);
     }
+    for difference in &status.config_differences {
+        let _ = writeln!(text, "{difference}; {}", difference.advice());
+    }
+    for failure in &status.catch_up_failures {
+        let _ = writeln!(text, "{} cannot catch up: {}", failure.node, failure.why);
+    }
     if status.unpublished_age_ms > 0 {
         let age = time(status.unpublished_age_ms / 1000);
         let _ = writeln!(text, "the oldest write to a file that only this node has is {age} old");

@@ -36,5 +36,6 @@ pub use registry::{Change, Node, Part, Registry, Resize, Token, TokenState};
 pub use state::{DatabaseState, Effect, State};
 pub use verdicts::KEPT_VERDICTS;
 pub use write_locks::{
-    Action, LockStatus, RESERVATION, RETURN_TIME, Reclaimed, Ticket, WriteLocks, WriteLocksStatus,
+    Action, CRASH_RETURN_TIME, LockStatus, RESERVATION, RETURN_TIME, Reclaimed, Ticket, WriteLocks,
+    WriteLocksStatus,
 };

@@ -38,9 +38,12 @@ use crate::core::{Boot, DatabaseName, NodeId};
 /// SQLite's busy handler sleeps up to 100 ms between two attempts, twice that and some.
 pub const RESERVATION: Duration = Duration::from_millis(250);
 
-/// How long a lock stays with a node whose process has ended: the next one may go on with the application that
+/// How long a lock stays with a node whose process has made way for the next one, which goes on with the application that
 /// writes (its connections outlive the process).
 pub const RETURN_TIME: Duration = Duration::from_secs(1);
+
+/// The same after a crash. With the election, writers on other nodes wait for less than half a second.
+pub const CRASH_RETURN_TIME: Duration = Duration::from_millis(400);
 
 /// One request of one node. Rises with every request, also across restarts of the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -332,8 +335,8 @@ impl WriteLocks {
 
     /// A node's process has ended, and another may follow soon, by [`Self::node_returned`]. Until then its locks stay;
     /// what it had asked for, it asks anew.
-    pub fn node_left(&mut self, now: Duration, node: NodeId) -> Vec<Action> {
-        let until = now.saturating_add(RETURN_TIME);
+    pub fn node_left(&mut self, now: Duration, node: NodeId, wait: Duration) -> Vec<Action> {
+        let until = now.saturating_add(wait);
         if self.unheard.remove(&node) {
             self.returning.insert(node, until);
         }

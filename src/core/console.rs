@@ -27,6 +27,12 @@ pub trait Console: Send + Sync {
         timeout: Duration,
     ) -> Later<'_, Result<RestoreStatus, RestoreUnderWay>>;
 
+    /// What a path held at some time. An error is what `litefs-py backup list` says.
+    fn backup_contents(
+        &self,
+        request: ContentsRequest,
+    ) -> Later<'_, Result<BackupContents, Unavailable>>;
+
     /// The last restore that this process began.
     fn last_restore(&self) -> Option<RestoreStatus>;
 }

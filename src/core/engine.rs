@@ -62,9 +62,18 @@ pub trait Engine: Transfers {
     /// that belongs to another cluster or history.
     fn back_up(
         &self,
-        takes_over: bool,
+        request: BackupRequest,
         timeout: Duration,
     ) -> Later<'_, Result<Vec<BackupStatus>, BackupRefusal>>;
+
+    /// Like [`Self::change_config`], and changes the settings of the backup and the webhooks on all nodes. An engine that
+    /// has neither changes this node alone.
+    fn change_config_everywhere(
+        &self,
+        patch: serde_json::Value,
+    ) -> Later<'_, Result<ConfigView, ChangeError>> {
+        self.change_config(patch)
+    }
 
     /// Reads a database byte by byte on every node, and compares the copies. Writers can go on.
     fn check(&self, database: DatabaseName, timeout: Duration) -> Later<'_, CheckedDatabase>;

@@ -12,7 +12,7 @@ pub mod hex;
 pub mod ids;
 mod journal_mode;
 mod later;
-mod patterns;
+pub mod patterns;
 pub mod ports;
 pub mod position;
 pub mod report;

@@ -15,14 +15,12 @@ use tokio::sync::oneshot;
 
 use super::error::{FileError, Result};
 use super::tables::{PIECE_BYTES, Tables};
-use super::tree::Tree;
+use super::tree::{CONTENT_RESERVE_BYTES, Tree};
 
 /// A transaction with this much content still fits into an entry of the log, and delays no COMMIT for long.
 pub const BATCH_BYTES: u64 = 12 * PIECE_BYTES;
 const BATCH_CHANGES: usize = 64;
 
-/// Rule 7: content leaves this much of the disk to the log and the databases.
-const FREE_BYTES_MIN: u64 = 512 << 20;
 /// A name needs little, and a new database needs a name.
 const FREE_BYTES_FOR_NAMES: u64 = 1 << 20;
 
@@ -42,7 +40,7 @@ impl Kind {
         match self {
             Self::Small | Self::Locks => 0,
             Self::NewName => FREE_BYTES_FOR_NAMES,
-            Self::Content(_) => FREE_BYTES_MIN,
+            Self::Content(_) => CONTENT_RESERVE_BYTES,
         }
     }
 }

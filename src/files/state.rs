@@ -16,7 +16,7 @@ use super::open::{Draft, Instance, OpenFile};
 use super::pool::Pool;
 use super::queue::{CommitQueue, Kind};
 use super::tables::{Entry, FileId, Permissions, Subject, Tables};
-use super::tree::Tree;
+use super::tree::{SizeLimit, Tree};
 use super::waiters::Waiters;
 use crate::commit::door::DatabaseFiles;
 use crate::commit::{AllDatabases, Except};
@@ -187,6 +187,10 @@ impl Files {
         if self.tree.databases.hears_majority() {
             self.tree.databases.catch_up(&self.tree.name, CATCH_UP_TIMEOUT).await;
         }
+    }
+
+    pub fn set_size_limit(&self, limit: Option<SizeLimit>) {
+        *self.tree.size_limit.lock() = limit;
     }
 
     pub(super) fn open_files(&self) -> Vec<Arc<OpenFile>> {

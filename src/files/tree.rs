@@ -31,6 +31,7 @@ pub struct Tree {
     pub name: DatabaseName,
     /// On the disk of the data folder.
     pub folder: PathBuf,
+    pub size_limit: Mutex<Option<SizeLimit>>,
     idle: Mutex<Vec<OwnConnection>>,
     /// Entries that were read at this position.
     recent: Mutex<(Position, BTreeMap<FileId, Entry>)>,
@@ -46,11 +47,29 @@ pub fn check_room(folder: &Path, bytes: u64) -> Result<()> {
     Ok(())
 }
 
-/// Like [`check_room`], but a small disk keeps less: all of `bytes` from 8 GiB on.
+/// Rule 52: content leaves this much of a disk to the log and the databases.
+pub const CONTENT_RESERVE_BYTES: u64 = 512 << 20;
+
+/// A disk below 2 GiB keeps a share of a reserve.
+fn reserve_on(disk_bytes: u64, reserve_bytes: u64) -> u64 {
+    reserve_bytes * (disk_bytes >> 20).min(2048) / 2048
+}
+
+pub fn content_reserve_bytes(disk_bytes: u64) -> u64 {
+    reserve_on(disk_bytes, CONTENT_RESERVE_BYTES)
+}
+
+/// Like [`check_room`], but a small disk keeps less.
 pub fn check_reserve(folder: &Path, bytes: u64) -> Result<()> {
     let disk = rustix::fs::statvfs(folder).map_err(std::io::Error::from)?;
-    let disk_mib = disk.f_blocks.saturating_mul(disk.f_frsize) >> 20;
-    check_room(folder, bytes * disk_mib.min(8192) / 8192)
+    check_room(folder, reserve_on(disk.f_blocks.saturating_mul(disk.f_frsize), bytes))
+}
+
+/// How large content may make the tree, and whose disk allows no more.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SizeLimit {
+    pub bytes: u64,
+    pub node: String,
 }
 
 impl Tree {
@@ -59,6 +78,7 @@ impl Tree {
             databases,
             name: DatabaseName::of_tree(),
             folder,
+            size_limit: Mutex::default(),
             idle: Mutex::default(),
             recent: Mutex::default(),
         }
@@ -136,6 +156,9 @@ impl Tree {
             if transaction.grows {
                 check_reserve(&self.folder, reserve_bytes)?;
             }
+            if transaction.grows && reserve_bytes >= CONTENT_RESERVE_BYTES {
+                self.check_size(transaction.pages)?;
+            }
             if transaction.incarnation.is_none() {
                 self.check_members()?;
             }
@@ -144,6 +167,23 @@ impl Tree {
             if self.databases.commit_own(&self.name, &transaction, keys, VERDICT_TIMEOUT)? {
                 return Ok(());
             }
+        }
+    }
+
+    /// Rule 52.
+    fn check_size(&self, pages: u32) -> Result<()> {
+        let page_bytes = self.databases.find(&self.name).map_or(0, |tree| tree.store().page_size());
+        match &*self.size_limit.lock() {
+            Some(SizeLimit { bytes, node })
+                if u64::from(pages) * u64::from(page_bytes) > *bytes =>
+            {
+                let why = format!(
+                    "the disk of {node} has room for only {} MiB of files; remove some, or make room there",
+                    bytes >> 20
+                );
+                Err(FileError::refused(libc::ENOSPC, why))
+            }
+            _ => Ok(()),
         }
     }
 

@@ -1,89 +1,74 @@
 //! Writes the files of a tree to a plain folder, without any node.
 
-use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File};
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, FileExt, PermissionsExt, lchown, symlink};
+use std::io;
+use std::os::unix::fs::{
+    DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, lchown, symlink,
+};
 use std::path::Path;
 
-use rusqlite::{Connection, OpenFlags};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
 
-use super::error::{FileError, Result};
-use super::tables::{Entry, PIECE_BYTES, PieceId, ROOT, Tables};
-use crate::store::immutable_uri;
-
-pub(super) fn write_out(
-    file: &File,
-    size: u64,
-    pieces: &[PieceId],
-    read: impl Fn(PieceId) -> Result<Vec<u8>>,
-) -> Result<()> {
-    for (index, id) in (0..).zip(pieces) {
-        file.write_all_at(&read(*id)?, index * PIECE_BYTES)?;
-    }
-    Ok(file.set_len(size)?)
-}
+use super::error::Result;
+use super::tables::{Entry, Permissions};
+use super::tree_copy::TreeCopy;
 
 /// `tree`: an export or a restore of it. `into` is made, and must not exist. Returns how many names it has then.
 pub fn unpack(tree: &Path, into: &Path) -> Result<usize> {
-    let sql = Connection::open_with_flags(
-        immutable_uri(tree),
-        OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI,
-    )?;
-    let tables = Tables::new(&sql, 0, 0);
-    tables.check_format()?;
+    let tree = TreeCopy::open(tree)?;
+    let entries = tree.below(Path::new(""))?;
     DirBuilder::new().mode(0o700).create(into)?;
-    let (mut waiting, mut folders, mut count) = (vec![(ROOT, into.to_owned())], Vec::new(), 0);
-    while let Some((id, folder)) = waiting.pop() {
-        for entry in tables.children(id)? {
-            // Each name is created anew, so none leads through a link or out of the folder.
-            if entry.name.contains(&b'/') || entry.id == ROOT {
-                return Err(FileError::refused(
-                    libc::EINVAL,
-                    "it is damaged: an entry lies outside of its folder",
-                ));
-            }
-            let path = folder.join(OsStr::from_bytes(&entry.name));
-            count += 1;
-            if entry.is_folder() {
-                fs::create_dir(&path)?;
-                waiting.push((entry.id, path.clone()));
-                folders.push((entry, path));
-                continue;
-            }
-            if entry.kind() == libc::S_IFLNK {
-                symlink(OsStr::from_bytes(&tables.content(entry.id)?), &path)?;
-            } else {
-                write_out(
-                    &File::create_new(&path)?,
-                    entry.size,
-                    &tables.pieces(entry.id)?,
-                    |id| tables.piece(id),
-                )?;
-            }
-            set_attributes(&entry, &path)?;
-        }
+    for (path, entry) in &entries {
+        unpack_entry(&tree, entry, &into.join(path))?;
     }
-    folders.iter().rev().try_for_each(|(entry, path)| set_attributes(entry, path))?;
-    Ok(count)
+    for (path, entry) in entries.iter().rev().filter(|(_, entry)| entry.is_folder()) {
+        set_attributes(entry, &into.join(path))?;
+    }
+    Ok(entries.len())
 }
 
-fn set_attributes(entry: &Entry, path: &Path) -> std::io::Result<()> {
-    if rustix::process::geteuid().is_root() {
-        lchown(path, Some(entry.permissions.uid), Some(entry.permissions.gid))?;
+/// Makes a file, a link or an empty folder under a name that is free. A folder gets its attributes after its content.
+pub fn unpack_entry(tree: &TreeCopy, entry: &Entry, path: &Path) -> Result<()> {
+    if entry.is_folder() {
+        return Ok(DirBuilder::new().mode(0o700).create(path)?);
     }
-    if entry.kind() != libc::S_IFLNK {
-        fs::set_permissions(path, fs::Permissions::from_mode(entry.permissions.mode & 0o7777))?;
+    if entry.kind() == libc::S_IFLNK {
+        symlink(tree.link_target(entry)?, path)?;
+    } else {
+        let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+        tree.write(entry, &file)?;
+        // Dropping the file would hide an error of its close, and on the mount that is what publishes it.
+        file.sync_all()?;
     }
+    Ok(set_attributes(entry, path)?)
+}
+
+/// Gives a file the owner, the mode and the time of an entry.
+pub fn set_attributes(entry: &Entry, path: &Path) -> io::Result<()> {
+    set_permissions(entry.permissions, path)?;
     let time = Timespec {
         tv_sec: entry.mtime_ns.div_euclid(1_000_000_000),
         tv_nsec: entry.mtime_ns.rem_euclid(1_000_000_000),
     };
-    Ok(utimensat(
-        CWD,
-        path,
-        &Timestamps { last_access: time, last_modification: time },
-        AtFlags::SYMLINK_NOFOLLOW,
-    )?)
+    let found = path.symlink_metadata()?;
+    if (found.mtime(), found.mtime_nsec()) == (time.tv_sec, time.tv_nsec) {
+        return Ok(());
+    }
+    let times = Timestamps { last_access: time, last_modification: time };
+    Ok(utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
+}
+
+/// Changes only what differs. Only root sets the owner.
+pub fn set_permissions(Permissions { mode, uid, gid }: Permissions, path: &Path) -> io::Result<()> {
+    let found = path.symlink_metadata()?;
+    let changes_owner =
+        (found.uid(), found.gid()) != (uid, gid) && rustix::process::geteuid().is_root();
+    if changes_owner {
+        lchown(path, Some(uid), Some(gid))?;
+    }
+    // A new owner clears the set-user-ID bit (chown(2)).
+    if !found.is_symlink() && (changes_owner || (found.mode() ^ mode) & 0o7777 != 0) {
+        fs::set_permissions(path, fs::Permissions::from_mode(mode & 0o7777))?;
+    }
+    Ok(())
 }

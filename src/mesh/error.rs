@@ -69,7 +69,9 @@ pub enum CallError {
     TooLong { node: NodeId, len: usize, max: usize },
     #[error("node {node}: no process listens there")]
     Refused { node: NodeId },
-    #[error("node {node}: no connection within {waited:?}")]
+    #[error(
+        "node {node} cannot be reached; check that it runs, and that a majority of the nodes does"
+    )]
     NotConnected { node: NodeId, waited: Duration },
     #[error("node {node} is still busy with other calls of this node; try again")]
     Busy { node: NodeId },

@@ -21,6 +21,9 @@ const HANDSHAKES_MAX: usize = 512;
 /// The pause after a failed accept, for example because no file descriptors are left.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
+/// A connection that closes within this time without a byte is not logged.
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// The open port. It is closed, with all its connections, when this is dropped or stopped.
 #[derive(Debug)]
 pub struct Listening {
@@ -119,6 +122,10 @@ async fn serve_connection(
         member,
         log: shared.log.borrow().clone(),
     };
+    // `litefs-py doctor` and health checks only connect and close.
+    if let Ok(Ok(0)) = tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.peek(&mut [0])).await {
+        return;
+    }
     let admitted = admit(stream, &tls, listener).await;
     let (from, purpose, connection) = match admitted {
         Ok(Admitted::Member { from, purpose, connection }) => (from, purpose, connection),

@@ -40,6 +40,7 @@ mod keeper;
 mod listen;
 mod members;
 mod node;
+mod outgoing;
 pub mod purpose;
 mod shared;
 #[cfg(test)]
@@ -66,5 +67,6 @@ pub use keeper::{PeerEvent, PeerEventKind};
 pub use listen::Listening;
 pub use members::Peer;
 pub use node::{Mesh, MeshConfig};
+pub use outgoing::{agent_for, certificate_advice};
 pub use purpose::Purpose;
 pub use tls::{crypto_provider, is_signed_by};

@@ -23,7 +23,7 @@ impl Shared {
         reply: Reply,
     ) {
         if let Some(key) = key_of(request) {
-            return self.lock_caches.answer(key, &self.ownership, request, reply);
+            return self.lock_caches.answer(key, request, reply);
         }
         let (thread, inode) = (request.thread, Inode::of(node));
         match &request.operation {
@@ -51,7 +51,7 @@ impl Shared {
             }
             Operation::Flush { handle, owner } => self.flush(inode, *handle, *owner, reply),
             Operation::Release { handle, owner } => self.release(inode, *handle, *owner, reply),
-            Operation::GetLock(asked) => self.get_lock(inode, asked, reply),
+            Operation::GetLock(asked) => self.get_lock(inode, asked, request, reply),
             Operation::SetLock(asked) => self.set_lock(inode, asked, reply),
             Operation::OpenFolder => self.open_folder(reply),
             Operation::ReadFolder { handle, offset, len } => {

@@ -2,6 +2,9 @@
 //!
 //! The library asks with `F_GETLK` of [`ASK_BYTE`] on the wal-index. The answer has a random key. For a moment, every folder
 //! then has a file with the key in its name, which no listing shows. The library maps it, by passthrough.
+//!
+//! inotify tells that name to others, so only the thread that asked finds the file. It has the owner and the mode of its
+//! database, because whoever may write it can fill the node's disk through it.
 
 use std::collections::VecDeque;
 use std::ffi::OsStr;
@@ -10,9 +13,8 @@ use std::fs::File;
 use parking_lot::Mutex;
 
 use crate::fuse::{
-    BackingId, Errno, FileHandle, FopenFlags, INodeNo, Opened, Operation, Reply, Request,
+    BackingId, Errno, FileAttr, FileHandle, FopenFlags, INodeNo, Opened, Operation, Reply, Request,
 };
-use crate::mount::nodes::attributes::Ownership;
 use crate::mount::nodes::caching::NEVER;
 use crate::mount::nodes::inodes::{GENERATION, LOCK_CACHES};
 
@@ -23,9 +25,17 @@ const PREFIX: &str = ".litefs-locks-";
 /// A program may never open what it was offered.
 const OFFERS_MAX: usize = 256;
 
-/// By their keys, which are also their inode numbers.
+struct Offer {
+    /// It is also the inode number.
+    key: u64,
+    backing: BackingId,
+    /// The thread that asked, and its user.
+    asker: (u32, u32),
+    attributes: FileAttr,
+}
+
 #[derive(Default)]
-pub(super) struct Offers(Mutex<VecDeque<(u64, BackingId)>>);
+pub(super) struct Offers(Mutex<VecDeque<Offer>>);
 
 fn key_in(name: &OsStr) -> Option<u64> {
     u64::from_str_radix(name.to_str()?.strip_prefix(PREFIX)?, 16).ok()
@@ -41,39 +51,46 @@ pub(super) fn key_of(request: &Request<'_>) -> Option<u64> {
 }
 
 impl Offers {
-    pub(super) fn add(&self, cache: Option<File>, reply: Reply) {
+    /// `index`: the attributes of the wal-index.
+    pub(super) fn add(
+        &self,
+        cache: Option<File>,
+        index: FileAttr,
+        request: &Request<'_>,
+        reply: Reply,
+    ) {
         let Some(backing) = cache.and_then(|file| reply.open_backing(&file).ok()) else {
             return reply.locked(ASK_BYTE, ASK_BYTE, libc::F_UNLCK, 0);
         };
         let (key, mut offers) = (rand::random_range(LOCK_CACHES), self.0.lock());
-        offers.push_front((key, backing));
+        // Without a link, the kernel forgets it with the last close.
+        let (node, size) = (INodeNo(key), index.blksize.into());
+        let attributes = FileAttr { node, ino: node, size, nlink: 0, ..index };
+        offers.push_front(Offer { key, backing, asker: (request.thread, request.uid), attributes });
         offers.truncate(OFFERS_MAX);
         reply.locked(key, key, libc::F_RDLCK, 0);
     }
 
-    pub(super) fn answer(
-        &self,
-        key: u64,
-        ownership: &Ownership,
-        request: &Request<'_>,
-        reply: Reply,
-    ) {
+    pub(super) fn answer(&self, key: u64, request: &Request<'_>, reply: Reply) {
         let mut offers = self.0.lock();
-        let backing = offers.iter().find(|offer| offer.0 == key).map(|offer| &offer.1);
-        let attributes = ownership.lock_cache(INodeNo(key));
-        match (&request.operation, backing) {
+        let offer = offers
+            .iter()
+            .find(|offer| (offer.key, offer.asker) == (key, (request.thread, request.uid)));
+        match (&request.operation, offer) {
             (Operation::Flush { .. } | Operation::Release { .. }, _) => {
-                offers.retain(|offer| offer.0 != key);
+                offers.retain(|offer| offer.key != key);
                 reply.ok();
             }
             (_, None) => reply.error(Errno::ENOENT),
-            (Operation::Lookup { .. }, _) => reply.entry(&NEVER, &attributes, GENERATION),
-            (Operation::GetAttributes, _) => reply.attr(&NEVER, &attributes),
-            (Operation::Open { .. }, _) => {
+            (Operation::Lookup { .. }, Some(offer)) => {
+                reply.entry(&NEVER, &offer.attributes, GENERATION);
+            }
+            (Operation::GetAttributes, Some(offer)) => reply.attr(&NEVER, &offer.attributes),
+            (Operation::Open { .. }, Some(offer)) => {
                 reply.opened(&Opened {
                     handle: FileHandle(0),
                     flags: FopenFlags::empty(),
-                    backing,
+                    backing: Some(&offer.backing),
                 });
             }
             _ => reply.error(Errno::EPERM),

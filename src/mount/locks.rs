@@ -9,7 +9,7 @@ use super::lock_caches::ASK_BYTE;
 use super::shared::Shared;
 use crate::commit::door::{Handle, LockRequest, Owner};
 use crate::core::ports::{ByteRange, LockFile, LockKind};
-use crate::fuse::{Errno, Lock, Reply};
+use crate::fuse::{Errno, Lock, Reply, Request};
 use crate::mount::nodes::inodes::Inode;
 use crate::mount::nodes::names::Part;
 use crate::mount::nodes::tree::Known;
@@ -39,13 +39,23 @@ fn request_for(asked: &Lock, part: Part) -> Result<LockRequest, Errno> {
 impl Shared {
     /// The answer is exact: the first opener of a shm asks whether byte 128 is free and, when it
     /// is, truncates the file.
-    pub(super) fn get_lock(&self, inode: Option<Inode>, asked: &Lock, reply: Reply) {
+    pub(super) fn get_lock(
+        &self,
+        inode: Option<Inode>,
+        asked: &Lock,
+        from: &Request<'_>,
+        reply: Reply,
+    ) {
         let (known, request) = match self.lockable(inode, asked) {
             Ok(found) => found,
             Err(error) => return reply.error(error),
         };
-        if request.file == LockFile::Shm && asked.start == ASK_BYTE && self.passthrough() {
-            return self.lock_caches.add(known.files.lock_cache(request), reply);
+        if request.file == LockFile::Shm
+            && asked.start == ASK_BYTE
+            && self.passthrough()
+            && let Ok(index) = self.ownership.part(&known, Part::Shm, &self.tree)
+        {
+            return self.lock_caches.add(known.files.lock_cache(request), index, from, reply);
         }
         match known.files.get_lock(request) {
             Some(held) => {

@@ -7,6 +7,8 @@
 //!   identity     format, cluster, node: JSON
 //!   boot         the number of the last start
 //!   config-changes.json   changes made to the configuration while the node ran
+//!   cluster-settings.json   the last changes that were made for all nodes, with their versions
+//!   mount-files  whether the mount takes files, for a configuration that does not say
 //!   history      who led when, and why: a line of JSON each
 //!   raft/        the log and the state machine
 //!   staged/      large transactions that entries of the log name
@@ -28,7 +30,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
@@ -43,7 +45,7 @@ use crate::store::durable;
 const FORMAT: u32 = 1;
 
 /// The parts of the folder that belong to one history.
-const HISTORY: [&str; 11] = [
+const HISTORY: [&str; 13] = [
     "identity",
     "boot",
     "raft",
@@ -54,6 +56,8 @@ const HISTORY: [&str; 11] = [
     "address",
     "history",
     "config-changes.json",
+    "cluster-settings.json",
+    "mount-files",
     "backup-claims",
 ];
 
@@ -114,6 +118,14 @@ pub struct DataFolder {
 }
 
 impl DataFolder {
+    /// Makes the folder if it is missing, and lets only its owner in.
+    pub fn make(path: &Path) -> io::Result<()> {
+        durable::make_folder(path)?;
+        let mode = path.metadata()?.permissions().mode();
+        let private = fs::Permissions::from_mode(mode & !0o077);
+        if private.mode() == mode { Ok(()) } else { fs::set_permissions(path, private) }
+    }
+
     /// Opens the folder for a node, and creates what is missing. The data of another cluster or another node is
     /// set aside, never overwritten (nothing-discarded).
     ///

@@ -45,3 +45,6 @@ pub const CURSORS: u8 = 84;
 
 /// Send me your report for `/nodes`; JSON. Earlier versions do not know this call.
 pub const REPORT: u8 = 85;
+
+/// Here are my standing and the cluster's settings; answer with yours; JSON. Earlier versions do not know this call.
+pub const STANDING: u8 = 86;

@@ -31,6 +31,7 @@ mod runtime_config;
 mod sd_status;
 mod settings;
 mod signals;
+mod standing;
 mod takeover;
 mod tasks;
 mod tls_files;
@@ -75,15 +76,16 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// What kept it from starting, or ended it.
 pub async fn run(config: Config, set_level: fn(LogLevel)) -> Result<(), NodeError> {
     let mut signals = StopSignals::new()?;
-    let inherited = mount_keeper::inherited(&config);
+    let has_files = standing::known_mount_mode(&config).unwrap_or(true);
+    let inherited = mount_keeper::inherited(&config, has_files);
     let opened = takeover::open_data_folder(&config, inherited.is_some()).await;
     let folder = opened
         .inspect_err(|why| mount_keeper::give_up_if_final(&config, inherited.is_some(), why))?;
-    let runtime_config = Arc::new(RuntimeConfig::open(&folder, config));
-    let config = runtime_config.running();
-    set_level(config.log.level);
+    keep_private(&config);
+    set_level(RuntimeConfig::open(&folder, config.clone()).running().log.level);
 
-    let parts = start(&config, folder, inherited).await?;
+    let (parts, runtime_config) = start(&config, folder, inherited).await?;
+    let config = runtime_config.running();
     let ended = match &parts.litefs {
         None => embedded::run(&config, &parts, &runtime_config, &mut signals, set_level).await?,
         Some(litefs) => {
@@ -107,6 +109,16 @@ pub async fn run(config: Config, set_level: fn(LogLevel)) -> Result<(), NodeErro
     }
 }
 
+/// The data folder has the content of all databases and files, whatever their own modes are.
+fn keep_private(config: &Config) {
+    let path = config.data_dir.display();
+    if config.api.socket.starts_with(&config.data_dir) {
+        tracing::warn!(%path, "the data folder keeps its mode, because api.socket lies in it; move the socket");
+    } else if let Err(error) = DataFolder::make(&config.data_dir) {
+        tracing::warn!(%path, %error, "other users may be able to read the data folder; give it the mode 0700");
+    }
+}
+
 /// Starts what every node has, whichever its engine.
 ///
 /// With `engine: litefs` there is an `AllDatabases` with its write path, too, but it has no databases. Raft needs it
@@ -116,7 +128,7 @@ async fn start(
     config: &Config,
     folder: DataFolder,
     inherited: Option<InheritedMount>,
-) -> Result<Parts, NodeError> {
+) -> Result<(Parts, Arc<RuntimeConfig>), NodeError> {
     let me = NodeId(config.node.id);
     let tasks = Tasks::default();
 
@@ -125,22 +137,14 @@ async fn start(
         tracing::error!(kept = %aside.folder.display(), %why, "a database was set aside");
     }
 
-    // The members, and whether this node may found a cluster.
-    let remembered = members::remembered(config);
-    let founded = remembered.is_some();
-    let roster = Arc::new(Roster::open(config, folder.part(members::MEMBERS_FILE), remembered));
-    let first_step = members::first_step(members::Found {
-        has_log: has_log(&folder.part("raft")),
-        is_configured: config.bootstrap,
-        was_founded: founded,
-        others: roster.other_voters(me).len(),
-    });
-    if first_step == FirstStep::Stop {
-        let remembered = founding_file(&config.mesh.tls.cert).display().to_string();
-        return Err(NodeError::Lost { remembered });
-    }
+    let (roster, founded) = open_roster(config, &folder)?;
     let certificates = Arc::new(Certificates::read(config)?);
     let mesh = members::make_mesh(config, &roster, &certificates)?;
+    let mut file = config.clone();
+    file.mount.files =
+        Some(standing::decide_mount_mode(config, &mesh, roster.others(me), founded).await);
+    let runtime_config = Arc::new(RuntimeConfig::open(&folder, file));
+    let config = &runtime_config.running();
 
     // The databases, and then Raft, which replays its log into them.
     let staged = StagedFolder::open(&folder.part("staged"));
@@ -189,6 +193,7 @@ async fn start(
         config: config.clone(),
         mesh: mesh.clone(),
         raft: Arc::clone(&raft),
+        group: Arc::clone(&group),
         leaders,
         roster,
         certificates,
@@ -206,12 +211,12 @@ async fn start(
         databases,
         fetching: Fetching::default(),
     };
-    let services = services(&membership, recorder, &folder);
+    let services = services(&membership, recorder, &folder, &runtime_config);
     let handlers = rpc::handlers(&raft, service, &membership, services.clone(), litefs.clone());
     let listening = mesh.listen_on(&config.mesh.listen.to_string(), handlers).await?;
     membership.check_for_duplicate().await?;
     spawn_tasks(&membership, time_left.is_some(), &failure);
-    Ok(Parts {
+    let parts = Parts {
         folder,
         group,
         membership,
@@ -221,13 +226,33 @@ async fn start(
         litefs,
         failure: failed,
         tasks,
-    })
+    };
+    Ok((parts, runtime_config))
+}
+
+/// The members, and whether the cluster is known to be founded. Fails if this node would found it a second time.
+fn open_roster(config: &Config, folder: &DataFolder) -> Result<(Arc<Roster>, bool), NodeError> {
+    let remembered = members::remembered(config);
+    let founded = remembered.is_some();
+    let roster = Arc::new(Roster::open(config, folder.part(members::MEMBERS_FILE), remembered));
+    let first_step = members::first_step(members::Found {
+        has_log: has_log(&folder.part("raft")),
+        is_configured: config.bootstrap,
+        was_founded: founded,
+        others: roster.other_voters(NodeId(config.node.id)).len(),
+    });
+    if first_step == FirstStep::Stop {
+        let remembered = founding_file(&config.mesh.tls.cert).display().to_string();
+        return Err(NodeError::Lost { remembered });
+    }
+    Ok((roster, founded))
 }
 
 fn services(
     membership: &Arc<Membership>,
     recorder: Arc<events::Recorder>,
     folder: &DataFolder,
+    config: &Arc<RuntimeConfig>,
 ) -> rpc::Services {
     let events = Arc::new(events::EventSource { membership: Arc::clone(membership), recorder });
     rpc::Services {
@@ -235,6 +260,7 @@ fn services(
         webhooks: events::Webhooks::new(&events, folder.part("webhook-cursors")),
         events,
         reports: Arc::default(),
+        standings: standing::Standings::new(membership, config, mount_keeper::is_there()),
     }
 }
 

@@ -29,13 +29,13 @@ fn has_store() -> bool {
     most.is_some_and(|most| most > 0)
 }
 
-fn is_there() -> bool {
+pub fn is_there() -> bool {
     has_store() && std::env::var_os("NOTIFY_SOCKET").is_some()
 }
 
 /// The mount that the daemon before this one has left, if applications can go on with it. Else they have to open their
 /// databases again, and the log says why.
-pub fn inherited(config: &Config) -> Option<InheritedMount> {
+pub fn inherited(config: &Config, has_files: bool) -> Option<InheritedMount> {
     let kept = sd_notify::listen_fds_with_names().ok()?;
     let kept: Vec<_> =
         kept.filter(|(_, name)| name == MOUNT_DESCRIPTOR).map(|(number, _)| number).collect();
@@ -44,7 +44,7 @@ pub fn inherited(config: &Config) -> Option<InheritedMount> {
     }
     let path = &config.mount.path;
     let found = if config.engine == EngineKind::Embedded {
-        InheritedMount::find(path, &config.data_dir, &kept, config.mount.files)
+        InheritedMount::find(path, &config.data_dir, &kept, has_files)
     } else {
         Err(NoSuccession::OtherEngine)
     };

@@ -13,8 +13,9 @@ use super::events::{EventSource, Webhooks};
 use super::members::Membership;
 use super::methods::{
     ADMINISTER, BACKUP, CHECK, CURSORS, EVENTS, HAND_OVER, HERE, HISTORY, IDENTITY, JOIN, LEAVE,
-    PAGE, RENEW, REPORT, SWITCHOVER,
+    PAGE, RENEW, REPORT, STANDING, SWITCHOVER,
 };
+use super::standing::Standings;
 use crate::commit::{METHOD as COMMIT_METHOD, Service};
 use crate::core::config::check_member;
 use crate::core::{DatabaseName, NodeId};
@@ -29,6 +30,7 @@ pub struct Services {
     pub events: Arc<EventSource>,
     pub webhooks: Arc<Webhooks>,
     pub reports: Arc<Reports>,
+    pub standings: Arc<Standings>,
 }
 
 struct Calls {
@@ -57,7 +59,9 @@ impl RpcHandler for Calls {
                 let why = format!("there is no method {method}: the engine is embedded");
                 Box::pin(std::future::ready(Err(why)))
             }
-            SWITCHOVER..=HERE | HAND_OVER..=REPORT => Box::pin(self.answer(from, method, request)),
+            SWITCHOVER..=HERE | HAND_OVER..=STANDING => {
+                Box::pin(self.answer(from, method, request))
+            }
             _ => self.raft.call(from, method, request),
         }
     }
@@ -79,6 +83,7 @@ impl Calls {
             EVENTS => self.services.events.answer(&request).map(Bytes::from),
             CURSORS => self.services.webhooks.cursors.answer(&request).await.map(Bytes::from),
             REPORT => self.services.reports.answer().await.map(Bytes::from),
+            STANDING => self.services.standings.answer(from, &request).await.map(Bytes::from),
             CHECK => {
                 let (name, timeout_ms): (DatabaseName, u64) =
                     postcard::from_bytes(&request).map_err(text)?;

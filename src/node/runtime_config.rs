@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::data_folder::DataFolder;
-use crate::core::config::{ChangeError, Config, ConfigView, Overlay};
+use crate::core::config::{ChangeError, Config, ConfigView, Overlay, hide_tokens};
 use crate::store::durable;
 
 /// The file of the changes, in the data folder.
@@ -91,7 +91,9 @@ impl RuntimeConfig {
             let bytes =
                 serde_json::to_vec_pretty(&overlay).map_err(|error| failed(error.into()))?;
             durable::write(&self.path, &bytes).map_err(failed)?;
-            tracing::info!(changes = %patch, "the configuration was changed");
+            let mut changes = patch.clone();
+            hide_tokens(changes.get_mut("webhooks"));
+            tracing::info!(%changes, "the configuration was changed");
             if let Some(apply) = self.apply.get() {
                 apply(&config);
             }

@@ -24,10 +24,13 @@ pub fn write_settings(config: &Config) -> commit::Settings {
     }
 }
 
-/// When the Raft log is compacted, and how much of it is kept.
+/// When the Raft log is compacted, and how much of it is kept. On a small disk the log stays well within what files leave
+/// free (Rule 52).
 pub fn compaction(config: &Config) -> Compaction {
-    let after = config.raft.log_purge_bytes;
-    Compaction { after, keep: after / 4, most: after.saturating_mul(8) }
+    let disk = rustix::fs::statvfs(&config.data_dir).ok().filter(|disk| disk.f_blocks > 0);
+    let disk_bytes = disk.map_or(u64::MAX, |disk| disk.f_blocks.saturating_mul(disk.f_frsize));
+    let after = config.raft.log_purge_bytes.min(disk_bytes / 32);
+    Compaction { after, keep: after / 4, most: after.saturating_mul(8).min(disk_bytes / 16) }
 }
 
 /// `failure` is told why Raft stopped, if it fails.

@@ -497,6 +497,12 @@ impl RaftNode {
         self.inner.services.inbox.transfers.now()
     }
 
+    /// The nodes whose snapshots keep failing, and why. A follower knows only of itself.
+    pub fn snapshot_failures(&self) -> Vec<(NodeId, String)> {
+        let failures = self.inner.services.inbox.transfers.failures().into_iter();
+        failures.map(|(node, why)| (node.map_or(self.inner.id, NodeId), why)).collect()
+    }
+
     /// How far the log is committed according to the leader, and when the leader last said so. This
     /// node may not have all of it.
     pub fn leader_committed(&self) -> Option<(std::time::Instant, u64)> {

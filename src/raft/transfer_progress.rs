@@ -1,5 +1,6 @@
 //! The progress of transfers of databases, for status reports.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -34,9 +35,27 @@ pub struct DatabaseTransfer {
     pub since: Duration,
 }
 
-/// All running transfers.
+/// The pause after a snapshot has failed twice. It doubles with each further failure.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
+
+/// A failure is forgotten if no further one follows within this time.
+const FAILURE_AGE_MAX: Duration = Duration::from_secs(30);
+
+/// All running transfers, and why the last snapshots failed.
 #[derive(Default)]
-pub struct DatabaseTransfers(Mutex<Vec<Weak<Transferring>>>);
+pub struct DatabaseTransfers {
+    running: Mutex<Vec<Weak<Transferring>>>,
+    /// By the node that needs the snapshot. `None` is this node.
+    failures: Mutex<BTreeMap<Option<u64>, Failure>>,
+}
+
+struct Failure {
+    why: String,
+    at: Instant,
+    /// How many came before it in a row.
+    earlier: u32,
+}
 
 /// A running transfer, updated by the task that carries it out. It is over when this is dropped.
 pub struct Transferring {
@@ -60,14 +79,43 @@ impl DatabaseTransfers {
             of: AtomicU64::new(0),
             since: Instant::now(),
         });
-        let mut all = self.0.lock();
+        let mut all = self.running.lock();
         all.retain(|transfer| transfer.strong_count() > 0);
         all.push(Arc::downgrade(&transfer));
         transfer
     }
 
+    /// Returns how long to wait before the next try.
+    pub fn note_failure(&self, node: Option<u64>, why: String) -> Duration {
+        let mut failures = self.failures.lock();
+        let last = failures.get(&node).filter(|last| last.at.elapsed() < FAILURE_AGE_MAX);
+        let earlier = last.map_or(0, |last| last.earlier + 1);
+        failures.insert(node, Failure { why, at: Instant::now(), earlier });
+        let delay =
+            |doublings: u32| (RETRY_DELAY_MIN * (1 << doublings.min(16))).min(RETRY_DELAY_MAX);
+        earlier.checked_sub(1).map_or(Duration::ZERO, delay)
+    }
+
+    pub fn note_success(&self, node: Option<u64>) {
+        self.failures.lock().remove(&node);
+    }
+
+    /// Those that have failed more than once. A single failure is usually a node that was restarted.
+    pub fn failures(&self) -> Vec<(Option<u64>, String)> {
+        let failures = self.failures.lock();
+        let lasting = failures
+            .iter()
+            .filter(|(_, last)| last.earlier > 0 && last.at.elapsed() < FAILURE_AGE_MAX);
+        lasting.map(|(node, last)| (*node, last.why.clone())).collect()
+    }
+
     pub fn now(&self) -> Vec<DatabaseTransfer> {
-        self.0.lock().iter().filter_map(Weak::upgrade).map(|transfer| transfer.now()).collect()
+        self.running
+            .lock()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .map(|transfer| transfer.now())
+            .collect()
     }
 }
 

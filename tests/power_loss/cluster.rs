@@ -152,7 +152,7 @@ impl Cluster {
             config.data_dir = folder.join("disk/data");
             config.mount.path = folder.join("mount");
             config.mount.passthrough = passthrough;
-            config.mount.files = true;
+            config.mount.files = Some(true);
             config.mesh.listen = at(ports[id as usize - 1]);
             config.mesh.tls.ca = tls.join("ca.crt");
             config.mesh.tls.cert = tls.join("node.crt");

@@ -5,7 +5,9 @@ use serde_json::{Value, json};
 use super::operation::{Operation, Paths, timeout};
 use crate::api::access::Access;
 use crate::api::answer::ErrorBody;
-use crate::core::console::{Check, Event, EventType, ReportedNode, RestoreRequest, RestoreStatus};
+use crate::core::console::{
+    BackupContents, Check, Event, EventType, Login, ReportedNode, RestoreRequest, RestoreStatus,
+};
 
 pub fn describe(paths: &mut Paths) {
     let (nodes, checks) = (paths.schema::<Vec<ReportedNode>>(), paths.schema::<Vec<Check>>());
@@ -28,6 +30,8 @@ pub fn describe(paths: &mut Paths) {
         });
     }
     restore(paths);
+    backup_contents(paths);
+    logins(paths);
     events(paths);
 }
 
@@ -38,7 +42,7 @@ fn restore(paths: &mut Paths) {
         path: "/restore",
         method: "post",
         id: "restore".to_owned(),
-        summary: "Restore a database from the first target of the backup into the cluster",
+        summary: "Restore a database, a file or a folder from the backup into the cluster",
         access: Access::Change,
         parameters: vec![timeout()],
         body: Some(request),
@@ -48,6 +52,42 @@ fn restore(paths: &mut Paths) {
             (409, "This node runs another restore.", Some(error.clone())),
             (412, "It has failed.", Some(error)),
         ],
+    });
+}
+
+fn backup_contents(paths: &mut Paths) {
+    let (contents, error) =
+        (paths.schema::<BackupContents>(), paths.schema::<ErrorBody<'static>>());
+    let parameter = |name: &str, description: &str| json!({"name": name, "in": "query", "required": false, "description": description, "schema": {"type": "string"}});
+    paths.add(Operation {
+        path: "/backup/contents",
+        method: "get",
+        id: "backup_contents".to_owned(),
+        summary: "List what a path held at some time",
+        access: Access::Change,
+        parameters: vec![
+            parameter("path", "A database, a file or a folder. Without it, the whole mount."),
+            parameter("at", "Such as 2026-11-29T12:00:00Z or 10m. Without it, the newest state."),
+        ],
+        body: None,
+        answers: vec![
+            (200, "Here it is.", Some(contents)),
+            (412, "The backup has nothing there, or cannot be read.", Some(error)),
+        ],
+    });
+}
+
+fn logins(paths: &mut Paths) {
+    let login = paths.schema::<Login>();
+    paths.add(Operation {
+        path: "/logins",
+        method: "post",
+        id: "create_login".to_owned(),
+        summary: "Make a token for this node that ends by itself",
+        access: Access::Change,
+        parameters: Vec::new(),
+        body: None,
+        answers: vec![(200, "Here it is.", Some(login))],
     });
 }
 

@@ -8,12 +8,12 @@ use serde_json::{Map, Value, json};
 use super::operation::{Operation, Paths, timeout};
 use super::{console, members, transfers};
 use crate::api::access::Access;
-use crate::api::admin::{BackupBody, CheckBody, SwitchoverBody};
+use crate::api::admin::{CheckBody, SwitchoverBody};
 use crate::api::answer::ErrorBody;
 use crate::api::health::Health;
 use crate::core::config::ConfigView;
 use crate::core::engine::{
-    BackupStatus, BarrierPassed, CheckedDatabase, DatabaseStatus, Status, Switchover,
+    BackupRequest, BackupStatus, BarrierPassed, CheckedDatabase, DatabaseStatus, Status, Switchover,
 };
 use crate::core::history::LeaderChange;
 
@@ -256,7 +256,7 @@ fn changing(paths: &mut Paths) {
         body: Some(asked),
         answers: vec![(200, "What each node has.", Some(checked))],
     });
-    let (asked, targets) = (paths.schema::<BackupBody>(), paths.schema::<Vec<BackupStatus>>());
+    let (asked, targets) = (paths.schema::<BackupRequest>(), paths.schema::<Vec<BackupStatus>>());
     paths.add(Operation {
         path: "/backup",
         method: "post",
@@ -283,7 +283,11 @@ fn changing(paths: &mut Paths) {
         id: "change_config".to_owned(),
         summary: "Change settings while the node runs: all of them, or nothing",
         access: Access::Change,
-        parameters: Vec::new(),
+        parameters: vec![json!({
+            "name": "everywhere", "in": "query", "required": false,
+            "description": "Change backup.* and webhooks on all nodes, also on those that are down or join later.",
+            "schema": {"type": "boolean", "default": false},
+        })],
         body: Some(patch),
         answers: vec![
             (200, "What runs now.", Some(view)),
@@ -341,6 +345,6 @@ mod tests {
         }
         let ids: Vec<_> = text.match_indices("\"operationId\"").collect();
         // Health; looking; barrier; changing; members; transfers; console.
-        assert_eq!(ids.len(), 10 * 3 + 6 + 1 + 4 + 11 + 8 + 6);
+        assert_eq!(ids.len(), 10 * 3 + 6 + 1 + 4 + 11 + 8 + 8);
     }
 }

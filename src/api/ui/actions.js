@@ -17,6 +17,12 @@ function databaseInput(label, required) {
 
 const shellWord = (word) => (/^[\w.:/=@-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
 
+const TIME_EXAMPLES = "10 minutes ago, or 2026-11-29 12:00 UTC";
+const ENTRIES_SHOWN = 200;
+
+// The page shows times in UTC, and the node would read a time without a date in its own zone.
+const withZone = (time) => (/^\d+:[\d:]+$/.test(time) ? `${time} UTC` : time);
+
 // Null if every node has a sound copy, and the copies agree.
 function faultOf({ name, copies }) {
   const sound = Object.values(copies).filter((copy) => copy.state === "sound");
@@ -55,18 +61,20 @@ const ACTIONS = {
   },
 
   restore: {
-    title: "Restore a database?",
-    text: "Without a new name, the database is replaced on all nodes, while programs use it. " +
+    title: "Restore a database, a file or a folder?",
+    text: "Without a new name, it is replaced on all nodes, and a folder loses what was made in it later. " +
       "It is backed up first, so you can take that back.",
     fields: () => [
-      databaseInput("Database", true),
-      input("Time or position (empty: the newest state)", "state", { placeholder: utc(Date.now()) }),
+      databaseInput("Path", true),
+      input("Time or position (empty: the newest state)", "state", { placeholder: TIME_EXAMPLES }),
       input("New name (empty: replace it)", "name"),
     ],
     async run({ database, state, name }, say) {
-      const moment = state.trim().replace(/ UTC$/, "Z");
+      const moment = state.trim();
       const request = { database, new_name: name || null };
-      if (moment) request[/^[0-9a-f]+(\/[0-9a-f]+)?$/i.test(moment) ? "position" : "at"] = moment;
+      // "2d" is two days.
+      const isPosition = /^[0-9a-f]+(\/[0-9a-f]+)?$/i.test(moment) && !/^\d{1,3}d$/.test(moment);
+      if (moment) request[isPosition ? "position" : "at"] = withZone(moment);
       let restore = await askAsOperator("restore?timeout=2s", request);
       while (restore && !restore.restored && !restore.failure) {
         say(`${describeRestore(restore)} That goes on if you close this.`);
@@ -76,6 +84,23 @@ const ACTIONS = {
       if (!restore) throw new Error("The node has restarted meanwhile. Look at the database before you try again.");
       if (restore.failure) throw new Error(describeRestore(restore));
       return describeRestore(restore);
+    },
+  },
+
+  browse: {
+    title: "What was there?",
+    text: "This lists what the backup has of a path at some time. It changes nothing.",
+    fields: () => [
+      input("Path (empty: everything)", "path"),
+      input("Time (empty: the newest state)", "at", { placeholder: TIME_EXAMPLES }),
+    ],
+    repeats: true,
+    async run({ path, at }) {
+      const query = new URLSearchParams({ path: path || ".", at: withZone(at.trim()) || "now" });
+      const { time_ms, entries } = await askAsOperator(`backup/contents?${query}`);
+      const line = ({ path, kind, bytes }) => (kind === "folder" ? `${isolated(path)}/` : `${isolated(path)}  (${kind}, ${size(bytes)})`);
+      const more = entries.length > ENTRIES_SHOWN ? [`and ${entries.length - ENTRIES_SHOWN} more; name a folder`] : [];
+      return [`As of ${utc(time_ms)}:`, ...entries.slice(0, ENTRIES_SHOWN).map(line), ...more].join("\n");
     },
   },
 
@@ -143,7 +168,9 @@ function askQuestion(action, label) {
     fields.disabled = confirm.disabled = true;
     say("Working…");
     try {
-      if (say(await action.run(answers, say), "good")) confirm.hidden = true;
+      if (!say(await action.run(answers, say), action.repeats ? "" : "good")) return;
+      if (action.repeats) fields.disabled = confirm.disabled = false;
+      else confirm.hidden = true;
     } catch (error) {
       if (say(error.message, "bad")) fields.disabled = confirm.disabled = false;
     }

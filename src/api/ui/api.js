@@ -11,6 +11,19 @@ class Refusal extends Error {
   }
 }
 
+// The node has no api.token_file if it answers 403, and takes a token of `litefs-py login` all the same.
+const wantsToken = (error) => error.code === 401 || error.code === 403;
+
+// The link of `litefs-py login` has the token in its fragment, which a browser sends to nobody.
+function takeTokenFromLink() {
+  if (!location.hash.startsWith("#token=")) return;
+  sessionStorage.setItem(TOKEN_KEY, location.hash.slice("#token=".length));
+  history.replaceState(null, "", location.pathname);
+  if (byId("login").open) byId("login").close("yes");
+}
+takeTokenFromLink();
+addEventListener("hashchange", takeTokenFromLink);
+
 // Paths are relative, so that the page works below a proxy's prefix. With a body it is a POST.
 async function ask(path, body, token = sessionStorage.getItem(TOKEN_KEY)) {
   const response = await fetch(path, {
@@ -18,7 +31,7 @@ async function ask(path, body, token = sessionStorage.getItem(TOKEN_KEY)) {
     headers: token ? { authorization: `Bearer ${token}` } : {},
     body: body && JSON.stringify(body),
     cache: "no-store",
-    signal: AbortSignal.timeout(body ? CHANGE_TIMEOUT_MS : READ_TIMEOUT_MS),
+    signal: AbortSignal.timeout(body || path.startsWith("backup/") ? CHANGE_TIMEOUT_MS : READ_TIMEOUT_MS),
   }).catch(() => {
     throw new Refusal(0, `The node does not answer.${body ? " It may have done what you asked for." : ""}`);
   });
@@ -45,14 +58,14 @@ async function askAsOperator(path, body) {
   try {
     return await ask(path, body);
   } catch (error) {
-    if (error.code === 401 && (await logIn())) return ask(path, body);
+    if (wantsToken(error) && (await logIn())) return ask(path, body);
     throw error;
   }
 }
 
 byId("login-form").addEventListener("submit", async (event) => {
   event.preventDefault();
-  const token = byId("token").value.trim();
+  const token = byId("token").value.trim().replace(/^http.*#token=/, "");
   try {
     if (/[^ -~]/.test(token)) throw new Refusal(401, "this is not the token");
     // This route needs the token also on loopback, and no leader.

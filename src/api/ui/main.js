@@ -9,7 +9,9 @@ const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 // Returns how long the node took for its databases.
 async function refresh() {
   const began = performance.now();
-  const [status, databases] = await Promise.all([ask("cluster"), ask("databases")]);
+  const [status, withTree] = await Promise.all([ask("cluster"), ask("databases?tree=true")]);
+  const tree = withTree.find(({ name }) => name === ".litefs-files");
+  const databases = withTree.filter((database) => database !== tree);
   const listed = performance.now();
   const [nodes, history, restore] = await Promise.all([ask("nodes"), ask("history"), ask("restore")]);
   const before = new Map(view?.databases.map((database) => [database.name, database]));
@@ -21,7 +23,7 @@ async function refresh() {
   // The doctor syncs the disk and connects to the members, so it runs only when there is a reason.
   const reach = (members) => members?.map((member) => [member.name, member.reachable]).join();
   const needsDoctor = reach(view?.status.members) !== reach(status.members);
-  view = { status, databases, nodes, history, restore, listed, answeredMs: Date.now() };
+  view = { status, databases, tree, nodes, history, restore, listed, answeredMs: Date.now() };
   byId("cluster").className = "";
   showAll();
   if (needsDoctor) showDoctor();
@@ -42,7 +44,7 @@ async function follow() {
     try {
       if (!document.hidden || !view) tookMs = await refresh().finally(() => clearTimeout(silence));
     } catch (error) {
-      if (error.code === 401) {
+      if (wantsToken(error)) {
         byId("cluster").hidden = true;
         setText(byId("verdict"), "Log in to see the cluster.", "");
         if (await logIn()) continue;

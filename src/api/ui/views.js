@@ -37,6 +37,10 @@ function findProblems() {
     add(why, `${target.url}: ${why}`);
     add(target.drill_failure, `${target.url}: the last drill failed: ${target.drill_failure}`);
   }
+  for (const { key, nodes } of view.status.config_differences) problems.push(`${key} differs on ${nodes.join(" and ")}`);
+  const failures = reports().flatMap((report) => report.status.catch_up_failures);
+  for (const [node, why] of new Map(failures.map(({ node, why }) => [node, why]))) problems.push(`${node} cannot catch up: ${why}`);
+  add(!view.status.backups.length, "There is no backup, so nothing brings back what is deleted. Set backup.targets.");
   return problems;
 }
 
@@ -120,12 +124,21 @@ function showDatabases() {
   byId("more").hidden = rows.length === found.length;
 }
 
+function showFiles() {
+  byId("files-section").hidden = !view.tree;
+  if (!view.tree) return;
+  const ageMs = Math.max(0, ...reports().map((report) => report.status.unpublished_age_ms));
+  const unpublished = ageMs ? `The oldest write that only one node has is ${duration(ageMs)} old.` : "A majority has all of them.";
+  setText(byId("files"), `Folders and ordinary files take ${size(bytes(view.tree))} on each node. ${unpublished}`);
+}
+
 function describeRestore({ request, restored, failure }) {
   const name = isolated(request.database);
   if (failure) return `The restore of ${name} failed: ${failure}`;
   if (!restored) return `${name} is being restored.`;
   const into = request.new_name ? ` into ${isolated(request.new_name)}` : "";
-  const undo = restored.undo_position ? ` To take that back, restore the position ${restored.undo_position}.` : "";
+  const before = restored.undo_at ? `time ${restored.undo_at}` : restored.undo_position && `position ${restored.undo_position}`;
+  const undo = before ? ` To take that back, restore the ${before}.` : "";
   return `${name} was restored${into} as of ${utc(restored.time_ms)}.${undo}`;
 }
 
@@ -134,8 +147,9 @@ function showTargets() {
     failure ? [failure, "bad"] : behind_ms > 2e3 ? [`${duration(behind_ms)} behind`, "warn"] : ["up to date", "good"];
   const proven = ({ drill_failure, proven_ms }) =>
     drill_failure ? [drill_failure, "bad"] : proven_ms ? utc(proven_ms) : ["not yet", "warn"];
-  const backups = view.status.backups.map((one) => [one.url, state(one), one.stored_ms && utc(one.stored_ms), proven(one)]);
-  const columns = ["Target", "State", "Newest state", "Last proven restore"];
+  const time = (ms) => ms && utc(ms);
+  const backups = view.status.backups.map((one) => [one.url, state(one), time(one.restorable_from_ms), time(one.stored_ms), proven(one)]);
+  const columns = ["Target", "State", "Restorable from", "Newest state", "Last proven restore"];
   showTable("backups", columns, backups, "There is no backup: backup.targets is empty.");
   byId("last-restore").hidden = !view.restore;
   if (view.restore) setText(byId("last-restore"), describeRestore(view.restore));
@@ -187,5 +201,5 @@ async function showDoctor() {
 function showAll() {
   byId("cluster").hidden = false;
   byId("log-out").hidden = !sessionStorage.getItem(TOKEN_KEY);
-  for (const show of [showVerdict, showMembers, showDatabases, showTargets, showHistory, showDiverged]) show();
+  for (const show of [showVerdict, showMembers, showDatabases, showFiles, showTargets, showHistory, showDiverged]) show();
 }

@@ -15,7 +15,7 @@ use crate::backup::target::Target;
 use crate::core::DatabaseName;
 use crate::core::date::utc;
 
-const FOLDER: &str = ".catalog";
+pub(super) const FOLDER: &str = ".catalog";
 
 /// The version of all that lies in a target.
 const FORMAT: u32 = 1;
@@ -44,6 +44,12 @@ pub struct Summary {
     pub drill: Option<Drill>,
     /// When the last drill of all databases ended that found nothing wrong.
     pub proven_ms: Option<i64>,
+    /// Since when every writer has recorded moments. Version 0.1.0 records none, and drops this field.
+    #[serde(default)]
+    pub moments_since_ms: Option<i64>,
+    /// Where the members of the cluster listen.
+    #[serde(default)]
+    pub addresses: Vec<String>,
 }
 
 /// The last drill.
@@ -109,6 +115,12 @@ impl Catalog {
 
     pub fn live_line(&self, name: &DatabaseName) -> Option<&LineRecord> {
         self.databases.get(name)?.live()
+    }
+
+    /// The earliest time to which everything can be restored.
+    pub fn restorable_from_ms(&self) -> Option<i64> {
+        let first = self.databases.values().filter_map(|history| history.lines.first());
+        first.map(|line| line.began_ms.max(self.summary.horizon_ms)).min()
     }
 
     /// Fails unless the catalog still knows all databases that were there at this time.

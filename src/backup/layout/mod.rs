@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! .catalog/<number>                                which lines count
+//! .catalog/moments/<hour>/<time>-<index>           where all databases were at one entry of the log
 //! <database>/<line>/<level>/<first>-<last>.ltx     as Litestream names them
 //! <database>/<line>/sums                           the checksum of each page of the whole copy
 //! ```
@@ -9,10 +10,12 @@
 
 mod catalog;
 mod history;
+mod moments;
 mod names;
 
 pub use catalog::{Catalog, Drill};
 pub use history::{History, LineRecord};
+pub use moments::{HOUR_MS, Moment, MomentWriter, remove_moments};
 pub use names::{
     FileName, LEVELS, began_ms_of, files_of, header_of, new_line_name, position_after,
 };

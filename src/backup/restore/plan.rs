@@ -85,9 +85,15 @@ impl Plan {
             files => files,
         }?;
         let header = header_of(target, files.last().map_or("", String::as_str))?;
+        let position = position_after(&header);
+        // Files without encryption, and those of version 0.1.0, do not say whose they are.
+        if position.txid == line.position.txid && position != line.position {
+            let why = format!("it leads to {position}, and the catalog has {}", line.position);
+            return Err(BackupError::Damaged { place: target.place(&folder), why });
+        }
         Ok(Self {
             files,
-            position: position_after(&header),
+            position,
             time_ms: header.timestamp_ms.max(line.began_ms),
             page_size: header.page_size,
             pages: header.commit,

@@ -12,10 +12,11 @@ use roxmltree::{Document, Node};
 use sha2::{Digest, Sha256};
 use ureq::http::request::Builder;
 use ureq::http::{Response, StatusCode};
-use ureq::tls::{RootCerts, TlsConfig};
-use ureq::{Agent, AsSendBody, Body, SendBody};
+use ureq::{Agent, Body, SendBody};
 
+use super::address::Address;
 use super::credentials::credentials;
+use super::retry::{Retries, is_transient_answer, is_transient_error};
 use super::signature::{Request, escape};
 use super::storage::{ALL, Content, Reader, Storage};
 use crate::backup::error::{BackupError, io_at};
@@ -23,7 +24,7 @@ use crate::core::clock::signed_unix_ms;
 use crate::core::config::BackupTarget;
 use crate::core::date::utc;
 use crate::core::hex::hex;
-use crate::mesh::crypto_provider;
+use crate::mesh::{agent_for, certificate_advice};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -36,23 +37,13 @@ const ANSWER_BYTES_MAX: u64 = 16 << 20;
 /// Larger files are sent and copied in parts of this size. S3 takes 5 GB at once, and 10,000 parts.
 const PART_BYTES: u64 = 256 << 20;
 
-/// Before each further try of a request that the service answered with 500 or 503, by which it asks for that.
-const RETRY_DELAYS: [Duration; 3] =
-    [Duration::from_millis(100), Duration::from_millis(300), Duration::from_millis(900)];
-
 /// How many files S3 removes at once.
 const REMOVED_AT_ONCE: usize = 1000;
 
+#[derive(Clone)]
 pub struct Bucket {
     agent: Agent,
-    /// `https://host:port`, and below it the bucket's name if the host does not have it.
-    address: String,
-    host: String,
-    name: String,
-    root: String,
-    /// Ends in a slash, or is empty.
-    folder: String,
-    region: String,
+    address: Address,
     settings: BackupTarget,
 }
 
@@ -63,53 +54,20 @@ enum Payload<'a> {
 }
 
 impl Bucket {
-    /// From `s3://bucket/folder?endpoint=…&region=…`.
     pub fn of(settings: &BackupTarget) -> Result<Self, BackupError> {
-        let wrong = || BackupError::Url { url: settings.url.clone() };
-        let rest = settings.url.strip_prefix("s3://").ok_or_else(wrong)?;
-        let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
-        let (bucket, folder) = path.split_once('/').unwrap_or((path, ""));
-        let folder = folder.trim_matches('/');
-        let option = |name: &str| {
-            let mut options = query.split('&').filter_map(|option| option.split_once('='));
-            options.find(|(key, _)| *key == name).map(|(_, value)| value.trim_end_matches('/'))
-        };
-        let region = option("region").unwrap_or("us-east-1");
-        // AWS has the bucket in the host's name; others need not know how to do that.
-        let (address, root) = match option("endpoint") {
-            Some(endpoint) => (endpoint.to_owned(), format!("/{bucket}")),
-            // Its certificate is not for names with more dots.
-            None if bucket.contains('.') => {
-                (format!("https://s3.{region}.amazonaws.com"), format!("/{bucket}"))
-            }
-            None => (format!("https://{bucket}.s3.{region}.amazonaws.com"), String::new()),
-        };
-        let (_, host) = address.split_once("://").ok_or_else(wrong)?;
-        if bucket.is_empty() || host.is_empty() {
-            return Err(wrong());
-        }
+        let address = Address::of(&settings.url)?;
         credentials(settings)?;
-        let tls = TlsConfig::builder()
-            .root_certs(RootCerts::PlatformVerifier)
-            .unversioned_rustls_crypto_provider(crypto_provider());
-        let agent = Agent::config_builder()
-            .http_status_as_error(false)
-            .max_redirects(0)
+        let agent = agent_for(&address.origin)
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .timeout_recv_response(Some(ANSWER_TIMEOUT))
             .timeout_per_read(Some(ANSWER_TIMEOUT))
-            .timeout_per_write(Some(ANSWER_TIMEOUT))
-            .tls_config(tls.build());
-        Ok(Self {
-            agent: agent.build().new_agent(),
-            host: host.to_owned(),
-            name: bucket.to_owned(),
-            root,
-            folder: if folder.is_empty() { String::new() } else { format!("{folder}/") },
-            region: region.to_owned(),
-            settings: settings.clone(),
-            address,
-        })
+            .timeout_per_write(Some(ANSWER_TIMEOUT));
+        Ok(Self { agent: agent.build().new_agent(), address, settings: settings.clone() })
+    }
+
+    /// The key of a file in the bucket.
+    fn key(&self, name: &str) -> String {
+        format!("{}{name}", self.address.folder)
     }
 
     fn failed(&self, what: &'static str, name: &str, why: &dyn Display) -> BackupError {
@@ -126,12 +84,12 @@ impl Bucket {
         mut content: Payload<'_>,
     ) -> Result<Response<Body>, BackupError> {
         let failed = |why: String| self.failed("asking for", name, &why);
-        let key = if name.is_empty() { String::new() } else { format!("{}{name}", self.folder) };
-        let path = format!("{}/{}", self.root, escape(&key, '/'));
+        let key = if name.is_empty() { String::new() } else { self.key(name) };
+        let path = format!("{}/{}", self.address.root, escape(&key, '/'));
         let pair =
             |(key, value): &(&str, &str)| format!("{}={}", escape(key, '~'), escape(value, '~'));
         let query = query.iter().map(pair).collect::<Vec<_>>().join("&");
-        let hash = sha256(&mut content).map_err(|error| failed(error.to_string()))?;
+        let (hash, md5) = digests(&mut content).map_err(|error| failed(error.to_string()))?;
         let now = utc(signed_unix_ms());
         let digits: String = now.chars().filter(char::is_ascii_digit).take(14).collect();
         let time = format!(
@@ -142,11 +100,13 @@ impl Bucket {
         // They are read each time, because temporary ones are replaced in their file.
         let credentials = credentials(&self.settings)?;
         let mut headers = vec![
-            ("host", self.host.clone()),
+            ("host", self.address.host.clone()),
             ("x-amz-content-sha256", hash.clone()),
             ("x-amz-date", time.clone()),
         ];
         headers.extend(credentials.token.clone().map(|token| ("x-amz-security-token", token)));
+        // A bucket with Object Lock takes no upload without this, and no bucket takes a removal without it.
+        headers.extend(md5.map(|md5| ("content-md5", md5)));
         headers.extend_from_slice(more);
         headers.sort_unstable();
         let request = Request {
@@ -156,19 +116,21 @@ impl Bucket {
             headers: &headers,
             payload_sha256: &hash,
         };
-        let signed = credentials.sign(&request, &self.region, &time);
-        let url = format!("{}{path}?{query}", self.address);
-        let mut delays = RETRY_DELAYS.into_iter();
+        let signed = credentials.sign(&request, &self.address.region, &time);
+        let url = format!("{}{path}?{query}", self.address.origin);
+        let mut retries = Retries::new();
         loop {
             let request = Builder::new().method(method).uri(&url).header("authorization", &signed);
             let request =
                 headers.iter().fold(request, |all, (name, value)| all.header(*name, value));
-            let answer = self.run_with(request, &mut content).map_err(failed)?;
-            match delays.next() {
-                Some(delay) if matches!(answer.status().as_u16(), 500 | 503) => {
-                    std::thread::sleep(delay);
-                }
-                _ => return Ok(answer),
+            let answer = self.run_with(request, &mut content).and_then(|answer| {
+                let is_file = method == "GET" && !name.is_empty() && answer.status().is_success();
+                if is_file { Ok((answer, false)) } else { read_whole(answer) }
+            });
+            let is_transient = answer.as_ref().map_or_else(is_transient_error, |answer| answer.1);
+            if !is_transient || !retries.back_off() {
+                let failure = |error| failed(format!("{error}{}", certificate_advice(&error)));
+                return answer.map(|(answer, _)| answer).map_err(failure);
             }
         }
     }
@@ -177,24 +139,16 @@ impl Bucket {
         &self,
         request: Builder,
         content: &mut Payload<'_>,
-    ) -> Result<Response<Body>, String> {
+    ) -> Result<Response<Body>, ureq::Error> {
         match content {
-            Payload::Nothing => self.run(request.body(())),
-            Payload::Bytes(bytes) => self.run(request.body(*bytes)),
+            Payload::Nothing => self.agent.run(request.body(())?),
+            Payload::Bytes(bytes) => self.agent.run(request.body(*bytes)?),
             Payload::Part(file, range) => {
-                let mut part = part_of(*file, range).map_err(|error| error.to_string())?;
+                let mut part = part_of(*file, range)?;
                 let request = request.header("content-length", range.end - range.start);
-                self.run(request.body(SendBody::from_reader(&mut part)))
+                self.agent.run(request.body(SendBody::from_reader(&mut part))?)
             }
         }
-    }
-
-    fn run<B: AsSendBody>(
-        &self,
-        request: ureq::http::Result<ureq::http::Request<B>>,
-    ) -> Result<Response<Body>, String> {
-        let request = request.map_err(|error| error.to_string())?;
-        self.agent.run(request).map_err(|error| error.to_string())
     }
 
     /// Takes an answer, or what the service says is wrong.
@@ -303,6 +257,29 @@ impl Bucket {
         value.ok_or_else(|| self.failed("writing", name, &format!("the answer has no {field}")))
     }
 
+    /// Begins to read a range of a file. `None`: there is no such file.
+    fn get(&self, name: &str, range: &Range<u64>) -> Result<Option<Reader>, BackupError> {
+        let range = (*range != ALL).then(|| ("range", bytes_of(range)));
+        let answer = self.send("GET", name, &[], range.as_slice(), Payload::Nothing)?;
+        let status = answer.status();
+        if status.is_success() {
+            return Ok(Some(Box::new(answer.into_body().into_reader())));
+        }
+        if status == StatusCode::RANGE_NOT_SATISFIABLE {
+            return Ok(Some(Box::new(io::empty())));
+        }
+        let Err(error) = self.text(name, answer) else { return Ok(None) };
+        let is_missing = match status {
+            StatusCode::NOT_FOUND => !error.to_string().contains("NoSuchBucket"),
+            // That is the answer for a missing file to somebody who may not list the whole bucket.
+            StatusCode::FORBIDDEN => self
+                .names(&self.key(name), "", "/")
+                .is_ok_and(|rests| !rests.iter().any(String::is_empty)),
+            _ => false,
+        };
+        if is_missing { Ok(None) } else { Err(error) }
+    }
+
     /// A header of an answer.
     fn header(
         &self,
@@ -330,8 +307,8 @@ impl Storage for Bucket {
 
     fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, BackupError> {
         let prefix = match folder {
-            "" => self.folder.clone(),
-            folder => format!("{}{folder}/", self.folder),
+            "" => self.key(""),
+            folder => self.key(folder) + "/",
         };
         let mut names = self.names(&prefix, after, "/")?;
         names.retain(|name| !name.is_empty() && name.as_str() > after);
@@ -365,7 +342,7 @@ impl Storage for Bucket {
     }
 
     fn copy(&self, from: &str, to: &str, time_ms: i64) -> Result<(), BackupError> {
-        let source = format!("/{}/{}{from}", self.name, self.folder);
+        let source = format!("/{}/{}", self.address.bucket, self.key(from));
         let source = ("x-amz-copy-source", escape(&source, '/'));
         let head = self.send("HEAD", from, &[], &[], Payload::Nothing)?;
         let len = self.header(from, head, "content-length")?.parse().unwrap_or_default();
@@ -380,46 +357,31 @@ impl Storage for Bucket {
     }
 
     fn read(&self, name: &str, range: Range<u64>) -> Result<Option<Reader>, BackupError> {
-        let range = (range != ALL).then(|| ("range", bytes_of(&range)));
-        let answer = self.send("GET", name, &[], range.as_slice(), Payload::Nothing)?;
-        if answer.status().is_success() {
-            return Ok(Some(Box::new(Download(answer.into_body().into_reader()))));
-        }
-        if answer.status() == StatusCode::RANGE_NOT_SATISFIABLE {
-            return Ok(Some(Box::new(io::empty())));
-        }
-        let is_missing = answer.status() == StatusCode::NOT_FOUND;
-        match self.text(name, answer) {
-            Err(BackupError::Storage { why, .. })
-                if is_missing && !why.contains("NoSuchBucket") =>
-            {
-                Ok(None)
-            }
-            Err(error) => Err(error),
-            Ok(_) => Ok(None),
-        }
+        let download = |body| {
+            let (bucket, name, retries) = (self.clone(), name.to_owned(), None);
+            Box::new(Download { bucket, name, rest: range.clone(), body, retries }) as Reader
+        };
+        Ok(self.get(name, &range)?.map(download))
     }
 
     fn remove(&self, names: &[String]) -> Result<(), BackupError> {
         for names in names.chunks(REMOVED_AT_ONCE) {
             let object = |name: &String| {
-                let key = format!("{}{name}", self.folder);
+                let key = self.key(name);
                 let key = key.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
                 format!("<Object><Key>{key}</Key></Object>")
             };
             let objects: String = names.iter().map(object).collect();
             let body = format!("<Delete><Quiet>true</Quiet>{objects}</Delete>");
-            let sum = BASE64_STANDARD.encode(Md5::digest(body.as_bytes()));
-            let sum = [("content-md5", sum)];
             let body = Payload::Bytes(body.as_bytes());
-            let answer = self.send("POST", "", &[("delete", "")], &sum, body)?;
+            let answer = self.send("POST", "", &[("delete", "")], &[], body)?;
             self.text("", answer)?;
         }
         Ok(())
     }
 
     fn remove_folder(&self, folder: &str) -> Result<(), BackupError> {
-        let names = self.names(&format!("{}{folder}/", self.folder), "", "")?;
+        let names = self.names(&(self.key(folder) + "/"), "", "")?;
         let names: Vec<String> = names.iter().map(|name| format!("{folder}/{name}")).collect();
         self.remove(&names)
     }
@@ -429,12 +391,44 @@ fn find<'a, 'input>(node: Node<'a, 'input>, name: &str) -> Option<Node<'a, 'inpu
     node.descendants().find(|node| node.tag_name().name() == name)
 }
 
-/// A file as it arrives. A connection that breaks must not look like a file that is too short.
-struct Download<R>(R);
+/// Reads an answer that is no file, so that a connection that breaks within it is retried, too. Returns whether the
+/// answer asks for another try.
+fn read_whole(answer: Response<Body>) -> Result<(Response<Body>, bool), ureq::Error> {
+    let (head, body) = answer.into_parts();
+    let bytes = body.into_with_config().limit(ANSWER_BYTES_MAX).read_to_vec()?;
+    let is_transient = is_transient_answer(head.status.as_u16(), &String::from_utf8_lossy(&bytes));
+    Ok((Response::from_parts(head, Body::builder().data(bytes)), is_transient))
+}
 
-impl<R: Read> Read for Download<R> {
+/// A file as it arrives. When the connection breaks, the rest is asked for again.
+struct Download {
+    bucket: Bucket,
+    name: String,
+    rest: Range<u64>,
+    body: Reader,
+    /// Of the breaks since the last byte arrived.
+    retries: Option<Retries>,
+}
+
+impl Read for Download {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.read(buffer).map_err(io::Error::other)
+        while !self.rest.is_empty() {
+            let error = match self.body.read(buffer) {
+                Ok(len) => {
+                    self.rest.start += len as u64;
+                    self.retries = None;
+                    return Ok(len);
+                }
+                // It must not look like a file that is too short.
+                Err(error) => io::Error::other(error),
+            };
+            if !self.retries.get_or_insert_with(Retries::new).back_off() {
+                return Err(error);
+            }
+            self.body =
+                self.bucket.get(&self.name, &self.rest).map_err(io::Error::other)?.ok_or(error)?;
+        }
+        Ok(0)
     }
 }
 
@@ -470,12 +464,17 @@ fn part_of<'a>(file: &'a mut dyn Content, range: &Range<u64>) -> io::Result<impl
     Ok(Read::take(file, range.end - range.start))
 }
 
-fn sha256(content: &mut Payload<'_>) -> io::Result<String> {
-    let mut hash = Sha256::new();
-    match content {
-        Payload::Part(file, range) => _ = io::copy(&mut part_of(*file, range)?, &mut hash)?,
-        Payload::Bytes(bytes) => hash.update(bytes),
-        Payload::Nothing => {}
+/// The SHA-256 of a body in hexadecimal, and its MD5 in Base64 unless it is empty.
+fn digests(content: &mut Payload<'_>) -> io::Result<(String, Option<String>)> {
+    let mut body: Box<dyn Read> = match content {
+        Payload::Part(file, range) => Box::new(part_of(*file, range)?),
+        Payload::Bytes(bytes) => Box::new(*bytes),
+        Payload::Nothing => Box::new(io::empty()),
+    };
+    let (mut sha256, mut md5, mut buffer) = (Sha256::new(), None, vec![0; 64 << 10]);
+    while let len @ 1.. = body.read(&mut buffer)? {
+        sha256.update(&buffer[..len]);
+        md5.get_or_insert_with(Md5::new).update(&buffer[..len]);
     }
-    Ok(hex(&hash.finalize()))
+    Ok((hex(&sha256.finalize()), md5.map(|md5| BASE64_STANDARD.encode(md5.finalize()))))
 }

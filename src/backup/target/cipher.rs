@@ -4,6 +4,9 @@
 //! 8439). Its key comes by HKDF-SHA256 (RFC 5869) from the key file's text, the salt, and the last part of the file's
 //! name. The nonce is the chunk's number. The last chunk is shorter than the others, and may be empty: so a reader
 //! notices a file that was cut short.
+//!
+//! The salt also binds the file to its database. It has 16 random bytes, 8 that mark it as bound, and 8 that depend on
+//! its folder; the last two parts are HMACs. Version 0.1.0 wrote 32 random bytes, and reads both kinds.
 
 use std::io::{self, Read, Write};
 use std::ops::Range;
@@ -11,13 +14,16 @@ use std::path::Path;
 
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce};
 use ring::hkdf::{HKDF_SHA256, Salt};
+use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::backup::error::{BackupError, io_at};
 use crate::core::text;
 
 pub const MAGIC: &[u8; 8] = b"LFPYENC1";
-const SALT_BYTES: usize = 32;
+const RANDOM_BYTES: usize = 16;
+const TAG_BYTES: usize = 8;
+const SALT_BYTES: usize = RANDOM_BYTES + 2 * TAG_BYTES;
 pub const HEADER_BYTES: u64 = (MAGIC.len() + SALT_BYTES) as u64;
 const CHUNK_BYTES: u64 = 64 << 10;
 const SEALED_CHUNK_BYTES: u64 = CHUNK_BYTES + 16;
@@ -39,13 +45,48 @@ impl Key {
         Ok(Self(text))
     }
 
-    /// The folder is left out, because the storage copies files from one line to the next.
+    /// The salt of the file of this name that begins with these random bytes.
+    fn salt(&self, name: &str, random: &[u8]) -> Vec<u8> {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, self.0.as_bytes());
+        let tag =
+            |parts: &[&[u8]]| hmac::sign(&key, &parts.concat()).as_ref()[..TAG_BYTES].to_vec();
+        let folder = tag(&[b"folder", random, bound_folder(name).as_bytes()]);
+        [random, &tag(&[b"bound", random]), &folder].concat()
+    }
+
+    /// Fails if a file with this salt was written for another folder.
+    fn check_folder(&self, name: &str, salt: &[u8]) -> io::Result<()> {
+        let expected = self.salt(name, salt.get(..RANDOM_BYTES).unwrap_or_default());
+        if salt != expected
+            && expected.get(..SALT_BYTES - TAG_BYTES).is_some_and(|mark| salt.starts_with(mark))
+        {
+            let why = "it belongs to another database or line, and was moved here";
+            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+        }
+        Ok(())
+    }
+
     fn of_file(&self, name: &str, salt: &[u8]) -> io::Result<LessSafeKey> {
         let info = [name.rsplit('/').next().unwrap_or(name).as_bytes()];
         let secret = Salt::new(HKDF_SHA256, salt).extract(self.0.as_bytes());
         let key = secret.expand(&info, &CHACHA20_POLY1305).map_err(|_| failed())?;
         Ok(LessSafeKey::new(key.into()))
     }
+}
+
+/// The folder that a file is bound to: that of its line. The storage copies a whole copy and its `sums` from one line to
+/// the next, so these are bound to the database. The catalog has no two files of the same name.
+fn bound_folder(name: &str) -> String {
+    let parts: Vec<&str> = name.split('/').collect();
+    let folder = match &parts[..] {
+        [".catalog", ..] => &[],
+        [database @ .., _, "sums"]
+        | [database @ .., _, "ltx", "9", _]
+        | [database @ .., _, "0009", _] => database,
+        [line @ .., "ltx", _, _] | [line @ .., _, _] => line,
+        _ => &[],
+    };
+    folder.join("/")
 }
 
 fn failed() -> io::Error {
@@ -75,8 +116,9 @@ pub struct Sealer<W: Write> {
 impl<W: Write> Sealer<W> {
     pub fn new(mut file: W, name: &str, key: Option<&Key>) -> io::Result<Self> {
         let begin = |key: &Key| {
-            let mut salt = [0; SALT_BYTES];
-            SystemRandom::new().fill(&mut salt).map_err(|_| failed())?;
+            let mut random = [0; RANDOM_BYTES];
+            SystemRandom::new().fill(&mut random).map_err(|_| failed())?;
+            let salt = key.salt(name, &random);
             file.write_all(&[MAGIC.as_slice(), &salt].concat())?;
             key.of_file(name, &salt)
         };
@@ -128,7 +170,9 @@ pub struct Opener<R: Read> {
 impl<R: Read> Opener<R> {
     /// Reads the content from `offset` on. `chunks` begins where [`sealed_range`] says.
     pub fn new(header: &[u8], chunks: R, name: &str, key: &Key, offset: u64) -> io::Result<Self> {
-        let key = key.of_file(name, header.get(MAGIC.len()..).unwrap_or_default())?;
+        let salt = header.get(MAGIC.len()..).unwrap_or_default();
+        key.check_folder(name, salt)?;
+        let key = key.of_file(name, salt)?;
         let number = offset / CHUNK_BYTES;
         let mut opener = Self { chunks, key, number, chunk: io::Cursor::default() };
         opener.read_chunk()?;
@@ -189,6 +233,24 @@ mod tests {
                     content[offset as usize..]
                 );
             }
+        }
+    }
+
+    #[test]
+    fn a_file_of_another_database_is_refused() {
+        for (written, read, is_allowed) in [
+            ("shop/a.db/line/ltx/9/1.ltx", "shop/a.db/next/ltx/9/1.ltx", true),
+            ("a.db/line/0009/1.ltx", "a.db/next/ltx/9/1.ltx", true),
+            ("a.db/line/0000/1.ltx", "a.db/line/ltx/0/1.ltx", true),
+            ("a.db/line/sums", "a.db/next/sums", true),
+            ("a.db/line/ltx/9/1.ltx", "b.db/line/ltx/9/1.ltx", false),
+            ("shop/a.db/line/0009/1.ltx", "a.db/line/0009/1.ltx", false),
+            ("a.db/line/0000/1.ltx", "a.db/next/0000/1.ltx", false),
+            ("a.db/line/sums", "b.db/line/sums", false),
+        ] {
+            let sealer = Sealer::new(Vec::new(), written, Some(&Key("key".into()))).unwrap();
+            let opened = open(&sealer.finish().unwrap(), read, "key", 0);
+            assert_eq!(opened.is_ok(), is_allowed, "{written} as {read}");
         }
     }
 

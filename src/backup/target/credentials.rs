@@ -18,10 +18,15 @@ pub fn credentials(settings: &BackupTarget) -> Result<Credentials, BackupError> 
         Some(text) => in_default_section(text, key),
         None => std::env::var(key.to_ascii_uppercase()).ok().filter(|value| !value.is_empty()),
     };
-    let missing = || BackupError::NoCredentials { place: settings.url.clone() };
+    let required = |key: &'static str| {
+        value(key).ok_or_else(|| match &settings.credentials {
+            Some(path) => BackupError::CredentialsFile { path: path.clone(), key },
+            None => BackupError::NoCredentials { place: settings.url.clone() },
+        })
+    };
     Ok(Credentials {
-        key_id: value("aws_access_key_id").ok_or_else(missing)?,
-        secret: value("aws_secret_access_key").ok_or_else(missing)?,
+        key_id: required("aws_access_key_id")?,
+        secret: required("aws_secret_access_key")?,
         token: value("aws_session_token"),
     })
 }

@@ -1,10 +1,12 @@
 //! The place where a backup lies: a folder or a bucket, with or without encryption.
 
+mod address;
 mod bucket;
 mod cipher;
 mod credentials;
 mod folder;
 mod opened;
+mod retry;
 mod signature;
 mod storage;
 

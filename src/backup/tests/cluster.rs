@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use super::storage::Memory;
 use crate::backup::{
-    BackupError, Claim, Claims, Cluster, Committed, Image, Version, Watch, agreed_offset_ms,
+    BackupError, Claim, Claims, Cluster, Committed, Image, Pause, Version, Watch, agreed_offset_ms,
 };
 use crate::core::{Checksum, DatabaseName, Incarnation, Position, Txid};
 use crate::ltx::page_checksum;
@@ -72,6 +72,18 @@ pub struct Node {
 impl Cluster for Node {
     fn name(&self) -> String {
         "app".into()
+    }
+
+    fn addresses(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    fn is_listening(&self, _: &str) -> bool {
+        false
+    }
+
+    fn pause(&self) -> Pause {
+        Arc::new(())
     }
 
     fn index(&self) -> u64 {

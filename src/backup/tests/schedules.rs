@@ -7,8 +7,9 @@ use parking_lot::Mutex;
 use super::cluster::View;
 use super::storage::{Fault, Files};
 use super::world::{DAY_MS, HOUR_MS, Leader, World, name};
-use crate::backup::{BackupError, Plan, Wanted, drill};
+use crate::backup::{BackupError, JointPlan, Plan, Wanted, drill};
 use crate::core::Txid;
+use crate::core::config::BackupSettings;
 
 /// Rounds: the time that passes before each, and the sizes that databases get. They grow, shrink, go and come back;
 /// all levels get files, and lines expire.
@@ -68,6 +69,10 @@ fn requests(world: &World) -> usize {
 
 fn files(world: &World) -> Files {
     world.storage.state.lock().files.clone()
+}
+
+fn is_moment(file: &str) -> bool {
+    file.starts_with(".catalog/moments/")
 }
 
 fn strike(world: &World, request: usize, fault: Fault) {
@@ -238,7 +243,7 @@ fn an_outage_of_hours_and_a_new_leader_cost_no_whole_copy() {
     let whole_bytes = world.storage.state.lock().sent_bytes;
     for (is_replaced, new_files_max) in [(false, 3), (true, 5)] {
         let stored_ms = |leader: &Leader| leader.tenure.as_ref().unwrap().catalog.summary.stored_ms;
-        let (before, before_ms) = (files(&world).len(), stored_ms(&leader));
+        let (before, before_ms) = (files(&world), stored_ms(&leader));
         world.storage.state.lock().is_away = true;
         for _ in 0..5 {
             world.pass(HOUR_MS);
@@ -252,9 +257,15 @@ fn an_outage_of_hours_and_a_new_leader_cost_no_whole_copy() {
         }
         world.storage.state.lock().sent_bytes = 0;
         world.settle(&mut leader);
-        assert!(world.storage.state.lock().sent_bytes < whole_bytes / 20);
+        let after = files(&world);
+        let is_new_moment =
+            |(file, _): &(&String, _)| is_moment(file) && !before.contains_key(*file);
+        let moments: Vec<_> = after.iter().filter(is_new_moment).collect();
+        let moment_bytes: usize = moments.iter().map(|(_, content)| content.len()).sum();
+        assert!(world.storage.state.lock().sent_bytes - moment_bytes < whole_bytes / 20);
         assert!(stored_ms(&leader) > before_ms);
-        assert!(files(&world).len() <= before + new_files_max);
+        assert!(moments.len() <= 5, "at most one for each change");
+        assert!(after.len() - moments.len() <= before.len() + new_files_max);
     }
 }
 
@@ -267,10 +278,13 @@ fn idle_databases_cost_no_request() {
     }
     world.pass(HOUR_MS);
     assert!(world.round(&mut leader).unwrap());
-    let before = requests(&world);
-    world.pass(30 * DAY_MS);
-    assert!(world.round(&mut leader).unwrap());
-    assert_eq!(requests(&world), before);
+    // The first month lets an hour of moments expire.
+    let before = requests(&world) + 2;
+    for _ in 0..2 {
+        world.pass(30 * DAY_MS);
+        assert!(world.round(&mut leader).unwrap());
+        assert_eq!(requests(&world), before);
+    }
 }
 
 #[test]
@@ -286,7 +300,8 @@ fn what_has_expired_is_removed_and_the_newest_state_stays() {
     let live: Vec<_> = catalog.live().map(|(name, line)| line.folder(name)).collect();
     let left =
         files(&world).into_keys().filter(|file| !live.iter().any(|line| file.starts_with(line)));
-    let left: Vec<_> = left.collect();
+    let (moments, left): (Vec<_>, Vec<_>) = left.partition(|file| is_moment(file));
+    assert!(moments.len() <= 3, "those of the last hour that has any: {moments:?}");
     assert!(left.len() <= 4 && left.iter().all(|file| file.starts_with(".catalog")), "{left:?}");
     assert!(catalog.check_horizon(world.pass(0) - 30 * DAY_MS).is_err());
 }
@@ -329,4 +344,73 @@ fn what_a_drill_cannot_restore_is_sent_anew() {
     assert_eq!(findings().damaged, []);
     // These pages have the right checksums, and are no database.
     assert!(findings().failure.unwrap().starts_with("SQLite finds a damaged"));
+}
+
+/// Rule 51: the leader dies when one of two changed databases has arrived.
+#[test]
+fn a_restore_of_all_takes_no_part_of_a_round() {
+    let (world, mut leader) = begin(8);
+    let before = leader.positions();
+    world.write(&leader, "a", 8);
+    world.write(&leader, "idle", 2);
+    let tenure = leader.tenure.as_mut().unwrap();
+    tenure.plan(&BackupSettings::default()).unwrap();
+    tenure.take_moment(&BackupSettings::default());
+    let mut job = tenure.next_job(None).unwrap();
+    let outcome = job.run(&tenure.route);
+    tenure.finish(job, outcome);
+    world.pass(5000);
+    tenure.commit().unwrap();
+    assert_eq!(world.joint_positions(None), before);
+
+    let (target, catalog) = world.backup();
+    let alone = JointPlan::new(&target, &catalog, None, &|one| *one == name("a")).unwrap();
+    assert_eq!(alone.plans[&name("a")].position, leader.positions()[&name("a")]);
+}
+
+/// Rule 51: the pause has ended before a database was read.
+#[test]
+fn a_moment_that_a_database_has_overtaken_is_not_restored() {
+    let (world, mut leader) = begin(8);
+    let before = leader.positions();
+    world.write(&leader, "a", 8);
+    let mut tenure = leader.tenure.take().unwrap();
+    tenure.plan(&BackupSettings::default()).unwrap();
+    tenure.take_moment(&BackupSettings::default());
+    world.write(&leader, "idle", 2);
+    world.write(&leader, "a", 8);
+    let mut job = tenure.next_job(None).unwrap();
+    let outcome = job.run(&tenure.route);
+    tenure.finish(job, outcome);
+    tenure.commit().unwrap();
+    assert_eq!(world.joint_positions(None), before);
+    leader.tenure = Some(tenure);
+    world.settle(&mut leader);
+    assert_eq!(world.joint_positions(None), leader.positions());
+}
+
+#[test]
+fn the_moments_of_many_databases_stay_small_and_expire() {
+    let (world, mut leader) = begin(8);
+    let moments = || {
+        let all = files(&world).into_iter();
+        all.filter(|(path, _)| path.contains("moments")).collect::<Vec<_>>()
+    };
+    for number in 0..100 {
+        world.write(&leader, &format!("db{number}"), 1);
+    }
+    assert!(world.round(&mut leader).unwrap());
+    let count = moments().len();
+    world.write(&leader, "db1", 0);
+    world.write(&leader, "db2", 2);
+    assert!(world.round(&mut leader).unwrap());
+    assert_eq!(world.joint_positions(None), leader.positions());
+    assert_eq!(moments().len(), count + 1, "the base serves again");
+    for _ in 0..2 {
+        world.pass(8 * DAY_MS);
+        world.write(&leader, "a", 8);
+        assert!(world.round(&mut leader).unwrap());
+    }
+    assert_eq!(moments().len(), 4, "a base and a moment of the last two hours with changes");
+    assert_eq!(world.joint_positions(None), leader.positions());
 }

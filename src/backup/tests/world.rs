@@ -12,7 +12,7 @@ use super::storage::Memory;
 use crate::backup::upload::claim::Rights;
 use crate::backup::upload::job::Route;
 use crate::backup::upload::tenure::Tenure;
-use crate::backup::{BackupError, Catalog, Cluster, Plan, Target, Wanted, download};
+use crate::backup::{BackupError, Catalog, Cluster, JointPlan, Plan, Target, Wanted, download};
 use crate::core::config::BackupSettings;
 use crate::core::{DatabaseName, Position};
 
@@ -33,7 +33,7 @@ pub struct Leader {
 }
 
 impl Leader {
-    fn positions(&self) -> Positions {
+    pub fn positions(&self) -> Positions {
         self.node
             .committed()
             .databases
@@ -137,7 +137,8 @@ impl World {
         self.claim(leader)?;
         let tenure = leader.tenure.as_mut().unwrap();
         tenure.plan(&BackupSettings::default())?;
-        while let Some(mut job) = tenure.next_job() {
+        tenure.take_moment(&BackupSettings::default());
+        while let Some(mut job) = tenure.next_job(None) {
             let outcome = job.run(&tenure.route);
             tenure.finish(job, outcome);
         }
@@ -153,6 +154,7 @@ impl World {
             self.promised.lock().iter().filter(|(at_ms, _)| *at_ms >= horizon_ms)
         {
             self.check(Wanted::At(*at_ms), std::slice::from_ref(positions), true);
+            assert_eq!(self.joint_positions(Some(*at_ms)), *positions);
         }
     }
 
@@ -163,6 +165,14 @@ impl World {
             Err(BackupError::NoCatalog { .. }) => (target, Catalog::default()),
             catalog => (target, catalog.unwrap()),
         }
+    }
+
+    /// What a restore of all databases brings back.
+    pub fn joint_positions(&self, at_ms: Option<i64>) -> Positions {
+        let (target, catalog) = self.backup();
+        let joint = JointPlan::new(&target, &catalog, at_ms, &|_| true).unwrap();
+        assert!(joint.index.is_some(), "there is a moment");
+        joint.plans.into_iter().map(|(name, plan)| (name, plan.position)).collect()
     }
 
     fn check(&self, wanted: Wanted, possible: &[Positions], downloads: bool) {

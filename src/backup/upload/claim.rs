@@ -49,11 +49,18 @@ pub fn claim(route: &Route, rights: &mut Rights) -> Result<Catalog, BackupError>
     }
     close_lines(target, &mut catalog)?;
     let committed = cluster.committed();
-    if !by_force && (claims.is_forked(found.claim) || is_ahead(&catalog, &committed)) {
-        cluster.store_claims(Claims::of_fork(found.claim))?;
-        return Err(BackupError::Fork { place: target.place("") });
+    match claims.restored_ms(found.claim) {
+        _ if by_force => {}
+        Some(restored_ms) => check_original_is_gone(route, &catalog, restored_ms)?,
+        None if claims.is_forked(found.claim) || is_ahead(&catalog, &committed) => {
+            cluster.store_claims(Claims::of_fork(found.claim))?;
+            return Err(BackupError::Fork { place: target.place("") });
+        }
+        None => {}
     }
-    check_clock(route, &catalog)?;
+    let now_ms = check_clock(route, &catalog)?;
+    catalog.summary.moments_since_ms.get_or_insert(now_ms.max(catalog.summary.time_ms));
+    catalog.summary.addresses = cluster.addresses();
     if by_force {
         catalog.summary.lineage = rand::random();
         (catalog.summary.drill, catalog.summary.proven_ms) = (None, None);
@@ -87,6 +94,24 @@ pub fn check_clock(route: &Route, catalog: &Catalog) -> Result<i64, BackupError>
         return Err(BackupError::ClockBehind { place, written: utc(written_ms), now: utc(now_ms) });
     }
     Ok(now_ms)
+}
+
+/// A cluster that was made from a backup goes on with it by itself only if the original shows no sign of life.
+fn check_original_is_gone(
+    route: &Route,
+    catalog: &Catalog,
+    restored_ms: i64,
+) -> Result<(), BackupError> {
+    let own = route.cluster.addresses();
+    let mut theirs = catalog.summary.addresses.iter().filter(|address| !own.contains(address));
+    let why = if catalog.summary.stored_ms > Some(restored_ms) {
+        "which has written to it since".to_owned()
+    } else if let Some(address) = theirs.find(|address| route.cluster.is_listening(address)) {
+        format!("which still runs at {address}")
+    } else {
+        return Ok(());
+    };
+    Err(BackupError::OriginalLives { place: route.target.place(""), why })
 }
 
 /// Whether the backup has something that this cluster has not committed.

@@ -2,9 +2,9 @@
 
 pub use super::file::Route;
 use super::line::Line;
-use crate::backup::cluster::Version;
+use crate::backup::cluster::{Pause, Version};
 use crate::backup::error::BackupError;
-use crate::backup::layout::{LineRecord, began_ms_of};
+use crate::backup::layout::{LineRecord, began_ms_of, remove_moments};
 use crate::core::DatabaseName;
 
 pub enum Job {
@@ -13,6 +13,9 @@ pub enum Job {
     Removal {
         database: DatabaseName,
         before_ms: i64,
+    },
+    MomentRemoval {
+        horizon_ms: i64,
     },
 }
 
@@ -24,6 +27,8 @@ pub struct Upload {
     /// For a new line: see [`Line::begin`].
     pub before: Option<LineRecord>,
     pub floor_ms: i64,
+    /// It is dropped as soon as the read transaction has begun.
+    pub pause: Option<Pause>,
     /// Afterwards: the line that was begun.
     pub begun: Option<LineRecord>,
 }
@@ -32,6 +37,7 @@ impl Job {
     pub fn run(&mut self, route: &Route) -> Result<(), BackupError> {
         match self {
             Self::Upload(upload) => upload.run(route),
+            Self::MomentRemoval { horizon_ms } => remove_moments(&route.target, *horizon_ms),
             Self::Removal { database, before_ms } => {
                 let storage = &route.target.storage;
                 let lines = storage.list(database.as_str(), "")?;
@@ -46,8 +52,10 @@ impl Job {
 
 impl Upload {
     fn run(&mut self, route: &Route) -> Result<(), BackupError> {
+        // A new line asks the target before it reads, and writers must not wait for that.
+        let pause = self.pause.take().filter(|_| self.line.is_some());
         if let Some(line) = &mut self.line
-            && line.extend(route)?
+            && line.extend(route, pause)?
         {
             let is_there = line.stored.covers(&self.wanted);
             return if is_there { Ok(()) } else { Err(BackupError::Busy(self.database.clone())) };

@@ -6,7 +6,7 @@
 
 use super::base::{Base, put_sums};
 use super::file::{LocalFile, Route};
-use crate::backup::cluster::{Version, Watch};
+use crate::backup::cluster::{Pause, Version, Watch};
 use crate::backup::error::BackupError;
 use crate::backup::layout::{FileName, LEVELS, LineRecord, new_line_name};
 use crate::core::{DatabaseName, Txid};
@@ -109,9 +109,10 @@ impl Line {
     }
 
     /// Sends what is new. Returns false if the database needs a new line, since it is another one now (Rule 23).
-    pub fn extend(&mut self, route: &Route) -> Result<bool, BackupError> {
+    pub fn extend(&mut self, route: &Route, pause: Option<Pause>) -> Result<bool, BackupError> {
         let mut changed = PageSet::default();
         let image = self.watch.read(&mut changed, None);
+        drop(pause);
         for level in &mut self.levels {
             level.changed.add(&changed);
         }

@@ -8,6 +8,7 @@ pub mod claim;
 mod file;
 pub mod job;
 mod line;
+mod open_moments;
 pub mod tenure;
 mod uploader;
 

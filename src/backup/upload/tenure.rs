@@ -1,20 +1,21 @@
 //! The time in which one leader has one catalog. It decides what is sent, and what the catalog says of it.
 //!
-//! A round is [`Tenure::plan`], jobs from [`Tenure::next_job`] to [`Tenure::finish`], and [`Tenure::commit`]. A long job
-//! runs through many rounds, and keeps no other database waiting. There is no thread here: the simulation takes the same
-//! steps.
+//! A round is [`Tenure::plan`], [`Tenure::take_moment`], jobs from [`Tenure::next_job`] to [`Tenure::finish`], and
+//! [`Tenure::commit`]. A long job runs through many rounds, and keeps no other database waiting. There is no thread here:
+//! the simulation takes the same steps.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
 
 use super::claim::{Rights, check_clock, claim};
 use super::file::Route;
 use super::job::{Job, Upload};
 use super::line::Line;
-use crate::backup::cluster::{Committed, Version};
+use super::open_moments::OpenMoments;
+use crate::backup::cluster::{Committed, Pause, Version};
 use crate::backup::drill::Findings;
 use crate::backup::error::BackupError;
-use crate::backup::layout::{Catalog, Drill, History};
+use crate::backup::layout::{Catalog, Drill, HOUR_MS, History, Moment};
 use crate::core::DatabaseName;
 use crate::core::config::BackupSettings;
 
@@ -59,6 +60,12 @@ pub struct Tenure {
     /// What the last plan found, and when.
     wanted: Committed,
     planned: Instant,
+    moments: OpenMoments,
+    /// The entry of the log at which the last moment was taken.
+    moment_index: u64,
+    /// The horizon of the last removal of moments, and that of the next one if it is due.
+    moments_removed_ms: i64,
+    moment_removal_ms: Option<i64>,
     pending: BTreeMap<DatabaseName, Pending>,
     queue: VecDeque<DatabaseName>,
     /// What the written catalog has given up, and when the next removal may begin. One runs at a time.
@@ -78,6 +85,10 @@ impl Tenure {
             lines: BTreeMap::new(),
             wanted: Committed::default(),
             planned: Instant::now(),
+            moments: OpenMoments::default(),
+            moment_index: 0,
+            moments_removed_ms: 0,
+            moment_removal_ms: None,
             pending: BTreeMap::new(),
             queue: VecDeque::new(),
             removals: given_up(&catalog),
@@ -92,8 +103,8 @@ impl Tenure {
 
     /// Whether a round would find nothing to do, apart from what comes with time.
     pub fn is_idle(&self) -> bool {
-        let is_committed = !self.must_write && !self.must_check;
-        is_committed && self.pending.is_empty() && self.wanted.index == self.route.cluster.index()
+        let is_committed = !self.must_write && !self.must_check && self.moments.is_settled();
+        is_committed && self.pending.is_empty() && self.moment_index == self.route.cluster.index()
     }
 
     /// Whether a job runs without which the target does not have this entry of the log.
@@ -106,8 +117,35 @@ impl Tenure {
     /// Compares the cluster with the catalog. It makes no request to the target.
     pub fn plan(&mut self, settings: &BackupSettings) -> Result<(), BackupError> {
         let now_ms = check_clock(&self.route, &self.catalog)?;
+        self.compare(settings, now_ms);
+        let keep_ms = i64::try_from(settings.keep.as_millis()).unwrap_or(i64::MAX);
+        self.expire(now_ms.saturating_sub(keep_ms));
+        Ok(())
+    }
+
+    /// Notes where all databases are now. The jobs that get the pause read them there (Rule 51).
+    pub fn take_moment(&mut self, settings: &BackupSettings) -> Option<Pause> {
+        let extends = self.queue.iter().any(|name| self.lines.contains_key(name));
+        let pause = extends.then(|| self.route.cluster.pause());
+        let now_ms = self.route.cluster.now_ms();
+        self.compare(settings, now_ms);
+        self.moment_index = self.wanted.index;
+        let (wanted, summary) = (&self.wanted.databases, &self.catalog.summary);
+        let moment = Moment {
+            time_ms: now_ms.max(summary.time_ms).max(summary.moments_since_ms.unwrap_or_default()),
+            index: self.wanted.index,
+            positions: wanted.iter().map(|(name, at)| (name.clone(), at.position)).collect(),
+            missing: BTreeSet::new(),
+            exclude: settings.exclude.clone(),
+        };
+        let uploads = self.pending.keys().filter(|name| wanted.contains_key(*name));
+        self.moments.add(moment, uploads.cloned().collect());
+        pause
+    }
+
+    fn compare(&mut self, settings: &BackupSettings, now_ms: i64) {
         self.planned = Instant::now();
-        let backlog = Backlog { index: self.wanted.index, since: self.planned };
+        let backlog = Backlog { index: self.moment_index, since: self.planned };
         self.wanted = self.route.cluster.committed();
         self.wanted.databases.retain(|name, _| !settings.excludes(name));
         let wanted = &self.wanted.databases;
@@ -131,9 +169,19 @@ impl Tenure {
             (pending.failure.as_ref().map(|failure| failure.retry_ms), pending.backlog)
         });
         self.queue = due.into_iter().map(|(name, _)| name.clone()).collect();
-        let keep_ms = i64::try_from(settings.keep.as_millis()).unwrap_or(i64::MAX);
-        self.expire(now_ms.saturating_sub(keep_ms));
-        Ok(())
+        // Those that only need a read transaction go first, while the pause lasts.
+        self.queue.make_contiguous().sort_by_key(|name| !self.lines.contains_key(name));
+    }
+
+    /// Whether the next job only adds to a line.
+    pub fn extends_next(&self) -> bool {
+        self.queue.front().is_some_and(|name| self.lines.contains_key(name))
+    }
+
+    /// Whether a job of the last round still runs.
+    pub fn is_round_running(&self) -> bool {
+        let mut running = self.pending.values().filter_map(|pending| pending.running);
+        running.any(|backlog| backlog.since == self.planned)
     }
 
     /// Whether the target has this state, or a later one. An unchanged database is never sent again (Rule 30).
@@ -170,6 +218,10 @@ impl Tenure {
     }
 
     fn expire(&mut self, horizon_ms: i64) {
+        let removed_hour = self.moments_removed_ms / HOUR_MS;
+        if horizon_ms / HOUR_MS > removed_hour && self.moments.last_ms() / HOUR_MS >= removed_hour {
+            self.moment_removal_ms = Some(horizon_ms);
+        }
         let all = self.catalog.databases().iter();
         let expired = all.filter(|(_, history)| history.has_expired(horizon_ms));
         for name in expired.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
@@ -179,13 +231,17 @@ impl Tenure {
         }
     }
 
-    pub fn next_job(&mut self) -> Option<Job> {
+    pub fn next_job(&mut self, pause: Option<&Pause>) -> Option<Job> {
         let now_ms = self.route.cluster.now_ms();
         if self.removal_ms.is_some_and(|ms| ms <= now_ms)
             && let Some((database, before_ms)) = self.removals.pop()
         {
             self.removal_ms = None;
             return Some(Job::Removal { database, before_ms });
+        }
+        if let Some(horizon_ms) = self.moment_removal_ms.take() {
+            self.moments_removed_ms = horizon_ms;
+            return Some(Job::MomentRemoval { horizon_ms });
         }
         let database = self.queue.pop_front()?;
         let wanted = *self.wanted.databases.get(&database)?;
@@ -203,6 +259,7 @@ impl Tenure {
             line,
             before,
             floor_ms,
+            pause: pause.cloned(),
             begun: None,
         })))
     }
@@ -211,6 +268,10 @@ impl Tenure {
         let now_ms = self.route.cluster.now_ms();
         match (job, outcome) {
             (Job::Upload(upload), outcome) => self.finish_upload(*upload, outcome, now_ms),
+            (Job::MomentRemoval { .. }, Ok(())) => {}
+            (Job::MomentRemoval { .. }, Err(error)) => {
+                tracing::warn!(%error, "old moments of the backup stay for another hour");
+            }
             (Job::Removal { database, before_ms }, Ok(())) => {
                 self.catalog.change(&database).given_up_ms.take_if(|ms| *ms == before_ms);
                 self.removal_ms = Some(0);
@@ -235,6 +296,7 @@ impl Tenure {
             self.catalog.summary.time_ms = self.catalog.summary.time_ms.max(line.time_ms);
             let arrived_ms = outcome.is_ok().then_some(line.time_ms);
             self.catalog.summary.stored_ms = self.catalog.summary.stored_ms.max(arrived_ms);
+            self.moments.note_stored(&database, Some(line.stored.position));
             self.lines.insert(database.clone(), line);
         }
         let is_busy = matches!(outcome, Err(BackupError::Busy(_)));
@@ -267,6 +329,9 @@ impl Tenure {
     /// and since when the target has lacked something, if it does.
     pub fn commit(&mut self) -> Result<(u64, Option<Instant>), BackupError> {
         let now_ms = self.route.cluster.now_ms();
+        let addresses = self.route.cluster.addresses();
+        self.must_write |= addresses != self.catalog.summary.addresses;
+        self.catalog.summary.addresses = addresses;
         if self.must_write || (self.must_check && now_ms - self.written_ms >= REVISION_PERIOD_MS) {
             self.catalog.summary.index = self.wanted.index.max(self.catalog.summary.index);
             self.catalog.write(&self.route.target)?;
@@ -277,8 +342,10 @@ impl Tenure {
             self.catalog.check_claim(&self.route.target)?;
         }
         (self.must_write, self.must_check) = (false, false);
+        self.moments.keep_uploads(|name| self.pending.contains_key(name));
+        self.moments.write(&self.route.target, now_ms)?;
         let oldest = self.pending.values().map(|pending| pending.backlog).min();
-        Ok(oldest.map_or((self.wanted.index, None), |backlog| (backlog.index, Some(backlog.since))))
+        Ok(oldest.map_or((self.moment_index, None), |backlog| (backlog.index, Some(backlog.since))))
     }
 
     /// Why a database does not get to the target.

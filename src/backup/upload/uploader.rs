@@ -14,15 +14,20 @@ use super::claim::Rights;
 use super::job::{Job, Route};
 use super::tenure::Tenure;
 use crate::backup::claims::Claim;
-use crate::backup::cluster::Cluster;
+use crate::backup::cluster::{Cluster, Pause};
 use crate::backup::drill::Findings;
 use crate::backup::error::{BackupError, io_at};
 use crate::backup::layout::Drill;
 use crate::backup::target::Target;
 use crate::core::config::{BackupSettings, BackupTarget};
 
-/// How many databases are sent at once.
+/// How many databases are sent at once. Those that only add to their line must all begin within one pause, so more of
+/// them may run.
 const JOBS_MAX: usize = 8;
+const EXTENDING_JOBS_MAX: usize = 128;
+
+/// A round waits so long for the jobs of the last one, since a database that is being sent misses the next moment.
+const ROUND_DELAY_MAX: Duration = Duration::from_secs(3);
 
 /// Between two tries to reach the target, at most.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
@@ -49,6 +54,7 @@ pub struct Progress {
     /// When the last round began that has reached the target.
     pub confirmed: Option<Instant>,
     pub stored_ms: Option<i64>,
+    pub restorable_from_ms: Option<i64>,
     pub claim: Option<Claim>,
     pub databases: usize,
     pub drill: Option<Drill>,
@@ -175,10 +181,16 @@ impl Worker {
                     return;
                 }
             }
+            let is_delayed = !self.is_asked
+                && self.began.elapsed() < ROUND_DELAY_MAX
+                && self.tenure.as_ref().is_some_and(Tenure::is_round_running);
+            if is_delayed {
+                self.due = self.due.max(Instant::now() + HURRY_PERIOD);
+            }
             let done = if Instant::now() >= self.due {
                 self.begin_round(had_jobs)
             } else if self.failing_since.is_none() {
-                self.start_jobs()
+                self.start_jobs(None)
             } else {
                 Ok(())
             };
@@ -249,7 +261,8 @@ impl Worker {
         if must_commit {
             self.commit(false)?;
         }
-        self.start_jobs()
+        let pause = self.tenure.as_mut().and_then(|tenure| tenure.take_moment(&self.settings));
+        self.start_jobs(pause)
     }
 
     fn claim(&mut self) -> Result<Tenure, BackupError> {
@@ -261,10 +274,10 @@ impl Worker {
     }
 
     /// The round ends when no job is left.
-    fn start_jobs(&mut self) -> Result<(), BackupError> {
-        while self.jobs < JOBS_MAX
-            && let Some(tenure) = &mut self.tenure
-            && let Some(mut job) = tenure.next_job()
+    fn start_jobs(&mut self, pause: Option<Pause>) -> Result<(), BackupError> {
+        while let Some(tenure) = &mut self.tenure
+            && self.jobs < if tenure.extends_next() { EXTENDING_JOBS_MAX } else { JOBS_MAX }
+            && let Some(mut job) = tenure.next_job(pause.as_ref())
         {
             let (route, claim, events) =
                 (tenure.route.clone(), tenure.catalog.summary.claim, self.events.clone());
@@ -277,6 +290,7 @@ impl Worker {
             started.inspect_err(|_| (self.tenure, self.jobs) = (None, 0))?;
             self.jobs += 1;
         }
+        drop(pause);
         if self.jobs == 0 { self.commit(true) } else { Ok(()) }
     }
 
@@ -294,6 +308,7 @@ impl Worker {
             settled: if is_settled { Some(self.began) } else { last.settled },
             confirmed: Some(self.began),
             stored_ms: summary.stored_ms,
+            restorable_from_ms: tenure.catalog.restorable_from_ms(),
             claim: Some(summary.claim),
             databases: tenure.catalog.live().count(),
             drill: summary.drill.clone(),

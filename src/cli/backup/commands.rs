@@ -1,18 +1,21 @@
 //! `litefs-py backup`: whether the backup works, and what can be restored.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::Serialize;
 
+use super::listing::list;
 use super::now::back_up;
-use super::source::{SourceArgs, private_folder};
-use crate::cli::arguments::database_name;
-use crate::cli::output::{json, print, table, utc};
+use super::scratch::private_folder;
+use super::source::SourceArgs;
+use super::time;
+use crate::backup::Findings;
+use crate::cli::output::{json, print};
 use crate::cli::target::Target;
 use crate::cli::{Exit, Failure, block_on, views};
-use crate::core::DatabaseName;
 use crate::core::config::parse_duration;
-use crate::core::engine::{BackupStatus, Status};
+use crate::core::engine::{BackupRequest, BackupStatus, Status};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -42,33 +45,36 @@ enum Command {
         #[command(flatten)]
         node: Target,
     },
-    /// List what a target has of each database. No node has to run.
+    /// List what a path held at some time, or for which times a target has each database. No node has to run.
     List {
-        /// This database only.
-        #[arg(value_name = "NAME", value_parser = database_name)]
-        database: Option<DatabaseName>,
+        /// A database, a file or a folder of the mount. A dot is the whole mount.
+        #[arg(value_name = "PATH")]
+        path: Option<PathBuf>,
+        #[arg(long, value_name = "TIME", help = time::HELP, allow_hyphen_values = true)]
+        at: Option<String>,
         #[command(flatten)]
         source: SourceArgs,
     },
-    /// Restore every database from a target, check it, and throw it away. No node has to run.
+    /// Restore every database from each target, check it, and throw it away. No node has to run.
     Drill {
         #[command(flatten)]
         source: SourceArgs,
     },
 }
 
-/// A line of a database.
+/// The findings of all targets together, and of each.
 #[derive(Serialize)]
-struct Listed<'a> {
-    database: &'a DatabaseName,
-    /// From when on it counts: milliseconds since 1970.
-    from_ms: i64,
-    /// Up to when. Null: it has the newest state.
-    until_ms: Option<i64>,
-    /// Whether the database was deleted or excluded then.
-    deleted: bool,
-    /// Where `litestream restore` finds it.
+struct Drilled {
+    #[serde(flatten)]
+    together: Findings,
+    targets: Vec<DrilledTarget>,
+}
+
+#[derive(Serialize)]
+struct DrilledTarget {
     url: String,
+    #[serde(flatten)]
+    findings: Findings,
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
@@ -78,9 +84,12 @@ pub fn run(args: &Args) -> Result<(), Failure> {
             show(&status.backups, args.json)
         }
         Command::Now { take_over, timeout, node } => {
-            show(&back_up(node, *take_over, *timeout)?, args.json)
+            let request = BackupRequest { take_over: *take_over, any_target: false };
+            show(&back_up(node, request, *timeout)?, args.json)
         }
-        Command::List { database, source } => list(database.as_ref(), source, args.json),
+        Command::List { path, at, source } => {
+            list(source, path.as_deref(), at.as_deref(), args.json)
+        }
         Command::Drill { source } => drill(source, args.json),
     }
 }
@@ -95,43 +104,42 @@ fn show(targets: &[BackupStatus], as_json: bool) -> Result<(), Failure> {
     print(&targets.iter().map(views::backup).collect::<String>())
 }
 
-fn list(only: Option<&DatabaseName>, source: &SourceArgs, as_json: bool) -> Result<(), Failure> {
-    let source = source.open()?;
-    let mut listed = Vec::new();
-    for (database, history) in source.catalog.databases() {
-        if only.is_none_or(|only| only == database) {
-            listed.extend(history.spans().map(|(line, until_ms)| Listed {
-                database,
-                from_ms: line.began_ms,
-                until_ms,
-                deleted: line.ended_ms.is_some(),
-                url: source.target.place(&line.folder(database)),
-            }));
+fn drill(args: &SourceArgs, as_json: bool) -> Result<(), Failure> {
+    let (urls, scratch) = (args.urls()?, private_folder()?);
+    let (mut targets, mut failures) = (Vec::new(), Vec::new());
+    for url in &urls {
+        let (findings, line) = match args.open_at(url) {
+            Ok(source) => {
+                let findings =
+                    crate::backup::drill(&source.target, &source.catalog, None, &scratch, &|_| {
+                        None
+                    });
+                let all = source.catalog.live().count();
+                let line =
+                    format!("{} of {all} databases were restored and are sound", findings.proven);
+                (findings, line)
+            }
+            Err(failure) if urls.len() == 1 => return Err(failure),
+            Err(Failure { message, .. }) => (
+                Findings { failure: Some(message), ..Findings::default() },
+                "it cannot be read".to_owned(),
+            ),
+        };
+        if !as_json {
+            print(&format!("{url}: {line}\n"))?;
         }
+        failures.extend(findings.failure.clone());
+        targets.push(DrilledTarget { url: url.clone(), findings });
     }
     if as_json {
-        return print(&json(&listed)?);
+        let all = || targets.iter().map(|target| &target.findings);
+        let together = Findings {
+            is_of_all: true,
+            proven: all().map(|findings| findings.proven).min().unwrap_or_default(),
+            failure: failures.first().cloned(),
+            damaged: all().flat_map(|findings| findings.damaged.clone()).collect(),
+        };
+        print(&json(&Drilled { together, targets })?)?;
     }
-    let rows = listed.into_iter().map(|line| {
-        let until = line.until_ms.map_or("now".to_owned(), utc)
-            + if line.deleted { ", deleted" } else { "" };
-        [line.database.to_string(), utc(line.from_ms), until, line.url]
-    });
-    print(&table(["DATABASE", "FROM", "UNTIL", "URL FOR LITESTREAM"], &rows.collect::<Vec<_>>()))
-}
-
-fn drill(source: &SourceArgs, as_json: bool) -> Result<(), Failure> {
-    let source = source.open()?;
-    let findings =
-        crate::backup::drill(&source.target, &source.catalog, None, &private_folder()?, &|_| None);
-    if as_json {
-        print(&json(&findings)?)?;
-    } else {
-        print(&format!(
-            "{} of {} databases were restored and are sound\n",
-            findings.proven,
-            source.catalog.live().count()
-        ))?;
-    }
-    findings.failure.map_or(Ok(()), |why| Err(Failure::new(Exit::Data, why)))
+    if failures.is_empty() { Ok(()) } else { Err(Failure::new(Exit::Data, failures.join("\n"))) }
 }

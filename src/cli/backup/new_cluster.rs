@@ -1,23 +1,25 @@
 //! `litefs-py init --restore`: the first node of a new cluster begins with the databases of a backup.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use super::source::{Secrets, Source, moment};
-use crate::backup::{Claims, Wanted, check_room};
+use super::contents::{as_of, warn_of_time};
+use super::source::{Secrets, Source};
+use super::time::{self, read_time};
+use crate::backup::{Claims, JointPlan, check_room};
 use crate::cli::failure::file_failure;
 use crate::cli::output::{print, size, utc};
 use crate::cli::{Exit, Failure};
+use crate::core::clock::signed_unix_ms;
 use crate::core::config::{BackupTarget, Config, EngineKind};
-use crate::node::{FirstDatabase, found_with};
+use crate::node::{DataFolder, FirstDatabase, found_with};
 
 #[derive(Debug, clap::Args)]
 pub struct RestoreArgs {
-    /// Begin with all databases of this backup, such as `file:///mnt/backup`. The backup is only read.
+    /// Begin with all databases and files of this backup, such as `file:///mnt/backup`. The backup is only read.
     #[arg(long, value_name = "URL")]
     restore: Option<String>,
-    /// Restore the last state before this moment, such as 2026-11-29T12:00:00Z; else the newest.
-    #[arg(long, value_name = "TIME", value_parser = moment, requires = "restore")]
-    at: Option<Wanted>,
+    #[arg(long, value_name = "TIME", help = time::HELP, requires = "restore", allow_hyphen_values = true)]
+    at: Option<String>,
     #[command(flatten)]
     secrets: Secrets,
 }
@@ -36,8 +38,18 @@ impl RestoreArgs {
         if config.engine != EngineKind::Embedded {
             return Err(Failure::new(Exit::Config, "--restore needs engine: embedded"));
         }
+        let at_ms = self.at.as_deref().map(|text| read_time(text, false)).transpose()?;
         let source = Source::open(BackupTarget::at(url), &self.secrets)?;
-        let plans = source.plan_all(self.at.unwrap_or(Wanted::Newest))?;
+        let joint = JointPlan::new(&source.target, &source.catalog, at_ms, &|_| true)?;
+        if joint.plans.is_empty() {
+            return Err(source.lacks(Path::new(""), at_ms));
+        }
+        warn_of_time(&source, &joint, at_ms);
+        print(&format!("The cluster begins {}\n", as_of(&joint)))?;
+        // This machine's clock may be behind those of the original.
+        let newest = JointPlan::one_by_one(&source.target, &source.catalog, None, &|_| true);
+        let restored_ms = signed_unix_ms().max(newest.map_or(0, |newest| newest.time_ms));
+        let plans = joint.plans;
         let folder = config.data_dir.join("restoring");
         let disk = folder.ancestors().find(|path| path.exists()).unwrap_or(&folder);
         let file = |number: usize| folder.join(number.to_string());
@@ -50,6 +62,8 @@ impl RestoreArgs {
                 .map(|(number, (_, plan))| plan.bytes().saturating_sub(there(number)))
                 .sum(),
         )?;
+        DataFolder::make(&config.data_dir)
+            .map_err(|error| file_failure("make", &config.data_dir, &error))?;
         std::fs::create_dir_all(&folder).map_err(|error| file_failure("make", &folder, &error))?;
         let mut databases = Vec::new();
         for (number, (name, plan)) in plans.into_iter().enumerate() {
@@ -68,7 +82,8 @@ impl RestoreArgs {
                 file: file(number),
             });
         }
-        Ok(Some(Downloaded { folder, databases, claims: Claims::of(source.catalog.summary.claim) }))
+        let claims = Claims::of_original(source.catalog.summary.claim, restored_ms);
+        Ok(Some(Downloaded { folder, databases, claims }))
     }
 }
 

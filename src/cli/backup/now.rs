@@ -8,7 +8,7 @@ use crate::cli::client::CHANGE_TIMEOUT;
 use crate::cli::output::show_progress;
 use crate::cli::target::Target;
 use crate::cli::{Failure, block_on};
-use crate::core::engine::BackupStatus;
+use crate::core::engine::{BackupRequest, BackupStatus};
 
 /// How long one request waits. The first copy of a large database takes many.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -16,11 +16,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 pub fn back_up(
     node: &Target,
-    takes_over: bool,
+    request: BackupRequest,
     timeout: Duration,
 ) -> Result<Vec<BackupStatus>, Failure> {
-    let (began, body) =
-        (Instant::now(), serde_json::json!({ "take_over": takes_over }).to_string());
+    let (began, body) = (Instant::now(), serde_json::json!(request).to_string());
     block_on(async {
         let client = node.client().await?;
         loop {

@@ -1,59 +1,48 @@
-//! `litefs-py restore`: makes an SQLite file of what a database was, from a backup alone; or puts that into the cluster,
-//! through the mount of this node.
+//! `litefs-py restore`: brings back what a file, a database or a folder was, to a new place or into the cluster.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use serde::Serialize;
 
-use super::now::back_up;
-use super::source::{Source, SourceArgs, moment, private_folder};
-use crate::backup::{Plan, Wanted};
-use crate::cli::arguments::database_name;
-use crate::cli::dev::mounts::at_or_below;
-use crate::cli::export::NewFile;
+use super::contents::{Contents, Item, database_name, warn_of_time};
+use super::copy_out::copy_out;
+use super::in_place::{InPlace, Options, Outcome, name_is_taken};
+use super::live_mount::LiveMount;
+use super::source::{Source, SourceArgs};
+use super::time::{self, read_time};
+use crate::backup::{BackupError, Wanted};
 use crate::cli::output::{json, print, size, utc};
-use crate::cli::{Exit, Failure, file_failure};
-use crate::core::config::Config;
-use crate::core::{Checksum, DatabaseName, Txid};
-use crate::store::{beside, replace};
-
-/// How long programs may keep the database from being replaced.
-const PATIENCE: Duration = Duration::from_secs(30);
-
-/// How long the backup of what is replaced may take.
-const BACKUP_TIMEOUT: Duration = Duration::from_mins(1);
+use crate::cli::{Exit, Failure};
+use crate::core::{Checksum, DatabaseName, Position, Txid};
 
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("into").required(true))]
 pub struct Args {
-    /// Which database.
-    #[arg(value_name = "NAME", value_parser = database_name, required_unless_present = "all")]
-    database: Option<DatabaseName>,
-    /// The file to write.
-    #[arg(value_name = "FILE", group = "into")]
-    file: Option<PathBuf>,
-    /// Replace the database in the cluster, in one transaction. Programs may have it open. What it holds is backed up
-    /// first.
+    /// A database, a file or a folder of the mount. A dot is the whole mount.
+    #[arg(value_name = "PATH", required_unless_present = "all")]
+    path: Option<PathBuf>,
+    /// The file or the folder to write.
+    #[arg(value_name = "DESTINATION", group = "into")]
+    destination: Option<PathBuf>,
+    /// Replace it in the cluster, and remove what was made in a folder later. Programs may have the databases open. What
+    /// it holds is backed up first.
     #[arg(long, group = "into")]
     in_place: bool,
-    /// Make a new database of this name in the cluster.
-    #[arg(long = "as", value_name = "NAME", value_parser = database_name, group = "into")]
-    new_name: Option<DatabaseName>,
-    /// Restore all databases in place, one after the other. Ordinary files stay as they are.
-    #[arg(long, group = "into", conflicts_with_all = ["database", "position"])]
+    /// Put it beside the original: at this path of the mount.
+    #[arg(long = "as", value_name = "PATH", group = "into")]
+    new_name: Option<PathBuf>,
+    /// Restore all databases and files in place. What was made later stays.
+    #[arg(long, group = "into", conflicts_with_all = ["path", "position"])]
     all: bool,
-    /// Restore the last state before this moment, such as 2026-11-29T12:00:00Z; else the newest. Without a zone it is
-    /// UTC.
-    #[arg(long, value_name = "TIME", value_parser = moment)]
-    at: Option<Wanted>,
-    /// Restore exactly this state: a transaction in hexadecimal, with or without /CHECKSUM.
+    #[arg(long, value_name = "TIME", help = time::HELP, allow_hyphen_values = true)]
+    at: Option<String>,
+    /// Restore exactly this state of a database: a transaction in hexadecimal, with or without /CHECKSUM.
     #[arg(long, value_name = "POSITION", value_parser = position, conflicts_with = "at")]
     position: Option<Wanted>,
     #[command(flatten)]
     source: SourceArgs,
-    /// Replace a file that is there, or a database that cannot be backed up first.
+    /// Replace a file that is there, or something in the cluster that cannot be backed up first.
     #[arg(long)]
     force: bool,
     /// Print JSON.
@@ -63,16 +52,24 @@ pub struct Args {
 
 #[derive(Serialize)]
 struct Restored {
-    database: DatabaseName,
+    /// The path on the mount.
+    database: String,
+    /// For a file or a folder, that of the tree.
     position: String,
-    /// When it was backed up: milliseconds since 1970.
+    /// When the cluster had this state: milliseconds since 1970.
     time_ms: i64,
+    /// The entry of the log; null for one database, and if the backup has no moment for that time.
+    index: Option<u64>,
+    /// How `--at` was read.
+    at_ms: Option<i64>,
     bytes: u64,
     /// What an earlier try had restored.
     resumed_bytes: u64,
-    file: PathBuf,
-    /// The position that was replaced. A restore to it takes this one back.
+    file: String,
+    /// The position of a database that was replaced. A restore to it takes this one back.
     undo_position: Option<String>,
+    /// A restore to this time takes back that of a file or a folder.
+    undo_at: Option<String>,
 }
 
 fn position(text: &str) -> Result<Wanted, String> {
@@ -88,148 +85,176 @@ fn position(text: &str) -> Result<Wanted, String> {
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
+    let at_ms = args.at.as_deref().map(|text| read_time(text, args.json)).transpose()?;
+    let root = args.source.path_on_mount(args.path.as_deref().unwrap_or(Path::new(".")))?;
     let source = args.source.open()?;
-    let wanted = args.at.or(args.position).unwrap_or(Wanted::Newest);
-    let plans = match &args.database {
-        Some(database) => vec![(database.clone(), source.plan(database, wanted)?)],
-        None => source.plan_all(wanted)?.into_iter().filter(|(name, _)| !name.is_tree()).collect(),
+    let mount = args.destination.is_none().then(|| LiveMount::open(&args.source)).transpose()?;
+    let needs_owner = mount.as_ref().is_some_and(|mount| !mount.databases.contains_key(&root));
+    let mut contents = find(&source, &root, at_ms, args.position, needs_owner)?;
+    warn_of_time(&source, &contents.joint, at_ms);
+    let (place, outcome) = match (&mount, &args.destination) {
+        (Some(mount), _) => into_cluster(&source, &mut contents, mount, args)?,
+        (None, to) => {
+            let to = to.clone().unwrap_or_default();
+            let resumed_bytes = copy_out(&source, &contents, &to, args.force)?;
+            (to, Outcome { resumed_bytes, ..Outcome::default() })
+        }
     };
-    let mut all = Vec::new();
-    for (database, plan) in plans {
-        let restored = match &args.file {
-            Some(file) => into_file(&source, database, &plan, file, args.force)?,
-            None => into_cluster(&source, database, &plan, args)?,
-        };
-        if !args.json {
-            print(&restored.describe())?;
-        }
-        all.push(restored);
-    }
-    match all.first() {
-        Some(one) if args.json && !args.all => print(&json(one)?),
-        _ if args.json => print(&json(&all)?),
-        _ => Ok(()),
-    }
+    let report = Report { contents: &contents, root: &root, place: &place, outcome, at_ms };
+    print(&match (args.json, args.all) {
+        (true, true) => json(&report.databases())?,
+        (true, false) => json(&report.of(&contents.root))?,
+        (false, _) => report.describe(args),
+    })
 }
 
-impl Restored {
-    fn new(database: DatabaseName, plan: &Plan, file: PathBuf, resumed_bytes: u64) -> Self {
-        let Plan { position, time_ms, .. } = *plan;
-        Self {
-            database,
-            position: position.to_string(),
-            time_ms,
-            bytes: plan.bytes(),
-            resumed_bytes,
-            file,
-            undo_position: None,
-        }
-    }
-
-    fn describe(&self) -> String {
-        let Self { database, position, .. } = self;
-        let (time, bytes, file) = (utc(self.time_ms), size(self.bytes), self.file.display());
-        let undo = self
-            .undo_position
-            .as_ref()
-            .map(|at| format!("To take it back, restore with --in-place --position {at}\n"));
-        format!(
-            "{database} as of {time}, at {position}: {bytes} in {file}\n{}",
-            undo.unwrap_or_default()
-        )
-    }
-}
-
-fn into_file(
+/// What the path held. A path that was a database at that time needs no moment, and has more states.
+fn find(
     source: &Source,
-    database: DatabaseName,
-    plan: &Plan,
-    file: &Path,
-    force: bool,
-) -> Result<Restored, Failure> {
-    NewFile::check_name(file, force)?;
-    let partial = beside(file, ".part");
-    let resumed_bytes = source.download(&database, plan, &partial)?;
-    NewFile::adopt(partial, file, force)?.finish()?;
-    Ok(Restored::new(database, plan, file.to_owned(), resumed_bytes))
+    root: &Path,
+    at_ms: Option<i64>,
+    position: Option<Wanted>,
+    needs_owner: bool,
+) -> Result<Contents, Failure> {
+    let wanted = at_ms.map(Wanted::At).or(position).unwrap_or(Wanted::Newest);
+    let (name, mut absence) = (database_name(root), None);
+    if let Some(name) = &name {
+        match source.plan(name, wanted) {
+            Err(error) if error.is_absence() && position.is_none() => absence = Some(error),
+            plan => {
+                let plan = plan?;
+                let at_ms = position.map(|_| plan.time_ms).or(at_ms);
+                return Contents::of_database(source, name, plan, at_ms, needs_owner);
+            }
+        }
+    } else if position.is_some() {
+        let why = "--position is for one database; restore a file or a folder with --at";
+        return Err(Failure::new(Exit::Usage, why));
+    }
+    let contents = Contents::read(source, root, at_ms)?;
+    if !contents.items.is_empty() {
+        return Ok(contents);
+    }
+    let deleted_ms =
+        name.as_ref().and_then(|name| source.catalog.databases().get(name)?.lines.last()?.ended_ms);
+    match (name, deleted_ms, absence) {
+        (Some(name), Some(deleted_ms), _) if at_ms.is_none() => {
+            let plan = source.plan(&name, Wanted::At(deleted_ms - 1))?;
+            Contents::of_database(source, &name, plan, Some(deleted_ms - 1), needs_owner)
+        }
+        (_, _, Some(error @ (BackupError::Deleted { .. } | BackupError::TooEarly { .. }))) => {
+            Err(error.into())
+        }
+        _ => Err(source.lacks(root, at_ms)),
+    }
 }
 
+/// Returns where it is now.
 fn into_cluster(
     source: &Source,
-    database: DatabaseName,
-    plan: &Plan,
+    contents: &mut Contents,
+    mount: &LiveMount<'_>,
     args: &Args,
-) -> Result<Restored, Failure> {
-    if database.is_tree() {
-        return Err(Failure::new(
-            Exit::Usage,
-            format!("restore {database} into a file, and give that to litefs-py unpack"),
-        ));
+) -> Result<(PathBuf, Outcome), Failure> {
+    if contents.root == Path::new(DatabaseName::TREE) {
+        let why = "is no database of an application; restore a folder by its path, or use --all";
+        return Err(Failure::new(Exit::Usage, format!("{} {why}", DatabaseName::TREE)));
     }
-    let config = args.source.config()?;
-    let mount = config.mount.path.canonicalize().unwrap_or_else(|_| config.mount.path.clone());
-    if !at_or_below(&mount).is_ok_and(|points| points.contains(&mount)) {
-        let why = "is not mounted; run this on a machine whose node runs";
-        return Err(Failure::new(Exit::Unavailable, format!("{} {why}", mount.display())));
+    if !mount.config.has_files()
+        && contents.items.values().any(|item| !matches!(item, Item::Database(..)))
+    {
+        let why =
+            "this mount takes no folders and files; set mount.files, or restore to a plain folder";
+        return Err(Failure::new(Exit::Config, why));
     }
-    let file = mount.join(args.new_name.as_ref().unwrap_or(&database).as_str());
-    let is_there = || {
-        Failure::new(
-            Exit::CannotCreate,
-            format!("{} is there already; choose another name", file.display()),
-        )
-    };
-    let check_name = || match position_of(&file) {
-        Some(_) if args.new_name.is_some() => Err(is_there()),
-        _ => Ok(()),
-    };
-    // It may be an ordinary file so far.
-    if args.new_name.is_some() && file.metadata().is_ok_and(|found| found.len() > 0) {
-        return Err(is_there());
+    if let Some(new_name) = &args.new_name {
+        let new_root = args.source.path_on_mount(new_name)?;
+        let place = mount.path.join(&new_root);
+        // An empty file may be a database that a program has only opened so far.
+        if place.symlink_metadata().is_ok_and(|found| !found.is_file() || found.len() > 0) {
+            return Err(name_is_taken(&place));
+        }
+        contents.move_to(new_root);
     }
-    let folder = file.parent().unwrap_or(&mount);
-    std::fs::create_dir_all(folder).map_err(|error| file_failure("make", folder, &error))?;
-    let copy = private_folder()?.join(format!("{:016x}.db", plan.position.checksum.0));
-    let resumed_bytes = source.download(&database, plan, &copy)?;
-    // This runs under the write lock, so no transaction comes between the backup and the restore.
-    let before = || check_name().and_then(|()| back_up_replaced(args, &config, &database, &file));
-    let replaced = replace(&copy, &file, PATIENCE, before);
-    for suffix in ["", "-wal", "-shm"] {
-        // Best effort: what matters is done, or reported.
-        let _ = std::fs::remove_file(beside(&copy, suffix));
-    }
-    let undo_position =
-        replaced.map_err(|error| Failure::new(Exit::TryAgain, error.to_string()))??;
-    Ok(Restored { undo_position, ..Restored::new(database, plan, file, resumed_bytes) })
+    let options =
+        Options { force: args.force, removes: !args.all, is_new: args.new_name.is_some() };
+    let outcome = InPlace { source, contents, mount, options }.run()?;
+    Ok((mount.path.iter().chain(&contents.root).collect(), outcome))
 }
 
-/// Returns the position of what the backup now has of the database that is about to be replaced.
-fn back_up_replaced(
-    args: &Args,
-    config: &Config,
-    database: &DatabaseName,
-    file: &Path,
-) -> Result<Option<String>, Failure> {
-    let Some(position) = position_of(file) else { return Ok(None) };
-    let backed_up = if config.backup.excludes(database) {
-        Err(Failure::new(Exit::Unavailable, "backup.exclude leaves it out"))
-    } else {
-        back_up(&args.source.node, false, BACKUP_TIMEOUT)
-    };
-    match backed_up {
-        Ok(_) => Ok(Some(position)),
-        Err(_) if args.force => Ok(None),
-        Err(Failure { exit, message }) => Err(Failure::new(
-            exit,
-            format!(
-                "{database} cannot be backed up first ({message}), and stays; --force replaces it for good"
-            ),
-        )),
-    }
+struct Report<'a> {
+    contents: &'a Contents,
+    /// The path that was asked for, and where its content is now.
+    root: &'a Path,
+    place: &'a Path,
+    outcome: Outcome,
+    at_ms: Option<i64>,
 }
 
-/// The position of a database on the mount, unless it is missing or empty.
-fn position_of(file: &Path) -> Option<String> {
-    let text = std::fs::read_to_string(beside(file, "-pos")).ok()?;
-    (!text.starts_with("0000000000000000")).then(|| text.trim().to_owned())
+impl Report<'_> {
+    fn of(&self, path: &Path) -> Restored {
+        let Contents { items, joint, root, .. } = self.contents;
+        let plan = match items.get(path) {
+            Some(Item::Database(_, plan, _)) => Some(plan),
+            _ => joint.plans.get(&DatabaseName::of_tree()),
+        };
+        let within = path.strip_prefix(root).unwrap_or(path);
+        let text = |base: &Path| {
+            base.iter().chain(within).collect::<PathBuf>().to_string_lossy().into_owned()
+        };
+        let below = items.range(path.to_owned()..).take_while(|(other, _)| other.starts_with(path));
+        Restored {
+            database: Some(text(self.root)).filter(|text| !text.is_empty()).unwrap_or(".".into()),
+            position: plan.map_or(Position::EMPTY, |plan| plan.position).to_string(),
+            time_ms: plan.filter(|_| path != root).map_or(joint.time_ms, |plan| plan.time_ms),
+            index: joint.index,
+            at_ms: self.at_ms,
+            bytes: below.map(|(_, item)| item.bytes()).sum(),
+            resumed_bytes: self.outcome.resumed_bytes,
+            file: text(self.place),
+            undo_position: self.outcome.undo_positions.get(path).cloned(),
+            undo_at: self.outcome.undo_ms.map(|ms| utc(ms).replace(' ', "T")),
+        }
+    }
+
+    fn databases(&self) -> Vec<Restored> {
+        let items = self.contents.items.iter();
+        items
+            .filter(|(_, item)| matches!(item, Item::Database(..)))
+            .map(|(path, _)| self.of(path))
+            .collect()
+    }
+
+    fn describe(&self, args: &Args) -> String {
+        let Restored { database, position, bytes, file, undo_position, undo_at, .. } =
+            self.of(&self.contents.root);
+        let (items, as_of, bytes) = (&self.contents.items, self.contents.as_of(), size(bytes));
+        let mut lines = vec![match items.get(&self.contents.root) {
+            Some(Item::Database(..)) => {
+                format!("{database} {as_of}, at {position}: {bytes} in {file}")
+            }
+            Some(item) if !item.is_folder() => format!("{database} {as_of}: {bytes} in {file}"),
+            _ => {
+                let databases = self.databases().len();
+                let files = items.values().filter(|item| !item.is_folder()).count() - databases;
+                format!(
+                    "{database} {as_of}: {databases} databases and {files} files, {bytes} in {file}"
+                )
+            }
+        }];
+        let Outcome { written, later, .. } = self.outcome;
+        if args.in_place && self.contents.is_folder() {
+            lines.push(format!(
+                "{written} of them were written, and {later} that were made later were removed"
+            ));
+        } else if args.all && later > 0 {
+            lines.push(format!("{later} that were made later stay; litefs-py restore . --in-place removes them, too"));
+        }
+        let undo = undo_at
+            .map(|at| format!("--at {at}"))
+            .or(undo_position.map(|at| format!("--position {at}")));
+        let how = if args.all { ". --in-place" } else { "with --in-place" };
+        lines.extend(undo.map(|option| format!("To take it back, restore {how} {option}")));
+        lines.join("\n") + "\n"
+    }
 }

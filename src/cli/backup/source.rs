@@ -1,18 +1,16 @@
 //! Finds the backup that a command reads, and restores from it with progress.
 
-use std::fs::DirBuilder;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
+use super::scratch::Scratch;
 use crate::backup::{self, BackupError, Catalog, Plan, Wanted};
 use crate::cli::config_file::load_config;
-use crate::cli::failure::file_failure;
-use crate::cli::output::{show_progress, size};
+use crate::cli::output::{show_progress, size, tell, utc};
 use crate::cli::target::Target;
-use crate::cli::{Exit, Failure};
+use crate::cli::{Exit, Failure, block_on};
 use crate::core::DatabaseName;
 use crate::core::config::{BackupTarget, Config};
-use crate::core::date::parse_utc;
+use crate::core::engine::Status;
 
 /// What it takes to read a target.
 #[derive(Debug, clap::Args)]
@@ -28,7 +26,7 @@ pub struct Secrets {
 /// Where a backup is.
 #[derive(Debug, clap::Args)]
 pub struct SourceArgs {
-    /// The target, such as `file:///mnt/backup`; else the first one of the node's configuration.
+    /// The target, such as `file:///mnt/backup`; else the first one of the node's configuration that works.
     #[arg(long = "from", value_name = "URL")]
     url: Option<String>,
     #[command(flatten)]
@@ -39,20 +37,74 @@ pub struct SourceArgs {
 
 impl SourceArgs {
     pub fn open(&self) -> Result<Source, Failure> {
-        let targets = self.config().map(|config| config.backup.targets);
-        let target = match &self.url {
-            Some(url) => {
-                let configured = targets.into_iter().flatten().find(|target| target.url == *url);
-                configured.unwrap_or_else(|| BackupTarget::at(url))
+        let mut urls = self.urls()?;
+        if urls.len() > 1 {
+            // A target that the leader cannot write may be readable, and lack the newest states.
+            let status =
+                block_on(async { self.node.client().await?.get::<Status>("/cluster").await });
+            let targets = status.map(|status| status.backups).unwrap_or_default();
+            urls.sort_by_key(|url| {
+                targets.iter().any(|one| one.url == *url && one.failure.is_some())
+            });
+        }
+        let last = urls.pop().unwrap_or_default();
+        for url in urls {
+            match self.open_at(&url) {
+                Ok(source) => return Ok(source),
+                Err(failure) => {
+                    tell(&format!("warning: {}; trying the next target", failure.message));
+                }
             }
-            None => targets?.into_iter().next().ok_or_else(|| {
-                Failure::new(
-                    Exit::Usage,
-                    "the node has no backup.targets; --from says where the backup is",
-                )
-            })?,
+        }
+        self.open_at(&last)
+    }
+
+    /// The target that was named, or all of the node's. There is at least one.
+    pub fn urls(&self) -> Result<Vec<String>, Failure> {
+        if let Some(url) = &self.url {
+            return Ok(vec![url.clone()]);
+        }
+        let targets = self.config()?.backup.targets;
+        if targets.is_empty() {
+            let why = "the node has no backup.targets; --from says where the backup is";
+            return Err(Failure::new(Exit::Usage, why));
+        }
+        Ok(targets.into_iter().map(|target| target.url).collect())
+    }
+
+    /// A target of the node has the node's credentials and key, unless it is the one that the options are about.
+    pub fn open_at(&self, url: &str) -> Result<Source, Failure> {
+        let settings = self.config().map(|config| config.backup).unwrap_or_default();
+        let configured = settings.targets.into_iter().find(|target| target.url == url);
+        let is_meant = self.url.as_ref().is_none_or(|named| named == url);
+        let secrets =
+            if is_meant { &self.secrets } else { &Secrets { credentials: None, key_file: None } };
+        let source = Source::open(configured.unwrap_or_else(|| BackupTarget::at(url)), secrets)?;
+        Ok(Source { exclude: settings.exclude, ..source })
+    }
+
+    /// A path as the backup has it: relative to the mount, and empty for the top folder.
+    pub fn path_on_mount(&self, given: &Path) -> Result<PathBuf, Failure> {
+        let wrong = |why: &str| {
+            let advice = "write it as it is within the mount, such as shop/app.db";
+            Failure::new(
+                Exit::Usage,
+                format!("the path {:?} {why}; {advice}", given.to_string_lossy()),
+            )
         };
-        Source::open(target, &self.secrets)
+        let mut path = given;
+        if given.is_absolute() && given != Path::new("/") {
+            let mount = self.config().map(|config| config.mount.path).ok();
+            let within = mount.and_then(|mount| given.strip_prefix(mount).ok());
+            path = within.ok_or_else(|| wrong("is not on the mount"))?;
+        }
+        if given.as_os_str().is_empty() {
+            return Err(wrong("is empty"));
+        }
+        if path.components().any(|part| part == Component::ParentDir) {
+            return Err(wrong("has .. in it"));
+        }
+        Ok(path.components().filter(|part| matches!(part, Component::Normal(_))).collect())
     }
 
     /// The configuration of the running node, which has what `config set` changed; else that of its file.
@@ -65,6 +117,8 @@ impl SourceArgs {
 pub struct Source {
     pub target: backup::Target,
     pub catalog: Catalog,
+    /// The node's `backup.exclude`, if there is a node.
+    pub exclude: Vec<String>,
 }
 
 impl Source {
@@ -72,34 +126,36 @@ impl Source {
         settings.credentials = secrets.credentials.clone().or(settings.credentials);
         settings.key_file = secrets.key_file.clone().or(settings.key_file);
         let target = backup::Target::open(&settings)?;
-        Ok(Self { catalog: Catalog::read(&target)?, target })
+        Ok(Self { catalog: Catalog::read(&target)?, target, exclude: Vec::new() })
     }
 
     pub fn plan(&self, database: &DatabaseName, wanted: Wanted) -> Result<Plan, BackupError> {
         Plan::new(&self.target, &self.catalog, database, wanted)
     }
 
-    /// All databases that were there at that time.
-    pub fn plan_all(&self, wanted: Wanted) -> Result<Vec<(DatabaseName, Plan)>, Failure> {
-        if let Wanted::At(ms) = wanted {
-            self.catalog.check_horizon(ms)?;
-        }
-        let mut plans = Vec::new();
-        for name in self.catalog.databases().keys() {
-            match self.plan(name, wanted) {
-                Err(
-                    BackupError::NoBackup(_)
-                    | BackupError::Deleted { .. }
-                    | BackupError::TooEarly { .. },
-                ) => {}
-                plan => plans.push((name.clone(), plan?)),
+    /// Nothing was at this path at that time.
+    pub fn lacks(&self, path: &Path, at_ms: Option<i64>) -> Failure {
+        let what =
+            if path.as_os_str().is_empty() { "anything".into() } else { path.to_string_lossy() };
+        let when = match at_ms {
+            Some(ms) => {
+                format!("as of {}; litefs-py backup list --at TIME shows what there is", utc(ms))
             }
-        }
-        if plans.is_empty() {
-            let why = "has no database for that time; litefs-py backup list shows what there is";
-            return Err(Failure::new(Exit::NoInput, format!("{} {why}", self.target.place(""))));
-        }
-        Ok(plans)
+            None => "now; if it was deleted, name a time before that with --at".to_owned(),
+        };
+        Failure::new(
+            Exit::NoInput,
+            format!("there is no backup of {what} in {} {when}", self.target.place("")),
+        )
+    }
+
+    /// Also returns how many bytes an earlier try had restored.
+    pub fn download_to_scratch(
+        &self,
+        database: &DatabaseName,
+        plan: &Plan,
+    ) -> Result<(Scratch, u64), Failure> {
+        Scratch::resume(plan.position.checksum.0, |path| self.download(database, plan, path))
     }
 
     /// Returns how many bytes an earlier try had restored.
@@ -124,35 +180,11 @@ impl Source {
     }
 }
 
-/// A folder for copies of databases, which only this user can read. The next command finds it again.
-pub fn private_folder() -> Result<PathBuf, Failure> {
-    let user = rustix::process::geteuid().as_raw();
-    // /tmp is often memory.
-    let on_disk = Path::new("/var/tmp");
-    let is_chosen = std::env::var_os("TMPDIR").is_some() || !on_disk.is_dir();
-    let parent = if is_chosen { std::env::temp_dir() } else { on_disk.to_owned() };
-    let folder = parent.join(format!("litefs-py-restore-{user}"));
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(&folder);
-    let found = made
-        .and_then(|()| folder.symlink_metadata())
-        .map_err(|error| file_failure("make", &folder, &error))?;
-    if !found.is_dir() || found.uid() != user {
-        return Err(file_failure("use", &folder, &"it belongs to somebody else; set TMPDIR"));
-    }
-    Ok(folder)
-}
-
-/// Reads the value of `--at`.
-pub fn moment(text: &str) -> Result<Wanted, String> {
-    let wrong = || "write a date and a time, such as 2026-11-29T12:00:00Z".into();
-    parse_utc(text).map(Wanted::At).ok_or_else(wrong)
-}
-
 impl From<BackupError> for Failure {
     fn from(error: BackupError) -> Self {
         use BackupError as E;
         let exit = match error {
-            E::Url { .. } => Exit::Usage,
+            E::Url { .. } | E::BucketUrl { .. } => Exit::Usage,
             E::NoFolder { .. }
             | E::NoCatalog { .. }
             | E::NoBackup(_)
@@ -162,6 +194,8 @@ impl From<BackupError> for Failure {
             | E::NoPosition { .. } => Exit::NoInput,
             E::OtherCluster { .. }
             | E::Fork { .. }
+            | E::OriginalLives { .. }
+            | E::CredentialsFile { .. }
             | E::NoCredentials { .. }
             | E::KeyFile { .. }
             | E::Key { .. }

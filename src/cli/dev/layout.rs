@@ -240,7 +240,7 @@ fn make_node(
     if let Some(port) = node.litefs_port {
         config.litefs.port = port;
     }
-    config.mount.files = files;
+    config.mount.files = Some(files);
     config.data_dir = data;
     config.mount.path = node.mount();
     config.mount.owner = rustix::process::getuid().as_raw().to_string();

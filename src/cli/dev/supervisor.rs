@@ -138,7 +138,7 @@ impl Cluster<'_> {
             slot.process = Some(Process::start(&slot.node.program(), &slot.keeper)?);
         }
         let all: Vec<usize> = (0..self.slots.len()).collect();
-        self.until_ready(&all).await?;
+        self.until_ready(&all, true).await?;
         self.write_ready()?;
         for slot in &self.slots {
             say(&format!(
@@ -214,14 +214,19 @@ impl Cluster<'_> {
         let pid = process.pid;
         slot.process = Some(process);
         slot.ended = None;
-        self.until_ready(&[index]).await?;
+        let running = self.processes().filter(|process| process.ended().is_none()).count();
+        let has_majority = running * 2 > self.slots.len();
+        self.until_ready(&[index], has_majority).await?;
         self.write_ready()?;
-        say(&format!("{name} serves again"));
+        let writes =
+            if has_majority { "" } else { "; writes wait until a majority of the nodes runs" };
+        say(&format!("{name} serves again{writes}"));
         Ok(pid)
     }
 
-    /// Waits until these nodes are ready; fails when one of them ends, or the time is up.
-    async fn until_ready(&mut self, indexes: &[usize]) -> Result<(), Failure> {
+    /// Waits until these nodes are ready; fails when one of them ends, or the time is up. Without a majority a node is
+    /// never ready, and then it is enough that it answers.
+    async fn until_ready(&mut self, indexes: &[usize], has_majority: bool) -> Result<(), Failure> {
         let deadline = Instant::now() + self.timeout;
         let mut last = String::new();
         loop {
@@ -240,7 +245,7 @@ impl Cluster<'_> {
                     );
                     return Err(Failure::new(Exit::Unavailable, format!("{why}\n{tail}")));
                 }
-                if let Err(why) = probe(slot.node).await {
+                if let Err(why) = probe(slot.node, has_majority).await {
                     waiting.push(format!("{name} ({why})"));
                 }
             }
@@ -315,10 +320,10 @@ async fn ends_by_itself(process: &mut Process, data: Option<&Path>) -> bool {
 }
 
 /// Why a node is not ready, if so.
-async fn probe(node: &Node) -> Result<(), String> {
+async fn probe(node: &Node, has_majority: bool) -> Result<(), String> {
     let client = Client { address: Address::Tcp(node.api.to_string()), token: None };
     match client.ask(Method::GET, "/readiness", None, PROBE_TIMEOUT).await {
-        Ok(answer) if answer.code.is_success() => Ok(()),
+        Ok(answer) if answer.code.is_success() || !has_majority => Ok(()),
         Ok(answer) => Err(answer.words()),
         Err(_) => Err("not up yet".to_owned()),
     }

@@ -13,9 +13,9 @@ use super::config_file::load_config;
 use super::dev::Layout;
 use super::output::{json, print, table};
 use super::target::Target;
-use super::{Exit, Failure, block_on};
-use crate::core::config::Config;
-use crate::core::engine::MemberStatus;
+use super::{Exit, Failure, block_on, named_files};
+use crate::core::config::{Config, ConfigView};
+use crate::core::engine::{MemberStatus, Status};
 use crate::core::report::doctor::{Check, State};
 
 mod disk;
@@ -50,6 +50,9 @@ struct Running {
     members: Vec<MemberStatus>,
     /// Files that it has open, and may have.
     files: Option<(u64, u64)>,
+    status: Option<Status>,
+    /// With what `config set` has changed.
+    config: Option<Config>,
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
@@ -58,8 +61,9 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let wrong = checks.iter().filter(|check| check.state == State::Wrong).count();
     if wrong > 0 {
         let all = checks.len();
-        let told =
-            format!("{wrong} of {all} checks found a problem that keeps a node from running");
+        let told = format!(
+            "{wrong} of {all} checks found a problem that keeps a node from running as it is configured"
+        );
         return Err(Failure::new(Exit::Unavailable, told));
     }
     Ok(())
@@ -116,7 +120,9 @@ impl Running {
             line.trim().parse().ok()
         };
         let files = number("process_open_fds ").zip(number("process_max_fds "));
-        Some(Self { members, files })
+        let view = client.get::<ConfigView>("/config").await.ok();
+        let config = view.and_then(|view| serde_json::from_value(view.running).ok());
+        Some(Self { members, files, status: client.get("/cluster").await.ok(), config })
     }
 }
 
@@ -135,6 +141,12 @@ fn look(known: &Known) -> Vec<Check> {
     checks.extend(disk::look(&config.data_dir));
     if missing.is_none() {
         checks.extend(identity::look(config));
+    }
+    checks.extend(named_files::secrets(
+        node.as_ref().and_then(|node| node.config.as_ref()).unwrap_or(config),
+    ));
+    if let Some(status) = node.as_ref().and_then(|node| node.status.as_ref()) {
+        checks.extend(named_files::of_cluster(&status.backups, &status.config_differences));
     }
     checks.extend(network::look(config, node.is_some(), others));
     checks

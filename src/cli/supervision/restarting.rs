@@ -13,7 +13,7 @@ use crate::cli::output::tell;
 use crate::cli::{Exit, Failure, block_on, file_failure};
 
 /// Before a node that ended by itself is started again (`RestartSec` in the unit).
-const RESTART_DELAY: Duration = Duration::from_millis(250);
+const RESTART_DELAY: Duration = Duration::from_millis(100);
 
 /// What is to be done with the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

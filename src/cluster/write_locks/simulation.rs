@@ -234,7 +234,7 @@ impl World {
                 Local::Idle => {}
             }
         }
-        self.call(None, |locks, now| locks.node_left(now, id(node)));
+        self.call(None, |locks, now| locks.node_left(now, id(node), crate::cluster::RETURN_TIME));
         if !was_heard {
             // Somebody had waited for a lock that this node, the leader of before, had given to itself.
             self.locks.was_waited_for(self.now, &name(0), id(node));

@@ -210,7 +210,7 @@ fn held(number: u64) -> [(DatabaseName, Ticket); 1] {
 fn a_lock_stays_for_the_next_process_of_its_node() {
     let mut locks = open();
     ask(&mut locks, 0, 1, 1);
-    assert_eq!(locks.node_left(ms(1), NodeId(1)), []);
+    assert_eq!(locks.node_left(ms(1), NodeId(1), crate::cluster::RETURN_TIME), []);
     assert_eq!(ask(&mut locks, 2, 2, 1), [], "nobody is there to be asked for it");
     assert!(locks.awaits(NodeId(1)));
     let returned = locks.node_returned(ms(300), NodeId(1), &held(1));
@@ -223,7 +223,7 @@ fn a_lock_stays_for_the_next_process_of_its_node() {
 fn what_the_next_process_does_not_claim_is_free() {
     let mut locks = open();
     ask(&mut locks, 0, 1, 1);
-    locks.node_left(ms(1), NodeId(1));
+    locks.node_left(ms(1), NodeId(1), crate::cluster::RETURN_TIME);
     ask(&mut locks, 2, 2, 1);
     assert_eq!(locks.node_returned(ms(3), NodeId(1), &[]).actions, [grant(2, 1)]);
 }
@@ -232,8 +232,8 @@ fn what_the_next_process_does_not_claim_is_free() {
 fn a_lock_does_not_wait_for_ever_for_a_process() {
     let mut locks = open();
     ask(&mut locks, 0, 1, 1);
-    locks.node_left(ms(0), NodeId(1));
-    locks.node_left(ms(400), NodeId(1));
+    locks.node_left(ms(0), NodeId(1), crate::cluster::RETURN_TIME);
+    locks.node_left(ms(400), NodeId(1), crate::cluster::RETURN_TIME);
     ask(&mut locks, 401, 2, 1);
     assert_eq!(locks.next_tick(), Some(ms(1000)), "from the first time on");
     assert_eq!(locks.tick(ms(999)), []);
@@ -244,7 +244,7 @@ fn a_lock_does_not_wait_for_ever_for_a_process() {
 /// A new leader's table, in which the leader of before (node 1) can still say what it holds.
 fn after_the_death_of_the_leader() -> WriteLocks {
     let mut locks = WriteLocks::new(2, BTreeSet::from([NodeId(1), NodeId(2)]), ms(150));
-    locks.node_left(ms(0), NodeId(1));
+    locks.node_left(ms(0), NodeId(1), crate::cluster::RETURN_TIME);
     locks.first_entry_applied(ms(0));
     locks.reclaim(ms(1), NodeId(2), &[]);
     assert!(locks.is_open() && locks.awaits(NodeId(1)));
@@ -285,8 +285,20 @@ fn a_lock_that_nobody_waited_for_is_free_after_the_death_of_the_leader() {
 #[test]
 fn the_holder_that_lives_comes_before_the_last_leader() {
     let mut locks = WriteLocks::new(2, BTreeSet::from([NodeId(1), NodeId(2)]), ms(150));
-    locks.node_left(ms(0), NodeId(1));
+    locks.node_left(ms(0), NodeId(1), crate::cluster::RETURN_TIME);
     locks.was_waited_for(ms(1), &db(0), NodeId(1));
     assert_eq!(locks.reclaim(ms(2), NodeId(2), &held(4)), Reclaimed::default());
     assert_eq!(locks.holder(&db(0)), Some(NodeId(2)));
+}
+
+/// Writers on other nodes wait for less than half a second after a crash, and not at all if no daemon can follow.
+#[test]
+fn a_lock_waits_only_as_long_as_its_node_has_asked_for() {
+    let mut locks = open();
+    ask(&mut locks, 0, 1, 1);
+    ask(&mut locks, 0, 2, 1);
+    assert_eq!(locks.node_left(ms(1), NodeId(1), Duration::ZERO), [grant(2, 1)]);
+    ask(&mut locks, 2, 3, 1);
+    locks.node_left(ms(10), NodeId(2), crate::cluster::CRASH_RETURN_TIME);
+    assert_eq!(locks.tick(ms(460)), [grant(3, 1)]);
 }

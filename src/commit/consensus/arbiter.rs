@@ -19,7 +19,8 @@ use tokio::time::timeout;
 use super::group::SharedGroup;
 use super::rpc::{Answer, Request};
 use crate::cluster::{
-    Action, Command, RETURN_TIME, Reclaimed, Ticket, WriteLocks, WriteLocksStatus,
+    Action, CRASH_RETURN_TIME, Command, RETURN_TIME, Reclaimed, Ticket, WriteLocks,
+    WriteLocksStatus,
 };
 use crate::commit::settings::{CALL_TIMEOUT, LOCK_CALL_TIME, RECLAIM_TIME};
 use crate::core::{Clock, DatabaseName, NodeId, TransactionId};
@@ -76,6 +77,8 @@ pub struct Arbiter {
     early: Mutex<HashMap<TransactionId, (u64, DatabaseName)>>,
     /// When the processes of nodes ended that have not come back.
     left: Mutex<HashMap<NodeId, Duration>>,
+    /// How long each node's locks wait for its next process, if the node has said.
+    return_times: Mutex<HashMap<NodeId, Duration>>,
     /// The table's next deadline is another one.
     deadline_changed: Notify,
     /// A node is gone that had proposed something.
@@ -100,6 +103,7 @@ impl Arbiter {
             reign: Mutex::new(None),
             early: Mutex::default(),
             left: Mutex::default(),
+            return_times: Mutex::default(),
             deadline_changed: Notify::new(),
             forsaken: Notify::new(),
             me: Weak::clone(me),
@@ -153,7 +157,7 @@ impl Arbiter {
         let now = self.clock.now();
         let mut table = WriteLocks::new(term, hear, now + RECLAIM_TIME);
         for (node, ended) in &*self.left.lock() {
-            table.node_left(*ended, *node);
+            table.node_left(*ended, *node, self.return_time(*node));
         }
         let held = self.holder.upgrade().map(|holder| holder.held(term)).unwrap_or_default();
         let actions = {
@@ -411,7 +415,17 @@ impl Arbiter {
     /// A node's process is dead. Another may follow soon.
     pub fn node_left(&self, node: NodeId) {
         self.left.lock().entry(node).or_insert_with(|| self.clock.now());
-        self.node_gone(node, WriteLocks::node_left);
+        let wait = self.return_time(node);
+        self.node_gone(node, |table, now, node| table.node_left(now, node, wait));
+    }
+
+    /// Zero: no next process can go on with the node's applications.
+    pub fn set_return_time(&self, node: NodeId, time: Duration) {
+        self.return_times.lock().insert(node, time);
+    }
+
+    fn return_time(&self, node: NodeId) -> Duration {
+        self.return_times.lock().get(&node).copied().unwrap_or(CRASH_RETURN_TIME)
     }
 
     /// A node can be reached again. If its last process left locks behind, the next one is asked which of them its
@@ -431,7 +445,11 @@ impl Arbiter {
         });
     }
 
-    fn node_gone(&self, node: NodeId, step: fn(&mut WriteLocks, Duration, NodeId) -> Vec<Action>) {
+    fn node_gone(
+        &self,
+        node: NodeId,
+        step: impl FnOnce(&mut WriteLocks, Duration, NodeId) -> Vec<Action>,
+    ) {
         let term = self.reign.lock().as_ref().map(|reign| reign.term);
         if let Some(term) = term {
             self.with(term, |table, now| step(table, now, node));

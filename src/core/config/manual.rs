@@ -54,14 +54,16 @@ pub fn manual() -> String {
          Do not edit. -->\n\n\
          `/etc/litefs-py/config.yml`, strict YAML. An unknown key is an error that names the nearest \
          known one; with a wrong file, the node ends with exit code 78.\n\n\
-         - `litefs-py config check` checks a file.\n\
+         - `litefs-py config check` checks a file, and opens the secrets that it names.\n\
          - `litefs-py config show` prints it with every default, `litefs-py config schema` its JSON schema.\n\
-         - `litefs-py config set KEY VALUE` changes a setting while the node runs. `null` takes the change back.\n\
+         - `litefs-py config set KEY VALUE` changes a setting while the node runs. `null` takes the change back.\n  \
+         `backup.*` and `webhooks` change on all nodes, unless you say `--local`.\n\
          - `litefs-py config diff` shows what differs from the file.\n\n\
          `config set` and `PATCH /config` can change LIVE. The data folder keeps such a change over \
          restarts; the file stays as it is.\n\n\
-         A *duration* is a whole number and one of `us`, `ms`, `s`, `m`, `h`: `50ms`. A *size* is \
-         a whole number and one of `B`, `KiB`, `MiB`, `GiB`, `TiB`: `64MiB`.\n"
+         A *duration* is made of numbers with the units `us`, `ms`, `s`, `m`, `h`, `d` and `w`: `50ms`, `1.5h`, `1h30m`, \
+         `30 days`. A *size* is a number and one of `B`, `KiB`, `MiB`, `GiB`, `TiB`: `64MiB`. `M` means the same as `MiB`, \
+         and `MB` is a million bytes.\n"
         .replace("LIVE", &live);
     for name in SECTIONS.into_iter().chain([LAST_SECTION]) {
         section(&mut page, &schema, name);

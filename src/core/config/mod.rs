@@ -12,6 +12,7 @@ pub mod fuzzing;
 mod manual;
 mod overlay;
 mod parse;
+mod shared;
 mod types;
 mod units;
 
@@ -20,6 +21,7 @@ pub use check::{LITEFS_TTL_MAX, LITEFS_TTL_MIN, Reach, check_address, check_memb
 pub use manual::{example, manual, schema};
 pub use overlay::{ChangeError, ConfigView, LIVE, Overlay, flat};
 pub use parse::{ConfigError, Problem, parse, parse_yaml, show, show_changed};
+pub use shared::{hide_tokens, is_shared, patch_of, shared_digests, without_tokens};
 pub use types::{
     ApiSettings, BackupSettings, BackupTarget, Config, EngineKind, Immutable, JournalPolicy,
     LitefsSettings, LogFormat, LogLevel, LogSettings, Member, MeshSettings, MountSettings,

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::parse::{ConfigError, nearest, read};
+use super::shared::hide_tokens;
 use super::{Config, show};
 
 /// The settings that can be changed while the node runs. The others are read only at the start.
@@ -67,6 +68,15 @@ pub enum ChangeError {
     /// The change could not be stored.
     #[error("{0}")]
     Failed(String),
+}
+
+impl ConfigView {
+    /// For somebody who may look and not change anything.
+    pub fn hide_tokens(&mut self) {
+        hide_tokens(self.file.get_mut("webhooks"));
+        hide_tokens(self.running.get_mut("webhooks"));
+        hide_tokens(self.changed.0.get_mut("webhooks"));
+    }
 }
 
 impl Overlay {

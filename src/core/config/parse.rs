@@ -134,6 +134,9 @@ fn explain(error: &serde_saphyr::Error) -> String {
         E::Unexpected { expected: "mapping start", .. } => {
             "a section is expected here, with keys of its own".to_owned()
         }
+        E::Unexpected { expected: "sequence start", .. } => {
+            "a list is expected here, such as [a, b]".to_owned()
+        }
         E::Unexpected { expected, .. } => format!("expected {expected}"),
         E::NullIntoString { .. } => {
             "a value is missing here; without the line it is the default".to_owned()

@@ -142,9 +142,9 @@ pub struct MountSettings {
     /// Whether the bare mount point is made immutable (`chattr +i`), so that no program makes a
     /// database in it while nothing is mounted. Before you remove the folder: `chattr -i`.
     pub immutable: Immutable,
-    /// Whether the mount also takes folders and ordinary files. `init` sets it for a new cluster, and `join` as
-    /// the cluster has it. LiteFS ignores it.
-    pub files: bool,
+    /// Whether the mount also takes folders and ordinary files. Without it, a new cluster takes them, and an
+    /// existing one keeps its mode. LiteFS ignores it.
+    pub files: Option<bool>,
     /// Whether programs and libraries on the mount can be executed. Set-user-ID bits never count. LiteFS ignores it.
     pub exec: bool,
 }
@@ -373,7 +373,7 @@ impl BackupTarget {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct WebhookSettings {
-    /// Begins with `http://` or `https://`. Logs, status and metrics show it.
+    /// Begins with `http://` or `https://`. Logs, status and metrics show it without its query and long parts of its path.
     pub url: String,
     /// Only events of these databases. `*` stands for any characters. Without any: of all.
     #[serde(default, deserialize_with = "section")]
@@ -448,7 +448,7 @@ const fn default_scrub_interval() -> Duration {
 impl Config {
     /// Whether the mount takes folders and ordinary files.
     pub fn has_files(&self) -> bool {
-        self.mount.files && self.engine == EngineKind::Embedded
+        self.mount.files == Some(true) && self.engine == EngineKind::Embedded
     }
 
     /// A configuration with every default, for the member `id` of `members`.
@@ -526,7 +526,7 @@ impl Default for MountSettings {
             allow_other: true,
             passthrough: Passthrough::default(),
             immutable: Immutable::default(),
-            files: false,
+            files: None,
             exec: true,
         }
     }

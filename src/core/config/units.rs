@@ -15,20 +15,31 @@ const DURATION_UNITS: [(&str, u64); 5] =
 const SIZE_UNITS: [(&str, u64); 5] =
     [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
 
+/// How people write the units of a duration, with their microseconds.
+const DURATION_WORDS: [(&[&str], u64); 7] = [
+    (&["us"], 1),
+    (&["ms"], 1_000),
+    (&["s", "sec", "secs", "second", "seconds"], 1_000_000),
+    (&["m", "min", "mins", "minute", "minutes"], 60_000_000),
+    (&["h", "hr", "hrs", "hour", "hours"], 3_600_000_000),
+    (&["d", "day", "days"], 86_400_000_000),
+    (&["w", "week", "weeks"], 604_800_000_000),
+];
+
 /// Patterns for the JSON schema. Its own format `duration` would require `PT10S` (JSON Schema
 /// Validation 7.3.1).
-pub const DURATION_PATTERN: &str = "^[0-9]+ ?(us|ms|s|m|h)$";
-pub(super) const SIZE_PATTERN: &str = "^[0-9]+ ?([KMGT]i)?B?$";
+pub const DURATION_PATTERN: &str = "^([0-9]+([.][0-9]+)? ?(us|ms|s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) ?)+$";
+pub(super) const SIZE_PATTERN: &str = "^[0-9]+([.][0-9]+)? ?([KMGTkmgt]i?)?[Bb]?$";
 pub(super) const MODE_PATTERN: &str = "^(0o)?0?[0-7]{3}$";
 
 /// Why a duration, size or mode is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnitError {
-    #[error("{0:?} is no duration: write a whole number and one of us, ms, s, m, h, such as 50ms")]
-    Duration(String),
     #[error(
-        "{0:?} is no size: write a whole number and one of B, KiB, MiB, GiB, TiB, such as 64MiB"
+        "{0:?} is no duration: write a number and one of us, ms, s, m, h, d, w, such as 50ms or 1h30m"
     )]
+    Duration(String),
+    #[error("{0:?} is no size: write a number and one of B, KiB, MiB, GiB, TiB, such as 64MiB")]
     Size(String),
     #[error("{0:?} is no file mode: write three or four octal digits, such as 0660")]
     Mode(String),
@@ -36,24 +47,52 @@ pub enum UnitError {
     TooLarge(String),
 }
 
-/// Splits a text into a whole number and a unit.
-fn split(text: &str) -> Option<(u64, &str)> {
-    let text = text.trim();
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at_checked(digits)?;
-    Some((number.parse().ok()?, unit.trim_start()))
+/// A decimal number, as a fraction.
+struct Number {
+    digits: u128,
+    divisor: u128,
 }
 
-/// Reads a duration such as `50ms`.
+impl Number {
+    /// Reads the number and the unit at the beginning of a text, and returns the rest, too.
+    fn split(text: &str) -> Option<(Self, &str, &str)> {
+        let end_of = |text: &str, is_part: fn(char) -> bool| {
+            text.find(|c| !is_part(c)).unwrap_or(text.len())
+        };
+        let (number, rest) = text.split_at(end_of(text, |c| c.is_ascii_digit() || c == '.'));
+        let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
+        if whole.is_empty() || fraction.is_empty() {
+            return None;
+        }
+        let digits = format!("{whole}{fraction}").parse().ok()?;
+        let divisor = 10_u128.checked_pow(u32::try_from(fraction.len()).ok()?)?;
+        let rest = rest.trim_start();
+        let (unit, rest) = rest.split_at(end_of(rest, |c| c.is_ascii_alphabetic()));
+        Some((Self { digits, divisor }, unit, rest.trim_start()))
+    }
+
+    fn times(&self, factor: u64) -> Option<u64> {
+        u64::try_from(self.digits.checked_mul(factor.into())? / self.divisor).ok()
+    }
+}
+
+/// Reads a duration such as `50ms`, `1.5h`, `1h30m` or `10 minutes`.
 ///
 /// # Errors
-/// When the text is not a whole number with a unit.
+/// When the text is not made of numbers with units.
 pub fn parse_duration(text: &str) -> Result<Duration, UnitError> {
     let wrong = || UnitError::Duration(text.to_owned());
-    let (number, unit) = split(text).ok_or_else(wrong)?;
-    let (_, micros) = DURATION_UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(wrong)?;
-    let micros = number.checked_mul(*micros).ok_or_else(|| UnitError::TooLarge(text.to_owned()))?;
-    Ok(Duration::from_micros(micros))
+    let (mut rest, mut micros) = (text.trim(), 0_u64);
+    loop {
+        let (number, unit, more) = Number::split(rest).ok_or_else(wrong)?;
+        let (_, factor) =
+            DURATION_WORDS.iter().find(|(words, _)| words.contains(&unit)).ok_or_else(wrong)?;
+        let sum = number.times(*factor).and_then(|part| micros.checked_add(part));
+        (rest, micros) = (more, sum.ok_or_else(|| UnitError::TooLarge(text.to_owned()))?);
+        if rest.is_empty() {
+            return Ok(Duration::from_micros(micros));
+        }
+    }
 }
 
 /// Writes a duration in the largest unit that divides it; parts below a microsecond are dropped.
@@ -66,16 +105,23 @@ pub fn show_duration(duration: Duration) -> String {
     show(micros, &DURATION_UNITS)
 }
 
-/// Reads a size such as `64MiB`; a number alone is bytes.
+/// Reads a size such as `64MiB`; a number alone is bytes. As in `dd`, `M` is 1024 × 1024 and `MB` is 1000 × 1000.
 ///
 /// # Errors
-/// When the text is not a whole number with a unit of 1024.
+/// When the text is not a number with such a unit.
 pub fn parse_size(text: &str) -> Result<u64, UnitError> {
     let wrong = || UnitError::Size(text.to_owned());
-    let (number, unit) = split(text).ok_or_else(wrong)?;
-    let unit = if unit.is_empty() { "B" } else { unit };
-    let (_, bytes) = SIZE_UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(wrong)?;
-    number.checked_mul(*bytes).ok_or_else(|| UnitError::TooLarge(text.to_owned()))
+    let Some((number, unit, "")) = Number::split(text.trim()) else { return Err(wrong()) };
+    let unit = unit.to_ascii_lowercase();
+    let power =
+        |prefix: &u8| b"kmgt".iter().position(|known| known == prefix).map(|at| at as u32 + 1);
+    let factor = match unit.as_bytes() {
+        b"" | b"b" => Some(1),
+        [prefix] | [prefix, b'i'] | [prefix, b'i', b'b'] => power(prefix).map(|n| 1024_u64.pow(n)),
+        [prefix, b'b'] => power(prefix).map(|n| 1000_u64.pow(n)),
+        _ => None,
+    };
+    number.times(factor.ok_or_else(wrong)?).ok_or_else(|| UnitError::TooLarge(text.to_owned()))
 }
 
 /// Writes a size in the largest unit that divides it.
@@ -232,7 +278,18 @@ mod tests {
         assert_eq!(parse_duration("2m"), Ok(Duration::from_mins(2)));
         assert_eq!(show_duration(Duration::from_millis(1500)), "1500ms");
         assert_eq!(show_duration(Duration::ZERO), "0s");
-        for bad in ["", "50", "ms", "1.5s", "-1s", "5 sec", "5S", "１s", "1s 2ms"] {
+        for (text, seconds) in [
+            ("30d", 2_592_000),
+            ("1.5h", 5400),
+            ("1h30m", 5400),
+            ("1 hour 30 min", 5400),
+            ("2w", 1_209_600),
+        ] {
+            assert_eq!(parse_duration(text), Ok(Duration::from_secs(seconds)), "{text}");
+        }
+        for bad in
+            ["", "50", "ms", "1,5s", "1.s", ".5s", "1.2.3s", "-1s", "5M", "１s", "1s 2", "1 month"]
+        {
             assert_eq!(parse_duration(bad), Err(UnitError::Duration(bad.to_owned())), "{bad}");
         }
         let large = format!("{}h", u64::MAX);
@@ -245,7 +302,12 @@ mod tests {
         assert_eq!(parse_size("4096"), Ok(4096));
         assert_eq!(show_size(1 << 20), "1MiB");
         assert_eq!(show_size(1500), "1500B");
-        for bad in ["", "MiB", "64MB", "64M", "1.5GiB", "-1B", "64mib"] {
+        for (text, bytes) in
+            [("64M", 64 << 20), ("64 mib", 64 << 20), ("64MB", 64_000_000), ("1.5GiB", 3 << 29)]
+        {
+            assert_eq!(parse_size(text), Ok(bytes), "{text}");
+        }
+        for bad in ["", "MiB", "1,5GiB", "-1B", "64XB", "1GiB 1MiB"] {
             assert_eq!(parse_size(bad), Err(UnitError::Size(bad.to_owned())), "{bad}");
         }
         assert!(matches!(parse_size("99999999999TiB"), Err(UnitError::TooLarge(_))));

@@ -13,6 +13,9 @@ pub struct BackupStatus {
     pub failure: Option<String>,
     /// The time of its newest state: milliseconds since 1970; null if that is not known.
     pub stored_ms: Option<i64>,
+    /// From when on all databases and files can be restored: milliseconds since 1970; null if that is not known.
+    #[serde(default)]
+    pub restorable_from_ms: Option<i64>,
     /// When a drill last restored all databases from there: milliseconds since 1970; null if never.
     pub proven_ms: Option<i64>,
     /// The node that did the last drill.
@@ -30,4 +33,16 @@ pub enum BackupRefusal {
     /// Another try may succeed.
     #[error("{0}")]
     Unavailable(String),
+}
+
+/// What `POST /backup` is asked for.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+#[schemars(rename = "BackupBody")]
+pub struct BackupRequest {
+    /// Go on in a target that has the backup of another cluster, or transactions that this one lacks.
+    pub take_over: bool,
+    /// Answer as soon as one target has everything, and only with that target.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub any_target: bool,
 }

@@ -32,3 +32,10 @@ pub struct NodeReport {
     /// What it has set aside.
     pub diverged: Vec<Diverged>,
 }
+
+/// A bearer token for this node's API and page. It ends when the node restarts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Login {
+    pub token: String,
+    pub valid_seconds: u64,
+}

@@ -70,6 +70,43 @@ pub struct Status {
     /// The webhooks. Only the leader knows.
     #[serde(default)]
     pub webhooks: Vec<WebhookStatus>,
+    /// Settings that have to be equal on all nodes, and are not.
+    #[serde(default)]
+    pub config_differences: Vec<ConfigDifference>,
+    /// Nodes whose last snapshot failed. The leader knows of all, and a follower of itself.
+    #[serde(default)]
+    pub catch_up_failures: Vec<CatchUpFailure>,
+}
+
+/// A setting that differs between the nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ConfigDifference {
+    pub key: String,
+    /// The nodes whose value is not that of most.
+    pub nodes: Vec<String>,
+}
+
+impl ConfigDifference {
+    pub fn advice(&self) -> &'static str {
+        if self.key == "mount.files" {
+            "correct the configuration there, and restart the node"
+        } else {
+            "litefs-py config set gives all nodes one value"
+        }
+    }
+}
+
+impl std::fmt::Display for ConfigDifference {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} differs on {}", self.key, self.nodes.join(" and "))
+    }
+}
+
+/// Why a node cannot catch up.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct CatchUpFailure {
+    pub node: String,
+    pub why: String,
 }
 
 /// A webhook, as the leader sees it.

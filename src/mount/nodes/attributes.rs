@@ -67,11 +67,6 @@ impl Ownership {
         Ok(self.attributes(number, self.mode & READ_BITS, len(&content), SystemTime::now()))
     }
 
-    /// Whoever knows its name may open it. Without a link, the kernel forgets it with the last close.
-    pub(in crate::mount) fn lock_cache(&self, node: INodeNo) -> FileAttr {
-        FileAttr { nlink: 0, ..self.attributes(node, 0o666, BLOCK.into(), self.since) }
-    }
-
     /// What was removed and is still open somewhere has no link: SQLite looks for that, and the
     /// kernel forgets it with the last close.
     pub(in crate::mount) fn part(

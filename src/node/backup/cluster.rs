@@ -7,19 +7,31 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
+use tokio::net::TcpStream;
 use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
 
 use super::peers::{ANSWER_TIMEOUT, Peers, Request};
 use super::reader::Reader;
 use crate::backup::{
-    BackupError, Claim, Claims, Cluster, Committed, Version, Watch, agreed_offset_ms,
+    BackupError, Claim, Claims, Cluster, Committed, Pause, Version, Watch, agreed_offset_ms,
 };
 use crate::cluster::DatabaseState;
 use crate::core::DatabaseName;
 use crate::core::clock::signed_unix_ms;
+use crate::node::members::Membership;
 
 /// How long the rest of the voters is waited for, once a majority has answered.
 const MINORITY_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// A pause waits so long for the transactions in the log to be committed, so long for readers to see them, and so long
+/// for the backup's read transactions to begin. Each takes about a millisecond as a rule.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
+const SHOW_TIMEOUT: Duration = Duration::from_millis(20);
+const READ_TIMEOUT: Duration = Duration::from_millis(30);
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct LedCluster {
     peers: Arc<Peers>,
@@ -48,6 +60,32 @@ impl LedCluster {
 impl Cluster for LedCluster {
     fn name(&self) -> String {
         self.peers.membership.config.cluster.clone()
+    }
+
+    fn addresses(&self) -> Vec<String> {
+        let known = self.peers.membership.roster.now();
+        known.members.values().map(|member| member.address.clone()).collect()
+    }
+
+    fn is_listening(&self, address: &str) -> bool {
+        let address = address.to_owned();
+        let connect = async { Ok(timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await) };
+        matches!(self.wait(connect), Ok(Ok(Ok(_))))
+    }
+
+    fn pause(&self) -> Pause {
+        let membership = Arc::clone(&self.peers.membership);
+        let ((pause, dropped), (tell, drained)) = (oneshot::channel::<()>(), oneshot::channel());
+        self.runtime.spawn(async move {
+            let _paused = membership.group.pause.begin().await;
+            drain(&membership).await;
+            if tell.send(()).is_ok() {
+                let _either = timeout(READ_TIMEOUT, dropped).await;
+            }
+        });
+        // It fails only when the node stops.
+        let _ = futures::executor::block_on(drained);
+        Arc::new(pause)
     }
 
     fn index(&self) -> u64 {
@@ -112,6 +150,20 @@ impl Cluster for LedCluster {
     }
 }
 
+/// Waits until readers see the transactions that are in the log, but not for long.
+async fn drain(membership: &Membership) {
+    let databases = &membership.databases;
+    let applied = async {
+        // This call queues behind the transactions that Raft has been given and has not appended yet.
+        databases.until_applied(DRAIN_TIMEOUT).await.ok()?;
+        let last = membership.raft.status().last_log?;
+        databases.applied().wait_for(|entry| entry.index >= last).await.ok().map(|_| last)
+    };
+    if let Ok(Some(index)) = timeout(DRAIN_TIMEOUT, applied).await {
+        let _either = timeout(SHOW_TIMEOUT, databases.until_all_show(index)).await;
+    }
+}
+
 /// Gives a majority these claims and this node's, and learns theirs.
 async fn exchange_claims(peers: &Arc<Peers>, more: Claims) -> Result<Claims, String> {
     let mut claims = peers.store_claims(more).await?;
@@ -139,7 +191,7 @@ async fn ask_majority<T: DeserializeOwned>(
     let (mut missing, mut why) = (others.len().div_ceil(2), "too few can be reached".to_owned());
     loop {
         let patience = if missing == 0 { MINORITY_TIMEOUT } else { ANSWER_TIMEOUT };
-        match tokio::time::timeout(patience, answers.next()).await {
+        match timeout(patience, answers.next()).await {
             Ok(Some(Ok(answer))) => {
                 missing = missing.saturating_sub(1);
                 if take(answer) && missing == 0 {

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::backup::{Claim, Claims};
 use crate::core::{DatabaseName, NodeId};
+use crate::mesh::CallError;
 use crate::node::members::Membership;
 use crate::node::methods::BACKUP;
 
@@ -26,7 +27,12 @@ pub enum Request {
     /// To the leader: how far is each target, and which claims do they have?
     Status,
     /// To the leader: send what is new, and answer when it is there.
-    Now { takes_over: bool, timeout: Duration },
+    Now {
+        takes_over: bool,
+        timeout: Duration,
+        #[serde(default)]
+        any_target: bool,
+    },
     /// Begin this drill, or say how far it is.
     Drill(DrillOrder),
 }
@@ -39,6 +45,14 @@ pub struct DrillOrder {
     pub claim: Claim,
     /// `None`: all databases.
     pub only: Option<BTreeSet<DatabaseName>>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum PeerError {
+    #[error("it runs a version without backups")]
+    EarlierVersion,
+    #[error("{0}")]
+    Failed(String),
 }
 
 pub struct Peers {
@@ -63,10 +77,22 @@ impl Peers {
         request: &Request,
         timeout: Duration,
     ) -> Result<T, String> {
-        let request = serde_json::to_vec(request).map_err(|error| error.to_string())?;
-        let answer = self.membership.mesh.call(node, BACKUP, request.into(), timeout).await;
-        serde_json::from_slice(&answer.map_err(|error| error.to_string())?)
-            .map_err(|error| error.to_string())
+        self.call(node, request, timeout).await.map_err(|error| error.to_string())
+    }
+
+    pub async fn call<T: DeserializeOwned>(
+        &self,
+        node: NodeId,
+        request: &Request,
+        timeout: Duration,
+    ) -> Result<T, PeerError> {
+        let failed = |error: serde_json::Error| PeerError::Failed(error.to_string());
+        let request = serde_json::to_vec(request).map_err(failed)?;
+        match self.membership.mesh.call(node, BACKUP, request.into(), timeout).await {
+            Ok(answer) => serde_json::from_slice(&answer).map_err(failed),
+            Err(CallError::UnknownMethod { .. }) => Err(PeerError::EarlierVersion),
+            Err(error) => Err(PeerError::Failed(error.to_string())),
+        }
     }
 
     /// Stores claims on this node, and returns all that it knows.

@@ -3,18 +3,18 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::future::join_all;
+use futures::future::{join_all, select_ok};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::cluster::LedCluster;
 use super::drills::Drills;
-use super::peers::{ANSWER_TIMEOUT, Peers, Request};
+use super::peers::{ANSWER_TIMEOUT, PeerError, Peers, Request};
 use crate::backup::{Claim, Claims, Progress, Uploader};
 use crate::core::NodeId;
 use crate::core::clock::signed_unix_ms;
 use crate::core::config::{BackupSettings, BackupTarget};
-use crate::core::engine::{BackupRefusal, BackupStatus};
+use crate::core::engine::{BackupRefusal, BackupRequest, BackupStatus};
 use crate::node::members::Membership;
 
 /// How often a follower asks the leader how far the backup is.
@@ -145,7 +145,7 @@ impl Backups {
             let why = match reports.map(|all| all.iter().find(|(status, _)| status.url == *url)) {
                 Ok(Some((status, _))) => return (status.clone(), None),
                 Ok(None) => {
-                    "the leader does not have this target; set backup.targets on every node"
+                    "the leader does not have this target; litefs-py config set gives it to all nodes"
                         .to_owned()
                 }
                 Err(why) => format!("the leader cannot be asked: {why}"),
@@ -171,8 +171,16 @@ impl Backups {
 
     fn reports(&self) -> Vec<Report> {
         let one = |(target, uploader): &(BackupTarget, Arc<Uploader>)| {
-            let Progress { behind_since, failure, stored_ms, claim, drill, proven_ms, .. } =
-                uploader.progress().borrow().clone();
+            let Progress {
+                behind_since,
+                failure,
+                stored_ms,
+                restorable_from_ms,
+                claim,
+                drill,
+                proven_ms,
+                ..
+            } = uploader.progress().borrow().clone();
             let (drill_node, drill_failure) =
                 drill.map(|drill| (Some(drill.node), drill.failure)).unwrap_or_default();
             let (url, behind_ms) = (target.url.clone(), elapsed_ms(behind_since));
@@ -182,6 +190,7 @@ impl Backups {
                     behind_ms,
                     failure,
                     stored_ms,
+                    restorable_from_ms,
                     proven_ms,
                     drill_node,
                     drill_failure,
@@ -195,25 +204,33 @@ impl Backups {
     /// Returns when every target has all that was committed before the call.
     pub async fn now(
         &self,
-        takes_over: bool,
+        request: BackupRequest,
         timeout: Duration,
     ) -> Result<Vec<BackupStatus>, BackupRefusal> {
         let membership = &self.peers.membership;
         let leader =
             membership.leader().map_err(|why| BackupRefusal::Unavailable(why.to_string()))?;
         if leader == membership.me {
-            return self.now_as_leader(takes_over, timeout).await;
+            return self.now_as_leader(request, timeout).await;
         }
-        let answer = self
-            .peers
-            .ask(leader, &Request::Now { takes_over, timeout }, timeout + ANSWER_TIMEOUT)
-            .await;
-        answer.map_err(BackupRefusal::Unavailable)?
+        let BackupRequest { take_over: takes_over, any_target } = request;
+        let request = Request::Now { takes_over, timeout, any_target };
+        // Such a leader never answers otherwise, so the caller must not try again.
+        let too_old = || {
+            let name = membership.roster.now().name_of(leader);
+            BackupRefusal::Failed(format!(
+                "the leader {name} runs a version without backups; upgrade it, or run litefs-py switchover"
+            ))
+        };
+        match self.peers.call(leader, &request, timeout + ANSWER_TIMEOUT).await {
+            Err(PeerError::EarlierVersion) => Err(too_old()),
+            answer => answer.map_err(|why| BackupRefusal::Unavailable(why.to_string()))?,
+        }
     }
 
     pub async fn now_as_leader(
         &self,
-        takes_over: bool,
+        request: BackupRequest,
         timeout: Duration,
     ) -> Result<Vec<BackupStatus>, BackupRefusal> {
         let targets = self.settings.borrow().targets.clone();
@@ -232,18 +249,26 @@ impl Backups {
             let started =
                 uploaders.wait_for(|all| all.iter().map(|(target, _)| target).eq(&targets));
             let asked = Some(Instant::now());
-            let hurry = |(_, uploader): &(_, Arc<Uploader>)| uploader.hurry(takes_over);
+            let hurry = |(target, uploader): &(BackupTarget, Arc<Uploader>)| {
+                let (url, mut progress) = (target.url.clone(), uploader.hurry(request.take_over));
+                Box::pin(async move {
+                    let is_there = |now: &Progress| now.confirmed >= asked && now.index >= index;
+                    let has_failed = |now: &Progress| now.settled >= asked && now.failure.is_some();
+                    let ended = progress.wait_for(|now| is_there(now) || has_failed(now));
+                    let end = ended.await.map_err(changed)?;
+                    if is_there(&end) {
+                        return Ok(url);
+                    }
+                    Err(BackupRefusal::Failed(end.failure.clone().unwrap_or_default()))
+                })
+            };
             let all: Vec<_> = started.await.map_err(changed)?.iter().map(hurry).collect();
-            for mut progress in all {
-                let is_there = |now: &Progress| now.confirmed >= asked && now.index >= index;
-                let has_failed = |now: &Progress| now.settled >= asked && now.failure.is_some();
-                let end = progress
-                    .wait_for(|now| is_there(now) || has_failed(now))
-                    .await
-                    .map_err(changed)?;
-                if !is_there(&end) {
-                    return Err(BackupRefusal::Failed(end.failure.clone().unwrap_or_default()));
-                }
+            if request.any_target {
+                let (url, _) = select_ok(all).await?;
+                return Ok(self.status().into_iter().filter(|target| target.url == url).collect());
+            }
+            for target in all {
+                target.await?;
             }
             Ok(self.status())
         };
@@ -258,8 +283,9 @@ impl Backups {
             Request::Claims(claims) => serde_json::to_vec(&self.peers.store_claims(claims).await?),
             Request::Time => serde_json::to_vec(&signed_unix_ms()),
             Request::Status => serde_json::to_vec(&self.reports()),
-            Request::Now { takes_over, timeout } => {
-                serde_json::to_vec(&self.now_as_leader(takes_over, timeout).await)
+            Request::Now { takes_over, timeout, any_target } => {
+                let request = BackupRequest { take_over: takes_over, any_target };
+                serde_json::to_vec(&self.now_as_leader(request, timeout).await)
             }
             Request::Drill(order) => serde_json::to_vec(&self.drills.stage(&order)),
         };

@@ -1,4 +1,4 @@
-//! Runs `litefs-py doctor` and `litefs-py restore` for the API, each as a child process.
+//! Runs `litefs-py doctor`, `litefs-py restore` and `litefs-py backup list` for the API, each as a child process.
 //!
 //! A restore writes through the mount like any application. The daemon must not do that itself: if it were killed
 //! meanwhile, it would wait for its own answer. The child is this very program, even if an upgrade has replaced its file
@@ -13,7 +13,9 @@ use tokio::process::Command;
 use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
-use crate::core::console::{Check, RestoreRequest, RestoreStatus, RestoreUnderWay};
+use crate::core::console::{
+    BackupContents, Check, ContentsRequest, RestoreRequest, RestoreStatus, RestoreUnderWay,
+};
 use crate::core::engine::Unavailable;
 use crate::node::tasks::Tasks;
 
@@ -46,7 +48,7 @@ impl Commands {
             return Ok(checks.clone());
         }
         let late = |_| Err(format!("litefs-py doctor did not end within {DOCTOR_TIMEOUT:?}"));
-        let checks = timeout(DOCTOR_TIMEOUT, run(self.command("doctor"))).await;
+        let checks = timeout(DOCTOR_TIMEOUT, run(self.command(&["doctor"]))).await;
         let checks: Vec<Check> = checks.unwrap_or_else(late).map_err(Unavailable)?;
         *findings = Some((Instant::now(), checks.clone()));
         Ok(checks)
@@ -80,6 +82,16 @@ impl Commands {
         Ok(timeout(within, ended).await.ok().and_then(Result::ok).unwrap_or(begun))
     }
 
+    pub async fn backup_contents(
+        &self,
+        request: ContentsRequest,
+    ) -> Result<BackupContents, Unavailable> {
+        let mut command = self.command(&["backup", "list"]);
+        command.arg(format!("--at={}", request.at.as_deref().unwrap_or("now")));
+        command.args(["--", request.path.as_deref().unwrap_or(".")]);
+        run(command).await.map_err(Unavailable)
+    }
+
     pub fn last_restore(&self) -> Option<RestoreStatus> {
         self.restore.borrow().clone()
     }
@@ -87,7 +99,7 @@ impl Commands {
     /// No text of the request can become an option.
     fn restore_command(&self, request: &RestoreRequest) -> Command {
         let RestoreRequest { database, at, position, new_name } = request;
-        let mut command = self.command("restore");
+        let mut command = self.command(&["restore"]);
         command.args(at.iter().map(|at| format!("--at={at}")));
         command.args(position.iter().map(|position| format!("--position={position}")));
         command
@@ -96,9 +108,9 @@ impl Commands {
         command
     }
 
-    fn command(&self, subcommand: &str) -> Command {
+    fn command(&self, subcommand: &[&str]) -> Command {
         let mut command = Command::new("/proc/self/exe");
-        command.arg0("litefs-py").args([subcommand, "--json", &self.api]);
+        command.arg0("litefs-py").args(subcommand).args(["--json", &self.api]);
         command.env_remove("LITEFS_PY_TOKEN_FILE").stdin(Stdio::null()).kill_on_drop(true);
         command
     }
@@ -110,7 +122,9 @@ async fn run<T: DeserializeOwned>(mut command: Command) -> Result<T, String> {
         command.output().await.map_err(|error| format!("cannot run litefs-py: {error}"))?;
     serde_json::from_slice(&output.stdout).map_err(|_| {
         let said = String::from_utf8_lossy(&output.stderr);
-        match said.lines().next() {
+        // Warnings come before the error, and the usage after it.
+        let error = said.lines().find(|line| line.starts_with("litefs-py: "));
+        match error.or(said.lines().next()) {
             Some(line) => line.trim_start_matches("litefs-py: ").to_owned(),
             None => format!("litefs-py ended with {}", output.status),
         }

@@ -10,8 +10,8 @@ use commands::Commands;
 pub use reports::Reports;
 
 use crate::core::console::{
-    Check, Console, EventFilter, EventStart, EventStream, ReportedNode, RestoreRequest,
-    RestoreStatus, RestoreUnderWay,
+    BackupContents, Check, Console, ContentsRequest, EventFilter, EventStart, EventStream,
+    ReportedNode, RestoreRequest, RestoreStatus, RestoreUnderWay,
 };
 use crate::core::engine::{Engine, Later, Unavailable};
 use crate::node::events::{EventSource, subscribe};
@@ -60,6 +60,13 @@ impl Console for NodeConsole {
         timeout: Duration,
     ) -> Later<'_, Result<RestoreStatus, RestoreUnderWay>> {
         Box::pin(self.commands.restore(request, timeout))
+    }
+
+    fn backup_contents(
+        &self,
+        request: ContentsRequest,
+    ) -> Later<'_, Result<BackupContents, Unavailable>> {
+        Box::pin(self.commands.backup_contents(request))
     }
 
     fn last_restore(&self) -> Option<RestoreStatus> {

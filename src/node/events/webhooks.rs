@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use super::shared_cursors::SharedCursors;
 use super::source::EventSource;
 use super::subscription::subscribe;
-use crate::core::config::WebhookSettings;
+use crate::core::config::{WebhookSettings, without_tokens};
 use crate::core::console::{Event, EventFilter, EventStart};
 use crate::core::engine::{Engine, WebhookStatus};
 use crate::events::{Cursor, Webhook};
@@ -65,7 +65,7 @@ impl Webhooks {
 
     pub fn status(&self) -> Vec<WebhookStatus> {
         let one = |(url, progress): (&String, &Progress)| WebhookStatus {
-            url: url.clone(),
+            url: without_tokens(url),
             behind_ms: progress.trying_since.map_or(0, |since| since.elapsed().as_millis() as u64),
             failure: progress.failure.clone(),
         };
@@ -103,8 +103,10 @@ impl Webhooks {
         let webhook = Webhook::new(&self.source.membership.config.cluster, settings);
         while let Some(batch) = batches.next().await {
             let events: Arc<[Event]> = batch.events.into();
-            if !events.is_empty() {
-                self.persist(url, || post(webhook.clone(), Arc::clone(&events))).await;
+            let mut sent = 0;
+            while sent < events.len() {
+                sent +=
+                    self.persist(url, || post(webhook.clone(), Arc::clone(&events), sent)).await;
             }
             if let Some(id) = batch.cursor {
                 self.cursors.advance(url, Cursor { id, ..new });
@@ -129,13 +131,17 @@ impl Webhooks {
             match step().await {
                 Ok(value) => {
                     if note(None, None) {
-                        tracing::info!(url, "the webhook works again");
+                        tracing::info!(url = without_tokens(url), "the webhook works again");
                     }
                     return value;
                 }
                 Err(why) => {
                     if !note(since, Some(why.clone())) {
-                        tracing::warn!(url, why, "a webhook fails, and is tried again");
+                        tracing::warn!(
+                            url = without_tokens(url),
+                            why,
+                            "a webhook fails, and is tried again"
+                        );
                     }
                 }
             }
@@ -145,7 +151,10 @@ impl Webhooks {
     }
 }
 
-async fn post(webhook: Webhook, events: Arc<[Event]>) -> Result<(), String> {
-    let posted = tokio::task::spawn_blocking(move || webhook.post(&events)).await;
+/// Returns how many events from `first` on were acknowledged.
+async fn post(webhook: Webhook, events: Arc<[Event]>, first: usize) -> Result<usize, String> {
+    let posted =
+        tokio::task::spawn_blocking(move || webhook.post(events.get(first..).unwrap_or_default()))
+            .await;
     posted.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }

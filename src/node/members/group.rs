@@ -1,6 +1,7 @@
 //! The group of nodes as the write path sees it: who leads, whether a majority can be reached, and how far this
 //! node lags behind its leader. It is made of `raft` and `mesh`.
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -10,6 +11,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::commit_pause::CommitPause;
 use super::roster::Roster;
 use crate::cluster::Command;
 use crate::commit::METHOD;
@@ -28,28 +30,30 @@ const QUORUM_FRESH: Duration = Duration::from_millis(300);
 /// When an answer was sent is computed from its age, which makes it differ by less than this.
 const CLOCK_NOISE: Duration = Duration::from_millis(1);
 
-/// Measures how far a follower lags: whether it has applied what its leader had committed at some moment. Under
-/// load there is always something newer, so it is measured against one such moment after the other.
+/// So many reports of the leader are remembered. Then every second one is dropped.
+const REPORTS_MAX: usize = 4096;
+
+/// Measures how far a follower lags: the last moment at which the leader had committed no more than the follower has
+/// applied now.
 #[derive(Debug, Default)]
 struct LagMeter {
-    /// What is to be applied next, and when the leader reported it.
-    target: Option<(Instant, u64)>,
+    /// What is not applied yet, and when the leader last reported it.
+    reports: VecDeque<(Instant, u64)>,
 }
 
 impl LagMeter {
     /// `committed`: what the leader last reported as committed, and when. Returns as of when this node is up to
     /// date, if that is news.
     fn update(&mut self, committed: (Instant, u64), applied: Option<u64>) -> Option<Instant> {
-        if applied >= Some(committed.1) {
-            self.target = None;
-            return Some(committed.0);
+        // While the leader commits nothing, only the time of its last report moves on.
+        self.reports.pop_back_if(|last| last.1 == committed.1);
+        if self.reports.len() >= REPORTS_MAX {
+            self.reports = self.reports.iter().step_by(2).copied().collect();
         }
-        let (at, index) = *self.target.get_or_insert(committed);
-        if applied < Some(index) {
-            return None;
-        }
-        self.target = Some(committed);
-        Some(at)
+        self.reports.push_back(committed);
+        let reached =
+            std::iter::from_fn(|| self.reports.pop_front_if(|report| applied >= Some(report.1)));
+        reached.last().map(|(at, _)| at)
     }
 }
 
@@ -73,6 +77,7 @@ pub struct NodeGroup {
     in_touch: Mutex<Option<Instant>>,
     /// When a majority last answered this node, or elected a leader.
     heard: Mutex<Option<Instant>>,
+    pub pause: CommitPause,
 }
 
 impl NodeGroup {
@@ -94,6 +99,7 @@ impl NodeGroup {
             up_to_date: Mutex::new(None),
             in_touch: Mutex::new(None),
             heard: Mutex::new(None),
+            pause: CommitPause::default(),
         })
     }
 
@@ -231,6 +237,7 @@ impl Group for NodeGroup {
             let raft = self.raft()?;
             if let Command::Commit(commit) = &command {
                 self.resize_for(raft, commit).await?;
+                self.pause.pass().await;
             }
             // The applied log shows what became of it (Rule 6).
             raft.submit(self.me, term, command).await.map_err(|error| error.to_string())
@@ -317,5 +324,10 @@ mod tests {
         assert_eq!(lag_meter.update((at(950), 12), Some(8)), Some(at(2)));
         assert_eq!(lag_meter.update((at(960), 13), Some(12)), Some(at(950)));
         assert_eq!(lag_meter.update((at(970), 13), Some(13)), Some(at(970)));
+        // After a long time without entries it gets nearly all at once.
+        for second in 1..=100 {
+            assert_eq!(lag_meter.update((at(second * 1000), 13 + second), Some(13)), None);
+        }
+        assert_eq!(lag_meter.update((at(100_050), 114), Some(112)), Some(at(99_000)));
     }
 }

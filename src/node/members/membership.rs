@@ -13,6 +13,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
 use super::certificates::{Certificates, Shown};
+use super::group::NodeGroup;
 use super::leaders::Leaders;
 use super::roster::{Known, Roster};
 use super::steps::{self, Step};
@@ -40,6 +41,7 @@ pub struct Membership {
     pub config: Config,
     pub mesh: Mesh,
     pub raft: Arc<RaftNode>,
+    pub group: Arc<NodeGroup>,
     pub leaders: Arc<Leaders>,
     pub roster: Arc<Roster>,
     pub certificates: Arc<Certificates>,

@@ -9,6 +9,7 @@ mod administration;
 mod admission;
 mod caretaker;
 mod certificates;
+mod commit_pause;
 pub mod founding;
 mod group;
 mod leader_history;

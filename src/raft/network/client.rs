@@ -182,22 +182,31 @@ impl RaftNetworkV2<Types> for Client {
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let pin = self.pins.pin(snapshot.meta.last_log_id.as_ref().map_or(0, |id| id.index));
         let send = send_snapshot(&*self.links, &self.transfers, self.to, &vote, snapshot);
+        let mut cancel = std::pin::pin!(cancel);
         let outcome = tokio::select! {
-            closed = cancel => return Err(StreamingError::Closed(closed)),
+            closed = &mut cancel => return Err(StreamingError::Closed(closed)),
             outcome = send => outcome,
         };
         // The other node is about to ask for the entries after the snapshot.
         pin.release_later();
         match outcome {
-            Ok(vote) => Ok(SnapshotResponse::new(vote)),
+            Ok(vote) => {
+                self.transfers.note_success(Some(self.to));
+                Ok(SnapshotResponse::new(vote))
+            }
             Err(error) => {
                 if error.unreachable {
                     tracing::debug!(to = self.to, %error, "cannot reach a node that needs a snapshot");
-                } else if let Some(others) = FAILED_SNAPSHOTS.may_log() {
-                    tracing::warn!(to = self.to, %error, others, "could not send a snapshot");
+                } else {
+                    if let Some(others) = FAILED_SNAPSHOTS.may_log() {
+                        tracing::warn!(to = self.to, %error, others, "could not send a snapshot");
+                    }
+                    // Each attempt reads the checksums of all databases, and may send gigabytes.
+                    let delay = self.transfers.note_failure(Some(self.to), error.to_string());
+                    if let Ok(closed) = tokio::time::timeout(delay, cancel).await {
+                        return Err(StreamingError::Closed(closed));
+                    }
                 }
-                // `Unreachable` makes openraft pause before the next attempt, which may send
-                // gigabytes.
                 Err(StreamingError::Unreachable(Unreachable::new(&error)))
             }
         }

@@ -10,10 +10,14 @@ use super::data::{Received, ReceivedContent, SnapshotData};
 use super::messages::{Part, Reply};
 use super::pages::{Turn, receive_pages};
 use super::transfer::{DATABASES_MAX, keep_alive, receive, receive_ltx, receive_state};
+use crate::mesh::LogThrottle;
 use crate::raft::links::{LinkError, Receiver, Sender, Stream};
 use crate::raft::snapshot::pages::inbox::Inbox;
 use crate::raft::types::Vote;
 use crate::raft::wire::{WireVote, encode};
+
+/// Limits a log line: the leader tries again and again.
+static FAILED_SNAPSHOTS: LogThrottle = LogThrottle::new();
 
 /// Receives a snapshot page by page, installs it and answers. It replaces a snapshot that is still
 /// arriving.
@@ -34,6 +38,16 @@ where
         keep_alive(&mut **sender, install(data)).await?
     });
     let installed = installed.await;
+    match &installed {
+        Ok(_) => inbox.transfers.note_success(None),
+        Err(error) if error.unreachable => {}
+        Err(error) => {
+            inbox.transfers.note_failure(None, error.to_string());
+            if let Some(others) = FAILED_SNAPSHOTS.may_log() {
+                tracing::warn!(%error, others, "this node cannot catch up");
+            }
+        }
+    }
     answer(stream.sender, installed).await
 }
 

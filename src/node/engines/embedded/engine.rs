@@ -9,9 +9,9 @@ use super::lag_watch::LAG_MAX_MS;
 use crate::commit::{AllDatabases, Arbiter, Uploads};
 use crate::core::config::{ChangeError, Config, ConfigView};
 use crate::core::engine::{
-    BackupRefusal, BackupStatus, BarrierPassed, CheckedDatabase, Copy, DatabaseStatus, Engine,
-    JournalMode, Later, MemberRole, MemberStatus, Metrics, Quorum, RaftRole, Role, SnapshotStage,
-    Status, Switchover, SwitchoverError, Unavailable, Writer,
+    BackupRefusal, BackupRequest, BackupStatus, BarrierPassed, CatchUpFailure, CheckedDatabase,
+    Copy, DatabaseStatus, Engine, JournalMode, Later, MemberRole, MemberStatus, Metrics, Quorum,
+    RaftRole, Role, SnapshotStage, Status, Switchover, SwitchoverError, Unavailable, Writer,
 };
 use crate::core::history::LeaderChange;
 use crate::core::members::{NotDone, Told, Wish};
@@ -168,6 +168,12 @@ impl Engine for EmbeddedEngine {
         if snapshots.iter().any(|snapshot| incoming.contains(&snapshot.stage)) {
             not_ready.push("a snapshot of a database is on its way to this node".to_owned());
         }
+        let failures = self.raft.snapshot_failures().into_iter();
+        let catch_up_failures: Vec<_> =
+            failures.map(|(node, why)| CatchUpFailure { node: self.name_of(node), why }).collect();
+        if catch_up_failures.iter().any(|failure| failure.node == self.name) {
+            not_ready.push("this node cannot catch up; litefs-py status says why".to_owned());
+        }
         let lag = self.group.lag().map(|lag| lag.max(self.databases.delay()));
         let lag_ms = lag.map(|lag| u64::try_from(lag.as_millis()).unwrap_or(u64::MAX));
         if let Some(behind @ LAG_MAX_MS..) = lag_ms.filter(|_| !leading) {
@@ -205,6 +211,8 @@ impl Engine for EmbeddedEngine {
                 .as_ref()
                 .map_or(0, |files| files.unpublished_age().as_millis() as u64),
             webhooks: self.services.webhooks.status(),
+            config_differences: self.services.standings.differences(),
+            catch_up_failures,
         }
     }
 
@@ -301,6 +309,16 @@ impl Engine for EmbeddedEngine {
         })
     }
 
+    fn change_config_everywhere(
+        &self,
+        patch: serde_json::Value,
+    ) -> Later<'_, Result<ConfigView, ChangeError>> {
+        Box::pin(async move {
+            self.services.standings.change_everywhere(patch).await?;
+            Ok(self.runtime_config.view())
+        })
+    }
+
     fn barrier(&self, timeout: Duration) -> Later<'_, Result<BarrierPassed, Unavailable>> {
         Box::pin(async move {
             let passed = self.databases.barrier(timeout).await;
@@ -350,10 +368,10 @@ impl Engine for EmbeddedEngine {
 
     fn back_up(
         &self,
-        takes_over: bool,
+        request: BackupRequest,
         timeout: Duration,
     ) -> Later<'_, Result<Vec<BackupStatus>, BackupRefusal>> {
-        Box::pin(self.services.backups.now(takes_over, timeout))
+        Box::pin(self.services.backups.now(request, timeout))
     }
 
     fn check(&self, database: DatabaseName, timeout: Duration) -> Later<'_, CheckedDatabase> {

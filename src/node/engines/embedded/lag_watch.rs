@@ -76,5 +76,8 @@ async fn cause(raft: &RaftNode, data_dir: PathBuf) -> String {
     {
         return format!("the disk of {folder} is full");
     }
-    raft.failure().unwrap_or_else(|| "unknown; litefs-py doctor checks this machine".to_owned())
+    let snapshot = || raft.snapshot_failures().pop().map(|(_, why)| why);
+    raft.failure()
+        .or_else(snapshot)
+        .unwrap_or_else(|| "unknown; litefs-py doctor checks this machine".to_owned())
 }

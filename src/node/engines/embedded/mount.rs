@@ -44,7 +44,7 @@ pub fn mount_config(
         uid: owner,
         gid: group,
     };
-    let files = settings.files.then(|| {
+    let files = config.has_files().then(|| {
         Files::load(Arc::clone(databases), folder.part("files"), defaults, lease(), goes_on)
     });
     Ok(MountConfig {
@@ -54,7 +54,7 @@ pub fn mount_config(
         group,
         mode: settings.mode.0,
         allow_other: settings.allow_other,
-        exec: settings.exec && settings.files,
+        exec: settings.exec && config.has_files(),
         passthrough: settings.passthrough == Passthrough::Auto,
         immutable: settings.immutable == Immutable::Auto,
         data: folder.path().to_owned(),

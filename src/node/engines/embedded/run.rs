@@ -12,6 +12,7 @@ use super::mount::mount;
 use crate::api;
 use crate::commit::{AllDatabases, Intake, Uploads, before_stopping};
 use crate::core::config::{Config, LogLevel};
+use crate::core::engine::BackupRequest;
 use crate::files::Files;
 use crate::mount::end_by_force;
 use crate::node::accounts;
@@ -75,7 +76,7 @@ pub async fn run(
     let options = api::Options::new(&config.api, socket_group);
     let expose_metrics = Arc::clone(&options.expose_metrics);
     let (raft, writes) = (Arc::clone(&parts.membership.raft), databases.shared().settings.clone());
-    let Services { backups, events, webhooks, reports } = parts.services.clone();
+    let Services { backups, events, webhooks, reports, standings } = parts.services.clone();
     parts.tasks.spawn(Arc::clone(&backups).run());
     parts.tasks.spawn(Arc::clone(&webhooks).run(Arc::clone(&engine) as _));
     runtime_config.follow(move |config| {
@@ -86,6 +87,7 @@ pub async fn run(
         backups.set(&config.backup);
         webhooks.set(&config.webhooks);
     });
+    parts.tasks.spawn(Arc::clone(&standings).run(mount.files.clone()));
     let console = NodeConsole::new(Arc::clone(&engine) as _, &events, &reports);
     let api = api::serve(Arc::clone(&engine) as _, console, options).await?;
     parts.tasks.spawn(sd_status::report(Arc::clone(&engine) as _));
@@ -119,6 +121,7 @@ pub async fn run(
     }
     parts.tasks.announce_stop();
     if matches!(outcome, Ended::Followed) {
+        standings.announce_successor().await;
         parts.hand_over().await;
         api.stop(API_TIMEOUT).await;
         if !databases.make_way(WRITERS_TIMEOUT).await {
@@ -138,7 +141,8 @@ pub async fn run(
     finish_writes(databases, mount.files.clone()).await?;
     if parts.membership.leads() {
         // There may be no next leader to send the last transactions. The backup logs its own failures.
-        let _ = parts.services.backups.now_as_leader(false, BACKUP_TIMEOUT).await;
+        let _ =
+            parts.services.backups.now_as_leader(BackupRequest::default(), BACKUP_TIMEOUT).await;
     }
     parts.hand_over().await;
     api.stop(API_TIMEOUT).await;

@@ -17,8 +17,8 @@ use crate::cluster::Tenure;
 use crate::commit::Uploads;
 use crate::core::config::{ChangeError, Config, ConfigView, JournalPolicy};
 use crate::core::engine::{
-    BackupRefusal, BackupStatus, BarrierPassed, CheckedDatabase, DatabaseStatus, Engine,
-    JournalMode, Later, Metrics, Role, Status, Switchover, SwitchoverError, Unavailable,
+    BackupRefusal, BackupRequest, BackupStatus, BarrierPassed, CheckedDatabase, DatabaseStatus,
+    Engine, JournalMode, Later, Metrics, Role, Status, Switchover, SwitchoverError, Unavailable,
 };
 use crate::core::history::LeaderChange;
 use crate::core::members::{NotDone, Told, Wish};
@@ -242,7 +242,11 @@ impl Engine for LitefsEngine {
         self.common.administer(wish, timeout)
     }
 
-    fn back_up(&self, _: bool, _: Duration) -> Later<'_, Result<Vec<BackupStatus>, BackupRefusal>> {
+    fn back_up(
+        &self,
+        _: BackupRequest,
+        _: Duration,
+    ) -> Later<'_, Result<Vec<BackupStatus>, BackupRefusal>> {
         Box::pin(async { Err(BackupRefusal::Failed("the backup needs engine: embedded".into())) })
     }
 

@@ -116,7 +116,11 @@ impl Partial {
         if needed <= free {
             return Ok(());
         }
-        let why = format!("{} MiB of disk are needed, {} MiB are free", needed >> 20, free >> 20);
+        let why = format!(
+            "it needs {} MiB of free disk, has {} MiB; make room",
+            needed >> 20,
+            free >> 20
+        );
         Err(io::Error::other(why))
     }
 

@@ -69,7 +69,7 @@ def check(config: Config, program: str | Path | None = None) -> None:
         path = Path(folder) / "config.yml"
         save(config, path)
         done = subprocess.run(
-            [program or find_program(), "config", "check", path],
+            [program or find_program(), "config", "check", "--text-only", path],
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,

@@ -13,6 +13,10 @@ class Section(BaseModel):
     model_config = ConfigDict(extra="forbid", validate_default=True)
 
 
+_DURATION = "^([0-9]+([.][0-9]+)? ?(us|ms|s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) ?)+$"
+_SIZE = "^[0-9]+([.][0-9]+)? ?([KMGTkmgt]i?)?[Bb]?$"
+
+
 class Api(Section):
     """Health checks, metrics and administration over HTTP."""
 
@@ -55,11 +59,11 @@ class BackupTarget(Section):
 class Backup(Section):
     """Continuous backup of all databases."""
 
-    drill_changed_interval: Annotated[str, Field(pattern="^[0-9]+ ?(us|ms|s|m|h)$")] = Field(
+    drill_changed_interval: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="45m",
         description="How often it restores, in between, those that have changed. `0s`: never.",
     )
-    drill_interval: Annotated[str, Field(pattern="^[0-9]+ ?(us|ms|s|m|h)$")] = Field(
+    drill_interval: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="24h",
         description="How often a follower restores every database from each target, to prove that it can be done. `0s`: never.",
     )
@@ -67,10 +71,10 @@ class Backup(Section):
         default_factory=list,
         description="Databases that are left out. `*` stands for any characters.",
     )
-    interval: Annotated[str, Field(pattern="^[0-9]+ ?(us|ms|s|m|h)$")] = Field(
+    interval: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="1s", description="How often what is new is sent, at most."
     )
-    keep: Annotated[str, Field(pattern="^[0-9]+ ?(us|ms|s|m|h)$")] = Field(
+    keep: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="168h",
         description="For how long every state can be restored, also of databases that were deleted.",
     )
@@ -100,17 +104,17 @@ class Litefs(Section):
         default=20202,
         description="Port of LiteFS's HTTP, which has no authentication: on loopback only.",
     )
-    reconnect_delay: Annotated[str, Field(pattern="^[0-9]+ ?(us|ms|s|m|h)$")] = Field(
+    reconnect_delay: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="100ms", description="How often LiteFS looks for a primary while it has none."
     )
-    retention: Annotated[str, Field(pattern="^[0-9]+ ?(us|ms|s|m|h)$")] = Field(
+    retention: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="10m",
         description="How long LiteFS keeps its transaction files. A node that was away for longer gets whole databases.",
     )
-    retention_monitor_interval: Annotated[str, Field(pattern="^[0-9]+ ?(us|ms|s|m|h)$")] = Field(
+    retention_monitor_interval: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="1m", description="How often it removes old transaction files."
     )
-    snapshot_timeout: Annotated[str, Field(pattern="^[0-9]+ ?(us|ms|s|m|h)$")] = Field(
+    snapshot_timeout: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="0s",
         description="How long one whole database may take to be sent. `0s`: as long as `retention`.",
     )
@@ -119,7 +123,7 @@ class Litefs(Section):
         description="Whether it checks the whole database after each transaction: very slow, for tests.",
     )
     trace: str | None = Field(default=None, description="File for a trace of every operation.")
-    ttl: Annotated[str, Field(pattern="^[0-9]+ ?(us|ms|s|m|h)$")] = Field(
+    ttl: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="3s",
         description="How long a primary may be silent before its lease can go to another node; from 1s to 1m.",
     )
@@ -163,7 +167,7 @@ class MeshTls(Section):
         default="/etc/litefs-py/tls/node.key",
         description="This node's private key, PEM. Readable by the node alone.",
     )
-    validity: Annotated[str, Field(pattern="^[0-9]+ ?(us|ms|s|m|h)$")] = Field(
+    validity: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="2160h",
         description="How long the cluster's certificates are valid. A node renews its own when less than a third of it is left.",
     )
@@ -191,9 +195,9 @@ class Mount(Section):
         default=True,
         description="Whether programs and libraries on the mount can be executed. Set-user-ID bits never count. LiteFS ignores it.",
     )
-    files: bool = Field(
-        default=False,
-        description="Whether the mount also takes folders and ordinary files. `init` sets it for a new cluster, and `join` as the cluster has it. LiteFS ignores it.",
+    files: bool | None = Field(
+        default=None,
+        description="Whether the mount also takes folders and ordinary files. Without it, a new cluster takes them, and an existing one keeps its mode. LiteFS ignores it.",
     )
     group: str = Field(default="root", description="Group of the files: a group's name or number.")
     immutable: Literal["auto", "off"] = Field(
@@ -226,21 +230,21 @@ class Node(Section):
 class Raft(Section):
     """Heartbeats, elections and the replicated log."""
 
-    election_timeout_max: Annotated[str, Field(pattern="^[0-9]+ ?(us|ms|s|m|h)$")] = Field(
+    election_timeout_max: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="300ms", description="Longest time without a leader before a node campaigns."
     )
-    election_timeout_min: Annotated[str, Field(pattern="^[0-9]+ ?(us|ms|s|m|h)$")] = Field(
+    election_timeout_min: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="150ms",
         description="Shortest time without a leader before a node campaigns; at least twice `heartbeat`.",
     )
-    heartbeat: Annotated[str, Field(pattern="^[0-9]+ ?(us|ms|s|m|h)$")] = Field(
+    heartbeat: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="50ms", description="How often the leader says that it lives."
     )
-    log_purge_bytes: Annotated[str, Field(pattern="^[0-9]+ ?([KMGT]i)?B?$")] = Field(
+    log_purge_bytes: Annotated[str, Field(pattern=_SIZE)] = Field(
         default="64MiB",
         description="The log is purged above this size. A node that was away for longer than it reaches back gets whole databases.",
     )
-    staged_above: Annotated[str, Field(pattern="^[0-9]+ ?([KMGT]i)?B?$")] = Field(
+    staged_above: Annotated[str, Field(pattern=_SIZE)] = Field(
         default="1MiB",
         description="Larger transactions travel beside the log, as files. At most 8MiB.",
     )
@@ -261,22 +265,22 @@ class Webhook(Section):
         description="Only events of these types: `position`, `deleted`, `leader`, `members`, `health`. Without any: of all.",
     )
     url: str = Field(
-        description="Begins with `http://` or `https://`. Logs, status and metrics show it."
+        description="Begins with `http://` or `https://`. Logs, status and metrics show it without its query and long parts of its path."
     )
 
 
 class Write(Section):
     """How long a write may wait, and for what."""
 
-    commit_timeout: Annotated[str, Field(pattern="^[0-9]+ ?(us|ms|s|m|h)$")] = Field(
+    commit_timeout: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="15s",
         description="How long a commit waits for a majority, since the last progress, before it fails with an I/O error and an open outcome.",
     )
-    lock_wait: Annotated[str, Field(pattern="^[0-9]+ ?(us|ms|s|m|h)$")] = Field(
+    lock_wait: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="50ms",
         description="How long a request for a write lock is held before the application's busy timeout takes over. At most 1s: meanwhile the process's other threads wait for that database too.",
     )
-    unlink_timeout: Annotated[str, Field(pattern="^[0-9]+ ?(us|ms|s|m|h)$")] = Field(
+    unlink_timeout: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="2s",
         description="The same for a commit with a rollback journal, which blocks every open in the mount. At most `commit_timeout`.",
     )
@@ -322,11 +326,11 @@ class Config(Section):
     raft: Raft = Field(
         default_factory=Raft, description="Heartbeats, elections and the replicated log."
     )
-    scrub_interval: Annotated[str, Field(pattern="^[0-9]+ ?(us|ms|s|m|h)$")] = Field(
+    scrub_interval: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="24h",
         description="How often the node reads all its databases, to find pages that the disk changed and repair them from the other nodes. `0s`: never.",
     )
-    wal_warn_bytes: Annotated[str, Field(pattern="^[0-9]+ ?([KMGT]i)?B?$")] = Field(
+    wal_warn_bytes: Annotated[str, Field(pattern=_SIZE)] = Field(
         default="256MiB",
         description="A warning is logged when a reader holds a database's WAL above this size.",
     )

@@ -1,0 +1,275 @@
+//! What a path of the mount held at some time: its databases from the backup, and the rest from the backup of the tree.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use super::scratch::Scratch;
+use super::source::Source;
+use crate::backup::{JointPlan, Plan};
+use crate::cli::output::{tell, utc};
+use crate::cli::{Exit, Failure};
+use crate::core::DatabaseName;
+use crate::core::patterns::fits;
+use crate::files::{Entry, FileError, TreeCopy};
+use crate::store::beside;
+
+/// The files that SQLite keeps beside a database, and that have a part of its content.
+pub const JOURNALS: [&str; 2] = ["-wal", "-journal"];
+
+/// A restore of one database reads the tree, for its owner and its mode, if the tree is no larger than this or than it.
+const SMALL_TREE_BYTES: u64 = 256 << 20;
+
+/// A later state of one database is worth a warning if it is later by this much.
+const LATER_STATE_MS: i64 = 60_000;
+
+pub enum Item {
+    /// The tree has no entry for a database that was imported, or is on a flat mount.
+    Database(DatabaseName, Plan, Option<Entry>),
+    /// A file, a symbolic link, or a folder.
+    Entry(Entry),
+    /// A folder that is only there because a database lies in it.
+    ImpliedFolder,
+}
+
+impl Item {
+    pub fn is_folder(&self) -> bool {
+        matches!(self, Self::ImpliedFolder)
+            || matches!(self, Self::Entry(entry) if entry.is_folder())
+    }
+
+    pub fn entry(&self) -> Option<&Entry> {
+        match self {
+            Self::Database(_, _, entry) => entry.as_ref(),
+            Self::Entry(entry) => Some(entry),
+            Self::ImpliedFolder => None,
+        }
+    }
+
+    pub fn bytes(&self) -> u64 {
+        match self {
+            Self::Database(_, plan, _) => plan.bytes(),
+            Self::Entry(entry) if entry.is_file() => entry.size,
+            _ => 0,
+        }
+    }
+}
+
+pub struct Tree {
+    pub copy: TreeCopy,
+    _file: Scratch,
+}
+
+impl Tree {
+    fn download(source: &Source, joint: &JointPlan) -> Result<Option<Self>, Failure> {
+        let name = DatabaseName::of_tree();
+        let Some(plan) = joint.plans.get(&name) else { return Ok(None) };
+        let (file, _) = source.download_to_scratch(&name, plan)?;
+        Ok(Some(Self { copy: TreeCopy::open(file.path()).map_err(unreadable)?, _file: file }))
+    }
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "for map_err")]
+pub fn unreadable(error: FileError) -> Failure {
+    Failure::new(Exit::Data, format!("the backup of the folders and files cannot be read: {error}"))
+}
+
+pub struct Contents {
+    /// Relative to the mount. It is empty for the top folder.
+    pub root: PathBuf,
+    /// By their paths on the mount, each folder before its content. It has the root, unless that is the top folder.
+    pub items: BTreeMap<PathBuf, Item>,
+    /// The folders above the root that the tree has.
+    pub parents: BTreeMap<PathBuf, Entry>,
+    /// `None`: the backup has no ordinary files.
+    pub tree: Option<Tree>,
+    pub joint: JointPlan,
+}
+
+impl Contents {
+    /// Everything as of one moment. There are no items if nothing was at this path.
+    pub fn read(source: &Source, root: &Path, at_ms: Option<i64>) -> Result<Self, Failure> {
+        let is_needed =
+            |name: &DatabaseName| name.is_tree() || Path::new(name.as_str()).starts_with(root);
+        let mut joint = JointPlan::new(&source.target, &source.catalog, at_ms, &is_needed)?;
+        if joint.index.is_none() {
+            joint.exclude.clone_from(&source.exclude);
+        }
+        let tree = Tree::download(source, &joint)?;
+        let mut contents = Self::new(root, tree, joint)?;
+        contents.add_entries().map_err(unreadable)?;
+        for (name, plan) in contents.joint.plans.clone() {
+            if !name.is_tree() {
+                contents.add_database(name, plan);
+            }
+        }
+        Ok(contents)
+    }
+
+    /// One state of one database. `at_ms` says from when its owner and its mode are. `needs_owner`: a large tree is read
+    /// for them, too.
+    pub fn of_database(
+        source: &Source,
+        name: &DatabaseName,
+        plan: Plan,
+        at_ms: Option<i64>,
+        needs_owner: bool,
+    ) -> Result<Self, Failure> {
+        let read_tree = || {
+            let joint =
+                JointPlan::new(&source.target, &source.catalog, at_ms, &DatabaseName::is_tree)?;
+            let bytes: u64 = joint.plans.values().map(Plan::bytes).sum();
+            if !needs_owner && bytes > SMALL_TREE_BYTES.max(plan.bytes()) {
+                return Err(Failure::new(Exit::Data, "that would download all ordinary files"));
+            }
+            Tree::download(source, &joint)
+        };
+        let tree = if name.is_tree() { Ok(None) } else { read_tree() }.unwrap_or_else(|failure| {
+            tell(&format!(
+                "the owner and the mode of {name} are not restored: {}",
+                failure.message
+            ));
+            None
+        });
+        let (root, plans) = (Path::new(name.as_str()), [(name.clone(), plan.clone())].into());
+        let joint = JointPlan { plans, time_ms: plan.time_ms, index: None, exclude: Vec::new() };
+        let mut contents = Self::new(root, tree, joint)?;
+        let entry = contents.tree.as_ref().map(|tree| tree.copy.entry(root)).transpose();
+        let entry = entry.map_err(unreadable)?.flatten().filter(Entry::is_file);
+        contents.items.insert(root.to_owned(), Item::Database(name.clone(), plan, entry));
+        Ok(contents)
+    }
+
+    fn new(root: &Path, tree: Option<Tree>, joint: JointPlan) -> Result<Self, Failure> {
+        let mut parents = BTreeMap::new();
+        for folder in root.ancestors().skip(1) {
+            let entry = tree.as_ref().map(|tree| tree.copy.entry(folder)).transpose();
+            let entry = entry.map_err(unreadable)?.flatten().filter(Entry::is_folder);
+            parents.extend(entry.map(|entry| (folder.to_owned(), entry)));
+        }
+        Ok(Self { root: root.to_owned(), items: BTreeMap::new(), parents, tree, joint })
+    }
+
+    fn add_entries(&mut self) -> Result<(), FileError> {
+        let Some(Tree { copy, .. }) = &self.tree else { return Ok(()) };
+        let mut entries = copy.below(&self.root)?;
+        if let Some(entry) = copy.entry(&self.root)? {
+            // A database that was copied onto the mount is an ordinary file until SQLite uses it.
+            for suffix in if is_sqlite_file(copy, &entry)? { &JOURNALS[..] } else { &[] } {
+                let path = beside(&self.root, suffix);
+                entries
+                    .extend(copy.entry(&path)?.filter(Entry::is_file).map(|entry| (path, entry)));
+            }
+            entries.push((self.root.clone(), entry));
+        }
+        for (path, entry) in entries {
+            let is_database =
+                database_name(&path).is_some_and(|name| self.joint.plans.contains_key(&name));
+            // The entry of a database is an empty file, which must not take the place of one that has no backup.
+            let stands_for_database = entry.is_tombstone()
+                || (entry.is_file() && entry.size == 0 && self.was_excluded(&path));
+            if is_database || !stands_for_database {
+                self.items.insert(path, Item::Entry(entry));
+            }
+        }
+        Ok(())
+    }
+
+    /// A database hides the file of its name, and those beside it (database-is-a-file).
+    fn add_database(&mut self, name: DatabaseName, plan: Plan) {
+        let path = PathBuf::from(name.as_str());
+        for suffix in DatabaseName::SUFFIXES.into_iter().filter(|suffix| *suffix != "-lock") {
+            let companion = beside(&path, suffix);
+            if self.items.get(&companion).and_then(Item::entry).is_some_and(Entry::is_file) {
+                self.items.remove(&companion);
+            }
+        }
+        let is_within =
+            |folder: &&Path| folder.starts_with(&self.root) && !folder.as_os_str().is_empty();
+        for folder in path.ancestors().skip(1).filter(is_within) {
+            self.items.entry(folder.to_owned()).or_insert(Item::ImpliedFolder);
+        }
+        let entry =
+            self.items.get(&path).and_then(Item::entry).filter(|entry| entry.is_file()).cloned();
+        self.items.insert(path, Item::Database(name, plan, entry));
+    }
+
+    /// Gives everything the place that it would have if the root had this path.
+    pub fn move_to(&mut self, root: PathBuf) {
+        let moved = |path: PathBuf| match path.strip_prefix(&self.root) {
+            Ok(within) => root.iter().chain(within).collect(),
+            Err(_) => beside(&root, journal_suffix(&path)),
+        };
+        let items = std::mem::take(&mut self.items).into_iter();
+        self.items = items.map(|(path, item)| (moved(path), item)).collect();
+        self.items.entry(root.clone()).or_insert(Item::ImpliedFolder);
+        self.root = root;
+    }
+
+    /// Whether `backup.exclude` left a database of this path out at that time.
+    pub fn was_excluded(&self, path: &Path) -> bool {
+        let path = path.to_string_lossy();
+        self.joint.exclude.iter().any(|pattern| fits(pattern, &path))
+    }
+
+    pub fn is_folder(&self) -> bool {
+        self.items.get(&self.root).is_none_or(Item::is_folder)
+    }
+
+    /// An item that is an entry comes from the tree.
+    pub fn tree_copy(&self) -> Result<&TreeCopy, Failure> {
+        let missing = || Failure::new(Exit::Software, "the backup has no folders and files");
+        self.tree.as_ref().map(|tree| &tree.copy).ok_or_else(missing)
+    }
+
+    /// `as of 2026-11-29 12:00:00.000Z (entry 4711 of the log)`.
+    pub fn as_of(&self) -> String {
+        as_of(&self.joint)
+    }
+}
+
+pub fn as_of(joint: &JointPlan) -> String {
+    let index = joint.index.map(|index| format!(" (entry {index} of the log)"));
+    format!("as of {}{}", utc(joint.time_ms), index.unwrap_or_default())
+}
+
+/// Says so if the databases do not fit together, or one of them has a much later state.
+pub fn warn_of_time(source: &Source, joint: &JointPlan, at_ms: Option<i64>) {
+    if joint.index.is_none() && joint.plans.len() > 1 {
+        return tell(
+            "warning: the backup has no common state for that time, so each database, and the files, are as of their \
+             own last upload before it",
+        );
+    }
+    let latest_ms = source.catalog.summary.stored_ms.min(at_ms.or(Some(i64::MAX)));
+    if latest_ms <= Some(joint.time_ms + LATER_STATE_MS) {
+        return;
+    }
+    let is_needed = |name: &DatabaseName| joint.plans.contains_key(name);
+    // It is only a hint, so an error does not end the restore.
+    let Ok(own) = JointPlan::one_by_one(&source.target, &source.catalog, at_ms, &is_needed) else {
+        return;
+    };
+    for (name, plan) in own.plans {
+        let differs = joint.plans.get(&name).is_some_and(|common| common.position != plan.position);
+        if differs && plan.time_ms > joint.time_ms + LATER_STATE_MS {
+            let time = utc(plan.time_ms);
+            tell(&format!(
+                "warning: the backup also has {name} as of {time}; restore it by itself to get that"
+            ));
+        }
+    }
+}
+
+pub fn database_name(path: &Path) -> Option<DatabaseName> {
+    DatabaseName::of_path(path.to_str()?).ok()
+}
+
+/// SQLite file format, 1.3.1.
+pub fn is_sqlite_file(tree: &TreeCopy, entry: &Entry) -> Result<bool, FileError> {
+    Ok(entry.is_file() && tree.begins_with(entry, b"SQLite format 3\0")?)
+}
+
+/// What follows the name of the database in the path of its journal.
+pub fn journal_suffix(path: &Path) -> &'static str {
+    JOURNALS.into_iter().find(|suffix| path.to_string_lossy().ends_with(suffix)).unwrap_or_default()
+}

@@ -1,0 +1,122 @@
+//! `litefs-py backup list`: the lines of the databases, or what a path held at some time.
+
+use std::path::Path;
+
+use serde::Serialize;
+
+use super::contents::{Contents, Item, database_name};
+use super::source::{Source, SourceArgs};
+use super::time::read_time;
+use crate::cli::Failure;
+use crate::cli::output::{json, or_dash, print, size, table, utc};
+use crate::core::DatabaseName;
+use crate::core::console::{BackupContents, BackupEntry, EntryKind};
+
+/// A line of a database.
+#[derive(Serialize)]
+struct Listed<'a> {
+    database: &'a DatabaseName,
+    /// From when on it counts: milliseconds since 1970.
+    from_ms: i64,
+    /// Up to when. Null: it has the newest state.
+    until_ms: Option<i64>,
+    /// Whether the database was deleted or excluded then.
+    deleted: bool,
+    /// Where `litestream restore` finds it.
+    url: String,
+}
+
+pub fn list(
+    args: &SourceArgs,
+    path: Option<&Path>,
+    at: Option<&str>,
+    as_json: bool,
+) -> Result<(), Failure> {
+    let at_ms = at.map(|text| read_time(text, as_json)).transpose()?;
+    let (root, source) = (args.path_on_mount(path.unwrap_or(Path::new(".")))?, args.open()?);
+    let database =
+        database_name(&root).filter(|name| source.catalog.databases().contains_key(name));
+    if at.is_none() && (path.is_none() || database.is_some()) {
+        return list_lines(
+            &source,
+            |name| database.as_ref().is_none_or(|only| only == name),
+            as_json,
+        );
+    }
+    let contents = Contents::read(&source, &root, at_ms)?;
+    match at_ms {
+        _ if !contents.items.is_empty() => list_contents(&contents, as_json),
+        // Programs ask like this whether a database has a backup.
+        None if as_json => list_lines(&source, |_| false, true),
+        _ => Err(source.lacks(&root, at_ms)),
+    }
+}
+
+fn list_lines(
+    source: &Source,
+    is_listed: impl Fn(&DatabaseName) -> bool,
+    as_json: bool,
+) -> Result<(), Failure> {
+    let mut listed = Vec::new();
+    for (database, history) in source.catalog.databases().iter().filter(|(name, _)| is_listed(name))
+    {
+        listed.extend(history.spans().map(|(line, until_ms)| Listed {
+            database,
+            from_ms: line.began_ms,
+            until_ms,
+            deleted: line.ended_ms.is_some(),
+            url: source.target.place(&line.folder(database)),
+        }));
+    }
+    if as_json {
+        return print(&json(&listed)?);
+    }
+    let rows = listed.into_iter().map(|line| {
+        let until = line.until_ms.map_or("now".to_owned(), utc)
+            + if line.deleted { ", deleted" } else { "" };
+        [line.database.to_string(), utc(line.from_ms), until, line.url]
+    });
+    print(&table(["DATABASE", "FROM", "UNTIL", "URL FOR LITESTREAM"], &rows.collect::<Vec<_>>()))
+}
+
+fn list_contents(contents: &Contents, as_json: bool) -> Result<(), Failure> {
+    let entries = contents.items.iter().map(|(path, item)| {
+        let kind = match item {
+            Item::Database(..) => EntryKind::Database,
+            Item::Entry(entry) if entry.is_file() => EntryKind::File,
+            _ if item.is_folder() => EntryKind::Folder,
+            _ => EntryKind::Link,
+        };
+        let entry = item.entry();
+        BackupEntry {
+            path: path.to_string_lossy().into_owned(),
+            kind,
+            bytes: item.bytes(),
+            uid: entry.map(|entry| entry.permissions.uid),
+            gid: entry.map(|entry| entry.permissions.gid),
+            mode: entry.map(|entry| entry.permissions.mode & 0o7777),
+            modified_ms: entry
+                .filter(|_| kind != EntryKind::Database)
+                .map(|entry| entry.mtime_ns.div_euclid(1_000_000)),
+        }
+    });
+    if as_json {
+        let (time_ms, index) = (contents.joint.time_ms, contents.joint.index);
+        return print(&json(&BackupContents { time_ms, index, entries: entries.collect() })?);
+    }
+    let rows = entries.map(|entry| {
+        // A name may have characters that a terminal would obey.
+        let path = entry.path.chars().map(|c| if c.is_control() { '?' } else { c }).collect();
+        [
+            format!("{:?}", entry.kind).to_lowercase(),
+            or_dash(entry.mode.map(|mode| format!("{mode:04o}"))),
+            or_dash(entry.uid.zip(entry.gid).map(|(uid, gid)| format!("{uid}:{gid}"))),
+            size(entry.bytes),
+            or_dash(entry.modified_ms.map(utc)),
+            path,
+        ]
+    });
+    let rows =
+        table(["KIND", "MODE", "OWNER", ">SIZE", "MODIFIED", "PATH"], &rows.collect::<Vec<_>>());
+    print(&format!("{}:\n{rows}", contents.as_of()))
+}

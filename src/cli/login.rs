@@ -1,0 +1,36 @@
+//! `litefs-py login`: prints a link with which the buttons of the page work.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use hyper::Method;
+
+use super::client::CHANGE_TIMEOUT;
+use super::output::{print, tell};
+use super::target::Target;
+use super::{Failure, block_on};
+use crate::core::console::Login;
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    #[command(flatten)]
+    target: Target,
+}
+
+pub fn run(args: &Args) -> Result<(), Failure> {
+    let listen = args.target.running_config()?.api.listen;
+    let Login { token, valid_seconds } = block_on(async {
+        let client = args.target.client().await?;
+        client.ask(Method::POST, "/logins", None, CHANGE_TIMEOUT).await?.read(&client.address)
+    })?;
+    let local = SocketAddr::from((Ipv4Addr::LOCALHOST, listen.port()));
+    let address = if listen.ip().is_unspecified() { local } else { listen };
+    let named = args.target.api.as_deref().filter(|url| url.starts_with("http"));
+    let origin = named
+        .map_or_else(|| format!("http://{address}"), |url| url.trim_end_matches('/').to_owned());
+    print(&format!("{origin}/ui#token={token}\n"))?;
+    let hours = valid_seconds / 3600;
+    tell(&format!(
+        "Treat this link as a password. It works on this node for {hours} hours, or until the node restarts."
+    ));
+    Ok(())
+}

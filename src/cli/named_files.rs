@@ -1,0 +1,95 @@
+//! Opens the secrets that a configuration names, as the node will: for `config check` and `doctor`.
+
+use std::fs::File;
+use std::io::ErrorKind;
+use std::path::Path;
+
+use crate::api::read_token_now;
+use crate::backup::{BackupError, Target};
+use crate::core::config::{BackupTarget, Config};
+use crate::core::engine::{BackupStatus, ConfigDifference};
+use crate::core::report::doctor::Check;
+use crate::core::text;
+
+/// One check for each token, key, file of credentials and secret, and for each target whose URL is wrong.
+pub fn secrets(config: &Config) -> Vec<Check> {
+    let token = config.api.token_file.iter();
+    let mut checks: Vec<_> =
+        token.map(|path| file("api.token_file", path, || read_token_now(path).map(drop))).collect();
+    for target in &config.backup.targets {
+        let open = |settings: BackupTarget| match Target::open(&settings) {
+            // The node's environment may have them.
+            Ok(_) | Err(BackupError::NoCredentials { .. }) => Ok(()),
+            Err(error) => Err(error.to_string()),
+        };
+        let plain = || BackupTarget::at(&target.url);
+        if let Err(why) = open(plain()) {
+            checks.push(Check::wrong("backup.targets", why, "correct the URL"));
+            continue;
+        }
+        checks.extend(target.credentials.iter().map(|path| {
+            file("backup.targets: credentials", path, || {
+                open(BackupTarget { credentials: Some(path.clone()), ..plain() })
+            })
+        }));
+        checks.extend(target.key_file.iter().map(|path| {
+            let in_folder =
+                BackupTarget { key_file: Some(path.clone()), ..BackupTarget::at("file:///") };
+            file("backup.targets: key_file", path, || open(in_folder))
+        }));
+    }
+    for path in config.webhooks.iter().filter_map(|webhook| webhook.secret_file.as_deref()) {
+        let read = || {
+            let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
+            text::token(&bytes).map(drop).map_err(|error| error.to_string())
+        };
+        checks.push(file("webhooks: secret_file", path, read));
+    }
+    checks.extend(config.litefs.binary.iter().map(|path| file("litefs.binary", path, || Ok(()))));
+    checks
+}
+
+/// The files of the mesh. A machine that has none of them is not set up yet, which is no fault of the configuration.
+pub fn certificates(config: &Config) -> Vec<Check> {
+    let tls = &config.mesh.tls;
+    let files =
+        [("mesh.tls.ca", &tls.ca), ("mesh.tls.cert", &tls.cert), ("mesh.tls.key", &tls.key)];
+    if files.iter().all(|(_, path)| path.try_exists().is_ok_and(|exists| !exists)) {
+        let found = format!("{} and the other certificates are not there yet", tls.cert.display());
+        return vec![Check::warning("mesh.tls", found, "litefs-py init or join writes them")];
+    }
+    files.map(|(key, path)| file(key, path, || Ok(()))).into()
+}
+
+/// `read` says what is wrong with the content.
+fn file(key: &'static str, path: &Path, read: impl FnOnce() -> Result<(), String>) -> Check {
+    let shown = path.display();
+    match File::open(path) {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+            Check::warning(key, format!("{shown}: {error}"), "run this as the node's user")
+        }
+        Err(error) => {
+            Check::wrong(key, format!("{shown}: {error}"), "create the file, or correct its path")
+        }
+        Ok(_) => match read() {
+            Ok(()) => Check::fine(key, format!("{shown} can be used")),
+            Err(why) => Check::wrong(key, format!("{shown}: {why}"), "correct the file"),
+        },
+    }
+}
+
+/// What a running node says of the backup, and of settings that differ between the nodes.
+pub fn of_cluster(backups: &[BackupStatus], differences: &[ConfigDifference]) -> Vec<Check> {
+    let backup =
+        |target: &BackupStatus| match target.failure.as_ref().or(target.drill_failure.as_ref()) {
+            Some(why) => Check::wrong(
+                "backup",
+                format!("{} fails: {why}", target.url),
+                "litefs-py backup now tries again",
+            ),
+            None => Check::fine("backup", format!("{} works", target.url)),
+        };
+    let difference =
+        |one: &ConfigDifference| Check::warning("settings", one.to_string(), one.advice());
+    backups.iter().map(backup).chain(differences.iter().map(difference)).collect()
+}

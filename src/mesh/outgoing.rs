@@ -1,0 +1,83 @@
+//! Sets up requests to services outside the cluster: S3 and webhooks.
+
+use std::net::IpAddr;
+
+use ureq::config::ConfigBuilder;
+use ureq::http::Uri;
+use ureq::tls::{RootCerts, TlsConfig};
+use ureq::typestate::AgentScope;
+use ureq::{Agent, Proxy};
+
+use super::tls::crypto_provider;
+
+/// The settings that all requests to this URL share. The system's CAs are trusted, or those that `SSL_CERT_FILE` and
+/// `SSL_CERT_DIR` name (`rustls_native_certs::load_native_certs`).
+pub fn agent_for(url: &str) -> ConfigBuilder<AgentScope> {
+    let tls = TlsConfig::builder()
+        .root_certs(RootCerts::PlatformVerifier)
+        .unversioned_rustls_crypto_provider(crypto_provider());
+    let proxy = proxy_for(url, |name| std::env::var(name).ok());
+    Agent::config_builder()
+        .http_status_as_error(false)
+        .max_redirects(0)
+        .proxy(proxy.and_then(|proxy| Proxy::new(&proxy).ok()))
+        .tls_config(tls.build())
+}
+
+/// What to do about a failed request, if its cause is the server's certificate.
+pub fn certificate_advice(error: &ureq::Error) -> &'static str {
+    if error.to_string().to_lowercase().contains("certificate") {
+        "; install ca-certificates, or name the file of a private CA in SSL_CERT_FILE"
+    } else {
+        ""
+    }
+}
+
+/// The proxy that the environment names for a URL. ureq would send all requests to the first one that it finds, whatever
+/// their scheme (`Proxy::try_from_env`).
+fn proxy_for(url: &str, variable: impl Fn(&str) -> Option<String>) -> Option<String> {
+    let uri: Uri = url.parse().ok()?;
+    let host = uri.host()?.trim_matches(['[', ']']).to_ascii_lowercase();
+    let value = |name: &str| {
+        let names = [name.to_owned(), name.to_ascii_uppercase()];
+        names.iter().find_map(|name| variable(name).filter(|value| !value.is_empty()))
+    };
+    let covers = |entry: &str| {
+        let domain = entry.trim().trim_start_matches(['*', '.']).to_ascii_lowercase();
+        entry.trim() == "*" || host == domain || host.ends_with(&format!(".{domain}"))
+    };
+    let is_loopback =
+        host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
+    if is_loopback || value("no_proxy").is_some_and(|list| list.split(',').any(covers)) {
+        return None;
+    }
+    value(&format!("{}_proxy", uri.scheme_str()?)).or_else(|| value("all_proxy"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::proxy_for;
+
+    #[test]
+    fn a_proxy_counts_for_its_scheme_and_never_for_loopback() {
+        let variable = |name: &str| match name {
+            "HTTPS_PROXY" => Some("secure:3128".to_owned()),
+            "no_proxy" => Some("lan.example, .inner.example".to_owned()),
+            _ => None,
+        };
+        for (url, has_proxy) in [
+            ("https://s3.example/bucket", true),
+            ("https://plan.example", true),
+            ("http://s3.example", false),
+            ("https://127.0.0.1:9000", false),
+            ("https://[::1]:9000", false),
+            ("https://localhost/hook", false),
+            ("https://lan.example:9000", false),
+            ("https://s3.inner.example", false),
+        ] {
+            assert_eq!(proxy_for(url, variable).is_some(), has_proxy, "{url}");
+        }
+        let all = |name: &str| (name == "ALL_PROXY").then(|| "any:3128".to_owned());
+        assert_eq!(proxy_for("http://s3.example", all).as_deref(), Some("any:3128"));
+    }
+}

@@ -1,0 +1,210 @@
+//! Exchanges the standing with the other nodes, and acts on what they say.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures::future::join_all;
+use parking_lot::Mutex;
+use serde_json::Value;
+
+use super::cluster_settings::ClusterSettings;
+use super::message::{Message, NoAnswer, Room, Standing, Successor};
+use super::room::{MemberRoom, room_of, size_limit};
+use crate::cluster::{CRASH_RETURN_TIME, RETURN_TIME};
+use crate::core::config::{ChangeError, shared_digests};
+use crate::core::engine::{ConfigDifference, Disk};
+use crate::core::{DatabaseName, NodeId};
+use crate::files::Files;
+use crate::node::members::Membership;
+use crate::node::runtime_config::RuntimeConfig;
+
+const EXCHANGE_INTERVAL: Duration = Duration::from_secs(2);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A restart waits no longer for the other nodes to hear of it.
+const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(100);
+
+pub struct Standings {
+    membership: Arc<Membership>,
+    config: Arc<RuntimeConfig>,
+    settings: ClusterSettings,
+    successor: Mutex<Successor>,
+    room: Mutex<Option<Room>>,
+    /// What each other node said last.
+    heard: Mutex<BTreeMap<NodeId, Standing>>,
+    files: OnceLock<Arc<Files>>,
+}
+
+impl Standings {
+    /// `is_kept`: somebody keeps the mount when this daemon ends.
+    pub fn new(
+        membership: &Arc<Membership>,
+        config: &Arc<RuntimeConfig>,
+        is_kept: bool,
+    ) -> Arc<Self> {
+        let path = membership.config.data_dir.join("cluster-settings.json");
+        Arc::new(Self {
+            membership: Arc::clone(membership),
+            config: Arc::clone(config),
+            settings: ClusterSettings::open(path, Arc::clone(config)),
+            successor: Mutex::new(if is_kept {
+                Successor::Possible
+            } else {
+                Successor::Impossible
+            }),
+            room: Mutex::default(),
+            heard: Mutex::default(),
+            files: OnceLock::new(),
+        })
+    }
+
+    /// Runs until the node stops.
+    pub async fn run(self: Arc<Self>, files: Option<Arc<Files>>) {
+        // It is set once.
+        let _ = files.map(|files| self.files.set(files));
+        loop {
+            self.measure_room().await;
+            self.exchange(ANSWER_TIMEOUT).await;
+            self.limit_files();
+            tokio::time::sleep(EXCHANGE_INTERVAL).await;
+        }
+    }
+
+    /// Changes settings here, and the shared ones among them on all nodes. Those that are not reached get them later.
+    pub async fn change_everywhere(self: &Arc<Self>, patch: Value) -> Result<(), ChangeError> {
+        // This change has to win over all that the others know, whatever the clocks say.
+        self.exchange(ANSWER_TIMEOUT).await;
+        let me = Arc::clone(self);
+        let changed =
+            tokio::task::spawn_blocking(move || me.settings.change(&patch, me.membership.me));
+        changed.await.map_err(|error| ChangeError::Failed(error.to_string()))??;
+        self.exchange(ANSWER_TIMEOUT).await;
+        Ok(())
+    }
+
+    /// Asks the others to keep this node's write locks for the next daemon.
+    pub async fn announce_successor(self: &Arc<Self>) {
+        *self.successor.lock() = Successor::Announced;
+        self.exchange(ANNOUNCEMENT_TIMEOUT).await;
+    }
+
+    /// Answers another node.
+    pub async fn answer(self: &Arc<Self>, from: NodeId, request: &[u8]) -> Result<Vec<u8>, String> {
+        self.hear(from, serde_json::from_slice(request).map_err(|error| error.to_string())?).await;
+        serde_json::to_vec(&self.message()).map_err(|error| error.to_string())
+    }
+
+    /// The shared settings that are not equal on the nodes that can be reached.
+    pub fn differences(&self) -> Vec<ConfigDifference> {
+        let (membership, own) = (&self.membership, shared_digests(&self.config.running()));
+        let (known, heard) = (membership.roster.now(), self.heard.lock());
+        let others =
+            heard.iter().filter(|(id, _)| known.members.contains_key(id) && membership.is_up(**id));
+        let all: Vec<_> = others
+            .map(|(id, standing)| (*id, &standing.digests))
+            .chain([(membership.me, &own)])
+            .collect();
+        let leader = membership.leader().ok();
+        let difference = |key: &String| {
+            let mut groups = BTreeMap::<_, BTreeSet<NodeId>>::new();
+            for (id, digest) in
+                all.iter().filter_map(|(id, digests)| Some((*id, digests.get(key)?)))
+            {
+                groups.entry(digest).or_default().insert(id);
+            }
+            let mut groups: Vec<_> = groups.into_values().collect();
+            // The usual value is that of most nodes, and else the leader's.
+            groups
+                .sort_by_key(|ids| (ids.len(), leader.is_some_and(|leader| ids.contains(&leader))));
+            groups.pop();
+            let nodes: Vec<_> = groups.into_iter().flatten().map(|id| known.name_of(id)).collect();
+            (!nodes.is_empty()).then(|| ConfigDifference { key: key.clone(), nodes })
+        };
+        own.keys().filter_map(difference).collect()
+    }
+
+    fn message(&self) -> Message {
+        let config = self.config.running();
+        let standing = Standing {
+            digests: shared_digests(&config),
+            has_files: config.has_files(),
+            successor: *self.successor.lock(),
+            room: *self.room.lock(),
+        };
+        Message { standing: Some(standing), settings: self.settings.known() }
+    }
+
+    async fn exchange(self: &Arc<Self>, timeout: Duration) {
+        let (membership, message) = (&self.membership, self.message());
+        let ask = async |node| match message.exchange(&membership.mesh, node, timeout).await {
+            Ok(answer) => self.hear(node, answer).await,
+            Err(NoAnswer::EarlierVersion) => {
+                self.heard.lock().remove(&node);
+                // It announces no restart.
+                membership.arbiter.set_return_time(node, RETURN_TIME);
+            }
+            Err(NoAnswer::Failed) => {}
+        };
+        let mut others = membership.roster.others(membership.me);
+        others.retain(|node| membership.is_up(*node));
+        join_all(others.into_iter().map(ask).collect::<Vec<_>>()).await;
+    }
+
+    async fn hear(self: &Arc<Self>, node: NodeId, Message { standing, settings }: Message) {
+        if let Some(standing) = standing {
+            let return_time = match standing.successor {
+                Successor::Impossible => Duration::ZERO,
+                Successor::Possible => CRASH_RETURN_TIME,
+                Successor::Announced => RETURN_TIME,
+            };
+            self.membership.arbiter.set_return_time(node, return_time);
+            self.heard.lock().insert(node, standing);
+            self.limit_files();
+        }
+        if self.settings.has_news(&settings) {
+            let me = Arc::clone(self);
+            if let Ok(Err(error)) =
+                tokio::task::spawn_blocking(move || me.settings.learn(settings)).await
+            {
+                tracing::warn!(%error, "a setting of the cluster is not applied yet");
+            }
+        }
+    }
+
+    async fn measure_room(&self) {
+        let membership = Arc::clone(&self.membership);
+        let measure = move || {
+            // The size comes first, so that what is applied in between counts as used twice rather than never.
+            let tree = membership.databases.find(&DatabaseName::of_tree());
+            let tree_bytes = tree.map_or(0, |tree| {
+                u64::from(tree.store().pages()) * u64::from(tree.store().page_size())
+            });
+            let disk = rustix::fs::statvfs(&membership.config.data_dir)
+                .ok()
+                .filter(|disk| disk.f_blocks > 0)?;
+            let [bytes, free] =
+                [disk.f_blocks, disk.f_bavail].map(|blocks| blocks.saturating_mul(disk.f_frsize));
+            Some(room_of(Disk { bytes, free }, tree_bytes))
+        };
+        let room = tokio::task::spawn_blocking(measure).await;
+        *self.room.lock() = room.ok().flatten();
+    }
+
+    fn limit_files(&self) {
+        let Some(files) = self.files.get() else { return };
+        let (membership, heard) = (&self.membership, self.heard.lock());
+        let known = membership.roster.now();
+        let member = |id: &NodeId| MemberRoom {
+            name: known.name_of(*id),
+            is_voter: known.voters.contains(id),
+            is_up: *id == membership.me || membership.is_up(*id),
+            room: if *id == membership.me {
+                *self.room.lock()
+            } else {
+                heard.get(id).and_then(|heard| heard.room)
+            },
+        };
+        files.set_size_limit(size_limit(&known.members.keys().map(member).collect::<Vec<_>>()));
+    }
+}

@@ -1,0 +1,76 @@
+//! The message that two nodes exchange, in JSON. The answer has the same form as the request.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::core::NodeId;
+use crate::mesh::{CallError, Mesh};
+use crate::node::methods::STANDING;
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Message {
+    /// `None`: the node is starting, and only asks.
+    pub standing: Option<Standing>,
+    pub settings: BTreeMap<String, Setting>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Standing {
+    /// Of each setting that has to be equal on all nodes.
+    pub digests: BTreeMap<String, String>,
+    pub has_files: bool,
+    pub successor: Successor,
+    /// `None`: its disk does not say.
+    pub room: Option<Room>,
+}
+
+/// Whether another daemon goes on with the node's applications when this one ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Successor {
+    /// Nobody keeps the mount.
+    Impossible,
+    Possible,
+    /// The daemon is making way for it.
+    Announced,
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Room {
+    /// The tree may grow to this size before the node's disk is down to its reserve.
+    pub tree_bytes_max: u64,
+    /// Something other than files has used up most of the reserve.
+    pub is_exhausted: bool,
+}
+
+/// The last change of a setting that was made for all nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Setting {
+    /// Null: the change was taken back.
+    pub value: Value,
+    /// The later one wins. It is a time in milliseconds, but always above the version before; and the node.
+    pub version: (u64, NodeId),
+}
+
+pub enum NoAnswer {
+    EarlierVersion,
+    Failed,
+}
+
+impl Message {
+    pub async fn exchange(
+        &self,
+        mesh: &Mesh,
+        node: NodeId,
+        timeout: Duration,
+    ) -> Result<Self, NoAnswer> {
+        let request = serde_json::to_vec(self).map_err(|_| NoAnswer::Failed)?;
+        match mesh.call(node, STANDING, request.into(), timeout).await {
+            Ok(answer) => serde_json::from_slice(&answer).map_err(|_| NoAnswer::Failed),
+            Err(CallError::UnknownMethod { .. }) => Err(NoAnswer::EarlierVersion),
+            Err(_) => Err(NoAnswer::Failed),
+        }
+    }
+}
