@@ -117,6 +117,18 @@ def test_backup_and_restore(migrated, tmp_path):
         code, said = migrated.manage(node, "litefs_restore", *early, check=False)
         assert code == 1
         assert "begins at" in said
+
+        media = node.mount.path / "media"
+        media.mkdir()
+        (media / "a.txt").write_text("first")
+        before = migrated.manage(node, "litefs_backup").split("newest state: ")[1].split(",")[0]
+        (media / "a.txt").write_text("second")
+        folder = ["litefs_restore", "--path", str(media), "--noinput", "--at"]
+        assert "5 media/a.txt" in migrated.manage(node, *folder, before, "--list")
+        said = migrated.manage(node, *folder, before)
+        assert (media / "a.txt").read_text() == "first"
+        migrated.manage(node, *folder, said.split()[-1])
+        assert (media / "a.txt").read_text() == "second"
     finally:
         connection.close()
         set_targets(migrated.cluster, None)

@@ -141,7 +141,9 @@ def test_a_failure_that_committed_nothing(make, litefs):
 
 @both
 @pytest.mark.parametrize(
-    "value", ["", "x", "1.2.3", "a" * 9000, signed(key="other"), signed(age=3600)]
+    "value",
+    ["", "x", "1.2.3", "a" * 9000, signed(key="other"), signed(age=3600)],
+    ids=["empty", "short", "three parts", "long", "another key", "expired"],
 )
 def test_cookies_that_are_not_ours_are_ignored(make, litefs, value):
     assert make(litefs)("GET", "/read", value).status_code == 200

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from litefs_py.adapters.http.async_client import AsyncClient
     from litefs_py.adapters.http.client import Client
     from litefs_py.adapters.mount import Mount
-    from litefs_py.adapters.restoring import restore
+    from litefs_py.adapters.restoring import list_backup, restore
 
 __version__ = "0.2.0"
 
@@ -72,6 +72,7 @@ __all__ = [
     "WaitTimeout",
     "connect",
     "find_program",
+    "list_backup",
     "restore",
     "run_in_transaction",
 ]
@@ -84,6 +85,7 @@ _LATER = {
     "Mount": "litefs_py.adapters.mount",
     "connect": "litefs_py.adapters.connection",
     "find_program": "litefs_py.adapters.binary",
+    "list_backup": "litefs_py.adapters.restoring",
     "restore": "litefs_py.adapters.restoring",
 }
 

@@ -49,6 +49,8 @@ def test_tokens_join_to_the_further(one, other):
         (status.Quorum, "Quorum"),
         (status.Snapshot, "SnapshotProgress"),
         (status.Backup, "BackupStatus"),
+        (status.ConfigDifference, "ConfigDifference"),
+        (status.CatchUpFailure, "CatchUpFailure"),
         (status.Imported, "Imported"),
         (status.Checked, "CheckedDatabase"),
     ],

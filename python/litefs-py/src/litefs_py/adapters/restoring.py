@@ -1,16 +1,18 @@
-"""Restores a database from the backup, by running `litefs-py restore`."""
+"""Restores from the backup and lists what it has, by running `litefs-py`."""
 
 from __future__ import annotations
 
 import json
 import subprocess
+from dataclasses import fields
 from datetime import datetime
 from pathlib import Path
+from typing import Any
 
 from litefs_py.adapters.binary import find_program
 from litefs_py.domain.errors import RestoreFailed
 from litefs_py.domain.position import Position
-from litefs_py.domain.status import Restored
+from litefs_py.domain.status import BackupContents, BackupEntry, Restored
 
 
 def restore(
@@ -28,16 +30,17 @@ def restore(
     api: str | None = None,
     token_file: str | Path | None = None,
 ) -> Restored:
-    """Restores into `file`, in place, or as a new database of the cluster. Raises `RestoreFailed`.
+    """Restores a database, a file or a folder: into `file`, in place, or under a new name. Raises `RestoreFailed`.
 
-    The target is `url`, or the first one of this machine's node, which answers at `api`. This process has to be able
-    to read the target. A `datetime` without a zone is local time, and a text without one is UTC.
+    `database` is its path on the mount. The target is `url`, or the first one of this machine's node, which answers at
+    `api`. This process has to be able to read the target. A `datetime` without a zone is local time. A text is read as
+    by `--at`.
     """
     if [file is not None, in_place, new_name is not None].count(True) != 1:
         raise ValueError("give one of file, in_place and new_name")
     options = {
         "as": new_name,
-        "at": at.astimezone().isoformat() if isinstance(at, datetime) else at,
+        "at": at,
         "position": position,
         "from": url,
         "credentials": credentials,
@@ -45,19 +48,54 @@ def restore(
         "api": api,
         "token-file": token_file,
     }
-    command = [str(find_program()), "restore", "--json"]
-    command += [f"--{name}={value}" for name, value in options.items() if value is not None]
-    command += [flag for flag, is_set in (("--in-place", in_place), ("--force", force)) if is_set]
-    command += ["--", database, *([] if file is None else [str(file)])]
-    done = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
-    if done.returncode:
-        why = done.stderr.strip().removeprefix("litefs-py: ")
-        raise RestoreFailed(why or f"litefs-py restore ended with {done.returncode}")
-    told = json.loads(done.stdout)
+    flags = [flag for flag, is_set in (("--in-place", in_place), ("--force", force)) if is_set]
+    told = _run(["restore", *flags], options, database, *([] if file is None else [str(file)]))
     return Restored(
         database=told["database"],
         position=Position.parse(told["position"]),
         time_ms=told["time_ms"],
         file=told["file"],
         undo_position=Position.parse(told["undo_position"]) if told["undo_position"] else None,
+        undo_at=told.get("undo_at"),
+        index=told.get("index"),
     )
+
+
+def list_backup(
+    path: str = ".",
+    *,
+    at: datetime | str | None = None,
+    url: str | None = None,
+    credentials: str | Path | None = None,
+    key_file: str | Path | None = None,
+    api: str | None = None,
+    token_file: str | Path | None = None,
+) -> BackupContents:
+    """What a path of the mount held at some time. The arguments are those of `restore`. Raises `RestoreFailed`."""
+    options = {
+        "at": at or "now",
+        "from": url,
+        "credentials": credentials,
+        "key-file": key_file,
+        "api": api,
+        "token-file": token_file,
+    }
+    told = _run(["backup", "list"], options, path)
+    names = [field.name for field in fields(BackupEntry)]
+    entries = (BackupEntry(*(entry[name] for name in names)) for entry in told["entries"])
+    return BackupContents(told["time_ms"], told["index"], tuple(entries))
+
+
+def _run(words: list[str], options: dict[str, Any], *paths: str) -> Any:
+    """The JSON that the command prints."""
+    command = [str(find_program()), *words, "--json"]
+    for name, value in options.items():
+        if value is not None:
+            text = value.astimezone().isoformat() if isinstance(value, datetime) else value
+            command.append(f"--{name}={text}")
+    command += ["--", *paths]
+    done = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
+    if done.returncode:
+        why = done.stderr.strip().removeprefix("litefs-py: ")
+        raise RestoreFailed(why or f"litefs-py {words[0]} ended with {done.returncode}")
+    return json.loads(done.stdout)

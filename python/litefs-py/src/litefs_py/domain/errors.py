@@ -22,7 +22,7 @@ class BinaryNotFound(LitefsError):
 
 
 class RestoreFailed(LitefsError):
-    """A database could not be restored from the backup."""
+    """Something could not be restored from the backup, or be listed."""
 
 
 class NodeDown(LitefsError, sqlite3.OperationalError):

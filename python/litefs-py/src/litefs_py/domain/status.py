@@ -64,6 +64,7 @@ class Backup:
     proven_ms: int | None = None
     drill_node: str | None = None
     drill_failure: str | None = None
+    restorable_from_ms: int | None = None
 
     @property
     def stored(self) -> datetime | None:
@@ -82,13 +83,37 @@ def _time(ms: int | None) -> datetime | None:
 
 @dataclass(frozen=True)
 class Restored:
-    """A state from the backup. A restore to `undo_position` brings back what it has replaced."""
+    """A state from the backup. A restore to `undo_position`, or else to `undo_at`, brings back what it has replaced."""
 
     database: str
     position: Position
     time_ms: int
     file: str
     undo_position: Position | None
+    undo_at: str | None = None
+    index: int | None = None
+
+
+@dataclass(frozen=True)
+class BackupEntry:
+    """What the backup has at a path. `kind` is `database`, `file`, `link` or `folder`."""
+
+    path: str
+    kind: str
+    bytes: int
+    uid: int | None
+    gid: int | None
+    mode: int | None
+    modified_ms: int | None
+
+
+@dataclass(frozen=True)
+class BackupContents:
+    """What a path held at `time_ms`, which was at the entry `index` of the log."""
+
+    time_ms: int
+    index: int | None
+    entries: tuple[BackupEntry, ...]
 
 
 @dataclass(frozen=True)
@@ -98,6 +123,22 @@ class Webhook:
     url: str
     behind_ms: int
     failure: str | None = None
+
+
+@dataclass(frozen=True)
+class ConfigDifference:
+    """A setting that has to be equal on all nodes, and the nodes whose value is not that of most."""
+
+    key: str
+    nodes: list[str]
+
+
+@dataclass(frozen=True)
+class CatchUpFailure:
+    """Why a node cannot catch up."""
+
+    node: str
+    why: str
 
 
 @dataclass(frozen=True)
@@ -127,6 +168,8 @@ class Status:
     unpublished_files: list[str] = field(default_factory=list)
     webhooks: list[Webhook] = field(default_factory=list)
     unpublished_age_ms: int = 0
+    config_differences: list[ConfigDifference] = field(default_factory=list)
+    catch_up_failures: list[CatchUpFailure] = field(default_factory=list)
 
     @property
     def can_write(self) -> bool:

@@ -6,24 +6,27 @@ import sys
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
-from litefs_py import LitefsError, restore
+from litefs_py import LitefsError, list_backup, restore
 
 from litefs_django import conf
 
 
 class Command(BaseCommand):
-    """Restores a database of the project."""
+    """Restores a database of the project, or any path of the mount."""
 
-    help = "Restores one of DATABASES from the backup: in place on all nodes, or into a file."
+    help = "Restores one of DATABASES, a file or a folder: in place on all nodes, or to a copy."
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Which state, from where, and where to."""
-        parser.add_argument("--database", default="default", help="the alias")
+        what = parser.add_mutually_exclusive_group()
+        what.add_argument("--database", default="default", help="the alias")
+        what.add_argument("--path", help="a file or a folder of the mount, such as MEDIA_ROOT")
+        parser.add_argument("--list", action="store_true", help="only show what it held")
         state = parser.add_mutually_exclusive_group()
-        state.add_argument("--at", help="such as 2026-11-29T12:00:00Z; else the newest state")
+        state.add_argument("--at", help="such as '10 minutes ago'; else the newest state")
         state.add_argument("--position", help="as litefs_status shows it")
-        parser.add_argument("--file", help="write this file, and leave the database as it is")
+        parser.add_argument("--file", help="write this file or folder, and change nothing else")
         parser.add_argument("--from", dest="url", help="the target; else the node's first one")
         parser.add_argument("--credentials", help="a file with credentials for S3")
         parser.add_argument("--key-file", help="the key of an encrypted backup")
@@ -34,9 +37,12 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Says what was restored, and how to take it back."""
-        name = conf.database_names().get(options["database"])
+        name = options["path"] or conf.database_names().get(options["database"])
         if name is None or not conf.litefs().enabled:
             raise CommandError(f"{options['database']} is no alias of a database on the mount")
+        if options["list"]:
+            self._list(name, options)
+            return
         in_place = options["file"] is None
         if in_place and options["interactive"]:
             question = f"This replaces {name} on all nodes. Type 'yes' to go on: "
@@ -53,6 +59,22 @@ class Command(BaseCommand):
             )
         except LitefsError as error:
             raise CommandError(str(error)) from error
-        self.stdout.write(f"{done.file} has what {name} had at position {done.position}")
-        if done.undo_position:
+        state = f"at position {done.position}" if done.index is None else f"at entry {done.index}"
+        self.stdout.write(f"{done.file} has what {name} had {state}")
+        if done.undo_at:
+            self.stdout.write(f"To take it back, restore with --at {done.undo_at}")
+        elif done.undo_position:
             self.stdout.write(f"To take it back, restore with --position {done.undo_position}")
+
+    def _list(self, path: str, options: dict[str, Any]) -> None:
+        try:
+            contents = list_backup(
+                path,
+                api=conf.mount().api[0],
+                token_file=conf.litefs().token_file,
+                **{key: options[key] for key in ("at", "url", "credentials", "key_file")},
+            )
+        except LitefsError as error:
+            raise CommandError(str(error)) from error
+        for entry in contents.entries:
+            self.stdout.write(f"{entry.kind:8} {entry.bytes:>12} {entry.path}")
