@@ -1,6 +1,7 @@
 """How long writes pause when the leader dies, freezes, or hands over, and when a daemon restarts. Clients write as fast
 as they can, each with one connection; nothing of it may fail."""
 
+import itertools
 import time
 
 from table import Reach
@@ -10,6 +11,27 @@ from harness import wait_for
 
 def failover(bench):
     rounds(bench, bench.cluster)
+    writers_on_all_nodes(bench)
+
+
+def writers_on_all_nodes(bench):
+    """The leader may die with the write lock, which then waits for its next daemon."""
+    cluster, gaps, failed = bench.cluster, [], 0
+    for _ in range(bench.options.rounds):
+        leader, others = cluster.leader(), cluster.followers()
+        with cluster.writing("log.db", leader, *others, timeout=20) as [victim, *writers]:
+            moment = time.time()
+            cluster.kill(leader)
+            for writer in writers:
+                wait_for(lambda w=writer, m=moment: w.after(m) > 50, 60, "writes after the fault")
+            victim.kill()
+            cluster.heal()
+        times = sorted(when for writer in writers for when in writer.times() if when > moment)
+        gaps.append(max(b - a for a, b in itertools.pairwise([moment, *times])))
+        failed += sum(len(writer.failures()) for writer in writers)
+    what = "SIGKILL of the leader, with writers on all nodes"
+    bench.note(f"pause after {what}", "s", gaps, reach=Reach(most=0.5, worst=0.5))
+    bench.note(f"statements failed by {what}", "in all", [failed], reach=Reach(most=0))
 
 
 def rounds(bench, cluster, of=""):

@@ -157,6 +157,29 @@ def test_back_up_restore_take_that_back_and_check(cluster, visit, tmp_path):
     expect(ask(page, "Check", database="none.db")).to_contain_text("missing on n1")
 
 
+def test_on_a_new_cluster_a_login_restores_a_folder_from_a_phone(make_cluster, visit, tmp_path):
+    cluster = make_cluster()
+    node = cluster.leader()
+    run("sh", "-c", 'mkdir "$1/shop" && echo first > "$1/shop/a.txt"', "sh", node.mount)
+    page = visit(node, viewport={"width": 360, "height": 740})
+    expect(page.locator("#problems")).to_contain_text("There is no backup")
+    expect(page.locator("#files")).to_contain_text("iB on each node")
+    expect(page.locator("#doctor-node")).to_contain_text(node.name)
+    assert page.locator("html").evaluate("html => html.scrollHeight") < 3000
+    page.goto(cluster.command("login", "--config", node.config).stdout.strip())
+    with backing_up(cluster.nodes, Target.in_folder(tmp_path / "backup")):
+        expect(ask(page, "Back up now")).to_contain_text("has everything")
+        assert "token" not in page.url
+        expect(page.locator("#backups [data-column='Restorable from']")).to_contain_text("UTC")
+        before = moment()
+        run("rm", node.mount / "shop/a.txt")
+        expect(ask(page, "Browse the backup", at=before)).to_contain_text("shop/a.txt")
+        expect(ask(page, "Restore", database="shop", state=before)).to_contain_text(
+            "take that back"
+        )
+    assert run("cat", node.mount / "shop/a.txt").stdout == "first\n"
+
+
 def test_the_command_that_it_shows_adds_a_member(cluster, visit, tmp_path):
     page = visit(cluster.nodes[0])
     with taken_down([Machine(tmp_path, "n4", PROGRAM)]) as (new,):

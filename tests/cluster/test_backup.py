@@ -160,7 +160,7 @@ def test_a_restore_in_place_beneath_open_programs_and_back(cluster, db, target):
     assert "is there already" in refusal(restore("--as", f"old-{db}", check=False))
     (node.mount / db).unlink()
     back_up(node)
-    assert "was deleted" in refusal(restore("--in-place", check=False))
+    assert "was deleted" in refusal(restore("--in-place", "--at", "now", check=False))
     restore("--in-place", "--at", before)
     cluster.same(db)
     assert other.sql(db, COUNT) == [[40]]
@@ -265,7 +265,7 @@ def test_a_folder_that_goes_away_or_is_emptied(cluster, db, target, tmp_path, fi
 def test_a_target_that_the_leader_lacks_is_reported(cluster, tmp_path):
     node = cluster.followers()[0]
     with backing_up([node], Target.in_folder(tmp_path / "backup")):
-        wait_for(lambda: "on every node" in str(status(node)) or node.is_primary(), 20, "the hint")
+        wait_for(lambda: "to all nodes" in str(status(node)) or node.is_primary(), 20, "the hint")
 
 
 def test_a_backup_by_litestream_0_3_is_left_alone(cluster, tmp_path):
@@ -293,3 +293,20 @@ def test_a_full_disk_on_either_side(cluster, db, tmp_path):
         assert small.files() == before
     finally:
         run("umount", "-l", small.folder)
+
+
+def test_an_encrypted_file_of_another_database_is_refused(cluster, db, tmp_path, file):
+    (tmp_path / "key").write_text("k" * 32)
+    target, node = (
+        Target.in_folder(tmp_path / "backup", key_file=tmp_path / "key"),
+        cluster.leader(),
+    )
+    names = [f"{who}-{db}" for who in ("alice", "bob")]
+    for name in names:
+        node.sql(name, "PRAGMA journal_mode = wal", TABLE, ROWS)
+    with backing_up(cluster.nodes, target):
+        back_up(node)
+    alice, bob = (next((target.folder / name).glob("*/ltx/9/*.ltx")) for name in names)
+    assert alice.name == bob.name
+    shutil.copyfile(bob, alice)
+    assert "another database" in refusal(target.command("restore", names[0], file, check=False))

@@ -69,6 +69,24 @@ def test_a_new_cluster_from_the_backup_alone(machines, first, target, tmp_path):
     assert restored_rows(target, "--position", position) == 80
 
 
+@pytest.mark.parametrize("sign", ["still runs", "has written to it since"])
+def test_a_copy_for_tests_leaves_the_backup_of_the_original_alone(machines, first, target, sign):
+    copy = machines[1]
+    copy.cli("init", "--cluster", "test", *copy.place(), "--restore", target.url, check=True)
+    copy.configure().start()
+    if sign != "still runs":
+        first.sql(DB, ROWS)
+        back_up(first)
+        first.stop()
+    before = target.files()
+    copy.sql(DB, "DELETE FROM t")
+    send_to(target, copy)
+    why = refusal(back_up(copy, check=False))
+    assert sign in why and "--take-over" in why and target.files() == before
+    back_up(copy, "--take-over")
+    assert restored_rows(target) == 0
+
+
 def test_another_cluster_of_the_same_name(machines, first, target):
     """Rule 26."""
     other, before = machines[1].init().start(), target.files()

@@ -1,11 +1,12 @@
 """Backups to a real S3 server, which is killed, full, slow, overloaded, or says no."""
 
+import ssl
 import threading
 import time
 
 import pytest
 
-from harness import wait_for
+from harness import PROGRAM, run, wait_for
 from harness.backups import (
     LITESTREAMS,
     ROWS,
@@ -79,8 +80,9 @@ def test_requests_of_a_change_and_of_none(node, db, s3, relay):
         back_up(node)
         relay.requests.clear()
         node.sql(db, ROWS)
-        wait_for(lambda: [method for method, _ in relay.requests][-3:] == ["PUT", "GET", "GET"], 30)
+        wait_for(lambda: any("moments" in path for _, path in relay.requests), 30)
         before = list(relay.requests)
+        assert [method for method, _ in before][-4:] == ["PUT", "GET", "GET", "PUT"]
         # Ten rounds, in which nothing may happen.
         time.sleep(1)
         assert relay.requests == before
@@ -134,6 +136,49 @@ def test_a_server_that_answers_503(node, db, s3, relay, tmp_path):
         recovers(node, target, db, tmp_path / "restored.db")
 
 
+def test_a_restore_outlasts_passing_failures(node, db, s3, relay, tmp_path):
+    target, file = s3.target(f"backups/{db}", relay.server_port), tmp_path / "restored.db"
+    node.sql(db, WAL, TABLE, "INSERT INTO t VALUES (randomblob(1000000))")
+    with backing_up([node], target):
+        back_up(node)
+    failures = [502, 0, 504, 0, 429, 408, 0, "closed"]
+    relay.is_refused, relay.bytes_max = lambda _: failures and failures.pop(), 400_000
+    assert target.restore(db, file)["position"] == node.position(db) and not failures
+
+
+def test_a_bucket_with_object_lock_that_hides_what_is_missing(node, db, s3, relay, tmp_path):
+    s3.client("mb", "--with-lock", "s3/locked")
+    s3.client("retention", "set", "--default", "compliance", "1d", "s3/locked")
+    target, relay.missing = s3.target(f"locked/{db}", relay.server_port), 403
+    node.sql(db, WAL, TABLE, ROWS)
+    with backing_up([node], target):
+        back_up(node)
+    assert target.restore(db, tmp_path / "restored.db")["position"] == node.position(db)
+    assert relay.puts_without_checksum == 0
+
+
+def test_a_private_ca_and_a_proxy_for_other_hosts(node, db, s3, relay, tmp_path):
+    node.sql(db, WAL, TABLE, ROWS)
+    with backing_up([node], s3.target(f"backups/{db}")):
+        back_up(node)
+    certificate, key = tmp_path / "certificate", tmp_path / "key"
+    run(
+        *("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"),
+        *("-subj", "/CN=s3", "-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE"),
+        *("-keyout", key, "-out", certificate),
+    )  # fmt: skip
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(certificate, key)
+    with Relay(s3.port, context) as secure:
+        target = s3.target(f"backups/{db}", secure.server_port)
+        url, proxy = target.url.replace("http:", "https:"), f"http://127.0.0.1:{relay.server_port}"
+        command = [PROGRAM, "backup", "list", "--from", url, *target.secrets]
+        assert "SSL_CERT_FILE" in refusal(run(*command, check=False))
+        trusting = {"SSL_CERT_FILE": str(certificate), "HTTPS_PROXY": proxy}
+        assert db in run(*command, env=trusting).stdout
+        secure.shutdown()
+
+
 def test_a_server_that_is_full_and_then_killed(node, db, s3, tmp_path):
     target, file = s3.target(f"backups/{db}"), tmp_path / "restored.db"
     node.sql(db, WAL, TABLE, "INSERT INTO t VALUES (randomblob(2000000))")
@@ -164,8 +209,15 @@ def test_a_restore_goes_on_after_a_break(node, db, s3, relay, tmp_path, is_encry
         node.sql(db, ROWS)
         back_up(node)
     relay.bytes_max = 10_000_000
+    relay.requests.clear()
+    # The first request for the whole copy is cut off, and the one for its rest is refused.
+    whole = lambda path: f"/{db}/20" in path and "/0009/" in path  # noqa: E731
+    relay.is_refused = lambda path: (
+        whole(path) and sum(whole(one) for _, one in relay.requests) > 1 and 400
+    )
     assert "goes on where" in refusal(target.command("restore", db, file, check=False))
     assert not file.exists()
+    relay.is_refused = lambda _: False
     assert target.restore(db, file)["resumed_bytes"] > 8_000_000
     assert rows(file) == 41 and list(tmp_path.glob("restored*")) == [file]
 

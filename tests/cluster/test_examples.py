@@ -53,6 +53,7 @@ ELSEWHERE = {
     "litefs() {": "wants podman; the step packages runs the image by what is there",
     "[Unit]": "wants systemd",
     "install -D": "wants systemd; the step machines installs the file, by vm-tests/debian/package_life.py",
+    "litefs-py backup list shop": "wants a backup that is an hour old; test_restore_paths.py runs these commands",
     "ssh -L": "wants a machine with a browser",
     "backend writes": "wants HAProxy",
     "scrape_configs:": "wants Prometheus",
@@ -181,9 +182,7 @@ def test_the_page_about_backups_from_top_to_bottom(cluster):
     n1 = cluster["n1"]
     shell = "sqlite3 -cmd '.timeout 5000' /litefs/app.db"
     n1.sh(f"{shell} 'create table orders(x); insert into orders values (7)'")
-    for place in cluster.values():
-        type_in(place, blocks[0].text)
-    for block in blocks[1:]:
+    for block in blocks:
         type_in(n1, block.text)
     assert n1.sh(f"{shell} 'select x from orders'").stdout == "7\n"
     for place in cluster.values():

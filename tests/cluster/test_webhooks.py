@@ -1,5 +1,6 @@
 """Webhooks: every event at least once and in order, and no writer waits for them."""
 
+import base64
 import hmac
 import itertools
 import threading
@@ -28,6 +29,17 @@ def test_requests_are_signed_and_filtered(cluster, db, tmp_path):
         signature = hmac.new(b"open sesame", body, "sha256").hexdigest()
         assert headers["litefs-signature"] == f"sha256={signature}"
         assert headers["content-type"] == "application/json"
+        signed = f"{headers['webhook-id']}.{headers['webhook-timestamp']}.".encode() + body
+        standard = base64.b64encode(hmac.digest(b"open sesame", signed, "sha256")).decode()
+        assert headers["webhook-signature"] == f"v1,{standard}"
+
+
+def test_a_backlog_comes_in_requests_that_the_receiver_takes(cluster, db):
+    with Receiver(cluster.nodes, answer=lambda: 503, databases=[db]) as receiver:
+        cluster.leader().sql(db, TABLE, *[ROW] * 600)
+        receiver.answer = lambda: 413 if len(receiver.requests[-1][2]) > 20_000 else 200
+        assert receiver.problems({db: cluster.settle(db)}, 90) == []
+    assert 20_000 < max(len(body) for _, _, body in receiver.requests) < 66_000
 
 
 def test_pauses_grow_and_the_next_leader_delivers_what_was_refused(cluster, db):

@@ -192,9 +192,13 @@ class Writer:
         """How many were acknowledged after this time."""
         return sum(1 for what, _, when, _ in self.lines() if what == "+" and when > moment)
 
+    def times(self):
+        """When each row was acknowledged."""
+        return [when for what, _, when, _ in self.lines() if what == "+"]
+
     def gap(self, moment):
         """The longest time without an acknowledged row, of those that end after `moment`."""
-        times = [when for what, _, when, _ in self.lines() if what == "+"]
+        times = self.times()
         pairs = zip(times, times[1:], strict=False)
         return max((b - a for a, b in pairs if b > moment), default=float("inf"))
 

@@ -96,14 +96,18 @@ class Minio:
 
 
 class Relay(ThreadingHTTPServer):
-    """`is_refused(path)` may block, and says whether the answer is 503. Answers end after `bytes_max`."""
+    """`is_refused(path)` may block. If it returns a number, that is the answer's code; True is 503, and "closed" closes
+    the connection. Answers end after `bytes_max`. `missing` is the code for a file that is not there."""
 
     request_queue_size = 64
 
-    def __init__(self, port):
+    def __init__(self, port, tls=None):
         super().__init__(("127.0.0.1", 0), Forward)
+        if tls:
+            self.socket = tls.wrap_socket(self.socket, server_side=True)
         self.to_port, self.requests = port, []
         self.is_refused, self.bytes_max = lambda path: False, None
+        self.missing, self.puts_without_checksum = 404, 0
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
 
@@ -112,12 +116,15 @@ class Forward(BaseHTTPRequestHandler):
         relay = self.server
         body = self.rfile.read(int(self.headers.get("content-length", 0)))
         relay.requests.append((self.command, self.path))
-        if relay.is_refused(self.path):
-            return self.send_error(503)
+        relay.puts_without_checksum += bool(body) and "content-md5" not in self.headers
+        if refusal := relay.is_refused(self.path):
+            return (
+                None if refusal == "closed" else self.send_error(503 if refusal == 1 else refusal)
+            )
         with closing(http.client.HTTPConnection("127.0.0.1", relay.to_port, 60)) as server:
             server.request(self.command, self.path, body or None, dict(self.headers))
             answer = server.getresponse()
-            self.send_response_only(answer.status)
+            self.send_response_only(relay.missing if answer.status == 404 else answer.status)
             self.send_header("connection", "close")
             for name, value in answer.getheaders():
                 if name.lower() != "transfer-encoding":

@@ -70,3 +70,19 @@ tests:
             exp_annotations:
               summary: Prometheus asks no node of litefs-py; no other alert here can come.
               description: Has the scrape configuration a job whose name begins with litefs, and targets for it?
+  - name: One node has another backup
+    interval: 1m
+    input_series:
+      - series: 'litefs_py_config_differences{cluster="app", instance="a"}'
+        values: 1x20
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: LitefsPyConfigDiffers
+        exp_alerts: []
+      - eval_time: 11m
+        alertname: LitefsPyConfigDiffers
+        exp_alerts:
+          - exp_labels: { cluster: app, severity: warning }
+            exp_annotations:
+              summary: The nodes differ in their backup, their webhooks or mount.files.
+              description: litefs-py status names the node and the setting. The backup or the webhooks may stop when another node leads.

@@ -9,10 +9,11 @@ import json
 import mmap
 import os
 import signal
+import sqlite3
 import sys
 import threading
 import time
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 from checker.files import CELL, cell
@@ -24,6 +25,8 @@ ROOM = 1 << 14
 # The program that counts ends after so many failures in a row, and is started again.
 FAILURES = 3
 COUNTERS = ("counter", "counter-too")
+# A database in the folder, with a row for some of its files. Each row is written after its file.
+UPLOADS = "uploads.db"
 
 
 def content(name):
@@ -112,9 +115,15 @@ def files(worker):
         (worker.folder / f"new-{name}").write_bytes(content(name))
         os.rename(worker.folder / f"new-{name}", worker.folder / name)
 
+    def add_row(name):
+        uri = f"file:{worker.folder / UPLOADS}?mode=rw"
+        with suppress(sqlite3.Error), closing(sqlite3.connect(uri, 0.5, uri=True)) as db, db:
+            db.execute("INSERT INTO uploads VALUES (?)", [name])
+
     for name in worker.turns(0.05):
         if worker.attempt("file", make, name):
             worker.attempt("append", worker.write_and_close, "log", os.O_WRONLY | os.O_APPEND, name)
+            add_row(name)
 
 
 def ranges(worker):

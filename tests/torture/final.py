@@ -5,8 +5,11 @@ By the sqlite3 shell, in processes of their own: this one never touches a mount.
 
 import hashlib
 import json
+import shutil
 import subprocess
 import time
+
+import file_worker
 
 from harness import run
 
@@ -73,6 +76,34 @@ def restored(daemons, databases):
         if hashlib.sha256(dump.stdout).hexdigest() != content(node, name)[1]:
             problems.append(f"{name} at {position} has another content when it is restored")
     return problems
+
+
+def restored_folder(daemons, name, times):
+    """Problems: at one of these times the backup of a folder has a row without its file, or a file that is not whole."""
+    copy, problems, rows = daemons.backup.parent / "restored-folder", [], []
+    run(daemons.program, "backup", "now", "--config", daemons.nodes[0].config, deadline=BACKED_UP)
+    for at in [*(f"@{seconds:.3f}" for seconds in times), "now"]:
+        shutil.rmtree(copy, ignore_errors=True)
+        command = [daemons.program, "restore", name, copy, "--at", at, "--json"]
+        done = run(*command, "--from", f"file://{daemons.backup}", check=False, deadline=LONGEST)
+        # A fault may have kept the backup from getting the folder until then.
+        if at != "now" and not (copy / file_worker.UPLOADS).exists() and done.returncode in (0, 66):
+            continue
+        if done.returncode or json.loads(done.stdout)["index"] is None:
+            problems.append(f"{name} at {at}: {done.stdout}{done.stderr}")
+            continue
+        # It is an empty file until its table is made.
+        query = ["sqlite3", copy / file_worker.UPLOADS, "SELECT * FROM uploads"]
+        rows = run(*query, check=at == "now").stdout.split()
+        whole = {
+            file.name
+            for file in copy.glob("[0-9]*")
+            if file.read_bytes() == file_worker.content(file.name)
+        }
+        if missing := sorted(set(rows) - whole):
+            problems.append(f"{name} at {at} has rows without their files: {missing[:5]}")
+    shutil.rmtree(copy, ignore_errors=True)
+    return problems + [f"{name} has no row in the end"] * (not rows)
 
 
 def compare(daemons, seconds):

@@ -21,6 +21,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import file_faults
 import file_judge
+import file_worker
 import final
 import judge
 import nemesis
@@ -141,7 +142,11 @@ class Run:
         if self.has_files:
             run("mkdir", self.daemons.nodes[0].mount / folder.name)
             clients += file_judge.plan(self.daemons.nodes, folder, not EARLIER)
-        begin = time.monotonic_ns()
+        uploads = f"{folder.name}/{file_worker.UPLOADS}"
+        restores_folder = self.has_files and self.settings["backup"]
+        if restores_folder:
+            final.shell(self.daemons.nodes[0], uploads, "CREATE TABLE uploads(name);", mode="rwc")
+        begin, began = time.monotonic_ns(), time.time()
         self.applications.start(folder, clients, seed)
         world = nemesis.World(self.daemons, self.applications, self.events)
         whole = nemesis.torment(
@@ -155,7 +160,13 @@ class Run:
         )
         # Whoever did not come back will not: there is no other round.
         self.stopping |= not whole
+        times = [began + (time.time() - began) * quarter / 4 for quarter in (1, 2, 3, 4)]
         databases = self.heal()
+        if restores_folder and databases.pop(uploads, None):
+            for text in final.restored_folder(self.daemons, folder.name, times):
+                self.problem("not what the backup has", text)
+        elif restores_folder:
+            self.problem("databases", f"{uploads} is gone")
         if set(databases) != set(names):
             self.problem("databases", f"there are {sorted(databases)}, not {names}")
         self.verdict(folder, databases, begin)
