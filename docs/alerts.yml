@@ -104,6 +104,13 @@ groups:
         annotations:
           summary: "A drill could not restore the backup in {{ $labels.target }}."
           description: litefs-py backup status says why. The leader sends damaged databases anew; their earlier states may be lost.
+      - alert: LitefsPyConfigDiffers
+        expr: max by (cluster) (litefs_py_config_differences) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: The nodes differ in their backup, their webhooks or mount.files.
+          description: litefs-py status names the node and the setting. The backup or the webhooks may stop when another node leads.
       - alert: LitefsPyBackupUnproven
         expr: time() - max by (cluster, target) (litefs_py_backup_proven_timestamp_seconds) > 2 * 86400
         for: 1h
