@@ -76,7 +76,7 @@ pub use database::{Database, Sizes};
 pub use error::StoreError;
 pub use external::bare;
 pub use external::error::SqliteFileError;
-pub use external::replace::replace;
+pub use external::replace::{opens_as_database, replace};
 pub use external::sqlite_check::{
     beside, find_corruption, immutable_uri, play_back, quick_check, read_schema,
 };

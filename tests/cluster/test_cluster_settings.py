@@ -129,4 +129,5 @@ def test_a_configuration_without_mount_files(tmp_path, is_new):
         cluster.restart(emptied)
         for node in cluster.nodes:
             assert running(node, "mount")["files"] is is_new
+            assert node.by_socket("/config")[1]["file"]["mount"]["files"] is is_new
             assert (run("mkdir", node.mount / node.name, check=False).returncode == 0) is is_new

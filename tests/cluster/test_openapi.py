@@ -70,7 +70,7 @@ def test_what_nodes_answer_is_what_is_described(cluster, db, document, tmp_path)
     nodes = [Node(node, document) for node in (cluster.leader(), cluster.followers()[0])]
     for node in nodes:
         for path, methods in document["paths"].items():
-            is_plain = "{" not in path and path != "/events"
+            is_plain = "{" not in path and path not in ("/events", "/backup/contents")
             for method in {"get", "head", "options"} & methods.keys() if is_plain else ():
                 assert node.ask(method.upper(), path) in (200, 503)
     for node in nodes:
@@ -95,8 +95,11 @@ def test_what_nodes_answer_is_what_is_described(cluster, db, document, tmp_path)
         assert node.ask("GET", "/history") == 200
     assert nodes[0].ask("POST", "/backup") == 412
     assert nodes[0].ask("POST", "/restore", {"database": db}) == 412
+    assert nodes[0].ask("GET", "/backup/contents") == 412
+    assert nodes[0].ask("POST", "/logins") == 200
     with backing_up(cluster.nodes, Target.in_folder(tmp_path / "backup")):
         wait_for(lambda: nodes[0].ask("POST", "/backup", {"take_over": False}) == 200, 30)
+        assert nodes[0].ask("GET", "/backup/contents") == 200
         assert nodes[0].ask("POST", "/restore?timeout=1ms", {"database": db}) == 202
         wait_for(lambda: nodes[0].ask("GET", "/restore") and nodes[0].answer["restored"], 30)
     databases_in_and_out(nodes[0], db)

@@ -169,6 +169,16 @@ def test_a_database_that_was_only_copied_is_restored(cluster, node, shop, restor
     assert "1 that were made later stay" in said
 
 
+def test_a_database_that_was_swapped_by_a_rename_has_a_way_back(node, shop, restore):
+    name, at = f"{shop.name}/data/shop.db", moment()
+    node.sql(name, "DELETE FROM t", f"VACUUM INTO '{shop}/compact.db'")
+    run("mv", shop / "compact.db", shop / "data/shop.db")
+    said = restore(name, "--in-place", "--at", at).stdout
+    assert node.sql(name, COUNT) == [[40]]
+    restore(name, "--in-place", "--position", said.split()[-1])
+    assert node.sql(name, COUNT) == [[0]]
+
+
 def test_a_database_without_a_backup_is_left_alone(node, shop, restore):
     node.sql(f"{shop.name}/cache.db", TABLE, ROWS)
     back_up(node)

@@ -184,10 +184,10 @@ def test_files_leave_room_for_the_databases(make_cluster, program_in):
                 ballast.truncate(size)
                 os.posix_fallocate(ballast.fileno(), 0, size)
 
-        # A disk of this size keeps 64 MiB from the tree, and 32 MiB from drafts.
-        leave_free(50)
+        # A disk of this size keeps 256 MiB from the tree, and 128 MiB from drafts.
+        leave_free(200)
         assert program.errno("write('f', content := os.urandom(200_000))") == "ENOSPC"
-        leave_free(25)
+        leave_free(100)
         assert program.errno("open('g', 'wb', 0).write(b'x')") == "ENOSPC"
         node.sql("app.db", ROWS)
         node.sql("new.db", TABLE)

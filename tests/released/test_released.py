@@ -13,6 +13,14 @@ from harness import PROGRAM
 
 RELEASES = sorted(path.name for path in RELEASED.iterdir())
 
+# Differences that break no program. test_a_configuration_without_mount_files in tests/cluster checks both reasons.
+HARMLESS = (
+    # A cluster that exists keeps its mode, and only a new one gets files.
+    "mount.files: default was false, is null",
+    # The answer shares its schema with the file, but a node always answers with the mode that it has.
+    '.mount.files: answers was ["boolean"], is ["boolean", "null"]',
+)
+
 
 @pytest.fixture(scope="module")
 def offered(make_cluster):
@@ -26,7 +34,8 @@ def test_nothing_of_a_release_is_gone(release, offered):
     for kind, now in offered.items():
         path = RELEASED / release / f"{kind}.json"
         where = path.relative_to(ROOT)
-        problems += [f"{where}: {problem}" for problem in lost(read(path), now)]
+        found = lost(read(path), now)
+        problems += [f"{where}: {problem}" for problem in found if not problem.endswith(HARMLESS)]
     assert not problems, "\n" + "\n".join(problems)
 
 

@@ -19,6 +19,7 @@ use crate::core::config::Config;
 use crate::core::engine::{BackupRequest, BackupStatus, BarrierPassed, DatabaseStatus};
 use crate::core::{DatabaseName, Position};
 use crate::files::Permissions;
+use crate::store::opens_as_database;
 
 /// How long the backup of what is replaced may take.
 const BACKUP_TIMEOUT: Duration = Duration::from_mins(1);
@@ -47,6 +48,18 @@ impl<'a> LiveMount<'a> {
         })?;
         let databases = databases.into_iter().map(|one| (one.name.as_str().into(), one.position));
         Ok(Self { args, config, path, databases: databases.collect() })
+    }
+
+    /// Turns a file that SQLite has not opened since it was copied or renamed into a database. A restore then replaces it
+    /// in one transaction, and can name its position.
+    pub fn with_database(self, path: &Path) -> Result<Self, Failure> {
+        let place = self.path.join(path);
+        let is_file = place.canonicalize().is_ok_and(|real| real == place)
+            && place.metadata().is_ok_and(|found| found.is_file() && found.len() > 0);
+        if is_file && !self.databases.contains_key(path) && opens_as_database(&place) {
+            return Self::open(self.args);
+        }
+        Ok(self)
     }
 
     /// What the settings give to a database or a folder that has no entry in the tree.

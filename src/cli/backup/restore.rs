@@ -88,10 +88,14 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let at_ms = args.at.as_deref().map(|text| read_time(text, args.json)).transpose()?;
     let root = args.source.path_on_mount(args.path.as_deref().unwrap_or(Path::new(".")))?;
     let source = args.source.open()?;
-    let mount = args.destination.is_none().then(|| LiveMount::open(&args.source)).transpose()?;
+    let mut mount =
+        args.destination.is_none().then(|| LiveMount::open(&args.source)).transpose()?;
     let needs_owner = mount.as_ref().is_some_and(|mount| !mount.databases.contains_key(&root));
     let mut contents = find(&source, &root, at_ms, args.position, needs_owner)?;
     warn_of_time(&source, &contents.joint, at_ms);
+    if args.in_place && matches!(contents.items.get(&root), Some(Item::Database(..))) {
+        mount = mount.map(|mount| mount.with_database(&root)).transpose()?;
+    }
     let (place, outcome) = match (&mount, &args.destination) {
         (Some(mount), _) => into_cluster(&source, &mut contents, mount, args)?,
         (None, to) => {

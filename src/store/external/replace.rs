@@ -4,10 +4,11 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use rusqlite::Connection;
 use rusqlite::backup::{Backup, StepResult};
+use rusqlite::{Connection, OpenFlags};
 
 use super::error::SqliteFileError;
+use super::sqlite_check::read_schema;
 
 /// Between two tries while others use the database.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -25,6 +26,16 @@ pub fn replace<T, E>(
 ) -> Result<Result<T, E>, SqliteFileError> {
     try_replace(from, into, patience, before)
         .map_err(|error| SqliteFileError::Replace { path: into.to_owned(), why: error.to_string() })
+}
+
+/// Whether SQLite can read this file as a database. On the mount, that turns an ordinary file into a database.
+#[must_use]
+pub fn opens_as_database(path: &Path) -> bool {
+    let count = "SELECT count(*) FROM sqlite_schema";
+    read_schema(path).is_ok()
+        && Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE)
+            .and_then(|connection| connection.query_row(count, [], |_| Ok(())))
+            .is_ok()
 }
 
 fn try_replace<T, E>(
