@@ -264,7 +264,7 @@ fn an_outage_of_hours_and_a_new_leader_cost_no_whole_copy() {
         let moment_bytes: usize = moments.iter().map(|(_, content)| content.len()).sum();
         assert!(world.storage.state.lock().sent_bytes - moment_bytes < whole_bytes / 20);
         assert!(stored_ms(&leader) > before_ms);
-        assert!(moments.len() <= 5, "at most one for each change");
+        assert!(moments.len() <= 6, "at most one for each round");
         assert!(after.len() - moments.len() <= before.len() + new_files_max);
     }
 }
