@@ -88,8 +88,7 @@ pub struct Contents {
 impl Contents {
     /// Everything as of one moment. There are no items if nothing was at this path.
     pub fn read(source: &Source, root: &Path, at_ms: Option<i64>) -> Result<Self, Failure> {
-        let is_needed =
-            |name: &DatabaseName| name.is_tree() || Path::new(name.as_str()).starts_with(root);
+        let is_needed = |name: &DatabaseName| is_needed_for(root, name);
         let mut joint = JointPlan::new(&source.target, &source.catalog, at_ms, &is_needed)?;
         if joint.index.is_none() {
             joint.exclude.clone_from(&source.exclude);
@@ -258,6 +257,11 @@ pub fn warn_of_time(source: &Source, joint: &JointPlan, at_ms: Option<i64>) {
             ));
         }
     }
+}
+
+/// Whether this database has a part of what lies at `root`.
+pub fn is_needed_for(root: &Path, name: &DatabaseName) -> bool {
+    name.is_tree() || Path::new(name.as_str()).starts_with(root)
 }
 
 pub fn database_name(path: &Path) -> Option<DatabaseName> {

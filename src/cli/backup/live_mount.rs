@@ -8,16 +8,17 @@ use std::time::{Duration, Instant};
 
 use hyper::Method;
 
+use super::contents::is_needed_for;
 use super::now::back_up;
 use super::source::SourceArgs;
 use crate::backup::Moment;
 use crate::cli::client::CHANGE_TIMEOUT;
 use crate::cli::dev::mounts::at_or_below;
 use crate::cli::{Exit, Failure, block_on, file_failure};
+use crate::core::Position;
 use crate::core::clock::signed_unix_ms;
 use crate::core::config::Config;
 use crate::core::engine::{BackupRequest, BackupStatus, BarrierPassed, DatabaseStatus};
-use crate::core::{DatabaseName, Position};
 use crate::files::Permissions;
 use crate::store::opens_as_database;
 
@@ -80,8 +81,6 @@ impl<'a> LiveMount<'a> {
 
     /// Backs up what lies at a path, and returns the time that restores it.
     pub fn back_up_moment(&self, root: &Path) -> Result<i64, Failure> {
-        let is_needed =
-            |name: &DatabaseName| name.is_tree() || Path::new(name.as_str()).starts_with(root);
         let deadline = Instant::now() + BACKUP_TIMEOUT;
         while Instant::now() < deadline {
             let url =
@@ -92,7 +91,7 @@ impl<'a> LiveMount<'a> {
             else {
                 return Ok(signed_unix_ms());
             };
-            if !newest.missing.iter().any(is_needed) {
+            if !newest.missing.iter().any(|name| is_needed_for(root, name)) {
                 return Ok(newest.time_ms);
             }
         }
