@@ -89,6 +89,8 @@ if kind == fcntl.F_RDLCK:
 
 def test_a_lock_cache_is_for_the_writer_that_asked(cluster, db):
     node = cluster.leader()
+    if "passthrough=false" in node.log():
+        pytest.skip("lock caches need FUSE passthrough")
     run("chmod", "0755", node.mount)
     with node.client(db) as client:
         client.run("PRAGMA journal_mode = wal")
@@ -96,8 +98,6 @@ def test_a_lock_cache_is_for_the_writer_that_asked(cluster, db):
         for mode, own in [("0644", "PermissionError"), ("0666", "opened")]:
             run("chmod", mode, node.db(db))
             said = run(sys.executable, "-c", LOCK_CACHE, node.mount, db).stdout
-            if not said:
-                pytest.skip("lock caches need FUSE passthrough")
             assert said.split() == ["FileNotFoundError", own]
 
 
