@@ -1,5 +1,6 @@
 """Files on disks that are small, and of different sizes (Rule 52)."""
 
+import os
 import re
 import shutil
 import sys
@@ -10,28 +11,36 @@ from harness import PROGRAM, Machine, run, taken_down, wait_for
 from harness.backups import TABLE
 from harness.machine import leader_of
 
-# Writes files until there is no room, and prints how many MiB these have.
+# A disk of this size keeps a quarter as its reserve. That is well above what the log and the WAL take and give back
+# from one moment to the next, as the reserve of a real disk is.
+DISK_MIB = 600
+RESERVE_MIB = DISK_MIB // 4
+
+# Writes files until the folder has the given MiB or there is no room, and prints how many MiB it has.
 FILL = """
-import errno, itertools, os, sys
-os.mkdir(sys.argv[1])
-for number in itertools.count():
+import errno, os, sys
+folder, wanted = sys.argv[1], int(sys.argv[2])
+os.makedirs(folder, exist_ok=True)
+while (mib := 2 * len(os.listdir(folder))) < wanted:
     try:
-        with open(f"{sys.argv[1]}/{number}", "wb") as file:
+        with open(f"{folder}/{mib}", "wb") as file:
             file.write(os.urandom(2 << 20))
     except OSError as error:
         assert error.errno == errno.ENOSPC, error
-        print(2 * number)
+        if os.path.exists(f"{folder}/{mib}"):
+            os.remove(f"{folder}/{mib}")
         break
+print(mib)
 """
 
 
 @pytest.fixture
 def three(tmp_path):
     with taken_down([]) as made:
-        for name, size in (("n1", "200m"), ("n2", "200m"), ("n3", "140m")):
+        for name in ("n1", "n2", "n3"):
             machine = Machine(tmp_path, name, PROGRAM)
             machine.data.mkdir()
-            run("mount", "-t", "tmpfs", "-o", f"size={size}", "none", machine.data)
+            run("mount", "-t", "tmpfs", "-o", f"size={DISK_MIB}m", "none", machine.data)
             made.append(machine)
             if name == "n1":
                 machine.init().start()
@@ -40,22 +49,45 @@ def three(tmp_path):
         yield made
 
 
-def fill(node, folder):
-    return int(run(sys.executable, "-c", FILL, node.mount / folder, deadline=180).stdout)
+def fill(node, mib):
+    return int(run(sys.executable, "-c", FILL, node.mount / "all", mib, deadline=180).stdout)
+
+
+def free_mib(node):
+    return shutil.disk_usage(node.data).free >> 20
+
+
+def leave_free(node, mib):
+    with (node.data / "ballast").open("ab") as ballast:
+        size = ballast.tell() + ((free_mib(node) - mib) << 20)
+        ballast.truncate(size)
+        os.posix_fallocate(ballast.fileno(), 0, size)
 
 
 def test_files_stop_no_node_and_one_that_cannot_catch_up_says_why(three):
     first, second, small = three
-    assert fill(first, "all") > 0
+    # Nodes tell each other their room every two seconds, so the limit follows each change a little later.
+    leave_free(small, RESERVE_MIB - 10)
+    written = 0
+
+    def is_refused():
+        nonlocal written
+        before, written = written, fill(first, written + 2)
+        return written == before
+
+    wait_for(is_refused, 30, "the limit of n3")
     assert "the disk of n3 has room for only" in first.log()
+
+    leave_free(small, RESERVE_MIB + 40)
+    written = wait_for(lambda: (mib := fill(first, DISK_MIB)) > written and mib, 30, "more room")
+    assert free_mib(small) > RESERVE_MIB // 2
     for node in three:
         node.sql(f"{node.name}.db", TABLE)
 
+    # This is more than n3 could take.
+    wanted = written + 2 * (max(0, free_mib(small) - RESERVE_MIB) // 2) + 30
     small.stop()
-    wait_for(lambda: not all(one["reachable"] for one in first.ask("/members")[1]), 30)
-    # The limit follows within two seconds.
-    attempts = iter(range(1000))
-    wait_for(lambda: fill(second, f"majority-{next(attempts)}") > 10, 60, "more room without n3")
+    wait_for(lambda: fill(second, wanted) == wanted, 60, "more room without n3")
     for node in (first, second):
         node.sql(f"{node.name}.db", "INSERT INTO t VALUES (1)")
 
@@ -63,7 +95,7 @@ def test_files_stop_no_node_and_one_that_cannot_catch_up_says_why(three):
     first.sql("n1.db", "INSERT INTO t VALUES (x'00')")
     for _ in range(80):
         first.sql("n1.db", "UPDATE t SET x = randomblob(1000000) WHERE typeof(x) = 'blob'")
-    (small.data / "ballast").write_bytes(bytes(shutil.disk_usage(small.data).free - (8 << 20)))
+    leave_free(small, 8)
 
     small.start(ready=False)
     for node in (small, leader_of([first, second])):
@@ -77,6 +109,6 @@ def test_files_stop_no_node_and_one_that_cannot_catch_up_says_why(three):
         wait_for(reason, 60, f"the reason on {node}")
     assert "this node cannot catch up" in small.log()
     run("rm", "-r", first.mount / "all")
-    run("mount", "-o", "remount,size=400m", small.data)
+    (small.data / "ballast").unlink()
     wait_for(small.is_ready, 90, "n3 to catch up")
     assert not small.by_socket("/cluster")[1]["catch_up_failures"]
