@@ -42,8 +42,9 @@ pub async fn campaign(raft: Raft, id: u64, dead: u64) {
             tracing::debug!(dead, ?last, "the leader's process is dead: campaigning");
             raft.handle_transfer_leader(request).await.is_ok()
         } else {
-            // An election has failed, so no lease of a leader is in the way any more.
-            raft.trigger().elect(false).await.is_ok()
+            // An election has begun, so no lease of a leader is in the way any more. The pre-vote (dissertation §9.6) keeps
+            // a node with a shorter log from raising its term again, which would depose the winner or split its vote.
+            raft.trigger().elect(true).await.is_ok()
         };
         if !running {
             return;

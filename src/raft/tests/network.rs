@@ -25,6 +25,8 @@ pub struct Net {
     rng: Mutex<StdRng>,
     /// Of calls that are lost, and of frames at which a stream breaks; in percent.
     pub loss: Mutex<f64>,
+    /// How often each node has called each method.
+    pub calls: Mutex<BTreeMap<(u64, u8), usize>>,
 }
 
 impl Net {
@@ -34,6 +36,7 @@ impl Net {
             cuts: Mutex::default(),
             rng: Mutex::new(StdRng::seed_from_u64(seed)),
             loss: Mutex::new(0.0),
+            calls: Mutex::default(),
         })
     }
 
@@ -95,6 +98,7 @@ impl Links for NetLinks {
         request: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'_, Result<Bytes, LinkError>> {
+        *self.net.calls.lock().unwrap().entry((self.id, method)).or_default() += 1;
         Box::pin(async move {
             let deadline = Instant::now() + timeout;
             let there_and_back = async {

@@ -20,6 +20,7 @@ use super::network::{Net, NetLinks};
 use super::{Recorder, propose, recorder};
 use crate::cluster::Command;
 use crate::core::{Boot, EntryId, NodeId, TransactionId};
+use crate::raft::methods::{PRE_VOTE, VOTE};
 
 const NODES: [u64; 3] = [1, 2, 3];
 const RUN_TIME: Duration = Duration::from_millis(2_500);
@@ -248,5 +249,39 @@ async fn nothing_acknowledged_is_lost_on_a_bad_network() {
     let runs = seeds.into_iter().map(|seed| tokio::spawn(Simulation::new(seed).run()));
     for run in futures::future::join_all(runs).await {
         run.unwrap();
+    }
+}
+
+/// Each new term of a node that cannot win would depose the node that has won.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_cannot_win_does_not_raise_its_term_with_each_retry() {
+    let mut simulation = Simulation::new(1);
+    for id in NODES {
+        simulation.start(id).await;
+    }
+    let deadline = Instant::now() + TIMEOUT;
+    let (id, follower, leader) = loop {
+        let follows = simulation.running.iter().find_map(|(id, (node, _))| {
+            let leader = node.leadership().borrow().leader;
+            leader.filter(|leader| leader.0 != *id).map(|leader| (*id, node, leader))
+        });
+        if let Some(found) = follows {
+            break found;
+        }
+        assert!(Instant::now() < deadline, "no leader");
+        sleep(Duration::from_millis(5)).await;
+    };
+    simulation.net.cut(&[id], &NODES);
+    simulation.net.calls.lock().unwrap().clear();
+    follower.peer_died(leader);
+    let calls = |method| simulation.net.calls.lock().unwrap().get(&(id, method)).copied();
+    while calls(PRE_VOTE) < Some(16) {
+        assert!(Instant::now() < deadline + TIMEOUT, "no pre-votes");
+        sleep(Duration::from_millis(5)).await;
+    }
+    // An election asks both other nodes. One more may have been under way before the cut.
+    assert!(calls(VOTE) <= Some(4), "{:?} requests for a vote", calls(VOTE));
+    for id in NODES {
+        simulation.stop(id).await;
     }
 }
