@@ -6,11 +6,11 @@
 
 use std::io;
 use std::sync::Arc;
-use std::task::{Context, Waker};
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
 use super::folders::Folders;
+use super::parked::Parked;
 use super::shared::Shared;
 use crate::files::Files;
 use crate::fuse::{self, Connection, INodeNo, Operation, Reply, Request};
@@ -65,20 +65,19 @@ impl Dispatcher {
 
     fn start_task(&self, tasks: &Arc<Tasks>, request: &Request<'_>, reply: Reply) {
         let (owner, message) = (Arc::clone(tasks), request.message.to_vec());
-        let mut task = Box::pin(async move {
+        let task = Box::pin(async move {
             if let Some(request) = fuse::parse(&message) {
                 owner.folders.answer(&request, reply).await;
             }
         });
-        let _for_timers = tasks.handle.enter();
-        if task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+        Parked::run(&tasks.handle, task, |task| {
             // The kernel keeps the folder locked while a name is changed.
             let removal = request.operation.describe().1.map(|_| self.shared.tree.removals.begin());
-            tasks.handle.spawn(async move {
+            Box::pin(async move {
                 task.await;
                 drop(removal);
-            });
-        }
+            })
+        });
     }
 }
 

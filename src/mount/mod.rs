@@ -57,6 +57,7 @@ mod locks;
 mod mountpoint;
 mod nodes;
 mod open;
+mod parked;
 mod process;
 mod record;
 mod refusals;
