@@ -291,7 +291,8 @@ def lines_of_ours(page):
                 yield line, shlex.split(ours[1] or "")
 
 
-@pytest.mark.parametrize("page", PAGES)
+# The command reference is made from the program, and test_manual.py compares it.
+@pytest.mark.parametrize("page", [page for page in PAGES if page != "docs/commands.md"])
 def test_the_program_knows_each_command_line(known, page):
     wrong = [(line, unknown(known, words)) for line, words in lines_of_ours(page)]
     assert not [f"{page}:{line}: {why}" for line, why in wrong if why]

@@ -82,7 +82,7 @@ def is_write(op):
 
 def refused(op, lives, is_exclusive):
     """Whether a COMMIT that failed is one that did not happen: its daemon lived on, and answered
-    before `commit_timeout`, so it knew the verdict (README.md, "A COMMIT that fails")."""
+    before `commit_timeout`, so it knew the verdict (docs/applications.md, "A COMMIT that fails")."""
     if op.status != "unknown" or op.end is None:
         return False
     # The end of a rollback journal is answered after `unlink_timeout`. In exclusive use, SQLite ends it by a write.

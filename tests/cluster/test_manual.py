@@ -1,0 +1,76 @@
+"""The links, the quoted messages and the command reference of the manual are correct."""
+
+import os
+import re
+import sys
+
+import pytest
+
+from harness import PROGRAM, ROOT, run
+
+PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
+FENCED = re.compile(r"(?ms)^ *```.*?^ *```$")
+
+
+def prose(page):
+    return FENCED.sub("", page.read_text())
+
+
+def anchors(page):
+    """The anchors that GitHub gives to the headings."""
+    headings = re.findall(r"(?m)^#+ (.*)$", prose(page))
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def links(page):
+    text = re.sub(r"`[^`\n]*`", "", prose(page))
+    for link in re.findall(r"\]\(([^)\s]+)\)", text):
+        if not link.startswith("https://"):
+            path, _, anchor = link.partition("#")
+            yield link, (page.parent / path).resolve() if path else page, anchor
+
+
+def test_every_link_has_a_target():
+    broken = [
+        f"{page.relative_to(ROOT)}: {link}"
+        for page in PAGES
+        for link, target, anchor in links(page)
+        if not target.exists() or (anchor and anchor not in anchors(target))
+    ]
+    assert not broken
+
+
+def test_the_readme_lists_every_page():
+    listed = {target for _, target, _ in links(ROOT / "README.md")}
+    assert not set((ROOT / "docs").glob("*.md")) - listed
+
+
+@pytest.fixture(scope="module")
+def source():
+    """All Rust code, with the strings that continue on the next line joined."""
+    text = "\n".join(path.read_text() for path in (ROOT / "src").rglob("*.rs"))
+    return re.sub(r"\\\n\s*", "", text)
+
+
+def test_troubleshooting_quotes_messages_of_the_program(source):
+    quoted = re.findall(r"(?m)^> (.*)$", (ROOT / "docs/troubleshooting.md").read_text())
+    assert quoted
+
+    def is_in_source(message):
+        # An ellipsis stands for the placeholders of a format string.
+        return re.search(r"\{[^\n]*?\}".join(map(re.escape, message.split("…"))), source)
+
+    assert not [message for message in quoted if not is_in_source(message)]
+
+
+def test_the_command_reference_is_up_to_date():
+    environment = {**os.environ, "LITEFS_PY": str(PROGRAM)}
+    made = run(sys.executable, ROOT / "scripts/commands.py", env=environment).stdout
+    page = (ROOT / "docs/commands.md").read_text()
+    assert made == page, "python3 scripts/commands.py > docs/commands.md"
+
+
+def test_the_command_reference_has_every_exit_code():
+    failure = (ROOT / "src/cli/failure.rs").read_text()
+    page = (ROOT / "docs/commands.md").read_text()
+    assert re.findall(r"(?m)^\| (\d+) \|", page) == re.findall(r"(?m)^    \w+ = (\d+),$", failure)
