@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from harness import PROGRAM, DevCluster, run, wait_for
+from harness import LOG_SCHEMA, PROGRAM, DevCluster, run, wait_for
 from harness.backups import TABLE, Target, back_up, backing_up
 from harness.exit_codes import CONFIG
 from harness.fixtures import taking_down
@@ -92,10 +92,13 @@ def test_a_failing_backup_is_reported(cluster, db, tmp_path):
 
 
 def test_an_orderly_restart_logs_no_error(cluster, db):
-    leader = cluster.leader()
-    cluster.create(db, TABLE)
+    """The writers make the other nodes send messages to the one that stops."""
+    cluster.create(db, *LOG_SCHEMA)
     before = [len(node.log()) for node in cluster.nodes]
-    cluster.restart(leader)
+    for node in cluster.nodes:
+        others = [other for other in cluster.nodes if other is not node]
+        with cluster.writing(db, *others, timeout=20):
+            cluster.restart(node)
     for node, known in zip(cluster.nodes, before, strict=True):
         assert " ERROR " not in node.log()[known:]
 
