@@ -40,7 +40,7 @@ class Step:
     needs: tuple[str, ...] = ()
     # How many tests it runs at the same time.
     slots: int = 1
-    # It only computes, and no timeout can fail it. So it gets the processor time that the others leave.
+    # It only computes and downloads nothing, so no timeout can fail it. It gets the processor time that the others leave.
     is_background: bool = False
 
 

@@ -68,8 +68,8 @@ def git_files(*patterns: str) -> list[str]:
     return listed.stdout.split()
 
 
-def in_background(*steps: Step) -> list[Step]:
-    return [replace(step, is_background=True) for step in steps]
+def in_background(*steps: Step, after: tuple[str, ...] = ()) -> list[Step]:
+    return [replace(step, is_background=True, needs=(*step.needs, *after)) for step in steps]
 
 
 # Building
@@ -87,6 +87,17 @@ def build_step(targets: list[str], *more: list[str]) -> Step:
 
 def tools_step() -> Step:
     return Step("tools", [["scripts/setup.sh", "python", "uv", "nextest"]], count_nothing)
+
+
+def downloads_step() -> Step:
+    """Fetches what the background steps need. On a busy machine, a server would drop their slow connections."""
+    commands = [
+        ["scripts/setup.sh", "deny", "nix"],
+        ["cargo", "fetch", "--locked"],
+        ["cargo", "fetch", "--locked", "--manifest-path", "tests/model/Cargo.toml"],
+        [sys.executable, "tests/sqlite_programs/source.py", "--download"],
+    ]
+    return Step("downloads", commands, count_nothing, {"PYTHONPATH": str(ROOT / "tests")}, slots=0)
 
 
 # Lints
@@ -228,7 +239,8 @@ def test_steps() -> list[Step]:
     demo = [ISOLATED, sys.executable, "demo/demo.py", "--program", PROGRAM]
     return [
         build_step(QUICK_TARGETS, units),
-        *in_background(tools_step(), *quick_lint_steps()),
+        tools_step(),
+        *in_background(*quick_lint_steps()),
         pytest_step("cluster", *QUICK_CLUSTER_TESTS, slots=2),
         nextest_step("units", "--lib", slots=2),
         nextest_step("rust", "--cargo-profile=dev", *cargo_targets(QUICK_TARGETS), slots=2),
@@ -249,6 +261,7 @@ def verify_steps() -> list[Step]:
     return [
         build_step([*LONG_TARGETS, "simulation"]),
         tools_step(),
+        downloads_step(),
         pytest_step("more clusters", "tests/cluster", *seen, slots=3),
         nextest_step("power loss", "--cargo-profile=dev", *cargo_targets(LONG_TARGETS), slots=1),
         *in_background(
@@ -259,6 +272,7 @@ def verify_steps() -> list[Step]:
             clippy_step("power loss"),
             model_step("model"),
             *other_lint_steps(),
+            after=("downloads",),
         ),
         pytest_step("files", "tests/files"),
         pytest_step("nemesis", "tests/torture"),

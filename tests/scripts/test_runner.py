@@ -15,6 +15,8 @@ sys.path.insert(0, str(ROOT / "scripts"))
 from reports import count_closing_line, count_junit, report  # noqa: E402
 from runner import Step, run_all  # noqa: E402
 from skips import AllowedSkips  # noqa: E402
+from steps import test_steps as steps_of_make_test  # noqa: E402
+from steps import verify_steps  # noqa: E402
 
 NO_LITEFS = "there is no LiteFS: set LITEFS_PY_TEST_LITEFS, or put litefs on PATH"
 
@@ -66,6 +68,16 @@ def test_a_step_waits_for_what_it_needs_and_fails_with_it(tmp_path):
     ]
     assert totals(tmp_path, *steps) == ([(1, 0, 0), (1, 0, 0), (0, 1, 0), (0, 1, 0)], 1)
     assert made.exists()
+
+
+@pytest.mark.parametrize("plan", [steps_of_make_test, verify_steps])
+def test_no_background_step_is_the_first_to_install_a_tool(plan):
+    """Beside a busy core, such a step gets so little time that its downloads fail."""
+    installed = set()
+    for step in plan():
+        tools = {tool for cmd in step.commands if cmd[0] == "scripts/setup.sh" for tool in cmd[1:]}
+        assert not (step.is_background and tools - installed), step.name
+        installed |= tools
 
 
 def test_the_report_of_an_earlier_run_is_not_counted(tmp_path):

@@ -11,6 +11,7 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -213,4 +214,4 @@ def build(folder: Path, source: Path, sqlite: Path) -> None:
 if __name__ == "__main__":
     # `make verify` builds the programs before the tests need them.
     for name in VERSIONS:
-        print(version(name).folder)
+        print(amalgamation(name) if "--download" in sys.argv else version(name).folder)
