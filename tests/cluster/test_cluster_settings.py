@@ -111,6 +111,18 @@ def test_dev_restarts_its_nodes_one_by_one_after_all_were_killed(cluster):
     cluster.wait_ready()
 
 
+def test_a_restart_by_dev_ends_if_the_majority_is_lost_meanwhile(cluster):
+    first, second, third = cluster.nodes
+    cluster.pause(third)
+    for node in (first, second):
+        cluster.kill(node)
+    with cluster.restarting(first) as restart:
+        wait_for(lambda: first.ask("/health")[0] == 200, 30, "n1 to answer")
+        cluster.kill(third)
+        assert restart.wait() == 0
+    cluster.has_restarted(first)
+
+
 @pytest.mark.parametrize("is_new", [True, False])
 def test_a_configuration_without_mount_files(tmp_path, is_new):
     """A new cluster has files. One that was flat stays so, also on a node that has lost its disk."""

@@ -63,7 +63,7 @@ class Cluster:
     def kill(self, node, how=signal.SIGKILL):
         """SIGKILL, or SIGTERM for a clean stop. Returns when the process is gone."""
         os.kill(node.pid, how)
-        node.killed = True
+        node.killed, node.paused = True, False
         wait_for(lambda: not node.is_alive(), 30, f"the end of {node}")
 
     def pause(self, node):

@@ -138,7 +138,7 @@ impl Cluster<'_> {
             slot.process = Some(Process::start(&slot.node.program(), &slot.keeper)?);
         }
         let all: Vec<usize> = (0..self.slots.len()).collect();
-        self.until_ready(&all, true).await?;
+        self.until_ready(&all).await?;
         self.write_ready()?;
         for slot in &self.slots {
             say(&format!(
@@ -214,22 +214,30 @@ impl Cluster<'_> {
         let pid = process.pid;
         slot.process = Some(process);
         slot.ended = None;
-        let running = self.processes().filter(|process| process.ended().is_none()).count();
-        let has_majority = running * 2 > self.slots.len();
-        self.until_ready(&[index], has_majority).await?;
+        self.until_ready(&[index]).await?;
         self.write_ready()?;
-        let writes =
-            if has_majority { "" } else { "; writes wait until a majority of the nodes runs" };
+        let writes = if self.has_majority() {
+            ""
+        } else {
+            "; writes wait until a majority of the nodes runs"
+        };
         say(&format!("{name} serves again{writes}"));
         Ok(pid)
     }
 
+    fn has_majority(&mut self) -> bool {
+        let running = self.processes().filter(|process| process.ended().is_none()).count();
+        running * 2 > self.slots.len()
+    }
+
     /// Waits until these nodes are ready; fails when one of them ends, or the time is up. Without a majority a node is
     /// never ready, and then it is enough that it answers.
-    async fn until_ready(&mut self, indexes: &[usize], has_majority: bool) -> Result<(), Failure> {
+    async fn until_ready(&mut self, indexes: &[usize]) -> Result<(), Failure> {
         let deadline = Instant::now() + self.timeout;
         let mut last = String::new();
         loop {
+            // Another node may end meanwhile.
+            let has_majority = self.has_majority();
             let mut waiting = Vec::new();
             let slots = self.slots.iter_mut().enumerate();
             for (_, slot) in slots.filter(|(index, _)| indexes.contains(index)) {
