@@ -78,11 +78,11 @@ def play(cluster, folder):
 
     say(f"applications write on {first} and {second}, as fast as they can")
     with cluster.writing(DB, first, second) as writers:
-        wait_for(lambda: all(len(w.acknowledged()) > 200 for w in writers), 30, "the first rows")
+        wait_for(lambda: all(len(w.acknowledged()) > 200 for w in writers), 120, "the first rows")
         moment = time.time()
         cluster.kill(leader)
         say(f"SIGKILL to {leader}, which led")
-        wait_for(lambda: all(w.after(moment) > 200 for w in writers), 30, "rows after the kill")
+        wait_for(lambda: all(w.after(moment) > 200 for w in writers), 120, "rows after the kill")
         gap = max(w.gap(moment) for w in writers)
         say(f"{cluster.leader()} leads; the writers saw a pause of {gap * 1000:.0f} ms, no restart")
         say(f"{leader} comes back")

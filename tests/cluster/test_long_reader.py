@@ -1,5 +1,7 @@
 """A reader that stays for a long time."""
 
+import time
+
 from harness import LOG_SCHEMA, wait_for
 
 
@@ -72,13 +74,16 @@ def test_the_wal_that_a_reader_keeps(make_cluster):
     def warnings():
         return [line for line in node.log().splitlines() if "kept by a long read" in line]
 
+    began = time.monotonic()
     with node.client(db) as reader, node.client(db) as writer:
         reader.run("BEGIN")
         reader.run("SELECT * FROM t")
         for _ in range(300):
             writer.run("INSERT INTO t VALUES (randomblob(60000))")
         lines = wait_for(warnings, what="a warning")
-        assert len(lines) <= 3 and str(reader.process.pid) in lines[0]
+        # The node repeats the line every 10 s.
+        assert len(lines) <= 1 + (time.monotonic() - began) // 10
+        assert str(reader.process.pid) in lines[0]
         kept = wal()
         assert kept > 300 * 60000
         assert f'litefs_py_database_wal_bytes{{database="{db}"}} {kept}' in node.ask("/metrics")[1]
