@@ -1,5 +1,6 @@
 """A daemon ends and the next one comes, and no application has to open its connection again."""
 
+import collections
 import contextlib
 import random
 import signal
@@ -233,6 +234,7 @@ def test_many_restarts_under_load(cluster, restart, node, db, tmp_path, mode):
     writers = [
         Writer(one.db(db), one.name, tmp_path / one.name, timeout=30) for one in cluster.nodes
     ]
+    crashes = collections.Counter()
     try:
         for _ in range(RESTARTS):
             before = {writer.who: len(writer.acknowledged()) for writer in writers}
@@ -243,13 +245,16 @@ def test_many_restarts_under_load(cluster, restart, node, db, tmp_path, mode):
                 30,
                 "a commit of each writer",
             )
-            restart(cluster, cluster.leader() if leads else node)
+            victim = cluster.leader() if leads else node
+            restart(cluster, victim)
+            crashes[victim.name] += restart is after_a_crash
     finally:
         for writer in writers:
             writer.stop()
     for writer in writers:
-        # What a transaction with a rollback journal has changed goes with the daemon that is killed.
-        may_fail = RESTARTS if mode == "delete" and restart is after_a_crash else 0
+        # A crash can fail the open transaction on its own node (docs/applications.md). With a rollback journal, its changes
+        # go with the daemon. In WAL mode, the other writers take its lock if the next daemon needs more than 0.4 s.
+        may_fail = crashes[writer.who] if mode == "wal" else crashes.total()
         assert len(writer.failures()) <= may_fail, writer.failures()
     cluster.check_log(db, writers)
 
