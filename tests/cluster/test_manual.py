@@ -7,9 +7,9 @@ import sys
 import pytest
 
 from harness import PROGRAM, ROOT, run
+from harness.manual import FENCED
 
 PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
-FENCED = re.compile(r"(?ms)^ *```.*?^ *```$")
 
 
 def prose(page):

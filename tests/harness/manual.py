@@ -9,6 +9,7 @@ from harness import ROOT
 PAGES = ["README.md", *sorted(f"docs/{path.name}" for path in (ROOT / "docs").glob("*.md"))]
 # `<!-- on n2 -->` before a block says whose commands they are.
 MARK = re.compile(r"<!-- \w+ (n\d) -->")
+FENCED = re.compile(r"(?ms)^ *```.*?^ *```$")
 INLINE = re.compile(r"(?<!`)`([^`\n]+(?:\n[^`\n]+)?)`(?!`)")
 
 
@@ -53,6 +54,6 @@ def blocks(page):
 def inline(page):
     """(line, code) of what stands in backticks within the text, and each line of commands in blocks."""
     text = (ROOT / page).read_text()
-    plain = re.sub(r"(?ms)^ *```.*?^ *```$", lambda fence: "\n" * fence[0].count("\n"), text)
+    plain = FENCED.sub(lambda fence: "\n" * fence[0].count("\n"), text)
     for code in INLINE.finditer(plain):
         yield plain[: code.start()].count("\n") + 1, " ".join(code[1].split())
