@@ -67,11 +67,11 @@ torture: ## what takes longer, in parts of at most 40 minutes; PART=nemesis-3 fo
 	@python3 scripts/torture.py $(PART)
 
 bench: ## measures beside plain SQLite, into bench/results; half an hour, 40 GB; PART='writes --quick'
-	@scripts/setup.sh system rust s3
+	@scripts/setup.sh system rust s3 keepalived
 	cargo build --locked --release
 	python3 bench/bench.py $(PART)
 
-demo: ## three nodes, real data, a leader killed; cleans up after itself
+demo: ## three nodes, real data and a web application, with machines killed; cleans up after itself
 	@scripts/setup.sh system rust
 	cargo build --locked --profile demo
 	python3 demo/demo.py --program target/demo/litefs-py

@@ -21,6 +21,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
+from applications import applications
 from common import Bench, Skipped
 from counts import counts
 from five import five
@@ -44,8 +45,8 @@ PARTS = {
     part.__name__: part
     for part in (
         resources, writes, reads, native, bulk, parallel, spread, fifty, lag, events, counts,
-        switchover, failover, restarts, peers, amplification, backup, files, five, large, joining,
-        twenty, litefs,
+        switchover, failover, restarts, applications, peers, amplification, backup, files, five,
+        large, joining, twenty, litefs,
     )
 }  # fmt: skip
 

@@ -1,4 +1,5 @@
-"""make demo: three nodes on this machine, stock SQLite clients, and the leader killed under them.
+"""make demo: three nodes on this machine, stock SQLite clients, and the leader killed under them. Then a web
+application loses its machine, and goes on answering.
 
 The data is the Unicode character database, which comes with every Python (module unicodedata).
 Ends with an error when an acknowledged row is missing, or a node differs from the others.
@@ -10,11 +11,13 @@ import sys
 import tempfile
 import time
 import unicodedata
+from contextlib import ExitStack
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
 from harness import LOG_SCHEMA, DevCluster, Hung, SqlError, shell, wait_for
+from harness.guards import Guard, check_counts, wait_for_state
 from harness.programs import fastest_build
 
 DB = "unicode.db"
@@ -99,6 +102,39 @@ def play(cluster, folder):
     return failed
 
 
+def fail_over(cluster: DevCluster) -> None:
+    say(
+        "a web application that counts its visitors, on each node:  litefs-py run web --data … -- counter.py"
+    )
+    with ExitStack() as cleanup:
+        guards = [Guard(node, "web", program=cluster.program) for node in cluster.nodes]
+        for guard in guards:
+            cleanup.callback(guard.stop)
+            guard.start()
+        status = wait_for_state(cluster.leader(), "web", "running", 120)
+        holder = next(guard for guard in guards if guard.node.name == status["node"])
+        entry = next(guard for guard in guards if guard is not holder)
+
+        def visit() -> dict[str, object]:
+            answer = entry.get("/count")
+            say(
+                f"    http://127.0.0.1:{entry.port}/count  visitor {answer.get('count')}, served by {answer['node']}"
+            )
+            return answer
+
+        answers = [visit(), visit()]
+        moment = time.monotonic()
+        cluster.kill(holder.node)
+        holder.kill()
+        say(f"SIGKILL to everything on {holder.node}; the client asks the same URL again")
+        answers.append(visit())
+        say(f"the answer took {time.monotonic() - moment:.1f} s, and nobody had to do anything")
+        answers.append(visit())
+        cluster.restart(holder.node)
+        check_counts(entry.node, "web", answers)
+        say("no visitor was lost, and none was counted twice")
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument(
@@ -109,6 +145,7 @@ def main():
         cluster = DevCluster(Path(folder) / "dev", program=arguments.program or fastest_build())
         try:
             failed = play(cluster, Path(folder))
+            fail_over(cluster)
             say("stopping")
             code = cluster.stop()
         except (AssertionError, Hung, SqlError) as problem:

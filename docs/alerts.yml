@@ -124,6 +124,26 @@ groups:
         annotations:
           summary: "The webhook {{ $labels.target }} has taken no events for ten minutes."
           description: litefs-py status on the leader says why. The nodes keep the last 100,000 events for it.
+      - alert: LitefsPyApplicationFailed
+        expr: max by (cluster, application) (litefs_py_application_failed) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.application }} has failed on every machine."
+          description: litefs-py app list says why. It stays down until you run litefs-py app start.
+      - alert: LitefsPyApplicationDown
+        expr: max by (cluster, application) (litefs_py_application_running + litefs_py_application_stopped + litefs_py_application_failed) == 0
+        for: 3m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.application }} should run, but has not been ready for three minutes."
+          description: litefs-py app list says whether it is starting, or waiting for a machine.
+      - alert: LitefsPyApplicationNoStandby
+        expr: max by (cluster, application) (litefs_py_application_standbys and litefs_py_application_running == 1) == 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "No other machine could take {{ $labels.application }} over."
+          description: Start its guard on a second machine, or undrain or upgrade that machine.
       - alert: LitefsPyDiskFull
         expr: litefs_py_disk_free_bytes < 0.1 * litefs_py_disk_bytes
         for: 5m

@@ -74,6 +74,7 @@ let
   fleet = import ./examples/fleet/machines.nix;
   modules = {
     declarative = import ./examples/declarative.nix;
+    vaultwarden = import ./examples/vaultwarden.nix;
     litefs.services.litefs-py = {
       enable = true;
       engine = "litefs";

@@ -85,6 +85,7 @@ let
     "leader"
     "members"
     "health"
+    "application"
   ];
   webhook = section {
     url = option types.str "Where events are posted. Every local user can read it.";
@@ -186,6 +187,7 @@ let
 in
 {
   imports = [
+    ./apps.nix
     (lib.mkAliasOptionModule
       [ "services" "litefs-py" "users" ]
       [ "services" "litefs-py" "applications" ]

@@ -42,6 +42,8 @@ let
       (pkgs.python3.withPackages (packages: [ packages.litefs-django ]))
     ];
     systemd.tmpfiles.rules = [ "L+ /opt/project - - - - ${../python/examples/django}" ];
+    # The port of the scenario `application`.
+    networking.firewall.allowedTCPPorts = [ 3000 ];
     virtualisation.memorySize = 1024;
   };
 

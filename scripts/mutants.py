@@ -69,8 +69,9 @@ PROMISES = [
     "lock-protects",
     "database-is-a-file",
     "programs-run",
+    "one-instance",
 ]
-RULES = [f"Rule {number}" for number in range(1, 53)]
+RULES = [f"Rule {number}" for number in range(1, 63)]
 HEAD = """\
 # Mutants
 

@@ -18,6 +18,7 @@
 #     nix     deadnix and nixfmt in target/tools
 #     deny    cargo-deny in target/tools
 #     posix   pjdfstest and fsx in target/tools, always compiled
+#     keepalived  Debian's package, for the benchmark
 #     applications  Gitea, ChromaDB and Prometheus in target/tools; Gitea needs micromamba
 #
 # Tools that are written in Rust come from conda-forge if the machine has micromamba. Otherwise they are compiled,
@@ -295,7 +296,13 @@ setup_posix() {
     crate fsx fsx "$FSX"
 }
 
+# Its service does not start without a configuration, and the package brings none.
+setup_keepalived() {
+    PATH="$PATH:/usr/sbin" command -v keepalived >/dev/null || optional keepalived
+}
+
 setup_applications() {
+    command -v go >/dev/null || optional golang-go
     if command -v micromamba >/dev/null; then
         conda gitea "gitea=$GITEA"
     elif ! command -v gitea >/dev/null; then
@@ -309,7 +316,7 @@ setup_applications() {
 for part in "$@"; do
     case $part in
     system | rust | python | uv | nextest | web | go | s3 | static | aarch64 | packages | images | deny | nix | \
-        posix | applications)
+        posix | applications | keepalived)
         "setup_$part"
         ;;
     *) fail "there is no part '$part'; see the head of this file" ;;

@@ -16,6 +16,7 @@ pub mod files;
 pub mod fuse;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
+pub mod guard;
 pub mod litefs;
 pub mod locks;
 pub mod ltx;

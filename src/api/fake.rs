@@ -99,6 +99,8 @@ fn primary() -> Status {
         stuck: None,
         config_differences: Vec::new(),
         catch_up_failures: Vec::new(),
+        applications: Vec::new(),
+        drained: Vec::new(),
         members: vec![member(1, MemberRole::Leader), member(2, MemberRole::Voter)],
         indeterminate: Vec::new(),
         snapshots: Vec::new(),

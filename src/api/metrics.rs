@@ -17,6 +17,7 @@ use prometheus_client::registry::Registry;
 
 use super::answer::error;
 use super::process::{Process, to_float};
+use crate::core::applications::{ApplicationState, ApplicationStatus};
 use crate::core::engine::{BackupStatus, DatabaseStatus, Engine, Latency, RaftRole, Role};
 
 const OPENMETRICS: &str = "application/openmetrics-text";
@@ -191,6 +192,7 @@ fn cluster(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
     let help = "Settings that have to be equal on all nodes, and are not";
     gauge(to, "config_differences", help, s.config_differences.len() as u64)?;
     backups(to, &s.backups)?;
+    applications(to, &s.name, &s.applications)?;
     let behind =
         s.webhooks.iter().map(|one| ([("target", one.url.as_str())], one.behind_ms / 1000));
     let help = "For how long a webhook has not acknowledged its next events";
@@ -215,6 +217,47 @@ fn backups(to: &mut DescriptorEncoder, targets: &[BackupStatus]) -> fmt::Result 
     )?;
     each("backup_drill_failed", "1 if the last drill found something wrong", |target| {
         target.drill_failure.is_some().into()
+    })
+}
+
+fn applications(to: &mut DescriptorEncoder, node: &str, all: &[ApplicationStatus]) -> fmt::Result {
+    let mut each = |name, help, kind, value: &dyn Fn(&ApplicationStatus) -> u64| {
+        family(
+            to,
+            name,
+            help,
+            kind,
+            all.iter().map(|one| ([("application", one.name.as_str())], value(one))),
+        )
+    };
+    let is = |state: ApplicationState| move |one: &ApplicationStatus| u64::from(one.state == state);
+    let gauge = MetricType::Gauge;
+    each(
+        "application_running",
+        "1 if it runs and is healthy",
+        gauge,
+        &is(ApplicationState::Running),
+    )?;
+    each(
+        "application_stopped",
+        "1 if an operator has stopped it",
+        gauge,
+        &is(ApplicationState::Stopped),
+    )?;
+    each(
+        "application_failed",
+        "1 if it has failed on every machine",
+        gauge,
+        &is(ApplicationState::Failed),
+    )?;
+    each("application_here", "1 if this node has its grant", gauge, &|one| {
+        u64::from(one.node.as_deref() == Some(node))
+    })?;
+    each("application_standbys", "Machines that could take it over", gauge, &|one| {
+        one.standbys.len() as u64
+    })?;
+    each("application_grants", "How often a machine has got it", MetricType::Counter, &|one| {
+        one.grants
     })
 }
 

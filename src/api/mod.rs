@@ -8,11 +8,13 @@
 //! - bounded-answer: every request is answered or refused within a known time, and the number of connections is
 //!   limited. Only a stream of events has no end.
 //!
-//! May know: the traits `Engine` and `Console` of `core`, through which it asks the node for everything.
+//! May know: the traits `Engine` and `Console` of `core`, and its own trait `Applications`. Through these it asks the
+//! node for everything.
 
 mod access;
 mod admin;
 mod answer;
+mod applications;
 mod config;
 mod console;
 mod events;
@@ -35,6 +37,7 @@ pub(crate) mod fake;
 mod tests;
 
 pub use access::read_token_now;
+pub use applications::{Applications, ByteStream};
 pub use openapi::document;
 pub use server::{ApiError, Options, Serving, serve};
 pub use socket::{ShortPath, bind_socket};

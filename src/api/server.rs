@@ -15,18 +15,18 @@ use axum::response::Response;
 use axum::routing::{MethodRouter, delete, get, patch, post};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::access::{Access, Door, Guard, guard};
+use super::applications::{Applications, ByteStream};
 use super::events::{STREAMS_MAX, Streams};
 use super::socket::bind_socket;
 use super::{
-    admin, answer, config, console, events, health, logins, members, metrics, openapi, status,
-    transfer, ui,
+    admin, answer, applications, config, console, events, health, logins, members, metrics,
+    openapi, status, transfer, ui,
 };
 use crate::core::config::ApiSettings;
 use crate::core::console::Console;
@@ -56,7 +56,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Where to listen, and who may ask.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct Options {
     pub listen: Option<SocketAddr>,
     pub socket: Option<PathBuf>,
@@ -65,6 +65,8 @@ pub struct Options {
     pub token_file: Option<PathBuf>,
     /// May change while it serves.
     pub expose_metrics: Arc<AtomicBool>,
+    /// `None`: this node cannot run applications.
+    pub applications: Option<Arc<dyn Applications>>,
 }
 
 impl Options {
@@ -78,6 +80,7 @@ impl Options {
             socket_group,
             token_file: settings.token_file.clone(),
             expose_metrics: Arc::new(AtomicBool::new(settings.expose_metrics)),
+            applications: None,
         }
     }
 }
@@ -154,9 +157,10 @@ pub async fn serve(
         token_file: options.token_file.map(Arc::new),
         logins: Arc::default(),
     };
+    let applications = Extension(options.applications);
     let mut local_addr = None;
     if let Some(listener) = unix {
-        let router = router(&engine, &console, &guard, &stop);
+        let router = router(&engine, &console, &guard, &stop).layer(applications.clone());
         listeners.spawn(accept_loop(Listener::Unix(listener), router, stop.clone()));
     }
     if let Some(listener) = tcp {
@@ -164,7 +168,7 @@ pub async fn serve(
         // An address that is not known is not trusted.
         let loopback = local_addr.is_some_and(|address| address.ip().is_loopback());
         guard.door = if loopback { Door::Loopback } else { Door::Network };
-        let router = router(&engine, &console, &guard, &stop);
+        let router = router(&engine, &console, &guard, &stop).layer(applications.clone());
         listeners.spawn(accept_loop(Listener::Tcp(listener), router, stop.clone()));
     }
     Ok(Serving { local_addr, socket: options.socket, stop, listeners })
@@ -206,6 +210,8 @@ fn router(
         .route("/nodes", get(console::nodes))
         .route("/doctor", get(console::doctor))
         .route("/restore", get(console::last_restore))
+        .route("/applications", get(applications::list))
+        .route("/applications/{name}", get(applications::watch))
         .route("/barrier", post(admin::barrier));
     let change = Router::new()
         .route("/config", patch(config::change))
@@ -220,6 +226,13 @@ fn router(
         .route("/members/{name}/promote", post(members::promote))
         .route("/members/{name}/demote", post(members::demote))
         .route("/members/{name}/address", post(members::set_address))
+        .route("/members/{name}/drain", post(applications::drain).delete(applications::undrain))
+        .route("/applications/{name}", delete(applications::forget))
+        .route("/applications/{name}/move", post(applications::move_to))
+        .route("/applications/{name}/stop", post(applications::stop))
+        .route("/applications/{name}/start", post(applications::start))
+        .route("/applications/{name}/reports", post(applications::report))
+        .route("/applications/{name}/connections", post(applications::connect))
         .route("/tokens", get(members::tokens).post(members::create_token))
         .route("/tokens/{id}", delete(members::revoke_token))
         .route("/ca", get(members::ca))
@@ -266,13 +279,8 @@ enum Listener {
     Unix(UnixListener),
 }
 
-/// Either kind of connection.
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
-
 impl Listener {
-    async fn accept(&self) -> io::Result<Box<dyn Stream>> {
+    async fn accept(&self) -> io::Result<Box<dyn ByteStream>> {
         match self {
             Listener::Tcp(listener) => {
                 let (stream, _) = listener.accept().await?;
@@ -318,14 +326,14 @@ async fn accept_loop(listener: Listener, router: Router, stop: CancellationToken
     while connections.join_next().await.is_some() {}
 }
 
-async fn connection(stream: Box<dyn Stream>, router: Router, stop: CancellationToken) {
+async fn connection(stream: Box<dyn ByteStream>, router: Router, stop: CancellationToken) {
     let mut http = hyper::server::conn::http1::Builder::new();
     http.timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)
         .max_headers(HEADERS_MAX)
         .max_buf_size(HEAD_BYTES_MAX);
     let connection = http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
-    let mut connection = std::pin::pin!(connection);
+    let mut connection = std::pin::pin!(connection.with_upgrades());
     let result = tokio::select! {
         result = connection.as_mut() => result,
         () = stop.cancelled() => {

@@ -61,6 +61,7 @@ impl Api {
         let token_file = folder.path().join("token");
         write_private(&token_file, &format!("{TOKEN}\n"));
         let options = Options {
+            applications: None,
             listen: Some(listen.parse().unwrap()),
             socket: Some(folder.path().join("api.sock")),
             socket_group: None,
@@ -446,6 +447,7 @@ async fn a_long_path_and_a_stale_socket() {
 async fn a_taken_port_is_told() {
     let api = Api::loopback().await;
     let options = Options {
+        applications: None,
         listen: api.serving.local_addr(),
         socket: None,
         socket_group: None,

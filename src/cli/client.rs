@@ -8,15 +8,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderMap};
+use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HOST, HeaderMap, UPGRADE};
+use hyper::http::request::Builder;
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 
 use super::{Exit, Failure};
-use crate::api::ShortPath;
+use crate::api::{ByteStream, ShortPath};
 
 /// How long connecting may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -86,10 +86,6 @@ pub struct Answer {
     pub body: Bytes,
 }
 
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
-
 impl Client {
     /// Gets a resource, in JSON.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
@@ -133,7 +129,8 @@ impl Client {
         path: &str,
         mut take: impl FnMut(&[u8]) -> Result<(), Failure>,
     ) -> Result<HeaderMap, Failure> {
-        let response = self.within(CHANGE_TIMEOUT, self.send(Method::GET, path, None)).await?;
+        let response =
+            self.within(CHANGE_TIMEOUT, self.send(self.request(Method::GET, path), None)).await?;
         if !response.status().is_success() {
             let answer = self.within(READ_TIMEOUT, self.whole(response)).await?;
             return Err(answer.refusal(&self.address));
@@ -147,6 +144,20 @@ impl Client {
             }
         }
         Ok(head.headers)
+    }
+
+    /// Asks the node to turn a new connection into a plain stream of bytes.
+    pub async fn upgrade(&self, path: &str) -> Result<impl ByteStream + use<>, Failure> {
+        let request =
+            self.request(Method::POST, path).header(CONNECTION, "upgrade").header(UPGRADE, "tcp");
+        let response = self.within(READ_TIMEOUT, self.send(request, None)).await?;
+        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            return Err(self
+                .within(READ_TIMEOUT, self.whole(response))
+                .await?
+                .refusal(&self.address));
+        }
+        hyper::upgrade::on(response).await.map(TokioIo::new).map_err(|error| self.broken(&error))
     }
 
     /// Sends a request and returns the answer, whatever its status code.
@@ -178,7 +189,7 @@ impl Client {
         path: &str,
         body: Option<(Bytes, &'static str)>,
     ) -> Result<Answer, Failure> {
-        let response = self.send(method, path, body).await?;
+        let response = self.send(self.request(method, path), body).await?;
         self.whole(response).await
     }
 
@@ -188,11 +199,18 @@ impl Client {
         Ok(Answer { code, body: body.map_err(|error| self.broken(&error))?.to_bytes() })
     }
 
+    fn request(&self, method: Method, path: &str) -> Builder {
+        let host = match &self.address {
+            Address::Socket(_) => "localhost",
+            Address::Tcp(authority) => authority,
+        };
+        Request::builder().method(method).uri(path).header(HOST, host)
+    }
+
     /// Connects and sends a request. The connection stays open until the answer is read.
     async fn send(
         &self,
-        method: Method,
-        path: &str,
+        mut request: Builder,
         body: Option<(Bytes, &'static str)>,
     ) -> Result<Response<Incoming>, Failure> {
         let stream = self.connect().await?;
@@ -200,12 +218,7 @@ impl Client {
             .await
             .map_err(|error| self.broken(&error))?;
         // If the connection fails, so does reading the answer.
-        tokio::spawn(connection);
-        let host = match &self.address {
-            Address::Socket(_) => "localhost",
-            Address::Tcp(authority) => authority,
-        };
-        let mut request = Request::builder().method(method).uri(path).header(HOST, host);
+        tokio::spawn(connection.with_upgrades());
         if let Some(token) = &self.token {
             request = request.header(AUTHORIZATION, format!("Bearer {token}"));
         }
@@ -232,9 +245,9 @@ impl Client {
         self.connect().await.map(drop)
     }
 
-    async fn connect(&self) -> Result<Box<dyn Stream>, Failure> {
+    async fn connect(&self) -> Result<Box<dyn ByteStream>, Failure> {
         let connecting = async {
-            let stream: Box<dyn Stream> = match &self.address {
+            let stream: Box<dyn ByteStream> = match &self.address {
                 Address::Socket(path) => {
                     Box::new(UnixStream::connect(ShortPath::of(path)?.as_path()).await?)
                 }

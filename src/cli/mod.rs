@@ -4,8 +4,9 @@
 //! or at a URL. An error is one line that says what failed, on what, and what to do. Exit codes are those of
 //! sysexits(3).
 //!
-//! May know: what `node` and `api` export, and the configuration.
+//! May know: what `node`, `guard` and `api` export, and the configuration.
 
+mod app;
 mod arguments;
 mod backup;
 mod barrier;
@@ -34,6 +35,7 @@ mod native;
 mod node;
 mod output;
 mod recover;
+mod run;
 mod runtime;
 mod screen;
 mod status;
@@ -83,6 +85,10 @@ enum Command {
     Ca(token::CaArgs),
     /// Run a cluster of several nodes on this machine, to try things out.
     Dev(dev::Args),
+    /// Run an application on one machine at a time, and move it when that machine fails.
+    Run(Box<run::Args>),
+    /// List, move, stop and start the applications, or drain a machine.
+    App(app::Args),
     /// Show this node, and the cluster as it sees it.
     Status(status::Args),
     /// Follow the cluster on the whole terminal, with the busy databases first; q ends it.
@@ -127,12 +133,18 @@ enum Command {
     Completions(manual::CompletionsArgs),
     /// Write the manual pages into a folder.
     Man(manual::ManArgs),
-    /// Runs a node for `dev`, and LiteFS for its guard: dies with its parent.
+    /// Runs a node, LiteFS or an application, so that it dies with its parent.
     #[command(name = "dev-child", hide = true)]
     DevChild(supervision::ChildArgs),
     /// Runs LiteFS for the daemon, and ends it when the daemon is silent.
     #[command(name = "litefs-guard", hide = true)]
     LitefsGuard(litefs_guard::Args),
+    /// Runs an application for `run`, and kills it when the grant runs out.
+    #[command(hide = true)]
+    RunWatchdog(run::WatchdogArgs),
+    /// Tells systemd whether a service of `run --unit` may start.
+    #[command(hide = true)]
+    RunPermit(run::PermitArgs),
 }
 
 impl Cli {
@@ -155,6 +167,10 @@ impl Cli {
             Command::Unpack(args) => unpack::run(&args),
             Command::Native(args) => native::run(&args),
             Command::Dev(args) => dev::run(&args),
+            Command::Run(args) => run::run(&args),
+            Command::RunWatchdog(args) => run::run_watchdog(&args),
+            Command::RunPermit(args) => run::check_permit(&args),
+            Command::App(args) => app::run(&args),
             Command::Status(args) => status::run(&args),
             Command::Top(args) => top::run(&args),
             Command::Login(args) => login::run(&args),

@@ -5,7 +5,7 @@ use unicode_width::UnicodeWidthStr;
 use super::Failure;
 use super::output::{Size, cut, or_dash, utc};
 use super::target::Target;
-use super::views::{members, progress, summary};
+use super::views::{applications, members, progress, summary};
 use crate::core::engine::{DatabaseStatus, Status};
 use crate::core::history::LeaderChange;
 
@@ -56,6 +56,11 @@ pub fn page(look: &Look, databases: &str, size: Size) -> Vec<String> {
     let room = |page: &[String]| lines.saturating_sub(page.len() + below(&change) + 1);
     let for_members = room(&page).saturating_sub(one_database + below(&moving));
     page.extend(spaced(fitting(&members(&look.status), columns, for_members, "members")));
+    let (applications, for_applications) =
+        (applications(&look.status), room(&page).saturating_sub(one_database));
+    if for_applications > 1 {
+        page.extend(spaced(fitting(&applications, columns, for_applications, "lines")));
+    }
     let for_moving = room(&page).saturating_sub(one_database);
     page.extend(spaced(moving.into_iter().take(for_moving).collect()));
     if !look.databases.is_empty() {

@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use unicode_width::UnicodeWidthStr;
 
 use super::output::{or_dash, size, table, time, utc};
+use crate::core::applications::{ApplicationState, ApplicationStatus};
 use crate::core::engine::{
     BackupStatus, DatabaseStatus, JournalMode, Role, SnapshotProgress, SnapshotStage, Status,
 };
@@ -22,6 +23,10 @@ pub fn role(role: Role) -> &'static str {
 /// The node, its members, the backup, and databases that are being sent.
 pub fn cluster(status: &Status) -> String {
     let mut text = summary(status) + "\n" + &members(status);
+    let applications = applications(status);
+    if !applications.is_empty() {
+        text = text + "\n" + &applications;
+    }
     if !(status.snapshots.is_empty() && status.backups.is_empty() && status.webhooks.is_empty()) {
         text.push('\n');
     }
@@ -94,6 +99,48 @@ pub fn members(status: &Status) -> String {
         })
         .collect();
     table(["NAME", "ROLE", "STATE", "ADDRESS", ">MATCHED", ">LAG"], &rows)
+}
+
+/// A table of the applications, and a line for each thing that needs attention. It is empty if there is nothing to show.
+pub fn applications(status: &Status) -> String {
+    let row = |one: &ApplicationStatus| {
+        [
+            one.name.clone(),
+            one.state.word().to_owned(),
+            or_dash(one.node.as_ref()),
+            or_dash(Some(one.standbys.join(",")).filter(|names| !names.is_empty())),
+            one.options.directory.clone(),
+            or_dash(one.options.address.as_ref()),
+        ]
+    };
+    let rows: Vec<_> = status.applications.iter().map(row).collect();
+    let mut text = String::new();
+    if !rows.is_empty() {
+        text = table(["APPLICATION", "STATE", "NODE", "STANDBYS", "DIRECTORY", "ADDRESS"], &rows);
+    }
+    for one in &status.applications {
+        text.extend(trouble(one).map(|why| format!("{}: {why}\n", one.name)));
+    }
+    for node in &status.drained {
+        let _ = writeln!(text, "{node} is drained; litefs-py app undrain {node} ends that");
+    }
+    text
+}
+
+/// What is wrong with an application, and what to do about it.
+pub fn trouble(application: &ApplicationStatus) -> Option<String> {
+    let ApplicationStatus { name, state, guards, standbys, failure, .. } = application;
+    Some(match (state, failure) {
+        (ApplicationState::Failed, Some(why)) => {
+            format!("it failed on every machine, last {why}; repair it, and run litefs-py app start {name}")
+        }
+        (ApplicationState::Waiting, _) if guards.is_empty() => "no guard is running; start litefs-py run on a machine".to_owned(),
+        (ApplicationState::Waiting, _) if standbys.is_empty() => {
+            "each machine with a guard is drained, or has an older version than the last one that ran".to_owned()
+        }
+        (_, Some(why)) => format!("it last failed {why}"),
+        _ => return None,
+    })
 }
 
 /// A line about a target of the backup, and one for each thing that is wrong with it.

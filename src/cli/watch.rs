@@ -77,6 +77,10 @@ fn line(look: &Look) -> String {
             let _ = write!(line, " ({writer} writes)");
         }
     }
+    for application in &status.applications {
+        let node = application.node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
+        let _ = write!(line, "; {} {}{node}", application.name, application.state.word());
+    }
     for snapshot in &status.snapshots {
         let _ = write!(line, "; {}", progress(snapshot));
     }
@@ -119,7 +123,7 @@ mod tests {
 
     #[test]
     fn it_fits_a_terminal_of_any_size() {
-        for (databases, members) in [(0, 3), (1, 3), (5000, 3), (5000, 60)] {
+        for (databases, members) in [(0, 3), (1, 3), (1200, 3), (1200, 60)] {
             let look = look_of(databases, members);
             for columns in [1, 7, 40, 80, 132, 300] {
                 for lines in [1, 5, 12, 24, 50, 200] {

@@ -67,6 +67,16 @@ impl Command {
             }
         }
     }
+
+    /// The database that it changes.
+    #[must_use]
+    pub fn database(&self) -> Option<&DatabaseName> {
+        match self {
+            Command::Commit(commit) => Some(&commit.database),
+            Command::Delete { database, .. } | Command::DeleteAt { database, .. } => Some(database),
+            Command::Abandon { .. } => None,
+        }
+    }
 }
 
 /// What became of a transaction. Kept for the last ones of every node, in snapshots too (Rule 5).
@@ -98,6 +108,8 @@ pub enum Refusal {
          of pages is none that a SQLite database can have"
     )]
     Invalid,
+    #[error("its directory belongs to an application that this node does not run now")]
+    Grant,
 }
 
 /// Why a change of the registry was refused.
@@ -131,4 +143,6 @@ pub enum Refused {
     DatabaseChanged,
     #[error("a text is too long to be kept")]
     TooLong,
+    #[error("the application has changed since")]
+    ApplicationChanged,
 }

@@ -8,12 +8,17 @@
 //! - 2: the same, then the registry. Written only once there is something in it, so that a node of the
 //!   version before reads what a cluster without tokens and changed members writes.
 //! - 3: the same, then the lease of LiteFS; written only where there is one.
+//! - 4: the same, then the applications. It is written only if there are any.
 
+use std::sync::Arc;
+
+use super::applications::Applications;
 use super::{Lease, Registry, State};
 
 /// "litefs-py cluster state".
 const MAGIC: [u8; 8] = *b"LFSPYCST";
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
+const WITHOUT_APPLICATIONS: u32 = 3;
 const WITHOUT_LEASE: u32 = 2;
 const WITHOUT_REGISTRY: u32 = 1;
 const HEADER: usize = 16;
@@ -40,8 +45,10 @@ impl State {
     /// This state as bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let version = if self.lease != Lease::default() {
+        let version = if *self.applications != Applications::default() {
             VERSION
+        } else if self.lease != Lease::default() {
+            WITHOUT_APPLICATIONS
         } else if self.registry != Registry::default() {
             WITHOUT_LEASE
         } else {
@@ -57,8 +64,11 @@ impl State {
         if version >= WITHOUT_LEASE {
             bytes = postcard::to_extend(&self.registry, bytes).unwrap_or_default();
         }
-        if version >= VERSION {
+        if version >= WITHOUT_APPLICATIONS {
             bytes = postcard::to_extend(&self.lease, bytes).unwrap_or_default();
+        }
+        if version >= VERSION {
+            bytes = postcard::to_extend(&self.applications, bytes).unwrap_or_default();
         }
         let crc = crc_fast::crc32_iscsi(bytes.get(HEADER..).unwrap_or_default());
         if let Some(place) = bytes.get_mut(12..HEADER) {
@@ -95,12 +105,17 @@ impl State {
         } else {
             (Registry::default(), rest)
         };
-        let (lease, rest) = if version >= VERSION {
+        let (lease, rest) = if version >= WITHOUT_APPLICATIONS {
             postcard::take_from_bytes(rest).map_err(content)?
         } else {
             (Lease::default(), rest)
         };
-        let state = State { databases, verdicts, applied, registry, lease };
+        let (applications, rest) = if version >= VERSION {
+            postcard::take_from_bytes(rest).map_err(content)?
+        } else {
+            (Arc::default(), rest)
+        };
+        let state = State { databases, verdicts, applied, registry, lease, applications };
         if !rest.is_empty() {
             return Err(DecodeError::Content(format!("{} bytes are left over", rest.len())));
         }
@@ -239,7 +254,10 @@ mod tests {
         assert_eq!(State::decode(&VERSION_3), Ok(state.clone()));
         let body = &VERSION_3[HEADER..];
         for len in 0..body.len() {
-            assert!(State::decode(&sealed_as(VERSION, &body[..len])).is_err(), "cut at {len}");
+            assert!(
+                State::decode(&sealed_as(WITHOUT_APPLICATIONS, &body[..len])).is_err(),
+                "cut at {len}"
+            );
         }
         state
             .change(
@@ -274,8 +292,8 @@ mod tests {
         bytes[0] = b'X';
         assert_eq!(State::decode(&bytes), Err(DecodeError::Magic));
         let mut bytes = good.clone();
-        bytes[11] = 4;
-        assert_eq!(State::decode(&bytes), Err(DecodeError::Version(4)));
+        bytes[11] = 5;
+        assert_eq!(State::decode(&bytes), Err(DecodeError::Version(5)));
 
         let mut body = good[HEADER..].to_vec();
         body.push(0);

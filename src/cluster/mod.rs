@@ -6,6 +6,7 @@
 //!   node, and no input makes it panic.
 //! - [`Registry`]: who should be a member, the tokens that let nodes in, and the cluster's CA.
 //! - [`Lease`]: who is primary under the other engine, and who may become it.
+//! - [`applications`]: which node runs each application, and so may write its directory.
 //! - [`WriteLocks`]: who may write to which database. It lives on the leader alone and is made
 //!   anew by every leader; nothing of it is in the log.
 //! - [`invariants`]: the promises of the above, each as a check that a simulation can run.
@@ -16,6 +17,7 @@
 //!
 //! Knows of `core`. Pure: no I/O, no clock, no tokio.
 
+pub mod applications;
 mod authority;
 mod command;
 mod encoding;

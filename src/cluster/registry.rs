@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::applications::ApplicationChange;
 use super::{Authority, LeaseChange, Refused};
 use crate::core::{DatabaseName, Incarnation, NodeId, Position};
 
@@ -99,6 +100,8 @@ pub enum Change {
     Lease(LeaseChange),
     /// The next transaction of a database brings all of its pages, in another size. Never before every member knows it.
     Resize(Resize),
+    /// Never before every member knows about applications.
+    Application(ApplicationChange),
 }
 
 /// Lets the page size of a database change with the transaction that is made on `base`.
@@ -197,7 +200,7 @@ impl Registry {
                 Ok(())
             }
             // The state gives it to the lease.
-            Change::Lease(_) | Change::Resize(_) => Ok(()),
+            Change::Lease(_) | Change::Resize(_) | Change::Application(_) => Ok(()),
         }
     }
 

@@ -1,9 +1,11 @@
 //! The state machine: what the log says so far.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::applications::Applications;
 use super::verdicts::NodeVerdicts;
 use super::{Change, Command, Commit, Lease, Refusal, Refused, Registry, Resize, Verdict};
 use crate::core::{DatabaseName, EntryId, Incarnation, NodeId, Position, TransactionId, Txid};
@@ -52,7 +54,7 @@ impl Effect {
 }
 
 /// All that the entries of the log so far have made: the databases, the last verdicts, the registry,
-/// LiteFS's lease.
+/// LiteFS's lease, and the applications.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct State {
     pub(super) databases: BTreeMap<DatabaseName, DatabaseState>,
@@ -60,6 +62,7 @@ pub struct State {
     pub(super) applied: EntryId,
     pub(super) registry: Registry,
     pub(super) lease: Lease,
+    pub(super) applications: Arc<Applications>,
 }
 
 impl State {
@@ -109,7 +112,19 @@ impl State {
         &self.lease
     }
 
-    /// Applies an entry that changes the registry, or the lease. Total and deterministic
+    #[must_use]
+    pub fn applications(&self) -> &Arc<Applications> {
+        &self.applications
+    }
+
+    /// The newest transaction of this node that has a verdict.
+    #[must_use]
+    pub fn last_transaction_of(&self, node: NodeId) -> Option<TransactionId> {
+        let (boot, sequence) = self.verdicts.get(&node)?.last()?;
+        Some(TransactionId { node, boot, sequence })
+    }
+
+    /// Applies an entry that changes no database's content. Total and deterministic
     /// (one-history); a refused change changes nothing but what is applied.
     ///
     /// # Errors
@@ -119,6 +134,9 @@ impl State {
         match change {
             Change::Lease(change) => self.lease.change(change),
             Change::Resize(resize) => self.resize(resize),
+            Change::Application(change) => {
+                Arc::make_mut(&mut self.applications).change(entry.index, change)
+            }
             change => self.registry.change(change),
         }
     }
@@ -150,7 +168,10 @@ impl State {
             Some(verdict) => return Effect::Duplicate(verdict),
             None => {}
         }
+        let is_fenced =
+            |name: &DatabaseName| !self.applications.admits(id, name.as_str().as_bytes());
         let judged = match command {
+            _ if command.database().is_some_and(is_fenced) => Err(Refusal::Grant),
             Command::Commit(commit) => self.commit(entry.index, commit),
             // Rule 36: the copy that takes its place lacks a transaction.
             Command::DeleteAt { database, base, .. }

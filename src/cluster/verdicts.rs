@@ -38,6 +38,10 @@ impl NodeVerdicts {
             .or_else(|| self.is_forgotten(number).then_some(Verdict::Refused(Refusal::Forgotten)))
     }
 
+    pub(super) fn last(&self) -> Option<Number> {
+        self.kept.keys().next_back().copied()
+    }
+
     fn is_forgotten(&self, number: Number) -> bool {
         self.kept.len() >= KEPT_VERDICTS
             && self.kept.first_key_value().is_some_and(|(lowest, _)| number < *lowest)

@@ -242,6 +242,12 @@ impl WriteLocks {
         self.locks.get(database)?.holder.map(|hold| hold.node)
     }
 
+    /// The holder of a lock, with its ticket.
+    #[must_use]
+    pub fn hold(&self, database: &DatabaseName) -> Option<(NodeId, Ticket)> {
+        self.locks.get(database)?.holder.map(|hold| (hold.node, hold.ticket))
+    }
+
     /// This leader has applied its own term's first entry, and with it all that earlier leaders
     /// committed (Rule 14).
     pub fn first_entry_applied(&mut self, now: Duration) -> Vec<Action> {

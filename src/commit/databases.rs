@@ -447,6 +447,10 @@ impl Holder for AllDatabases {
         }
     }
 
+    fn is_granted(&self, node: NodeId, database: &DatabaseName) -> bool {
+        self.shared.applications.borrow().may_write(node, database.as_str().as_bytes())
+    }
+
     fn held(&self, term: u64) -> Vec<(DatabaseName, Ticket)> {
         self.all()
             .into_iter()
@@ -467,7 +471,8 @@ impl door::Databases for AllDatabases {
     }
 
     fn create(&self, name: &DatabaseName) -> Result<Arc<dyn DatabaseFiles>, Errno> {
-        if self.shared.is_read_only() && self.find(name).is_none() {
+        let is_read_only = self.shared.is_read_only() || !self.shared.is_granted(name);
+        if is_read_only && self.find(name).is_none() {
             return Err(Errno(libc::EROFS));
         }
         self.make(name).map(|database| database as Arc<dyn DatabaseFiles>)
@@ -475,7 +480,7 @@ impl door::Databases for AllDatabases {
 
     fn unlink(&self, name: &DatabaseName, reply: Reply<()>) {
         let Some(database) = self.find(name) else { return reply(Err(Errno(libc::ENOENT))) };
-        if self.shared.is_read_only() {
+        if self.shared.is_read_only() || !self.shared.is_granted(name) {
             return reply(Err(Errno(libc::EROFS)));
         }
         if database.delete_if_only_here() {

@@ -20,6 +20,7 @@ mod counters;
 mod database;
 mod databases;
 pub mod door;
+mod fencing;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 mod gate;

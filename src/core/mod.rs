@@ -23,4 +23,4 @@ pub use hex::hex;
 pub use ids::{Boot, DatabaseName, EntryId, Incarnation, NameError, NodeId, TransactionId};
 pub use journal_mode::JournalMode;
 pub use position::{Checksum, Position, Txid};
-pub use report::{history, members, transfer};
+pub use report::{applications, history, members, transfer};

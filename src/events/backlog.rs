@@ -69,7 +69,7 @@ impl Backlog {
                 None => _ = self.names.insert(Arc::clone(database)),
             },
             Fact::Deleted { database, .. } => _ = self.names.remove(database),
-            Fact::Leader { .. } | Fact::Members(_) => {}
+            Fact::Leader { .. } | Fact::Members(_) | Fact::Application(_) => {}
         }
         if self.records.len() == RECORDS_MAX
             && let Some(oldest) = self.records.pop_front()

@@ -16,5 +16,5 @@ mod webhook;
 pub use backlog::{Backlog, Records};
 pub use backlog_file::{read_backlog, write_backlog};
 pub use cursors::{Cursor, Cursors};
-pub use record::{Fact, Record};
+pub use record::{Fact, Placement, Record};
 pub use webhook::{Webhook, WebhookError};

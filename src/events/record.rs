@@ -4,9 +4,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::applications::{Application, Applications};
 use crate::cluster::{Command, Effect};
+use crate::core::applications::ApplicationState;
 use crate::core::console::{EventMember, EventType};
-use crate::core::{DatabaseName, Incarnation, Position};
+use crate::core::{DatabaseName, Incarnation, NodeId, Position};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
@@ -22,6 +24,32 @@ pub enum Fact {
     Deleted { database: Arc<DatabaseName>, incarnation: Incarnation },
     Leader { term: u64 },
     Members(Vec<EventMember>),
+    Application(Placement),
+}
+
+/// What an application is doing, and where.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Placement {
+    pub name: String,
+    /// `None`: it was forgotten.
+    pub state: Option<ApplicationState>,
+    /// The node and the epoch of its grant.
+    pub grant: Option<(NodeId, u64)>,
+}
+
+impl Placement {
+    pub fn of(name: &str, all: &Applications) -> Self {
+        let application = all.get(name);
+        let grant = application.and_then(|one| one.grant).map(|grant| (grant.node, grant.epoch));
+        Self { name: name.to_owned(), state: application.map(Application::state), grant }
+    }
+
+    /// An entry of the log changes at most one application.
+    pub fn changed(before: &Applications, after: &Applications) -> Option<Self> {
+        let mut names = after.all().chain(before.all()).map(|(name, _)| name);
+        let name = names.find(|name| Self::of(name, before) != Self::of(name, after))?;
+        Some(Self::of(name, after))
+    }
 }
 
 impl Fact {
@@ -43,7 +71,7 @@ impl Fact {
     pub fn database(&self) -> Option<&DatabaseName> {
         match self {
             Self::Position { database, .. } | Self::Deleted { database, .. } => Some(database),
-            Self::Leader { .. } | Self::Members(_) => None,
+            Self::Leader { .. } | Self::Members(_) | Self::Application(_) => None,
         }
     }
 
@@ -53,6 +81,7 @@ impl Fact {
             Self::Deleted { .. } => EventType::Deleted,
             Self::Leader { .. } => EventType::Leader,
             Self::Members(_) => EventType::Members,
+            Self::Application(_) => EventType::Application,
         }
     }
 }

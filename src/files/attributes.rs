@@ -128,6 +128,7 @@ impl Files {
         }
         let set = move |files: &Self, tables: &Tables<'_>| {
             let Some(old) = tables.entry(instance.file)? else { return Ok(()) };
+            files.tree.check_grant_of(tables, old.id)?;
             let mut entry = old.clone();
             let sets_permissions =
                 NewAttributes { mtime_ns: None, ..new } != NewAttributes::default();
@@ -148,6 +149,7 @@ impl Files {
         let set = move |files: &Self, tables: &Tables<'_>| {
             let database =
                 files.tree.databases.find(&name).ok_or(FileError::Errno(libc::ESTALE))?;
+            files.tree.check_grant(name.as_str().as_bytes())?;
             let old = files.entry_beneath(tables, &name)?;
             let mut entry = old.clone();
             if new.mtime_ns.is_some() {

@@ -79,6 +79,9 @@ impl Files {
             {
                 return Err(FileError::IsDatabase(name));
             }
+            if let Some(path) = path.as_ref().filter(|_| writes) {
+                self.tree.check_grant(path)?;
+            }
             Ok(Some((entry, tables.pieces(instance.file)?, path)))
         })?;
         let mut path = None;
@@ -137,6 +140,7 @@ impl Files {
         if draft.state.handles.is_empty() {
             return Err(FileError::Errno(libc::ESTALE));
         }
+        self.tree.check_grant(&draft.state.users.path)?;
         self.note_guards(&mut draft, thread)?;
         draft.split_append = None;
         let done = edit(&open, &mut draft);

@@ -11,6 +11,7 @@
 
 mod attributes;
 mod content;
+mod epochs;
 mod error;
 mod holdings;
 mod kernel;

@@ -80,6 +80,7 @@ impl Files {
 
     /// Like [`Self::find_in`], for a transaction that may take the name.
     fn find_to_change(&self, tables: &Tables<'_>, parent: FileId, name: &[u8]) -> Result<Found> {
+        self.tree.check_grant_of_name(tables, parent, name)?;
         match self.find_in(tables, parent, name)? {
             Found::Nothing | Found::Companion(_, POSITION) => {
                 tables
@@ -186,6 +187,7 @@ impl Files {
         let (mut databases, mut companions): (_, &[&str]) = (Vec::new(), &[]);
         for ((parent, name), is_moved) in [(from, true), (to, matches!(how, Renaming::Exchange(_)))]
         {
+            self.tree.read(|tables| self.tree.check_grant_of_name(tables, parent, name))?;
             match self.find(parent, name)? {
                 Found::Entry(entry) if is_moved => {
                     // Otherwise other nodes would see the new name with the old content.

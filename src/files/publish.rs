@@ -209,9 +209,9 @@ impl Files {
         let Some(entry) = tables.named(attempt.state.entry.id)?.filter(|_| !is_fenced) else {
             return Ok(None);
         };
-        let is_hidden =
-            entry.is_tombstone() || self.database_at(&tables.path(entry.id)?)?.is_some();
-        Ok((!is_hidden).then_some(entry))
+        let path = tables.path(entry.id)?;
+        let is_hidden = entry.is_tombstone() || self.database_at(&path)?.is_some();
+        Ok((!is_hidden && self.tree.check_grant(&path).is_ok()).then_some(entry))
     }
 
     /// Adds what was appended to the newest version, whoever made that. `None`: the draft has to be set aside.

@@ -120,6 +120,10 @@ impl Files {
             return Ok(Some(name));
         }
         let Some(path) = self.queue.submit(Kind::Small, path).await? else { return Ok(None) };
+        // Only the node that runs an application changes its files. A reader elsewhere uses the file as it is.
+        if self.tree.check_grant(&path).is_err() {
+            return Ok(None);
+        }
         let name = str::from_utf8(&path).map_err(|_| "its path is not UTF-8".to_owned());
         let name = match name
             .and_then(|path| DatabaseName::of_path(path).map_err(|why| why.to_string()))
@@ -139,6 +143,7 @@ impl Files {
             if files.database_at(asked.as_str().as_bytes())?.is_some() {
                 return Ok(None);
             }
+            files.tree.check_grant_of(tables, file)?;
             let in_use = is_locked(tables)?
                 .then(|| Unfit("another connection is using it as an ordinary file".to_owned()));
             let unfit = in_use.or(look_at(tables, &main, &parts, caller.uid, writes)?);

@@ -59,6 +59,7 @@ impl Files {
         companions: &'static [&'static str],
     ) -> Result<()> {
         for name in names {
+            self.tree.check_grant(name.as_str().as_bytes())?;
             self.check_unused(name, except).await?;
         }
         'names: for name in names {
@@ -129,6 +130,7 @@ impl Files {
                 return Ok(None);
             }
             let name = &database.name;
+            files.tree.check_grant(name.as_str().as_bytes())?;
             let mut entry = files.entry_beneath(tables, name)?;
             // SQLite must find no old WAL or journal beside the file.
             for suffix in COMPANIONS {
@@ -157,14 +159,15 @@ impl Files {
         let entry =
             |name: &DatabaseName, tables: &Tables<'_>| tables.file_at(name.as_str().as_bytes());
         let (marked, removed) = (name.clone(), name.clone());
-        let mark = move |tables: &Tables<'_>| match entry(&marked, tables)? {
+        let mark = move |files: &Self, tables: &Tables<'_>| match entry(&marked, tables)? {
             Some(mut entry) if !entry.is_tombstone() => {
+                files.tree.check_grant_of(tables, entry.id)?;
                 entry.stamp = TOMBSTONE;
                 tables.update(&mut entry)
             }
             _ => Ok(()),
         };
-        self.queue.submit(Kind::Small, mark).await?;
+        self.change(Kind::Small, mark).await?;
         let (tell, told) = oneshot::channel();
         self.tree.databases.unlink(name, Box::new(move |deleted| _ = tell.send(deleted)));
         told.await

@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::error::{FileError, Result};
-use super::tables::{Entry, FileId, Tables, now_ns};
+use super::tables::{Entry, FileId, Tables, join, now_ns};
 use crate::commit::AllDatabases;
+use crate::core::applications::is_within;
 use crate::core::{DatabaseName, Position};
 use crate::store::OwnConnection;
 
@@ -98,6 +99,46 @@ impl Tree {
         } else {
             Ok(())
         }
+    }
+
+    /// Rule 55: fails if `path` lies in the directory of an application that this node may not write. `moves`: the change
+    /// also affects everything below the path. The path is only looked up if there are any applications.
+    fn check_grants(&self, path: impl FnOnce() -> Result<Vec<u8>>, moves: bool) -> Result<()> {
+        let shared = self.databases.shared();
+        if shared.applications.borrow().is_empty() {
+            return Ok(());
+        }
+        let (path, applications) = (path()?, shared.applications.borrow());
+        for (name, application) in applications.all() {
+            let directory = application.options.directory.as_bytes();
+            let is_touched = is_within(&path, directory) || (moves && is_within(directory, &path));
+            if is_touched && !application.may_write(shared.group.me()) {
+                let why = format!(
+                    "this directory belongs to the application {name}, which does not run here; write where it runs, or stop it"
+                );
+                return Err(FileError::refused(libc::EROFS, why));
+            }
+        }
+        Ok(())
+    }
+
+    pub fn check_grant(&self, path: &[u8]) -> Result<()> {
+        self.check_grants(|| Ok(path.to_vec()), false)
+    }
+
+    /// Like [`Self::check_grant`], for a change of an entry. One that has lost its name belongs to no application.
+    pub fn check_grant_of(&self, tables: &Tables<'_>, id: FileId) -> Result<()> {
+        self.check_grants(|| tables.named(id)?.map_or(Ok(Vec::new()), |_| tables.path(id)), false)
+    }
+
+    /// Like [`Self::check_grant`], for a name that is made, removed or renamed.
+    pub fn check_grant_of_name(
+        &self,
+        tables: &Tables<'_>,
+        parent: FileId,
+        name: &[u8],
+    ) -> Result<()> {
+        self.check_grants(|| Ok(join(&tables.path(parent)?, name)), true)
     }
 
     /// Reads what this node shows.

@@ -36,6 +36,7 @@ pub struct Handlers {
     pub raft: Arc<dyn StreamHandler>,
     pub bulk: Arc<dyn StreamHandler>,
     pub litefs: Arc<dyn StreamHandler>,
+    pub application: Arc<dyn StreamHandler>,
     pub joins: Arc<dyn JoinHandler>,
 }
 

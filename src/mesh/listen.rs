@@ -148,6 +148,7 @@ async fn serve_connection(
             Purpose::Raft => handlers.raft.accept(from, connection).await,
             Purpose::Bulk => handlers.bulk.accept(from, connection).await,
             Purpose::Litefs => handlers.litefs.accept(from, connection).await,
+            Purpose::Application => handlers.application.accept(from, connection).await,
         }
     };
     let mut members = shared.members.subscribe();

@@ -15,16 +15,19 @@ pub enum Purpose {
     Bulk,
     /// The HTTP connections of LiteFS, the other engine.
     Litefs,
+    /// The connection of a client to an application that runs on another machine.
+    Application,
 }
 
 impl Purpose {
-    pub const ALL: [Purpose; 4] = [Purpose::Rpc, Purpose::Raft, Purpose::Bulk, Purpose::Litefs];
+    pub const ALL: [Purpose; 5] =
+        [Purpose::Rpc, Purpose::Raft, Purpose::Bulk, Purpose::Litefs, Purpose::Application];
 
     /// The longest frame, in bytes. A longer one is refused as soon as its header arrives.
     pub const fn max_frame(self) -> usize {
         match self {
             Purpose::Rpc | Purpose::Raft => 16 << 20,
-            Purpose::Bulk | Purpose::Litefs => 1 << 20,
+            Purpose::Bulk | Purpose::Litefs | Purpose::Application => 1 << 20,
         }
     }
 
@@ -35,6 +38,7 @@ impl Purpose {
             Purpose::Raft => b"litefs-py/1 raft",
             Purpose::Bulk => b"litefs-py/1 bulk",
             Purpose::Litefs => b"litefs-py/1 litefs",
+            Purpose::Application => b"litefs-py/1 application",
         }
     }
 
@@ -50,6 +54,8 @@ impl Purpose {
         match self {
             Purpose::Rpc | Purpose::Raft | Purpose::Litefs => Duration::from_secs(3),
             Purpose::Bulk => Duration::from_secs(15),
+            // A client may stop reading for as long as it likes. Zero is the system's default (tcp(7)).
+            Purpose::Application => Duration::ZERO,
         }
     }
 }

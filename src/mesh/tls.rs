@@ -27,6 +27,7 @@ pub struct Tls {
     raft: Arc<ClientConfig>,
     bulk: Arc<ClientConfig>,
     litefs: Arc<ClientConfig>,
+    application: Arc<ClientConfig>,
 }
 
 fn invalid(what: &str, error: impl std::fmt::Display) -> MeshError {
@@ -105,6 +106,7 @@ impl Tls {
             raft: client(Purpose::Raft),
             bulk: client(Purpose::Bulk),
             litefs: client(Purpose::Litefs),
+            application: client(Purpose::Application),
         })
     }
 
@@ -120,6 +122,7 @@ impl Tls {
             Purpose::Raft => self.raft.clone(),
             Purpose::Bulk => self.bulk.clone(),
             Purpose::Litefs => self.litefs.clone(),
+            Purpose::Application => self.application.clone(),
         }
     }
 }

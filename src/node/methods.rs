@@ -48,3 +48,6 @@ pub const REPORT: u8 = 85;
 
 /// Here are my standing and the cluster's settings; answer with yours; JSON. Earlier versions do not know this call.
 pub const STANDING: u8 = 86;
+
+/// A request about applications; JSON. Earlier versions do not know this call.
+pub const APPLICATIONS: u8 = 87;

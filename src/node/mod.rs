@@ -12,6 +12,7 @@
 //! May know: every room below it. It decides nothing about data.
 
 mod accounts;
+mod applications;
 mod backup;
 mod console;
 mod conversion;
@@ -256,6 +257,7 @@ fn services(
 ) -> rpc::Services {
     let events = Arc::new(events::EventSource { membership: Arc::clone(membership), recorder });
     rpc::Services {
+        applications: applications::ApplicationService::start(membership),
         backups: backup::Backups::new(membership),
         webhooks: events::Webhooks::new(&events, folder.part("webhook-cursors")),
         events,

@@ -7,13 +7,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
+use super::applications::ApplicationService;
 use super::backup::Backups;
 use super::console::Reports;
 use super::events::{EventSource, Webhooks};
 use super::members::Membership;
 use super::methods::{
-    ADMINISTER, BACKUP, CHECK, CURSORS, EVENTS, HAND_OVER, HERE, HISTORY, IDENTITY, JOIN, LEAVE,
-    PAGE, RENEW, REPORT, STANDING, SWITCHOVER,
+    ADMINISTER, APPLICATIONS, BACKUP, CHECK, CURSORS, EVENTS, HAND_OVER, HERE, HISTORY, IDENTITY,
+    JOIN, LEAVE, PAGE, RENEW, REPORT, STANDING, SWITCHOVER,
 };
 use super::standing::Standings;
 use crate::commit::{METHOD as COMMIT_METHOD, Service};
@@ -26,6 +27,7 @@ use crate::raft::{RaftHandlers, RaftNode};
 /// What a node does beside replication. Each of these answers calls of its own.
 #[derive(Clone)]
 pub struct Services {
+    pub applications: Arc<ApplicationService>,
     pub backups: Arc<Backups>,
     pub events: Arc<EventSource>,
     pub webhooks: Arc<Webhooks>,
@@ -59,7 +61,7 @@ impl RpcHandler for Calls {
                 let why = format!("there is no method {method}: the engine is embedded");
                 Box::pin(std::future::ready(Err(why)))
             }
-            SWITCHOVER..=HERE | HAND_OVER..=STANDING => {
+            SWITCHOVER..=HERE | HAND_OVER..=APPLICATIONS => {
                 Box::pin(self.answer(from, method, request))
             }
             _ => self.raft.call(from, method, request),
@@ -84,6 +86,9 @@ impl Calls {
             CURSORS => self.services.webhooks.cursors.answer(&request).await.map(Bytes::from),
             REPORT => self.services.reports.answer().await.map(Bytes::from),
             STANDING => self.services.standings.answer(from, &request).await.map(Bytes::from),
+            APPLICATIONS => {
+                self.services.applications.answer(&request).await.map(Bytes::from).map_err(text)
+            }
             CHECK => {
                 let (name, timeout_ms): (DatabaseName, u64) =
                     postcard::from_bytes(&request).map_err(text)?;
@@ -148,6 +153,7 @@ pub fn handlers(
         raft: parts.raft(),
         bulk: parts.bulk(),
         litefs: streams,
+        application: Arc::clone(&services.applications) as _,
         joins: Arc::new(Joins(Arc::clone(membership))),
         rpc: Arc::new(Calls {
             litefs,

@@ -293,6 +293,16 @@ impl RaftNode {
         submitted.map_err(|error| ProposeError::Stopped(error.to_string()))
     }
 
+    /// Like [`RaftNode::submit`], for a change that must enter the log in this term or not at all.
+    ///
+    /// # Errors
+    /// Raft has stopped.
+    pub async fn submit_change(&self, term: u64, change: Change) -> Result<(), ProposeError> {
+        let write = self.inner.raft.write(Proposal::Change(change));
+        let queued = write.with_leader(CommittedLeaderId::new(term)).await;
+        queued.map_err(|error| ProposeError::Stopped(error.to_string()))
+    }
+
     fn check_proposal(&self, leader: NodeId, command: &Command) -> Result<(), ProposeError> {
         if leader != self.inner.id {
             return Err(ProposeError::NotLeader { leader: self.leader() });

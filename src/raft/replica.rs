@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+use crate::cluster::applications::Applications;
 use crate::cluster::{Command, Effect, State};
 use crate::core::{DatabaseName, EntryId, Incarnation, Position};
 use crate::raft::membership::Membership;
@@ -20,6 +21,8 @@ pub struct Applied {
     pub effect: Option<Effect>,
     /// The members from this entry on, if it changes them.
     pub membership: Option<Membership>,
+    /// The applications from this entry on, if it changes them.
+    pub applications: Option<Arc<Applications>>,
 }
 
 /// A database on its way to another node.

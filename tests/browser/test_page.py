@@ -9,6 +9,7 @@ import pytest
 
 from harness import PROGRAM, Machine, run, taken_down, wait_for
 from harness.backups import ROWS, TABLE, Target, back_up, backing_up, moment
+from harness.guards import running
 
 expect = pytest.importorskip("playwright.sync_api", reason="no Playwright").expect
 
@@ -70,6 +71,17 @@ def test_it_shows_the_cluster_and_follows_it(cluster, db, visit):
     run("mkdir", "-p", aside.parent)
     run("cp", "-r", next((writer.data / "dbs").iterdir()), aside)
     expect(row(page, "diverged", aside.name)).to_contain_text(writer.name)
+
+
+def test_it_shows_where_an_application_runs(cluster, visit):
+    page, node = visit(cluster.leader()), cluster.followers()[0]
+    with running(node, "web") as guard:
+        expect(row(page, "applications", "running")).to_have_text(
+            re.compile(f"webrunning{node.name}none")
+        )
+        guard.stop()
+        expect(page.locator("#problems")).to_contain_text("web is not running on any machine")
+    expect(page.locator("#applications-section")).to_be_hidden()
 
 
 def test_nodes_die_while_it_is_open(cluster, visit):

@@ -10,6 +10,7 @@ Each block of code is found; one is run on n1 of a running cluster unless someth
 Of commands within the text the program has to know every word and flag.
 """
 
+import json
 import re
 import shlex
 import signal
@@ -18,7 +19,7 @@ import sys
 import pytest
 import yaml
 
-from harness import PROGRAM, ROOT, run, wait_for
+from harness import PROGRAM, ROOT, end_process, run, wait_for
 from harness.manual import PAGES, blocks, inline
 from harness.places import three_places
 
@@ -54,6 +55,9 @@ ELSEWHERE = {
     "[Unit]": "wants systemd",
     "install -D": "wants systemd; the step machines installs the file, by vm-tests/debian/package_life.py",
     "litefs-py backup list shop": "wants a backup that is an hour old; test_restore_paths.py runs these commands",
+    "litefs-py run gitea": "make torture PART=applications runs Gitea under a guard",
+    "docker compose run": "wants Docker; the step packages runs the same containers, by test_compose.py",
+    "services.litefs-py.apps": "tests/packaging/test_nix_apps.py evaluates the example that it is taken from",
     "ssh -L": "wants a machine with a browser",
     "backend writes": "wants HAProxy",
     "scrape_configs:": "wants Prometheus",
@@ -161,7 +165,7 @@ def is_typed(block):
     return block.language in ("", "sh") and not any(text.startswith(key) for key in known)
 
 
-BACKUP = "docs/backup.md"
+BACKUP, FAILOVER = "docs/backup.md", "docs/failover.md"
 FOUNDING = sorted(
     {block.page for block in BLOCKS if "litefs-py init" in block.text and is_typed(block)}
     - {BACKUP}
@@ -191,6 +195,24 @@ def test_the_page_about_backups_from_top_to_bottom(cluster):
     assert n1.sh(f"{shell} 'select x from orders'").stdout == "7\n"
 
 
+def test_the_page_about_failover(cluster):
+    guard, steering = [one for one in BLOCKS if one.page == FAILOVER and is_typed(one)]
+    n1, guards = cluster["n1"], [place.begin(guard.text) for place in cluster.values()]
+
+    def listed():
+        return json.loads(n1.sh("litefs-py app list --json").stdout)
+
+    try:
+        wait_for(lambda: any(len(one["standbys"]) == 2 for one in listed()), 30, "two standbys")
+        assert type_in(n1, steering.text).count("<title>Directory listing") == 2
+        assert listed()[0]["grants"] == 2
+    finally:
+        for process in guards:
+            process.terminate()
+        assert [end_process(process) for process in guards] == [0, 0, 0]
+    n1.sh("litefs-py app forget web")
+
+
 def test_a_rolling_restart_fails_no_statement(cluster):
     """docs/operations.md, "Upgrades": one node after the other."""
     cluster["n1"].sh("sqlite3 -cmd '.timeout 5000' /litefs/rolling.db 'create table t(node)'")
@@ -206,7 +228,9 @@ def test_a_rolling_restart_fails_no_statement(cluster):
 
 
 @pytest.mark.parametrize(
-    "block", [b for b in BLOCKS if is_typed(b) and b.page not in [*FOUNDING, BACKUP]], ids=str
+    "block",
+    [b for b in BLOCKS if is_typed(b) and b.page not in [*FOUNDING, BACKUP, FAILOVER]],
+    ids=str,
 )
 def test_a_block_is_typed(cluster, block):
     type_in(cluster[block.machine or "n1"], block.text)
@@ -264,6 +288,8 @@ def unknown(known, words):
     for word in words:
         if takes_value:
             takes_value = False
+        elif word == "--":
+            break
         elif word.startswith("-"):
             flag = known.get(f"{name} {word.partition('=')[0]}")
             if flag is None:

@@ -15,6 +15,7 @@ import yaml
 from harness import ROOT, die_with_parent, end_process, wait_for
 from harness.backups import Target, back_up, backing_up
 from harness.event_stream import Receiver
+from harness.guards import running
 
 DOCS = ROOT / "docs"
 
@@ -34,7 +35,17 @@ NOT_BASE = (
     "percent",
 )
 # Labels and what they may say; a database's name is cut off at a thousand of them.
-LABELS = {"outcome", "role", "member", "version", "database", "certificate", "target", "le"}
+LABELS = {
+    "outcome",
+    "role",
+    "member",
+    "version",
+    "database",
+    "certificate",
+    "target",
+    "application",
+    "le",
+}
 
 
 class Metrics:
@@ -80,7 +91,8 @@ def metrics(cluster, db, tmp_path):
     with backing_up(cluster.nodes, target), Receiver(cluster.nodes) as receiver:
         back_up(cluster.leader())
         wait_for(lambda: receiver.events, 30, "the webhook's first request")
-        return scrape(cluster.leader())
+        with running(cluster.leader(), "web"):
+            return scrape(cluster.leader())
 
 
 def test_the_conventions_of_prometheus(metrics):
@@ -107,6 +119,14 @@ def test_the_numbers_are_true(cluster, metrics, db):
     assert metrics.value("litefs_py_raft_role", role="follower") == 0
     assert metrics.value("litefs_py_members") == metrics.value("litefs_py_members_up") == 3
     wait_for(lambda: scrape(leader).value("litefs_py_quorum_age_seconds") < 1, 30, "a new contact")
+    for name, value in {
+        "running": 1,
+        "here": 1,
+        "stopped": 0,
+        "standbys": 0,
+        "grants_total": 1,
+    }.items():
+        assert metrics.value(f"litefs_py_application_{name}", application="web") == value
     there = leader.databases()[db]
     assert metrics.value("litefs_py_database_txid", database=db) == int(there["position"][:16], 16)
     assert metrics.value("litefs_py_database_bytes", database=db) == 4096 * there["pages"]

@@ -9,6 +9,7 @@ from jsonschema import Draft202012Validator
 from harness import ROOT, run, wait_for
 from harness.backups import Target, backing_up
 from harness.event_stream import Subscriber
+from harness.guards import LONG_LEASE, Guard, wait_for_state
 
 # OpenAPI 3.1's own schema, by the OpenAPI Initiative (Apache License 2.0).
 SPECIFICATION = json.loads((ROOT / "tests/fixtures/openapi-3.1.json").read_text())
@@ -106,6 +107,7 @@ def test_what_nodes_answer_is_what_is_described(cluster, db, document, tmp_path)
     with Subscriber([nodes[0].node]) as subscriber:
         nodes[0].node.sql("gone.db", "CREATE TABLE t(x)")
         run("rm", nodes[0].node.db("gone.db"))
+        applications(nodes[0], cluster)
         members_and_tokens(nodes[0], cluster)
         cluster.command("switchover", "--dir", cluster.folder)
         types = set(document["components"]["schemas"]["EventType"]["enum"])
@@ -119,6 +121,8 @@ def test_what_nodes_answer_is_what_is_described(cluster, db, document, tmp_path)
     seen = {(method, path) for node in nodes for method, path, code in node.seen if code in good}
     # Nothing was set aside here; tests/cluster/test_diverged.py has what is.
     seen |= {("get", "/diverged/{id}/export"), ("delete", "/diverged/{id}")}
+    # Its success is an upgrade of the connection, which the second guard of `applications` has used.
+    seen.add(("post", "/applications/{name}/connections"))
     described = {(m, path) for path, methods in document["paths"].items() for m in methods}
     assert seen == described, "each was answered with success by one of them"
 
@@ -139,6 +143,34 @@ def databases_in_and_out(node, db):
     assert node.ask("POST", upload + "?timeout=30s", **names) == 200
     assert node.ask("GET", "/diverged/{id}/export", id="none") == 404
     assert node.ask("DELETE", "/diverged/{id}", id="none") == 404
+
+
+def applications(node, cluster):
+    path, web = "/applications/{name}", {"name": "web"}
+    guards = [Guard(one, "web", *LONG_LEASE) for one in cluster.nodes[:2]]
+    try:
+        for guard in guards:
+            assert guard.start().get()["node"] == "n1"
+        wait_for_state(node.node, "web", "running", standbys=["n2"])
+        assert node.ask("GET", path, **web) == 200
+        options = {**node.answer["options"], "directory": "other"}
+        assert node.ask("POST", path + "/connections?epoch=1", **web) == 400
+        assert node.ask("POST", path + "/move?timeout=20s", {"to": "n2"}, **web) == 200
+        assert node.ask("POST", path + "/move", {"to": "n3"}, **web) == 412
+        for verb in ("stop", "start"):
+            assert node.ask("POST", path + f"/{verb}?timeout=20s", **web) == 200
+            assert node.ask("POST", path + f"/{verb}", name="none") == 404
+            assert node.ask("POST", path + f"/{verb}", by_socket=False, **web) == 403
+        for method in ("POST", "DELETE"):
+            assert node.ask(method, "/members/{name}/drain?timeout=20s", name="n3") == 200
+        assert node.ask("DELETE", path, **web) == 412
+    finally:
+        for guard in guards:
+            guard.stop()
+    assert node.ask("DELETE", path, **web) == 200
+    report = {"guard": 1, "options": options, "instance": {"type": "unknown"}, "is_leaving": False}
+    assert node.ask("POST", path + "/reports", report, name="other") == 200
+    assert node.ask("POST", path + "/reports", report, name="-") == 400
 
 
 def members_and_tokens(node, cluster):

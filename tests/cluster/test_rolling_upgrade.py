@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from harness import PROGRAM, DevCluster, Writer, run, wait_for
+from harness.guards import Guard, status_of
 from harness.node import Daemon
 
 EARLIER = os.environ.get("LITEFS_PY_EARLIER")
@@ -125,3 +126,15 @@ def test_files_wait_until_every_member_knows_them(nodes):
         node.run(PROGRAM)
     assert "runs a version without mount.files" in first.log()
     run("mkdir", first.mount / "folder")
+
+
+def test_no_application_starts_while_a_member_is_too_old(nodes):
+    *newer, older = nodes
+    older.spawn(EARLIER)
+    start_all(newer, PROGRAM)
+    wait_for(older.is_ready, 60, older)
+    has_files = "files: true" in older.config.read_text()
+    for node in newer:
+        assert ("upgrade" if has_files else "mount.files") in Guard(node, "web").refusal()
+    assert "upgrade all members" in Guard(older, "web").refusal()
+    assert not any(status_of(node, "web") for node in newer)

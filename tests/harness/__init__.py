@@ -19,6 +19,7 @@ from here, the rest from its file:
     programs.py          the programs under test, and whether this machine can run them
     backups.py, s3.py    targets of the backup, Litestream, and an S3 server
     event_stream.py      the events of a cluster, by a stream or a webhook
+    guards.py            `litefs-py run`, with counter.py as its application
     plugin.py            namespaces, a known environment and processor time, for every test that pytest runs
     crashes.py           a daemon that is killed between its work and its answer; answer_killer.py does that
     exit_codes.py        what litefs-py ends with
@@ -28,6 +29,7 @@ Ways to start nodes:
     dev_cluster.py       `litefs-py dev`
     machine.py           the operator's commands: init, token create, join, node
     places.py            the same on three machines with the manual's paths
+    site.py              the same on three machines in network namespaces, with a client
     supervised.py        single daemons that are started again whenever they end; descriptor_store.py keeps their mounts
     litefs_cluster.py    `litefs-py dev` with LiteFS; bare_litefs.py: LiteFS alone, with consul.py
 

@@ -86,3 +86,68 @@ tests:
             exp_annotations:
               summary: The nodes differ in their backup, their webhooks or mount.files.
               description: litefs-py status names the node and the setting. The backup or the webhooks may stop when another node leads.
+  - name: Each application raises the one alert that fits its state
+    interval: 1m
+    input_series:
+      - series: 'litefs_py_application_running{cluster="app", instance="a", application="healthy"}'
+        values: 1x40
+      - series: 'litefs_py_application_stopped{cluster="app", instance="a", application="healthy"}'
+        values: 0x40
+      - series: 'litefs_py_application_failed{cluster="app", instance="a", application="healthy"}'
+        values: 0x40
+      - series: 'litefs_py_application_standbys{cluster="app", instance="a", application="healthy"}'
+        values: 1x40
+      - series: 'litefs_py_application_running{cluster="app", instance="a", application="alone"}'
+        values: 1x40
+      - series: 'litefs_py_application_stopped{cluster="app", instance="a", application="alone"}'
+        values: 0x40
+      - series: 'litefs_py_application_failed{cluster="app", instance="a", application="alone"}'
+        values: 0x40
+      - series: 'litefs_py_application_standbys{cluster="app", instance="a", application="alone"}'
+        values: 0x40
+      - series: 'litefs_py_application_running{cluster="app", instance="a", application="stopped"}'
+        values: 0x40
+      - series: 'litefs_py_application_stopped{cluster="app", instance="a", application="stopped"}'
+        values: 1x40
+      - series: 'litefs_py_application_failed{cluster="app", instance="a", application="stopped"}'
+        values: 0x40
+      - series: 'litefs_py_application_standbys{cluster="app", instance="a", application="stopped"}'
+        values: 0x40
+      - series: 'litefs_py_application_running{cluster="app", instance="a", application="broken"}'
+        values: 0x40
+      - series: 'litefs_py_application_stopped{cluster="app", instance="a", application="broken"}'
+        values: 0x40
+      - series: 'litefs_py_application_failed{cluster="app", instance="a", application="broken"}'
+        values: 1x40
+      - series: 'litefs_py_application_standbys{cluster="app", instance="a", application="broken"}'
+        values: 0x40
+      - series: 'litefs_py_application_running{cluster="app", instance="a", application="waiting"}'
+        values: 0x40
+      - series: 'litefs_py_application_stopped{cluster="app", instance="a", application="waiting"}'
+        values: 0x40
+      - series: 'litefs_py_application_failed{cluster="app", instance="a", application="waiting"}'
+        values: 0x40
+      - series: 'litefs_py_application_standbys{cluster="app", instance="a", application="waiting"}'
+        values: 0x40
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: LitefsPyApplicationFailed
+        exp_alerts:
+          - exp_labels: { cluster: app, application: broken, severity: critical }
+            exp_annotations:
+              summary: broken has failed on every machine.
+              description: litefs-py app list says why. It stays down until you run litefs-py app start.
+      - eval_time: 4m
+        alertname: LitefsPyApplicationDown
+        exp_alerts:
+          - exp_labels: { cluster: app, application: waiting, severity: critical }
+            exp_annotations:
+              summary: waiting should run, but has not been ready for three minutes.
+              description: litefs-py app list says whether it is starting, or waiting for a machine.
+      - eval_time: 31m
+        alertname: LitefsPyApplicationNoStandby
+        exp_alerts:
+          - exp_labels: { cluster: app, application: alone, severity: warning }
+            exp_annotations:
+              summary: No other machine could take alone over.
+              description: Start its guard on a second machine, or undrain or upgrade that machine.

@@ -38,6 +38,15 @@ def static_program():
         pytest.skip(str(missing))
 
 
+@pytest.fixture(scope="session")
+def image(static_program):
+    """The container image."""
+    from containers import make_image
+
+    need("readelf")
+    return make_image()
+
+
 def named_nixpkgs():
     """The copy of nixpkgs that LITEFS_PY_TEST_NIXPKGS names."""
     nixpkgs = os.environ.get("LITEFS_PY_TEST_NIXPKGS")

@@ -47,7 +47,10 @@ PACKAGES = {
 }
 BUILT_CHECKS = {
     *("package", "clippy", "tests", "python-tests", "lint"),
-    *(f"module-{name}" for name in ("declarative", "litefs", "fleet-n1", "fleet-n2", "fleet-n3")),
+    *(
+        f"module-{name}"
+        for name in ("declarative", "vaultwarden", "litefs", "fleet-n1", "fleet-n2", "fleet-n3")
+    ),
 }
 
 

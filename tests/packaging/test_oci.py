@@ -7,46 +7,15 @@ import hashlib
 import json
 import os
 import signal
-import sys
-import tarfile
 
 import pytest
-from conftest import ROOT, need
+from conftest import need
+from containers import Unpacked, crun_command, make_image
 
 from harness import Client, run, spawn, wait_for
 from harness.processes import free_port
 
-MAKE = [sys.executable, ROOT / "packaging" / "oci.py"]
 VERSION = "org.opencontainers.image.version"
-
-
-def make():
-    told = run(*MAKE, deadline=120)
-    return ROOT / told.stdout.split()[0]
-
-
-@pytest.fixture(scope="module")
-def image(static_program):
-    need("readelf")
-    return make()
-
-
-class Unpacked:
-    """The layout's files, and what they say."""
-
-    def __init__(self, path):
-        with tarfile.open(path) as tar:
-            self.files = {one.name: tar.extractfile(one).read() for one in tar if one.isfile()}
-        self.index = json.loads(self.files["index.json"])
-        self.manifest = json.loads(self.blob(self.index["manifests"][0]))
-        self.config = json.loads(self.blob(self.manifest["config"]))
-
-    def blob(self, described):
-        kind, digest = described["digest"].split(":")
-        data = self.files[f"blobs/{kind}/{digest}"]
-        assert hashlib.sha256(data).hexdigest() == digest
-        assert len(data) == described["size"]
-        return data
 
 
 def test_it_is_an_oci_layout(image, measured):
@@ -90,7 +59,7 @@ def test_other_programs_read_it(image, form, tmp_path):
 
 def test_the_same_source_makes_the_same_image(image):
     before = image.read_bytes()
-    assert make().read_bytes() == before
+    assert make_image().read_bytes() == before
 
 
 class Ran:
@@ -100,10 +69,7 @@ class Ran:
     def __init__(self, image, folder):
         self.folder, self.root = folder, folder / "root"
         self.unpacked = Unpacked(image)
-        layer = folder / "layer.tar.gz"
-        layer.write_bytes(self.unpacked.blob(self.unpacked.manifest["layers"][0]))
-        with tarfile.open(layer) as tar:
-            tar.extractall(self.root, filter="tar")
+        self.unpacked.extract(self.root)
         self.etc, self.data, self.shared = (folder / name for name in ("etc", "data", "shared"))
         self.mount = self.shared / "litefs"
         for made in (self.etc, self.data, self.shared):
@@ -173,61 +139,12 @@ class ByCrun(Ran):
     name = f"litefs-py-test-{os.getpid()}"
 
     def command(self, arguments):
-        # What podman and docker give by default that matters here, and SYS_ADMIN.
-        capabilities = ["CAP_CHOWN", "CAP_DAC_OVERRIDE", "CAP_FOWNER", "CAP_KILL", "CAP_SYS_ADMIN"]
-        kinds = ("bounding", "effective", "permitted")
-        bind = {"type": "bind", "options": ["rbind"]}
-        spec = {
-            "ociVersion": "1.0.2",
-            "process": {
-                "args": arguments,
-                "cwd": "/",
-                "env": self.unpacked.config["config"]["Env"],
-                "user": {"uid": 0, "gid": 0},
-                "capabilities": dict.fromkeys(kinds, capabilities),
-                "noNewPrivileges": True,
-            },
-            "root": {"path": str(self.root)},
-            "mounts": [
-                {"destination": "/proc", "type": "proc", "source": "proc"},
-                {
-                    "destination": "/dev",
-                    "type": "tmpfs",
-                    "source": "tmpfs",
-                    "options": ["mode=755"],
-                },
-                {"destination": "/etc/litefs-py", "source": str(self.etc), **bind},
-                {"destination": "/var/lib/litefs-py", "source": str(self.data), **bind},
-                {
-                    "destination": "/srv",
-                    "source": str(self.shared),
-                    "type": "bind",
-                    "options": ["rbind", "rshared"],
-                },
-            ],
-            "linux": {
-                "namespaces": [{"type": kind} for kind in ("pid", "mount", "ipc", "uts")],
-                "devices": [
-                    {
-                        "path": "/dev/fuse",
-                        "type": "c",
-                        "major": 10,
-                        "minor": 229,
-                        "fileMode": 0o666,
-                    },
-                ],
-                "rootfsPropagation": "shared",
-            },
-        }
-        (self.folder / "config.json").write_text(json.dumps(spec))
-        # crun wants cgroup2, also on a host that has the first version beside it.
-        inside = (
-            "[ -e /sys/fs/cgroup/cgroup.controllers ] || { mount --make-rprivate /sys;"
-            " umount -R /sys/fs/cgroup; mount -t cgroup2 none /sys/fs/cgroup; }; "
-            'exec crun --cgroup-manager=disabled run --bundle "$@"'
+        volumes = [(self.etc, "/etc/litefs-py"), (self.data, "/var/lib/litefs-py")]
+        volumes.append((self.shared, "/srv", "rshared"))
+        environment = self.unpacked.config["config"]["Env"]
+        return crun_command(
+            self.folder, self.name, arguments, environment, volumes, ["SYS_ADMIN"], ["/dev/fuse"]
         )
-        own = ["unshare", "--mount", "--propagation", "unchanged", "sh", "-ec", inside, "sh"]
-        return [*own, self.folder, self.name]
 
     def clear(self):
         super().clear()

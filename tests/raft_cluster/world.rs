@@ -150,6 +150,7 @@ impl World {
                 .unwrap();
         let handlers = node.handlers();
         let handlers = Handlers {
+            application: Arc::new(litefs_py::mesh::NoStreams),
             raft: handlers.raft(),
             bulk: handlers.bulk(),
             litefs: Arc::new(NoStreams),

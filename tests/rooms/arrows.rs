@@ -3,7 +3,7 @@
 use crate::source::rooms;
 
 /// What a room may know of, besides itself and `core`, which everyone may know.
-const ROOMS: [(&str, &[&str]); 19] = [
+const ROOMS: [(&str, &[&str]); 20] = [
     ("core", &[]),
     ("ltx", &[]),
     ("sqlite", &[]),
@@ -28,7 +28,8 @@ const ROOMS: [(&str, &[&str]); 19] = [
             "mesh", "cluster", "capture", "locks", "sqlite", "ltx",
         ],
     ),
-    ("cli", &["node", "api", "backup", "files"]),
+    ("guard", &[]),
+    ("cli", &["node", "guard", "api", "backup", "files"]),
 ];
 
 /// Arrows beside the table, each with its reason. One that nobody uses any more is an error.

@@ -8,9 +8,9 @@ use std::fs;
 
 use crate::source::{files_below, rooms, root};
 
-const RULES: std::ops::RangeInclusive<u32> = 1..=50;
+const RULES: std::ops::RangeInclusive<u32> = 1..=62;
 
-const PROMISES: [&str; 15] = [
+const PROMISES: [&str; 16] = [
     "no-lost-ack",
     "one-history",
     "invisible-until-committed",
@@ -26,6 +26,7 @@ const PROMISES: [&str; 15] = [
     "lock-protects",
     "database-is-a-file",
     "programs-run",
+    "one-instance",
 ];
 
 #[test]

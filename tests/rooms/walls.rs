@@ -1,4 +1,4 @@
-//! Crates that stand in one room, `unsafe` in four files, and what pure rooms keep away from.
+//! Crates that stand in one room, `unsafe` in five files, and what pure rooms keep away from.
 
 use std::collections::BTreeSet;
 
@@ -36,16 +36,17 @@ fn crates_stay_in_their_rooms() {
     assert!(wrong.is_empty(), "\n{}\n", wrong.join("\n"));
 }
 
-/// The kernel's ioctl(2), the functions that SQLite calls, and the mapping that other processes write into.
-const UNSAFE: [&str; 4] = [
+/// The kernel's ioctl(2) and packet sockets, the functions that SQLite calls, and the mapping that other processes write into.
+const UNSAFE: [&str; 5] = [
     "src/fuse/device.rs",
+    "src/guard/address/announce.rs",
     "src/store/checkpoint/vfs.rs",
     "src/store/files/shm.rs",
     "src/store/own/vfs.rs",
 ];
 
 #[test]
-fn unsafe_stands_in_four_files() {
+fn unsafe_stands_in_five_files() {
     let found: BTreeSet<String> = rooms()
         .iter()
         .flat_map(|room| &room.named)

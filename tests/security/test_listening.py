@@ -18,7 +18,10 @@ from fenced import API, MESH, TOKEN
 
 HEALTH = ["/", "/primary", "/replica", "/read-only", "/health", "/liveness", "/readiness"]
 DATA = [("GET", path) for path in ("/cluster", "/databases", "/metrics")]
-DATA += [("GET", path) for path in ("/nodes", "/restore")]
+DATA += [("GET", path) for path in ("/nodes", "/restore", "/applications")]
+DATA += [
+    ("POST", f"/applications/web/{verb}") for verb in ("stop", "reports", "connections?epoch=1")
+]
 DATA += [("POST", "/barrier"), ("POST", "/switchover")]
 AT_ONCE = 2000
 

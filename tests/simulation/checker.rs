@@ -129,7 +129,9 @@ impl Ledger {
         if self.done_with.get(&(name.to_owned(), node)).is_some_and(|done| *done >= ticket) {
             return;
         }
-        let free = machine().now < self.gave_up + 2_000_000_000;
+        // Rule 55: the write lock of an application's database ends with the grant.
+        let is_revocable = name.starts_with(crate::instances::NAME);
+        let free = is_revocable || machine().now < self.gave_up + 2_000_000_000;
         let before = self.holders.insert((term, name.to_owned()), (node, ticket));
         if let Some((other, _)) = before
             && other != node

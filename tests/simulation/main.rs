@@ -28,6 +28,7 @@ mod faults;
 mod files;
 mod grants;
 mod habits;
+mod instances;
 mod kernel;
 mod net;
 mod node;

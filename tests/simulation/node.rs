@@ -46,6 +46,8 @@ pub struct Plan {
     pub keeps_mount: bool,
     /// The longest pause of the programs that write ordinary files, in nanoseconds.
     pub file_pause_ns: u64,
+    /// The nodes take an application from each other ([`crate::instances`]).
+    pub has_application: bool,
 }
 
 /// What the world knows of a run.
@@ -112,12 +114,15 @@ pub struct Up {
 pub struct Calls {
     raft: RaftHandlers,
     writes: Service,
+    log: Arc<RaftNode>,
 }
 
 impl Calls {
     pub async fn call(&self, from: NodeId, method: u8, request: Bytes) -> Result<Bytes, String> {
         if method == METHOD {
             self.writes.call(from, &request).await
+        } else if method == crate::instances::METHOD {
+            crate::instances::answer(&self.log, &request).await
         } else {
             self.raft.call(from, method, request).await
         }
@@ -426,7 +431,7 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), String> {
         databases: Arc::clone(&databases),
         fetching: Fetching::default(),
     };
-    let calls = Arc::new(Calls { raft: raft.handlers(), writes });
+    let calls = Arc::new(Calls { raft: raft.handlers(), writes, log: Arc::clone(&raft) });
     tokio::spawn(Arc::clone(&arbiter).run());
     // It answers the others from now on, and its applications a little later.
     let (stop, stops) = oneshot::channel();
@@ -469,6 +474,7 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), String> {
         crate::app::begin(sim, &up);
     }
     crate::files::begin(sim, &up);
+    crate::instances::begin(sim, &up);
     tokio::select! {
         _ = stops => {}
         why = failed.wait_for(Option::is_some) => {

@@ -16,6 +16,7 @@ import nix_options  # noqa: E402
 UNITS = "etc/systemd/system"
 # Where the module finds the programs.
 STORE = {"litefs-py/bin/litefs-py": "/usr/bin/litefs-py"}
+SCRIPTS = {"preStart": "ExecStartPre", "script": "ExecStart", "postStop": "ExecStopPost"}
 # mikefarah's, which Debian does not have.
 MERGER = "nix/store/yq-go/bin/yq"
 
@@ -49,8 +50,19 @@ def set_up(root, name, modules):
         (root / "nix/store" / made["name"]).write_text(json.dumps(made["source"]))
     if told["configuration"]:
         (root / "etc/litefs-py/config.yml").write_text(json.dumps(told["configuration"]))
+    (root / "usr/lib/sysusers.d/nixos.conf").write_text(accounts(told))
+    # /run is empty at each boot.
+    (root / "usr/lib/tmpfiles.d/nixos.conf").write_text("L /run/current-system/sw - - - - /usr\n")
     for service, options in told["services"].items():
         write(root, service, options)
+
+
+def accounts(told: dict) -> str:
+    """The users with fixed numbers and their groups, for sysusers.d(5)."""
+    groups = {name: group["gid"] for name, group in told["groups"].items() if "gid" in group}
+    lines = [f"g {name} {gid}\n" for name, gid in groups.items()]
+    lines += [f"u {name} {user['uid']}:{user['group']}\n" for name, user in told["users"].items()]
+    return "".join(lines)
 
 
 def write(root, service, options):
@@ -77,7 +89,7 @@ def text_of(root, service, options):
         if options.get(key):
             about[key.capitalize()] = " ".join(options[key])
     does = dict(options.get("serviceConfig", {}))
-    for key, where in (("preStart", "ExecStartPre"), ("script", "ExecStart")):
+    for key, where in SCRIPTS.items():
         if options.get(key):
             script = root / "nix/store" / f"{service}-{where}"
             script.write_text(f"#!/bin/bash -e\n{options[key]}")
@@ -90,6 +102,11 @@ def text_of(root, service, options):
         does["Environment"] = " ".join(environment)
     sections = {"Unit": about, "Service": does}
     return "\n".join(
-        f"[{name}]\n" + "".join(f"{key}={value}\n" for key, value in section.items())
+        f"[{name}]\n" + "".join(lines_of(key, value) for key, value in section.items())
         for name, section in sections.items()
     )
+
+
+def lines_of(key: str, value: object) -> str:
+    """A list repeats its key."""
+    return "".join(f"{key}={one}\n" for one in (value if isinstance(value, list) else [value]))

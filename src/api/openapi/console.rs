@@ -115,7 +115,7 @@ fn events(paths: &mut Paths) {
         path: "/events",
         method: "get",
         id: "events".to_owned(),
-        summary: "Follow transactions, leaders, members and this node's health",
+        summary: "Follow transactions, leaders, members, applications and this node's health",
         access: Access::Read,
         parameters,
         body: None,

@@ -6,7 +6,7 @@ use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
 
 use super::operation::{Operation, Paths, timeout};
-use super::{console, members, transfers};
+use super::{applications, console, members, transfers};
 use crate::api::access::Access;
 use crate::api::admin::{CheckBody, SwitchoverBody};
 use crate::api::answer::ErrorBody;
@@ -33,6 +33,7 @@ pub fn document() -> Value {
     members::describe(&mut paths);
     transfers::describe(&mut paths);
     console::describe(&mut paths);
+    applications::describe(&mut paths);
     let Paths { mut schemas, paths } = paths;
     let mut schemas = Value::Object(schemas.take_definitions(true));
     plain_choices(&mut schemas);
@@ -344,7 +345,7 @@ mod tests {
             assert!(schemas.contains_key(name), "{name}");
         }
         let ids: Vec<_> = text.match_indices("\"operationId\"").collect();
-        // Health; looking; barrier; changing; members; transfers; console.
-        assert_eq!(ids.len(), 10 * 3 + 6 + 1 + 4 + 11 + 8 + 8);
+        // Health; looking; barrier; changing; members; transfers; console; applications.
+        assert_eq!(ids.len(), 10 * 3 + 6 + 1 + 4 + 11 + 8 + 8 + 10);
     }
 }

@@ -40,6 +40,11 @@ function findProblems() {
   for (const { key, nodes } of view.status.config_differences) problems.push(`${key} differs on ${nodes.join(" and ")}`);
   const failures = reports().flatMap((report) => report.status.catch_up_failures);
   for (const [node, why] of new Map(failures.map(({ node, why }) => [node, why]))) problems.push(`${node} cannot catch up: ${why}`);
+  for (const { name, state, failure } of view.status.applications) {
+    add(state === "failed", `${name} has failed on every machine, last ${failure}`);
+    add(state === "waiting", `${name} is not running on any machine`);
+  }
+  for (const node of view.status.drained) problems.push(`${node} is drained, and runs no applications`);
   add(!view.status.backups.length, "There is no backup, so nothing brings back what is deleted. Set backup.targets.");
   return problems;
 }
@@ -83,6 +88,16 @@ function showMembers() {
   });
   const columns = ["Name", "Role", "State", "Address", "Lag", "Version", "Up for", "Free disk", "Certificate", "CA"];
   showTable("members", columns, rows);
+}
+
+function showApplications() {
+  const tones = { running: "good", waiting: "bad", failed: "bad" };
+  const rows = view.status.applications.map(({ name, state, node, standbys, options, failure }) => [
+    name, [state, tones[state] ?? "warn"], node, standbys.length ? standbys.join(", ") : ["none", "warn"],
+    options.directory, options.address, failure,
+  ]);
+  byId("applications-section").hidden = !rows.length;
+  showTable("applications", ["Name", "State", "Node", "Standbys", "Directory", "Address", "Last failure"], rows);
 }
 
 // Only the leader knows who waits, and only a writer's node knows the program.
@@ -201,5 +216,5 @@ async function showDoctor() {
 function showAll() {
   byId("cluster").hidden = false;
   byId("log-out").hidden = !sessionStorage.getItem(TOKEN_KEY);
-  for (const show of [showVerdict, showMembers, showDatabases, showFiles, showTargets, showHistory, showDiverged]) show();
+  for (const show of [showVerdict, showMembers, showApplications, showDatabases, showFiles, showTargets, showHistory, showDiverged]) show();
 }

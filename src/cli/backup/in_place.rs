@@ -4,6 +4,7 @@
 //! exist is removed last. So a row never names a file that is missing. Each step is atomic, but the whole is not; after
 //! a break, the same command does the rest.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata};
 use std::io;
@@ -55,6 +56,8 @@ pub struct InPlace<'a> {
     pub contents: &'a Contents,
     pub mount: &'a LiveMount<'a>,
     pub options: Options,
+    /// It is set before the first change of the mount.
+    pub has_begun: &'a Cell<bool>,
 }
 
 /// What has to be written.
@@ -85,6 +88,7 @@ impl<'a> InPlace<'a> {
                 backed_up => self.unless_forced(root, backed_up)?,
             };
         }
+        self.has_begun.set(true);
         self.make_folders()?;
         for (path, entry) in &work.files {
             self.write_file(path, entry)?;

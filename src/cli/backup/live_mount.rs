@@ -51,6 +51,10 @@ impl<'a> LiveMount<'a> {
         Ok(Self { args, config, path, databases: databases.collect() })
     }
 
+    pub fn reopen(self) -> Result<Self, Failure> {
+        Self::open(self.args)
+    }
+
     /// Turns a file that SQLite has not opened since it was copied or renamed into a database. A restore then replaces it
     /// in one transaction, and can name its position.
     pub fn with_database(self, path: &Path) -> Result<Self, Failure> {
@@ -58,7 +62,7 @@ impl<'a> LiveMount<'a> {
         let is_file = place.canonicalize().is_ok_and(|real| real == place)
             && place.metadata().is_ok_and(|found| found.is_file() && found.len() > 0);
         if is_file && !self.databases.contains_key(path) && opens_as_database(&place) {
-            return Self::open(self.args);
+            return self.reopen();
         }
         Ok(self)
     }

@@ -1,5 +1,6 @@
 //! `litefs-py backup`, `litefs-py restore`, and `litefs-py init --restore`.
 
+mod applications;
 pub mod commands;
 mod contents;
 mod copy_out;

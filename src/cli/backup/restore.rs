@@ -1,9 +1,11 @@
 //! `litefs-py restore`: brings back what a file, a database or a folder was, to a new place or into the cluster.
 
+use std::cell::Cell;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
+use super::applications::Stopped;
 use super::contents::{Contents, Item, database_name, warn_of_time};
 use super::copy_out::copy_out;
 use super::in_place::{InPlace, Options, Outcome, name_is_taken};
@@ -88,16 +90,12 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let at_ms = args.at.as_deref().map(|text| read_time(text, args.json)).transpose()?;
     let root = args.source.path_on_mount(args.path.as_deref().unwrap_or(Path::new(".")))?;
     let source = args.source.open()?;
-    let mut mount =
-        args.destination.is_none().then(|| LiveMount::open(&args.source)).transpose()?;
+    let mount = args.destination.is_none().then(|| LiveMount::open(&args.source)).transpose()?;
     let needs_owner = mount.as_ref().is_some_and(|mount| !mount.databases.contains_key(&root));
     let mut contents = find(&source, &root, at_ms, args.position, needs_owner)?;
     warn_of_time(&source, &contents.joint, at_ms);
-    if args.in_place && matches!(contents.items.get(&root), Some(Item::Database(..))) {
-        mount = mount.map(|mount| mount.with_database(&root)).transpose()?;
-    }
-    let (place, outcome) = match (&mount, &args.destination) {
-        (Some(mount), _) => into_cluster(&source, &mut contents, mount, args)?,
+    let (place, outcome) = match (mount, &args.destination) {
+        (Some(mount), _) => with_applications_stopped(&source, &mut contents, mount, args)?,
         (None, to) => {
             let to = to.clone().unwrap_or_default();
             let resumed_bytes = copy_out(&source, &contents, &to, args.force)?;
@@ -153,13 +151,45 @@ fn find(
     }
 }
 
-/// Returns where it is now.
-fn into_cluster(
+/// Restores into the cluster, and returns where it is now.
+fn with_applications_stopped(
     source: &Source,
+    contents: &mut Contents,
+    mut mount: LiveMount<'_>,
+    args: &Args,
+) -> Result<(PathBuf, Outcome), Failure> {
+    choose_place(contents, &mount, args)?;
+    let (root, has_begun) = (&contents.root, Cell::new(false));
+    let stopped = Stopped::stop_for(&args.source.node, root)?;
+    let restore = || {
+        if !stopped.names.is_empty() {
+            // The applications have written since the mount was looked at.
+            mount = mount.reopen()?;
+        }
+        if args.in_place && matches!(contents.items.get(root), Some(Item::Database(..))) {
+            mount = mount.with_database(root)?;
+        }
+        let options =
+            Options { force: args.force, removes: !args.all, is_new: args.new_name.is_some() };
+        let outcome =
+            InPlace { source, contents, mount: &mount, options, has_begun: &has_begun }.run()?;
+        Ok((mount.path.iter().chain(root).collect(), outcome))
+    };
+    let restored = restore();
+    if restored.is_err() && has_begun.get() {
+        stopped.leave_stopped();
+        return restored;
+    }
+    let started = stopped.start();
+    restored.and_then(|restored| started.map(|()| restored))
+}
+
+/// Checks that the mount can take the contents, and moves them to the path of `--as`.
+fn choose_place(
     contents: &mut Contents,
     mount: &LiveMount<'_>,
     args: &Args,
-) -> Result<(PathBuf, Outcome), Failure> {
+) -> Result<(), Failure> {
     if contents.root == Path::new(DatabaseName::TREE) {
         let why = "is no database of an application; restore a folder by its path, or use --all";
         return Err(Failure::new(Exit::Usage, format!("{} {why}", DatabaseName::TREE)));
@@ -180,10 +210,7 @@ fn into_cluster(
         }
         contents.move_to(new_root);
     }
-    let options =
-        Options { force: args.force, removes: !args.all, is_new: args.new_name.is_some() };
-    let outcome = InPlace { source, contents, mount, options }.run()?;
-    Ok((mount.path.iter().chain(&contents.root).collect(), outcome))
+    Ok(())
 }
 
 struct Report<'a> {

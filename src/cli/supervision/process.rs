@@ -53,7 +53,8 @@ pub struct NodeProgram {
 /// of its own, since between fork and exec no safe code can run. Returns only when it failed.
 pub fn run_child(args: &ChildArgs) -> Failure {
     let failed = |why: &dyn std::fmt::Display| {
-        Failure::new(Exit::OsError, format!("cannot become a node of litefs-py dev: {why}"))
+        let program = args.command.first().cloned().unwrap_or_default();
+        Failure::new(Exit::OsError, format!("cannot run {}: {why}", program.display()))
     };
     if let Err(error) = set_parent_process_death_signal(Some(Signal::KILL)) {
         return failed(&error);

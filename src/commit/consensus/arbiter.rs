@@ -42,6 +42,11 @@ pub trait Holder: Send + Sync {
 
     /// The locks this node holds, now held from the leader of `term`.
     fn held(&self, term: u64) -> Vec<(DatabaseName, Ticket)>;
+
+    /// Whether the grants of applications let this node change the database.
+    fn is_granted(&self, _node: NodeId, _database: &DatabaseName) -> bool {
+        true
+    }
 }
 
 /// The raft index of the last entry that changed a database, as this node has applied it.
@@ -361,6 +366,7 @@ impl Arbiter {
         if !self.with(term, |table, now| table.request(now, &place, node, ticket)) {
             return Answer::NotLeader;
         }
+        self.revoke_if_fenced(term, &place, node);
         match timeout(LOCK_CALL_TIME, receiver).await {
             Ok(Ok(index)) => Answer::Granted { index },
             Ok(Err(_reign_over)) => Answer::NotLeader,
@@ -369,6 +375,29 @@ impl Arbiter {
                 Answer::Waiting
             }
         }
+    }
+
+    /// Rule 55: a write lock ends with its node's grant, even if a program there is in the middle of a transaction.
+    fn revoke_if_fenced(&self, term: u64, database: &DatabaseName, asking: NodeId) {
+        let held = self.reign.lock().as_ref().and_then(|reign| reign.table.hold(database));
+        let (Some((node, ticket)), Some(holder)) = (held, self.holder.upgrade()) else { return };
+        if node == asking || holder.is_granted(node, database) {
+            return;
+        }
+        self.release(term, database, node, ticket);
+        let (Some(arbiter), database) = (self.me.upgrade(), database.clone()) else { return };
+        if node == self.group.me() {
+            return self.recall(term, database, node, ticket);
+        }
+        // The node still believes that it has the lock. If it cannot be reached, it drops its locks by itself.
+        self.runtime.spawn(async move {
+            let request = Request::Recall { term, database, ticket };
+            while arbiter.group.reaches(node)
+                && arbiter.ask(node, &request, CALL_TIMEOUT).await.is_err()
+            {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        });
     }
 
     fn forget_asked(&self, term: u64, place: &Place) {

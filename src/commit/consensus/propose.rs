@@ -106,11 +106,11 @@ impl Proposer {
     }
 
     /// An id that was never used.
-    fn next_id(&self) -> TransactionId {
+    pub(in crate::commit) fn next_id(&self) -> TransactionId {
         TransactionId {
             node: self.group.me(),
             boot: self.boot,
-            sequence: self.sequence.fetch_add(1, Ordering::Relaxed),
+            sequence: self.sequence.fetch_add(1, Ordering::SeqCst),
         }
     }
 
@@ -187,13 +187,7 @@ impl Proposer {
             decided: Arc::clone(&decided),
             timed_out: false,
             begins: matches!(&command, Command::Commit(commit) if commit.incarnation.is_none()),
-            database: match &command {
-                Command::Commit(commit) => Some(commit.database.clone()),
-                Command::Delete { database, .. } | Command::DeleteAt { database, .. } => {
-                    Some(database.clone())
-                }
-                Command::Abandon { .. } => None,
-            },
+            database: command.database().cloned(),
             from_outside,
         };
         self.waiting.lock().insert(id, waiting);

@@ -102,10 +102,14 @@ impl Database {
         self.shared.counters.committed_bytes.fetch_add(bytes, Ordering::Relaxed);
         let staged = StagedPayload::of(&built.payload);
         let (database, incarnation) = (self.name.clone(), state.gate.incarnation);
-        let store = Arc::clone(&self.store);
+        let me = Arc::clone(self);
         let make = move |id| {
             // Before it can be committed: the next daemon asks what became of it.
-            kept::keep_proposal(&store, id, built.new);
+            kept::keep_proposal(&me.store, id, built.new);
+            // Rule 54. This is checked after the id was taken. If the fence comes later, the log refuses that id.
+            if me.is_writer_fenced.load(Ordering::SeqCst) {
+                return Command::Abandon { id };
+            }
             Command::Commit(crate::cluster::Commit {
                 id,
                 database,

@@ -20,6 +20,7 @@ impl Database {
         let mut later = Later::default();
         let mut state = self.state.lock();
         let pid = std::process::id();
+        self.is_writer_fenced.store(false, Ordering::SeqCst);
         self.step_in(&mut state, Event::ConversionBegins { pid }, &mut later);
         let follow = JournalFollow { capture: self.begin_journal(), dirty: true };
         state.writing = Some(Writing::new(self.store.head(), Follow::Journal(follow)));

@@ -110,7 +110,8 @@ impl DatabaseFiles for Database {
 
     fn open(&self, kind: FileKind, handle: Handle, write: bool) -> Result<(), Errno> {
         // SQLite then opens it to read only, and answers SQLITE_READONLY to writes.
-        if write && kind == FileKind::Database && self.shared.is_read_only() {
+        let is_read_only = || self.shared.is_read_only() || !self.shared.is_granted(&self.name);
+        if write && kind == FileKind::Database && is_read_only() {
             return Err(Errno(libc::EROFS));
         }
         let mut state = self.state.lock();
@@ -145,6 +146,7 @@ impl DatabaseFiles for Database {
             }
         }
         let mut state = self.state.lock();
+        state.fenced.remove(&handle);
         self.keep_users(&mut state, false);
         self.close_what_is_gone(&state);
         if was_used {

@@ -1,6 +1,6 @@
 //! What a daemon notes of the applications, so that the next one can go on with them ([`super::succession`]).
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use serde::{Deserialize, Serialize};
 
@@ -40,12 +40,16 @@ pub struct ModeChange {
     pub leaves_wal: Option<bool>,
 }
 
-pub(super) fn read_users(bytes: &[u8]) -> postcard::Result<(KeptUsers, ModeChange)> {
+/// The fenced handles come last. Earlier daemons neither write nor read them.
+pub(super) fn read_users(
+    bytes: &[u8],
+) -> postcard::Result<(KeptUsers, ModeChange, BTreeSet<Handle>)> {
     if bytes.is_empty() {
         return Ok(Default::default());
     }
     let (users, rest) = postcard::take_from_bytes(bytes)?;
-    Ok((users, postcard::from_bytes(rest).unwrap_or_default()))
+    let (change, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+    Ok((users, change, postcard::from_bytes(rest).unwrap_or_default()))
 }
 
 /// A transaction that was proposed, and where it leads to.
@@ -80,7 +84,7 @@ impl Database {
                 reads_without_wal: state.reads_without_wal,
                 leaves_wal: state.writing.as_ref().and_then(|writing| writing.leaves_wal),
             };
-            users = match postcard::to_extend(&(all, change), users) {
+            users = match postcard::to_extend(&(all, change, &state.fenced), users) {
                 Ok(users) => users,
                 Err(error) => {
                     return tracing::error!(database = %self.name, %error, "its users were not kept");

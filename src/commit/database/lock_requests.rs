@@ -1,6 +1,7 @@
 //! Lock requests of applications, from the mount to the gate and back.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::state::{Database, Later, State};
 use super::writing::{Follow, JournalFollow, Writing};
@@ -25,7 +26,7 @@ impl Database {
         if request.kind == LockKind::Unlock {
             self.step_in(&mut state, Event::Unlock(request), &mut later);
             later.answer(reply, Ok(()));
-        } else if state.would_use_wal(request) {
+        } else if state.would_use_wal(request) || self.is_fenced_off(&state, request) {
             later.answer(reply, Err(Errno(libc::EAGAIN)));
         } else {
             self.rest_wal_for_writer(&mut state, request);
@@ -36,6 +37,18 @@ impl Database {
         }
         drop(state);
         later.run(self);
+    }
+
+    /// Rule 54: whether this asks for the write lock through a handle that must not write.
+    fn is_fenced_off(&self, state: &State, request: LockRequest) -> bool {
+        let is_fenced_off = request.is_to_write()
+            && (state.fenced.contains(&request.handle) || !self.shared.is_granted(&self.name));
+        if is_fenced_off {
+            let why = "this database belongs to an application that runs elsewhere, or that has moved since the \
+                       program opened it; litefs-py app list shows where it runs";
+            self.notices.refuse(self.name.as_str(), "no grant", request.pid, why);
+        }
+        is_fenced_off
     }
 
     pub(in crate::commit) fn answer(
@@ -76,6 +89,7 @@ impl Database {
         later: &mut Later,
     ) {
         let Some((request, reply)) = state.requests.take(id) else { return };
+        self.is_writer_fenced.store(state.fenced.contains(&request.handle), Ordering::SeqCst);
         let file = state.gate.hold.as_ref().map_or(request.file, |hold| hold.file);
         let has_own_index = state.gate.locks().has_own_index(request.owner);
         let cut = if has_own_index { self.store.match_wal_to_index() } else { Ok(()) };

@@ -4,7 +4,7 @@
 //! [`super::steps`] carries that out. Answers are given, and long work is begun, after the database's mutex was let go
 //! ([`Later`]).
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -20,6 +20,7 @@ use super::corrupt_pages::CorruptPages;
 use super::requests::Requests;
 use super::writer::Writer;
 use super::writing::Writing;
+use crate::cluster::applications::Applications;
 use crate::commit::consensus::arbiter::Arbiter;
 use crate::commit::consensus::group::{Leadership, SharedGroup};
 use crate::commit::consensus::propose::Proposer;
@@ -73,6 +74,8 @@ pub struct Shared {
     pub read_only: AtomicBool,
     /// How far the log has been applied here; the databases follow.
     pub applied: watch::Sender<EntryId>,
+    /// They are set before any database shows a later entry of the log (Rule 55).
+    pub applications: watch::Sender<Arc<Applications>>,
 }
 
 pub struct Database {
@@ -98,6 +101,8 @@ pub struct Database {
     pub(in crate::commit) last_commit: Mutex<LastCommit>,
     /// The transaction that is being made only turns the database to WAL.
     pub(in crate::commit) is_converting: AtomicBool,
+    /// Rule 54: the write lock was taken through a handle that is fenced now.
+    pub(in crate::commit) is_writer_fenced: AtomicBool,
     /// In WAL mode.
     wal: AtomicBool,
     pub(in crate::commit) me: Weak<Database>,
@@ -113,6 +118,8 @@ pub(in crate::commit) struct State {
     /// The leader that did not answer the last request for the write lock.
     pub unanswered_by: Option<NodeId>,
     pub open: HashMap<Handle, Opened>,
+    /// Rule 54: the open handles that stem from an earlier epoch of an application.
+    pub fenced: BTreeSet<Handle>,
     pub lock_caches: Vec<store::LockCache>,
     pub last_use: LastUse,
     /// It is deleted, and its files are removed, or moved away.
@@ -234,6 +241,7 @@ impl Database {
                 writer_elsewhere: None,
                 unanswered_by: None,
                 open: HashMap::new(),
+                fenced: BTreeSet::new(),
                 lock_caches: Vec::new(),
                 last_use: LastUse { at: Instant::now(), is_watched: false },
                 gone: false,
@@ -254,6 +262,7 @@ impl Database {
             wal_reads: AtomicU32::new(0),
             last_commit: Mutex::default(),
             is_converting: AtomicBool::new(false),
+            is_writer_fenced: AtomicBool::new(false),
             wal: AtomicBool::new(false),
             me: Weak::clone(me),
         });
@@ -409,7 +418,13 @@ impl Shared {
             left_requests: Mutex::default(),
             read_only: AtomicBool::new(false),
             applied: watch::Sender::new(EntryId::default()),
+            applications: watch::Sender::default(),
         })
+    }
+
+    /// Rule 53: whether the grants of applications let this node change the database.
+    pub fn is_granted(&self, name: &DatabaseName) -> bool {
+        self.applications.borrow().may_write(self.group.me(), name.as_str().as_bytes())
     }
 
     /// Since the start: the time that the gates count in.

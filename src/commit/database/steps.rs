@@ -55,7 +55,7 @@ impl Database {
             mode: self.gate_mode(),
             term: self.leadership().term,
             in_touch: shared.group.in_touch(),
-            closed: shared.is_closed_to_writers(),
+            closed: shared.is_closed_to_writers() || !shared.is_granted(&self.name),
             applied: shared.applied.borrow().index,
             has_leftovers: self.has_leftovers(state),
             ticket,

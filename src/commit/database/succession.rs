@@ -9,6 +9,7 @@
 //! journal cannot go on, unless it is committed: its changes were in the memory of the daemon that ended (Rule 8).
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::bytes::Wal;
@@ -31,7 +32,7 @@ impl Database {
     /// What the last daemon left cannot be read.
     pub(in crate::commit) fn go_on(self: &Arc<Self>, left: &Inherited) -> Result<(), StoreError> {
         let unreadable = |reason: String| StoreError::Invalid { name: self.name.clone(), reason };
-        let (users, change) =
+        let (users, change, fenced) =
             read_users(&left.users).map_err(|error| unreadable(error.to_string()))?;
         let proposal = left.proposal.as_deref().and_then(|left| postcard::from_bytes(left).ok());
         let mut state = self.state.lock();
@@ -75,6 +76,9 @@ impl Database {
             state.writing = Some(writing);
         }
         state.open = users.open;
+        let is_fenced = hold.is_some_and(|hold| fenced.contains(&hold.handle));
+        self.is_writer_fenced.store(is_fenced, Ordering::SeqCst);
+        state.fenced = fenced;
         state.backing_id = users.backing_id;
         state.lock_caches = self.store.lock_caches()?;
         state.gate.go_on(users.locks, hold, users.cluster, self.gate_mode());

@@ -378,7 +378,7 @@ pub struct WebhookSettings {
     /// Only events of these databases. `*` stands for any characters. Without any: of all.
     #[serde(default, deserialize_with = "section")]
     pub databases: Vec<String>,
-    /// Only events of these types: `position`, `deleted`, `leader`, `members`, `health`. Without any: of all.
+    /// Only events of these types: `position`, `deleted`, `leader`, `members`, `health`, `application`. Without any: of all.
     #[serde(default, deserialize_with = "section")]
     pub types: Vec<EventType>,
     /// A file with one line, the key by which each request is signed.

@@ -4,6 +4,7 @@ use futures::stream::BoxStream;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::applications::ApplicationState;
 use super::position_text::{self, PositionText};
 use super::status::{Role, Status};
 use crate::core::patterns::fits;
@@ -34,6 +35,18 @@ pub enum EventData {
     Members { members: Vec<EventMember> },
     /// The health of the node that reports it.
     Health(NodeHealth),
+    /// An application has changed its state, or its node.
+    Application(ApplicationPlace),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct ApplicationPlace {
+    pub application: String,
+    /// Null if the application was forgotten.
+    pub state: Option<ApplicationState>,
+    /// The node that has the grant, and the epoch of that grant.
+    pub node: Option<String>,
+    pub epoch: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
@@ -44,6 +57,7 @@ pub struct ClusterState {
     pub term: u64,
     pub leader: Option<String>,
     pub members: Vec<EventMember>,
+    pub applications: Vec<ApplicationPlace>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
@@ -101,6 +115,7 @@ pub enum EventType {
     Leader,
     Members,
     Health,
+    Application,
 }
 
 impl EventType {
@@ -113,6 +128,7 @@ impl EventType {
             Self::Leader => "leader",
             Self::Members => "members",
             Self::Health => "health",
+            Self::Application => "application",
         }
     }
 }
@@ -126,6 +142,7 @@ impl EventData {
             Self::Leader { .. } => EventType::Leader,
             Self::Members { .. } => EventType::Members,
             Self::Health(_) => EventType::Health,
+            Self::Application(_) => EventType::Application,
         }
     }
 }

@@ -2,6 +2,7 @@
 //! types back.
 
 pub mod actions;
+pub mod applications;
 pub mod backup;
 pub mod check;
 pub mod database;

@@ -3,6 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::applications::ApplicationStatus;
 use super::backup::BackupStatus;
 use crate::core::{DatabaseName, NodeId};
 
@@ -76,6 +77,12 @@ pub struct Status {
     /// Nodes whose last snapshot failed. The leader knows of all, and a follower of itself.
     #[serde(default)]
     pub catch_up_failures: Vec<CatchUpFailure>,
+    /// The applications that `litefs-py run` has registered, sorted by name.
+    #[serde(default)]
+    pub applications: Vec<ApplicationStatus>,
+    /// The nodes that run no applications, because an operator has drained them.
+    #[serde(default)]
+    pub drained: Vec<String>,
 }
 
 /// A setting that differs between the nodes.

@@ -167,6 +167,15 @@ impl Tables<'_> {
         self.rows("SELECT node, renewal FROM leases", [], |row| row.try_into())
     }
 
+    /// The files on which any node has a lock.
+    pub fn locked_files(&self) -> Result<Vec<FileId>> {
+        self.rows("SELECT DISTINCT file FROM locks", [], |row| row.get(0))
+    }
+
+    pub fn unlock_file(&self, file: FileId) -> Result<()> {
+        self.run("DELETE FROM locks WHERE file = ?", [file]).map(drop)
+    }
+
     /// Frees the locks of a node, unless it has renewed its lease since. Returns whether it did.
     pub fn end_lease(&self, node: i64, renewal: i64) -> Result<bool> {
         Ok(self.run("DELETE FROM leases WHERE node = ? AND renewal = ?", [node, renewal])? > 0

@@ -97,7 +97,7 @@ impl<'a> Tables<'a> {
         }
     }
 
-    pub(super) fn next_number(&self) -> Result<i64> {
+    pub fn next_number(&self) -> Result<i64> {
         self.run("UPDATE totals SET last_number = last_number + 1", [])?;
         Ok(self.value("SELECT last_number FROM totals", [])?.unwrap_or_default())
     }

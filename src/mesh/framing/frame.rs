@@ -3,7 +3,9 @@
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use tokio::io::{AsyncReadExt, AsyncWriteExt, BufWriter, ReadHalf, WriteHalf};
+use tokio::io::{
+    AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufWriter, ReadHalf, WriteHalf,
+};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsStream;
@@ -73,6 +75,13 @@ impl Connection {
                 began: None,
             },
         }
+    }
+
+    /// Ends the framing. What both sides send from now on is a plain stream of bytes, without any time limit.
+    pub fn into_stream(self) -> impl AsyncRead + AsyncWrite + Send + Unpin {
+        let Self { sender, receiver } = self;
+        let early = std::io::Cursor::new(receiver.decoder.buffer);
+        tokio::io::join(early.chain(receiver.io), sender.io.into_inner())
     }
 
     /// After the hello: the other side is known, and longer frames are allowed.

@@ -25,6 +25,7 @@ struct Door {
 async fn door(ca: &Ca) -> Door {
     let asked = Arc::new(Asked::default());
     let handlers = Handlers {
+        application: Arc::new(crate::mesh::NoStreams),
         rpc: Arc::new(TestRpc { gate: Arc::new(Semaphore::new(0)), held: Arc::default() }),
         raft: Arc::new(NoStreams),
         bulk: Arc::new(NoStreams),

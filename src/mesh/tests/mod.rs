@@ -126,6 +126,7 @@ impl Node {
         let (raft_sender, raft) = mpsc::unbounded_channel();
         let (bulk_sender, bulk) = mpsc::unbounded_channel();
         let handlers = Handlers {
+            application: Arc::new(crate::mesh::NoStreams),
             rpc: Arc::new(TestRpc { gate: Arc::clone(&gate), held: Arc::clone(&held) }),
             raft: Arc::new(ToTest(raft_sender)),
             bulk: Arc::new(ToTest(bulk_sender)),

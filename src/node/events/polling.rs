@@ -76,6 +76,7 @@ fn state_of(engine: &dyn Engine, filter: &EventFilter) -> ClusterState {
         term: last_change.as_ref().map_or(0, |change| change.term),
         leader: last_change.map(|change| change.leader),
         members: members.collect(),
+        applications: Vec::new(),
     }
 }
 
@@ -115,6 +116,7 @@ mod tests {
             term,
             leader: Some("n1".into()),
             members: Vec::new(),
+            applications: Vec::new(),
         };
         let before = state(1, vec![at("a", 1), at("b", 1), at("c", 1)]);
         let now = state(2, vec![at("a", 1), at("c", 5), at("d", 1)]);

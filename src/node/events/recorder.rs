@@ -7,9 +7,10 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::cluster::State;
+use crate::cluster::applications::Applications;
 use crate::core::console::EventMember;
 use crate::core::{DatabaseName, EntryId, Incarnation, Position};
-use crate::events::{Backlog, Fact, read_backlog, write_backlog};
+use crate::events::{Backlog, Fact, Placement, read_backlog, write_backlog};
 use crate::raft::{
     Applied, IncomingDatabase, Membership, Offered, Pages, Replica, SnapshotDatabase,
 };
@@ -19,11 +20,18 @@ pub struct Recorder {
     /// The file of the backlog.
     path: PathBuf,
     pub backlog: Mutex<Backlog>,
+    /// As of the last entry.
+    applications: Mutex<Arc<Applications>>,
 }
 
 impl Recorder {
     pub fn new(databases: Arc<dyn Replica>, path: PathBuf) -> Arc<Self> {
-        Arc::new(Self { databases, path, backlog: Mutex::default() })
+        Arc::new(Self {
+            databases,
+            path,
+            backlog: Mutex::default(),
+            applications: Mutex::default(),
+        })
     }
 }
 
@@ -39,6 +47,7 @@ fn members(membership: &Membership) -> Fact {
 impl Replica for Recorder {
     fn begins(&self, state: &State) -> io::Result<()> {
         *self.backlog.lock() = Backlog::begin(state.applied(), read_backlog(&self.path));
+        *self.applications.lock() = Arc::clone(state.applications());
         self.databases.begins(state)
     }
 
@@ -51,6 +60,10 @@ impl Replica for Recorder {
             // A change of the voters takes two entries, and the second one completes it.
             Applied { membership: Some(membership), .. } if !membership.joint => {
                 Some(members(membership))
+            }
+            Applied { applications: Some(after), .. } => {
+                let before = std::mem::replace(&mut *self.applications.lock(), Arc::clone(after));
+                Placement::changed(&before, after).map(Fact::Application)
             }
             _ => None,
         };
@@ -74,6 +87,7 @@ impl Replica for Recorder {
         databases: &mut dyn Iterator<Item = io::Result<IncomingDatabase>>,
     ) -> io::Result<()> {
         *self.backlog.lock() = Backlog::begin(state.applied(), None);
+        *self.applications.lock() = Arc::clone(state.applications());
         self.databases.install_snapshot(state, databases)
     }
 

@@ -7,10 +7,11 @@ use tokio::time::{Instant, sleep};
 
 use super::recorder::Recorder;
 use crate::core::console::{
-    ClusterState, DatabasePosition, Event, EventBatch, EventData, EventFilter, EventMember,
+    ApplicationPlace, ClusterState, DatabasePosition, Event, EventBatch, EventData, EventFilter,
+    EventMember,
 };
 use crate::core::{DatabaseName, Position};
-use crate::events::{Fact, Record, Records};
+use crate::events::{Fact, Placement, Record, Records};
 use crate::node::members::Membership;
 use crate::node::methods::EVENTS;
 
@@ -53,6 +54,8 @@ impl EventSource {
             address: member.address.clone(),
             voter: known.voters.contains(id),
         });
+        let all = state.applications();
+        let applications = all.all().map(|(name, _)| self.place_of(Placement::of(name, all)));
         let (id, term) = (Some(state.applied().index), state.applied().term);
         let data = EventData::State(ClusterState {
             missed,
@@ -60,6 +63,7 @@ impl EventSource {
             term,
             leader: self.leader_of(term),
             members: members.collect(),
+            applications: applications.collect(),
         });
         EventBatch { events: vec![Event { id, data }], cursor: id }
     }
@@ -157,8 +161,15 @@ impl EventSource {
                 EventData::Leader { term, leader: self.leader_of(term) }
             }
             Fact::Members(members) => EventData::Members { members },
+            Fact::Application(placement) => EventData::Application(self.place_of(placement)),
         };
         Event { id: Some(record.index), data }
+    }
+
+    fn place_of(&self, Placement { name, state, grant }: Placement) -> ApplicationPlace {
+        let (node, epoch) = grant.unzip();
+        let node = node.map(|node| self.membership.roster.now().name_of(node));
+        ApplicationPlace { application: name, state, node, epoch }
     }
 
     /// The log does not name its leaders.

@@ -14,7 +14,7 @@ use openraft::type_config::alias::SnapshotOf;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::cluster::State;
+use crate::cluster::{Change, State};
 use crate::core::EntryId;
 use crate::raft::blocking::blocking;
 use crate::raft::log::{Log, wait_durable};
@@ -118,7 +118,7 @@ impl Machine {
             self.0.log.wait_flushed(id.index).await?;
         }
         let mut response = ProposalResponse::default();
-        let mut membership = None;
+        let (mut membership, mut applications) = (None, None);
         let (command, effect) = {
             let mut now = self.0.now.lock();
             let state = Arc::make_mut(&mut now.state);
@@ -139,13 +139,16 @@ impl Machine {
                 }
                 Payload::Normal(Proposal::Change(change)) => {
                     response = ProposalResponse(state.change(id, &change).err());
+                    if matches!(change, Change::Application(_)) {
+                        applications = Some(Arc::clone(state.applications()));
+                    }
                     (None, None)
                 }
             };
             now.applied = Some(entry.log_id);
             applied
         };
-        self.0.replica.applied(Applied { entry: id, command, effect, membership });
+        self.0.replica.applied(Applied { entry: id, command, effect, membership, applications });
         self.0.applied.send_replace(Some(id));
         Ok(response)
     }

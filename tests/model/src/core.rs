@@ -1,5 +1,7 @@
 //! The part of the program's `core` room that `cluster` and the gate know of, as it is.
 
+#[path = "../../../src/core/report/applications.rs"]
+pub mod applications;
 #[path = "../../../src/core/report/history.rs"]
 pub mod history;
 #[path = "../../../src/core/ids.rs"]

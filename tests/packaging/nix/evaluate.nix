@@ -124,6 +124,7 @@ in
       );
   failed = map (each: each.message) (lib.filter (each: !each.assertion) config.assertions);
   inherit (config) warnings;
+  inherit (config.users) users groups;
   inherit (config.environment) sessionVariables;
   folders = config.systemd.tmpfiles.rules;
   dropIns = lib.filter (each: each ? text) config.systemd.packages;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use super::{MILLI, SECOND, Status, World};
 use crate::os::symbols::die;
 use crate::os::threads::{self, machine};
-use crate::{app, comings, files, report};
+use crate::{app, comings, files, instances, report};
 
 /// After the faults, all nodes have come to the same within this.
 const CONVERGES: u64 = 30 * SECOND;
@@ -69,7 +69,7 @@ impl World {
         let mut asked = 0;
         for node in self.nodes().filter(|node| self.status[*node] != Status::Damaged) {
             let up = self.up(node).ok_or_else(|| format!("n{node} does not serve"))?;
-            if app::runs(node) || files::runs(node) {
+            if app::runs(node) || files::runs(node) || instances::runs(node) {
                 return Err(format!("an application of n{node} has had no answer yet"));
             }
             if up.databases.applied().borrow().index == 0 {

@@ -33,6 +33,7 @@ pub fn plan(seed: u64, chance: &mut Chance, base: &Path) -> (Plan, Work) {
         base: base.to_owned(),
         keeps_mount: seed % 3 == 1,
         file_pause_ns: if seed % 6 == 2 { 400 * MILLI } else { 3_000 * MILLI },
+        has_application: seed % 6 == 5,
     };
     let databases = if chance.one_in(4) { 2 } else { 1 };
     let work = Work {

@@ -51,6 +51,8 @@ def test_tokens_join_to_the_further(one, other):
         (status.Backup, "BackupStatus"),
         (status.ConfigDifference, "ConfigDifference"),
         (status.CatchUpFailure, "CatchUpFailure"),
+        (status.Application, "ApplicationStatus"),
+        (status.ApplicationOptions, "ApplicationOptions"),
         (status.Imported, "Imported"),
         (status.Checked, "CheckedDatabase"),
     ],

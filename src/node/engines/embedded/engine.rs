@@ -213,6 +213,8 @@ impl Engine for EmbeddedEngine {
             webhooks: self.services.webhooks.status(),
             config_differences: self.services.standings.differences(),
             catch_up_failures,
+            applications: self.services.applications.list(),
+            drained: self.services.applications.drained(),
         }
     }
 

@@ -14,7 +14,7 @@ use crate::commit::{AllDatabases, Intake, Uploads, before_stopping};
 use crate::core::config::{Config, LogLevel};
 use crate::core::engine::BackupRequest;
 use crate::files::Files;
-use crate::mount::end_by_force;
+use crate::mount::{PausedMount, end_by_force};
 use crate::node::accounts;
 use crate::node::console::NodeConsole;
 use crate::node::engines::Ended;
@@ -69,27 +69,14 @@ pub async fn run(
         return Ok(Ended::BeforeReplay);
     }
 
+    let is_new_mount = parts.paused_mount.lock().as_ref().is_none_or(PausedMount::has_ended);
     let mount = mount(config, parts).await?;
     end_mount_with_process(config);
     let engine = start_engine(config, parts, runtime_config, mount.files.clone())?;
-    let socket_group = accounts::group(config.api.socket_group.as_deref())?;
-    let options = api::Options::new(&config.api, socket_group);
-    let expose_metrics = Arc::clone(&options.expose_metrics);
-    let (raft, writes) = (Arc::clone(&parts.membership.raft), databases.shared().settings.clone());
-    let Services { backups, events, webhooks, reports, standings } = parts.services.clone();
-    parts.tasks.spawn(Arc::clone(&backups).run());
-    parts.tasks.spawn(Arc::clone(&webhooks).run(Arc::clone(&engine) as _));
-    runtime_config.follow(move |config| {
-        set_level(config.log.level);
-        expose_metrics.store(config.api.expose_metrics, Ordering::Relaxed);
-        writes.set(write_settings(config));
-        raft.set_compaction(compaction(config));
-        backups.set(&config.backup);
-        webhooks.set(&config.webhooks);
-    });
-    parts.tasks.spawn(Arc::clone(&standings).run(mount.files.clone()));
-    let console = NodeConsole::new(Arc::clone(&engine) as _, &events, &reports);
-    let api = api::serve(Arc::clone(&engine) as _, console, options).await?;
+    if let Some(files) = mount.files.clone() {
+        parts.services.applications.admit_guards(files, is_new_mount);
+    }
+    let api = start_services(config, parts, runtime_config, &engine, set_level).await?;
     parts.tasks.spawn(sd_status::report(Arc::clone(&engine) as _));
     let raft = Arc::clone(&parts.membership.raft);
     parts.tasks.spawn(watch_lag(engine, raft, config.data_dir.clone()));
@@ -121,7 +108,7 @@ pub async fn run(
     }
     parts.tasks.announce_stop();
     if matches!(outcome, Ended::Followed) {
-        standings.announce_successor().await;
+        parts.services.standings.announce_successor().await;
         parts.hand_over().await;
         api.stop(API_TIMEOUT).await;
         if !databases.make_way(WRITERS_TIMEOUT).await {
@@ -160,6 +147,37 @@ pub async fn run(
         Ended::Stopped(Ok(())) => Ended::Stopped(unmounted.map_err(NodeError::from)),
         outcome => outcome,
     })
+}
+
+/// Starts the backup, the webhooks and the exchange with the other nodes, and then the API.
+async fn start_services(
+    config: &Config,
+    parts: &Parts,
+    runtime_config: &Arc<RuntimeConfig>,
+    engine: &Arc<EmbeddedEngine>,
+    set_level: fn(LogLevel),
+) -> Result<api::Serving, NodeError> {
+    let socket_group = accounts::group(config.api.socket_group.as_deref())?;
+    let mut options = api::Options::new(&config.api, socket_group);
+    let expose_metrics = Arc::clone(&options.expose_metrics);
+    let (raft, writes) =
+        (Arc::clone(&parts.membership.raft), engine.databases.shared().settings.clone());
+    let Services { backups, events, webhooks, reports, standings, applications } =
+        parts.services.clone();
+    options.applications = engine.files.is_some().then_some(applications as _);
+    parts.tasks.spawn(Arc::clone(&backups).run());
+    parts.tasks.spawn(Arc::clone(&webhooks).run(Arc::clone(engine) as _));
+    runtime_config.follow(move |config| {
+        set_level(config.log.level);
+        expose_metrics.store(config.api.expose_metrics, Ordering::Relaxed);
+        writes.set(write_settings(config));
+        raft.set_compaction(compaction(config));
+        backups.set(&config.backup);
+        webhooks.set(&config.webhooks);
+    });
+    parts.tasks.spawn(standings.run(engine.files.clone()));
+    let console = NodeConsole::new(Arc::clone(engine) as _, &events, &reports);
+    Ok(api::serve(Arc::clone(engine) as _, console, options).await?)
 }
 
 /// The mount is about to end: drafts are published, and transactions get a moment to end.

@@ -11,7 +11,7 @@ from litefs_py.domain.position import Position
 
 @dataclass(frozen=True)
 class Event:
-    """`type` is state, position, deleted, leader, members or health; a later version may add others.
+    """`type` is state, position, deleted, leader, members, application or health; a later version may add others.
 
     `id` grows with each event and is the same on all nodes; health has none. `database` and `position` are set
     for the types that have them. `data` is the whole JSON.

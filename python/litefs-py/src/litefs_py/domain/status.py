@@ -142,6 +142,35 @@ class CatchUpFailure:
 
 
 @dataclass(frozen=True)
+class ApplicationOptions:
+    """The options on which all guards of an application agree. `directory` is relative to the mount."""
+
+    directory: str
+    address: str | None
+    preferred: str | None
+    lease_ms: int
+    proxy_protocol: bool
+    keep_running: bool
+
+
+@dataclass(frozen=True)
+class Application:
+    """An application of `litefs-py run`. `node` has its grant, and `standbys` could take it over."""
+
+    name: str
+    state: Literal["waiting", "starting", "running", "stopping", "stopped", "failed"]
+    node: str | None
+    epoch: int | None
+    grants: int
+    guards: list[str]
+    standbys: list[str]
+    version: str | None
+    failure: str | None
+    options: ApplicationOptions
+    index: int
+
+
+@dataclass(frozen=True)
 class Status:
     """A node, and the cluster as it sees it."""
 
@@ -170,6 +199,8 @@ class Status:
     unpublished_age_ms: int = 0
     config_differences: list[ConfigDifference] = field(default_factory=list)
     catch_up_failures: list[CatchUpFailure] = field(default_factory=list)
+    applications: list[Application] = field(default_factory=list)
+    drained: list[str] = field(default_factory=list)
 
     @property
     def can_write(self) -> bool:

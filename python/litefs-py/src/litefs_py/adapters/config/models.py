@@ -260,9 +260,11 @@ class Webhook(Section):
     secret_file: str | None = Field(
         default=None, description="A file with one line, the key by which each request is signed."
     )
-    types: list[Literal["state", "position", "deleted", "leader", "members", "health"]] = Field(
+    types: list[
+        Literal["state", "position", "deleted", "leader", "members", "health", "application"]
+    ] = Field(
         default_factory=list,
-        description="Only events of these types: `position`, `deleted`, `leader`, `members`, `health`. Without any: of all.",
+        description="Only events of these types: `position`, `deleted`, `leader`, `members`, `health`, `application`. Without any: of all.",
     )
     url: str = Field(
         description="Begins with `http://` or `https://`. Logs, status and metrics show it without its query and long parts of its path."

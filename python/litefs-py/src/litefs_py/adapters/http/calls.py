@@ -7,7 +7,16 @@ from typing import Any
 from urllib.parse import quote
 
 from litefs_py.adapters.http import decode
-from litefs_py.domain.status import Backup, Checked, Database, Health, Imported, Status, Switchover
+from litefs_py.domain.status import (
+    Application,
+    Backup,
+    Checked,
+    Database,
+    Health,
+    Imported,
+    Status,
+    Switchover,
+)
 from litefs_py.usecases.endpoints import Call, Reach
 
 HEALTH_CHECKS = ("primary", "replica", "read-only", "health", "liveness", "readiness")
@@ -57,6 +66,33 @@ def backup(seconds: float) -> Call[list[Backup]]:
     """POST /backup."""
     query = {"timeout": duration(seconds)}
     return Call("POST", "/backup", decode.backups, Reach.ANY_NODE, query, patience=seconds)
+
+
+def applications() -> Call[list[Application]]:
+    """GET /applications."""
+    return Call("GET", "/applications", decode.applications)
+
+
+def steer_application(
+    name: str, verb: str, body: dict[str, Any] | None, seconds: float
+) -> Call[Application]:
+    """POST /applications/NAME/move, /stop or /start."""
+    path, query = f"/applications/{quote(name, safe='')}/{verb}", {"timeout": duration(seconds)}
+    reach = Reach.ANY_NODE_ONCE
+    return Call("POST", path, decode.application, reach, query, body, patience=seconds)
+
+
+def forget_application(name: str) -> Call[None]:
+    """DELETE /applications/NAME."""
+    path = f"/applications/{quote(name, safe='')}"
+    return Call("DELETE", path, decode.anything, Reach.ANY_NODE_ONCE)
+
+
+def drain(member: str, is_drained: bool, seconds: float) -> Call[list[Application]]:
+    """POST or DELETE /members/NAME/drain."""
+    path, query = f"/members/{quote(member, safe='')}/drain", {"timeout": duration(seconds)}
+    method = "POST" if is_drained else "DELETE"
+    return Call(method, path, decode.applications, Reach.ANY_NODE_ONCE, query, patience=seconds)
 
 
 def history() -> Call[list[dict[str, Any]]]:

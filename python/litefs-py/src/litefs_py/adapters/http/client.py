@@ -18,7 +18,15 @@ from litefs_py.adapters.http.subscription import Subscription
 from litefs_py.domain.errors import QuorumLost, Unavailable, WaitTimeout
 from litefs_py.domain.event import Event
 from litefs_py.domain.position import Position, Token
-from litefs_py.domain.status import Backup, Checked, Database, Health, Status, Switchover
+from litefs_py.domain.status import (
+    Application,
+    Backup,
+    Checked,
+    Database,
+    Health,
+    Status,
+    Switchover,
+)
 from litefs_py.usecases.endpoints import Answer, Call, Endpoints, Reach, Unreached
 from litefs_py.usecases.waiting import wait_plan
 
@@ -155,6 +163,41 @@ class Client:
                         yield from subscription.read(chunk)
             except (httpx.TransportError, OSError) as error:
                 subscription.note_error(error)
+
+    # Applications. All but the first need the token, or the Unix socket.
+
+    def applications(self) -> list[Application]:
+        """The applications of `litefs-py run`, and where they run."""
+        return self.ask(calls.applications())
+
+    def move_application(
+        self, name: str, to: str | None = None, timeout: float = 60.0
+    ) -> Application:
+        """Moves an application. Returns its status when it runs again, has failed, or the time is over."""
+        return self.ask(calls.steer_application(name, "move", {"to": to}, timeout))
+
+    def stop_application(self, name: str, timeout: float = 60.0) -> Application:
+        """Stops an application until it is started. Returns its status when it has stopped, or the time is over."""
+        return self.ask(calls.steer_application(name, "stop", None, timeout))
+
+    def start_application(
+        self, name: str, *, reset_version: bool = False, timeout: float = 60.0
+    ) -> Application:
+        """Starts an application that was stopped or has failed. `reset_version` allows an older version."""
+        body = {"reset_version": reset_version}
+        return self.ask(calls.steer_application(name, "start", body, timeout))
+
+    def forget_application(self, name: str) -> None:
+        """Removes an application whose guards have been stopped. Its files stay."""
+        return self.ask(calls.forget_application(name))
+
+    def drain(self, node: str, timeout: float = 60.0) -> list[Application]:
+        """Moves all applications and the leadership off a machine, for maintenance."""
+        return self.ask(calls.drain(node, True, timeout))
+
+    def undrain(self, node: str, timeout: float = 60.0) -> list[Application]:
+        """Lets a drained machine run applications again."""
+        return self.ask(calls.drain(node, False, timeout))
 
     # The ways there
 

@@ -11,6 +11,7 @@ from pydantic import TypeAdapter, ValidationError
 from litefs_py.domain.errors import ApiError, of_code
 from litefs_py.domain.position import Position
 from litefs_py.domain.status import (
+    Application,
     Backup,
     Checked,
     Database,
@@ -83,6 +84,8 @@ def _position(value: Any) -> Any:
 
 status: Callable[[Answer], Status] = _reader(Status, 200)
 databases: Callable[[Answer], list[Database]] = _reader(list[Database], 200)
+application: Callable[[Answer], Application] = _reader(Application, 200)
+applications: Callable[[Answer], list[Application]] = _reader(list[Application], 200)
 backups: Callable[[Answer], list[Backup]] = _reader(list[Backup], 200)
 check: Callable[[Answer], Checked] = _reader(Checked, 200)
 imported: Callable[[Answer], Imported] = _reader(Imported, 200)

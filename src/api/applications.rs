@@ -1,0 +1,250 @@
+//! Applications that run on one machine at a time: what operators ask for, and what guards use.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::{Extension, Request, State};
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use hyper_util::rt::TokioIo;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
+use tokio::sync::Semaphore;
+
+use super::answer::error;
+use super::request::{Asked, Named, TimeoutQuery, read_body};
+use crate::core::applications::{
+    ApplicationAction, ApplicationError, ApplicationStatus, GuardAnswer, GuardReport,
+};
+use crate::core::engine::{Engine, Later};
+
+/// How long a request waits for a change of an application.
+const WATCH_TIME: Duration = Duration::from_secs(5);
+
+/// The connections of clients must not use up the node's file descriptors.
+const TUNNELS_MAX: usize = 8192;
+static TUNNELS: Semaphore = Semaphore::const_new(TUNNELS_MAX);
+
+/// Any kind of connection.
+pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
+
+type Outcome<'a, T> = Later<'a, Result<T, ApplicationError>>;
+
+/// The room `node` implements it. Each method returns within a few seconds, or within its `time` (bounded-answer).
+pub trait Applications: Send + Sync {
+    /// The status, as soon as its index is above `after`, and at the latest after `time`.
+    fn watch<'a>(
+        &'a self,
+        name: &'a str,
+        after: u64,
+        time: Duration,
+    ) -> Outcome<'a, ApplicationStatus>;
+
+    /// Waits until the application has settled. `None`: it was forgotten.
+    fn act<'a>(
+        &'a self,
+        name: &'a str,
+        action: ApplicationAction,
+        time: Duration,
+    ) -> Outcome<'a, Option<ApplicationStatus>>;
+
+    /// Moves all applications and the leadership off a member, or lets it run applications again.
+    fn drain<'a>(
+        &'a self,
+        member: &'a str,
+        is_drained: bool,
+        time: Duration,
+    ) -> Outcome<'a, Vec<ApplicationStatus>>;
+
+    fn report<'a>(&'a self, name: &'a str, report: GuardReport) -> Outcome<'a, GuardAnswer>;
+
+    /// Connects to the instance of this epoch, on another machine.
+    fn connect<'a>(&'a self, name: &'a str, epoch: u64) -> Outcome<'a, Box<dyn ByteStream>>;
+}
+
+/// `None`: the node has a flat mount, or LiteFS as its engine.
+type Service = Extension<Option<Arc<dyn Applications>>>;
+
+/// An answer that is not a success: its status code, and what is wrong.
+pub(super) struct Rejection(StatusCode, String);
+
+impl IntoResponse for Rejection {
+    fn into_response(self) -> Response {
+        error(self.0, &self.1)
+    }
+}
+
+impl From<(StatusCode, String)> for Rejection {
+    fn from((code, why): (StatusCode, String)) -> Self {
+        Self(code, why)
+    }
+}
+
+impl From<ApplicationError> for Rejection {
+    fn from(failure: ApplicationError) -> Self {
+        let code = match failure {
+            ApplicationError::Unknown(_) => StatusCode::NOT_FOUND,
+            ApplicationError::Refused(_) => StatusCode::PRECONDITION_FAILED,
+            ApplicationError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        Self(code, failure.to_string())
+    }
+}
+
+type Answer<T> = Result<Json<T>, Rejection>;
+
+fn supported(Extension(service): Service) -> Result<Arc<dyn Applications>, ApplicationError> {
+    let why = "applications need the embedded engine and mount.files";
+    service.ok_or_else(|| ApplicationError::Refused(why.to_owned()))
+}
+
+pub(super) async fn list(State(engine): State<Arc<dyn Engine>>) -> Json<Vec<ApplicationStatus>> {
+    Json(engine.status().applications)
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct WatchQuery {
+    #[serde(default)]
+    after: u64,
+}
+
+pub(super) async fn watch(
+    service: Service,
+    Named(name): Named<String>,
+    Asked(query): Asked<WatchQuery>,
+) -> Answer<ApplicationStatus> {
+    Ok(Json(supported(service)?.watch(&name, query.after, WATCH_TIME).await?))
+}
+
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct MoveBody {
+    /// The node to move it to. Without one, the cluster chooses.
+    to: Option<String>,
+}
+
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct StartBody {
+    /// Allows a version that is older than the last one that ran.
+    reset_version: bool,
+}
+
+async fn act(
+    service: Service,
+    name: &str,
+    action: ApplicationAction,
+    query: &TimeoutQuery,
+) -> Answer<Option<ApplicationStatus>> {
+    let time = query.read()?;
+    Ok(Json(supported(service)?.act(name, action, time).await?))
+}
+
+pub(super) async fn move_to(
+    service: Service,
+    Named(name): Named<String>,
+    Asked(query): Asked<TimeoutQuery>,
+    body: Body,
+) -> Answer<Option<ApplicationStatus>> {
+    let MoveBody { to } = read_body(body).await?;
+    act(service, &name, ApplicationAction::Move { to }, &query).await
+}
+
+pub(super) async fn start(
+    service: Service,
+    Named(name): Named<String>,
+    Asked(query): Asked<TimeoutQuery>,
+    body: Body,
+) -> Answer<Option<ApplicationStatus>> {
+    let StartBody { reset_version } = read_body(body).await?;
+    act(service, &name, ApplicationAction::Start { reset_version }, &query).await
+}
+
+pub(super) async fn stop(
+    service: Service,
+    Named(name): Named<String>,
+    Asked(query): Asked<TimeoutQuery>,
+) -> Answer<Option<ApplicationStatus>> {
+    act(service, &name, ApplicationAction::Stop, &query).await
+}
+
+pub(super) async fn forget(
+    service: Service,
+    Named(name): Named<String>,
+    Asked(query): Asked<TimeoutQuery>,
+) -> Answer<Option<ApplicationStatus>> {
+    act(service, &name, ApplicationAction::Forget, &query).await
+}
+
+pub(super) async fn drain(
+    service: Service,
+    Named(member): Named<String>,
+    Asked(query): Asked<TimeoutQuery>,
+) -> Answer<Vec<ApplicationStatus>> {
+    let time = query.read()?;
+    Ok(Json(supported(service)?.drain(&member, true, time).await?))
+}
+
+pub(super) async fn undrain(
+    service: Service,
+    Named(member): Named<String>,
+    Asked(query): Asked<TimeoutQuery>,
+) -> Answer<Vec<ApplicationStatus>> {
+    let time = query.read()?;
+    Ok(Json(supported(service)?.drain(&member, false, time).await?))
+}
+
+pub(super) async fn report(
+    service: Service,
+    Named(name): Named<String>,
+    body: Body,
+) -> Answer<GuardAnswer> {
+    let bad = |why: &str| Rejection(StatusCode::BAD_REQUEST, why.to_owned());
+    let report =
+        read_body::<Option<GuardReport>>(body).await?.ok_or_else(|| bad("the body is missing"))?;
+    report.check(&name).map_err(bad)?;
+    Ok(Json(supported(service)?.report(&name, report).await?))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ConnectQuery {
+    epoch: u64,
+}
+
+/// Turns the connection into a tunnel to the instance, by an HTTP upgrade (RFC 9110, 7.8).
+pub(super) async fn connect(
+    service: Service,
+    Named(name): Named<String>,
+    Asked(query): Asked<ConnectQuery>,
+    request: Request,
+) -> Result<Response, Rejection> {
+    if !request.headers().contains_key(header::UPGRADE) {
+        return Err(Rejection(
+            StatusCode::BAD_REQUEST,
+            "this needs the header \"Upgrade: tcp\"".to_owned(),
+        ));
+    }
+    let full = |_| {
+        ApplicationError::Unavailable(format!(
+            "the node already forwards {TUNNELS_MAX} connections"
+        ))
+    };
+    let place = TUNNELS.try_acquire().map_err(full)?;
+    let mut instance = supported(service)?.connect(&name, query.epoch).await?;
+    tokio::spawn(async move {
+        if let Ok(client) = hyper::upgrade::on(request).await {
+            // Either side sees the end of its connection.
+            let _ = copy_bidirectional(&mut TokioIo::new(client), &mut instance).await;
+        }
+        drop(place);
+    });
+    let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, "tcp")];
+    Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
+}

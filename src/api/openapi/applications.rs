@@ -1,0 +1,146 @@
+//! Describes the operations on applications.
+
+use serde_json::{Value, json};
+
+use super::operation::{Operation, Paths, path_parameters, timeout};
+use crate::api::access::Access;
+use crate::api::answer::ErrorBody;
+use crate::api::applications::{MoveBody, StartBody};
+use crate::core::applications::{ApplicationStatus, GuardAnswer, GuardReport};
+
+/// Adds an operation that can be refused, or name something unknown.
+fn add(paths: &mut Paths, mut operation: Operation) {
+    let error = paths.schema::<ErrorBody<'static>>();
+    operation.parameters.extend(path_parameters(operation.path));
+    operation.answers.extend([
+        (404, "There is no such application.", Some(error.clone())),
+        (412, "It is refused, and the text says why.", Some(error)),
+    ]);
+    paths.add(operation);
+}
+
+fn number(name: &str, description: &str, required: bool) -> Value {
+    json!({"name": name, "in": "query", "required": required, "description": description, "schema": {"type": "integer", "minimum": 0}})
+}
+
+pub fn describe(paths: &mut Paths) {
+    let (all, one) =
+        (paths.schema::<Vec<ApplicationStatus>>(), paths.schema::<ApplicationStatus>());
+    paths.add(Operation {
+        path: "/applications",
+        method: "get",
+        id: "applications".to_owned(),
+        summary: "The applications, and where they run",
+        access: Access::Read,
+        parameters: Vec::new(),
+        body: None,
+        answers: vec![(200, "Here they are.", Some(all))],
+    });
+    let operation = Operation {
+        path: "/applications/{name}",
+        method: "get",
+        id: "application".to_owned(),
+        summary: "One application",
+        access: Access::Read,
+        parameters: vec![number(
+            "after",
+            "Wait for up to 5 s until its index is above this one.",
+            false,
+        )],
+        body: None,
+        answers: vec![(200, "Here it is.", Some(one))],
+    };
+    add(paths, operation);
+    actions(paths);
+    for_guards(paths);
+}
+
+fn actions(paths: &mut Paths) {
+    let (to, start) = (Some(paths.schema::<MoveBody>()), Some(paths.schema::<StartBody>()));
+    let one = (
+        "Its status when it has settled, or when the time is up. Null if it was forgotten.",
+        paths.schema::<Option<ApplicationStatus>>(),
+    );
+    let all =
+        ("It is done. These are the applications now.", paths.schema::<Vec<ApplicationStatus>>());
+    for (path, method, id, summary, body, (meaning, answer)) in [
+        (
+            "/applications/{name}/move",
+            "post",
+            "move_application",
+            "Move an application to another machine",
+            to,
+            &one,
+        ),
+        (
+            "/applications/{name}/stop",
+            "post",
+            "stop_application",
+            "Stop an application on all machines",
+            None,
+            &one,
+        ),
+        (
+            "/applications/{name}/start",
+            "post",
+            "start_application",
+            "Start a stopped or failed application",
+            start,
+            &one,
+        ),
+        (
+            "/applications/{name}",
+            "delete",
+            "forget_application",
+            "Forget an application, and keep its files",
+            None,
+            &one,
+        ),
+        (
+            "/members/{name}/drain",
+            "post",
+            "drain",
+            "Move all applications and the leadership off a member",
+            None,
+            &all,
+        ),
+        (
+            "/members/{name}/drain",
+            "delete",
+            "undrain",
+            "Let a member run applications again",
+            None,
+            &all,
+        ),
+    ] {
+        let (id, answers) = (id.to_owned(), vec![(200, *meaning, Some(answer.clone()))]);
+        let (access, parameters) = (Access::Change, vec![timeout()]);
+        add(paths, Operation { path, method, id, summary, access, parameters, body, answers });
+    }
+}
+
+fn for_guards(paths: &mut Paths) {
+    let (report, answer) = (paths.schema::<GuardReport>(), paths.schema::<GuardAnswer>());
+    let operation = Operation {
+        path: "/applications/{name}/reports",
+        method: "post",
+        id: "report_application".to_owned(),
+        summary: "For litefs-py run: report on this machine's instance, and renew its grant",
+        access: Access::Change,
+        parameters: Vec::new(),
+        body: Some(report),
+        answers: vec![(200, "The leader's answer.", Some(answer))],
+    };
+    add(paths, operation);
+    let operation = Operation {
+        path: "/applications/{name}/connections",
+        method: "post",
+        id: "connect_to_application".to_owned(),
+        summary: "For litefs-py run: with Upgrade: tcp, turn this connection into one to the instance",
+        access: Access::Change,
+        parameters: vec![number("epoch", "The epoch of the instance.", true)],
+        body: None,
+        answers: vec![(101, "The instance has accepted the connection.", None)],
+    };
+    add(paths, operation);
+}

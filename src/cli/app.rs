@@ -1,0 +1,154 @@
+//! `litefs-py app`: lists and steers the applications that `litefs-py run` has registered.
+
+use hyper::Method;
+use serde_json::{Value, json as to_json};
+
+use super::client::{Client, in_path};
+use super::output::{json, print};
+use super::target::Target;
+use super::{Exit, Failure, block_on, views};
+use crate::core::applications::{ApplicationState, ApplicationStatus};
+use crate::core::engine::Status;
+
+/// The longest time that the API allows.
+const WAIT: &str = "timeout=60s";
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, clap::Args)]
+struct Common {
+    #[command(flatten)]
+    target: Target,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Debug, clap::Args)]
+struct Named {
+    /// The name of the application.
+    name: String,
+    #[command(flatten)]
+    common: Common,
+}
+
+#[derive(Debug, clap::Args)]
+struct Member {
+    /// The name of the node. By default, it is the node that is asked.
+    #[arg(value_name = "NODE")]
+    member: Option<String>,
+    #[command(flatten)]
+    common: Common,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Action {
+    /// List the applications, and where they run.
+    List(Common),
+    /// Move an application to another machine, and wait until it runs there.
+    Move {
+        #[command(flatten)]
+        named: Named,
+        /// The node to move it to. By default, the cluster chooses one.
+        #[arg(long, value_name = "NODE")]
+        to: Option<String>,
+    },
+    /// Stop an application until you start it. Meanwhile, all nodes can write its directory.
+    Stop(Named),
+    /// Start an application that was stopped or has failed.
+    Start {
+        #[command(flatten)]
+        named: Named,
+        /// Allow an older --app-version than the last one that ran, for example after a restore.
+        #[arg(long)]
+        reset_version: bool,
+    },
+    /// Remove an application whose guards have been stopped. Its files stay.
+    Forget(Named),
+    /// Move all applications and the leadership off a machine, for maintenance.
+    Drain(Member),
+    /// Let a drained machine run applications again.
+    Undrain(Member),
+}
+
+pub fn run(args: &Args) -> Result<(), Failure> {
+    print(&block_on(async {
+        match &args.action {
+            Action::List(common) => list(common, &common.target.client().await?).await,
+            Action::Move { named, to } => {
+                let status = steer(named, "move", &to_json!({ "to": to })).await?;
+                let is_elsewhere = to.is_some() && status.node != *to;
+                report(named, &status, status.state == ApplicationState::Running && !is_elsewhere)
+            }
+            Action::Stop(named) => {
+                let status = steer(named, "stop", &Value::Null).await?;
+                report(named, &status, status.state == ApplicationState::Stopped)
+            }
+            Action::Start { named, reset_version } => {
+                let status =
+                    steer(named, "start", &to_json!({ "reset_version": reset_version })).await?;
+                report(named, &status, status.state == ApplicationState::Running)
+            }
+            Action::Forget(Named { name, common }) => {
+                let _: Value = common
+                    .target
+                    .client()
+                    .await?
+                    .delete(&format!("/applications/{}", in_path(name)))
+                    .await?;
+                if common.json {
+                    json(&Value::Null)
+                } else {
+                    Ok(format!("{name} is forgotten; its files stay\n"))
+                }
+            }
+            Action::Drain(member) => drain(member, Method::POST).await,
+            Action::Undrain(member) => drain(member, Method::DELETE).await,
+        }
+    })?)
+}
+
+async fn list(common: &Common, client: &Client) -> Result<String, Failure> {
+    let status: Status = client.get("/cluster").await?;
+    if common.json {
+        return json(&status.applications);
+    }
+    let text = views::applications(&status);
+    Ok(if text.is_empty() {
+        "there are no applications; litefs-py run starts one\n".to_owned()
+    } else {
+        text
+    })
+}
+
+async fn steer(named: &Named, verb: &str, body: &Value) -> Result<ApplicationStatus, Failure> {
+    let path = format!("/applications/{}/{verb}?{WAIT}", in_path(&named.name));
+    named.common.target.client().await?.post(&path, Some(body)).await
+}
+
+/// It is a failure if the application is not where it was asked to be.
+fn report(named: &Named, status: &ApplicationStatus, is_done: bool) -> Result<String, Failure> {
+    let place = status.node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
+    let line = format!("{} is {}{place}", status.name, status.state.word());
+    if !is_done {
+        let why = views::trouble(status)
+            .unwrap_or_else(|| "litefs-py app list shows how it goes on".to_owned());
+        return Err(Failure::new(Exit::Unavailable, format!("{line}; {why}")));
+    }
+    if named.common.json { json(status) } else { Ok(line + "\n") }
+}
+
+async fn drain(Member { member, common }: &Member, method: Method) -> Result<String, Failure> {
+    let client = common.target.client().await?;
+    let member = match member {
+        Some(member) => member.clone(),
+        None => client.get::<Status>("/cluster").await?.name,
+    };
+    let _: Value =
+        client.change(method, &format!("/members/{}/drain?{WAIT}", in_path(&member)), None).await?;
+    list(common, &client).await
+}

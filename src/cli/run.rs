@@ -1,0 +1,302 @@
+//! `litefs-py run`: the guard of an application, and the two hidden commands that it starts.
+
+use std::ffi::OsString;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::Method;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde::de::DeserializeOwned;
+
+use super::client::{Answer, Client, READ_TIMEOUT};
+use super::target::Target;
+use super::{Exit, Failure, arguments, block_on, logging};
+use crate::core::applications::{
+    ApplicationError, ApplicationOptions, ApplicationStatus, GuardAnswer, GuardReport, check_guard,
+};
+use crate::core::config::Config;
+use crate::core::engine::Later;
+use crate::guard::{
+    self, AddressSpec, GuardError, HealthUrl, Node, Payload, Settings, Tunnel, Unit,
+};
+
+#[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("payload").required(true))]
+pub struct Args {
+    /// The name of the application.
+    name: String,
+    /// Its directory on the mount. Only the machine that runs the application can write there.
+    #[arg(long, value_name = "DIRECTORY")]
+    data: PathBuf,
+    /// Accept clients here, such as :3000, and forward them to wherever the application runs.
+    #[arg(long, value_name = "ADDRESS", requires = "to", value_parser = listen_address)]
+    listen: Option<SocketAddr>,
+    /// Where the application listens on this machine, such as 127.0.0.1:3001.
+    #[arg(long, value_name = "ADDRESS", value_parser = target_address)]
+    to: Option<SocketAddr>,
+    /// Tell the application each client's address, with version 1 of the PROXY protocol.
+    #[arg(long, requires = "to")]
+    proxy_protocol: bool,
+    /// A floating IPv4 or IPv6 address that follows the application, such as 192.168.1.50/24.
+    #[arg(long, value_name = "ADDRESS")]
+    address: Option<AddressSpec>,
+    /// The interface for --address. By default, it is the one in that network.
+    #[arg(long, value_name = "NAME", requires = "address")]
+    interface: Option<String>,
+    /// The application is healthy while this URL answers with 2xx or 3xx. By default, --to has to accept connections.
+    #[arg(long, value_name = "URL")]
+    health: Option<HealthUrl>,
+    /// Run the application on this node whenever it is available.
+    #[arg(long, value_name = "NODE")]
+    prefer: Option<String>,
+    /// The application's version on this machine. A machine with an older version than the last one does not take over.
+    #[arg(long, value_name = "VERSION")]
+    app_version: Option<String>,
+    /// Without a quorum, keep the application running, although it cannot write. By default, it is killed.
+    #[arg(long)]
+    keep_running: bool,
+    /// How long the application may run without an answer from the cluster. A failover takes a little longer than this.
+    #[arg(long, value_name = "DURATION", default_value = "4s", value_parser = arguments::duration)]
+    lease: Duration,
+    /// How long the application may take to become healthy.
+    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = arguments::duration)]
+    start_timeout: Duration,
+    /// How long the application may take to exit after SIGTERM, before it is killed.
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = arguments::duration)]
+    stop_timeout: Duration,
+    /// Run this systemd service instead of a command.
+    #[arg(long, value_name = "NAME.service", group = "payload", value_parser = unit_name)]
+    unit: Option<String>,
+    #[command(flatten)]
+    target: Target,
+    /// The command and its arguments. It has to stay in the foreground.
+    #[arg(last = true, group = "payload")]
+    command: Vec<OsString>,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct WatchdogArgs {
+    #[arg(long)]
+    open_files: Option<u64>,
+    #[arg(long)]
+    unit: Option<String>,
+    #[arg(last = true)]
+    command: Vec<OsString>,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct PermitArgs {
+    permit: PathBuf,
+}
+
+/// `PORT`, `:PORT` or `HOST:PORT`.
+fn socket_address(text: &str, default_host: std::net::IpAddr) -> Result<SocketAddr, &'static str> {
+    let address = match text.strip_prefix(':').unwrap_or(text).parse() {
+        Ok(port) => Some(SocketAddr::new(default_host, port)),
+        // An application that listens on "localhost" nearly always has 127.0.0.1.
+        Err(_) => {
+            text.to_socket_addrs().ok().and_then(|found| found.min_by_key(SocketAddr::is_ipv6))
+        }
+    };
+    address.filter(|address| address.port() != 0).ok_or("write it as :3000 or 127.0.0.1:3000")
+}
+
+fn listen_address(text: &str) -> Result<SocketAddr, &'static str> {
+    socket_address(text, Ipv6Addr::UNSPECIFIED.into())
+}
+
+fn target_address(text: &str) -> Result<SocketAddr, &'static str> {
+    socket_address(text, Ipv4Addr::LOCALHOST.into())
+}
+
+/// The characters are those of `systemd.unit(5)`.
+fn unit_name(text: &str) -> Result<String, &'static str> {
+    let stem = text.strip_suffix(".service").unwrap_or(text);
+    let is_valid = !stem.is_empty()
+        && stem.bytes().all(|byte| byte.is_ascii_alphanumeric() || b":-_.\\@".contains(&byte));
+    is_valid
+        .then(|| format!("{stem}.service"))
+        .ok_or("write the name of a service, such as gitea.service")
+}
+
+fn payload(unit: Option<&String>, command: &[OsString]) -> Payload {
+    unit.cloned().map(Unit).map_or_else(|| Payload::Command(command.to_vec()), Payload::Unit)
+}
+
+/// Resolves symbolic links as far as the path exists.
+fn resolve(path: &Path) -> Option<PathBuf> {
+    let path = std::path::absolute(path).ok()?;
+    let (existing, real) =
+        path.ancestors().find_map(|part| Some((part, part.canonicalize().ok()?)))?;
+    let rest = path.strip_prefix(existing).ok()?;
+    let is_plain = rest.components().all(|part| matches!(part, Component::Normal(_)));
+    is_plain.then(|| real.components().chain(rest.components()).collect())
+}
+
+/// The mount, and the application's directory relative to it.
+fn locate(data: &Path, config: &Config) -> Result<(PathBuf, String), Failure> {
+    let refuse =
+        |why: String| Failure::new(Exit::Usage, format!("--data {}: {why}", data.display()));
+    let mount = resolve(&config.mount.path).filter(|mount| guard::is_mounted(mount));
+    let shown = config.mount.path.display();
+    let mount = mount.ok_or_else(|| {
+        refuse(format!("{shown} is not mounted here; run this on the node's own machine"))
+    })?;
+    let real = resolve(data).unwrap_or_default();
+    let directory = real.strip_prefix(&mount).ok().filter(|within| *within != Path::new(""));
+    let directory =
+        directory.ok_or_else(|| refuse(format!("choose a directory below the mount, {shown}")))?;
+    if real.ancestors().any(|part| part.exists() && !part.is_dir()) {
+        return Err(refuse(
+            "this is not a directory; give the directory that holds the application's files".into(),
+        ));
+    }
+    let directory =
+        directory.to_str().ok_or_else(|| refuse("the name is not UTF-8; choose another".into()))?;
+    Ok((mount.clone(), directory.to_owned()))
+}
+
+impl Args {
+    fn settings(&self, config: &Config) -> Result<Settings, Failure> {
+        let (mount, directory) = locate(&self.data, config)?;
+        let options = ApplicationOptions {
+            directory,
+            address: self.address.map(|address| address.ip.to_string()),
+            preferred: self.prefer.clone(),
+            lease_ms: u64::try_from(self.lease.as_millis()).unwrap_or(u64::MAX),
+            proxy_protocol: self.proxy_protocol,
+            keep_running: self.keep_running,
+        };
+        let usage =
+            |why: &str| Failure::new(Exit::Usage, format!("cannot run {:?}: {why}", self.name));
+        check_guard(&self.name, &options, self.app_version.as_deref()).map_err(usage)?;
+        if let (Some(listen), Some(to)) = (self.listen, self.to)
+            && listen.port() == to.port()
+            && (listen.ip().is_unspecified() || listen.ip() == to.ip())
+        {
+            return Err(usage(
+                "--listen and --to are the same port; let the application listen on another one",
+            ));
+        }
+        Ok(Settings {
+            name: self.name.clone(),
+            cluster: config.cluster.clone(),
+            node: config.node.name.clone(),
+            mount,
+            options,
+            version: self.app_version.clone(),
+            payload: payload(self.unit.as_ref(), &self.command),
+            listen: self.listen,
+            to: self.to,
+            address: self.address,
+            interface: self.interface.clone(),
+            health: self.health.clone(),
+            start_timeout: self.start_timeout,
+            stop_timeout: self.stop_timeout,
+        })
+    }
+}
+
+/// The node's API, for one application.
+struct ApiNode {
+    client: Client,
+    path: String,
+}
+
+impl ApiNode {
+    fn read<T: DeserializeOwned>(
+        &self,
+        answer: Result<Answer, Failure>,
+    ) -> Result<T, ApplicationError> {
+        let answer = answer.map_err(|failure| ApplicationError::Unavailable(failure.message))?;
+        answer.read(&self.client.address).map_err(|failure| match failure.exit {
+            Exit::TryAgain | Exit::Software => ApplicationError::Unavailable(answer.words()),
+            Exit::NoInput => ApplicationError::Refused(
+                "this node runs a version of litefs-py that has no applications; upgrade all members first".into(),
+            ),
+            _ => ApplicationError::Refused(answer.words()),
+        })
+    }
+}
+
+impl Node for ApiNode {
+    fn report<'a>(
+        &'a self,
+        report: &'a GuardReport,
+    ) -> Later<'a, Result<GuardAnswer, ApplicationError>> {
+        Box::pin(async move {
+            let (path, body) =
+                (format!("{}/reports", self.path), serde_json::to_string(report).ok());
+            self.read(self.client.ask(Method::POST, &path, body, READ_TIMEOUT).await)
+        })
+    }
+
+    fn watch(&self, after: u64) -> Later<'_, Result<ApplicationStatus, ApplicationError>> {
+        Box::pin(async move {
+            let path = format!("{}?after={after}", self.path);
+            self.read(self.client.ask(Method::GET, &path, None, READ_TIMEOUT).await)
+        })
+    }
+
+    fn connect(&self, epoch: u64) -> Later<'_, Result<Box<dyn Tunnel>, ApplicationError>> {
+        Box::pin(async move {
+            let upgraded =
+                self.client.upgrade(&format!("{}/connections?epoch={epoch}", self.path)).await;
+            let tunnel =
+                upgraded.map_err(|failure| ApplicationError::Unavailable(failure.message))?;
+            Ok(Box::new(tunnel) as Box<dyn Tunnel>)
+        })
+    }
+}
+
+fn failure(error: &GuardError) -> Failure {
+    let exit = match error {
+        GuardError::NoCommand(_) => Exit::NoInput,
+        GuardError::Listen { .. } | GuardError::TargetInUse(_) | GuardError::AddressInUse(_) => {
+            Exit::CannotCreate
+        }
+        GuardError::Address { .. } => Exit::NoPermission,
+        GuardError::NoInterface(_) | GuardError::Unit { .. } | GuardError::Refused(_) => {
+            Exit::Config
+        }
+        GuardError::System { .. } => Exit::OsError,
+    };
+    Failure::new(exit, error.to_string())
+}
+
+pub fn run(args: &Args) -> Result<(), Failure> {
+    let config = args.target.running_config()?;
+    let settings = args.settings(&config)?;
+    logging::init(&config.log)?;
+    let (name, node) = (&args.name, &config.node.name);
+    block_on(async {
+        let api =
+            ApiNode { client: args.target.client().await?, path: format!("/applications/{name}") };
+        let on_start = || tracing::info!("{node} is ready to run {name}");
+        guard::run(settings, Arc::new(api), on_start).await.map_err(|error| failure(&error))
+    })
+}
+
+pub fn run_watchdog(args: &WatchdogArgs) -> Result<(), Failure> {
+    // If this fails, the application only has a higher limit than it was meant to have.
+    let _ = setrlimit(
+        Resource::Nofile,
+        Rlimit { current: args.open_files, ..getrlimit(Resource::Nofile) },
+    );
+    block_on(async {
+        let watched = guard::run_watchdog(&payload(args.unit.as_ref(), &args.command)).await;
+        watched.map_err(|error| {
+            Failure::new(Exit::OsError, format!("cannot watch the application: {error}"))
+        })
+    })
+}
+
+/// systemd skips the start of a service whose `ExecCondition` exits with a code from 1 to 254 (`systemd.service(5)`).
+pub fn check_permit(args: &PermitArgs) -> Result<(), Failure> {
+    let why = "this service belongs to litefs-py run, and this machine does not have its grant; use litefs-py app";
+    guard::is_permitted(&args.permit)
+        .then_some(())
+        .ok_or_else(|| Failure::new(Exit::NoPermission, why))
+}

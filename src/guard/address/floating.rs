@@ -1,0 +1,185 @@
+//! Rule 59: the address lives no longer than the grant, so the kernel removes it even if the guard is killed.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::os::fd::AsFd;
+use std::str::FromStr;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use super::announce::{allow_any_source, announce, open_socket};
+use super::netlink::{self, Address};
+use crate::guard::error::GuardError;
+
+/// The first renewals all announce the address, because a broadcast may be lost. After them, every tenth one does.
+const FIRST_ANNOUNCEMENTS: u32 = 10;
+const ANNOUNCEMENT_PERIOD: u32 = 10;
+
+/// How long another machine that has the address may take to answer.
+const PROBE_TIME: Duration = Duration::from_millis(200);
+const DISCARD_PORT: u16 = 9;
+
+/// An address as the user gives it. Without a prefix length, it takes that of the machine's own address in its network.
+#[derive(Debug, Clone, Copy)]
+pub struct AddressSpec {
+    pub ip: IpAddr,
+    prefix_len: Option<u8>,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("write an address of your network, such as 192.168.1.50/24 or fd00::50/64")]
+pub struct BadAddress;
+
+fn bits(ip: IpAddr) -> (u128, u8) {
+    match ip {
+        IpAddr::V4(ip) => (ip.to_bits().into(), 32),
+        IpAddr::V6(ip) => (ip.to_bits(), 128),
+    }
+}
+
+fn is_in_network(ip: IpAddr, own: Address) -> bool {
+    let ((ours, len), (theirs, own_len)) = (bits(ip), bits(own.ip));
+    len == own_len && (ours ^ theirs).unbounded_shr(len.saturating_sub(own.prefix_len).into()) == 0
+}
+
+impl FromStr for AddressSpec {
+    type Err = BadAddress;
+
+    fn from_str(text: &str) -> Result<Self, BadAddress> {
+        let (ip, prefix_len) =
+            text.split_once('/').map_or((text, None), |(ip, len)| (ip, Some(len)));
+        let ip: IpAddr = ip.parse().map_err(|_| BadAddress)?;
+        let prefix_len = prefix_len.map(str::parse).transpose().map_err(|_| BadAddress)?;
+        let is_special = ip.is_unspecified() || ip.is_multicast() || ip.is_loopback();
+        let has_bad_prefix = prefix_len.is_some_and(|len| !(1..=bits(ip).1).contains(&len));
+        if is_special || has_bad_prefix { Err(BadAddress) } else { Ok(Self { ip, prefix_len }) }
+    }
+}
+
+pub struct FloatingAddress {
+    address: Address,
+    /// The interface has no address of its own in that network.
+    adds_route: bool,
+    renewals: AtomicU32,
+}
+
+impl FloatingAddress {
+    /// Finds the interface, and checks that this process may manage addresses. It does not add the address.
+    pub fn new(
+        AddressSpec { ip, prefix_len }: AddressSpec,
+        interface: Option<&str>,
+    ) -> Result<Self, GuardError> {
+        let failed = |source| GuardError::Address { address: ip, source };
+        let socket = open_socket(ip).map_err(failed)?;
+        let named = interface.map(|name| rustix::net::netdevice::name_to_index(&socket, name));
+        let named = named.transpose().map_err(|_| GuardError::NoInterface(ip))?;
+        let all = netlink::addresses().map_err(failed)?;
+        if all.iter().any(|(own, is_permanent)| own.ip == ip && *is_permanent) {
+            return Err(GuardError::AddressInUse(ip));
+        }
+        let fits = |own: &Address| {
+            own.ip != ip && is_in_network(ip, *own) && named.is_none_or(|it| it == own.interface)
+        };
+        let own = all.iter().map(|(own, _)| *own).filter(fits).max_by_key(|own| own.prefix_len);
+        let interface =
+            named.or(own.map(|own| own.interface)).ok_or(GuardError::NoInterface(ip))?;
+        let prefix_len = prefix_len.or(own.map(|own| own.prefix_len)).unwrap_or(bits(ip).1);
+        let address = Address { interface, ip, prefix_len };
+        // This needs CAP_NET_ADMIN, and does no harm.
+        address.forget_neighbour().map_err(failed)?;
+        Ok(Self { address, adds_route: own.is_none(), renewals: AtomicU32::new(0) })
+    }
+
+    pub fn ip(&self) -> IpAddr {
+        self.address.ip
+    }
+
+    fn failed(&self, source: io::Error) -> GuardError {
+        GuardError::Address { address: self.ip(), source }
+    }
+
+    /// Lets the connections of this listener send after the address has gone. Otherwise a client that waits for an answer
+    /// would get neither that nor the end of its connection.
+    pub fn keep_answering(&self, listener: impl AsFd) -> Result<(), GuardError> {
+        allow_any_source(listener.as_fd()).map_err(|error| self.failed(error))
+    }
+
+    /// Whether another machine has the address. A datagram to it makes the kernel ask the network.
+    pub async fn answers_elsewhere(&self) -> Result<bool, GuardError> {
+        let any = if self.ip().is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            IpAddr::from(Ipv6Addr::UNSPECIFIED)
+        };
+        // Without a route to the address, nobody can answer.
+        let _ = UdpSocket::bind((any, 0))
+            .and_then(|socket| socket.send_to(&[], (self.ip(), DISCARD_PORT)));
+        tokio::time::sleep(PROBE_TIME).await;
+        self.address.is_reachable_neighbour().map_err(|error| self.failed(error))
+    }
+
+    /// Keeps the address on this machine for at most `time`. It is added anew each time, because systemd-networkd removes
+    /// addresses that it does not know.
+    pub fn hold(&self, time: Duration) -> Result<(), GuardError> {
+        // The kernel looks at lifetimes only once a second (`check_lifetime`, net/ipv4/devinet.c), so this rounds down.
+        let seconds = u32::try_from(time.as_secs()).unwrap_or(u32::MAX - 1);
+        if seconds == 0 {
+            return Ok(());
+        }
+        self.address.add(seconds, self.adds_route).map_err(|error| self.failed(error))?;
+        let renewals = self.renewals.fetch_add(1, Ordering::Relaxed);
+        if renewals < FIRST_ANNOUNCEMENTS || renewals.is_multiple_of(ANNOUNCEMENT_PERIOD) {
+            let Address { interface, ip, .. } = self.address;
+            let hardware =
+                netlink::hardware_address(interface).map_err(|error| self.failed(error))?;
+            if let Some(Err(error)) = hardware.map(|hardware| announce(ip, interface, hardware)) {
+                tracing::debug!(%error, "the address was not announced this time");
+            }
+        }
+        Ok(())
+    }
+
+    pub fn remove(&self) -> Result<(), GuardError> {
+        self.renewals.store(0, Ordering::Relaxed);
+        self.address.remove().map_err(|error| self.failed(error))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_is_in_the_network_of_its_prefix() {
+        let is_in = |ip: &str, own: &str, prefix_len| {
+            is_in_network(
+                ip.parse().unwrap(),
+                Address { interface: 1, ip: own.parse().unwrap(), prefix_len },
+            )
+        };
+        assert!(is_in("10.0.0.50", "10.0.0.1", 24) && !is_in("10.0.1.50", "10.0.0.1", 24));
+        assert!(is_in("fd00::50", "fd00::1", 64) && !is_in("fd01::50", "fd00::1", 64));
+        assert!(!is_in("::a00:32", "10.0.0.1", 24) && !is_in("10.0.0.2", "10.0.0.1", 32));
+    }
+
+    #[test]
+    fn only_an_address_that_a_machine_can_have_is_accepted() {
+        assert!(
+            ["10.0.0.50", "10.0.0.50/24", "fd00::50/64"]
+                .iter()
+                .all(|text| text.parse::<AddressSpec>().is_ok())
+        );
+        for text in [
+            "",
+            "web",
+            "10.0.0.50/33",
+            "10.0.0.50/0",
+            "10.0.0.50/",
+            "0.0.0.0",
+            "127.0.0.2",
+            "ff02::1",
+        ] {
+            assert!(text.parse::<AddressSpec>().is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! The few requests to the kernel that a floating address needs (`netlink(7)`, `rtnetlink(7)`). They block only briefly.
+
+use std::io;
+use std::net::IpAddr;
+
+use rustix::net::{
+    AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with,
+};
+
+/// The sizes of `nlmsghdr`, `rtattr`, `ifaddrmsg`, `ifinfomsg` and `ndmsg`.
+const HEADER_BYTES: usize = 16;
+const ATTRIBUTE_HEADER_BYTES: usize = 4;
+const ADDRESS_BYTES: usize = 8;
+const LINK_BYTES: usize = 16;
+const NEIGHBOUR_BYTES: usize = 12;
+
+/// The kernel puts at most this much of a dump into one datagram (`netlink_recvmsg`).
+const RECEIVE_BYTES: usize = 32 << 10;
+
+/// From `linux/if_addr.h`. The libc crate lacks them on musl.
+const IFA_FLAGS: u16 = 8;
+const IFA_F_NODAD: u32 = 0x02;
+const IFA_F_PERMANENT: u8 = 0x80;
+const IFA_F_NOPREFIXROUTE: u32 = 0x200;
+
+/// An address on an interface.
+#[derive(Debug, Clone, Copy)]
+pub struct Address {
+    pub interface: u32,
+    pub ip: IpAddr,
+    pub prefix_len: u8,
+}
+
+fn family(ip: IpAddr) -> u8 {
+    AddressFamily::as_raw(if ip.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 })
+        as u8
+}
+
+fn octets(ip: IpAddr) -> Vec<u8> {
+    match ip {
+        IpAddr::V4(ip) => ip.octets().into(),
+        IpAddr::V6(ip) => ip.octets().into(),
+    }
+}
+
+fn ip_of(bytes: &[u8]) -> Option<IpAddr> {
+    <[u8; 4]>::try_from(bytes)
+        .map(IpAddr::from)
+        .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
+        .ok()
+}
+
+fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
+    bytes.get(at..)?.first_chunk().copied().map(u16::from_ne_bytes)
+}
+
+fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
+    bytes.get(at..)?.first_chunk().copied().map(u32::from_ne_bytes)
+}
+
+/// All values here have a multiple of four bytes, so they need no padding.
+fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
+    let len = (ATTRIBUTE_HEADER_BYTES + value.len()) as u16;
+    [&len.to_ne_bytes(), &kind.to_ne_bytes(), value].concat()
+}
+
+fn find_attribute(message: &[u8], fixed_bytes: usize, kind: u16) -> Option<&[u8]> {
+    let mut rest = message.get(fixed_bytes..)?;
+    loop {
+        let len = usize::from(u16_at(rest, 0)?);
+        let value = rest.get(ATTRIBUTE_HEADER_BYTES..len)?;
+        if u16_at(rest, 2)? == kind {
+            return Some(value);
+        }
+        rest = rest.get(len.next_multiple_of(4)..)?;
+    }
+}
+
+/// Sends one request, and returns the bodies of the answers.
+fn request(kind: u16, flags: i32, body: &[u8]) -> io::Result<Vec<Vec<u8>>> {
+    let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
+    let (len, flags) =
+        ((HEADER_BYTES + body.len()) as u32, flags | libc::NLM_F_REQUEST | libc::NLM_F_ACK);
+    let flags = flags.cast_unsigned() as u16;
+    let message =
+        [&len.to_ne_bytes()[..], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8], body];
+    send(&socket, &message.concat(), SendFlags::empty())?;
+    let (mut answers, mut buffer) = (Vec::new(), vec![0; RECEIVE_BYTES]);
+    let malformed = || io::Error::other("the kernel's answer cannot be read");
+    loop {
+        let (received, _) = recv(&socket, &mut buffer[..], RecvFlags::empty())?;
+        let mut rest = &buffer[..received];
+        while let (Some(len), Some(kind)) = (u32_at(rest, 0), u16_at(rest, 4)) {
+            let body = rest.get(HEADER_BYTES..len as usize).ok_or_else(malformed)?;
+            // An acknowledgement is an error with the number 0.
+            if [libc::NLMSG_DONE, libc::NLMSG_ERROR].contains(&i32::from(kind)) {
+                return match u32_at(body, 0).ok_or_else(malformed)?.cast_signed() {
+                    0 => Ok(answers),
+                    negative => Err(io::Error::from_raw_os_error(-negative)),
+                };
+            }
+            answers.push(body.to_vec());
+            rest = rest.get((len as usize).next_multiple_of(4)..).unwrap_or_default();
+        }
+    }
+}
+
+/// All addresses of this machine, each with whether it is permanent.
+pub fn addresses() -> io::Result<Vec<(Address, bool)>> {
+    let parse = |message: &Vec<u8>| {
+        let value = |kind| find_attribute(message, ADDRESS_BYTES, kind);
+        let ip = ip_of(value(libc::IFA_LOCAL).or_else(|| value(libc::IFA_ADDRESS))?)?;
+        let address = Address { interface: u32_at(message, 4)?, ip, prefix_len: *message.get(1)? };
+        Some((address, message.get(2)? & IFA_F_PERMANENT != 0))
+    };
+    Ok(request(libc::RTM_GETADDR, libc::NLM_F_DUMP, &[0; ADDRESS_BYTES])?
+        .iter()
+        .filter_map(parse)
+        .collect())
+}
+
+/// `None`: the interface is not like Ethernet.
+pub fn hardware_address(interface: u32) -> io::Result<Option<[u8; 6]>> {
+    let link = [&[0; 4][..], &interface.to_ne_bytes(), &[0; 8]].concat();
+    let answers = request(libc::RTM_GETLINK, 0, &link)?;
+    Ok(answers
+        .iter()
+        .find_map(|link| find_attribute(link, LINK_BYTES, libc::IFLA_ADDRESS)?.try_into().ok()))
+}
+
+impl Address {
+    fn message(&self) -> Vec<u8> {
+        let fixed = [family(self.ip), self.prefix_len, 0, libc::RT_SCOPE_UNIVERSE];
+        [&fixed[..], &self.interface.to_ne_bytes(), &attribute(libc::IFA_LOCAL, &octets(self.ip))]
+            .concat()
+    }
+
+    /// Adds the address, or sets its lifetime anew. Its preferred lifetime is 0, so IPv6 never picks it as a source (RFC
+    /// 6724, 5, rule 3). IPv4 takes the source from the route, which names the interface's own address.
+    pub fn add(&self, valid_seconds: u32, adds_route: bool) -> io::Result<()> {
+        let lifetimes = [0, valid_seconds, 0, 0].map(u32::to_ne_bytes).concat();
+        let flags = IFA_F_NODAD | if adds_route { 0 } else { IFA_F_NOPREFIXROUTE };
+        let body = [
+            self.message(),
+            attribute(libc::IFA_CACHEINFO, &lifetimes),
+            attribute(IFA_FLAGS, &flags.to_ne_bytes()),
+        ];
+        request(libc::RTM_NEWADDR, libc::NLM_F_CREATE | libc::NLM_F_REPLACE, &body.concat())
+            .map(drop)
+    }
+
+    pub fn remove(&self) -> io::Result<()> {
+        match request(libc::RTM_DELADDR, 0, &self.message()) {
+            Err(error) if error.raw_os_error() != Some(libc::EADDRNOTAVAIL) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    fn neighbour(&self) -> Vec<u8> {
+        let fixed =
+            [&[family(self.ip), 0, 0, 0][..], &self.interface.to_ne_bytes(), &[0; 4]].concat();
+        [fixed, attribute(libc::NDA_DST, &octets(self.ip))].concat()
+    }
+
+    /// Makes this machine forget who has the address.
+    pub fn forget_neighbour(&self) -> io::Result<()> {
+        match request(libc::RTM_DELNEIGH, 0, &self.neighbour()) {
+            Err(error) if error.raw_os_error() != Some(libc::ENOENT) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether another machine has just answered for the address.
+    pub fn is_reachable_neighbour(&self) -> io::Result<bool> {
+        let all = [&[family(self.ip)][..], &[0; NEIGHBOUR_BYTES - 1]].concat();
+        let is_it = |message: &Vec<u8>| {
+            find_attribute(message, NEIGHBOUR_BYTES, libc::NDA_DST).and_then(ip_of) == Some(self.ip)
+                && u16_at(message, 8) == Some(libc::NUD_REACHABLE)
+        };
+        Ok(request(libc::RTM_GETNEIGH, libc::NLM_F_DUMP, &all)?.iter().any(is_it))
+    }
+}

@@ -1,0 +1,41 @@
+//! Why a guard does not start, or ends.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+
+#[derive(Debug, thiserror::Error)]
+pub enum GuardError {
+    #[error(
+        "cannot find the command {0:?}, or it is not executable; install it, or give its full path"
+    )]
+    NoCommand(String),
+    #[error("cannot listen on {address}: {source}; choose another --listen, or stop what uses it")]
+    Listen { address: SocketAddr, source: io::Error },
+    #[error(
+        "something already listens on {0}, which is --to; stop it, or let the application use another port"
+    )]
+    TargetInUse(SocketAddr),
+    #[error("the address {0} is in use; choose an --address that no machine has")]
+    AddressInUse(IpAddr),
+    #[error(
+        "no interface of this machine is in the network of {0}; correct --address, or give --interface"
+    )]
+    NoInterface(IpAddr),
+    #[error(
+        "cannot manage the address {address}: {source}; --address needs root, or CAP_NET_ADMIN and CAP_NET_RAW"
+    )]
+    Address { address: IpAddr, source: io::Error },
+    #[error("cannot use the unit {unit}: {why}")]
+    Unit { unit: String, why: String },
+    /// The node or the leader refuses this guard.
+    #[error("{0}")]
+    Refused(String),
+    #[error("cannot {what}: {source}")]
+    System { what: &'static str, source: io::Error },
+}
+
+impl GuardError {
+    pub(super) fn system(what: &'static str) -> impl Fn(io::Error) -> Self {
+        move |source| Self::System { what, source }
+    }
+}

@@ -1,0 +1,178 @@
+//! Takes the connections of clients to the instance, wherever it runs.
+//!
+//! Rule 60: a connection belongs to one epoch, and is closed when that ends. While there is no instance, new connections
+//! wait. Nothing is read from a client before an instance has accepted its connection, so no byte is ever sent twice.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
+use tokio::io::{AsyncWriteExt, copy_bidirectional};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{sleep, timeout};
+
+use super::error::GuardError;
+use super::health::proxy_header;
+use super::node::{Node, Tunnel};
+
+/// How long a connection waits for an instance.
+const HOLD_TIMEOUT: Duration = Duration::from_mins(1);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// The last answers of an instance that has ended may still be on their way.
+const LINGER_TIME: Duration = Duration::from_millis(250);
+
+/// How many tunnels are being opened at a time. They must not crowd out the guard's reports in the node's API.
+const OPENING_MAX: usize = 32;
+
+const BACKLOG: i32 = 4096;
+
+/// Keep-alive probes find a client that has vanished.
+const CLIENT_IDLE_TIME: Duration = Duration::from_mins(1);
+
+/// Where connections go.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Route {
+    /// The epoch of the instance on this machine, while it accepts connections.
+    pub local: Option<u64>,
+    /// The epoch of the grant on another machine, and whether its instance accepts connections.
+    pub remote: Option<(u64, bool)>,
+}
+
+pub struct Forwarder {
+    node: Arc<dyn Node>,
+    to: Option<SocketAddr>,
+    proxy_protocol: bool,
+    pub route: watch::Sender<Route>,
+    /// How many connections are open.
+    pub open: watch::Sender<usize>,
+    opening: Semaphore,
+}
+
+fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None)?;
+    sockopt::set_socket_reuseaddr(&socket, true)?;
+    if address.is_ipv6() {
+        sockopt::set_ipv6_v6only(&socket, false)?;
+    }
+    // The floating address is on the machine only while the instance is.
+    if !address.ip().is_unspecified() {
+        sockopt::set_ip_freebind(&socket, true)?;
+    }
+    rustix::net::bind(&socket, &address)?;
+    rustix::net::listen(&socket, BACKLOG)?;
+    TcpListener::from_std(socket.into())
+}
+
+/// `[::]` stands for all addresses of both families, even on a machine without IPv6.
+pub fn listen(address: SocketAddr) -> Result<TcpListener, GuardError> {
+    let bound = match bind(address) {
+        Err(error)
+            if error.raw_os_error() == Some(libc::EAFNOSUPPORT)
+                && address.ip().is_unspecified() =>
+        {
+            bind((Ipv4Addr::UNSPECIFIED, address.port()).into())
+        }
+        bound => bound,
+    };
+    bound.map_err(|source| GuardError::Listen { address, source })
+}
+
+impl Forwarder {
+    pub fn new(node: Arc<dyn Node>, to: Option<SocketAddr>, proxy_protocol: bool) -> Arc<Self> {
+        let (route, open) = (watch::Sender::default(), watch::Sender::default());
+        Arc::new(Self {
+            node,
+            to,
+            proxy_protocol,
+            route,
+            open,
+            opening: Semaphore::new(OPENING_MAX),
+        })
+    }
+
+    pub async fn serve(self: Arc<Self>, listener: TcpListener) {
+        loop {
+            let Ok((client, _)) = listener.accept().await else {
+                // There may be no free file descriptor.
+                sleep(RETRY_DELAY).await;
+                continue;
+            };
+            let forwarder = Arc::clone(&self);
+            tokio::spawn(async move {
+                forwarder.open.send_modify(|open| *open += 1);
+                if let Err(error) = forwarder.forward(client).await {
+                    tracing::debug!(%error, "a connection ended early");
+                }
+                forwarder.open.send_modify(|open| *open -= 1);
+            });
+        }
+    }
+
+    async fn forward(&self, mut client: TcpStream) -> io::Result<()> {
+        client.set_nodelay(true)?;
+        sockopt::set_socket_keepalive(&client, true)?;
+        sockopt::set_tcp_keepidle(&client, CLIENT_IDLE_TIME)?;
+        let (mut instance, remote_epoch) = timeout(HOLD_TIMEOUT, self.connect()).await?;
+        if self.proxy_protocol {
+            let header = proxy_header(client.peer_addr()?, client.local_addr()?);
+            instance.write_all(header.as_bytes()).await?;
+        }
+        // A local instance closes its connections by ending. A remote one may be frozen, or cut off.
+        let epoch_ends = async {
+            let is_over = |route: &Route| {
+                remote_epoch.is_some() && route.remote.map(|(epoch, _)| epoch) != remote_epoch
+            };
+            self.until(is_over).await;
+            sleep(LINGER_TIME).await;
+        };
+        tokio::select! {
+            copied = copy_bidirectional(&mut client, &mut instance) => copied.map(drop),
+            () = epoch_ends => Ok(()),
+        }
+    }
+
+    async fn until(&self, is_so: impl FnMut(&Route) -> bool) {
+        // The sender lives as long as `self`.
+        let _ = self.route.subscribe().wait_for(is_so).await;
+    }
+
+    /// Waits until an instance has accepted a connection. Returns its epoch, too, if it is on another machine.
+    async fn connect(&self) -> (Box<dyn Tunnel>, Option<u64>) {
+        loop {
+            let route = *self.route.borrow();
+            let attempt = async {
+                let connected = self.connect_by(route).await;
+                if connected.is_none() {
+                    sleep(RETRY_DELAY).await;
+                }
+                connected
+            };
+            tokio::select! {
+                connected = attempt => if let Some(connected) = connected { return connected },
+                () = self.until(|now| *now != route) => {}
+            }
+        }
+    }
+
+    async fn connect_by(&self, route: Route) -> Option<(Box<dyn Tunnel>, Option<u64>)> {
+        match route {
+            // A machine that was paused may hear of a later epoch before its own instance is killed.
+            Route { local: Some(own), remote } if remote.is_none_or(|(epoch, _)| epoch < own) => {
+                let instance = TcpStream::connect(self.to?).await.ok()?;
+                instance.set_nodelay(true).ok()?;
+                Some((Box::new(instance), None))
+            }
+            Route { remote: Some((epoch, true)), .. } => {
+                let _place = self.opening.acquire().await;
+                Some((self.node.connect(epoch).await.ok()?, Some(epoch)))
+            }
+            _ => std::future::pending().await,
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! Reports to the node twice a second and after each change, and so gets and renews the grant.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Notify, watch};
+use tokio::time::sleep;
+
+use super::clock::since_boot;
+use super::error::GuardError;
+use super::forwarder::Forwarder;
+use super::node::Node;
+use crate::core::applications::{
+    ApplicationError, ApplicationState, GuardAnswer, GuardReport, InstanceReport,
+};
+
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The last answer of the leader.
+#[derive(Debug, Clone)]
+pub struct Renewal {
+    pub answer: GuardAnswer,
+    /// The time of [`since_boot`] until which the grant in the answer holds.
+    pub until: Duration,
+    /// The report that it answers.
+    pub report: GuardReport,
+}
+
+pub struct Heartbeat {
+    node: Arc<dyn Node>,
+    lease: Duration,
+    /// Each change is sent at once.
+    pub report: watch::Sender<GuardReport>,
+    pub renewal: watch::Sender<Option<Renewal>>,
+    /// The application has changed in the log.
+    changed: Notify,
+}
+
+impl Heartbeat {
+    pub fn new(node: Arc<dyn Node>, lease: Duration, first: GuardReport) -> Self {
+        let (report, renewal) = (watch::Sender::new(first), watch::Sender::new(None));
+        Self { node, lease, report, renewal, changed: Notify::new() }
+    }
+
+    pub fn set_instance(&self, instance: InstanceReport) {
+        self.report.send_modify(|report| report.instance = instance);
+    }
+
+    /// Waits for a renewal that is as `is_wanted` wants it.
+    pub async fn until(&self, is_wanted: impl Fn(&Renewal) -> bool) -> Renewal {
+        let mut renewals = self.renewal.subscribe();
+        loop {
+            if let Some(renewal) = renewals.borrow_and_update().as_ref().filter(|it| is_wanted(it))
+            {
+                return renewal.clone();
+            }
+            // The sender lives as long as `self`.
+            let _ = renewals.changed().await;
+        }
+    }
+
+    /// Returns only if the node refuses this guard.
+    pub async fn beat(&self) -> GuardError {
+        let (mut reports, mut is_failing) = (self.report.subscribe(), false);
+        loop {
+            let report = reports.borrow_and_update().clone();
+            // Rule 57: the lease counts from the moment of sending, because the answer may be delayed for any time.
+            let sent = since_boot();
+            let pause = match self.node.report(&report).await {
+                Ok(answer) => {
+                    if std::mem::take(&mut is_failing) {
+                        tracing::info!("the cluster answers again");
+                    }
+                    let until = sent + self.lease;
+                    self.renewal.send_replace(Some(Renewal { answer, until, report }));
+                    REPORT_INTERVAL
+                }
+                Err(ApplicationError::Refused(why)) => return GuardError::Refused(why),
+                Err(error) => {
+                    if !std::mem::replace(&mut is_failing, true) {
+                        tracing::warn!(%error, "the cluster does not answer; trying again");
+                    }
+                    RETRY_DELAY
+                }
+            };
+            tokio::select! {
+                _ = reports.changed() => {}
+                () = self.changed.notified() => {}
+                () = sleep(pause) => {}
+            }
+        }
+    }
+
+    /// Follows the application in the node's log, for the forwarder and for a prompt report. `own_node` is that node's name.
+    pub async fn follow(&self, own_node: &str, forwarder: &Forwarder) -> GuardError {
+        self.until(|_| true).await;
+        let mut index = 0;
+        loop {
+            let Ok(status) = self.node.watch(index).await else {
+                sleep(RETRY_DELAY).await;
+                continue;
+            };
+            if status.index <= index {
+                continue;
+            }
+            index = status.index;
+            let elsewhere = status.epoch.filter(|_| status.node.as_deref() != Some(own_node));
+            let remote = elsewhere.map(|epoch| (epoch, status.state == ApplicationState::Running));
+            forwarder.route.send_modify(|route| route.remote = remote);
+            self.changed.notify_one();
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! One run of the application on this machine, as the guard controls it through its [watchdog](super::watchdog).
+
+use std::ffi::OsStr;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use rustix::fs::{Access, access, statfs};
+use tokio::io::AsyncReadExt;
+use tokio::net::UnixStream;
+
+use super::error::GuardError;
+use super::processes::{MARKER_VARIABLE, kill_descendants, kill_marked};
+use super::settings::{Payload, Settings};
+use super::watchdog::{OWN_PROGRAM, TERMINATE};
+
+/// What systemd tells the guard is not meant for the instance (`sd_notify(3)`).
+const NOT_INHERITED: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC"];
+
+pub struct Instance {
+    /// For reading. Orders are written to its clone, which needs no runtime and never blocks.
+    watchdog: UnixStream,
+    orders: std::os::unix::net::UnixStream,
+}
+
+fn marker(settings: &Settings) -> String {
+    format!("{}/{}/{}:{}", settings.cluster, settings.node, settings.name, settings.mount.display())
+}
+
+/// Whether a path is on a FUSE mount whose daemon answers.
+pub fn is_mounted(path: &Path) -> bool {
+    statfs(path).is_ok_and(|found| i128::from(found.f_type) == i128::from(libc::FUSE_SUPER_MAGIC))
+}
+
+/// Looks for a program as `execvp(3)` does.
+fn is_installed(program: &OsStr) -> bool {
+    let is_executable = |path: &Path| path.is_file() && access(path, Access::EXEC_OK).is_ok();
+    if program.as_encoded_bytes().contains(&b'/') {
+        return is_executable(program.as_ref());
+    }
+    let search = std::env::var_os("PATH").unwrap_or_else(|| "/bin:/usr/bin".into());
+    std::env::split_paths(&search).any(|directory| is_executable(&directory.join(program)))
+}
+
+/// Fails if the instance could never start. Blocks.
+pub fn check(payload: &Payload) -> Result<(), GuardError> {
+    match payload {
+        Payload::Unit(unit) => unit.check(),
+        Payload::Command(command) => match command.first() {
+            Some(program) if is_installed(program) => Ok(()),
+            program => Err(GuardError::NoCommand(
+                program.map(|name| name.to_string_lossy().into_owned()).unwrap_or_default(),
+            )),
+        },
+    }
+}
+
+/// Rule 56: ends whatever an earlier guard on this machine has left running. Blocks.
+pub fn take_over(settings: &Settings) -> Result<(), GuardError> {
+    kill_marked(&marker(settings));
+    if let Payload::Unit(unit) = &settings.payload {
+        unit.install_drop_in()?;
+        unit.kill();
+    }
+    Ok(())
+}
+
+/// Returns when no process of the instance is left. Blocks.
+pub fn kill(payload: &Payload) {
+    kill_descendants();
+    if let Payload::Unit(unit) = payload {
+        unit.kill();
+    }
+}
+
+/// Blocks.
+pub fn make_directory(settings: &Settings) -> io::Result<()> {
+    // Otherwise the instance would begin with an empty directory on the local disk.
+    if !is_mounted(&settings.mount) {
+        return Err(io::Error::other("the node's mount is gone"));
+    }
+    std::fs::create_dir_all(settings.data())
+}
+
+impl Instance {
+    /// `open_files`: the limit that the guard had before it raised its own.
+    pub fn start(
+        settings: &Settings,
+        epoch: u64,
+        deadline: Duration,
+        open_files: Option<u64>,
+    ) -> io::Result<Self> {
+        let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
+        ours.set_nonblocking(true)?;
+        let instance = Self { orders: ours.try_clone()?, watchdog: UnixStream::from_std(ours)? };
+        instance.run_until(deadline);
+        let mut command = Command::new(OWN_PROGRAM);
+        command.arg0("litefs-py").arg("run-watchdog");
+        command.args(open_files.map(|limit| format!("--open-files={limit}")));
+        match &settings.payload {
+            Payload::Command(words) => command.arg("--").args(words),
+            Payload::Unit(unit) => command.arg(format!("--unit={}", unit.0)),
+        };
+        for variable in NOT_INHERITED {
+            command.env_remove(variable);
+        }
+        command
+            .env(MARKER_VARIABLE, marker(settings))
+            .env("LITEFS_PY_APP", &settings.name)
+            .env("LITEFS_PY_APP_DATA", settings.data())
+            .env("LITEFS_PY_APP_NODE", &settings.node)
+            .env("LITEFS_PY_APP_EPOCH", epoch.to_string())
+            .stdin(OwnedFd::from(theirs))
+            .process_group(0);
+        // `kill` reaps it.
+        command.spawn().map(|_| instance)
+    }
+
+    /// The watchdog kills the instance at this time of [`since_boot`](super::clock::since_boot).
+    pub fn run_until(&self, deadline: Duration) {
+        self.order(u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX).max(TERMINATE + 1));
+    }
+
+    pub fn terminate(&self) {
+        self.order(TERMINATE);
+    }
+
+    fn order(&self, order: u64) {
+        // It fails if the watchdog has ended or is frozen. In both cases, the guard kills the instance by itself.
+        let _ = io::Write::write(&mut &self.orders, &order.to_be_bytes());
+    }
+
+    /// Waits until the instance has exited. It may be called again after it was cancelled.
+    pub async fn exited(&self) {
+        while self.watchdog.readable().await.is_ok() {
+            let peek =
+                || Ok(rustix::net::recv(&self.orders, &mut [0; 1], rustix::net::RecvFlags::PEEK)?);
+            match self.watchdog.try_io(tokio::io::Interest::READABLE, peek) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                _ => return,
+            }
+        }
+    }
+
+    /// How the instance exited.
+    pub async fn outcome(mut self) -> String {
+        let mut how = String::new();
+        // The connection is reset if the watchdog had not read all orders.
+        let _ = self.watchdog.read_to_string(&mut how).await;
+        if how.is_empty() { "its watchdog was killed".to_owned() } else { how }
+    }
+}

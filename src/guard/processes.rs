@@ -1,0 +1,87 @@
+//! Finds and kills the processes of an instance. All calls block.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, waitpid};
+
+/// Every process of an instance inherits this variable. By its value, a guard finds what an earlier guard has left.
+pub const MARKER_VARIABLE: &str = "LITEFS_PY_INSTANCE_OF";
+
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
+
+/// The parent of each process. It is the second field after the name, which is in parentheses (`proc_pid_stat(5)`).
+fn parents() -> BTreeMap<i32, i32> {
+    let parent = |pid: i32| {
+        let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
+        String::from_utf8_lossy(&stat).rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
+    };
+    let listed = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let pids = listed.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    pids.filter_map(|pid| Some((pid, parent(pid)?))).collect()
+}
+
+/// These processes and all their descendants.
+fn with_descendants(parents: &BTreeMap<i32, i32>, mut found: Vec<i32>) -> Vec<i32> {
+    let mut next = 0;
+    while let Some(ancestor) = found.get(next).copied() {
+        let children =
+            parents.iter().filter(|(pid, parent)| **parent == ancestor && !found.contains(pid));
+        found.extend(children.map(|(pid, _)| *pid).collect::<Vec<_>>());
+        next += 1;
+    }
+    found
+}
+
+/// Kills what `find` returns, until it returns nothing. A process that waits for the mount ends when it gets its answer.
+fn kill_all(find: impl Fn() -> Vec<i32>) {
+    let mut pause = POLL_INTERVAL;
+    loop {
+        let found = find();
+        if found.is_empty() {
+            return;
+        }
+        for pid in found.into_iter().filter_map(Pid::from_raw) {
+            // The first call fails if the process has just ended, and the second if it is not a child of this one.
+            let _ = kill_process(pid, Signal::KILL);
+            let _ = waitpid(Some(pid), WaitOptions::NOHANG);
+        }
+        std::thread::sleep(pause);
+        pause = (pause * 2).min(POLL_INTERVAL_MAX);
+    }
+}
+
+/// The caller is a subreaper, so a process cannot escape by losing its parent (`PR_SET_CHILD_SUBREAPER(2const)`).
+pub fn kill_descendants() {
+    let me = getpid().as_raw_nonzero().get();
+    kill_all(|| with_descendants(&parents(), vec![me]).split_off(1));
+}
+
+/// Sends SIGTERM to all processes of the instance, as systemd does by default (`systemd.kill(5)`).
+pub fn terminate_descendants() {
+    let me = getpid().as_raw_nonzero().get();
+    for pid in with_descendants(&parents(), vec![me]).into_iter().skip(1).filter_map(Pid::from_raw)
+    {
+        // It fails if the process has just ended.
+        let _ = kill_process(pid, Signal::TERM);
+    }
+}
+
+/// Rule 56: kills the processes that have this value in [`MARKER_VARIABLE`], with their descendants.
+pub fn kill_marked(marker: &str) {
+    let (me, wanted) = (getpid().as_raw_nonzero().get(), format!("{MARKER_VARIABLE}={marker}"));
+    // A zombie has no environment any more.
+    let is_marked = |pid: &i32| {
+        let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+        *pid != me && environment.split(|byte| *byte == 0).any(|one| one == wanted.as_bytes())
+    };
+    kill_all(|| {
+        let parents = parents();
+        let mut found =
+            with_descendants(&parents, parents.keys().copied().filter(is_marked).collect());
+        found.retain(|pid| *pid != me);
+        found
+    });
+}

@@ -1,0 +1,200 @@
+//! The life of a guard: it checks its settings, registers, serves one grant after the other, and leaves.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::process::{Resource, Rlimit, getpid, getrlimit, set_child_subreaper, setrlimit};
+use sd_notify::NotifyState;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+
+use super::address::FloatingAddress;
+use super::error::GuardError;
+use super::forwarder::{self, Forwarder};
+use super::health::is_listened_on;
+use super::heartbeat::{Heartbeat, Renewal};
+use super::instance;
+use super::node::Node;
+use super::settings::Settings;
+use super::supervisor::Supervisor;
+use crate::core::applications::{GuardReport, InstanceReport, TEXT_BYTES_MAX};
+
+/// How long a guard that exits waits for the leader to hear of it. Otherwise its grant expires.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
+
+struct Guard {
+    settings: Arc<Settings>,
+    heartbeat: Heartbeat,
+    forwarder: Arc<Forwarder>,
+    address: Option<FloatingAddress>,
+    is_stopping: watch::Sender<bool>,
+    open_files: Option<u64>,
+}
+
+/// Runs until SIGTERM, SIGINT or SIGHUP. `on_start` is called once nothing speaks against this guard.
+pub async fn run(
+    settings: Settings,
+    node: Arc<dyn Node>,
+    on_start: impl FnOnce(),
+) -> Result<(), GuardError> {
+    instance::check(&settings.payload)?;
+    let listener = settings.listen.map(forwarder::listen).transpose()?;
+    let address = settings
+        .address
+        .map(|spec| FloatingAddress::new(spec, settings.interface.as_deref()))
+        .transpose()?;
+    if let (Some(address), Some(listener)) = (&address, &listener) {
+        address.keep_answering(listener)?;
+    }
+    check_unused(&settings, &*node, address.as_ref()).await?;
+    set_child_subreaper(Some(getpid()))
+        .map_err(|error| GuardError::system("adopt orphaned processes")(error.into()))?;
+    let first = GuardReport {
+        guard: rand::random(),
+        options: settings.options.clone(),
+        version: settings.version.clone(),
+        to: settings.to.map(|to| to.to_string()),
+        instance: InstanceReport::Unknown,
+        is_leaving: false,
+    };
+    let guard = Guard {
+        heartbeat: Heartbeat::new(Arc::clone(&node), settings.lease(), first),
+        forwarder: Forwarder::new(node, settings.to, settings.options.proxy_protocol),
+        address,
+        is_stopping: watch::Sender::new(false),
+        open_files: raise_open_files(),
+        settings: Arc::new(settings),
+    };
+    if let Some(listener) = listener {
+        tokio::spawn(Arc::clone(&guard.forwarder).serve(listener));
+    }
+    tokio::spawn(notify_systemd());
+    let outcome = tokio::select! {
+        error = guard.listen_for_signals() => Err(error),
+        outcome = guard.serve(on_start) => outcome,
+        error = guard.heartbeat.beat() => Err(error),
+        error = guard.heartbeat.follow(&guard.settings.node, &guard.forwarder) => Err(error),
+    };
+    // If an instance is left, its watchdog kills it as this process exits, and its address expires.
+    outcome
+}
+
+/// Fails if something else has the port or the address. Once the application has run, that may be its own instance.
+async fn check_unused(
+    settings: &Settings,
+    node: &dyn Node,
+    address: Option<&FloatingAddress>,
+) -> Result<(), GuardError> {
+    let has_run = async || {
+        node.watch(0)
+            .await
+            .is_ok_and(|status| status.grants > 0 && status.options == settings.options)
+    };
+    if has_run().await {
+        return Ok(());
+    }
+    if let Some(address) = address
+        && address.answers_elsewhere().await?
+        && !has_run().await
+    {
+        return Err(GuardError::AddressInUse(address.ip()));
+    }
+    match settings.to {
+        Some(to) if is_listened_on(to).await && !has_run().await => {
+            Err(GuardError::TargetInUse(to))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Each connection takes two descriptors. Returns the limit before, which the application gets.
+fn raise_open_files() -> Option<u64> {
+    let limit = getrlimit(Resource::Nofile);
+    // With the lower limit, further clients wait in the backlog.
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+    limit.current
+}
+
+async fn notify_systemd() {
+    // These fail if systemd is not listening.
+    let _ = sd_notify::notify(&[NotifyState::Ready]);
+    let Some(limit) = sd_notify::watchdog_enabled() else { return };
+    loop {
+        let _ = sd_notify::notify(&[NotifyState::Watchdog]);
+        sleep(limit / 3).await;
+    }
+}
+
+impl Guard {
+    async fn listen_for_signals(&self) -> GuardError {
+        let kinds = [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()];
+        let mut signals = match kinds.map(signal).into_iter().collect::<Result<Vec<_>, _>>() {
+            Ok(signals) => signals,
+            Err(error) => return GuardError::system("handle signals")(error),
+        };
+        futures::future::select_all(signals.iter_mut().map(|one| Box::pin(one.recv()))).await;
+        self.is_stopping.send_replace(true);
+        std::future::pending().await
+    }
+
+    /// `None`: the guard has to exit.
+    async fn until(&self, is_wanted: impl Fn(&Renewal) -> bool) -> Option<Renewal> {
+        let mut is_stopping = self.is_stopping.subscribe();
+        tokio::select! {
+            biased;
+            _ = is_stopping.wait_for(|is_stopping| *is_stopping) => None,
+            renewal = self.heartbeat.until(is_wanted) => Some(renewal),
+        }
+    }
+
+    async fn serve(&self, on_start: impl FnOnce()) -> Result<(), GuardError> {
+        // Once the first report is accepted, this is the only guard of the application on this machine.
+        let Some(registered) = self.until(|_| true).await else { return Ok(()) };
+        let settings = Arc::clone(&self.settings);
+        let cleaned = spawn_blocking(move || instance::take_over(&settings)).await;
+        cleaned.map_err(|error| GuardError::system("end the last instance")(error.into()))??;
+        self.address.iter().try_for_each(FloatingAddress::remove)?;
+        on_start();
+        let (mut last_epoch, mut failure) = (registered.answer.index, None);
+        loop {
+            self.heartbeat
+                .set_instance(InstanceReport::Idle { last_epoch, failure: failure.take() });
+            let granted = self.until(|renewal| renewal.answer.epoch > Some(last_epoch)).await;
+            let Some(epoch) = granted.and_then(|renewal| renewal.answer.epoch) else { break };
+            let supervisor = Supervisor {
+                settings: Arc::clone(&self.settings),
+                heartbeat: &self.heartbeat,
+                forwarder: &self.forwarder,
+                address: self.address.as_ref(),
+                is_stopping: &self.is_stopping,
+                open_files: self.open_files,
+                epoch,
+            };
+            failure = supervisor.run().await;
+            if let Some(why) = &mut failure {
+                why.truncate(why.floor_char_boundary(TEXT_BYTES_MAX));
+            }
+            last_epoch = epoch;
+        }
+        if timeout(LEAVE_TIMEOUT, self.leave(last_epoch)).await.is_err() {
+            tracing::warn!("the leader has not heard that this guard exits");
+        }
+        Ok(())
+    }
+
+    /// Releases the grant, including one that has arrived just now.
+    async fn leave(&self, mut last_epoch: u64) {
+        self.heartbeat.report.send_modify(|report| report.is_leaving = true);
+        loop {
+            let is_new = |renewal: &Renewal| {
+                renewal.report.is_leaving
+                    && renewal.answer.epoch.is_none_or(|epoch| epoch > last_epoch)
+            };
+            let Some(epoch) = self.heartbeat.until(is_new).await.answer.epoch else { return };
+            last_epoch = epoch;
+            self.heartbeat.set_instance(InstanceReport::Idle { last_epoch, failure: None });
+        }
+    }
+}

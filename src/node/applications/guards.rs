@@ -1,0 +1,217 @@
+//! The guards on this machine: their reports go to the leader, and the node prepares the directory for each new epoch.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::leader::Leader;
+use super::messages::{Answer, Request, unavailable};
+use crate::cluster::applications::{Applications, Fenced, Guard, Report};
+use crate::core::applications::{ApplicationError, GuardAnswer, GuardReport, InstanceReport};
+use crate::files::Files;
+
+/// A second guard of the same application is refused unless the first one has been silent for this long.
+const SILENCE_OF_DEAD_GUARD: Duration = Duration::from_millis(1500);
+
+/// How long one report waits for this node to catch up. The next one waits again.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A node that is further behind gets no grant.
+const LAG_MAX: Duration = Duration::from_secs(2);
+
+/// Other guards may change the application between a fence and the report that follows it.
+const FENCES_MAX: usize = 4;
+
+type Result<T> = std::result::Result<T, ApplicationError>;
+
+/// The guard of one application.
+struct LocalGuard {
+    heard: Instant,
+    last: GuardReport,
+    /// Reports are handled one at a time, so that a late one never fences an instance that a later one has let start.
+    turn: Arc<tokio::sync::Mutex<()>>,
+}
+
+pub struct Guards {
+    leader: Arc<Leader>,
+    files: Arc<Files>,
+    /// The first entry of the log after this node's mount was made, if this daemon made it. The files of an instance from
+    /// before then are dead.
+    first_index_of_mount: u64,
+    by_name: Mutex<HashMap<String, LocalGuard>>,
+}
+
+impl Guards {
+    pub fn new(leader: &Arc<Leader>, files: Arc<Files>, is_new_mount: bool) -> Self {
+        let applied = leader.membership.databases.applied().borrow().index;
+        let first_index_of_mount = if is_new_mount { applied + 1 } else { 0 };
+        Self { leader: Arc::clone(leader), files, first_index_of_mount, by_name: Mutex::default() }
+    }
+
+    /// Rule 60: where the instance of this epoch listens, if it runs here and is ready.
+    pub fn address_of(&self, name: &str, epoch: u64) -> Option<String> {
+        let all = self.leader.applications();
+        let application = all.get(name).filter(|application| !application.is_ending())?;
+        application.grant.filter(|grant| grant.epoch == epoch)?;
+        let ready = InstanceReport::Running { epoch, is_ready: true };
+        self.by_name.lock().get(name).filter(|guard| guard.last.instance == ready)?.last.to.clone()
+    }
+
+    pub async fn report(&self, name: &str, from_guard: GuardReport) -> Result<GuardAnswer> {
+        let turn = self.admit(name, &from_guard).await?;
+        let turn = Arc::new(turn.lock_owned().await);
+        let answer = self.pass_on(name, &from_guard, &turn).await;
+        let has_left = from_guard.is_leaving && answer.as_ref().is_ok_and(|it| it.epoch.is_none());
+        if has_left || matches!(answer, Err(ApplicationError::Refused(_))) {
+            self.by_name.lock().remove(name);
+        }
+        answer
+    }
+
+    async fn admit(&self, name: &str, report: &GuardReport) -> Result<Arc<tokio::sync::Mutex<()>>> {
+        let other_heard = |all: &HashMap<String, LocalGuard>| {
+            all.get(name).filter(|known| known.last.guard != report.guard).map(|known| known.heard)
+        };
+        let before = other_heard(&self.by_name.lock());
+        if let Some(heard) = before {
+            sleep(SILENCE_OF_DEAD_GUARD.saturating_sub(heard.elapsed())).await;
+        }
+        let mut all = self.by_name.lock();
+        let is_reporting = all.get(name).is_some_and(|known| known.turn.try_lock().is_err());
+        if other_heard(&all).is_some_and(|heard| Some(heard) != before || is_reporting) {
+            return Err(ApplicationError::Refused(format!(
+                "cannot run {name}: another guard of it is running on this machine; stop that one first"
+            )));
+        }
+        let turn = all.get(name).map(|known| Arc::clone(&known.turn)).unwrap_or_default();
+        let guard =
+            LocalGuard { heard: Instant::now(), last: report.clone(), turn: Arc::clone(&turn) };
+        all.insert(name.to_owned(), guard);
+        Ok(turn)
+    }
+
+    async fn pass_on(
+        &self,
+        name: &str,
+        from_guard: &GuardReport,
+        turn: &Arc<tokio::sync::OwnedMutexGuard<()>>,
+    ) -> Result<GuardAnswer> {
+        let mut report = self.complete(name, from_guard)?;
+        self.publish_before_release(&report).await?;
+        for _ in 0..FENCES_MAX {
+            match self.leader.ask(&Request::Report(Box::new(report.clone()))).await? {
+                Answer::Guard(answer) => return Ok(self.prepare(&report, answer).await),
+                Answer::Fence { index } => report.fenced = self.fence(name, index, turn).await?,
+                Answer::Done { .. } => break,
+            }
+        }
+        Err(unavailable("the application keeps changing; try again"))
+    }
+
+    /// Adds what only the node knows.
+    fn complete(&self, name: &str, report: &GuardReport) -> Result<Report> {
+        let membership = &self.leader.membership;
+        let GuardReport { options, version, instance, is_leaving, .. } = report.clone();
+        let is_new = self.leader.applications().get(name).is_none_or(|it| it.options != options);
+        if let Some(preferred) = options.preferred.as_deref().filter(|_| is_new) {
+            self.leader.member(preferred)?;
+        }
+        let is_preferred = options.preferred.as_ref() == Some(&membership.config.node.name);
+        let is_fit = !membership.databases.shared().is_read_only()
+            && !membership.databases.is_catching_up()
+            && !membership.tasks.is_stopping()
+            && membership.group.lag().is_some_and(|lag| lag < LAG_MAX);
+        Ok(Report {
+            name: name.to_owned(),
+            node: membership.me,
+            options,
+            guard: Guard { version, is_preferred },
+            instance,
+            is_leaving,
+            is_fit,
+            fenced: None,
+        })
+    }
+
+    async fn publish_before_release(&self, report: &Report) -> Result<()> {
+        let all = self.leader.applications();
+        let (Some(application), InstanceReport::Idle { last_epoch, .. }) =
+            (all.get(&report.name), &report.instance)
+        else {
+            return Ok(());
+        };
+        if !application
+            .grant
+            .is_some_and(|grant| grant.node == report.node && grant.epoch <= *last_epoch)
+        {
+            return Ok(());
+        }
+        // On a thread of its own, because a publication must not be dropped halfway.
+        let (files, directory) = (Arc::clone(&self.files), application.options.directory.clone());
+        let published = tokio::task::spawn_blocking(move || {
+            futures::executor::block_on(files.publish_directory(&directory))
+        });
+        published.await.map_err(|error| unavailable(&error))?.map_err(|error| unavailable(&error))
+    }
+
+    /// Rule 54. `None`: this node does not have the application in the state of this index.
+    async fn fence(
+        &self,
+        name: &str,
+        index: u64,
+        turn: &Arc<tokio::sync::OwnedMutexGuard<()>>,
+    ) -> Result<Option<Fenced>> {
+        let has_reached = |all: &Applications| all.get(name).is_some_and(|it| it.index >= index);
+        let all = timeout(CATCH_UP_TIMEOUT, self.leader.until(has_reached)).await;
+        let all = all.map_err(|_| unavailable("this node is behind its leader"))?;
+        let Some(application) = all.get(name).filter(|it| it.index == index) else {
+            return Ok(None);
+        };
+        let (directory, turn) = (application.options.directory.clone(), Arc::clone(turn));
+        let (files, databases) =
+            (Arc::clone(&self.files), Arc::clone(&self.leader.membership.databases));
+        let fence = move || {
+            let _turn = turn;
+            files.fence_directory(&directory).map(|()| databases.fence_directory(&directory))
+        };
+        let first =
+            tokio::task::spawn_blocking(fence).await.map_err(|error| unavailable(&error))?;
+        Ok(Some(Fenced { index, first: first.map_err(|error| unavailable(&error))? }))
+    }
+
+    /// Rule 56: an instance starts only when this node shows all that its predecessors have committed.
+    async fn prepare(&self, report: &Report, mut answer: GuardAnswer) -> GuardAnswer {
+        let Some(epoch) = answer.epoch else { return answer };
+        let databases = &self.leader.membership.databases;
+        if epoch < self.first_index_of_mount || databases.shared().is_read_only() {
+            answer.is_ending = true;
+        }
+        if answer.is_ending || !matches!(report.instance, InstanceReport::Idle { .. }) {
+            return answer;
+        }
+        let directory = &report.options.directory;
+        let prepare = async {
+            databases.until_directory_shows(directory, epoch).await;
+            self.files.begin_epoch(directory).await
+        };
+        answer.obstacle = match timeout(CATCH_UP_TIMEOUT, prepare).await {
+            Ok(prepared) => prepared.err().map(|error| error.to_string()),
+            Err(_) => Some(
+                "the node has not caught up, or a program keeps one of the databases locked"
+                    .to_owned(),
+            ),
+        };
+        answer
+    }
+
+    /// Makes sure that no earlier instance changes the files of a stopped application.
+    pub async fn close_epoch(&self, directory: &str) -> Result<()> {
+        if self.leader.membership.databases.shared().is_read_only() {
+            return Ok(());
+        }
+        self.files.begin_epoch(directory).await.map_err(|error| unavailable(&error))
+    }
+}

@@ -1,0 +1,305 @@
+//! The leader's side: it gives the [`Scheduler`] a clock, and commits what that decides.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::messages::{Answer, Request, unavailable};
+use crate::cluster::Change;
+use crate::cluster::applications::{
+    Application, ApplicationChange, Applications, Conflict, Decision, Goal, Report, Scheduler, Step,
+};
+use crate::core::NodeId;
+use crate::core::applications::{ApplicationAction, ApplicationError, GuardAnswer};
+use crate::node::members::Membership;
+
+const TICK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long a change may take to be committed, and another node to answer.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a request may take in all. It is passed on again and again until then.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// A leader that has not heard a quorum for this long lets no grant expire.
+const QUORUM_AGE_MAX: Duration = Duration::from_secs(1);
+
+/// A report leads to a few changes at most, unless other guards keep coming first.
+const ROUNDS_MAX: usize = 16;
+
+type Result<T> = std::result::Result<T, ApplicationError>;
+
+pub struct Leader {
+    pub membership: Arc<Membership>,
+    started: Instant,
+    /// With the term that it is for.
+    scheduler: Mutex<Option<(u64, Scheduler)>>,
+}
+
+fn refused(what: &str, conflict: &Conflict) -> ApplicationError {
+    ApplicationError::Refused(format!("cannot {what}: {conflict}"))
+}
+
+fn keeps_changing() -> ApplicationError {
+    unavailable("the application keeps changing; try again")
+}
+
+impl Leader {
+    pub fn new(membership: &Arc<Membership>) -> Arc<Self> {
+        let membership = Arc::clone(membership);
+        Arc::new(Self { membership, started: Instant::now(), scheduler: Mutex::default() })
+    }
+
+    /// The applications as this node has applied them.
+    pub fn applications(&self) -> Arc<Applications> {
+        Arc::clone(&self.membership.databases.shared().applications.borrow())
+    }
+
+    /// Waits until this node's applications are as `is_so` wants them, and returns them.
+    pub async fn until(&self, is_so: impl Fn(&Applications) -> bool) -> Arc<Applications> {
+        let mut all = self.membership.databases.shared().applications.subscribe();
+        // The sender lives as long as this node.
+        let reached = all.wait_for(|all| is_so(all)).await.map(|all| Arc::clone(&all));
+        reached.unwrap_or_default()
+    }
+
+    /// Has the leader answer a request, whichever node that is. A frozen leader is not waited for once it is replaced.
+    pub async fn ask(&self, request: &Request) -> Result<Answer> {
+        let (membership, deadline) = (&self.membership, Instant::now() + REQUEST_TIMEOUT);
+        let mut leadership = membership.raft.leadership();
+        loop {
+            let leader = leadership.borrow_and_update().leader;
+            let send = async {
+                match leader {
+                    None => Err(unavailable("no leader is known; is a quorum of the nodes up?")),
+                    Some(leader) if leader == membership.me => self.answer(request).await,
+                    Some(leader) => {
+                        let name = membership.roster.now().name_of(leader);
+                        request.send(&membership.mesh, (leader, &name), REQUEST_TIMEOUT).await
+                    }
+                }
+            };
+            let answer = tokio::select! {
+                answer = send => answer,
+                _ = leadership.wait_for(|now| now.leader != leader) => Err(unavailable("the leader has changed; try again")),
+                () = tokio::time::sleep_until(deadline) => Err(unavailable("the leader did not answer in time")),
+            };
+            match answer {
+                Err(ApplicationError::Unavailable(_))
+                    if Instant::now() + RETRY_DELAY < deadline =>
+                {
+                    sleep(RETRY_DELAY).await;
+                }
+                answer => return answer,
+            }
+        }
+    }
+
+    pub async fn answer(&self, request: &Request) -> Result<Answer> {
+        match request {
+            Request::IsSupported => {}
+            Request::Report(report) => return self.hear(report).await,
+            Request::Act { name, action } => self.act(name, action).await?,
+            Request::Drain { node, is_drained } => self.drain(*node, *is_drained).await?,
+        }
+        Ok(Answer::Done { index: self.membership.raft.state().applied().index })
+    }
+
+    /// Runs until the node stops. A node without applications never wakes up for it.
+    pub async fn run(self: Arc<Self>) {
+        let mut leadership = self.membership.raft.leadership();
+        while leadership.wait_for(|now| now.me_leading).await.is_ok() {
+            self.until(|all| !all.is_empty()).await;
+            let has_quorum =
+                self.membership.raft.quorum_age().is_some_and(|age| age < QUORUM_AGE_MAX);
+            let due = self.decide(|scheduler, now, all| {
+                if !has_quorum {
+                    scheduler.restart_timers(now);
+                }
+                scheduler.tick(now, all)
+            });
+            if let Ok((term, _, changes)) = due {
+                // The next tick proposes again whatever has failed.
+                join_all(changes.into_iter().map(|change| self.commit(term, change))).await;
+            }
+            sleep(TICK_INTERVAL).await;
+        }
+    }
+
+    /// The term that this node leads, once it has applied everything that earlier leaders committed.
+    fn term(&self) -> Result<u64> {
+        let leadership = *self.membership.raft.leadership().borrow();
+        let leads = leadership.me_leading && leadership.first_entry_applied;
+        leads
+            .then_some(leadership.term)
+            .ok_or_else(|| unavailable("the leader has changed; try again"))
+    }
+
+    /// Runs one decision of this term's scheduler. Returns the term and the state on which it was made, too.
+    fn decide<T>(
+        &self,
+        decide: impl FnOnce(&mut Scheduler, Duration, &Applications) -> T,
+    ) -> Result<(u64, Arc<Applications>, T)> {
+        let mut kept = self.scheduler.lock();
+        let (term, now, all) = (self.term()?, self.started.elapsed(), self.applications());
+        kept.take_if(|(of, _)| *of != term);
+        let (_, scheduler) = kept.get_or_insert_with(|| (term, Scheduler::new(now)));
+        let decided = decide(scheduler, now, &all);
+        Ok((term, all, decided))
+    }
+
+    /// Returns when the application has changed, by this entry or by another one that came first.
+    async fn commit(&self, term: u64, change: ApplicationChange) -> Result<()> {
+        if *self.applications() == Applications::default() {
+            self.check_members().await?;
+        }
+        let is_settled = |all: &Applications| match &change {
+            ApplicationChange::Step { name, base, .. } => {
+                all.get(name).map_or(0, |application| application.index) != *base
+            }
+            ApplicationChange::Drain { node, is_drained } => {
+                all.drained().contains(node) == *is_drained
+            }
+        };
+        // Rule 58: a later term may follow one in which another leader renewed the grant.
+        let submitted =
+            self.membership.raft.submit_change(term, Change::Application(change.clone()));
+        submitted.await.map_err(|error| unavailable(&error))?;
+        let settled = timeout(COMMIT_TIMEOUT, self.until(is_settled)).await;
+        settled.map_err(|_| unavailable("no quorum answered in time; try again"))?;
+        Ok(())
+    }
+
+    /// An earlier version cannot read a log that has applications.
+    async fn check_members(&self) -> Result<()> {
+        let (membership, known) = (&self.membership, self.membership.roster.now());
+        for (node, member) in &known.members {
+            if *node != membership.me && membership.is_up(*node) {
+                Request::IsSupported
+                    .send(&membership.mesh, (*node, &member.name), COMMIT_TIMEOUT)
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn hear(&self, report: &Report) -> Result<Answer> {
+        for _ in 0..ROUNDS_MAX {
+            let (term, all, decision) =
+                self.decide(|scheduler, now, all| scheduler.hear(now, all, report))?;
+            let decision =
+                decision.map_err(|conflict| refused(&format!("run {}", report.name), &conflict))?;
+            let application = all.get(&report.name);
+            let index = application.map_or(0, |application| application.index);
+            let epoch = match decision {
+                Decision::Change(change) => {
+                    self.commit(term, change).await?;
+                    continue;
+                }
+                Decision::Fence => return Ok(Answer::Fence { index }),
+                Decision::Renew(epoch) => self.confirm(term).await.map(|()| Some(epoch))?,
+                Decision::Wait => None,
+            };
+            let is_ending = application.is_some_and(Application::is_ending);
+            return Ok(Answer::Guard(GuardAnswer { epoch, is_ending, obstacle: None, index }));
+        }
+        Err(keeps_changing())
+    }
+
+    /// Rule 57: a quorum confirms that no other leader had been elected when the report arrived.
+    async fn confirm(&self, term: u64) -> Result<()> {
+        let confirmed = self.membership.raft.read_index(COMMIT_TIMEOUT).await;
+        confirmed.map_err(|error| unavailable(&error))?;
+        if self.term()? == term {
+            Ok(())
+        } else {
+            Err(unavailable("the leader has changed; try again"))
+        }
+    }
+
+    async fn act(&self, name: &str, action: &ApplicationAction) -> Result<()> {
+        for _ in 0..ROUNDS_MAX {
+            let (term, all, step) =
+                self.decide(|scheduler, now, all| self.plan(scheduler, now, all, name, action))?;
+            let (Some(step), Some(application)) = (step?, all.get(name)) else { return Ok(()) };
+            let change = ApplicationChange::Step {
+                name: name.to_owned(),
+                base: application.index,
+                step: step.clone(),
+            };
+            self.commit(term, change).await?;
+            let all = self.applications();
+            let Some(after) = all.get(name) else { return Ok(()) };
+            // Another change may have come first. A quick move may be over already.
+            let is_done = match step {
+                Step::Move(planned) => {
+                    after.planned_move == Some(planned) || after.holder() == Some(planned.to)
+                }
+                Step::Start { reset_version } => {
+                    after.goal == Goal::Run
+                        && (!reset_version
+                            || after.version != application.version
+                            || after.version.is_none())
+                }
+                _ => false,
+            };
+            if is_done {
+                return Ok(());
+            }
+        }
+        Err(keeps_changing())
+    }
+
+    /// The step that carries out what an operator asks for. `None`: there is nothing to do.
+    fn plan(
+        &self,
+        scheduler: &Scheduler,
+        now: Duration,
+        all: &Applications,
+        name: &str,
+        action: &ApplicationAction,
+    ) -> Result<Option<Step>> {
+        let application =
+            all.get(name).ok_or_else(|| ApplicationError::Unknown(name.to_owned()))?;
+        Ok(match action {
+            ApplicationAction::Move { to } => {
+                let node = to.as_deref().map(|to| self.member(to)).transpose()?;
+                let what =
+                    to.as_ref().map_or(format!("move {name}"), |to| format!("move {name} to {to}"));
+                let planned = scheduler.plan_move(now, all, (name, application), node);
+                planned.map_err(|conflict| refused(&what, &conflict))?.map(Step::Move)
+            }
+            ApplicationAction::Stop => (application.goal != Goal::Stop).then_some(Step::Stop),
+            ApplicationAction::Start { reset_version } => {
+                Some(Step::Start { reset_version: *reset_version })
+            }
+            ApplicationAction::Forget if application.guards.is_empty() => Some(Step::Forget),
+            ApplicationAction::Forget => {
+                return Err(refused(&format!("forget {name}"), &Conflict::InUse));
+            }
+        })
+    }
+
+    async fn drain(&self, node: NodeId, is_drained: bool) -> Result<()> {
+        let (term, all, ()) = self.decide(|_, _, _| ())?;
+        let stuck = all.all().find(|(_, application)| {
+            is_drained && application.holder() == Some(node) && all.standbys(application).is_empty()
+        });
+        if let Some((name, _)) = stuck {
+            return Err(refused(&format!("move {name}"), &Conflict::NoStandby));
+        }
+        self.commit(term, ApplicationChange::Drain { node, is_drained }).await
+    }
+
+    pub fn member(&self, name: &str) -> Result<NodeId> {
+        self.membership.roster.now().by_name(name).ok_or_else(|| {
+            ApplicationError::Refused(format!(
+                "there is no member {name:?}; litefs-py member list shows them"
+            ))
+        })
+    }
+}

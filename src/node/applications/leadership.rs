@@ -1,0 +1,79 @@
+//! Moves Raft's leadership to the node of the application that writes most, which saves each of its commits a round trip.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::leader::Leader;
+use crate::core::{NodeId, TransactionId};
+
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A node has to make at least this many commits in a sample.
+const COMMITS_MIN: u64 = 10;
+
+/// After a handover that failed, the leader waits this long before it looks again.
+const FAILURE_PAUSE: Duration = Duration::from_mins(1);
+
+type Sample = BTreeMap<NodeId, TransactionId>;
+
+/// The node that made two thirds of the commits between two samples. A smaller share could make the leadership alternate.
+fn busiest(before: &Sample, after: &Sample) -> Option<NodeId> {
+    let commits = |(node, last): (&NodeId, &TransactionId)| {
+        let first = before.get(node).filter(|first| first.boot == last.boot);
+        (first.map_or(0, |first| last.sequence.saturating_sub(first.sequence)), *node)
+    };
+    let total: u64 = after.iter().map(commits).map(|(count, _)| count).sum();
+    let (count, node) = after.iter().map(commits).max()?;
+    (count >= COMMITS_MIN && count * 3 >= total * 2).then_some(node)
+}
+
+/// Runs until the node stops. A node has to be the busiest in two samples in a row.
+pub async fn follow_writes(leader: Arc<Leader>) {
+    let membership = &leader.membership;
+    let (mut sample, mut last_busiest) = (Sample::new(), None);
+    loop {
+        leader.until(|all| !all.is_empty()).await;
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        if !membership.leads() {
+            (sample, last_busiest) = (Sample::new(), None);
+            continue;
+        }
+        let (state, known) = (membership.raft.state(), membership.roster.now());
+        let last = |node: &NodeId| Some((*node, state.last_transaction_of(*node)?));
+        let before = std::mem::replace(&mut sample, known.voters.iter().filter_map(last).collect());
+        let now = busiest(&before, &sample);
+        let is_steady = std::mem::replace(&mut last_busiest, now) == now;
+        let Some(node) = now.filter(|node| is_steady && *node != membership.me) else { continue };
+        let all = leader.applications();
+        let held = all.all().find(|(_, one)| one.holder() == Some(node) && !one.is_ending());
+        let Some((name, _)) = held.filter(|_| !all.drained().contains(&node)) else { continue };
+        drop(state);
+        if let Err(error) =
+            membership.switch_over(Some(node), format!("the application {name}")).await
+        {
+            tracing::warn!(application = name, %error, "the leadership cannot follow the application");
+            tokio::time::sleep(FAILURE_PAUSE).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::Boot;
+
+    fn sample(boot: u64, sequences: [u64; 2]) -> Sample {
+        let id = |node, sequence| (node, TransactionId { node, boot: Boot(boot), sequence });
+        [id(NodeId(1), sequences[0]), id(NodeId(2), sequences[1])].into()
+    }
+
+    #[test]
+    fn only_a_node_that_clearly_writes_most_is_the_busiest() {
+        let before = sample(1, [1000, 50]);
+        assert_eq!(busiest(&before, &sample(1, [1010, 70])), Some(NodeId(2)));
+        assert_eq!(busiest(&before, &sample(1, [1015, 70])), None, "the other one writes, too");
+        assert_eq!(busiest(&before, &sample(1, [1000, 59])), None, "it hardly writes");
+        assert_eq!(busiest(&before, &sample(2, [5000, 50])), None, "they have restarted");
+    }
+}

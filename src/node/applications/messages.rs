@@ -1,0 +1,67 @@
+//! What nodes ask each other about applications, in JSON.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::applications::Report;
+use crate::core::NodeId;
+use crate::core::applications::{ApplicationAction, ApplicationError, GuardAnswer};
+use crate::mesh::{CallError, Mesh};
+use crate::node::methods::APPLICATIONS;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Request {
+    /// To any node. An earlier version does not know the method.
+    IsSupported,
+    /// The others go to the leader.
+    Report(Box<Report>),
+    Act {
+        name: String,
+        action: ApplicationAction,
+    },
+    Drain {
+        node: NodeId,
+        is_drained: bool,
+    },
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Answer {
+    /// It is in the log, at this index or before.
+    Done {
+        index: u64,
+    },
+    /// The node has to fence its handles in the state of this index, and report again.
+    Fence {
+        index: u64,
+    },
+    Guard(GuardAnswer),
+}
+
+pub fn unavailable(why: &(impl ToString + ?Sized)) -> ApplicationError {
+    ApplicationError::Unavailable(why.to_string())
+}
+
+pub fn too_old(member: &str) -> ApplicationError {
+    ApplicationError::Refused(format!(
+        "{member} runs a version of litefs-py that has no applications; upgrade all members first"
+    ))
+}
+
+impl Request {
+    /// `name`: what `node` is called.
+    pub async fn send(
+        &self,
+        mesh: &Mesh,
+        (node, name): (NodeId, &str),
+        timeout: Duration,
+    ) -> Result<Answer, ApplicationError> {
+        let request = serde_json::to_vec(self).map_err(|error| unavailable(&error))?;
+        match mesh.call(node, APPLICATIONS, request.into(), timeout).await {
+            Ok(answer) => serde_json::from_slice(&answer).map_err(|error| unavailable(&error))?,
+            Err(CallError::UnknownMethod { .. }) => Err(too_old(name)),
+            Err(error) => Err(unavailable(&error)),
+        }
+    }
+}

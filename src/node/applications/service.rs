@@ -1,0 +1,205 @@
+//! What the API and the other nodes can ask about applications.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::guards::Guards;
+use super::leader::Leader;
+use super::leadership::follow_writes;
+use super::messages::{Answer, Request, unavailable};
+use super::{status, tunnels};
+use crate::api::{self, ByteStream};
+use crate::cluster::applications::{Application, Applications, Goal};
+use crate::core::NodeId;
+use crate::core::applications::{
+    ApplicationAction, ApplicationError, ApplicationState, ApplicationStatus, GuardAnswer,
+    GuardReport,
+};
+use crate::core::engine::Later;
+use crate::files::Files;
+use crate::mesh::{Connection, StreamHandler};
+use crate::node::members::Membership;
+
+type Result<T> = std::result::Result<T, ApplicationError>;
+
+pub struct ApplicationService {
+    leader: Arc<Leader>,
+    /// It is set when the mount is up.
+    guards: OnceLock<Guards>,
+}
+
+/// Whether nothing more will happen to the application by itself.
+fn is_settled(all: &Applications, application: &Application) -> bool {
+    match application.state() {
+        ApplicationState::Running | ApplicationState::Stopped | ApplicationState::Failed => true,
+        ApplicationState::Waiting => all.standbys(application).is_empty(),
+        ApplicationState::Starting | ApplicationState::Stopping => false,
+    }
+}
+
+impl ApplicationService {
+    /// The leader's tasks begin at once, so that a new leader's clock starts when it is elected.
+    pub fn start(membership: &Arc<Membership>) -> Arc<Self> {
+        let leader = Leader::new(membership);
+        membership.tasks.spawn(Arc::clone(&leader).run());
+        membership.tasks.spawn(follow_writes(Arc::clone(&leader)));
+        Arc::new(Self { leader, guards: OnceLock::new() })
+    }
+
+    /// Admits guards from now on. `is_new_mount`: programs have lost the files that they had open under the last daemon.
+    pub fn admit_guards(&self, files: Arc<Files>, is_new_mount: bool) {
+        self.guards.get_or_init(|| Guards::new(&self.leader, files, is_new_mount));
+    }
+
+    pub fn list(&self) -> Vec<ApplicationStatus> {
+        let (all, known) = (self.leader.applications(), self.leader.membership.roster.now());
+        all.all().map(|(name, one)| status::describe(&all, (name, one), &known)).collect()
+    }
+
+    pub fn drained(&self) -> Vec<String> {
+        let (all, known) = (self.leader.applications(), self.leader.membership.roster.now());
+        all.drained()
+            .iter()
+            .filter_map(|node| Some(known.members.get(node)?.name.clone()))
+            .collect()
+    }
+
+    /// Answers another node.
+    pub async fn answer(&self, request: &[u8]) -> serde_json::Result<Vec<u8>> {
+        serde_json::to_vec(&self.leader.answer(&serde_json::from_slice(request)?).await)
+    }
+
+    fn guards(&self) -> Result<&Guards> {
+        self.guards.get().ok_or_else(|| unavailable("the node is starting"))
+    }
+
+    fn describe(&self, all: &Applications, name: &str) -> Result<ApplicationStatus> {
+        let application =
+            all.get(name).ok_or_else(|| ApplicationError::Unknown(name.to_owned()))?;
+        Ok(status::describe(all, (name, application), &self.leader.membership.roster.now()))
+    }
+
+    /// Returns when this node has applied what the leader did.
+    async fn carry_out(&self, request: &Request, deadline: Instant) -> Result<()> {
+        if let Answer::Done { index } = self.leader.ask(request).await? {
+            let mut applied = self.leader.membership.databases.applied();
+            let reached =
+                timeout_at(deadline, applied.wait_for(|entry| entry.index >= index)).await;
+            reached.map(drop).map_err(|_| unavailable("this node is behind its leader"))?;
+        }
+        Ok(())
+    }
+
+    async fn steer(
+        &self,
+        name: &str,
+        action: ApplicationAction,
+        time: Duration,
+    ) -> Result<Option<ApplicationStatus>> {
+        let deadline = Instant::now() + time;
+        self.carry_out(&Request::Act { name: name.to_owned(), action }, deadline).await?;
+        let settles = |all: &Applications| all.get(name).is_none_or(|one| is_settled(all, one));
+        // The status says how far it has got.
+        let _ = timeout_at(deadline, self.leader.until(settles)).await;
+        let all = self.leader.applications();
+        if let Some(stopped) =
+            all.get(name).filter(|one| one.goal == Goal::Stop && one.grant.is_none())
+        {
+            self.guards()?.close_epoch(&stopped.options.directory).await?;
+        }
+        Ok(self.describe(&all, name).ok())
+    }
+
+    async fn set_drained(
+        &self,
+        member: &str,
+        is_drained: bool,
+        time: Duration,
+    ) -> Result<Vec<ApplicationStatus>> {
+        let (node, deadline) = (self.leader.member(member)?, Instant::now() + time);
+        self.carry_out(&Request::Drain { node, is_drained }, deadline).await?;
+        if is_drained {
+            let is_empty = |all: &Applications| {
+                all.all().all(|(_, one)| one.holder() != Some(node) && is_settled(all, one))
+            };
+            let emptied = timeout_at(deadline, self.leader.until(is_empty)).await;
+            emptied.map_err(|_| {
+                unavailable("the applications are still moving; litefs-py app list shows them")
+            })?;
+            self.take_leadership_from(node, time).await?;
+        }
+        Ok(self.list())
+    }
+
+    async fn take_leadership_from(&self, node: NodeId, time: Duration) -> Result<()> {
+        let membership = &self.leader.membership;
+        let others = membership.roster.other_voters(node);
+        if membership.leader().ok() != Some(node) || others.is_empty() {
+            return Ok(());
+        }
+        let asked = "litefs-py app drain";
+        let handed = if node == membership.me {
+            membership.switch_over(None, asked.to_owned()).await
+        } else {
+            membership.ask_to_switch_over(node, None, asked, time).await
+        };
+        handed.map(drop).map_err(|error| unavailable(&error))
+    }
+}
+
+impl api::Applications for ApplicationService {
+    fn watch<'a>(
+        &'a self,
+        name: &'a str,
+        after: u64,
+        time: Duration,
+    ) -> Later<'a, Result<ApplicationStatus>> {
+        Box::pin(async move {
+            let has_changed =
+                |all: &Applications| all.get(name).is_none_or(|one| one.index > after);
+            // Without a change, the answer is the present status.
+            let _ = timeout(time, self.leader.until(has_changed)).await;
+            self.describe(&self.leader.applications(), name)
+        })
+    }
+
+    fn act<'a>(
+        &'a self,
+        name: &'a str,
+        action: ApplicationAction,
+        time: Duration,
+    ) -> Later<'a, Result<Option<ApplicationStatus>>> {
+        Box::pin(self.steer(name, action, time))
+    }
+
+    fn drain<'a>(
+        &'a self,
+        member: &'a str,
+        is_drained: bool,
+        time: Duration,
+    ) -> Later<'a, Result<Vec<ApplicationStatus>>> {
+        Box::pin(self.set_drained(member, is_drained, time))
+    }
+
+    fn report<'a>(&'a self, name: &'a str, report: GuardReport) -> Later<'a, Result<GuardAnswer>> {
+        Box::pin(async move { self.guards()?.report(name, report).await })
+    }
+
+    fn connect<'a>(&'a self, name: &'a str, epoch: u64) -> Later<'a, Result<Box<dyn ByteStream>>> {
+        Box::pin(tunnels::open(&self.leader, name, epoch))
+    }
+}
+
+impl StreamHandler for ApplicationService {
+    fn accept(&self, _from: NodeId, connection: Connection) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Some(guards) = self.guards.get() {
+                // The other side sees that the connection has ended, which is all that it needs to know.
+                let _ = tunnels::serve(&self.leader, guards, connection).await;
+            }
+        })
+    }
+}

@@ -1,0 +1,365 @@
+"""`litefs-py run` and `litefs-py app`: what operators and clients see. test_run_faults.py has the failures of machines."""
+
+import json
+import os
+import shutil
+import signal
+import socket
+import threading
+import zlib
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from harness import LONG, PROGRAM, SqlError, is_alive, run, wait_for
+from harness.applications import Program
+from harness.backups import Target, back_up, backing_up
+from harness.event_stream import Subscriber
+from harness.guards import COUNTER, LONG_LEASE, Guard, check_counts, status_of, wait_for_state
+from harness.processes import PATIENCE, free_port
+
+
+class Application:
+    def __init__(self, cluster, name):
+        self.cluster, self.name, self.guards = cluster, name, []
+
+    def guard(self, node, *options, name=None, **more):
+        self.guards.append(Guard(node, name or self.name, *LONG_LEASE, *options, **more))
+        return self.guards[-1]
+
+    def start(self, *options, count=3, **more):
+        """Starts it on the first node, and then the guards of the others."""
+        first, *others = [self.guard(node, *options, **more) for node in self.cluster.nodes[:count]]
+        first.start()
+        self.wait("running")
+        for guard in others:
+            guard.start()
+        self.wait("running", standbys=[guard.node.name for guard in others])
+        return [first, *others]
+
+    def wait(self, state, deadline=LONG, **more):
+        """Until all nodes have it so."""
+        return [
+            wait_for_state(node, self.name, state, deadline, **more)
+            for node in self.cluster.running()
+        ][0]
+
+    def command(self, *arguments, check=True):
+        return run(PROGRAM, *arguments, "--dir", self.cluster.folder, check=check, deadline=90)
+
+    def steer(self, verb, *options, check=True):
+        return self.command("app", verb, self.name, *options, check=check)
+
+
+@pytest.fixture
+def app(cluster, request):
+    application = Application(cluster, f"app-{zlib.crc32(request.node.name.encode()):08x}")
+    yield application
+    for guard in reversed(application.guards):
+        guard.stop()
+    application.steer("forget", check=False)
+
+
+def test_every_machine_leads_to_the_one_instance(cluster, app):
+    guards = app.start()
+    answers = [guard.get("/count") for guard in guards * 2]
+    assert {(answer["node"], answer["pid"]) for answer in answers} == {("n1", answers[0]["pid"])}
+    assert [guard.started_epochs() for guard in guards] == [[answers[0]["epoch"]], [], []]
+    check_counts(cluster.node("n3"), app.name, answers)
+    for command in (["app", "list"], ["status"], ["top"]):
+        rows = [line.split() for line in app.command(*command).stdout.splitlines()]
+        assert [app.name, "running", "n1", "n2,n3", app.name, "-"] in rows, command
+    (listed,) = json.loads(app.command("app", "list", "--json").stdout)
+    assert listed == status_of(cluster.nodes[0], app.name)
+
+
+def test_a_guard_needs_only_a_name_a_directory_and_a_command(cluster, app):
+    guard = app.guard(cluster.node("n2"), ports=(None, None))
+    guard.target = ["--dir", cluster.folder, "--node", "n2"]
+    guard.command = [
+        "sh",
+        "-c",
+        'echo "$LITEFS_PY_APP" >"$LITEFS_PY_APP_DATA/name"; exec sleep 600',
+    ]
+    guard.start()
+    app.wait("running", node="n2")
+    written = ["cat", cluster.node("n3").mount / app.name / "name"]
+    wait_for(lambda: run(*written, check=False).stdout == f"{app.name}\n", LONG, "its file")
+
+
+def test_bytes_and_a_half_close_pass_through_another_machine(app):
+    content = os.urandom(3 << 20)
+    for guard in app.start(count=2):
+        with socket.create_connection(("127.0.0.1", guard.port), LONG * PATIENCE) as client:
+            client.sendall(b"GET /echo HTTP/1.1\r\n\r\n" + content)
+            client.shutdown(socket.SHUT_WR)
+            assert client.makefile("rb").read() == content
+
+
+def test_the_proxy_protocol_names_the_client(cluster, app):
+    for node in cluster.nodes[:2]:
+        guard = app.guard(node, "--proxy-protocol")
+        guard.command.append("--proxy-protocol")
+        guard.options += ["--health", f"http://127.0.0.1:{guard.to}/health"]
+        header = guard.start().get()["header"].split()
+        assert header[:4] + header[5:] == [
+            "PROXY",
+            "TCP4",
+            "127.0.0.1",
+            "127.0.0.1",
+            str(guard.port),
+        ]
+
+
+def test_other_nodes_read_the_directory_and_cannot_write_it(cluster, app):
+    """Rule 53, Rule 55."""
+    other, name = cluster.node("n2"), app.name
+    run("mkdir", "-p", other.mount / name / "below")
+    other.sql(f"{name}/own.db", "CREATE TABLE t(x)")
+    with Program(other.mount) as program, other.client(f"{name}/own.db", 0.1) as early:
+        program(f"early = open('{name}/early', 'wb', 0)")
+        early.run("SELECT * FROM t")
+        (guard,) = app.start(count=1)
+        guard.get("/count")
+        other.barrier()
+        assert other.sql(f"{name}/counts.db", "SELECT n FROM counts") == [[1]]
+        assert program(f"len(read('{name}/counts.log').split())") == 1
+        for change in [
+            "write('{}/new', 'x')", "write('{}/counts.log', 'x', 'a')", "os.truncate('{}/counts.log', 0)",
+            "os.mkdir('{}/below/new')", "os.rmdir('{}/below')", "os.symlink('x', '{}/link')",
+            "os.remove('{}/counts.log')", "os.remove('{}/counts.db')", "os.chmod('{}/lock', 0o600)",
+            "os.chmod('{}/counts.db', 0o600)", "os.rename('{}/lock', 'out')", "os.rename('{}', 'moved')",
+            "write('in', 'x'); os.rename('in', '{}/in')", "early.write(b'x')",
+        ]:  # fmt: skip
+            assert program.errno(change.format(name)) == "EROFS", change
+        with pytest.raises(SqlError, match="readonly"):
+            other.sql(f"{name}/counts.db", "DELETE FROM counts")
+        with pytest.raises(SqlError, match="locked"):
+            early.run("INSERT INTO t VALUES (1)")
+        assert f"belongs to the application {name}" in other.log()
+        program(f"write('{name}-beside', 'x')")
+        app.steer("stop")
+        other.barrier()
+        program(f"write('{name}/new', 'x')")
+
+
+def test_a_crash_restarts_it_in_place_without_its_other_processes(cluster, app):
+    guard = app.guard(cluster.nodes[0])
+    guard.command.append("--child")
+    before = guard.start().get("/count")
+    with open(f"/proc/{before['pid']}/stat") as stat:
+        os.kill(int(stat.read().rpartition(")")[2].split()[1]), signal.SIGKILL)
+    wait_for(lambda: len(guard.started_epochs()) == 2, LONG, "a second start")
+    assert not is_alive(before["pid"])
+    after = guard.get("/count")
+    assert (after["epoch"], after["count"]) == (before["epoch"], 2)
+    assert guard.stop() == 0 and "has not stopped in time" not in guard.log()
+
+
+def test_a_move_refuses_no_connection(cluster, app):
+    guards, done = app.start(), threading.Event()
+
+    def ask(guard):
+        nodes = set()
+        while not done.wait(0.02):
+            # A request that the old instance has accepted may be cut off by its end, and is never sent twice.
+            try:
+                nodes.add(guard.get()["node"])
+            except ConnectionResetError:
+                pass
+        return nodes | {guard.get()["node"]}
+
+    with ThreadPoolExecutor() as pool, Subscriber(cluster.nodes) as subscriber:
+        clients = [pool.submit(ask, guard) for guard in guards]
+        try:
+            answers = [guards[0].get("/count")]
+            for to in ("n3", "n2"):
+                assert app.steer("move", "--to", to).stdout == f"{app.name} is running on {to}\n"
+                answers.append(guards[0].get("/count"))
+        finally:
+            done.set()
+        assert all("n2" in client.result() for client in clients)
+        wait_for(lambda: len(subscriber.of("application")) >= 8, LONG, "the events of two moves")
+    assert [answer["node"] for answer in answers] == ["n1", "n3", "n2"]
+    check_counts(cluster.nodes[0], app.name, answers)
+    events = [(event["state"], event["node"]) for event in subscriber.of("application")[:4]]
+    assert events == [("stopping", "n1"), ("waiting", None), ("starting", "n3"), ("running", "n3")]
+
+
+def test_a_connection_waits_for_a_stopped_application(cluster, app):
+    first, second = app.start(count=2)
+    pid = first.get()["pid"]
+    assert app.steer("stop").stdout == f"{app.name} is stopped\n"
+    assert not is_alive(pid)
+    assert "start it first" in app.steer("move", check=False).stderr
+    with socket.create_connection(("127.0.0.1", second.port), LONG * PATIENCE) as client:
+        client.sendall(b"GET / HTTP/1.1\r\n\r\n")
+        assert app.steer("start").stdout == f"{app.name} is running on n1\n"
+        assert client.recv(12) == b"HTTP/1.1 200"
+    assert "guards are still running" in app.steer("forget", check=False).stderr
+    assert (second.stop(), first.stop()) == (0, 0)
+    assert "no guard is running" in app.command("app", "list").stdout
+    app.steer("forget")
+    assert "there is no application" in app.steer("stop", check=False).stderr
+    run("test", "-s", first.data / "counts.db")
+
+
+def test_a_guard_that_is_stopped_hands_over_and_kills_what_ignores_it(cluster, app):
+    stubborn = app.guard(cluster.nodes[0], "--stop-timeout", "200ms")
+    stubborn.command = ["sh", "-c", 'trap "" TERM; exec "$@"', "sh", *stubborn.command]
+    pid = stubborn.start().get()["pid"]
+    other = app.guard(cluster.nodes[1]).start()
+    assert stubborn.stop() == 0 and not is_alive(pid)
+    assert "has not stopped in time" in stubborn.log()
+    assert other.get()["node"] == "n2"
+
+
+def test_a_failing_health_check_moves_it(cluster, app):
+    """Rule 61."""
+    first, second = (app.guard(node) for node in cluster.nodes[:2])
+    for guard in (first, second):
+        guard.options += ["--health", f"http://127.0.0.1:{guard.to}/health"]
+        guard.start().get()
+    pid = second.get("/sicken")["pid"]
+    status = app.wait("running", node="n2")
+    assert (
+        status["failure"].startswith("on n1, its health check fails") and "503" in status["failure"]
+    )
+    assert not is_alive(pid)
+
+
+def test_starts_that_fail_everywhere_end_in_an_alert(cluster, app, tmp_path):
+    """Rule 61."""
+    repaired = tmp_path / "repaired"
+    for node in cluster.nodes[:2]:
+        guard = app.guard(node)
+        guard.command = ["sh", "-c", 'test -e "$0" || exit 3; exec "$@"', repaired, *guard.command]
+        guard.start()
+    status = app.wait("failed", 60)
+    assert (
+        status["grants"] == 4 and "exits before it is ready (exit status: 3)" in status["failure"]
+    )
+    assert (
+        f'litefs_py_application_failed{{application="{app.name}"}} 1'
+        in cluster.nodes[2].ask("/metrics")[1]
+    )
+    assert f"litefs-py app start {app.name}" in app.command("status").stdout
+    repaired.touch()
+    app.steer("start")
+    assert app.wait("running")["failure"] is None
+
+
+def test_a_drained_machine_has_neither_applications_nor_the_leadership(cluster, app):
+    (first,) = app.start(count=1)
+    if cluster.leader() is not first.node:
+        app.command("switchover", "--to", "n1")
+    assert "no other machine can take it" in app.command("app", "drain", "n1", check=False).stderr
+    second = app.guard(cluster.nodes[1]).start()
+    app.wait("running", standbys=["n2"])
+    try:
+        assert "n1 is drained" in app.command("app", "drain", "n1").stdout
+        assert first.get()["node"] == second.get()["node"] == "n2"
+        assert cluster.leader() is not first.node
+        assert "is drained" in app.steer("move", "--to", "n1", check=False).stderr
+    finally:
+        app.command("app", "undrain", "n1")
+    app.steer("move")
+    assert second.get()["node"] == "n1"
+
+
+def test_it_returns_to_the_preferred_machine_and_the_leadership_follows_its_writes(cluster, app):
+    preferred = next(node for node in cluster.followers() if node.name != "n1")
+    (first,) = app.start("--prefer", preferred.name, count=1)
+    app.guard(preferred, "--prefer", preferred.name).start()
+    app.wait("running", node=preferred.name)
+    with Program(preferred.mount / app.name) as program:
+        program(
+            "db = sqlite3.connect('busy.db', isolation_level=None); db.execute('CREATE TABLE t(x)'); None"
+        )
+        insert = "db.execute('INSERT INTO t VALUES (1)'); __import__('time').sleep(0.05)"
+        wait_for(lambda: program(insert) or preferred.is_primary(), 60, "the leadership")
+    assert first.get()["node"] == preferred.name
+
+
+def test_an_older_version_does_not_take_over(cluster, app):
+    """Rule 62."""
+    (newer,) = app.start("--app-version", "1.10.0", count=1)
+    older = app.guard(cluster.nodes[1], "--app-version", "1.9.4").start()
+    assert "older version than 1.10.0" in app.steer("move", "--to", "n2", check=False).stderr
+    newer.stop()
+    app.wait("waiting", guards=["n2"], standbys=[])
+    assert "older version" in app.command("app", "list").stdout and not older.started_epochs()
+    app.steer("start", "--reset-version")
+    assert older.get()["node"] == "n2"
+
+
+def test_a_restore_in_place_stops_and_starts_it(cluster, app, tmp_path):
+    first, _ = app.start(count=2)
+    with backing_up(cluster.nodes, Target.in_folder(tmp_path / "backup")):
+        first.get("/count")
+        back_up(cluster.leader())
+        position = first.node.position(f"{app.name}/counts.db")
+        before = first.get("/count")
+        restore = ["restore", f"{app.name}/counts.db", "--in-place", "--node", "n3"]
+        done = app.command(*restore, "--position", position)
+    assert done.stderr.splitlines() == [
+        f"stopping {app.name} for the restore",
+        f"{app.name} is running",
+    ]
+    after = first.get("/count")
+    assert after["count"] == before["count"] == 2 and after["epoch"] > before["epoch"]
+
+
+def test_the_grants_survive_a_crash_of_all_nodes_and_reach_a_wiped_one(make_cluster):
+    """The wiped node gets them by a snapshot."""
+    cluster = make_cluster(settings={"log_purge_bytes: 64MiB": "log_purge_bytes: 1MiB"})
+    app, wiped = Application(cluster, "web"), cluster.node("n3")
+    try:
+        (guard,) = app.start(count=1)
+        answers = [guard.get("/count")]
+        for node in cluster.nodes:
+            cluster.kill(node)
+        guard.kill()
+        cluster.heal()
+        answers.append(guard.start().get("/count"))
+        cluster.create("filler.db", "CREATE TABLE t(x)")
+        cluster.kill(wiped)
+        shutil.rmtree(wiped.data)
+        fill = "INSERT INTO t VALUES (randomblob(900000))"
+        cluster.outgrow_log(lambda: cluster.leader().sql("filler.db", fill))
+        cluster.heal()
+        wiped.barrier()
+        assert "Read-only" in run("touch", wiped.mount / "web" / "new", check=False).stderr
+        check_counts(wiped, "web", answers)
+    finally:
+        for guard in app.guards:
+            guard.stop()
+
+
+def test_bad_input_is_refused_in_one_line_and_starts_nothing(cluster, app, tmp_path):
+    (running,) = app.start(count=1)
+    node, marker = cluster.nodes[1], tmp_path / "started"
+
+    def refusal(*options, name="other", on=node, **changes):
+        guard = app.guard(on, *options, name=name, command=["touch", marker])
+        vars(guard).update(changes)
+        return guard.refusal()
+
+    assert f"belongs to {app.name}" in refusal(data=node.mount / app.name / "below")
+    for outside in (tmp_path, node.mount, node.mount / "new" / ".." / ".."):
+        assert "below the mount" in refusal(data=outside)
+    assert "not a directory" in refusal(data=node.mount / app.name / "counts.db")
+    assert "choose another" in refusal(data=node.mount / "lost+found")
+    assert "Address already in use" in refusal(port=running.port)
+    assert "something already listens" in refusal(to=running.to)
+    assert "the same port" in refusal(port=(port := free_port()), to=port)
+    assert "cannot find the command" in refusal(command=["no-such-program"])
+    assert "cannot find the command" in refusal(command=[COUNTER[-1]])
+    assert "a name has up to" in refusal(name="a b")
+    assert "there is no member" in refusal("--prefer", "n9")
+    assert "no interface" in refusal("--address", "10.77.0.50/24")
+    assert "different --keep-running" in refusal("--keep-running", name=app.name)
+    assert "different --data" in refusal(name=app.name, data=node.mount / "elsewhere")
+    assert "another guard" in refusal(name=app.name, on=running.node)
+    assert not marker.exists() and not status_of(node, "other")
+    assert running.started_epochs() == [running.get()["epoch"]]

@@ -1,0 +1,348 @@
+"""one-instance: the schedules that break simpler designs, on machines in namespaces. The client only knows the floating
+address, and the application counts in memory, so that a second writer shows."""
+
+import re
+import signal
+import socket
+import socketserver
+import threading
+import zlib
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pytest
+
+from harness import LONG, PROGRAM, SqlError, is_alive, run, wait_for
+from harness.applications import Program
+from harness.guards import LONG_LEASE, check_counts, children, get, status_of, wait_for_state
+from harness.partitions import between
+from harness.processes import PATIENCE
+from harness.site import ADDRESS, PORT, TO, Site
+
+
+@pytest.fixture(scope="module")
+def shared_site(tmp_path_factory):
+    site = Site(tmp_path_factory.mktemp("site"), PROGRAM)
+    try:
+        yield site.start()
+    finally:
+        site.clear()
+
+
+@pytest.fixture
+def name(request):
+    return f"app-{zlib.crc32(request.node.name.encode()):08x}"
+
+
+@pytest.fixture
+def site(shared_site, name):
+    yield shared_site
+    shared_site.heal()
+    # The next test needs the address. A guard that was killed stays known until its lease has run out.
+    forget = ["app", "forget", name]
+    leader = shared_site.leader()
+    wait_for(
+        lambda: not status_of(leader, name) or not leader.ask_cli(*forget, check=False).returncode,
+        LONG,
+    )
+
+
+def start(site, name, holder, *options, standbys=None, extra=(), **more):
+    """Runs the application on `holder`. Returns its guard, and the first answer."""
+    others = [one for one in site.nodes if one is not holder] if standbys is None else standbys
+    guards = [site.guard(machine, name, *options, **more) for machine in (holder, *others)]
+    for guard in guards:
+        guard.command += extra
+        guard.start()
+        wait_for_state(guard.node, name, "running")
+    return guards[0], site.answer("/count", host=holder.address)
+
+
+def count_directly(site, machine):
+    """Asks the instance on this machine, whatever its guard says."""
+    return site.call(lambda: get("127.0.0.1", TO, "/count"), on=machine)
+
+
+def test_the_leaders_machine_loses_its_power(site, name):
+    holder = site.leader()
+    _, before = start(site, name, holder)
+    holder.power_off()
+    after = site.answer("/count", other_than=holder)
+    assert after["count"] == before["count"] + 1
+    check_counts(site.node(after["node"]), name, [before, after])
+
+
+def test_a_paused_machine_wakes_up_and_writes_nothing(site, name):
+    """Rule 53, Rule 55. The clock of a paused virtual machine stands still, so its guard sleeps on while the instance runs."""
+    holder = site.followers()[0]
+    guard, before = start(site, name, holder)
+    sleepers = [guard.process.pid, *children(guard.process.pid)]
+    holder.freeze()
+    answers = [before, site.answer("/count", other_than=holder)]
+    holder.signal(signal.SIGCONT, set(holder.pids()) - set(sleepers))
+    with ThreadPoolExecutor() as pool:
+        late = pool.submit(count_directly, site, holder)
+        holder.set_link("master br0")
+        refused = [late.result(), count_directly(site, holder)]
+    assert all({"database", "file"} <= answer.keys() for answer in refused), refused
+    answers.append(site.answer("/count"))
+    holder.repair()
+    wait_for(
+        lambda: not is_alive(before["pid"]) and not holder.has(ADDRESS),
+        LONG,
+        "the old instance to end",
+    )
+    answers.append(site.answer("/count", host=holder.address))
+    check_counts(holder, name, answers)
+
+
+def test_a_daemon_freezes_during_a_commit(site, name):
+    """The successor does not wait for the old process, which cannot end before its daemon answers."""
+    holder = site.followers()[0]
+    _, before = start(site, name, holder)
+    holder.signal(signal.SIGSTOP, [holder.daemon_pid()])
+    assert not site.get("/count")
+    answers = [before, site.answer("/count", other_than=holder)]
+    holder.repair()
+    wait_for(lambda: not is_alive(before["pid"]), LONG, "the old instance to end")
+    answers.append(site.answer("/count"))
+    check_counts(holder, name, answers)
+
+
+def test_the_instance_and_the_address_end_with_a_killed_guard(site, name):
+    """Rule 57, Rule 59. Nothing is left on the machine that could remove the address."""
+    holder = site.followers()[0]
+    guard, before = start(site, name, holder, extra=["--child"])
+    wait_for(lambda: holder.has(ADDRESS), LONG, "the address")
+    daemon = holder.daemon_pid()
+    holder.signal(signal.SIGSTOP, [daemon])
+    guard.kill()
+    holder.signal(signal.SIGKILL, [daemon])
+    wait_for(
+        lambda: not is_alive(before["pid"]) and not holder.has(ADDRESS),
+        LONG,
+        "the old instance to end",
+    )
+    check_counts(site.leader(), name, [before, site.answer("/count", other_than=holder)])
+
+
+def test_a_frozen_guard_loses_its_instance(site, name):
+    """Rule 57."""
+    holder = site.followers()[0]
+    guard, before = start(site, name, holder)
+    holder.signal(signal.SIGSTOP, [guard.process.pid])
+    wait_for(lambda: not is_alive(before["pid"]), LONG, "the old instance to end")
+    check_counts(site.leader(), name, [before, site.answer("/count", other_than=holder)])
+
+
+def test_an_orphan_loses_its_locks_and_the_next_guard_kills_it(site, name):
+    """Rule 55, Rule 56. Its node lives, and would renew its file lock and keep its write lock for ever."""
+    holder = site.followers()[0]
+    guard, before = start(site, name, holder, extra=["--child"])
+    site.answer("/hold")
+    guard.kill(with_watchdog=True)
+    after = site.answer("/count", other_than=holder)
+    assert after["count"] == 2 and is_alive(before["pid"])
+    guard.start()
+    assert not is_alive(before["pid"])
+    wait_for(
+        lambda: (
+            not holder.ask_cli("app", "move", name, "--to", holder.name, check=False).returncode
+        ),
+        LONG,
+    )
+    back = site.answer("/count")
+    assert (back["node"], back["count"]) == (holder.name, 3)
+    check_counts(holder, name, [before, after, back])
+
+
+def test_an_election_and_restarts_of_its_daemon_do_not_touch_it(site, name):
+    holder, leader = site.followers()[0], site.leader()
+    guard, before = start(
+        site, name, holder, "--lease", f"{4 * PATIENCE:.0f}s", standbys=site.followers()[1:]
+    )
+    client = site.call(lambda: socket.create_connection((ADDRESS, PORT), LONG * PATIENCE))
+    leader.power_off()
+    answers = [site.answer("/count")]
+    leader.repair()
+    for pid, how in ((holder.daemon_pid, signal.SIGKILL), (lambda: holder.pid, signal.SIGUSR2)):
+        site.wait_ready()
+        daemon = holder.daemon_pid()
+        holder.signal(how, [pid()])
+        wait_for(
+            lambda old=daemon: holder.daemon_pid() != old and holder.is_ready(),
+            LONG,
+            "the next daemon",
+        )
+        answers.append(site.answer("/count"))
+    with client:
+        client.sendall(b"GET / HTTP/1.1\r\n\r\n")
+        assert client.recv(12) == b"HTTP/1.1 200"
+    assert [(one["pid"], one["count"]) for one in answers] == [
+        (before["pid"], n) for n in (2, 3, 4)
+    ]
+    assert guard.started_epochs() == [status_of(holder, name)["epoch"]]
+
+
+def test_it_starts_anew_on_a_new_mount(site, name):
+    """The files that the instance had open have ended with the last mount."""
+    holder = site.followers()[0]
+    _, before = start(site, name, holder, *LONG_LEASE, standbys=[])
+    holder.stop()
+    holder.start()
+    wait_for(lambda: not is_alive(before["pid"]), LONG, "the old instance to end")
+    assert site.answer("/count")["count"] == 2
+
+
+def test_the_holder_is_cut_off_from_the_leader_alone(site, name):
+    """Rule 60. It could not commit either, so the application moves, and each forwarder has another view meanwhile."""
+    leader, (holder, third) = site.leader(), site.followers()
+    _, before = start(site, name, holder)
+    tunnel = site.call(lambda: socket.create_connection((third.address, PORT), LONG * PATIENCE))
+    tunnel.sendall(b"GET / HTTP/1.1\r\n\r\n")
+    assert tunnel.recv(4096).startswith(b"HTTP/1.1 200")
+    site.network.cut(between([holder.name], [leader.name]))
+    answers = [before, site.answer("/count", other_than=holder)]
+    wait_for(lambda: not is_alive(before["pid"]), LONG, "the old instance to end")
+    site.network.heal()
+    answers += [site.answer("/count", host=machine.address) for machine in site.nodes]
+    check_counts(holder, name, answers)
+    tunnel.close()
+
+
+def test_a_forwarder_closes_its_connections_to_a_frozen_instance(site, name):
+    """Rule 60."""
+    holder, third = site.followers()
+    start(site, name, holder, address=None)
+    with site.call(
+        lambda: socket.create_connection((third.address, PORT), LONG * PATIENCE)
+    ) as tunnel:
+        tunnel.sendall(b"GET / HTTP/1.1\r\n\r\n")
+        assert tunnel.recv(4096).startswith(b"HTTP/1.1 200")
+        # Its kernel still answers, so no timer of TCP ends the connection.
+        holder.signal(signal.SIGSTOP)
+        assert tunnel.recv(4096) == b""
+    assert site.answer(host=third.address, other_than=holder)
+
+
+class SlowRelay(socketserver.ThreadingUnixStreamServer):
+    """Stands between a guard and its node, and keeps back the first answer that has a grant."""
+
+    daemon_threads = True
+
+    def __init__(self, path, node):
+        self.node, self.kept, self.released = node, threading.Event(), threading.Event()
+        super().__init__(str(path), None)
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+
+    def finish_request(self, guard, _):
+        with socket.socket(socket.AF_UNIX) as node, suppress(OSError):
+            node.connect(str(self.node.socket))
+            node.sendall(guard.recv(1 << 16))
+            while answer := node.recv(1 << 16):
+                if re.search(rb'\{"epoch":\d', answer):
+                    self.kept.set()
+                    self.released.wait(LONG * PATIENCE)
+                guard.sendall(answer)
+
+
+def test_a_grant_whose_answer_comes_late_starts_nothing(site, name, tmp_path):
+    """Rule 57: the lease counts from the report, and not from its answer."""
+    first, second = site.followers()
+    with SlowRelay(tmp_path / "relay", first) as relay:
+        late = site.guard(first, name)
+        late.target = ["--api", f"unix:{tmp_path}/relay"]
+        late.start()
+        assert relay.kept.wait(LONG * PATIENCE)
+        site.guard(second, name).start()
+        epoch = site.answer()["epoch"]
+        relay.released.set()
+        wait_for(
+            lambda: first.name in status_of(second, name)["guards"],
+            LONG,
+            "the late guard's next report",
+        )
+        assert "starting the application" not in late.log().partition("was not renewed")[0]
+        assert all(started > epoch for started in late.started_epochs())
+        late.stop()
+        relay.shutdown()
+
+
+def test_handles_of_an_earlier_epoch_stay_fenced_when_the_application_returns(site, name):
+    """Rule 54: it moves from A to B and back, while a program on A has an unpublished draft and an open database."""
+    holder, other = site.followers()
+    start(site, name, holder, standbys=[other])
+    with Program(holder.mount / name) as program, holder.client(f"{name}/counts.db", 0.2) as client:
+        program(
+            "write('notes', 'first'); draft = open('notes', 'r+b', 0); idle = open('idle', 'wb', 0); os.fsync(idle)"
+        )
+        client.run("SELECT count(*) FROM counts")
+        site.network.cut(between([holder.name], [other.name, site.leader().name]))
+        program("draft.write(b'stale')")
+        answers = [site.answer("/count", other_than=holder)]
+        site.network.heal()
+        wait_for(
+            lambda: (
+                not other.ask_cli("app", "move", name, "--to", holder.name, check=False).returncode
+            ),
+            LONG,
+        )
+        # The next daemon knows the fences, too.
+        daemon = holder.daemon_pid()
+        holder.signal(signal.SIGUSR2, [holder.pid])
+        wait_for(
+            lambda: holder.daemon_pid() != daemon and holder.is_ready(), LONG, "the next daemon"
+        )
+        answers.append(site.answer("/count"))
+        assert program.errno("draft.write(b'x')") and program.errno("idle.write(b'x')")
+        with pytest.raises(SqlError):
+            client.run("DELETE FROM counts")
+        kept = f"import glob; list(map(read, glob.glob('../lost+found/{name}/*-notes')))"
+        assert wait_for(lambda: program(kept), LONG, "the draft in lost+found") == ["stale"]
+        assert program("read('notes')") == "first"
+    check_counts(holder, name, answers)
+
+
+@pytest.mark.parametrize("keeps_running", [False, True])
+def test_without_a_quorum_it_is_killed_or_only_reads(site, name, keeps_running):
+    holder = site.followers()[0]
+    options = ["--keep-running"] * keeps_running
+    _, before = start(site, name, holder, *options, standbys=[])
+    wait_for(lambda: holder.has(ADDRESS), LONG, "the address")
+    site.network.cut(between([holder.name], [one.name for one in site.nodes if one is not holder]))
+    wait_for_state(site.leader(), name, "waiting")
+    wait_for(lambda: not holder.has(ADDRESS), LONG, "the end of the address")
+    if keeps_running:
+        assert site.answer(host=holder.address)["pid"] == before["pid"]
+    else:
+        wait_for(lambda: not is_alive(before["pid"]), LONG, "the old instance to end")
+    site.network.heal()
+    wait_for(lambda: not is_alive(before["pid"]), LONG, "the old instance to end")
+    assert site.answer("/count")["count"] == 2
+
+
+@pytest.mark.parametrize(("address", "peer"), [(ADDRESS, "10.77.0.4"), ("fd77::50", "fd77::4")])
+def test_the_address_follows_a_move_and_is_never_a_source(site, name, address, peer):
+    """Rule 59. The client has the old machine in its cache, and only an announcement changes that in time."""
+    first, second = site.followers()
+    start(site, name, first, *LONG_LEASE, standbys=[second], address=address)
+    assert site.answer(host=address)["node"] == first.name
+    assert address not in run("ip", "-n", first.name, "route", "get", peer).stdout
+    run("ip", "-n", first.name, "address", "flush", "dev", "eth0", "dynamic")
+    wait_for(lambda: first.has(address), LONG, "the address to come back")
+    with site.call(lambda: socket.create_connection((address, PORT), LONG * PATIENCE)) as waiting:
+        waiting.sendall(b"GET / HTTP/1.1\r\n\r\n")
+        assert waiting.recv(4096).startswith(b"HTTP/1.1 200")
+        first.ask_cli("app", "move", name, "--to", second.name)
+        assert not first.has(address)
+        # Like a WebSocket, this client sends nothing, so only the old machine can tell it the end.
+        assert waiting.recv(4096) == b""
+    hardware = run("ip", "-n", second.name, "-brief", "link", "show", "eth0").stdout.split()[2]
+    cached = ["ip", "-n", "client", "neighbour", "show", address]
+    wait_for(lambda: hardware in run(*cached).stdout, LONG, "the announcement")
+    assert site.answer(host=address)["node"] == second.name
+
+
+@pytest.mark.parametrize("address", ["10.77.0.1/24", "10.77.0.4/24", "fd77::4"])
+def test_an_address_in_use_is_refused(site, name, address):
+    assert "is in use" in site.guard(site.node("n1"), name, address=address).refusal()

@@ -1,0 +1,177 @@
+"""Three machines and a client on one switch, each in a network namespace. A machine is all processes in its namespace."""
+
+import http.client
+import os
+import signal
+from contextlib import suppress
+from pathlib import Path
+
+from harness import isolation
+from harness.cluster import SLOW_ELECTIONS, Cluster
+from harness.guards import Guard, children, get
+from harness.machine import Machine
+from harness.partitions import PartitionedNetwork
+from harness.processes import LONG, end_process, is_alive, run, spawn, wait_for
+
+NAMES = ["n1", "n2", "n3"]
+# The floating address, and the ports of the forwarder and of the application on every machine.
+ADDRESS, PORT, TO = "10.77.0.50", 3000, 3001
+
+
+class SiteMachine(Machine):
+    """Its node runs as `litefs-py node --restart`, so programs keep their files when the daemon restarts."""
+
+    def __init__(self, folder, name, program, network):
+        super().__init__(folder, name, program)
+        self.network, self.inside, self.address = (
+            network,
+            network.inside(name),
+            network.address(name),
+        )
+        self.api, self.mesh = None, f"{self.address}:4321"
+
+    def cli(self, *arguments, check=False, deadline=LONG):
+        return run(*self.inside, self.program, *arguments, check=check, deadline=deadline)
+
+    def spawn(self, program, **options):
+        command = [*self.inside, program, "node", "--restart", "--config", self.config]
+        self.process = spawn(*command, log=self.folder / "log", **options)
+        self.pid, self.killed, self.paused = self.process.pid, False, False
+
+    def daemon_pid(self):
+        return wait_for(lambda: children(self.pid), LONG, "a daemon")[0]
+
+    def pids(self):
+        return [int(pid) for pid in run("ip", "netns", "pids", self.name).stdout.split()]
+
+    def signal(self, how, pids=None):
+        for pid in self.pids() if pids is None else pids:
+            with suppress(ProcessLookupError):
+                os.kill(pid, how)
+
+    def set_link(self, state):
+        """At the switch, so that the machine keeps its addresses."""
+        run("ip", "-n", "hub", "link", "set", self.name, *state.split())
+
+    def unplug(self):
+        self.set_link("nomaster")
+
+    def freeze(self):
+        self.unplug()
+        self.signal(signal.SIGSTOP)
+        self.paused = True
+
+    def power_off(self):
+        self.freeze()
+        pids = self.pids()
+        self.signal(signal.SIGKILL, pids)
+        isolation.end_mount(self.mount)
+        end_process(self.process)
+        wait_for(lambda: not any(map(is_alive, pids)), LONG, f"the end of {self}")
+        self.killed, self.paused = True, False
+
+    def addresses(self):
+        return run("ip", "-n", self.name, "-brief", "address", "show", "eth0").stdout.split()[2:]
+
+    def has(self, address):
+        return any(own.startswith(f"{address}/") for own in self.addresses())
+
+    def repair(self):
+        self.set_link("master br0")
+        self.signal(signal.SIGCONT)
+        self.paused = False
+        if not self.is_alive():
+            self.start(ready=False)
+
+
+class Site(Cluster):
+    """Use it in a mount namespace of its own. `slow_elections` is for tests that do not measure a failover."""
+
+    def __init__(self, folder, program, slow_elections=True):
+        self.network = PartitionedNetwork([*NAMES, "client"])
+        super().__init__(
+            folder, [SiteMachine(folder, name, program, self.network) for name in NAMES]
+        )
+        self.slow_elections, self.guards = slow_elections, []
+
+    def start(self):
+        self.network.make()
+        for number, name in enumerate(self.network.names, 1):
+            run("ip", "-n", name, "address", "add", f"fd77::{number}/64", "dev", "eth0", "nodad")
+        first, *others = self.nodes
+        first.init().start()
+        for machine in others:
+            machine.become_member(first)
+        if not self.slow_elections:
+            self.use_default_timers()
+        self.wait_ready()
+        return self
+
+    def use_default_timers(self):
+        for machine in self.nodes:
+            machine.stop()
+            lines = machine.config.read_text().splitlines(keepends=True)
+            kept = [
+                line
+                for line in lines
+                if line.split(":")[0].strip() not in ("raft", *SLOW_ELECTIONS)
+            ]
+            machine.config.write_text("".join(kept))
+        for machine in self.nodes:
+            machine.start(ready=False)
+
+    def guard(self, machine, name, *options, address=f"{ADDRESS}/24", **more):
+        """A guard that has not been started yet."""
+        floating = ["--address", address] if address else []
+        where = {"program": machine.program, "inside": machine.inside, "ports": (PORT, TO)}
+        self.guards.append(Guard(machine, name, *floating, *options, **where | more))
+        return self.guards[-1]
+
+    def call(self, action, on="client"):
+        return self.network.call_inside(getattr(on, "name", on), action)
+
+    def get(self, path="/", host=ADDRESS, timeout=0.5):
+        """The application's answer to the client, or an empty one."""
+
+        def ask():
+            try:
+                return get(host, PORT, path, timeout)
+            except (OSError, http.client.HTTPException):
+                return {}
+
+        return self.call(ask)
+
+    def answer(self, path="/", host=ADDRESS, other_than=None):
+        """Asks until an instance answers, on another machine than `other_than`."""
+
+        def answered():
+            node = self.get(host=host).get("node")
+            return node not in (None, getattr(other_than, "name", None)) and self.get(
+                path, host, LONG
+            )
+
+        return wait_for(answered, LONG, f"an answer at {host}")
+
+    def heal(self):
+        """Ends all guards and applications, and brings the machines back."""
+        self.network.heal()
+        for machine in self.nodes:
+            machine.repair()
+        self.wait_ready()
+        while self.guards:
+            self.guards.pop().stop()
+        for machine in self.nodes:
+            own = {machine.pid, machine.daemon_pid()}
+            machine.signal(signal.SIGKILL, set(machine.pids()) - own)
+            run("ip", "-n", machine.name, "address", "flush", "dev", "eth0", "dynamic")
+        self.wait_caught_up()
+
+    def clear(self):
+        for machine in self.nodes:
+            if Path(f"/run/netns/{machine.name}").exists():
+                machine.signal(signal.SIGKILL)
+            isolation.end_mount(machine.mount)
+            machine.clear()
+        for guard in self.guards:
+            guard.stop()
+        self.network.clear()

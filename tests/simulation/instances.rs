@@ -1,0 +1,224 @@
+//! An application that must run only once, under grants that end at any moment (one-instance).
+//!
+//! A program on each node takes the grant from whoever has it, without waiting for any lease. Its instance then counts in
+//! memory, into a database and into a file. No instance is ever stopped: it goes on until a write fails, and keeps its handles
+//! even then. So only the fences keep the counts in order: Rule 53, Rule 54, Rule 55, Rule 56.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::executor::block_on;
+use litefs_py::cluster::Change;
+use litefs_py::cluster::applications::{Application, ApplicationChange, Step};
+use litefs_py::core::applications::ApplicationOptions;
+use litefs_py::core::{DatabaseName, NodeId};
+use litefs_py::files::{
+    self, Entry, FileError, FileId, NewEntry, Opener, Permissions, ROOT, RequestId, Writing,
+};
+use litefs_py::raft::RaftNode;
+use litefs_py::raft::links::Links;
+use rusqlite::{Connection, OpenFlags};
+
+use crate::app::{self, COUNTS, add};
+use crate::kernel::Process;
+use crate::net::NetLinks;
+use crate::node::{Sim, Up};
+use crate::os::threads::{self, NODES};
+use crate::vfs;
+
+/// The name of the application, and of its directory.
+pub const NAME: &str = "web";
+
+/// The call that has the leader commit a change of the application.
+pub const METHOD: u8 = 200;
+
+const MILLI: u64 = 1_000_000;
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+static RUNNING: [AtomicBool; NODES] = [const { AtomicBool::new(false) }; NODES];
+
+pub fn runs(node: usize) -> bool {
+    RUNNING[node].load(Ordering::Relaxed)
+}
+
+pub async fn answer(raft: &RaftNode, request: &[u8]) -> Result<bytes::Bytes, String> {
+    let change = Change::Application(postcard::from_bytes(request).unwrap());
+    let changed = raft.change_registry(change).await.map_err(|error| error.to_string())?;
+    changed.map(|()| bytes::Bytes::new()).map_err(|refused| refused.to_string())
+}
+
+/// Starts the program of a node. It ends with the node's daemon.
+pub fn begin(sim: &Arc<Sim>, up: &Up) {
+    if !sim.plan.has_application {
+        return;
+    }
+    let (guard, node) = (Guard { sim: Arc::clone(sim), up: up.clone() }, up.life.node);
+    RUNNING[node].store(true, Ordering::Relaxed);
+    let run = move || {
+        let mut instances: Vec<Instance> = Vec::new();
+        while !app::is_quiet() {
+            if app::chance().one_in(12) {
+                instances.extend(guard.take_grant().and_then(|epoch| guard.start(epoch)));
+            }
+            for instance in instances.iter_mut().rev().take(2) {
+                instance.count(&guard.up);
+            }
+            threads::sleep(app::chance().below(300 * MILLI));
+        }
+        drop(instances);
+        RUNNING[node].store(false, Ordering::Relaxed);
+    };
+    let _runs = std::thread::Builder::new().stack_size(512 << 10).spawn(run).unwrap();
+}
+
+struct Guard {
+    sim: Arc<Sim>,
+    up: Up,
+}
+
+struct Instance {
+    epoch: u64,
+    connection: Connection,
+    file: files::Instance,
+    /// The next counts of the database and of the file. Each is `None` while the outcome of a write is not known.
+    next: [Option<u64>; 2],
+}
+
+impl Guard {
+    fn application(&self) -> Option<Application> {
+        self.up.databases.shared().applications.borrow().get(NAME).cloned()
+    }
+
+    fn wait<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> Option<T> {
+        block_on(self.up.runtime.spawn(async { tokio::time::timeout(TIMEOUT, task).await }))
+            .ok()?
+            .ok()
+    }
+
+    /// Returns the application when this node has applied the step.
+    fn take(&self, base: u64, step: Step) -> Option<Application> {
+        let change = ApplicationChange::Step { name: NAME.into(), base, step };
+        let request = postcard::to_allocvec(&change).unwrap();
+        let (up, links) =
+            (self.up.clone(), NetLinks { net: self.sim.net.clone(), me: self.up.life });
+        let commit = async move {
+            let leader = up.raft.leadership().borrow().leader?;
+            if leader == NodeId(up.life.node as u64) {
+                answer(&up.raft, &request).await.ok()?;
+            } else {
+                links.call(leader.0, METHOD, request.into(), TIMEOUT).await.ok()?;
+            }
+            let mut all = up.databases.shared().applications.subscribe();
+            let applied = all.wait_for(|all| all.get(NAME).is_some_and(|now| now.index > base));
+            applied.await.ok()?.get(NAME).cloned()
+        };
+        self.wait(commit)?
+    }
+
+    fn take_grant(&self) -> Option<u64> {
+        let options = ApplicationOptions {
+            directory: NAME.into(),
+            address: None,
+            preferred: None,
+            lease_ms: 4000,
+            proxy_protocol: false,
+            keep_running: false,
+        };
+        let mut application =
+            self.application().or_else(|| self.take(0, Step::Configure(options)))?;
+        if application.grant.is_some() {
+            application =
+                self.take(application.index, Step::Expire).filter(|now| now.grant.is_none())?;
+        }
+        self.up.files.fence_directory(NAME).ok()?;
+        let first = self.up.databases.fence_directory(NAME);
+        let after = self.take(application.index, Step::Grant(first))?;
+        after.grant.filter(|_| after.grants == application.grants + 1).map(|grant| grant.epoch)
+    }
+
+    fn make(&self, parent: FileId, path: &str, kind: u32) -> Option<Entry> {
+        let request = RequestId { number: app::number(), is_resent: false };
+        let permissions = Permissions { mode: kind | 0o755, uid: 0, gid: 0 };
+        let (new, name) =
+            (NewEntry { permissions, target: Vec::new(), request }, path.rsplit('/').next()?);
+        match block_on(self.up.files.make(parent, name.as_bytes(), new)) {
+            Err(FileError::Errno(libc::EEXIST)) => self.up.files.entry_at(path.as_bytes()).ok()?,
+            made => made.ok(),
+        }
+    }
+
+    fn start(&self, epoch: u64) -> Option<Instance> {
+        let (files, databases) = (&self.up.files, Arc::clone(&self.up.databases));
+        self.wait(async move { databases.until_directory_shows(NAME, epoch).await })?;
+        block_on(files.begin_epoch(NAME)).ok()?;
+        let directory = self.make(ROOT, NAME, libc::S_IFDIR)?;
+        let entry = self.make(directory.id, "web/counts", libc::S_IFREG)?;
+        let file = files.instance_of(&entry, |_| false).ok()?;
+        files.open(file, app::number(), true, Opener::default()).ok()?;
+        let bytes = files.read(file, 0, u32::MAX).ok()?;
+        let numbers: Vec<u64> =
+            bytes.as_chunks().0.iter().map(|one| u64::from_be_bytes(*one)).collect();
+        let in_file: Vec<_> = numbers.chunks(2).map(|pair| (pair[0], pair[1])).collect();
+        let connection = self.connect()?;
+        let in_database = read_counts(&connection).ok()?;
+        let next = [("database", in_database), ("file", in_file)].map(|(place, counts)| {
+            let is_in_order = counts.iter().map(|(count, _)| *count).eq(0..counts.len() as u64)
+                && counts.is_sorted_by_key(|(_, epoch)| *epoch);
+            if !is_in_order {
+                self.sim
+                    .ledger
+                    .lock()
+                    .unwrap()
+                    .wrong(&format!("one-instance: the {place} has {counts:?}"));
+            }
+            Some(counts.len() as u64)
+        });
+        add(&COUNTS.instances);
+        Some(Instance { epoch, connection, file, next })
+    }
+
+    fn connect(&self) -> Option<Connection> {
+        let (name, number) = (DatabaseName::of_path("web/counts.db").unwrap(), app::number());
+        let file = format!("p{number}");
+        vfs::admit(&file, &Process::new(&self.up.kernel, &name, number).ok()?);
+        let flags = OpenFlags::SQLITE_OPEN_READ_WRITE
+            | OpenFlags::SQLITE_OPEN_CREATE
+            | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+        let connection = Connection::open_with_flags_and_vfs(&file, flags, vfs::NAME).ok()?;
+        connection.busy_timeout(Duration::from_millis(200)).ok()?;
+        connection
+            .execute_batch("pragma temp_store=memory; create table if not exists counts(n, epoch)")
+            .ok()?;
+        Some(connection)
+    }
+}
+
+fn read_counts(connection: &Connection) -> rusqlite::Result<Vec<(u64, u64)>> {
+    let mut statement = connection.prepare("select n, epoch from counts order by rowid")?;
+    let rows = statement
+        .query_map([], |row| Ok((row.get::<_, i64>(0)? as u64, row.get::<_, i64>(1)? as u64)))?;
+    rows.collect()
+}
+
+impl Instance {
+    fn count(&mut self, up: &Up) {
+        let [in_database, in_file] = &mut self.next;
+        if let Some(count) = *in_database {
+            let values = [count as i64, self.epoch as i64];
+            *in_database =
+                match self.connection.execute("insert into counts values (?1, ?2)", values) {
+                    Ok(_) => Some(count + 1),
+                    Err(error) => matches!(error.into(), app::Failed::Busy).then_some(count),
+                };
+        }
+        if let Some(count) = *in_file {
+            let record = [count.to_be_bytes(), self.epoch.to_be_bytes()].concat();
+            let how = Writing::Append(app::number());
+            *in_file = match block_on(up.files.write(self.file, count * 16, &record, how, 0)) {
+                Ok(()) => block_on(up.files.sync(self.file, 0)).ok().map(|()| count + 1),
+                Err(error) => (error.errno() == libc::EROFS).then_some(count),
+            };
+        }
+    }
+}
