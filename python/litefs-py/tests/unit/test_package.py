@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from pathlib import Path
 
 import litefs_py
 import pytest
@@ -20,6 +21,13 @@ def test_every_name_is_there():
     assert set(litefs_py.__all__) <= set(dir(litefs_py))
     with pytest.raises(AttributeError):
         litefs_py.nothing  # noqa: B018
+
+
+@pytest.mark.parametrize("adapter", ["litefs-django", "litefs-fastapi"])
+def test_an_adapter_requires_this_very_version(adapter):
+    """The adapters use internal modules, which may change with each version."""
+    project = (Path(__file__).parents[3] / adapter / "pyproject.toml").read_text()
+    assert f'"litefs-py=={litefs_py.__version__}"' in project
 
 
 def test_the_program_that_is_named(monkeypatch, tmp_path):
