@@ -79,10 +79,10 @@ def cargo_targets(names: list[str]) -> list[str]:
     return [f"--test={name}" for name in names]
 
 
-def build_step(targets: list[str], *more: list[str]) -> Step:
+def build_step(targets: list[str]) -> Step:
     """The optimised program, with these test programs."""
     command = ["cargo", "test", "--locked", "--no-run", "--profile=dev", *cargo_targets(targets)]
-    return Step("build", [command, *more], count_nothing)
+    return Step("build", [command], count_nothing)
 
 
 def tools_step() -> Step:
@@ -235,18 +235,22 @@ def lint_steps() -> list[Step]:
 
 
 def test_steps() -> list[Step]:
-    units = ["cargo", "test", "--locked", "--no-run", "--lib"]
+    # Much of this build uses one core, so the tests that only need the program run beside it.
+    build = ["cargo", "test", "--locked", "--no-run", "--lib"]
+    unit_build = Step("unit build", [build], count_nothing, needs=("build",))
+    units = nextest_step("units", "--lib", slots=3)
     demo = [ISOLATED, sys.executable, "demo/demo.py", "--program", PROGRAM]
     return [
-        build_step(QUICK_TARGETS, units),
+        build_step(QUICK_TARGETS),
         tools_step(),
         *in_background(*quick_lint_steps()),
+        unit_build,
         pytest_step("cluster", *QUICK_CLUSTER_TESTS, slots=2),
-        nextest_step("units", "--lib", slots=2),
-        nextest_step("rust", "--cargo-profile=dev", *cargo_targets(QUICK_TARGETS), slots=2),
+        replace(units, needs=(*units.needs, unit_build.name)),
         python_step("python units", "-m", "not integration"),
         Step("demo", [demo], needs=("build",)),
         pytest_step("scripts", "tests/scripts"),
+        nextest_step("rust", "--cargo-profile=dev", *cargo_targets(QUICK_TARGETS), slots=1),
     ]
 
 
