@@ -46,6 +46,7 @@ def test_settings(engine):
         assert one(connection, "PRAGMA busy_timeout") == 5000
 
 
+@pytest.mark.usefixtures("may_be_idle")
 def test_how_transactions_begin(engine, tmp_path):
     other = sqlite3.connect(tmp_path / "app.db", timeout=0, isolation_level=None)
     with engine.connect() as connection:

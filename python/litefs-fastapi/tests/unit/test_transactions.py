@@ -51,10 +51,11 @@ def can_write(other):
     return True
 
 
-def test_an_idle_transaction_that_only_read_blocks_nobody(engine, other):
+def test_an_idle_transaction_that_only_read_blocks_nobody(engine, other, may_be_idle):
     with engine.connect() as connection:
         assert one(connection, "SELECT n FROM t WHERE id = 2") == 0
         assert not can_write(other)
+        may_be_idle.set()
         wait_for(lambda: can_write(other), 5, "the write lock is free")
         # It sees what it saw.
         assert one(connection, "SELECT n FROM t WHERE id = 2") == 0
@@ -119,8 +120,11 @@ def test_reading_first_and_writing_then(engine, other):
 
 
 @pytest.mark.parametrize("mode", [None, True], ids=["writes", "reads"])
-def test_counting_in_many_threads(engine, other, mode):
+@pytest.mark.usefixtures("may_be_idle")
+def test_counting_in_many_threads(litefs, other, mode):
     """Nothing is lost: what returned is counted."""
+    # A thread that waits for longer than the busy timeout begins without the lock, and may then be refused.
+    engine = litefs.create_engine("app.db", busy_timeout=120)
     done, refused = [], []
 
     def count():
@@ -139,6 +143,7 @@ def test_counting_in_many_threads(engine, other, mode):
         thread.start()
     for thread in threads:
         thread.join()
+    engine.dispose()
     assert other.execute("SELECT n FROM t WHERE id = 1").fetchone() == (len(done),)
     assert mode or not refused
 
