@@ -235,22 +235,24 @@ def lint_steps() -> list[Step]:
 
 
 def test_steps() -> list[Step]:
-    # Much of this build uses one core, so the tests that only need the program run beside it.
+    # Much of this build uses one core, so the tests that mostly wait run beside it.
     build = ["cargo", "test", "--locked", "--no-run", "--lib"]
     unit_build = Step("unit build", [build], count_nothing, needs=("build",))
-    units = nextest_step("units", "--lib", slots=3)
     demo = [ISOLATED, sys.executable, "demo/demo.py", "--program", PROGRAM]
+    last = [
+        nextest_step("units", "--lib", slots=2),
+        python_step("python units", "-m", "not integration"),
+        nextest_step("rust", "--cargo-profile=dev", *cargo_targets(QUICK_TARGETS), slots=1),
+    ]
     return [
         build_step(QUICK_TARGETS),
         tools_step(),
         *in_background(*quick_lint_steps()),
         unit_build,
         pytest_step("cluster", *QUICK_CLUSTER_TESTS, slots=2),
-        replace(units, needs=(*units.needs, unit_build.name)),
-        python_step("python units", "-m", "not integration"),
         Step("demo", [demo], needs=("build",)),
         pytest_step("scripts", "tests/scripts"),
-        nextest_step("rust", "--cargo-profile=dev", *cargo_targets(QUICK_TARGETS), slots=1),
+        *(replace(step, needs=(*step.needs, unit_build.name)) for step in last),
     ]
 
 
