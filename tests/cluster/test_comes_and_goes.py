@@ -13,7 +13,9 @@ from harness.churn import CHURN, DATABASE, SCHEMA, held
 
 TIMES = 30
 # What may be more afterwards: a pool that grew by some. Whatever leaks is there once for each time.
-MORE = {"open files": 8, "threads": 10, "maps": 20}
+MORE = {"open files": 8, "threads": 10}
+# A thread has up to four maps: its stack and its signal stack, each with a guard page.
+MAPS_PER_THREAD, MORE_MAPS = 4, 20
 NAMES = list(CHURN)
 
 
@@ -30,6 +32,12 @@ def repeat(cluster, name, times):
         CHURN[name](cluster, cluster.nodes[number % len(cluster.nodes)])
 
 
+def is_within(before, now):
+    new_threads = max(now["threads"] - before["threads"], 0)
+    more = MORE | {"maps": MORE_MAPS + MAPS_PER_THREAD * new_threads}
+    return all(now[what] <= number + more.get(what, 0) for what, number in before.items())
+
+
 @pytest.mark.parametrize("name", NAMES)
 def test_nothing_stays(cluster, name, measured):
     before = {node.name: held(node) for node in cluster.nodes}
@@ -38,11 +46,7 @@ def test_nothing_stays(cluster, name, measured):
 
     def is_as_before():
         now.update({node.name: held(node) for node in cluster.nodes})
-        return all(
-            now[node][what] <= number + MORE.get(what, 0)
-            for node, numbers in before.items()
-            for what, number in numbers.items()
-        )
+        return all(is_within(numbers, now[node]) for node, numbers in before.items())
 
     try:
         # Threads that wait for work end after 10 s.

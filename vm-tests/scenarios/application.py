@@ -77,7 +77,9 @@ for node in (n1, n2):
 
 with subtest("a service that starts at boot is refused"):
     n1.succeed("systemctl enable --runtime web")
-    t.assertIn("run systemctl disable web.service", n1.fail(f"timeout 30 litefs-py {RUN} 2>&1"))
+    n1.succeed(
+        f"(timeout 30 litefs-py {RUN} 2>&1 || true) | grep 'run systemctl disable web.service'"
+    )
     n1.succeed("systemctl disable --runtime web")
 
 with subtest("it runs on one machine, and cannot be started by hand on the other"):

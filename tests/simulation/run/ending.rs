@@ -109,7 +109,13 @@ impl World {
         let results = std::mem::take(&mut *results.lock().unwrap());
         let mut lists: BTreeMap<String, (Vec<u64>, u64, usize)> = BTreeMap::new();
         for ((name, node), read) in results {
-            let (list, hash) = read.map_err(|error| format!("{name} on n{node}: {error}"))?;
+            // Only n1 creates the tables, and it may be down for almost the whole run. `end` still finds a lost row.
+            let has_no_schema = self.sim.work.databases.contains(&name)
+                && !self.sim.ledger.lock().unwrap().first.contains_key(&name);
+            let (list, hash) = match read {
+                Err(error) if has_no_schema && error.contains("no such table") => (Vec::new(), 0),
+                read => read.map_err(|error| format!("{name} on n{node}: {error}"))?,
+            };
             match lists.get(&name) {
                 None => {
                     lists.insert(name, (list, hash, node));
