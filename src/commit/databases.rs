@@ -471,8 +471,7 @@ impl door::Databases for AllDatabases {
     }
 
     fn create(&self, name: &DatabaseName) -> Result<Arc<dyn DatabaseFiles>, Errno> {
-        let is_read_only = self.shared.is_read_only() || !self.shared.is_granted(name);
-        if is_read_only && self.find(name).is_none() {
+        if self.shared.is_read_only_for(name) && self.find(name).is_none() {
             return Err(Errno(libc::EROFS));
         }
         self.make(name).map(|database| database as Arc<dyn DatabaseFiles>)
@@ -480,7 +479,7 @@ impl door::Databases for AllDatabases {
 
     fn unlink(&self, name: &DatabaseName, reply: Reply<()>) {
         let Some(database) = self.find(name) else { return reply(Err(Errno(libc::ENOENT))) };
-        if self.shared.is_read_only() || !self.shared.is_granted(name) {
+        if self.shared.is_read_only_for(name) {
             return reply(Err(Errno(libc::EROFS)));
         }
         if database.delete_if_only_here() {

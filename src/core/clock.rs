@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use rustix::time::{ClockId, clock_gettime};
+
 pub trait Clock: Send + Sync {
     /// Monotonic time since some fixed moment of this process.
     fn now(&self) -> Duration;
@@ -27,6 +29,13 @@ impl Clock for SystemClock {
     fn wall(&self) -> SystemTime {
         SystemTime::now()
     }
+}
+
+/// The time since the machine was started. It also runs while the machine is suspended, and it is the same in all of the
+/// machine's processes, so leases count by it (Rule 37, Rule 57).
+#[must_use]
+pub fn since_boot() -> Duration {
+    clock_gettime(ClockId::Boottime).try_into().unwrap_or_default()
 }
 
 /// The machine's wall clock, in milliseconds since 1970; 0 if it is earlier than that.

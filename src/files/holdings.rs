@@ -7,11 +7,11 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Duration;
 
-use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
 use super::process::{Lineage, parent_and_start_ticks};
 use super::tables::{FileId, Locker};
+use crate::core::clock::since_boot;
 
 const NAME: &str = "locks";
 
@@ -68,11 +68,6 @@ impl Holder {
         process.contains(self.pid)
             || (self.parent.is_some_and(|parent| process.contains(parent)) && !self.is_alive())
     }
-}
-
-/// This clock also runs while the machine is suspended.
-fn since_boot() -> Duration {
-    clock_gettime(ClockId::Boottime).try_into().unwrap_or_default()
 }
 
 #[derive(Default, Serialize, Deserialize)]

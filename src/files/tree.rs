@@ -103,15 +103,20 @@ impl Tree {
 
     /// Rule 55: fails if `path` lies in the directory of an application that this node may not write. `moves`: the change
     /// also affects everything below the path. The path is only looked up if there are any applications.
-    fn check_grants(&self, path: impl FnOnce() -> Result<Vec<u8>>, moves: bool) -> Result<()> {
+    fn check_grants<P: AsRef<[u8]>>(
+        &self,
+        path: impl FnOnce() -> Result<P>,
+        moves: bool,
+    ) -> Result<()> {
         let shared = self.databases.shared();
         if shared.applications.borrow().is_empty() {
             return Ok(());
         }
         let (path, applications) = (path()?, shared.applications.borrow());
+        let path = path.as_ref();
         for (name, application) in applications.all() {
             let directory = application.options.directory.as_bytes();
-            let is_touched = is_within(&path, directory) || (moves && is_within(directory, &path));
+            let is_touched = is_within(path, directory) || (moves && is_within(directory, path));
             if is_touched && !application.may_write(shared.group.me()) {
                 let why = format!(
                     "this directory belongs to the application {name}, which does not run here; write where it runs, or stop it"
@@ -123,7 +128,7 @@ impl Tree {
     }
 
     pub fn check_grant(&self, path: &[u8]) -> Result<()> {
-        self.check_grants(|| Ok(path.to_vec()), false)
+        self.check_grants(|| Ok(path), false)
     }
 
     /// Like [`Self::check_grant`], for a change of an entry. One that has lost its name belongs to no application.

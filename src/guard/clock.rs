@@ -2,12 +2,7 @@
 
 use std::time::Duration;
 
-use rustix::time::{ClockId, clock_gettime};
-
-/// Rule 57: this clock also runs while the machine is suspended, and it is the same in all of the machine's processes.
-pub fn since_boot() -> Duration {
-    clock_gettime(ClockId::Boottime).try_into().unwrap_or_default()
-}
+pub use crate::core::clock::since_boot;
 
 /// Timers stand still during a suspend, so whoever waits for a time of [`since_boot`] looks at it this often.
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(100);

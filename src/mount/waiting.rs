@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use rustix::time::{ClockId, clock_gettime};
+use crate::core::clock::since_boot;
 
 /// A node starts in less, unless something is wrong. After that time programs get errors (bounded-answer).
 const WAIT_MAX: Duration = Duration::from_secs(30);
@@ -14,7 +14,7 @@ const NAME: &str = "mount-waits";
 
 /// What is left of the time that programs wait. It begins with the first call after the last daemon.
 pub fn time_left(data: &Path) -> Duration {
-    let (path, now) = (data.join(NAME), clock_gettime(ClockId::Boottime).tv_sec.cast_unsigned());
+    let (path, now) = (data.join(NAME), since_boot().as_secs());
     let written = fs::read_to_string(&path).ok().and_then(|text| text.trim().parse().ok());
     let began = written.filter(|began| *began <= now).unwrap_or_else(|| {
         // Without it each try has all the time.
@@ -38,7 +38,7 @@ mod tests {
     fn all_tries_together_have_so_much_time() {
         let data = tempfile::tempdir().unwrap();
         assert_eq!(time_left(data.path()), WAIT_MAX);
-        let now = clock_gettime(ClockId::Boottime).tv_sec;
+        let now = since_boot().as_secs().cast_signed();
         fs::write(data.path().join(NAME), (now - 20).to_string()).unwrap();
         assert!(time_left(data.path()) <= WAIT_MAX / 3);
         fs::write(data.path().join(NAME), (now - 40).to_string()).unwrap();

@@ -288,9 +288,7 @@ impl RaftNode {
         command: Command,
     ) -> Result<(), ProposeError> {
         self.check_proposal(leader, &command)?;
-        let write = self.inner.raft.write(Proposal::Command(command));
-        let submitted = write.with_leader(CommittedLeaderId::new(term)).await;
-        submitted.map_err(|error| ProposeError::Stopped(error.to_string()))
+        self.submit_in_term(term, Proposal::Command(command)).await
     }
 
     /// Like [`RaftNode::submit`], for a change that must enter the log in this term or not at all.
@@ -298,9 +296,13 @@ impl RaftNode {
     /// # Errors
     /// Raft has stopped.
     pub async fn submit_change(&self, term: u64, change: Change) -> Result<(), ProposeError> {
-        let write = self.inner.raft.write(Proposal::Change(change));
-        let queued = write.with_leader(CommittedLeaderId::new(term)).await;
-        queued.map_err(|error| ProposeError::Stopped(error.to_string()))
+        self.submit_in_term(term, Proposal::Change(change)).await
+    }
+
+    async fn submit_in_term(&self, term: u64, proposal: Proposal) -> Result<(), ProposeError> {
+        let write = self.inner.raft.write(proposal);
+        let submitted = write.with_leader(CommittedLeaderId::new(term)).await;
+        submitted.map_err(|error| ProposeError::Stopped(error.to_string()))
     }
 
     fn check_proposal(&self, leader: NodeId, command: &Command) -> Result<(), ProposeError> {

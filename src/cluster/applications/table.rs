@@ -267,6 +267,11 @@ impl Applications {
         &self.drained
     }
 
+    /// The node that has the application's grant, if that is of this epoch.
+    pub fn holder_in(&self, name: &str, epoch: u64) -> Option<NodeId> {
+        self.get(name)?.grant.filter(|grant| grant.epoch == epoch).map(|grant| grant.node)
+    }
+
     /// The application whose directory has this path.
     pub fn owner_of(&self, path: &[u8]) -> Option<(&String, &Application)> {
         self.all().find(|(_, one)| is_within(path, one.options.directory.as_bytes()))

@@ -110,8 +110,7 @@ impl DatabaseFiles for Database {
 
     fn open(&self, kind: FileKind, handle: Handle, write: bool) -> Result<(), Errno> {
         // SQLite then opens it to read only, and answers SQLITE_READONLY to writes.
-        let is_read_only = || self.shared.is_read_only() || !self.shared.is_granted(&self.name);
-        if write && kind == FileKind::Database && is_read_only() {
+        if write && kind == FileKind::Database && self.shared.is_read_only_for(&self.name) {
             return Err(Errno(libc::EROFS));
         }
         let mut state = self.state.lock();

@@ -427,6 +427,11 @@ impl Shared {
         self.applications.borrow().may_write(self.group.me(), name.as_str().as_bytes())
     }
 
+    /// Whether programs on this node can neither create, delete nor open the database for writing.
+    pub fn is_read_only_for(&self, name: &DatabaseName) -> bool {
+        self.is_read_only() || !self.is_granted(name)
+    }
+
     /// Since the start: the time that the gates count in.
     pub(in crate::commit) fn now(&self) -> Duration {
         self.started.elapsed()

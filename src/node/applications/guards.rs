@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::leader::Leader;
-use super::messages::{Answer, Request, unavailable};
+use super::messages::{Answer, Request, keeps_changing, unavailable};
 use crate::cluster::applications::{Applications, Fenced, Guard, Report};
 use crate::core::applications::{ApplicationError, GuardAnswer, GuardReport, InstanceReport};
 use crate::files::Files;
@@ -54,8 +54,8 @@ impl Guards {
     /// Rule 60: where the instance of this epoch listens, if it runs here and is ready.
     pub fn address_of(&self, name: &str, epoch: u64) -> Option<String> {
         let all = self.leader.applications();
-        let application = all.get(name).filter(|application| !application.is_ending())?;
-        application.grant.filter(|grant| grant.epoch == epoch)?;
+        all.get(name).filter(|application| !application.is_ending())?;
+        all.holder_in(name, epoch)?;
         let ready = InstanceReport::Running { epoch, is_ready: true };
         self.by_name.lock().get(name).filter(|guard| guard.last.instance == ready)?.last.to.clone()
     }
@@ -108,7 +108,7 @@ impl Guards {
                 Answer::Done { .. } => break,
             }
         }
-        Err(unavailable("the application keeps changing; try again"))
+        Err(keeps_changing())
     }
 
     /// Adds what only the node knows.

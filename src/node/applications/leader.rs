@@ -7,7 +7,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::messages::{Answer, Request, unavailable};
+use super::messages::{Answer, Request, keeps_changing, unavailable};
 use crate::cluster::Change;
 use crate::cluster::applications::{
     Application, ApplicationChange, Applications, Conflict, Decision, Goal, Report, Scheduler, Step,
@@ -44,8 +44,8 @@ fn refused(what: &str, conflict: &Conflict) -> ApplicationError {
     ApplicationError::Refused(format!("cannot {what}: {conflict}"))
 }
 
-fn keeps_changing() -> ApplicationError {
-    unavailable("the application keeps changing; try again")
+fn leader_has_changed() -> ApplicationError {
+    unavailable("the leader has changed; try again")
 }
 
 impl Leader {
@@ -85,7 +85,7 @@ impl Leader {
             };
             let answer = tokio::select! {
                 answer = send => answer,
-                _ = leadership.wait_for(|now| now.leader != leader) => Err(unavailable("the leader has changed; try again")),
+                _ = leadership.wait_for(|now| now.leader != leader) => Err(leader_has_changed()),
                 () = tokio::time::sleep_until(deadline) => Err(unavailable("the leader did not answer in time")),
             };
             match answer {
@@ -134,9 +134,7 @@ impl Leader {
     fn term(&self) -> Result<u64> {
         let leadership = *self.membership.raft.leadership().borrow();
         let leads = leadership.me_leading && leadership.first_entry_applied;
-        leads
-            .then_some(leadership.term)
-            .ok_or_else(|| unavailable("the leader has changed; try again"))
+        leads.then_some(leadership.term).ok_or_else(leader_has_changed)
     }
 
     /// Runs one decision of this term's scheduler. Returns the term and the state on which it was made, too.
@@ -214,11 +212,7 @@ impl Leader {
     async fn confirm(&self, term: u64) -> Result<()> {
         let confirmed = self.membership.raft.read_index(COMMIT_TIMEOUT).await;
         confirmed.map_err(|error| unavailable(&error))?;
-        if self.term()? == term {
-            Ok(())
-        } else {
-            Err(unavailable("the leader has changed; try again"))
-        }
+        if self.term()? == term { Ok(()) } else { Err(leader_has_changed()) }
     }
 
     async fn act(&self, name: &str, action: &ApplicationAction) -> Result<()> {

@@ -43,7 +43,11 @@ pub fn unavailable(why: &(impl ToString + ?Sized)) -> ApplicationError {
     ApplicationError::Unavailable(why.to_string())
 }
 
-pub fn too_old(member: &str) -> ApplicationError {
+pub fn keeps_changing() -> ApplicationError {
+    unavailable("the application keeps changing; try again")
+}
+
+fn too_old(member: &str) -> ApplicationError {
     ApplicationError::Refused(format!(
         "{member} runs a version of litefs-py that has no applications; upgrade all members first"
     ))

@@ -14,7 +14,6 @@ use super::guards::Guards;
 use super::leader::Leader;
 use super::messages::unavailable;
 use crate::api::ByteStream;
-use crate::cluster::applications::{Application, Applications};
 use crate::core::applications::ApplicationError;
 use crate::mesh::{Connection, Purpose};
 
@@ -23,21 +22,13 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The last answers of an instance that has ended may still be on their way.
 const LINGER_TIME: Duration = Duration::from_secs(1);
 
-fn has_epoch(all: &Applications, name: &str, epoch: u64) -> bool {
-    all.get(name)
-        .and_then(|application| application.grant)
-        .is_some_and(|grant| grant.epoch == epoch)
-}
-
 /// Connects to the instance of this epoch.
 pub async fn open(
     leader: &Leader,
     name: &str,
     epoch: u64,
 ) -> Result<Box<dyn ByteStream>, ApplicationError> {
-    let all = leader.applications();
-    let holder = all.get(name).and_then(Application::holder);
-    let holder = holder.filter(|_| has_epoch(&all, name, epoch));
+    let holder = leader.applications().holder_in(name, epoch);
     let holder = holder.ok_or_else(|| unavailable("that epoch is not the present one"))?;
     let open = async {
         let connected = leader.membership.mesh.connect(holder, Purpose::Application).await;
@@ -68,7 +59,7 @@ pub async fn serve(leader: &Leader, guards: &Guards, mut connection: Connection)
     let (name, epoch, mut instance) = timeout(OPEN_TIMEOUT, accept).await.ok()??;
     let mut client = connection.into_stream();
     let epoch_ends = async {
-        leader.until(|all| !has_epoch(all, &name, epoch)).await;
+        leader.until(|all| all.holder_in(&name, epoch).is_none()).await;
         tokio::time::sleep(LINGER_TIME).await;
     };
     tokio::select! {
