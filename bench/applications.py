@@ -31,7 +31,8 @@ from common import Bench, Skipped
 from table import Reach
 
 from harness import LONG, end_process, isolation, run, spawn, wait_for
-from harness.guards import COUNTER, Guard, children, get, status_of, wait_for_state
+from harness.guards import COUNTER, Guard, get, status_of, wait_for_state
+from harness.processes import children
 from harness.site import ADDRESS, PORT, TO, Site, SiteMachine
 
 NAME = "web"

@@ -17,6 +17,25 @@ from harness.processes import LONG, PATIENCE, free_port
 WRITTEN_BACK = 5
 # An application starts within so many seconds, and the locks of a lost machine end within as many.
 START = 120
+# `address` is where clients reach Gitea.
+GITEA_CONFIG = """
+RUN_USER = {account}
+[server]
+HTTP_ADDR = 127.0.0.1
+HTTP_PORT = {port}
+ROOT_URL = http://{address}/
+DISABLE_SSH = true
+OFFLINE_MODE = true
+[database]
+DB_TYPE = sqlite3
+SQLITE_TIMEOUT = 30000
+[security]
+INSTALL_LOCK = true
+[cron.update_checker]
+ENABLED = false
+[actions]
+ENABLED = false
+"""
 
 
 def program(name):

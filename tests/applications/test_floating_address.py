@@ -10,35 +10,17 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from failover import START, program
+from failover import GITEA_CONFIG, START, program
 
 from harness import LONG, PROGRAM, ROOT, run, wait_for
 from harness.api import try_request
 from harness.guards import status_of
 from harness.isolation import installing
 from harness.processes import PATIENCE
+from harness.programs import POCKETBASE
 from harness.site import ADDRESS, PORT, TO, Site
 
-POCKETBASE = "github.com/pocketbase/pocketbase/examples/base@v0.30.0"
 USER, MAIL, PASSWORD = "ada", "ada@example.org", "a-password-of-the-tests"
-GITEA = f"""
-RUN_USER = nobody
-[server]
-HTTP_ADDR = 127.0.0.1
-HTTP_PORT = {TO}
-ROOT_URL = http://{ADDRESS}:{PORT}/
-DISABLE_SSH = true
-OFFLINE_MODE = true
-[database]
-DB_TYPE = sqlite3
-SQLITE_TIMEOUT = 30000
-[security]
-INSTALL_LOCK = true
-[cron.update_checker]
-ENABLED = false
-[actions]
-ENABLED = false
-"""
 
 
 @pytest.fixture
@@ -93,7 +75,8 @@ def lose_machine(site, health):
 
 def test_gitea_survives_its_machine(site, local, tmp_path):
     gitea, account = shutil.copy(program("gitea"), local), pwd.getpwnam("nobody")
-    (local / "app.ini").write_text(GITEA)
+    config = GITEA_CONFIG.format(account=account.pw_name, port=TO, address=f"{ADDRESS}:{PORT}")
+    (local / "app.ini").write_text(config)
     gitea = (
         f"setpriv --reuid {account.pw_uid} --regid {account.pw_gid} --clear-groups "
         f"env HOME=$PWD USER=nobody GITEA_WORK_DIR=$PWD GITEA_CUSTOM=$PWD/custom {gitea} --config $PWD/app.ini"

@@ -7,7 +7,7 @@ import pwd
 import shutil
 
 import pytest
-from failover import START, program
+from failover import GITEA_CONFIG, START, program
 
 from harness import run
 
@@ -15,24 +15,6 @@ USER, PASSWORD = "ada", "a-password-of-the-tests"
 REPOSITORY = f"/repos/{USER}/notes"
 # Gitea does not run as root.
 ACCOUNT = pwd.getpwnam("nobody")
-CONFIG = """
-RUN_USER = {account}
-[server]
-HTTP_ADDR = 127.0.0.1
-HTTP_PORT = {port}
-ROOT_URL = http://127.0.0.1:{port}/
-DISABLE_SSH = true
-OFFLINE_MODE = true
-[database]
-DB_TYPE = sqlite3
-SQLITE_TIMEOUT = 30000
-[security]
-INSTALL_LOCK = true
-[cron.update_checker]
-ENABLED = false
-[actions]
-ENABLED = false
-"""
 
 
 class Gitea:
@@ -52,7 +34,10 @@ class Gitea:
 
     def install(self):
         draft = self.site.local / "app.ini"
-        draft.write_text(CONFIG.format(account=ACCOUNT.pw_name, port=self.site.port))
+        port = self.site.port
+        draft.write_text(
+            GITEA_CONFIG.format(account=ACCOUNT.pw_name, port=port, address=f"127.0.0.1:{port}")
+        )
         run("cp", draft, self.config)
         run("chown", "-R", f"{ACCOUNT.pw_uid}:{ACCOUNT.pw_gid}", self.site.folder)
         user = ["--username", USER, "--password", PASSWORD, "--email", "ada@example.org"]

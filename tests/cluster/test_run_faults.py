@@ -14,9 +14,9 @@ import pytest
 
 from harness import LONG, PROGRAM, SqlError, is_alive, run, wait_for
 from harness.applications import Program
-from harness.guards import LONG_LEASE, check_counts, children, get, status_of, wait_for_state
+from harness.guards import LONG_LEASE, check_counts, get, status_of, wait_for_state
 from harness.partitions import between
-from harness.processes import PATIENCE
+from harness.processes import PATIENCE, children
 from harness.site import ADDRESS, PORT, TO, Site
 
 

@@ -12,8 +12,8 @@ from harness import end_process, wait_for
 from harness.backups import LITESTREAMS, litestream
 from harness.manual import blocks
 from harness.places import three_places
+from harness.programs import POCKETBASE
 
-POCKETBASE = "github.com/pocketbase/pocketbase/examples/base@v0.30.0"
 WAGTAIL = "wagtail==8.1.1"
 
 FIRST_POCKETBASE, NEXT_POCKETBASE, SITE, REPLICATE, RESTORE = (

@@ -8,7 +8,7 @@ import sys
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
-from harness.processes import LONG, PATIENCE, end_process, free_port, run, spawn, wait_for
+from harness.processes import LONG, PATIENCE, children, end_process, free_port, run, spawn, wait_for
 from harness.programs import PROGRAM
 
 COUNTER = [sys.executable, "-S", Path(__file__).with_name("counter.py")]
@@ -21,11 +21,6 @@ def get(host, port, path="/", timeout=LONG * PATIENCE):
     with closing(http.client.HTTPConnection(host, port, timeout=timeout)) as connection:
         connection.request("GET", path)
         return json.loads(connection.getresponse().read())
-
-
-def children(pid):
-    lists = Path(f"/proc/{pid}/task").glob("*/children")
-    return [int(child) for path in lists for child in path.read_text().split()]
 
 
 class Guard:

@@ -100,16 +100,21 @@ def is_alive(pid):
         return False
 
 
+def children(pid):
+    lists = Path(f"/proc/{pid}/task").glob("*/children")
+    return [int(child) for path in lists for child in path.read_text().split()]
+
+
 def cpu_seconds_of_tree(pid):
     """Processor time that a process and all its descendants have used so far, including those that have ended."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-        lists = [path.read_text() for path in Path(f"/proc/{pid}/task").glob("*/children")]
+        below = children(pid)
     except (FileNotFoundError, ProcessLookupError):
         return 0.0
     # utime, stime, cutime and cstime (proc_pid_stat(5)).
     own = sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
-    return own + sum(cpu_seconds_of_tree(child) for text in lists for child in text.split())
+    return own + sum(map(cpu_seconds_of_tree, below))
 
 
 def processes_of(folder):

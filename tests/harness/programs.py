@@ -10,6 +10,8 @@ ROOT = Path(__file__).resolve().parents[2]
 BUILDS = {profile: ROOT / "target" / profile / "litefs-py" for profile in ("release", "debug")}
 # What the tests run: LITEFS_PY, or the build of `cargo build-for-tests`.
 PROGRAM = Path(os.environ.get("LITEFS_PY", BUILDS["debug"]))
+# What `go install` builds.
+POCKETBASE = "github.com/pocketbase/pocketbase/examples/base@v0.30.0"
 
 
 def fastest_build():

@@ -8,10 +8,10 @@ from pathlib import Path
 
 from harness import isolation
 from harness.cluster import SLOW_ELECTIONS, Cluster
-from harness.guards import Guard, children, get
+from harness.guards import Guard, get
 from harness.machine import Machine
 from harness.partitions import PartitionedNetwork
-from harness.processes import LONG, end_process, is_alive, run, spawn, wait_for
+from harness.processes import LONG, children, end_process, is_alive, run, spawn, wait_for
 
 NAMES = ["n1", "n2", "n3"]
 # The floating address, and the ports of the forwarder and of the application on every machine.

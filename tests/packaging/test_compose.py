@@ -17,8 +17,9 @@ from conftest import ROOT, need
 from containers import Unpacked, crun_command
 
 from harness import LONG, isolation, run, spawn, wait_for
-from harness.guards import COUNTER, children, get
+from harness.guards import COUNTER, get
 from harness.network import Network
+from harness.processes import children
 
 SERVICES = yaml.safe_load((ROOT / "packaging" / "compose.yaml").read_text())["services"]
 NODE, APPLICATION = SERVICES["node"], SERVICES["vaultwarden"]

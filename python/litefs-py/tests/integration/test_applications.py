@@ -2,18 +2,11 @@
 
 import asyncio
 import subprocess
-import time
 from contextlib import ExitStack
 
 import pytest
 from litefs_py import AsyncClient, NotFound, Refused, find_program
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
+from litefs_py.cluster import wait_for
 
 
 def test_an_application_is_listed_moved_stopped_and_forgotten(litefs_cluster):
@@ -32,8 +25,10 @@ def test_an_application_is_listed_moved_stopped_and_forgotten(litefs_cluster):
             ]
             command += ["--api", node.socket, "--", "sleep", "600"]
             guards.callback(guards.enter_context(subprocess.Popen(command)).terminate)
-        wait_until(
-            lambda: any(one.state == "running" and one.standbys for one in client.applications())
+        wait_for(
+            lambda: any(one.state == "running" and one.standbys for one in client.applications()),
+            60,
+            "a standby",
         )
         (before,) = client.status().applications
         assert (before.name, before.options.directory, before.guards) == (
@@ -46,7 +41,7 @@ def test_an_application_is_listed_moved_stopped_and_forgotten(litefs_cluster):
         assert (moved.state, moved.node) == ("running", before.standbys[0])
         assert moved.epoch > before.epoch
         assert [one.node for one in client.drain(moved.node)] == [before.node]
-        wait_until(lambda: client.status().drained == [moved.node])
+        wait_for(lambda: client.status().drained == [moved.node], 60, "the drained node")
         assert client.undrain(moved.node)[0].standbys == [moved.node]
 
         async def stop_and_start():
