@@ -318,21 +318,50 @@ fn byte(at: u64) -> ByteRange {
 
 /// A lock as a process asks for it.
 fn asks(database: &Database, owner: u64, range: ByteRange, kind: LockKind, wait: bool) -> Answered {
+    send(database, LockRequest { wait, ..request(owner, LockFile::Shm, range, kind) })
+}
+
+fn request(owner: u64, file: LockFile, range: ByteRange, kind: LockKind) -> LockRequest {
+    let (handle, pid) = (Handle(owner), std::process::id());
+    LockRequest { handle, owner: Owner(owner), pid, file, range, kind, wait: false }
+}
+
+fn send(database: &Database, request: LockRequest) -> Answered {
     let (told, answer) = std::sync::mpsc::channel();
-    let request = LockRequest {
-        handle: Handle(owner),
-        owner: Owner(owner),
-        pid: std::process::id(),
-        file: LockFile::Shm,
-        range,
-        kind,
-        wait,
-    };
     database.set_lock(request, Box::new(move |done| told.send(done.is_ok()).unwrap()));
     answer
 }
 
 type Answered = std::sync::mpsc::Receiver<bool>;
+
+/// A transaction with a rollback journal cannot outlive its daemon, so none begins once a restart has. That includes a
+/// writer that was already waiting for another node's lock.
+#[test]
+fn a_restart_leaves_a_waiting_writer_to_the_next_daemon() {
+    let lock_wait = Duration::from_secs(20);
+    let settings = Settings { turn_to_wal: false, lock_wait, ..Settings::default() };
+    with_cluster(2, settings, |cluster| {
+        let path = |node| cluster.path(node, "app.db");
+        assert_eq!(sqlite(&path(1), "create table t(a)"), Ok(String::new()));
+        eventually("both have it", || sqlite(&path(2), "select count(*) from t") == Ok("0".into()));
+        let mut holder = Client::open(&path(1));
+        assert_eq!(holder.run("begin immediate"), "");
+        let reserved = request(7, LockFile::Database, byte(locks::RESERVED), LockKind::Exclusive);
+        let waiting = send(&cluster.database(2, "app.db"), reserved);
+        let make_way = cluster.nodes[1].databases.make_way(Duration::ZERO);
+        assert!(tokio::runtime::Handle::current().block_on(make_way));
+
+        assert_eq!(holder.run("rollback"), "");
+        // The lock goes to the second node first, and only comes back if nobody uses it there.
+        let next = std::thread::spawn(move || holder.run("insert into t values(1)"));
+        eventually("the first node has the lock again", || {
+            assert!(waiting.try_recv().is_err(), "the waiting writer got an answer");
+            next.is_finished()
+        });
+        assert_eq!(next.join().unwrap(), "");
+        assert!(waiting.try_recv().is_err(), "the waiting writer got an answer");
+    });
+}
 
 /// SQLite 3.7.0 to 3.51.2 loses a WAL that is begun anew beneath a checkpoint; also of threads of one process, which
 /// are one owner of locks.

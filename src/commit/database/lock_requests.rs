@@ -89,6 +89,11 @@ impl Database {
         later: &mut Later,
     ) {
         let Some((request, reply)) = state.requests.take(id) else { return };
+        // The request may have waited for the cluster's lock since before the restart began.
+        if self.shared.leaves(request) {
+            self.step_in(state, Event::WriteFailed(request), later);
+            return self.shared.left_requests.lock().push(reply);
+        }
         self.is_writer_fenced.store(state.fenced.contains(&request.handle), Ordering::SeqCst);
         let file = state.gate.hold.as_ref().map_or(request.file, |hold| hold.file);
         let has_own_index = state.gate.locks().has_own_index(request.owner);

@@ -53,7 +53,7 @@ pub enum Event {
     },
     /// An application releases locks, or closed the file, or died.
     Unlock(LockRequest),
-    /// What the writer of [`Effect::BeginWrite`] writes cannot be followed. Its request is answered.
+    /// The writer of [`Effect::BeginWrite`] does not begin after all. The gate need not answer its request.
     WriteFailed(LockRequest),
     /// The request may have waited long enough.
     TimeIsUp {

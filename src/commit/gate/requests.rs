@@ -208,7 +208,7 @@ impl Gate {
         step.answer(id, Answer::Granted);
     }
 
-    /// The capture of what it writes could not begin; its request was answered with the reason.
+    /// The writer does not begin after all: its capture could not begin, or the daemon is restarting.
     pub(super) fn write_failed(&mut self, request: LockRequest) {
         self.hold = None;
         self.locks.unlock(request);
