@@ -54,6 +54,8 @@ class Version:
 
 def command(*arguments, cwd=None, what="") -> str:
     """Its output. A machine that lacks the program skips the tests; a command that fails is a failure."""
+    # In `make verify` the compiler only gets the processor time that the tests leave, which may be none for a long time.
+    timeout_seconds = None if arguments[0] == "cc" else 900
     arguments = [str(argument) for argument in arguments]
     if shutil.which(arguments[0]) is None:
         raise Missing(f"there is no {arguments[0]}")
@@ -63,7 +65,7 @@ def command(*arguments, cwd=None, what="") -> str:
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=900,
+        timeout=timeout_seconds,
         env={**os.environ, "CARGO_TARGET_DIR": str(FOLDER / "cargo")},
     )
     if done.returncode:
