@@ -98,7 +98,7 @@ def test_it_is_kept_shown_and_taken_back(cluster, node):
     ]
     # The file is not written to; what was changed in it counts from the next start on.
     assert (node.config).read_bytes() == before
-    (node.config).write_bytes(before.replace(b"heartbeat: 50ms", b"heartbeat: 60ms"))
+    (node.config).write_bytes(before.replace(b"heartbeat: 150ms", b"heartbeat: 60ms"))
     assert "restart the node" in config(cluster, "diff", node).stdout
     (node.config).write_bytes(before)
     shown = config(cluster, "set", node, "write.commit_timeout", "null").stdout

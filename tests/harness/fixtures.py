@@ -41,10 +41,12 @@ def taking_down():
 def make_cluster(request, tmp_path_factory):
     """Starts clusters, and takes them down after the file's last test. Their elections are slow, unless the file
     has the marker `production_timers`."""
-    timers = {
-        "election_timeout_min: 150ms": f"election_timeout_min: {SLOW_ELECTIONS['election_timeout_min']}",
-        "election_timeout_max: 300ms": f"election_timeout_max: {SLOW_ELECTIONS['election_timeout_max']}",
+    defaults = {
+        "heartbeat": "50ms",
+        "election_timeout_min": "150ms",
+        "election_timeout_max": "300ms",
     }
+    timers = {f"{key}: {defaults[key]}": f"{key}: {value}" for key, value in SLOW_ELECTIONS.items()}
     if request.node.get_closest_marker("production_timers"):
         timers = {}
 

@@ -132,7 +132,10 @@ def test_no_descriptor_stays_in_a_server(migrated):
             return len(os.listdir(f"/proc/{worker}/fd"))
 
         def load(number):
-            return httpx.get(f"{url}/{'add/x' if number % 3 else 'count'}").status_code
+            # Otherwise httpx loads all CA certificates for each request.
+            return httpx.get(
+                f"{url}/{'add/x' if number % 3 else 'count'}", verify=False
+            ).status_code
 
         with concurrent.futures.ThreadPoolExecutor(8) as pool:
             assert set(pool.map(load, range(60))) == {200}

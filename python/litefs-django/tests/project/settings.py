@@ -26,9 +26,11 @@ INSTALLED_APPS = [
     "django.contrib.sessions",
     "django.contrib.messages",
     "litefs_django",
-    "debug_toolbar",
     "notes",
 ]
+# Importing it takes a third of a management command's time, so only the tests that use it ask for it.
+if "PROJECT_DEBUG_TOOLBAR" in os.environ:
+    INSTALLED_APPS.append("debug_toolbar")
 MIDDLEWARE = [
     "litefs_django.middleware.LitefsMiddleware",
     "django.contrib.sessions.middleware.SessionMiddleware",

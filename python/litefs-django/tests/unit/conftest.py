@@ -13,6 +13,7 @@ def _django(tmp_path_factory):
     """Django is set up once in a process: on plain SQLite, in a folder of its own."""
     os.environ["PROJECT_DIR"] = str(tmp_path_factory.mktemp("django"))
     os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+    os.environ["PROJECT_DEBUG_TOOLBAR"] = "1"
     sys.path.insert(0, str(PROJECT))
     django.setup()
     from django.core.management import call_command
