@@ -13,7 +13,7 @@ import shutil
 import subprocess
 import sys
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 
 from harness.isolation import installing
@@ -52,10 +52,8 @@ class Version:
         return self.folder / name
 
 
-def command(*arguments, cwd=None, what="") -> str:
+def command(*arguments, cwd=None, what="", timeout_seconds: float | None = 900) -> str:
     """Its output. A machine that lacks the program skips the tests; a command that fails is a failure."""
-    # In `make verify` the compiler only gets the processor time that the tests leave, which may be none for a long time.
-    timeout_seconds = None if arguments[0] == "cc" else 900
     arguments = [str(argument) for argument in arguments]
     if shutil.which(arguments[0]) is None:
         raise Missing(f"there is no {arguments[0]}")
@@ -194,8 +192,9 @@ def hash_of(*files: Path) -> int:
 
 def build(folder: Path, source: Path, sqlite: Path) -> None:
     library = folder / "sqlite3.o"
-    compiler = ["cc", *FLAGS, f"-I{sqlite}"]
-    command(*compiler, "-c", sqlite / "sqlite3.c", "-o", library)
+    # In `make verify` the compiler only gets the processor time that the tests leave, which may be none for a long time.
+    run_compiler = partial(command, "cc", *FLAGS, f"-I{sqlite}", timeout_seconds=None)
+    run_compiler("-c", sqlite / "sqlite3.c", "-o", library)
     threadtest = (source / "test" / "threadtest3.c").read_text()
     if SHORTER[0] not in threadtest:
         raise AssertionError("this threadtest3 is not the one that is known here")
@@ -210,7 +209,7 @@ def build(folder: Path, source: Path, sqlite: Path) -> None:
     includes = [f"-I{source}/src", f"-I{source}/test"]
     for name, files in programs.items():
         libraries = ["-lm", "-lpthread", "-ldl"]
-        command(*compiler, *includes, *files, library, "-o", folder / name, *libraries)
+        run_compiler(*includes, *files, library, "-o", folder / name, *libraries)
 
 
 if __name__ == "__main__":
