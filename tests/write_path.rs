@@ -334,8 +334,8 @@ fn send(database: &Database, request: LockRequest) -> Answered {
 
 type Answered = std::sync::mpsc::Receiver<bool>;
 
-/// A transaction with a rollback journal cannot outlive its daemon, so none begins once a restart has. That includes a
-/// writer that was already waiting for another node's lock.
+/// A transaction with a rollback journal cannot outlive its daemon, so none may begin during a restart. That includes
+/// a writer that was already waiting for another node's lock.
 #[test]
 fn a_restart_leaves_a_waiting_writer_to_the_next_daemon() {
     let lock_wait = Duration::from_secs(20);

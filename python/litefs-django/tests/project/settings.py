@@ -28,7 +28,7 @@ INSTALLED_APPS = [
     "litefs_django",
     "notes",
 ]
-# Importing it takes a third of a management command's time, so only the tests that use it ask for it.
+# Importing the toolbar takes half a second in each process, so only the unit tests ask for it.
 if "PROJECT_DEBUG_TOOLBAR" in os.environ:
     INSTALLED_APPS.append("debug_toolbar")
 MIDDLEWARE = [
