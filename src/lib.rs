@@ -6,6 +6,7 @@
 
 pub mod api;
 pub mod backup;
+pub mod blocks;
 pub mod capture;
 pub mod cli;
 pub mod cluster;

@@ -107,6 +107,7 @@ fn primary() -> Status {
         backups: Vec::new(),
         unpublished_files: Vec::new(),
         unpublished_age_ms: 0,
+        blocks: crate::core::engine::BlockStatus::default(),
         webhooks: Vec::new(),
     }
 }
@@ -225,6 +226,9 @@ impl Engine for FakeEngine {
                     step: CaStep::Spreading,
                     waits_for: Vec::new(),
                 }),
+                Wish::UpgradeFiles => {
+                    Ok(Told::Files { upgrade: crate::core::members::FilesUpgrade::Done })
+                }
                 Wish::RotateCa => Ok(Told::Accepted { what: "it goes on".into() }),
             }
         })

@@ -145,6 +145,11 @@ pub(super) async fn ca(engine: Shared, Asked(query): Asked<TimeoutQuery>) -> Res
     ask(engine, &query, Wish::CaStatus).await
 }
 
+/// `POST /files/upgrade`: takes the next step towards format 2 of the tree. It is repeated until it answers `done`.
+pub(super) async fn upgrade_files(engine: Shared, Asked(query): Asked<TimeoutQuery>) -> Response {
+    ask(engine, &query, Wish::UpgradeFiles).await
+}
+
 /// 200 done, 202 under way, 404 nothing of that name, 409 there already, 412 would do harm, 503 impossible now.
 async fn ask(State(engine): Shared, query: &TimeoutQuery, wish: Wish) -> Response {
     let timeout = match query.read() {

@@ -18,7 +18,9 @@ use prometheus_client::registry::Registry;
 use super::answer::error;
 use super::process::{Process, to_float};
 use crate::core::applications::{ApplicationState, ApplicationStatus};
-use crate::core::engine::{BackupStatus, DatabaseStatus, Engine, Latency, RaftRole, Role};
+use crate::core::engine::{
+    BackupStatus, BlockStatus, DatabaseStatus, Engine, Latency, RaftRole, Role,
+};
 
 const OPENMETRICS: &str = "application/openmetrics-text";
 const OPENMETRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -169,6 +171,7 @@ fn cluster(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
     }
     let help = "The age of the oldest write to a file that only this node has";
     seconds(to, "unpublished_age_seconds", help, s.unpublished_age_ms)?;
+    blocks(to, &s.blocks)?;
     let up = s.members.iter().filter(|member| member.reachable).count() as u64;
     gauge(to, "members", "Members of the cluster", s.members.len() as u64)?;
     gauge(to, "members_up", "Members that this node is connected to, and itself", up)?;
@@ -319,6 +322,20 @@ impl Collector for Standard {
 fn counter(to: &mut DescriptorEncoder, name: &str, help: &str, number: u64) -> fmt::Result {
     let metric = ConstCounter::new(number);
     metric.encode(to.encode_descriptor(name, help, None, metric.metric_type())?)
+}
+
+fn blocks(to: &mut DescriptorEncoder, blocks: &BlockStatus) -> fmt::Result {
+    gauge(to, "block_bytes", "The content of large files", blocks.bytes)?;
+    gauge(
+        to,
+        "block_missing_bytes",
+        "Content of large files that this node lacks",
+        blocks.missing_bytes,
+    )?;
+    let help = "Content of large files that has fewer reachable copies than there are members";
+    gauge(to, "block_under_replicated_bytes", help, blocks.under_replicated_bytes)?;
+    let help = "Content of large files that neither a quorum nor the backup has";
+    gauge(to, "block_lost_bytes", help, blocks.lost_bytes)
 }
 
 fn gauge(to: &mut DescriptorEncoder, name: &str, help: &str, number: u64) -> fmt::Result {

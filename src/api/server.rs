@@ -236,7 +236,8 @@ fn router(
         .route("/tokens", get(members::tokens).post(members::create_token))
         .route("/tokens/{id}", delete(members::revoke_token))
         .route("/ca", get(members::ca))
-        .route("/ca/rotate", post(members::rotate_ca));
+        .route("/ca/rotate", post(members::rotate_ca))
+        .route("/files/upgrade", post(members::upgrade_files));
     group(Access::Health, health)
         .merge(group(Access::Metrics, metrics))
         .merge(group(Access::Read, read))

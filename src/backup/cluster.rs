@@ -3,9 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::claims::{Claim, Claims};
 use super::error::BackupError;
+use crate::blocks::{Block, Content, Pin};
 use crate::core::{DatabaseName, Incarnation, Position};
 use crate::store::PageSet;
 
@@ -34,6 +36,15 @@ pub struct Committed {
 
 /// The leader puts no transaction into its log until all clones of this are dropped, or some milliseconds have passed.
 pub type Pause = Arc<dyn Send + Sync>;
+
+/// Blocks of the tree. This node keeps them for as long as the list lives.
+pub struct BlockList {
+    /// Each with the number of its publication. That is 0 if no file has used it yet.
+    pub blocks: Vec<(i64, Block)>,
+    /// Later blocks have higher ids, and later publications have higher numbers.
+    pub last_number: i64,
+    pub pin: Pin,
+}
 
 pub trait Cluster: Send + Sync {
     fn name(&self) -> String;
@@ -71,6 +82,17 @@ pub trait Cluster: Send + Sync {
 
     /// Notes from now on which pages of a database change.
     fn watch(&self, name: &DatabaseName) -> Result<Box<dyn Watch>, BackupError>;
+
+    /// All blocks, or those that were published after a number. They include those of each state of the tree since
+    /// `read_at`, which is a time since the machine's start. `None`: the tree has format 1.
+    fn list_blocks(
+        &self,
+        published_after: Option<i64>,
+        read_at: Duration,
+    ) -> Result<Option<BlockList>, BackupError>;
+
+    /// `None`: the block is lost, although the tree still has it.
+    fn read_block(&self, block: &Block) -> Result<Option<Content>, BackupError>;
 }
 
 pub trait Watch: Send {

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::blocks::BlockError;
 use crate::core::DatabaseName;
 use crate::ltx::LtxError;
 use crate::store::StoreError;
@@ -75,6 +76,8 @@ pub enum BackupError {
     Busy(DatabaseName),
     #[error("page {pgno} of {name} is damaged on this node; the backup goes on when it is mended")]
     CorruptPage { name: DatabaseName, pgno: u32 },
+    #[error(transparent)]
+    Block(#[from] BlockError),
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error("there is no backup of {0} here; litefs-py backup list shows what there is")]

@@ -8,7 +8,7 @@
 //!
 //! Everything here blocks. The node gives it threads, and a [`Cluster`].
 //!
-//! May know: `store`, `ltx`, `core`; `mesh` for requests to S3.
+//! May know: `blocks`, `store`, `ltx`, `core`; `mesh` for requests to S3.
 
 mod claims;
 mod clock;
@@ -25,10 +25,10 @@ mod upload;
 
 pub use claims::{Claim, Claims};
 pub use clock::agreed_offset_ms;
-pub use cluster::{Cluster, Committed, Image, Pause, Version, Watch};
-pub use drill::{Findings, drill};
+pub use cluster::{BlockList, Cluster, Committed, Image, Pause, Version, Watch};
+pub use drill::{BlockCheck, Findings, drill};
 pub use error::BackupError;
-pub use layout::{Catalog, Moment};
+pub use layout::{Catalog, Moment, read_block};
 pub use restore::{JointPlan, Plan, Wanted, download};
 pub use scratch::check_room;
 pub use target::Target;

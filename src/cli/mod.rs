@@ -21,6 +21,7 @@ mod diverged;
 mod doctor;
 mod export;
 mod failure;
+mod files;
 mod full_screen;
 mod history;
 mod import;
@@ -115,6 +116,8 @@ enum Command {
     Restore(backup::restore::Args),
     /// Write the folders and ordinary files of an export or a restore to a plain folder.
     Unpack(unpack::Args),
+    /// Upgrade the format of the folders and ordinary files.
+    Files(files::Args),
     /// Convert a stopped node's data from one engine to the other; the original is kept.
     Convert(convert::Args),
     /// List, export and remove data that was set aside on a node because another history replaced it.
@@ -165,6 +168,7 @@ impl Cli {
             Command::Recover(args) => recover::run(&args),
             Command::Ca(args) => token::run_ca(&args),
             Command::Unpack(args) => unpack::run(&args),
+            Command::Files(args) => files::run(&args),
             Command::Native(args) => native::run(&args),
             Command::Dev(args) => dev::run(&args),
             Command::Run(args) => run::run(&args),

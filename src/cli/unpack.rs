@@ -1,10 +1,14 @@
 //! `litefs-py unpack`: turns an export or a restore of the tree into a plain folder.
 
+use std::cell::OnceCell;
 use std::path::PathBuf;
 
+use super::backup::source::{SourceArgs, block_from};
 use super::output::print;
 use super::{Exit, Failure};
-use crate::files::{FileError, unpack};
+use crate::blocks::{Block, BlockError, BlockStore};
+use crate::files::{BlockSource, FileError, unpack};
+use crate::node::BLOCKS;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -14,14 +18,41 @@ pub struct Args {
     /// The folder to make.
     #[arg(value_name = "FOLDER")]
     folder: PathBuf,
+    #[command(flatten)]
+    source: SourceArgs,
+}
+
+/// The content of large files comes from the node on this machine, or else from the backup. Neither is opened unless the
+/// tree has such files.
+fn block_source(source: SourceArgs) -> BlockSource {
+    let (store, backup) = (OnceCell::new(), OnceCell::new());
+    Box::new(move |block: &Block| {
+        let open_store =
+            || source.config().ok().map(|config| BlockStore::new(config.data_dir.join(BLOCKS)));
+        if let Some(Ok(content)) =
+            store.get_or_init(open_store).as_ref().map(|store| store.read(block))
+        {
+            return Ok(content);
+        }
+        match backup.get_or_init(|| source.open()) {
+            Ok(opened) => block_from(&opened.target, block),
+            Err(Failure { message, .. }) => {
+                Err(BlockError::Backup { block: *block, why: message.clone() })
+            }
+        }
+    })
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
     let (tree, folder) = (args.tree.display(), args.folder.display());
-    let count = unpack(&args.tree, &args.folder).map_err(|error| match error {
+    let count = unpack(&args.tree, block_source(args.source.clone()), &args.folder).map_err(|error| match error {
         FileError::Io(error) => {
             Failure::new(Exit::CannotCreate, format!("cannot make {folder}: {error}"))
         }
+        FileError::Block(error) => Failure::new(
+            Exit::NoInput,
+            format!("large files are stored beside {tree}; name a node with --config, or a backup with --from: {error}"),
+        ),
         error => {
             Failure::new(Exit::Data, format!("{tree} is no usable copy of .litefs-files: {error}"))
         }

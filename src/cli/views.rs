@@ -7,7 +7,8 @@ use unicode_width::UnicodeWidthStr;
 use super::output::{or_dash, size, table, time, utc};
 use crate::core::applications::{ApplicationState, ApplicationStatus};
 use crate::core::engine::{
-    BackupStatus, DatabaseStatus, JournalMode, Role, SnapshotProgress, SnapshotStage, Status,
+    BackupStatus, BlockStatus, DatabaseStatus, JournalMode, Role, SnapshotProgress, SnapshotStage,
+    Status,
 };
 
 /// A write lock that is held for longer is shown with the program that holds it.
@@ -49,8 +50,30 @@ pub fn cluster(status: &Status) -> String {
     for path in &status.unpublished_files {
         let _ = writeln!(text, "only this node has the newest content of {path:?}");
     }
+    text += &blocks(&status.blocks);
     for snapshot in &status.snapshots {
         let _ = writeln!(text, "{}", progress(snapshot));
+    }
+    text
+}
+
+/// A line for each thing about large files that an operator should know.
+fn blocks(blocks: &BlockStatus) -> String {
+    let mut text = String::new();
+    if blocks.format == 1 {
+        text += "the files have format 1; litefs-py files upgrade makes large files faster, and adds hard links\n";
+    }
+    for (member, bytes) in &blocks.missing_bytes_by_member {
+        let (bytes, all) = (size(*bytes), size(blocks.bytes));
+        let _ =
+            writeln!(text, "{bytes} of {all} in large files have no reachable copy on {member}");
+    }
+    if blocks.lost_bytes > 0 {
+        let bytes = size(blocks.lost_bytes);
+        let _ = writeln!(
+            text,
+            "{bytes} in large files are lost: neither a quorum nor the backup has them"
+        );
     }
     text
 }

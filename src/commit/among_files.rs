@@ -71,6 +71,18 @@ impl AllDatabases {
         Ok(answers.find(|(_, usage)| usage.is_none()).map(|(node, _)| self.name_of(node)))
     }
 
+    /// The names of the members that run a version without blocks, and of those that do not answer.
+    pub fn members_without_blocks(&self) -> Result<(Vec<String>, Vec<String>), TransferError> {
+        let (answers, mut silent) =
+            (self.ask_others(Request::KnowsBlocks)?, self.shared().group.others());
+        silent.retain(|node| answers.iter().all(|(answered, _)| answered != node));
+        let earlier = answers.iter().filter(|(_, answer)| answer.is_none());
+        Ok((
+            earlier.map(|(node, _)| self.name_of(*node)).collect(),
+            silent.into_iter().map(|node| self.name_of(node)).collect(),
+        ))
+    }
+
     /// The name of a node that uses this path in such a way. One that cannot be asked does not count: the log refuses
     /// what it commits to a database that has ended. Nor does `except`.
     pub fn user_of(

@@ -4,7 +4,7 @@
 //! announced, it waits for that moment. Nothing but the freshness of reads depends on this.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
@@ -15,8 +15,8 @@ use super::consensus::rpc::Request;
 use super::database::Shared;
 use crate::core::NodeId;
 
-/// How long a writer waits until another node has heard it.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long a writer waits until another node has heard it. That node may have to wait until its kernel forgets a name.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(150);
 
 /// How long an announcement holds readers back (readers-go-on). Its change may never be committed.
 const LIFETIME: Duration = Duration::from_millis(500);
@@ -27,8 +27,12 @@ struct Announcement {
     until: Instant,
 }
 
+/// Gets the keys of an announcement. Returns until when this node may still show what they stood for.
+pub type AnnouncementListener = Box<dyn Fn(&[u64]) -> Option<Instant> + Send + Sync>;
+
 #[derive(Default)]
 pub struct Announcements {
+    pub on_hearing: OnceLock<AnnouncementListener>,
     heard: Mutex<Vec<Announcement>>,
     /// The nodes that did not answer the last one in time. Nobody waits for them until they answer again.
     silent: Mutex<BTreeSet<NodeId>>,

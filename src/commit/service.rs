@@ -59,7 +59,7 @@ impl Service {
                     Answer::Waiting
                 }
             }
-            Request::KnowsResize => Answer::Ok,
+            Request::KnowsResize | Request::KnowsBlocks => Answer::Ok,
             Request::Usage { database } => {
                 let databases = Arc::clone(&self.databases);
                 let usage =
@@ -68,7 +68,11 @@ impl Service {
             }
             Request::Announce { txid, keys } => {
                 let shown = self.databases.position_of(&DatabaseName::of_tree()).txid.0;
-                self.databases.announcements.hear(txid, keys, shown, std::time::Instant::now());
+                let announcements = &self.databases.announcements;
+                announcements.hear(txid, keys.clone(), shown, std::time::Instant::now());
+                if let Some(until) = announcements.on_hearing.get().and_then(|tell| tell(&keys)) {
+                    tokio::time::sleep_until(until.into()).await;
+                }
                 Answer::Ok
             }
             Request::CommitTime { database } => Answer::CommitTime(

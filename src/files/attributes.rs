@@ -30,6 +30,10 @@ pub struct NewAttributes {
 }
 
 impl NewAttributes {
+    fn sets_permissions(self) -> bool {
+        Self { mtime_ns: None, ..self } != Self::default()
+    }
+
     fn apply_to(self, entry: &mut Entry) {
         let Permissions { mode, uid, gid } = entry.permissions;
         let mode = self.mode.map_or(mode, |bits| entry.kind() | bits & 0o7777);
@@ -53,6 +57,10 @@ pub fn database_mtime_ns(database: &dyn DatabaseFiles, entry: Option<&Entry>) ->
         .or(committed_ms.map(|ms| ms.saturating_mul(1_000_000)))
 }
 
+fn names_of(entry: &Entry) -> u32 {
+    if entry.is_removed() { 0 } else { 1 + entry.hard_links }
+}
+
 fn stored_bytes(size: u64, pieces: &[PieceId]) -> u64 {
     let stored = (0..).zip(pieces).filter(|(_, id)| **id != HOLE);
     stored
@@ -70,7 +78,7 @@ impl Files {
         if let Ok(open) = self.open_file(instance) {
             let draft = open.draft.lock();
             let Entry { size, mtime_ns, version, .. } = draft.state.entry;
-            let entry = match entry {
+            let mut entry = match entry {
                 Some(entry) if entry.version == version && draft.state.change == Change::None => {
                     entry
                 }
@@ -82,11 +90,14 @@ impl Files {
                 },
                 None => Entry { parent: 0, ..draft.state.entry.clone() },
             };
-            let links = (!entry.is_removed()).into();
+            if draft.state.has_new_permissions {
+                entry.permissions = draft.state.entry.permissions;
+            }
+            let links = names_of(&entry);
             return Ok(Stat { entry, links, stored_bytes: stored_bytes(size, &draft.pieces) });
         }
         let mut entry = entry.ok_or(FileError::Errno(libc::ESTALE))?;
-        let (mut links, mut stored) = ((!entry.is_removed()).into(), entry.size);
+        let (mut links, mut stored) = (names_of(&entry), entry.size);
         if entry.is_folder() && !entry.is_removed() {
             links = self.links_of_folder(&entry)?;
         } else if entry.is_file() && entry.size >= PIECE_BYTES {
@@ -116,10 +127,24 @@ impl Files {
     pub async fn set_attributes(&self, instance: Instance, mut new: NewAttributes) -> Result<()> {
         if let Ok(open) = self.open_file(instance) {
             let _writer = open.writer.lock().await;
-            let mut draft = open.draft.lock();
-            // It goes with the content.
-            if let Some(mtime_ns) = new.mtime_ns.take_if(|_| draft.state.change != Change::None) {
-                draft.state.entry.mtime_ns = mtime_ns;
+            let (in_tree, mut draft) = (self.tree.entry(instance.file)?, open.draft.lock());
+            let state = &mut draft.state;
+            // The first version of a new file gets its mode and its owner in the same commit as its content.
+            let is_first = in_tree.as_ref().map_or(state.is_unnamed(), |entry| {
+                entry.version == entry.id && state.is_unpublished() && !state.is_fenced
+            });
+            if is_first && !(state.is_overdue && new.sets_permissions()) {
+                self.tree.check_grant(&state.users.path)?;
+                if let Some(entry) = in_tree.filter(|_| !state.has_new_permissions) {
+                    state.entry.permissions = entry.permissions;
+                }
+                state.has_new_permissions |= new.sets_permissions();
+                std::mem::take(&mut new).apply_to(&mut state.entry);
+                draft.note();
+            } else if state.change != Change::None {
+                // The time goes with the content, and the permissions in the draft must not undo this change.
+                new.apply_to(&mut state.entry);
+                new.mtime_ns = None;
                 draft.note();
             }
         }
@@ -130,9 +155,7 @@ impl Files {
             let Some(old) = tables.entry(instance.file)? else { return Ok(()) };
             files.tree.check_grant_of(tables, old.id)?;
             let mut entry = old.clone();
-            let sets_permissions =
-                NewAttributes { mtime_ns: None, ..new } != NewAttributes::default();
-            if entry.id == ROOT && entry.stamp != HAS_OWN_PERMISSIONS && sets_permissions {
+            if entry.id == ROOT && entry.stamp != HAS_OWN_PERMISSIONS && new.sets_permissions() {
                 (entry.permissions, entry.stamp) = (files.folder_defaults(), HAS_OWN_PERMISSIONS);
             }
             new.apply_to(&mut entry);

@@ -88,7 +88,12 @@ impl Files {
         if let Some((entry, pieces, named)) = version {
             path = named;
             all.entry(instance).or_insert_with(|| {
-                Arc::new(OpenFile::new(Draft::new(&self.tree.folder, instance, entry, pieces)))
+                let is_cached =
+                    self.cached_versions.lock().remove(&instance) == Some(entry.version);
+                let (folder, format) = (&self.tree.folder, self.tree.format());
+                let open = OpenFile::new(Draft::new(folder, format, instance, entry, pieces));
+                open.cache.lock().is_of_draft = is_cached;
+                Arc::new(open)
             });
         }
         let mut draft = all.get(&instance).ok_or(FileError::Errno(libc::ESTALE))?.draft.lock();
@@ -120,8 +125,38 @@ impl Files {
         Ok(open)
     }
 
-    pub fn read(&self, instance: Instance, offset: u64, len: u32) -> Result<Vec<u8>> {
-        self.usable(instance)?.draft.lock().read(&self.tree, offset, len.into())
+    pub async fn read(&self, instance: Instance, offset: u64, len: u32) -> Result<Vec<u8>> {
+        let (open, len, mut fetched) = (self.usable(instance)?, u64::from(len), Vec::new());
+        let mut may_follow = true;
+        loop {
+            let reads_blocks = open.draft.lock().reads_blocks(offset, len);
+            let read = if reads_blocks {
+                // The disk may take long, and the FUSE workers are needed for commits.
+                let (open, tree) = (Arc::clone(&open), Arc::clone(&self.tree));
+                self.block_pool.run(move || open.draft.lock().read(&tree, offset, len)).await?
+            } else {
+                open.draft.lock().read(&self.tree, offset, len)
+            };
+            match read {
+                Err(FileError::PieceGone) if std::mem::take(&mut may_follow) => {
+                    let _writer = open.writer.lock().await;
+                    self.follow_packing(&open)?;
+                }
+                Err(error) => Box::pin(self.fetch_missing(error, &mut fetched)).await?,
+                read => return read,
+            }
+        }
+    }
+
+    /// Rule 67: lets a draft use the blocks into which its version was packed. Returns false if that version is not the
+    /// newest one any more. The caller has the writer's lock.
+    pub(super) fn follow_packing(&self, open: &OpenFile) -> Result<bool> {
+        let (file, version) = (open.instance.file, open.draft.lock().state.entry.version);
+        let pieces = self.tree.read(|tables| {
+            let entry = tables.entry(file)?.filter(|entry| entry.version == version);
+            entry.map(|_| tables.pieces(file)).transpose()
+        })?;
+        Ok(pieces.map(|pieces| open.draft.lock().follow_packing(pieces)).transpose()?.is_some())
     }
 
     /// `thread`: who makes the change.
@@ -129,12 +164,26 @@ impl Files {
         &self,
         instance: Instance,
         thread: u32,
-        edit: impl FnOnce(&Arc<OpenFile>, &mut Draft) -> Result<()>,
+        edit: impl Fn(&Arc<OpenFile>, &mut Draft) -> Result<()>,
     ) -> Result<()> {
-        let open = self.open_file(instance)?;
+        let (open, mut fetched) = (self.open_file(instance)?, Vec::new());
         let writer = open.writer.lock().await;
         self.throttle(&writer, &open).await;
-        self.usable(instance)?;
+        // An edit reads all that it needs before it changes anything.
+        while let Err(error) = self.try_edit(&open, thread, &edit) {
+            let fetching = self.fetch_missing(error, &mut fetched);
+            fetching.await.inspect_err(|_| open.cache.lock().has_failed_write = true)?;
+        }
+        Ok(())
+    }
+
+    fn try_edit(
+        &self,
+        open: &Arc<OpenFile>,
+        thread: u32,
+        edit: impl FnOnce(&Arc<OpenFile>, &mut Draft) -> Result<()>,
+    ) -> Result<()> {
+        self.usable(open.instance)?;
         let mut draft = open.draft.lock();
         // A database has taken its handles meanwhile.
         if draft.state.handles.is_empty() {
@@ -143,7 +192,7 @@ impl Files {
         self.tree.check_grant(&draft.state.users.path)?;
         self.note_guards(&mut draft, thread)?;
         draft.split_append = None;
-        let done = edit(&open, &mut draft);
+        let done = edit(open, &mut draft);
         if draft.state.change == Change::None {
             draft.guarded = None;
             draft.state.edits.guards.clear();
@@ -235,11 +284,11 @@ impl Files {
     ) -> Result<()> {
         let allocate = |_: &Arc<OpenFile>, draft: &mut Draft| {
             if grows && range.end > draft.state.entry.size {
-                super::tables::check_size(range.end)?;
+                self.tree.format().check_size(range.end)?;
                 check_room(&self.tree.folder, range.end - range.start.max(draft.state.entry.size))?;
                 draft.truncate(&self.tree, range.end, Change::Rewritten)?;
             }
-            if zeroes { draft.punch_hole(&self.tree, range) } else { Ok(()) }
+            if zeroes { draft.punch_hole(&self.tree, range.clone()) } else { Ok(()) }
         };
         self.edit(instance, thread, allocate).await
     }
@@ -294,6 +343,9 @@ impl Files {
         let Some(open) = all.get(&instance).cloned() else { return };
         let (writer, mut draft) = (open.writer.try_lock(), open.draft.lock());
         if writer.is_ok() && draft.state.handles.is_empty() && !draft.state.is_unpublished() {
+            if draft.state.change == Change::None && open.cache.lock().may_be_kept() {
+                self.cached_versions.lock().insert(instance, draft.state.entry.version);
+            }
             draft.discard();
             all.remove(&instance);
         }

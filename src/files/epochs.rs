@@ -62,6 +62,7 @@ impl Files {
             }
             tables.next_number().map(drop)
         };
-        self.queue.submit(Kind::Locks, begin).await
+        self.queue.submit(Kind::Locks, begin).await?;
+        self.until_cache_is_current().await
     }
 }

@@ -1,5 +1,6 @@
 //! Why an operation on a file fails.
 
+use crate::blocks::BlockError;
 use crate::core::DatabaseName;
 use crate::core::transfer::TransferError;
 
@@ -15,6 +16,10 @@ pub enum FileError {
     IsDatabase(DatabaseName),
     #[error("the file was replaced long ago, and its content is gone; open it again")]
     PieceGone,
+    #[error("the voters have changed while a file was sent; try again")]
+    VotersChanged,
+    #[error(transparent)]
+    Block(#[from] BlockError),
     #[error(transparent)]
     Cluster(#[from] TransferError),
     #[error("the disk failed: {0}")]
@@ -36,7 +41,13 @@ impl FileError {
 
     /// Whether the cluster could not be used, which passes by itself.
     pub fn is_unavailable(&self) -> bool {
-        matches!(self, Self::Cluster(TransferError::Unavailable(_)))
+        matches!(
+            self,
+            Self::Cluster(TransferError::Unavailable(_))
+                | Self::Block(
+                    BlockError::NoQuorum | BlockError::Unreachable(_) | BlockError::Stopping
+                )
+        )
     }
 
     /// `status` says when the cluster cannot be used, and a plain error number is for the program alone.
@@ -61,7 +72,12 @@ impl FileError {
             Self::IsDatabase(_) | Self::PieceGone => libc::ESTALE,
             Self::Cluster(TransferError::NoSpace(_)) => libc::ENOSPC,
             Self::Io(error) if error.kind() == std::io::ErrorKind::StorageFull => libc::ENOSPC,
-            Self::Cluster(_) | Self::Io(_) | Self::Tree(_) => libc::EIO,
+            Self::Block(error) if error.is_out_of_room() => libc::ENOSPC,
+            Self::Cluster(_)
+            | Self::Io(_)
+            | Self::Tree(_)
+            | Self::Block(_)
+            | Self::VotersChanged => libc::EIO,
         }
     }
 }

@@ -171,6 +171,7 @@ impl Files {
 
     /// Refreshes the locked file, and the other files that its holder has open.
     async fn show_newest(&self, locker: Locker, holder: Holder) -> Result<()> {
+        self.until_cache_is_current().await?;
         let open_files = self.open_files();
         let versions: Vec<_> =
             open_files.iter().map(|open| open.draft.lock().state.entry.version).collect();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::error::Result;
+use super::error::{FileError, Result};
 use super::open::LOCAL;
 use super::tables::{HOLE, PIECE_BYTES, Piece, PieceId, Tables};
 
@@ -11,9 +11,19 @@ use super::tables::{HOLE, PIECE_BYTES, Piece, PieceId, Tables};
 pub struct Upload {
     pub pieces: Vec<PieceId>,
     pub last: BTreeMap<usize, Piece>,
+    /// The number of the voters of which a quorum has its new blocks, if it has any.
+    pub voters_number: Option<i64>,
 }
 
 impl Upload {
+    /// Rule 66: fails if the voters have changed since its blocks were sent.
+    fn check_voters(&self, tables: &Tables<'_>) -> Result<()> {
+        match self.voters_number {
+            Some(number) if number != tables.next_voters()?.number => Err(FileError::VotersChanged),
+            _ => Ok(()),
+        }
+    }
+
     pub fn bytes(&self) -> u64 {
         self.last.values().map(|piece| piece.bytes().len() as u64).sum()
     }
@@ -26,6 +36,7 @@ impl Upload {
     }
 
     pub fn store(&self, tables: &Tables<'_>) -> Result<Vec<PieceId>> {
+        self.check_voters(tables)?;
         (0..self.pieces.len()).map(|index| self.id(tables, index)).collect()
     }
 
@@ -70,6 +81,7 @@ impl Difference {
         theirs: &[PieceId],
         their_size: u64,
     ) -> Result<Merged> {
+        upload.check_voters(tables)?;
         let written_end = self.written.last().map_or(0, |range| range.end);
         let size = match self.cut {
             Some(_) => self.size,
@@ -89,7 +101,10 @@ impl Difference {
                 let (own, mut piece) =
                     (upload.piece(tables, index)?, padded(tables.piece(their_id)?));
                 // If the first version is unknown or has expired, all but zeros counts as their change.
-                let base = padded(base_id.and_then(|id| tables.piece(id).ok()).unwrap_or_default());
+                let base = padded(match base_id.map(|id| tables.piece(id)) {
+                    None | Some(Err(FileError::PieceGone)) => Vec::new(),
+                    Some(piece) => piece?,
+                });
                 for at in ranges.into_iter().flatten() {
                     merged.is_conflict |= piece[at] != base[at] && piece[at] != own[at];
                     piece[at] = own[at];
@@ -134,6 +149,7 @@ mod tests {
     use rusqlite::Connection;
 
     use super::*;
+    use crate::files::tables::Format;
 
     /// A program cuts the file, perhaps, and then writes one range.
     type Edit = (Option<usize>, usize, usize);
@@ -151,7 +167,7 @@ mod tests {
             .map(|bytes| Piece::new(bytes.to_vec()))
             .enumerate()
             .collect();
-        Upload { pieces: vec![LOCAL; last.len()], last }
+        Upload { pieces: vec![LOCAL; last.len()], last, voters_number: None }
     }
 
     fn edit() -> impl Strategy<Value = Edit> {
@@ -167,7 +183,7 @@ mod tests {
         fn the_merge_is_what_a_disk_has_after_both_edits(ours in edit(), theirs in edit()) {
             let sql = Connection::open_in_memory().unwrap();
             let tables = Tables::new(&sql, 1, 0);
-            tables.create().unwrap();
+            tables.create(Format::Two).unwrap();
             let base = vec![1; 140_000];
             let (own, other) = (edited(base.clone(), ours, 2), edited(base.clone(), theirs, 3));
             let written = ours.1 as u64..(ours.1 + ours.2) as u64;

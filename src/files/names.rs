@@ -79,7 +79,12 @@ impl Files {
     }
 
     /// Like [`Self::find_in`], for a transaction that may take the name.
-    fn find_to_change(&self, tables: &Tables<'_>, parent: FileId, name: &[u8]) -> Result<Found> {
+    pub(super) fn find_to_change(
+        &self,
+        tables: &Tables<'_>,
+        parent: FileId,
+        name: &[u8],
+    ) -> Result<Found> {
         self.tree.check_grant_of_name(tables, parent, name)?;
         match self.find_in(tables, parent, name)? {
             Found::Nothing | Found::Companion(_, POSITION) => {
@@ -111,6 +116,11 @@ impl Files {
         };
         entries.retain(|entry| !entry.is_tombstone() && !is_hidden(&entry.name));
         Ok((entries, databases))
+    }
+
+    /// The entries that these names of a folder have now.
+    pub fn entries_named(&self, folder: FileId, names: &[&[u8]]) -> Result<Vec<Option<Entry>>> {
+        self.tree.read(|tables| names.iter().map(|name| tables.child(folder, name)).collect())
     }
 
     pub fn read_link(&self, link: FileId) -> Result<Vec<u8>> {
@@ -160,10 +170,11 @@ impl Files {
             let entry = files
                 .movable(tables, parent, &name, libc::ENOTEMPTY)?
                 .ok_or(Errno(libc::ENOENT))?;
-            remove_entry(tables, &entry, as_folder).map(|()| entry.id)
+            remove_entry(tables, &entry, as_folder).map(|()| last_name_of(&entry))
         };
-        let removed = self.change(Kind::Small, remove).await?;
-        self.forget_drafts(removed);
+        if let Some(removed) = self.change(Kind::Small, remove).await? {
+            self.forget_drafts(removed);
+        }
         Ok(())
     }
 
@@ -219,6 +230,12 @@ impl Files {
                 files.movable(tables, from.0, &from.1, libc::EBUSY)?.ok_or(Errno(libc::ENOENT))?;
             let other = files.movable(tables, to.0, &to.1, libc::ENOTEMPTY)?;
             match (how, other) {
+                // rename(2): two names of one file both stay.
+                (Renaming::Replace | Renaming::Exchange(_), Some(other))
+                    if other.id == entry.id =>
+                {
+                    Ok(None)
+                }
                 (Renaming::Exchange(request), other) => {
                     let (other, stamp) =
                         (other.ok_or(Errno(libc::ENOENT))?, files.stamp_of(request));
@@ -230,7 +247,7 @@ impl Files {
                 }
                 (Renaming::Replace, Some(other)) => {
                     remove_entry(tables, &other, entry.is_folder())?;
-                    tables.rename(&entry, to.0, &to.1).map(|()| Some(other.id))
+                    tables.rename(&entry, to.0, &to.1).map(|()| last_name_of(&other))
                 }
                 _ => tables.rename(&entry, to.0, &to.1).map(|()| None),
             }
@@ -240,6 +257,11 @@ impl Files {
         }
         Ok(())
     }
+}
+
+/// The file that is gone if this name is removed.
+fn last_name_of(entry: &Entry) -> Option<FileId> {
+    (entry.hard_links == 0).then_some(entry.id)
 }
 
 /// A folder without databases takes along the entries that deleted ones have left (Rule 50).

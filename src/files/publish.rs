@@ -1,9 +1,8 @@
 //! Makes a draft the next version of its file (newest-wins).
 //!
-//! The pieces of a large file go ahead in transactions of their own. The last one changes the entry, so other nodes see
-//! whole versions. A try whose outcome stayed open can be repeated: the tree knows the draft by its stamp.
+//! The content of a large file is sent ahead. One transaction then changes the entry, so other nodes see whole
+//! versions. A try whose outcome stayed open can be repeated: the tree knows the draft by its stamp.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,11 +10,11 @@ use tokio::sync::MutexGuard;
 
 use super::error::{FileError, Result};
 use super::merge::{Difference, Upload};
-use super::open::{Change, DraftState, LOCAL, OpenFile};
+use super::open::{Change, DraftState, OpenFile, Sent};
 use super::process::is_killed;
-use super::queue::{BATCH_BYTES, Kind};
+use super::queue::Kind;
 use super::state::Files;
-use super::tables::{Entry, PIECE_BYTES, Piece, PieceId, Tables, now_ns};
+use super::tables::{Entry, HOLE, PieceId, Tables, now_ns};
 
 /// Appends of up to this size are published in one transaction, so no other node's append comes between them.
 const APPEND_BYTES_MAX: u64 = 2 << 20;
@@ -70,6 +69,13 @@ impl Attempt {
     /// Whether somebody else has made a version since the first change of the draft.
     fn is_overtaken_by(&self, entry: &Entry) -> bool {
         entry.version > self.state.edits.seen_version && entry.stamp != self.state.entry.stamp
+    }
+
+    fn give_attributes(&self, entry: &mut Entry) {
+        entry.mtime_ns = self.state.entry.mtime_ns;
+        if self.state.has_new_permissions {
+            entry.permissions = self.state.entry.permissions;
+        }
     }
 
     /// Rule 44.
@@ -187,11 +193,15 @@ impl Files {
         }
         // A piece that was there already may expire meanwhile, and is sent the second time. One that this node lacks, too,
         // is lost.
-        for _ in 0..2 {
+        let mut attempts = 0;
+        while attempts < 2 {
             match self.replace(&attempt).await {
-                Err(FileError::PieceGone) => open.draft.lock().sent.clear(),
+                Err(FileError::PieceGone) => attempts += 1,
+                Err(FileError::VotersChanged) => {}
                 outcome => return outcome,
             }
+            open.draft.lock().sent = Sent::default();
+            self.follow_packing(open)?;
         }
         open.draft.lock().fence();
         self.replace(&attempt).await
@@ -233,7 +243,8 @@ impl Files {
                     }
                     let bytes =
                         attempt.open.draft.lock().read(&files.tree, end, APPEND_BYTES_MAX)?;
-                    (end, entry.mtime_ns) = (end + bytes.len() as u64, own.mtime_ns);
+                    end += bytes.len() as u64;
+                    attempt.give_attributes(&mut entry);
                     tables.append(&mut entry, &bytes, own.stamp, end)?;
                 }
                 let version = Version { entry, pieces: tables.pieces(own.id)? };
@@ -307,9 +318,18 @@ impl Files {
             }
             (merged.pieces, merged.size)
         } else {
-            (upload.store(tables)?, own.size)
+            let mut pieces = upload.store(tables)?;
+            // Rule 67: what the program has not changed stays in the blocks into which it was packed meanwhile.
+            let base = difference.base.iter().flatten();
+            for ((piece, base), packed) in pieces.iter_mut().zip(base).zip(&theirs) {
+                if piece == base && *piece != HOLE {
+                    *piece = *packed;
+                }
+            }
+            (pieces, own.size)
         };
-        (entry.mtime_ns, entry.stamp) = (own.mtime_ns, own.stamp);
+        attempt.give_attributes(&mut entry);
+        entry.stamp = own.stamp;
         tables.set_content(&mut entry, &pieces, size)?;
         Ok(Outcome::Published { version: Version { entry, pieces }, is_merged, replaced })
     }
@@ -336,49 +356,5 @@ impl Files {
         }
         let kept = tables.set_aside(own, &pieces, &path, self.defaults)?;
         Ok(Outcome::SetAside { kept, newest })
-    }
-
-    /// Sends the pieces that the tree lacks, except for the last few. The caller has the writer's lock.
-    pub(super) async fn send_ahead(&self, open: &OpenFile) -> Result<Upload> {
-        let pieces = {
-            let mut draft = open.draft.lock();
-            draft.unsent_bytes = 0;
-            let mut pieces = draft.pieces.clone();
-            for (index, id) in &draft.sent {
-                pieces[*index] = *id;
-            }
-            pieces
-        };
-        let read = |offset| open.draft.lock().read(&self.tree, offset, PIECE_BYTES);
-        self.send_pieces(pieces, read, |index, id| _ = open.draft.lock().sent.insert(index, id))
-            .await
-    }
-
-    /// Stores the pieces that are [`LOCAL`], except for the last few. `read` gives each one by its offset, in order, and
-    /// `sent` learns its id.
-    pub(super) async fn send_pieces(
-        &self,
-        pieces: Vec<PieceId>,
-        mut read: impl FnMut(u64) -> Result<Vec<u8>>,
-        sent: impl Fn(usize, PieceId),
-    ) -> Result<Upload> {
-        let mut upload = Upload { pieces, last: BTreeMap::new() };
-        for index in 0..upload.pieces.len() {
-            if upload.pieces[index] != LOCAL {
-                continue;
-            }
-            if upload.bytes() >= BATCH_BYTES {
-                let batch = std::mem::take(&mut upload.last);
-                let store = move |tables: &Tables<'_>| -> Result<Vec<_>> {
-                    batch.iter().map(|(index, piece)| Ok((*index, tables.store(piece)?))).collect()
-                };
-                for (index, id) in self.queue.submit(Kind::Content(BATCH_BYTES), store).await? {
-                    upload.pieces[index] = id;
-                    sent(index, id);
-                }
-            }
-            upload.last.insert(index, Piece::new(read(index as u64 * PIECE_BYTES)?));
-        }
-        Ok(upload)
     }
 }

@@ -33,12 +33,14 @@ pub enum Kind {
     Content(u64),
     /// Rule 47: it renews the lease, so it goes ahead of all others.
     Locks,
+    /// It changes the format, or rebuilds the tree. It has a transaction to itself, and no savepoint.
+    Alone,
 }
 
 impl Kind {
     fn reserve_bytes(self) -> u64 {
         match self {
-            Self::Small | Self::Locks => 0,
+            Self::Small | Self::Locks | Self::Alone => 0,
             Self::NewName => FREE_BYTES_FOR_NAMES,
             Self::Content(_) => CONTENT_RESERVE_BYTES,
         }
@@ -89,7 +91,7 @@ fn take_batch(waiting: &mut VecDeque<Change>) -> Vec<Change> {
         if let Kind::Content(more) = change.kind {
             bytes += more;
         }
-        bytes <= BATCH_BYTES
+        bytes <= BATCH_BYTES && change.kind != Kind::Alone
     };
     let count = waiting.iter().take(BATCH_CHANGES).take_while(fits).count();
     waiting.drain(..count.max(1).min(waiting.len())).collect()
@@ -162,7 +164,11 @@ impl Shared {
         let run_all = |tables: &Tables<'_>| {
             let mut has_succeeded = false;
             for change in &mut *batch.borrow_mut() {
-                has_succeeded |= tables.under_savepoint(|| change.work.run(tables))?;
+                has_succeeded |= if change.kind == Kind::Alone {
+                    change.work.run(tables)
+                } else {
+                    tables.under_savepoint(|| change.work.run(tables))?
+                };
             }
             if has_succeeded { Ok(()) } else { Err(FileError::Errno(libc::ECANCELED)) }
         };

@@ -8,18 +8,23 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 use std::{fmt, fs, io};
 
+use futures::executor::block_on;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 
+use super::cached_entries::CachedEntries;
 use super::error::{FileError, Result};
 use super::holdings::{Holdings, Lease};
 use super::open::{Draft, Instance, OpenFile};
 use super::pool::Pool;
 use super::queue::{CommitQueue, Kind};
-use super::tables::{Entry, FileId, Permissions, Subject, Tables};
+use super::tables::{EXPIRY, Entry, FileId, Permissions, PieceId, Subject, Tables};
 use super::tree::{SizeLimit, Tree};
 use super::waiters::Waiters;
+use crate::blocks::{BlockError, BlockId, Blocks, Quorums};
 use crate::commit::door::DatabaseFiles;
 use crate::commit::{AllDatabases, Except};
+use crate::core::engine::BlockStatus;
 use crate::core::{DatabaseName, Position};
 use crate::store::durable;
 
@@ -29,11 +34,31 @@ pub(super) const COMPANIONS: [&str; 3] = ["-journal", "-wal", "-shm"];
 /// The threads of each pool.
 const POOL_THREADS: usize = 4;
 
+/// How many blocks are sent at the same time. Each one is in memory meanwhile.
+const SENDING_MAX: usize = 8;
+
 /// How long a writer waits for this node to show the newest tree. Then it goes on with what the node has.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The kernel's cache of ordinary files. Both calls may wait for requests of the mount.
+/// The times that tests shorten.
+#[derive(Clone, Copy)]
+pub struct Timing {
+    pub lease: Lease,
+    /// How long content stays after its last use. It must be the same on all nodes.
+    pub expiry: Duration,
+}
+
+impl Default for Timing {
+    fn default() -> Self {
+        Self { lease: Lease::default(), expiry: EXPIRY }
+    }
+}
+
+/// The kernel's cache of ordinary files. Only [`Self::drop_attributes`] never waits for requests of the mount.
 pub trait Kernel: Send + Sync {
+    /// Has it ask for the attributes of an instance again.
+    fn drop_attributes(&self, instance: Instance);
+
     /// Has it write the changed pages of an instance, and drop all of them. `size`: the file has this size now.
     fn drop_cache(&self, instance: Instance, size: Option<u64>);
 
@@ -50,7 +75,7 @@ pub(super) struct LastUnfit {
 }
 
 pub struct Files {
-    me: Weak<Self>,
+    pub(super) me: Weak<Self>,
     pub(super) tree: Arc<Tree>,
     pub(super) queue: CommitQueue,
     /// Those of the settings, for what no program has made.
@@ -66,12 +91,20 @@ pub struct Files {
     /// The link count of a folder, as of its change time.
     pub(super) folder_links: Mutex<BTreeMap<FileId, (i64, u32)>>,
     pub(super) unfit: Mutex<LastUnfit>,
+    pub(super) cached_entries: CachedEntries,
+    /// The version that the kernel may have cached of each instance that is closed (Rule 70). It is taken after any draft.
+    pub(super) cached_versions: Mutex<BTreeMap<Instance, i64>>,
+    pub(super) sending_slots: Semaphore,
+    /// What the last round of fetching has found.
+    pub(super) block_status: Mutex<BlockStatus>,
     pub kernel: OnceLock<Arc<dyn Kernel>>,
     /// For calls that wait for the kernel.
     pub kernel_pool: Pool,
     /// For calls that copy databases, or ask other nodes.
     pub slow_pool: Pool,
     pub listing_pool: Pool,
+    /// For reading blocks from the disk, and for making blocks of drafts.
+    pub(super) block_pool: Pool,
 }
 
 impl fmt::Debug for Files {
@@ -84,9 +117,10 @@ impl Files {
     /// Reads what the last daemon left in `folder`. `goes_on`: programs still use its mount.
     pub fn load(
         databases: Arc<AllDatabases>,
+        blocks: Arc<Blocks>,
         folder: PathBuf,
         defaults: Permissions,
-        lease: Lease,
+        Timing { lease, expiry }: Timing,
         goes_on: bool,
     ) -> io::Result<Arc<Self>> {
         durable::make_folder(&folder)?;
@@ -105,7 +139,7 @@ impl Files {
         let open =
             drafts.into_iter().map(|draft| (draft.instance(), Arc::new(OpenFile::new(draft))));
         let runtime = databases.shared().runtime.clone();
-        let tree = Arc::new(Tree::new(databases, folder));
+        let tree = Arc::new(Tree::new(databases, blocks, folder, expiry));
         let queue = CommitQueue::start(Arc::clone(&tree))?;
         let files = Arc::new_cyclic(|me| Self {
             me: Weak::clone(me),
@@ -119,6 +153,11 @@ impl Files {
             waiters: Waiters::default(),
             folder_links: Mutex::default(),
             unfit: Mutex::default(),
+            cached_entries: CachedEntries::default(),
+            cached_versions: Mutex::default(),
+            sending_slots: Semaphore::new(SENDING_MAX),
+            block_status: Mutex::default(),
+            block_pool: Pool::new(&runtime, POOL_THREADS),
             kernel: OnceLock::new(),
             kernel_pool: Pool::new(&runtime, POOL_THREADS),
             slow_pool: Pool::new(&runtime, POOL_THREADS),
@@ -130,26 +169,77 @@ impl Files {
         Ok(files)
     }
 
+    /// Whether anything was ever committed to the tree.
+    pub(super) fn exists(&self) -> bool {
+        self.position() != Position::EMPTY
+    }
+
+    pub(super) fn leads(&self) -> bool {
+        self.tree.databases.shared().group.leadership().borrow().ready
+    }
+
     pub(super) fn is_stopped(&self) -> bool {
         self.tree.databases.shared().stopped.load(Ordering::Acquire)
     }
 
     /// Runs `work` on the newest tree, and returns when a majority has what it changed. It runs again if another node
-    /// came first.
+    /// came first, or if it needs a block that has to be fetched.
     pub(super) async fn change<T: Send + 'static>(
         &self,
         kind: Kind,
         work: impl Fn(&Self, &Tables<'_>) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let me = self.me.upgrade().ok_or_else(FileError::stopping)?;
-        self.queue.submit(kind, move |tables| work(&me, tables)).await
+        let (work, mut fetched) = (Arc::new(Mutex::new(work)), Vec::new());
+        loop {
+            let (me, work) = (self.shared()?, Arc::clone(&work));
+            match self.queue.submit(kind, move |tables| work.lock()(&me, tables)).await {
+                Err(error) => self.fetch_missing(error, &mut fetched).await?,
+                done => return done,
+            }
+        }
+    }
+
+    /// Fetches the block that an operation has missed, so that it can be repeated. Any other error is returned.
+    /// `fetched`: the blocks that were fetched for this operation before.
+    pub(super) async fn fetch_missing(
+        &self,
+        error: FileError,
+        fetched: &mut Vec<BlockId>,
+    ) -> Result<()> {
+        match error {
+            FileError::Block(BlockError::Missing(block)) if !fetched.contains(&block.id) => {
+                fetched.push(block.id);
+                Ok(self.tree.blocks.fetch(block, self.quorums()).await.map(drop)?)
+            }
+            error => Err(error),
+        }
+    }
+
+    /// Reads a piece, and fetches its block if that is needed. Blocks.
+    pub(super) fn fetch_piece(&self, id: PieceId) -> Result<Vec<u8>> {
+        let mut fetched = Vec::new();
+        loop {
+            match self.tree.read(|tables| tables.piece(id)) {
+                Err(error) => block_on(self.fetch_missing(error, &mut fetched))?,
+                piece => return piece,
+            }
+        }
+    }
+
+    pub fn quorums(&self) -> Quorums {
+        let group = &self.tree.databases.shared().group;
+        Quorums { others: group.others(), voters: vec![group.voters()] }
+    }
+
+    pub(super) fn shared(&self) -> Result<Arc<Self>> {
+        self.me.upgrade().ok_or_else(FileError::stopping)
     }
 
     pub(super) async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let me = self.me.upgrade().ok_or_else(FileError::stopping)?;
+        let me = self.shared()?;
         self.slow_pool.run(move || work(&me)).await?
     }
 
@@ -174,12 +264,15 @@ impl Files {
 
     /// Rule 49: waits for a change of this that another node has announced.
     pub async fn await_announced(&self, subject: Subject<'_>) {
-        if let Some((txid, timeout)) =
-            self.tree.databases.announcements.pending(subject.key(), Instant::now())
-            && self.position().txid.0 < txid
-        {
+        if let Some((txid, timeout)) = self.announced(subject) {
             self.tree.databases.until_at(&self.tree.name, txid, timeout).await;
         }
+    }
+
+    /// The transaction that is about to change this, and for how much longer it may be waited for.
+    pub fn announced(&self, subject: Subject<'_>) -> Option<(u64, Duration)> {
+        let pending = self.tree.databases.announcements.pending(subject.key(), Instant::now());
+        pending.filter(|(txid, _)| self.position().txid.0 < *txid)
     }
 
     /// Waits until this node shows all that was published before the call, if a majority can say what that is.
@@ -235,7 +328,9 @@ impl Files {
                     return Ok(true);
                 }
             }
-            Ok(tables.file_at(path)?.is_none_or(|entry| entry.size > 0 || entry.is_tombstone()))
+            let is_taken =
+                |entry: Entry| entry.size > 0 || entry.hard_links > 0 || entry.is_tombstone();
+            Ok(tables.file_at(path)?.is_none_or(is_taken))
         };
         let is_outdated = database.incarnation().is_none()
             && !database.is_open()

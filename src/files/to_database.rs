@@ -65,6 +65,9 @@ fn look_at(
     uid: u32,
     writes: bool,
 ) -> Result<Option<Unfit>> {
+    if main.hard_links > 0 {
+        return Ok(Some(Unfit("it has several names".to_owned())));
+    }
     for (suffix, entry) in PARTS.iter().zip(parts).skip(1) {
         let Some(entry) = entry else { continue };
         // SQLite gives them the mode of the main file, through which the caller has got its rights.
@@ -261,7 +264,7 @@ impl Files {
                 _ => Err(FileError::Errno(libc::EAGAIN)),
             })?;
             let (file, mut end) = (File::create_new(beside(path, suffix))?, [0; 8]);
-            write_out(&file, entry.size, &pieces, |id| self.tree.read(|tables| tables.piece(id)))?;
+            write_out(&file, entry.size, &pieces, |id| self.fetch_piece(id))?;
             file.read_at(&mut end, entry.size.saturating_sub(8))?;
             // The daemon's SQLite would open and delete whatever path that is (`pager_delsuper`).
             if *suffix == "-journal" && end == JOURNAL_MAGIC {

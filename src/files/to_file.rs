@@ -4,7 +4,6 @@
 //! entry, and then ends it. These are two entries of the log. The database hides the file meanwhile, so a node may die
 //! between the two.
 
-use std::io::Read;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,10 +12,9 @@ use tokio::sync::oneshot;
 
 use super::attributes::database_mtime_ns;
 use super::error::{FileError, Result};
-use super::open::LOCAL;
 use super::queue::Kind;
 use super::state::{COMPANIONS, Files};
-use super::tables::{PIECE_BYTES, TOMBSTONE, Tables, check_size};
+use super::tables::{TOMBSTONE, Tables};
 use crate::commit::door::{DatabaseFiles, Databases};
 use crate::commit::{Database, Except};
 use crate::core::DatabaseName;
@@ -92,7 +90,11 @@ impl Files {
         let companions =
             if companions.is_empty() && database.is_used() { &["-wal"] } else { companions };
         let copied = self.blocking(move |files| files.copy_into_entry(&database, companions));
-        let Some(position) = copied.await? else { return Ok(false) };
+        let position = match copied.await {
+            Ok(None) | Err(FileError::VotersChanged) => return Ok(false),
+            Ok(Some(position)) => position,
+            Err(error) => return Err(error),
+        };
         self.check_unused(name, except).await?;
         let name = name.clone();
         self.blocking(move |files| {
@@ -107,21 +109,14 @@ impl Files {
         database: &Arc<Database>,
         companions: &'static [&'static str],
     ) -> Result<Option<crate::core::Position>> {
-        let mut export =
+        let export =
             match self.tree.databases.export(&database.name, &self.scratch(), EXPORT_TIMEOUT) {
                 Err(TransferError::Missing(_)) => return Ok(None),
                 export => export?,
             };
         let (position, size) = (export.position.unwrap_or_default(), export.bytes);
-        check_size(size)?;
-        let read = move |_| {
-            let mut piece = Vec::new();
-            export.file.by_ref().take(PIECE_BYTES).read_to_end(&mut piece)?;
-            Ok(piece)
-        };
-        let pieces = vec![LOCAL; size.div_ceil(PIECE_BYTES) as usize];
-        let (upload, database) =
-            (block_on(self.send_pieces(pieces, read, |_, _| ()))?, Arc::clone(database));
+        self.tree.read(|tables| tables.format().check_size(size))?;
+        let (upload, database) = (self.send_stream(export.file, size)?, Arc::clone(database));
         block_on(self.change(Kind::Content(upload.bytes()), move |files, tables| {
             if database.is_deleted()
                 || !database.shows(u64::MAX)

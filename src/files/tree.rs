@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
 use super::error::{FileError, Result};
-use super::tables::{Entry, FileId, Tables, join, now_ns};
+use super::tables::{Entry, FileId, Format, Tables, join, now_ns};
+use crate::blocks::{Block, Blocks};
 use crate::commit::AllDatabases;
 use crate::core::applications::is_within;
 use crate::core::{DatabaseName, Position};
@@ -23,16 +25,21 @@ const MEND_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How many connections are kept, each with a cache of 2 MB; and how many statements each one keeps.
 const IDLE_MAX: usize = 4;
-const STATEMENTS_MAX: usize = 96;
+const STATEMENTS_MAX: usize = 128;
 
 const RECENT_MAX: usize = 256;
 
 pub struct Tree {
     pub databases: Arc<AllDatabases>,
+    pub blocks: Arc<Blocks>,
     pub name: DatabaseName,
+    /// How long content stays after its last use.
+    pub expiry: Duration,
     /// On the disk of the data folder.
     pub folder: PathBuf,
     pub size_limit: Mutex<Option<SizeLimit>>,
+    /// A transaction has found format 2. The format never goes back.
+    has_blocks: AtomicBool,
     idle: Mutex<Vec<OwnConnection>>,
     /// Entries that were read at this position.
     recent: Mutex<(Position, BTreeMap<FileId, Entry>)>,
@@ -74,9 +81,17 @@ pub struct SizeLimit {
 }
 
 impl Tree {
-    pub fn new(databases: Arc<AllDatabases>, folder: PathBuf) -> Self {
+    pub fn new(
+        databases: Arc<AllDatabases>,
+        blocks: Arc<Blocks>,
+        folder: PathBuf,
+        expiry: Duration,
+    ) -> Self {
         Self {
             databases,
+            blocks,
+            expiry,
+            has_blocks: AtomicBool::new(false),
             name: DatabaseName::of_tree(),
             folder,
             size_limit: Mutex::default(),
@@ -91,6 +106,11 @@ impl Tree {
 
     pub fn position(&self) -> Position {
         self.databases.position_of(&self.name)
+    }
+
+    /// The format that the last transaction has found.
+    pub fn format(&self) -> Format {
+        if self.has_blocks.load(Ordering::Acquire) { Format::Two } else { Format::One }
     }
 
     pub fn check_writable(&self) -> Result<()> {
@@ -148,7 +168,7 @@ impl Tree {
 
     /// Reads what this node shows.
     pub fn read<T>(&self, work: impl Fn(&Tables<'_>) -> Result<T>) -> Result<T> {
-        self.transaction(&work, |_| ()).map(|(value, ())| value)
+        self.transaction(&work, |_| (), Format::One).map(|(value, ())| value)
     }
 
     /// The kernel asks for the same few entries with each walk of a path, so they are kept until the tree changes.
@@ -196,7 +216,10 @@ impl Tree {
             let take = |connection: &mut OwnConnection| {
                 connection.has_written().then(|| connection.take_transaction())
             };
-            let (mut keys, written) = self.transaction(&work, take)?;
+            let is_new = self.position() == Position::EMPTY;
+            let knows_blocks = is_new && self.databases.members_without_blocks()?.0.is_empty();
+            let new_format = if knows_blocks { Format::Two } else { Format::One };
+            let (mut keys, written) = self.transaction(&work, take, new_format)?;
             let Some(transaction) = written else { return Ok(()) };
             let Some(transaction) = transaction else { continue };
             if transaction.grows {
@@ -244,11 +267,13 @@ impl Tree {
         }
     }
 
-    /// One transaction of SQLite. What it writes is lost, unless `take` takes it.
+    /// One transaction of SQLite. What it writes is lost, unless `take` takes it. If there is no tree yet, `work` finds an
+    /// empty one of `new_format`.
     fn transaction<T, W>(
         &self,
         work: &dyn Fn(&Tables<'_>) -> Result<T>,
         take: fn(&mut OwnConnection) -> W,
+        new_format: Format,
     ) -> Result<(T, W)> {
         let deadline = Instant::now() + MEND_TIMEOUT;
         loop {
@@ -256,9 +281,14 @@ impl Tree {
             let mut connection = idle.map_or_else(OwnConnection::open, Ok)?;
             connection.sql.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
             let exists = self.databases.begin_own(&self.name, &mut connection)?;
-            let tables = Tables::new(&connection.sql, self.node(), now_ns());
+            let read_block = |block: &Block, index| self.blocks.read_piece(block, index);
+            let mut tables = Tables::new(&connection.sql, self.node(), now_ns());
+            (tables.read_block, tables.expiry_ns) = (&read_block, self.expiry.as_nanos() as i64);
             let done = tables.run("BEGIN", []).and_then(|_| {
-                if exists { tables.check_format() } else { tables.create() }?;
+                if exists { tables.check_format() } else { tables.create(new_format) }?;
+                if exists && tables.has_blocks() {
+                    self.has_blocks.store(true, Ordering::Release);
+                }
                 let value = work(&tables)?;
                 tables.run("COMMIT", []).map(|_| value)
             });

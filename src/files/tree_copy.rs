@@ -1,5 +1,6 @@
 //! Reads an export or a restore of the tree, without any node.
 
+use std::cell::RefCell;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::os::unix::ffi::OsStrExt;
@@ -9,7 +10,8 @@ use std::path::{Path, PathBuf};
 use rusqlite::{Connection, OpenFlags};
 
 use super::error::{FileError, Result};
-use super::tables::{Entry, PIECE_BYTES, PieceId, ROOT, Tables};
+use super::tables::{Entry, HOLE, PIECE_BYTES, PieceId, ROOT, Tables};
+use crate::blocks::{Block, BlockError, Content};
 use crate::store::{immutable_uri, read_or_zeros};
 
 pub(super) fn write_out(
@@ -18,29 +20,65 @@ pub(super) fn write_out(
     pieces: &[PieceId],
     read: impl Fn(PieceId) -> Result<Vec<u8>>,
 ) -> Result<()> {
-    for (index, id) in (0..).zip(pieces) {
+    for (index, id) in (0..).zip(pieces).filter(|(_, id)| **id != HOLE) {
         file.write_all_at(&read(*id)?, index * PIECE_BYTES)?;
     }
     Ok(file.set_len(size)?)
 }
 
-pub struct TreeCopy(Connection);
+/// Where a copy of the tree gets its blocks from.
+pub type BlockSource = Box<dyn Fn(&Block) -> std::result::Result<Content, BlockError>>;
+
+pub struct TreeCopy {
+    sql: Connection,
+    source: BlockSource,
+    /// The last two blocks that were read. The pieces of a range may alternate between blocks.
+    recent: RefCell<Vec<Content>>,
+}
 
 impl TreeCopy {
-    pub fn open(path: &Path) -> Result<Self> {
+    pub fn open(path: &Path, source: BlockSource) -> Result<Self> {
         let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
-        let copy = Self(Connection::open_with_flags(immutable_uri(path), flags)?);
-        copy.tables().check_format()?;
+        let sql = Connection::open_with_flags(immutable_uri(path), flags)?;
+        let copy = Self { sql, source, recent: RefCell::default() };
+        copy.tables()?;
         Ok(copy)
     }
 
-    fn tables(&self) -> Tables<'_> {
-        Tables::new(&self.0, 0, 0)
+    /// The blocks that the files of a copy use, each with the number of its publication, in that order.
+    pub fn used_blocks(path: &Path) -> std::io::Result<Vec<(i64, Block)>> {
+        let copy = Self::open(path, Box::new(|block| Err(BlockError::Missing(*block))));
+        copy.and_then(|copy| copy.tables()?.used_blocks()).map_err(std::io::Error::other)
+    }
+
+    fn tables(&self) -> Result<Tables<'_>> {
+        let tables = Tables::new(&self.sql, 0, 0);
+        tables.check_format().map(|()| tables)
+    }
+
+    fn piece(&self, id: PieceId) -> Result<Vec<u8>> {
+        let read_block = |block: &Block, index| {
+            let mut recent = self.recent.borrow_mut();
+            let known = recent.iter().position(|content| content.sha256 == block.sha256);
+            let content = known.map_or_else(|| (self.source)(block), |at| Ok(recent.remove(at)))?;
+            let piece = content.piece(index).to_vec();
+            recent.insert(0, content);
+            recent.truncate(2);
+            Ok(piece)
+        };
+        let mut tables = self.tables()?;
+        tables.read_block = &read_block;
+        tables.piece(id)
+    }
+
+    /// Each name with its value.
+    pub fn xattrs(&self, entry: &Entry) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
+        self.tables()?.xattrs(entry.id)
     }
 
     /// `path` is relative to the top folder.
     pub fn entry(&self, path: &Path) -> Result<Option<Entry>> {
-        self.tables().at(path.as_os_str().as_bytes())
+        self.tables()?.at(path.as_os_str().as_bytes())
     }
 
     /// All that lies in a folder and in the folders below it, each folder before its content.
@@ -50,7 +88,7 @@ impl TreeCopy {
         let (mut waiting, mut found) =
             (Vec::from_iter(id.map(|id| (id, folder.to_owned()))), Vec::new());
         while let Some((id, folder)) = waiting.pop() {
-            for entry in self.tables().children(id)? {
+            for entry in self.tables()?.children(id)? {
                 // Whoever writes these paths relies on it that none leads out of the folder.
                 let is_no_name =
                     entry.name.contains(&b'/') || matches!(&entry.name[..], b"" | b"." | b"..");
@@ -69,28 +107,26 @@ impl TreeCopy {
     }
 
     pub fn link_target(&self, link: &Entry) -> Result<PathBuf> {
-        Ok(OsStr::from_bytes(&self.tables().content(link.id)?).into())
+        Ok(OsStr::from_bytes(&self.tables()?.content(link.id)?).into())
     }
 
     /// Writes the content of a file into an empty one.
     pub fn write(&self, entry: &Entry, file: &File) -> Result<()> {
-        let tables = self.tables();
-        write_out(file, entry.size, &tables.pieces(entry.id)?, |id| tables.piece(id))
+        write_out(file, entry.size, &self.tables()?.pieces(entry.id)?, |id| self.piece(id))
     }
 
     pub fn begins_with(&self, entry: &Entry, bytes: &[u8]) -> Result<bool> {
-        let tables = self.tables();
-        let first = tables.pieces(entry.id)?.first().map(|id| tables.piece(*id)).transpose()?;
+        let first =
+            self.tables()?.pieces(entry.id)?.first().map(|id| self.piece(*id)).transpose()?;
         Ok(first.is_some_and(|first| first.starts_with(bytes)))
     }
 
     /// Whether a file of the same size has the same content.
     pub fn is_equal(&self, entry: &Entry, file: &File) -> Result<bool> {
-        let (tables, mut theirs) = (self.tables(), Vec::new());
+        let (tables, mut theirs) = (self.tables()?, Vec::new());
         let mut pieces = tables.pieces(entry.id)?.into_iter();
         for offset in (0..entry.size).step_by(PIECE_BYTES as usize) {
-            let mut ours =
-                pieces.next().map(|id| tables.piece(id)).transpose()?.unwrap_or_default();
+            let mut ours = pieces.next().map(|id| self.piece(id)).transpose()?.unwrap_or_default();
             ours.resize(PIECE_BYTES.min(entry.size - offset) as usize, 0);
             theirs.resize(ours.len(), 0);
             read_or_zeros(file, &mut theirs, offset)?;

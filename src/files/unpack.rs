@@ -1,5 +1,6 @@
 //! Writes the files of a tree to a plain folder, without any node.
 
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{
@@ -7,19 +8,23 @@ use std::os::unix::fs::{
 };
 use std::path::Path;
 
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags, lgetxattr, lsetxattr, utimensat};
+use rustix::io::Errno;
 
 use super::error::Result;
 use super::tables::{Entry, Permissions};
-use super::tree_copy::TreeCopy;
+use super::tree_copy::{BlockSource, TreeCopy};
 
 /// `tree`: an export or a restore of it. `into` is made, and must not exist. Returns how many names it has then.
-pub fn unpack(tree: &Path, into: &Path) -> Result<usize> {
-    let tree = TreeCopy::open(tree)?;
+pub fn unpack(tree: &Path, source: BlockSource, into: &Path) -> Result<usize> {
+    let tree = TreeCopy::open(tree, source)?;
     let entries = tree.below(Path::new(""))?;
     DirBuilder::new().mode(0o700).create(into)?;
+    let mut first_names = BTreeMap::new();
     for (path, entry) in &entries {
-        unpack_entry(&tree, entry, &into.join(path))?;
+        let first = (entry.hard_links > 0).then(|| *first_names.entry(entry.id).or_insert(path));
+        let link_to = first.filter(|first| *first != path).map(|first| into.join(first));
+        unpack_entry(&tree, entry, &into.join(path), link_to.as_deref())?;
     }
     for (path, entry) in entries.iter().rev().filter(|(_, entry)| entry.is_folder()) {
         set_attributes(entry, &into.join(path))?;
@@ -28,9 +33,19 @@ pub fn unpack(tree: &Path, into: &Path) -> Result<usize> {
 }
 
 /// Makes a file, a link or an empty folder under a name that is free. A folder gets its attributes after its content.
-pub fn unpack_entry(tree: &TreeCopy, entry: &Entry, path: &Path) -> Result<()> {
+/// `link_to`: another name of the same file, which is there already. A file system without hard links gets a copy.
+pub fn unpack_entry(
+    tree: &TreeCopy,
+    entry: &Entry,
+    path: &Path,
+    link_to: Option<&Path>,
+) -> Result<()> {
+    if link_to.is_some_and(|first| fs::hard_link(first, path).is_ok()) {
+        return Ok(());
+    }
     if entry.is_folder() {
-        return Ok(DirBuilder::new().mode(0o700).create(path)?);
+        DirBuilder::new().mode(0o700).create(path)?;
+        return set_xattrs(tree, entry, path);
     }
     if entry.kind() == libc::S_IFLNK {
         symlink(tree.link_target(entry)?, path)?;
@@ -40,7 +55,33 @@ pub fn unpack_entry(tree: &TreeCopy, entry: &Entry, path: &Path) -> Result<()> {
         // Dropping the file would hide an error of its close, and on the mount that is what publishes it.
         file.sync_all()?;
     }
+    set_xattrs(tree, entry, path)?;
     Ok(set_attributes(entry, path)?)
+}
+
+/// Leaves out those that the file system does not store, or that this user may not set.
+pub fn set_xattrs(tree: &TreeCopy, entry: &Entry, path: &Path) -> Result<()> {
+    for (name, value) in tree.xattrs(entry)? {
+        let mut present = vec![0; value.len()];
+        if lgetxattr(path, &name[..], &mut present[..]) == Ok(value.len()) && present == value {
+            continue;
+        }
+        match lsetxattr(path, &name[..], &value, XattrFlags::empty()) {
+            Ok(()) => {}
+            Err(
+                error @ (Errno::OPNOTSUPP
+                | Errno::PERM
+                | Errno::ACCESS
+                | Errno::NOSPC
+                | Errno::TOOBIG),
+            ) => {
+                let (path, name) = (path.display(), String::from_utf8_lossy(&name));
+                eprintln!("warning: {path} does not get its extended attribute {name:?}: {error}");
+            }
+            Err(error) => return Err(io::Error::from(error).into()),
+        }
+    }
+    Ok(())
 }
 
 /// Gives a file the owner, the mode and the time of an entry.

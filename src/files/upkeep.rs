@@ -8,19 +8,24 @@ use std::time::{Duration, Instant};
 use futures::executor::block_on;
 
 use super::error::{FileError, Result};
+use super::fetching::{Fetcher, ScrubBudget};
 use super::open::OpenFile;
 use super::queue::Kind;
 use super::state::Files;
-use super::tables::HOLE;
+use super::tables::{HOLE, block_of};
 use super::writeback::MAPPINGS_PERIOD;
 use crate::core::{DatabaseName, Position};
 
-const TIDY_PERIOD: Duration = Duration::from_secs(10);
+const FETCH_PERIOD: Duration = Duration::from_secs(1);
 const COMMIT_TIMES_PERIOD: Duration = Duration::from_secs(2);
 
 impl Files {
-    /// The threads end with the node.
-    pub fn start(self: &Arc<Self>) -> io::Result<()> {
+    /// The threads end with the node. `scrub_interval`: how often all blocks are read; zero for never.
+    pub fn start(self: &Arc<Self>, scrub_interval: Duration) -> io::Result<()> {
+        let (me, tidy_period) = (Arc::downgrade(self), self.tree.expiry / 12);
+        let revoke = Box::new(move |keys: &[u64]| me.upgrade()?.revoke_cached(keys));
+        // It is set once.
+        let _ = self.tree.databases.announcements.on_hearing.set(revoke);
         let me = Arc::downgrade(self);
         self.tree.databases.lie_among_files(Box::new(move |name| {
             me.upgrade().is_some_and(|files| files.is_written(name))
@@ -34,13 +39,23 @@ impl Files {
         self.every(self.lease.time * 2 / 15, "files-leases", move |files| {
             block_on(files.tend_leases(&mut seen))
         })?;
-        self.every(TIDY_PERIOD, "files-keep", Self::keep_open_versions)?;
+        self.every(tidy_period, "files-keep", Self::keep_open_versions)?;
+        self.every(tidy_period, "files-pack", Self::pack)?;
+        let (mut fetcher, mut last_sweep, mut budget) =
+            (Fetcher::default(), None, ScrubBudget::default());
+        self.every(FETCH_PERIOD, "files-fetch", move |files| files.fetch_blocks(&mut fetcher))?;
+        self.every(tidy_period, "files-sweep", move |files| files.sweep_blocks(&mut last_sweep))?;
+        if !scrub_interval.is_zero() {
+            self.every(tidy_period.min(scrub_interval), "files-scrub", move |files| {
+                files.scrub_blocks(scrub_interval, &mut budget)
+            })?;
+        }
         let mut asked = BTreeMap::new();
         self.every(COMMIT_TIMES_PERIOD, "files-times", move |files| {
             files.ask_commit_times(&mut asked)
         })?;
         let mut checked = BTreeSet::new();
-        self.every(TIDY_PERIOD, "files-tidy", move |files| files.tidy(&mut checked))
+        self.every(tidy_period, "files-tidy", move |files| files.tidy(&mut checked))
     }
 
     fn every(
@@ -62,7 +77,7 @@ impl Files {
                 drop(files);
                 // A large file that finds no room must not keep a processor busy.
                 std::thread::sleep(if has_failed {
-                    period.max(began.elapsed() * 10)
+                    period.max((began.elapsed() * 10).min(Duration::from_mins(1)))
                 } else {
                     period
                 });
@@ -93,23 +108,47 @@ impl Files {
         Ok(())
     }
 
-    /// Copies the pieces that only programs on this node still read, before they expire.
+    /// Keeps the content that only programs on this node still read. It copies pieces before they expire, and postpones
+    /// the expiry of blocks.
     fn keep_open_versions(&self) -> Result<()> {
         let keep = |open: &OpenFile| {
-            let Ok(_writer) = open.writer.try_lock() else { return Ok(()) };
-            let version = open.draft.lock().state.entry.version;
-            if self
-                .tree
-                .read(|tables| tables.entry(open.instance.file))?
-                .is_some_and(|entry| entry.version == version)
-            {
+            let sent = {
+                let draft = open.draft.lock();
+                let is_slow = draft.changed_at.is_none_or(|at| at.elapsed() > self.tree.expiry / 4);
+                if is_slow && !draft.state.is_overdue {
+                    draft.sent.blocks()
+                } else {
+                    BTreeSet::new()
+                }
+            };
+            if !sent.is_empty() {
+                block_on(self.renew_blocks(sent))?;
+            }
+            let Ok(writer) = open.writer.try_lock() else { return Ok(()) };
+            if self.follow_packing(open)? && self.tree.named(open.instance.file)?.is_some() {
                 return Ok(());
             }
             let pieces = open.draft.lock().pieces.clone();
+            let mut blocks: BTreeMap<_, _> =
+                pieces.iter().filter_map(|id| Some((block_of(*id)?.0, *id))).collect();
+            blocks.retain(|_, id| {
+                self.tree.read(|tables| tables.uses(*id)).is_ok_and(|uses| uses == Some(0))
+            });
+            // A learner cannot change the tree, so it copies blocks, too.
+            let renews = self.tree.check_writable().is_ok();
             for (index, id) in pieces.into_iter().enumerate().filter(|(_, id)| *id > HOLE) {
-                if self.tree.read(|tables| tables.uses(id))? == Some(0) {
+                let expires = match block_of(id) {
+                    Some((block, _)) => !renews && blocks.contains_key(&block),
+                    None => self.tree.read(|tables| tables.uses(id))? == Some(0),
+                };
+                if expires {
+                    self.fetch_piece(id)?;
                     open.draft.lock().make_local(&self.tree, index)?;
                 }
+            }
+            drop(writer);
+            if renews && !blocks.is_empty() {
+                block_on(self.renew_blocks(blocks.into_keys().collect()))?;
             }
             Ok(())
         };
@@ -123,11 +162,14 @@ impl Files {
         reason = "the method is for one lifetime only"
     )]
     fn tidy(&self, checked: &mut BTreeSet<DatabaseName>) -> Result<()> {
-        if !self.tree.databases.shared().group.leadership().borrow().ready {
+        if !self.leads() {
             return Ok(());
         }
         while self.tree.read(|tables| tables.has_expired())? {
             block_on(self.queue.submit(Kind::Small, |tables| tables.expire()))?;
+        }
+        while self.tree.read(|tables| tables.has_pages_to_give_back())? {
+            block_on(self.queue.submit(Kind::Small, |tables| tables.give_pages_back()))?;
         }
         let all: BTreeSet<_> = self.databases_below(b"")?.into_iter().collect();
         // A backup may have a database that is newer than its tree.

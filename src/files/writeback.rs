@@ -23,8 +23,9 @@ const WRITEBACK_DELAY: Duration = Duration::from_secs(2);
 const WRITEBACK_PERIOD: Duration = Duration::from_millis(500);
 pub(super) const MAPPINGS_PERIOD: Duration = Duration::from_secs(1);
 
-/// A writer waits when it is this far ahead of the tree, so that little is left to send when its draft is due.
-const UNSENT_BYTES_MAX: u64 = 4 << 20;
+/// A writer waits when it is this far ahead of what is being sent, so that little is left when its draft is due. It is
+/// more than a range, which is sent as soon as it is full.
+const UNSENT_BYTES_MAX: u64 = 6 << 20;
 const UNPUBLISHED_APPEND_BYTES_MAX: u64 = 640 << 10;
 
 /// How many drafts are written back at the same time.
@@ -102,21 +103,24 @@ impl Files {
 
     /// Lets the tree catch up with a fast writer. If that fails, the draft takes the write all the same.
     pub(super) async fn throttle(&self, writer: &MutexGuard<'_, ()>, open: &Arc<OpenFile>) {
-        let (publishes, sends) = {
-            let draft = open.draft.lock();
-            let state = &draft.state;
+        let (publishes, filled) = {
+            let mut draft = open.draft.lock();
+            let (mut filled, state) = (std::mem::take(&mut draft.sent.filled), &draft.state);
             if state.is_overdue || !state.is_unpublished() || draft.split_append.is_some() {
                 return;
             }
             let appended = state.entry.size.saturating_sub(state.base_size);
             let is_long =
                 state.change == Change::Appended && appended >= UNPUBLISHED_APPEND_BYTES_MAX;
-            (is_long || draft.is_scattered(), draft.unsent_bytes >= UNSENT_BYTES_MAX)
+            filled.retain(|_| state.change != Change::Appended);
+            (is_long || draft.is_scattered(), filled)
         };
         // The next `close` or `fsync` meets the same error, or reports what was set aside.
         if publishes {
             let _ = self.publish_as(writer, open, Cause::Writeback).await;
-        } else if sends {
+        } else if self.send_filled(open, filled).await.is_ok()
+            && open.draft.lock().sent.unsent_bytes >= UNSENT_BYTES_MAX
+        {
             let _ = self.send_ahead(open).await;
         }
     }

@@ -13,6 +13,10 @@ use super::types::{Errno, FileAttr, FileHandle, FileType, FopenFlags, Generation
 /// `struct fuse_out_header`.
 const HEADER_LEN: usize = 16;
 
+/// `struct fuse_entry_out`, and `struct fuse_dirent` without its name.
+const ENTRY_LEN: usize = 128;
+const DIRENT_LEN: usize = 24;
+
 /// The answer to one request, to be given on any thread. If it is dropped without one, the kernel is told EIO.
 #[derive(Debug)]
 pub struct Reply {
@@ -96,7 +100,27 @@ impl Reply {
 
     /// `ttl`: for how long the kernel believes the name and the attributes.
     pub fn entry(self, ttl: &Duration, attributes: &FileAttr, generation: Generation) {
-        self.give(0, &entry(ttl, attributes, generation).0);
+        self.entry_for(ttl, ttl, attributes, generation);
+    }
+
+    /// Like [`Self::entry`], with one time for the name and another for the attributes.
+    pub fn entry_for(
+        self,
+        name_ttl: &Duration,
+        ttl: &Duration,
+        attributes: &FileAttr,
+        generation: Generation,
+    ) {
+        self.give(0, &entry(name_ttl, ttl, attributes, generation).0);
+    }
+
+    /// The value of an extended attribute, or the list of their names. `len_max`: as the request says.
+    pub fn xattr(self, bytes: &[u8], len_max: u32) {
+        match len_max {
+            0 => self.give(0, &Body::new().u32(bytes.len() as u32).u32(0).0),
+            _ if bytes.len() > len_max as usize => self.give(-libc::ERANGE, &[]),
+            _ => self.give(0, bytes),
+        }
     }
 
     pub fn opened(self, opened: &Opened<'_>) {
@@ -110,7 +134,7 @@ impl Reply {
         generation: Generation,
         opened: &Opened<'_>,
     ) {
-        self.give(0, &opened.write(entry(ttl, attributes, generation)).0);
+        self.give(0, &opened.write(entry(ttl, ttl, attributes, generation)).0);
     }
 
     /// The lock that is in the way; `F_UNLCK`: none is.
@@ -169,13 +193,18 @@ impl Drop for Reply {
 }
 
 /// `struct fuse_entry_out`.
-fn entry(ttl: &Duration, attributes: &FileAttr, generation: Generation) -> Body {
+fn entry(
+    name_ttl: &Duration,
+    ttl: &Duration,
+    attributes: &FileAttr,
+    generation: Generation,
+) -> Body {
     Body::new()
         .inode(attributes.node)
         .u64(generation.0)
+        .u64(name_ttl.as_secs())
         .u64(ttl.as_secs())
-        .u64(ttl.as_secs())
-        .u32(ttl.subsec_nanos())
+        .u32(name_ttl.subsec_nanos())
         .u32(ttl.subsec_nanos())
         .attributes(attributes)
 }
@@ -201,7 +230,7 @@ impl FolderListing {
         name: impl AsRef<OsStr>,
     ) -> bool {
         let name = name.as_ref();
-        let len = 24 + name.len();
+        let len = DIRENT_LEN + name.len();
         let padded = len.next_multiple_of(8);
         if self.body.0.len() + padded > self.len_max {
             return false;
@@ -215,6 +244,26 @@ impl FolderListing {
             .bytes(name.as_bytes());
         self.body.0.resize(self.body.0.len() + padded - len, 0);
         true
+    }
+
+    /// How much room a name takes in an answer to READDIRPLUS.
+    pub fn plus_len(name: &OsStr) -> usize {
+        ENTRY_LEN + (DIRENT_LEN + name.len()).next_multiple_of(8)
+    }
+
+    /// Adds what precedes each name in an answer to READDIRPLUS (`struct fuse_direntplus`). The caller has seen to the
+    /// room. `found`: the attributes, with the times for the name and for them. Without it the kernel only lists the name.
+    pub fn add_lookup(
+        &mut self,
+        found: Option<(&FileAttr, Duration, Duration)>,
+        generation: Generation,
+    ) {
+        match found {
+            Some((attributes, name_ttl, ttl)) => {
+                self.body.0.extend(entry(&name_ttl, &ttl, attributes, generation).0);
+            }
+            None => self.body.0.extend([0; ENTRY_LEN]),
+        }
     }
 
     pub fn bytes(&self) -> &[u8] {

@@ -71,7 +71,27 @@ pub enum Operation<'a> {
         target: &'a OsStr,
     },
     Link {
+        file: INodeNo,
         name: &'a OsStr,
+    },
+    /// `O_TMPFILE`.
+    CreateUnnamed {
+        flags: OpenFlags,
+        mode: u32,
+    },
+    /// `len`: the room for the answer. If it is 0, only the length is asked for.
+    GetXattr {
+        name: &'a OsStr,
+        len: u32,
+    },
+    ListXattrs {
+        len: u32,
+    },
+    /// Without a value it removes the attribute. `flags`: those of setxattr(2).
+    SetXattr {
+        name: &'a OsStr,
+        value: Option<&'a [u8]>,
+        flags: u32,
     },
     ReadLink,
     Rename {
@@ -134,6 +154,8 @@ pub enum Operation<'a> {
         handle: FileHandle,
         offset: u64,
         len: u32,
+        /// READDIRPLUS: each name comes with what a lookup would answer.
+        is_plus: bool,
     },
     ReleaseFolder {
         handle: FileHandle,
@@ -154,11 +176,12 @@ impl<'a> Operation<'a> {
                 libc::S_IFLNK => ("symlink", Some(name)),
                 _ => ("mknod", Some(name)),
             },
-            Self::Link { name } => ("link", Some(name)),
+            Self::Link { name, .. } => ("link", Some(name)),
             Self::Create { name, .. } => ("create", Some(name)),
             Self::Rename { from, .. } => ("rename", Some(from)),
             Self::Unlink { name } | Self::RemoveFolder { name } => ("remove", Some(name)),
-            Self::Open { .. } => ("open", None),
+            Self::SetXattr { .. } => ("setxattr", None),
+            Self::Open { .. } | Self::CreateUnnamed { .. } => ("open", None),
             Self::Write { .. } | Self::Allocate { .. } | Self::SetAttributes(_) => ("write", None),
             Self::Flush { .. } | Self::Release { .. } | Self::Sync => ("close or fsync", None),
             Self::GetLock(_) | Self::SetLock(_) => ("lock", None),
@@ -271,7 +294,7 @@ fn operation<'a>(opcode: u32, node: INodeNo, fields: &mut Fields<'a>) -> Option<
         10 => Operation::Unlink { name: fields.name()? },
         11 => Operation::RemoveFolder { name: fields.name()? },
         12 => rename(false, fields)?,
-        13 => Operation::Link { name: fields.skip(8).and_then(|()| fields.name())? },
+        13 => Operation::Link { file: INodeNo(fields.u64()?), name: fields.name()? },
         14 => Operation::Open { flags: OpenFlags(fields.u32()?) },
         15 => {
             let (handle, offset, len) = reading(fields)?;
@@ -281,15 +304,16 @@ fn operation<'a>(opcode: u32, node: INodeNo, fields: &mut Fields<'a>) -> Option<
         17 => Operation::FileSystem,
         18 => release(fields)?,
         20 => Operation::Sync,
+        21..=24 => xattr(opcode, fields)?,
         25 => {
             let handle = FileHandle(fields.u64()?);
             fields.skip(8)?;
             Operation::Flush { handle, owner: LockOwner(fields.u64()?) }
         }
         27 => Operation::OpenFolder,
-        28 => {
+        28 | 44 => {
             let (handle, offset, len) = reading(fields)?;
-            Operation::ReadFolder { handle, offset, len }
+            Operation::ReadFolder { handle, offset, len, is_plus: opcode == 44 }
         }
         29 => Operation::ReleaseFolder { handle: FileHandle(fields.u64()?) },
         31 => Operation::GetLock(lock(false, fields)?),
@@ -309,7 +333,22 @@ fn operation<'a>(opcode: u32, node: INodeNo, fields: &mut Fields<'a>) -> Option<
             Operation::Allocate { offset: fields.u64()?, len: fields.u64()?, mode: fields.u32()? }
         }
         45 => rename(true, fields)?,
+        51 => Operation::CreateUnnamed { flags: OpenFlags(fields.u32()?), mode: fields.u32()? },
         other => Operation::Other(other),
+    })
+}
+
+/// SETXATTR, GETXATTR, LISTXATTR and REMOVEXATTR. Without `FUSE_SETXATTR_EXT`, the first three begin with two numbers.
+fn xattr<'a>(opcode: u32, fields: &mut Fields<'a>) -> Option<Operation<'a>> {
+    let (len, flags) = if opcode == 24 { (0, 0) } else { (fields.u32()?, fields.u32()?) };
+    Some(match opcode {
+        21 => {
+            let name = fields.name()?;
+            Operation::SetXattr { name, value: Some(fields.0.get(..len as usize)?), flags }
+        }
+        22 => Operation::GetXattr { name: fields.name()?, len },
+        23 => Operation::ListXattrs { len },
+        _ => Operation::SetXattr { name: fields.name()?, value: None, flags },
     })
 }
 

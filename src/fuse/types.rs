@@ -191,6 +191,8 @@ impl Features {
     pub const FLOCK_LOCKS: Self = Self(1 << 10);
     /// Writes of more than a page.
     pub const BIG_WRITES: Self = Self(1 << 5);
+    /// READDIRPLUS, which the kernel uses only as long as programs look the listed names up.
+    pub const READDIRPLUS: Self = Self(1 << 13 | 1 << 14);
     pub const PARALLEL_DIROPS: Self = Self(1 << 18);
     /// `max_pages` says how long a request may be.
     pub const MAX_PAGES: Self = Self(1 << 22);

@@ -37,6 +37,7 @@ pub struct Handlers {
     pub bulk: Arc<dyn StreamHandler>,
     pub litefs: Arc<dyn StreamHandler>,
     pub application: Arc<dyn StreamHandler>,
+    pub blocks: Arc<dyn StreamHandler>,
     pub joins: Arc<dyn JoinHandler>,
 }
 

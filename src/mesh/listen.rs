@@ -149,6 +149,7 @@ async fn serve_connection(
             Purpose::Bulk => handlers.bulk.accept(from, connection).await,
             Purpose::Litefs => handlers.litefs.accept(from, connection).await,
             Purpose::Application => handlers.application.accept(from, connection).await,
+            Purpose::Blocks => handlers.blocks.accept(from, connection).await,
         }
     };
     let mut members = shared.members.subscribe();

@@ -17,17 +17,25 @@ pub enum Purpose {
     Litefs,
     /// The connection of a client to an application that runs on another machine.
     Application,
+    /// The blocks of large files.
+    Blocks,
 }
 
 impl Purpose {
-    pub const ALL: [Purpose; 5] =
-        [Purpose::Rpc, Purpose::Raft, Purpose::Bulk, Purpose::Litefs, Purpose::Application];
+    pub const ALL: [Purpose; 6] = [
+        Purpose::Rpc,
+        Purpose::Raft,
+        Purpose::Bulk,
+        Purpose::Litefs,
+        Purpose::Application,
+        Purpose::Blocks,
+    ];
 
     /// The longest frame, in bytes. A longer one is refused as soon as its header arrives.
     pub const fn max_frame(self) -> usize {
         match self {
             Purpose::Rpc | Purpose::Raft => 16 << 20,
-            Purpose::Bulk | Purpose::Litefs | Purpose::Application => 1 << 20,
+            Purpose::Bulk | Purpose::Litefs | Purpose::Application | Purpose::Blocks => 1 << 20,
         }
     }
 
@@ -39,6 +47,7 @@ impl Purpose {
             Purpose::Bulk => b"litefs-py/1 bulk",
             Purpose::Litefs => b"litefs-py/1 litefs",
             Purpose::Application => b"litefs-py/1 application",
+            Purpose::Blocks => b"litefs-py/1 blocks",
         }
     }
 
@@ -48,12 +57,12 @@ impl Purpose {
 
     /// The connection breaks if sent bytes stay unacknowledged for longer (`TCP_USER_TIMEOUT`).
     /// Without this, TCP's own back-off would keep a connection asleep for minutes after a network
-    /// partition has healed (converges). `Bulk` has more time, because its receiver may be waiting
-    /// for a disk.
+    /// partition has healed (converges). `Bulk` and `Blocks` have more time, because their
+    /// receiver may be waiting for a disk.
     pub(in crate::mesh) const fn user_timeout(self) -> Duration {
         match self {
             Purpose::Rpc | Purpose::Raft | Purpose::Litefs => Duration::from_secs(3),
-            Purpose::Bulk => Duration::from_secs(15),
+            Purpose::Bulk | Purpose::Blocks => Duration::from_secs(15),
             // A client may stop reading for as long as it likes. Zero is the system's default (tcp(7)).
             Purpose::Application => Duration::ZERO,
         }

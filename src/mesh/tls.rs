@@ -28,6 +28,7 @@ pub struct Tls {
     bulk: Arc<ClientConfig>,
     litefs: Arc<ClientConfig>,
     application: Arc<ClientConfig>,
+    blocks: Arc<ClientConfig>,
 }
 
 fn invalid(what: &str, error: impl std::fmt::Display) -> MeshError {
@@ -107,6 +108,7 @@ impl Tls {
             bulk: client(Purpose::Bulk),
             litefs: client(Purpose::Litefs),
             application: client(Purpose::Application),
+            blocks: client(Purpose::Blocks),
         })
     }
 
@@ -123,6 +125,7 @@ impl Tls {
             Purpose::Bulk => self.bulk.clone(),
             Purpose::Litefs => self.litefs.clone(),
             Purpose::Application => self.application.clone(),
+            Purpose::Blocks => self.blocks.clone(),
         }
     }
 }

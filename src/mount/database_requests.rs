@@ -33,7 +33,7 @@ impl Shared {
             Operation::Lookup { name } => self.lookup(thread, path.unwrap_or(name), reply),
             Operation::GetAttributes => self.answer_attributes(inode, reply),
             Operation::SetAttributes(wanted) => self.change(inode, wanted, reply),
-            Operation::Make { name, .. } | Operation::Link { name } => {
+            Operation::Make { name, .. } | Operation::Link { name, .. } => {
                 self.refuse(request.operation.describe().0, name, FLAT, reply);
             }
             Operation::Rename { from, to, .. } => self.refuse("rename", &(from, to), FLAT, reply),
@@ -54,7 +54,7 @@ impl Shared {
             Operation::GetLock(asked) => self.get_lock(inode, asked, request, reply),
             Operation::SetLock(asked) => self.set_lock(inode, asked, reply),
             Operation::OpenFolder => self.open_folder(reply),
-            Operation::ReadFolder { handle, offset, len } => {
+            Operation::ReadFolder { handle, offset, len, .. } => {
                 self.read_folder(*handle, *offset, *len, reply);
             }
             Operation::ReleaseFolder { handle } => self.close_folder(*handle, reply),
@@ -63,8 +63,12 @@ impl Shared {
             Operation::Allocate { .. } => reply.error(Errno::EOPNOTSUPP),
             // ENOSYS makes the kernel answer by itself from then on. That is wanted of FSYNC, since an application's
             // sync means nothing here: what counts is the daemon's own order. And of GETXATTR, which would be asked
-            // before each write.
+            // before each write. Only a flat mount gets here with those.
             Operation::Other(_)
+            | Operation::GetXattr { .. }
+            | Operation::ListXattrs { .. }
+            | Operation::SetXattr { .. }
+            | Operation::CreateUnnamed { .. }
             | Operation::Sync
             | Operation::Interrupt(_)
             | Operation::ReadLink

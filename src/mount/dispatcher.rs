@@ -9,11 +9,11 @@ use std::sync::Arc;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
-use super::folders::Folders;
+use super::folders::{Folders, is_unsupported_xattr};
 use super::parked::Parked;
 use super::shared::Shared;
 use crate::files::Files;
-use crate::fuse::{self, Connection, INodeNo, Operation, Reply, Request};
+use crate::fuse::{self, Connection, Errno, INodeNo, Operation, Reply, Request};
 
 /// The threads on which tasks go on after they have waited.
 const TASK_THREADS: usize = 2;
@@ -89,6 +89,8 @@ impl fuse::Filesystem for Dispatcher {
         if let Operation::Interrupt(number) = request.operation {
             tasks.folders.interrupts.raise(number);
             reply.none();
+        } else if is_unsupported_xattr(&request.operation) {
+            reply.error(Errno::EOPNOTSUPP);
         } else if let Some(node) = tasks.folders.database_alone(request) {
             self.shared.answer(node, None, request, reply);
         } else {

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::waiting;
 
 /// The version of all that one daemon leaves to the next: this record, and what is kept of each database.
-const FORMAT: u32 = 1;
+/// A mount with files has format 2. Version 0.1.0 cannot answer its READDIRPLUS, so it has to mount anew.
+const FORMAT: u32 = 2;
 
 /// In the data folder.
 const NAME: &str = "mount";
@@ -66,7 +67,7 @@ pub fn read(data: &Path) -> Result<Record, NoSuccession> {
         bytes => bytes?,
     };
     let found: Version = serde_json::from_slice(&bytes).map_err(io::Error::from)?;
-    if found.format != FORMAT {
+    if !(1..=FORMAT).contains(&found.format) {
         return Err(NoSuccession::Format(found.format));
     }
     let record: Record = serde_json::from_slice(&bytes).map_err(io::Error::from)?;
@@ -79,7 +80,8 @@ pub fn read(data: &Path) -> Result<Record, NoSuccession> {
 /// The disk's.
 pub fn write(data: &Path, device: u32, max_write: u32, has_files: bool) -> io::Result<()> {
     waiting::is_over(data);
-    let record = Record { format: FORMAT, boot: boot()?, device, max_write, has_files };
+    let format = if has_files { FORMAT } else { 1 };
+    let record = Record { format, boot: boot()?, device, max_write, has_files };
     let beside = data.join("mount.new");
     fs::write(&beside, serde_json::to_vec(&record)?)?;
     fs::rename(beside, data.join(NAME))

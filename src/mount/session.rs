@@ -197,7 +197,8 @@ fn mount(config: &MountConfig, shared: &Shared) -> Result<Arc<Connection>, Mount
     if config.files.is_some() {
         shared.tree.bindings.clear().map_err(failed)?;
         // Otherwise `> file` would empty the file on all nodes first, and a `flock` would succeed on each.
-        for_files = Features::ATOMIC_O_TRUNC.union(Features::FLOCK_LOCKS);
+        for_files =
+            Features::ATOMIC_O_TRUNC.union(Features::FLOCK_LOCKS).union(Features::READDIRPLUS);
     }
     let options = MountOptions {
         source: SOURCE,

@@ -45,13 +45,14 @@ use crate::store::durable;
 const FORMAT: u32 = 1;
 
 /// The parts of the folder that belong to one history.
-const HISTORY: [&str; 13] = [
+const HISTORY: [&str; 14] = [
     "identity",
     "boot",
     "raft",
     "staged",
     "dbs",
     "files",
+    BLOCKS,
     "members",
     "address",
     "history",
@@ -61,6 +62,7 @@ const HISTORY: [&str; 13] = [
     "backup-claims",
 ];
 
+pub const BLOCKS: &str = "blocks";
 pub const NEWCOMER: &str = "newcomer";
 /// What `litefs-py convert` writes, until it is complete.
 pub const CONVERTING: &str = "converting";

@@ -37,7 +37,7 @@ mod takeover;
 mod tasks;
 mod tls_files;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
@@ -45,7 +45,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch::{Sender, channel as watch_channel};
 
 pub use conversion::{Conversion, ConvertError, Converted, ConvertedDatabase, Part, convert};
-pub use data_folder::{DataFolder, DataFolderError};
+pub use data_folder::{BLOCKS, DataFolder, DataFolderError};
 use engines::{Ended, embedded, litefs};
 pub use error::{Blame, NodeError};
 use members::{Certificates, FirstStep, LeaderHistory, Leaders, Membership, NodeGroup, Roster};
@@ -59,6 +59,7 @@ pub use signals::Hangup;
 use signals::StopSignals;
 use tasks::Tasks;
 
+use crate::blocks::Blocks;
 use crate::commit::{AllDatabases, Fetching, Service, Shared};
 use crate::core::config::{Config, LogLevel};
 use crate::core::{NodeId, SystemClock};
@@ -163,8 +164,10 @@ async fn start(
     let names = Arc::clone(&roster);
     let name_of = move |id| names.now().members.get(&id).map(|member| member.name.clone());
     let databases = AllDatabases::new(&shared, store, recovered.databases, Box::new(name_of));
+    let blocks = Blocks::new(me, folder.part(BLOCKS), Arc::new(mesh.clone()), Handle::current());
     let time_left = inherited.as_ref().map(InheritedMount::time_left);
-    let paused_mount = Arc::new(Mutex::new(go_on(config, &folder, &databases, inherited)?));
+    let paused_mount =
+        Arc::new(Mutex::new(go_on(config, &folder, &databases, &blocks, inherited)?));
     if let Some(time_left) = time_left {
         let (paused, databases) = (Arc::clone(&paused_mount), Arc::clone(&databases));
         tasks.spawn(embedded::end_late_mount(paused, databases, time_left));
@@ -200,6 +203,8 @@ async fn start(
         certificates,
         databases: Arc::clone(&databases),
         arbiter: Arc::clone(&arbiter),
+        blocks,
+        files: OnceLock::new(),
         busy: tokio::sync::Mutex::default(),
         removed: Sender::default(),
         tasks: tasks.clone(),
@@ -288,10 +293,11 @@ fn go_on(
     config: &Config,
     folder: &DataFolder,
     databases: &Arc<AllDatabases>,
+    blocks: &Arc<Blocks>,
     inherited: Option<InheritedMount>,
 ) -> Result<Option<PausedMount>, NodeError> {
     let Some(inherited) = inherited else { return Ok(None) };
-    let mount_config = embedded::mount_config(config, folder, databases, true)?;
+    let mount_config = embedded::mount_config(config, folder, databases, blocks, true)?;
     if let Err(error) = databases.go_on() {
         // The next start begins afresh.
         mount_keeper::give_up(&config.mount.path, &error);

@@ -154,6 +154,7 @@ pub fn handlers(
         bulk: parts.bulk(),
         litefs: streams,
         application: Arc::clone(&services.applications) as _,
+        blocks: membership.blocks.handler(),
         joins: Arc::new(Joins(Arc::clone(membership))),
         rpc: Arc::new(Calls {
             litefs,

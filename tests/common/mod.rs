@@ -9,12 +9,15 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use litefs_py::blocks::Blocks;
 use litefs_py::cluster::{Command, State};
 use litefs_py::commit::peers::{Group, Leadership};
 use litefs_py::commit::{AllDatabases, Arbiter, Database, Fetching, Service, Settings, Shared};
 use litefs_py::core::{Boot, DatabaseName, EntryId, Incarnation, NodeId, SystemClock};
-use litefs_py::files::{Files, Lease, Permissions};
+use litefs_py::files::{Files, Permissions, Timing};
+use litefs_py::mesh::Purpose;
 use litefs_py::mount::{Mount, MountConfig};
+use litefs_py::raft::links::{LinkError, Links, Stream};
 use litefs_py::raft::{Content, IncomingDatabase, Replica, SnapshotDatabase};
 use litefs_py::store::Store;
 use tokio::sync::watch;
@@ -90,6 +93,25 @@ impl Log {
                 node.databases.entry(entry, Some(command), Some(effect));
             }
         }
+    }
+}
+
+/// These tests write no large files, so no block travels.
+struct NoLinks;
+
+impl Links for NoLinks {
+    fn call(
+        &self,
+        _: u64,
+        _: u8,
+        _: Bytes,
+        _: Duration,
+    ) -> BoxFuture<'_, Result<Bytes, LinkError>> {
+        Box::pin(async { Err(LinkError::new("there is no network")) })
+    }
+
+    fn stream(&self, _: u64, _: Purpose) -> BoxFuture<'_, Result<Stream, LinkError>> {
+        Box::pin(async { Err(LinkError::new("there is no network")) })
     }
 }
 
@@ -260,13 +282,19 @@ impl Cluster {
         let defaults = Permissions { mode: libc::S_IFREG | 0o660, uid: 0, gid: 0 };
         let files = Files::load(
             Arc::clone(&databases),
+            Blocks::new(
+                databases.shared().group.me(),
+                data.join("blocks"),
+                Arc::new(NoLinks),
+                databases.shared().runtime.clone(),
+            ),
             data.join("files"),
             defaults,
-            Lease::default(),
+            Timing::default(),
             false,
         )
         .unwrap();
-        files.start().unwrap();
+        files.start(Duration::ZERO).unwrap();
         let config = MountConfig {
             path: path.clone(),
             owner: 0,

@@ -154,6 +154,7 @@ impl World {
             raft: handlers.raft(),
             bulk: handlers.bulk(),
             litefs: Arc::new(NoStreams),
+            blocks: Arc::new(NoStreams),
             joins: Arc::new(NoJoins),
             rpc: Arc::new(handlers),
         };

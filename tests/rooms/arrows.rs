@@ -3,7 +3,7 @@
 use crate::source::rooms;
 
 /// What a room may know of, besides itself and `core`, which everyone may know.
-const ROOMS: [(&str, &[&str]); 20] = [
+const ROOMS: [(&str, &[&str]); 21] = [
     ("core", &[]),
     ("ltx", &[]),
     ("sqlite", &[]),
@@ -15,8 +15,9 @@ const ROOMS: [(&str, &[&str]); 20] = [
     ("store", &["sqlite", "ltx"]),
     ("raft", &["store", "mesh", "cluster"]),
     ("commit", &["raft", "store", "cluster", "capture", "locks"]),
-    ("files", &["commit", "store", "locks"]),
-    ("backup", &["store", "ltx", "mesh"]),
+    ("blocks", &["raft", "store", "mesh"]),
+    ("files", &["commit", "blocks", "store", "locks"]),
+    ("backup", &["blocks", "store", "ltx", "mesh"]),
     ("events", &["cluster", "store", "mesh"]),
     ("litefs", &["raft", "mesh", "cluster"]),
     ("mount", &["fuse", "files", "commit", "store", "capture", "locks"]),
@@ -25,11 +26,11 @@ const ROOMS: [(&str, &[&str]); 20] = [
         "node",
         &[
             "api", "mount", "files", "litefs", "backup", "events", "commit", "raft", "store",
-            "mesh", "cluster", "capture", "locks", "sqlite", "ltx",
+            "mesh", "cluster", "capture", "locks", "sqlite", "ltx", "blocks",
         ],
     ),
     ("guard", &[]),
-    ("cli", &["node", "guard", "api", "backup", "files"]),
+    ("cli", &["node", "guard", "api", "backup", "files", "blocks"]),
 ];
 
 /// Arrows beside the table, each with its reason. One that nobody uses any more is an error.

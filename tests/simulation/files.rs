@@ -18,7 +18,7 @@ use futures::executor::block_on;
 use litefs_py::core::ports::{ByteRange, LockKind};
 use litefs_py::files::{
     Entry, FileError, Files, Holder, Instance, Lease, LockRequest, Locker, NewEntry, Opener,
-    Permissions, ROOT, Renaming, RequestId, Writing,
+    Permissions, ROOT, Renaming, RequestId, Timing, Writing,
 };
 
 use crate::app::{self, COUNTS, add};
@@ -29,9 +29,14 @@ use crate::os::threads::{self, NODES, machine};
 pub const LIST: &str = "list";
 pub const PERMISSIONS: Permissions = Permissions { mode: libc::S_IFREG | 0o644, uid: 0, gid: 0 };
 
-/// It is short enough to end during a fault.
-pub const LEASE: Lease =
-    Lease { time: Duration::from_millis(1500), clock: || Duration::from_nanos(machine().now) };
+/// Both times are short enough to end during a fault.
+pub const TIMING: Timing = Timing {
+    lease: Lease {
+        time: Duration::from_millis(1500),
+        clock: || Duration::from_nanos(machine().now),
+    },
+    expiry: Duration::from_secs(6),
+};
 
 const SECOND: u64 = 1_000_000_000;
 
@@ -50,9 +55,13 @@ static CREATED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 type Result<T> = std::result::Result<T, FileError>;
 
-/// Some files have more than one piece.
+/// Every third file is a block. Half of these have one of a few contents, so nodes register the same block (Rule 63).
 fn content(number: u64) -> Vec<u8> {
-    number.to_be_bytes().repeat(if number.is_multiple_of(7) { 9000 } else { 30 })
+    match number % 6 {
+        0 => number.to_be_bytes().repeat(9000),
+        3 => (number % 5).to_be_bytes().repeat(9000),
+        _ => number.to_be_bytes().repeat(30),
+    }
 }
 
 /// Whether the program of this node has not ended yet.
@@ -63,11 +72,11 @@ pub fn runs(node: usize) -> bool {
 /// Starts the program of a node. It ends with the node's daemon.
 pub fn begin(sim: &Arc<Sim>, up: &Up) {
     let (sim, files, node) = (Arc::clone(sim), Arc::clone(&up.files), up.life.node);
-    files.start().unwrap();
+    files.start(Duration::ZERO).unwrap();
     RUNNING[node].store(true, Ordering::Relaxed);
     let _runs = std::thread::spawn(move || {
         while !app::is_quiet() {
-            let done = round(&sim, &files).and_then(|()| {
+            let done = round(&sim, &files, node).and_then(|()| {
                 match ROUNDS.fetch_add(1, Ordering::Relaxed) % 4 {
                     0 => write_slot(&files, &sim, node),
                     1 => leave_open(&files, &sim),
@@ -81,13 +90,19 @@ pub fn begin(sim: &Arc<Sim>, up: &Up) {
     });
 }
 
-fn round(sim: &Sim, files: &Files) -> Result<()> {
+fn round(sim: &Sim, files: &Files, node: usize) -> Result<()> {
     create(sim, files, &format!("lock-{}", machine().now / sim.plan.file_pause_ns))?;
     let number = app::number();
     let (draft, name) = (format!("{number}.new"), number.to_string());
     write(files, &create(sim, files, &draft)?, &content(number), None)?;
     let (from, to) = ((ROOT, draft.as_bytes()), (ROOT, name.as_bytes()));
     block_on(files.rename(from, to, Renaming::Replace, (UNSEEN, UNSEEN)))?;
+
+    // The block that this replaces expires, and the nodes remove it while others arrive (Rules 64 and 65).
+    if number.is_multiple_of(2) {
+        let replaced = Entry { size: 0, ..create(sim, files, &format!("replaced-{node}"))? };
+        write(files, &replaced, &(!number).to_be_bytes().repeat(9000), None)?;
+    }
 
     let list = create(sim, files, LIST)?;
     sim.ledger.lock().unwrap().fate(LIST, number, Fate::Unknown);
@@ -181,7 +196,7 @@ fn count(files: &Files, sim: &Sim) -> Result<()> {
     }
     let counted = with_open(files, &counter, true, |instance| {
         block_on(files.refresh(instance))?;
-        let value = number_in(&files.read(instance, 0, 8)?, 0) + 1;
+        let value = number_in(&block_on(files.read(instance, 0, 8))?, 0) + 1;
         threads::sleep(app::chance().below(SECOND / 2));
         put(files, instance, 0, value)?;
         block_on(files.sync(instance, UNSEEN))?;
@@ -233,7 +248,7 @@ fn write(files: &Files, entry: &Entry, bytes: &[u8], append: Option<u64>) -> Res
 /// A file that is missing is empty.
 fn read(files: &Files, name: &str) -> Result<Vec<u8>> {
     let Some(entry) = files.entry_at(name.as_bytes())? else { return Ok(Vec::new()) };
-    with_open(files, &entry, false, |instance| files.read(instance, 0, u32::MAX))
+    with_open(files, &entry, false, |instance| block_on(files.read(instance, 0, u32::MAX)))
 }
 
 fn read_list(files: &Files) -> Result<Vec<u64>> {

@@ -156,7 +156,7 @@ impl Guard {
         let entry = self.make(directory.id, "web/counts", libc::S_IFREG)?;
         let file = files.instance_of(&entry, |_| false).ok()?;
         files.open(file, app::number(), true, Opener::default()).ok()?;
-        let bytes = files.read(file, 0, u32::MAX).ok()?;
+        let bytes = block_on(files.read(file, 0, u32::MAX)).ok()?;
         let numbers: Vec<u64> =
             bytes.as_chunks().0.iter().map(|one| u64::from_be_bytes(*one)).collect();
         let in_file: Vec<_> = numbers.chunks(2).map(|pair| (pair[0], pair[1])).collect();

@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use litefs_py::blocks::Blocks;
 use litefs_py::cluster::{Command, State};
 use litefs_py::commit::door::Databases;
 use litefs_py::commit::peers::{Group, Leadership, SharedGroup};
@@ -115,6 +116,7 @@ pub struct Calls {
     raft: RaftHandlers,
     writes: Service,
     log: Arc<RaftNode>,
+    blocks: Arc<Blocks>,
 }
 
 impl Calls {
@@ -129,6 +131,9 @@ impl Calls {
     }
 
     pub async fn stream(&self, from: NodeId, purpose: Purpose, stream: Stream) {
+        if purpose == Purpose::Blocks {
+            return self.blocks.serve(stream).await;
+        }
         self.raft.serve(from, purpose, stream).await;
     }
 }
@@ -422,6 +427,7 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), String> {
         sim: Arc::clone(sim),
         me: life.node,
     });
+    let blocks = Blocks::new(me, folder.join("blocks"), links.clone(), runtime.clone());
     let raft = RaftNode::start_with(config, links, replica, staged).await;
     let raft = Arc::new(raft.map_err(|e| text(&e))?);
     group.follow(&raft, sim);
@@ -431,7 +437,12 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), String> {
         databases: Arc::clone(&databases),
         fetching: Fetching::default(),
     };
-    let calls = Arc::new(Calls { raft: raft.handlers(), writes, log: Arc::clone(&raft) });
+    let calls = Arc::new(Calls {
+        raft: raft.handlers(),
+        writes,
+        log: Arc::clone(&raft),
+        blocks: Arc::clone(&blocks),
+    });
     tokio::spawn(Arc::clone(&arbiter).run());
     // It answers the others from now on, and its applications a little later.
     let (stop, stops) = oneshot::channel();
@@ -440,9 +451,10 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), String> {
     // The programs that write files end with their daemon, so none of them has a file open.
     let files = Files::load(
         Arc::clone(&databases),
+        blocks,
         folder.join("files"),
         crate::files::PERMISSIONS,
-        crate::files::LEASE,
+        crate::files::TIMING,
         false,
     );
     let up = Up {

@@ -26,7 +26,7 @@ pub fn describe(paths: &mut Paths) {
     });
     let (add, token) = (paths.schema::<AddBody>(), paths.schema::<TokenBody>());
     let address = paths.schema::<AddressBody>();
-    let changes: [Change; 10] = [
+    let changes: [Change; 11] = [
         ("post", "/members", "add_member", "Add a node that has a certificate already", Some(add)),
         ("delete", "/members/{name}", "remove_member", "Remove a node, dead or alive", None),
         ("post", "/members/{name}/promote", "promote_member", "Let a learner vote", None),
@@ -43,6 +43,13 @@ pub fn describe(paths: &mut Paths) {
         ("delete", "/tokens/{id}", "revoke_token", "Make a token of no use", None),
         ("get", "/ca", "ca", "How far a rotation of the CA is, and whom it waits for", None),
         ("post", "/ca/rotate", "rotate_ca", "Replace the CA while the cluster runs", None),
+        (
+            "post",
+            "/files/upgrade",
+            "upgrade_files",
+            "Raise the tree to format 2; repeat it until it is done",
+            None,
+        ),
     ];
     for (method, path, id, summary, body) in changes {
         let told = paths.schema::<Told>();

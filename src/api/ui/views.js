@@ -37,6 +37,11 @@ function findProblems() {
     add(why, `${target.url}: ${why}`);
     add(target.drill_failure, `${target.url}: the last drill failed: ${target.drill_failure}`);
   }
+  const { missing_bytes_by_member, lost_bytes } = view.status.blocks;
+  for (const [name, missing] of Object.entries(missing_bytes_by_member)) {
+    problems.push(`${size(missing)} in large files have no reachable copy on ${name}`);
+  }
+  add(lost_bytes, `${size(lost_bytes)} in large files are lost`);
   for (const { key, nodes } of view.status.config_differences) problems.push(`${key} differs on ${nodes.join(" and ")}`);
   const failures = reports().flatMap((report) => report.status.catch_up_failures);
   for (const [node, why] of new Map(failures.map(({ node, why }) => [node, why]))) problems.push(`${node} cannot catch up: ${why}`);
@@ -144,7 +149,7 @@ function showFiles() {
   if (!view.tree) return;
   const ageMs = Math.max(0, ...reports().map((report) => report.status.unpublished_age_ms));
   const unpublished = ageMs ? `The oldest write that only one node has is ${duration(ageMs)} old.` : "A majority has all of them.";
-  setText(byId("files"), `Folders and ordinary files take ${size(bytes(view.tree))} on each node. ${unpublished}`);
+  setText(byId("files"), `Folders and ordinary files take ${size(bytes(view.tree) + view.status.blocks.bytes)} on each node. ${unpublished}`);
 }
 
 function describeRestore({ request, restored, failure }) {

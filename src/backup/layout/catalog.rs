@@ -17,8 +17,8 @@ use crate::core::date::utc;
 
 pub(super) const FOLDER: &str = ".catalog";
 
-/// The version of all that lies in a target.
-const FORMAT: u32 = 1;
+/// The version of all that lies in a target. A target without blocks keeps format 1, which version 0.1.0 can write, too.
+const FORMAT: u32 = 2;
 
 /// From one revision with all databases to the next. The simulation sees more of them with a short period.
 const FULL_PERIOD: u64 = if cfg!(test) { 2 } else { 32 };
@@ -50,6 +50,17 @@ pub struct Summary {
     /// Where the members of the cluster listen.
     #[serde(default)]
     pub addresses: Vec<String>,
+    #[serde(default)]
+    pub drill_cursor: DrillCursor,
+}
+
+/// How far the drills have read the blocks, by the numbers of their publication.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DrillCursor {
+    /// Each block up to this one has been read at least once.
+    pub newest: i64,
+    /// The next sample begins after this one.
+    pub sampled: i64,
 }
 
 /// The last drill.
@@ -173,7 +184,10 @@ impl Catalog {
             .iter()
             .filter(|(name, _)| full == self.next || self.unwritten.contains(*name));
         let databases = listed.map(|(name, history)| (name.clone(), history.clone())).collect();
-        let revision = Revision { format: FORMAT, full, summary: self.summary.clone(), databases };
+        let tree = self.databases.get(&DatabaseName::of_tree());
+        let has_blocks = tree.is_some_and(|tree| tree.lines.iter().any(|line| line.has_blocks));
+        let format = if has_blocks { FORMAT } else { 1 };
+        let revision = Revision { format, full, summary: self.summary.clone(), databases };
         let json = serde_json::to_vec(&revision)
             .map_err(|error| io_at("encoding", name.as_ref())(error.into()))?;
         if !target.storage.create(&name, &target.seal(&name, &json)?)? {

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::core::{DatabaseName, Incarnation, Position, Txid};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a field of the catalog")]
 pub struct LineRecord {
     pub name: String,
     pub incarnation: Incarnation,
@@ -25,6 +26,9 @@ pub struct LineRecord {
     pub is_damaged: bool,
     /// When the database was deleted, or excluded from the backup.
     pub ended_ms: Option<i64>,
+    /// It is a line of a tree of format 2.
+    #[serde(default)]
+    pub has_blocks: bool,
 }
 
 impl LineRecord {

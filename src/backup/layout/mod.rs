@@ -5,15 +5,21 @@
 //! .catalog/moments/<hour>/<time>-<index>           where all databases were at one entry of the log
 //! <database>/<line>/<level>/<first>-<last>.ltx     as Litestream names them
 //! <database>/<line>/sums                           the checksum of each page of the whole copy
+//! .litefs-files/<line>/blocks                      the ids of the blocks that the tree had when the line began
+//! .litefs-files/blocks/<id>-<hash>                 the content of a block
 //! ```
 //! Level 9 has the whole copy, level 0 a file for each upload, and levels 1 to 3 one for a longer time.
 
+mod blocks;
 mod catalog;
 mod history;
 mod moments;
 mod names;
 
-pub use catalog::{Catalog, Drill};
+pub use blocks::{
+    FirstBlocks, block_name, missing_block, put_block, read_block, remove_blocks, stored_blocks,
+};
+pub use catalog::{Catalog, Drill, DrillCursor};
 pub use history::{History, LineRecord};
 pub use moments::{HOUR_MS, Moment, MomentWriter, remove_moments};
 pub use names::{

@@ -18,7 +18,7 @@ use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::backup::error::{BackupError, io_at};
-use crate::core::text;
+use crate::core::{hex, text};
 
 pub const MAGIC: &[u8; 8] = b"LFPYENC1";
 const RANDOM_BYTES: usize = 16;
@@ -52,6 +52,12 @@ impl Key {
             |parts: &[&[u8]]| hmac::sign(&key, &parts.concat()).as_ref()[..TAG_BYTES].to_vec();
         let folder = tag(&[b"folder", random, bound_folder(name).as_bytes()]);
         [random, &tag(&[b"bound", random]), &folder].concat()
+    }
+
+    /// A name that only the holder of the key can compute from this one.
+    pub fn disguise(&self, name: &str) -> String {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, self.0.as_bytes());
+        hex(&hmac::sign(&key, &[b"name", name.as_bytes()].concat()).as_ref()[..16])
     }
 
     /// Fails if a file with this salt was written for another folder.

@@ -38,6 +38,15 @@ impl Target {
         self.storage.place(name)
     }
 
+    pub(in crate::backup) fn is_encrypted(&self) -> bool {
+        self.key.is_some()
+    }
+
+    /// `None`: the target has no key.
+    pub(in crate::backup) fn disguise(&self, name: &str) -> Option<String> {
+        self.key.as_ref().map(|key| key.disguise(name))
+    }
+
     /// Writes into `file` what the storage is to get under this name.
     pub(in crate::backup) fn sealer<W: Write>(&self, name: &str, file: W) -> io::Result<Sealer<W>> {
         Sealer::new(file, name, self.key.as_ref())

@@ -3,13 +3,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use super::storage::Memory;
 use crate::backup::{
-    BackupError, Claim, Claims, Cluster, Committed, Image, Pause, Version, Watch, agreed_offset_ms,
+    BackupError, BlockList, Claim, Claims, Cluster, Committed, Image, Pause, Version, Watch,
+    agreed_offset_ms,
 };
+use crate::blocks::{Block, Content};
 use crate::core::{Checksum, DatabaseName, Incarnation, Position, Txid};
 use crate::ltx::page_checksum;
 use crate::store::PageSet;
@@ -127,6 +130,14 @@ impl Cluster for Node {
     fn store_claims(&self, claims: Claims) -> Result<(), BackupError> {
         self.view.lock().claims.merge(&claims);
         Ok(())
+    }
+
+    fn list_blocks(&self, _: Option<i64>, _: Duration) -> Result<Option<BlockList>, BackupError> {
+        Ok(None)
+    }
+
+    fn read_block(&self, _: &Block) -> Result<Option<Content>, BackupError> {
+        Ok(None)
     }
 
     fn watch(&self, name: &DatabaseName) -> Result<Box<dyn Watch>, BackupError> {

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use super::cluster::View;
 use super::storage::{Fault, Files};
 use super::world::{DAY_MS, HOUR_MS, Leader, World, name};
-use crate::backup::{BackupError, JointPlan, Plan, Wanted, drill};
+use crate::backup::{BackupError, BlockCheck, JointPlan, Plan, Wanted, drill};
 use crate::core::Txid;
 use crate::core::config::BackupSettings;
 
@@ -334,7 +334,14 @@ fn what_a_drill_cannot_restore_is_sent_anew() {
     let (world, mut leader) = begin(8);
     let findings = || {
         let (target, catalog) = world.backup();
-        drill(&target, &catalog, None, world.scratch.path(), &|_| None)
+        drill(
+            &target,
+            &catalog,
+            None,
+            world.scratch.path(),
+            &|_| None,
+            BlockCheck { list: &|_| Ok(Vec::new()), reads_all: true },
+        )
     };
     let whole = files(&world).into_keys().find(|file| file.contains("/9/")).unwrap();
     world.storage.state.lock().files.get_mut(&whole).unwrap()[120] ^= 1;

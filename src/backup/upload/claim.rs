@@ -11,7 +11,9 @@ use crate::backup::claims::{Claim, Claims};
 use crate::backup::clock::SKEW_MAX_MS;
 use crate::backup::cluster::Committed;
 use crate::backup::error::BackupError;
-use crate::backup::layout::{Catalog, LineRecord, files_of, header_of, position_after};
+use crate::backup::layout::{
+    Catalog, DrillCursor, LineRecord, files_of, header_of, position_after,
+};
 use crate::backup::target::Target;
 use crate::core::DatabaseName;
 use crate::core::date::utc;
@@ -64,6 +66,7 @@ pub fn claim(route: &Route, rights: &mut Rights) -> Result<Catalog, BackupError>
     if by_force {
         catalog.summary.lineage = rand::random();
         (catalog.summary.drill, catalog.summary.proven_ms) = (None, None);
+        catalog.summary.drill_cursor = DrillCursor::default();
         let live: Vec<_> = catalog.live().map(|(name, _)| name.clone()).collect();
         for name in &live {
             catalog.change_line(name, |line| line.is_stale = true);

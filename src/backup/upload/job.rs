@@ -1,18 +1,25 @@
 //! The work on one database that takes time. Jobs run beside each other, and none touches the catalog.
 
+use std::collections::BTreeSet;
+
+use super::blocks::remove_unneeded;
 pub use super::file::Route;
 use super::line::Line;
+use crate::backup::claims::Claim;
 use crate::backup::cluster::{Pause, Version};
 use crate::backup::error::BackupError;
 use crate::backup::layout::{LineRecord, began_ms_of, remove_moments};
+use crate::blocks::BlockId;
 use crate::core::DatabaseName;
 
 pub enum Job {
     Upload(Box<Upload>),
-    /// Removes the lines that began before a time, also those that never came into the catalog.
+    /// Removes the lines that began before a time, also those that never came into the catalog. The blocks that only
+    /// those lines needed go with them.
     Removal {
         database: DatabaseName,
         before_ms: i64,
+        claim: Claim,
     },
     MomentRemoval {
         horizon_ms: i64,
@@ -27,6 +34,7 @@ pub struct Upload {
     /// For a new line: see [`Line::begin`].
     pub before: Option<LineRecord>,
     pub floor_ms: i64,
+    pub damaged_blocks: BTreeSet<BlockId>,
     /// It is dropped as soon as the read transaction has begun.
     pub pause: Option<Pause>,
     /// Afterwards: the line that was begun.
@@ -38,13 +46,14 @@ impl Job {
         match self {
             Self::Upload(upload) => upload.run(route),
             Self::MomentRemoval { horizon_ms } => remove_moments(&route.target, *horizon_ms),
-            Self::Removal { database, before_ms } => {
+            Self::Removal { database, before_ms, claim } => {
                 let storage = &route.target.storage;
                 let lines = storage.list(database.as_str(), "")?;
                 // Rule 28: however late this runs, the lines of later leaders have later times.
                 let mut old =
                     lines.iter().filter(|line| began_ms_of(line).is_some_and(|ms| ms < *before_ms));
-                old.try_for_each(|line| storage.remove_folder(&format!("{database}/{line}")))
+                old.try_for_each(|line| storage.remove_folder(&format!("{database}/{line}")))?;
+                if database.is_tree() { remove_unneeded(route, *claim) } else { Ok(()) }
             }
         }
     }
@@ -61,8 +70,14 @@ impl Upload {
             return if is_there { Ok(()) } else { Err(BackupError::Busy(self.database.clone())) };
         }
         self.line = None;
-        let (line, record) =
-            Line::begin(route, &self.database, &self.wanted, self.before.as_ref(), self.floor_ms)?;
+        let (line, record) = Line::begin(
+            route,
+            &self.database,
+            &self.wanted,
+            self.before.as_ref(),
+            self.floor_ms,
+            &self.damaged_blocks,
+        )?;
         (self.line, self.begun) = (Some(line), Some(record));
         Ok(())
     }

@@ -4,11 +4,16 @@
 //! target one file has all that was missed (Rule 30). Files of the levels 1 to 3 repeat what those below have: a
 //! restore needs few of them.
 
+use std::collections::BTreeSet;
+
 use super::base::{Base, put_sums};
+use super::blocks;
 use super::file::{LocalFile, Route};
 use crate::backup::cluster::{Pause, Version, Watch};
 use crate::backup::error::BackupError;
 use crate::backup::layout::{FileName, LEVELS, LineRecord, new_line_name};
+use crate::blocks::BlockId;
+use crate::core::clock::since_boot;
 use crate::core::{DatabaseName, Txid};
 use crate::store::PageSet;
 
@@ -32,7 +37,12 @@ impl Level {
 }
 
 pub struct Line {
+    database: DatabaseName,
     folder: String,
+    /// The target has the blocks that were published up to this number. `None`: the line has no blocks.
+    blocks_sent: Option<i64>,
+    /// The last attempt to send blocks has failed, perhaps after many of them.
+    has_failed: bool,
     watch: Box<dyn Watch>,
     levels: Vec<Level>,
     /// What the target has.
@@ -43,23 +53,26 @@ pub struct Line {
 
 impl Line {
     /// Sends the first files of a line, which have `wanted` at least, and a time after `floor_ms`. `before`: a line
-    /// whose whole copy may serve again.
+    /// whose whole copy may serve again. `damaged`: blocks that are sent although the target has them.
     pub fn begin(
         route: &Route,
         database: &DatabaseName,
         wanted: &Version,
         before: Option<&LineRecord>,
         floor_ms: i64,
+        damaged: &BTreeSet<BlockId>,
     ) -> Result<(Self, LineRecord), BackupError> {
         let target = &route.target;
         let base = before.map(|line| Base::read(target, database, line)).transpose()?.flatten();
         let watch = route.cluster.watch(database)?;
-        let mut sums = Vec::new();
+        let (mut sums, read_at) = (Vec::new(), since_boot());
         let image = watch.read(&mut PageSet::default(), Some(&mut sums))?;
         // The files of a new leader may still lack what the last leader has sent.
         let image = image.filter(|image| image.version().covers(wanted));
         let image = image.ok_or_else(|| BackupError::Busy(database.clone()))?;
         let stored = image.version();
+        let list =
+            if database.is_tree() { route.cluster.list_blocks(None, read_at)? } else { None };
         let time_ms = route.cluster.now_ms().max(floor_ms + 1);
         let txid = stored.position.txid;
         let base = base.and_then(|base| Some((base.changes(&stored, &sums)?, base)));
@@ -78,6 +91,7 @@ impl Line {
             is_stale: false,
             is_damaged: false,
             ended_ms: None,
+            has_blocks: list.is_some(),
         };
         let folder = record.folder(database);
         let make = |name, changed| LocalFile::make(route, &*image, &folder, name, changed, time_ms);
@@ -91,13 +105,16 @@ impl Line {
             // Best effort: retention removes what is left.
             let _ = target.storage.remove_folder(&folder);
         };
+        if let Some(list) = &list {
+            blocks::begin_line(route, &record, list, damaged).inspect_err(discard)?;
+        }
         file.map_or(Ok(()), |file| file.send(target)).inspect_err(discard)?;
         match &base {
             None => put_sums(target, &folder, &sums, time_ms).inspect_err(discard)?,
             Some((_, base)) => {
                 if let Err(error) = base.copy_to(target, &folder).inspect_err(discard) {
                     tracing::warn!(%database, %error, "the target does not copy; the database is sent whole");
-                    return Self::begin(route, database, wanted, None, time_ms);
+                    return Self::begin(route, database, wanted, None, time_ms, &BTreeSet::new());
                 }
             }
         }
@@ -105,12 +122,25 @@ impl Line {
         let changed = base.map(|(changed, _)| changed).unwrap_or_default();
         let mut levels = vec![Level { after: whole, changed, made_ms: time_ms }; PERIODS_MS.len()];
         levels[0] = Level::new(txid, time_ms);
-        Ok((Self { folder, watch, levels, stored, time_ms }, record))
+        let (database, blocks_sent) = (database.clone(), list.map(|list| list.last_number));
+        Ok((
+            Self {
+                database,
+                folder,
+                blocks_sent,
+                has_failed: false,
+                watch,
+                levels,
+                stored,
+                time_ms,
+            },
+            record,
+        ))
     }
 
     /// Sends what is new. Returns false if the database needs a new line, since it is another one now (Rule 23).
     pub fn extend(&mut self, route: &Route, pause: Option<Pause>) -> Result<bool, BackupError> {
-        let mut changed = PageSet::default();
+        let (mut changed, read_at) = (PageSet::default(), since_boot());
         let image = self.watch.read(&mut changed, None);
         drop(pause);
         for level in &mut self.levels {
@@ -119,6 +149,15 @@ impl Line {
         let Some(image) = image? else { return Ok(false) };
         let now = image.version();
         if !now.covers(&self.stored) || now.page_size != self.stored.page_size {
+            return Ok(false);
+        }
+        let list = if self.database.is_tree() {
+            route.cluster.list_blocks(Some(self.blocks_sent.unwrap_or(i64::MAX)), read_at)?
+        } else {
+            None
+        };
+        // The tree was upgraded.
+        if list.is_some() != self.blocks_sent.is_some() {
             return Ok(false);
         }
         let txid = now.position.txid;
@@ -142,6 +181,17 @@ impl Line {
             )?);
         }
         drop(image);
+        if let Some(list) = list {
+            if std::mem::replace(&mut self.has_failed, true) && !list.blocks.is_empty() {
+                blocks::send_missing(route, &list, &BTreeSet::new())?;
+            } else {
+                blocks::send_blocks(
+                    route,
+                    &list.blocks.iter().map(|(_, block)| block).collect::<Vec<_>>(),
+                )?;
+            }
+            (self.blocks_sent, self.has_failed) = (Some(list.last_number), false);
+        }
         for (file, level) in files.into_iter().zip(&mut self.levels) {
             file.send(&route.target)?;
             *level = Level::new(txid, self.time_ms);

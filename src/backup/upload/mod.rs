@@ -4,6 +4,7 @@
 //! decides what has to be sent. Each [`job`] sends one database, by its [`line`], on a thread of its own.
 
 mod base;
+mod blocks;
 pub mod claim;
 mod file;
 pub mod job;

@@ -16,6 +16,7 @@ use crate::backup::cluster::{Committed, Pause, Version};
 use crate::backup::drill::Findings;
 use crate::backup::error::BackupError;
 use crate::backup::layout::{Catalog, Drill, HOUR_MS, History, Moment};
+use crate::blocks::BlockId;
 use crate::core::DatabaseName;
 use crate::core::config::BackupSettings;
 
@@ -71,6 +72,8 @@ pub struct Tenure {
     /// What the written catalog has given up, and when the next removal may begin. One runs at a time.
     removals: Vec<(DatabaseName, i64)>,
     removal_ms: Option<i64>,
+    /// The blocks that a drill could not read. The next line of the tree sends them again.
+    damaged_blocks: BTreeSet<BlockId>,
     /// The catalog has a change without which a restore would be wrong.
     must_write: bool,
     /// Files were sent since the last commit.
@@ -93,6 +96,7 @@ impl Tenure {
             queue: VecDeque::new(),
             removals: given_up(&catalog),
             removal_ms: Some(0),
+            damaged_blocks: BTreeSet::new(),
             must_write: false,
             must_check: false,
             written_ms: route.cluster.now_ms(),
@@ -237,7 +241,7 @@ impl Tenure {
             && let Some((database, before_ms)) = self.removals.pop()
         {
             self.removal_ms = None;
-            return Some(Job::Removal { database, before_ms });
+            return Some(Job::Removal { database, before_ms, claim: self.catalog.summary.claim });
         }
         if let Some(horizon_ms) = self.moment_removal_ms.take() {
             self.moments_removed_ms = horizon_ms;
@@ -253,7 +257,10 @@ impl Tenure {
             .cloned();
         let line = self.lines.remove(&database);
         let floor_ms = self.catalog.summary.time_ms;
+        let damaged_blocks =
+            if database.is_tree() { self.damaged_blocks.clone() } else { BTreeSet::new() };
         Some(Job::Upload(Box::new(Upload {
+            damaged_blocks,
             database,
             wanted,
             line,
@@ -272,11 +279,11 @@ impl Tenure {
             (Job::MomentRemoval { .. }, Err(error)) => {
                 tracing::warn!(%error, "old moments of the backup stay for another hour");
             }
-            (Job::Removal { database, before_ms }, Ok(())) => {
+            (Job::Removal { database, before_ms, .. }, Ok(())) => {
                 self.catalog.change(&database).given_up_ms.take_if(|ms| *ms == before_ms);
                 self.removal_ms = Some(0);
             }
-            (Job::Removal { database, before_ms }, Err(error)) => {
+            (Job::Removal { database, before_ms, .. }, Err(error)) => {
                 tracing::warn!(%database, %error, "old lines of the backup stay for now");
                 self.removals.insert(0, (database, before_ms));
                 self.removal_ms = Some(now_ms + REMOVAL_DELAY_MS);
@@ -285,10 +292,11 @@ impl Tenure {
     }
 
     fn finish_upload(&mut self, upload: Upload, outcome: Result<(), BackupError>, now_ms: i64) {
-        let Upload { database, line, begun, .. } = upload;
+        let Upload { database, line, begun, damaged_blocks, .. } = upload;
         // Rule 24: the catalog names a line only when the target has all of its first state.
         if let Some(record) = begun {
             self.catalog.change(&database).lines.push(record);
+            self.damaged_blocks.retain(|id| !damaged_blocks.contains(id));
             self.must_write = true;
         }
         if let Some(line) = line {
@@ -364,6 +372,10 @@ impl Tenure {
         let ended_ms = self.route.cluster.now_ms();
         for name in &findings.damaged {
             self.catalog.change_line(name, |line| line.is_damaged = true);
+        }
+        self.damaged_blocks.extend(findings.damaged_blocks);
+        if let Some(cursor) = findings.cursor {
+            self.catalog.summary.drill_cursor = cursor;
         }
         if findings.failure.is_none() && findings.is_of_all {
             self.catalog.summary.proven_ms = Some(ended_ms);

@@ -10,12 +10,13 @@ use super::now::back_up;
 use super::scratch::private_folder;
 use super::source::SourceArgs;
 use super::time;
-use crate::backup::Findings;
+use crate::backup::{BlockCheck, Findings};
 use crate::cli::output::{json, print};
 use crate::cli::target::Target;
 use crate::cli::{Exit, Failure, block_on, views};
 use crate::core::config::parse_duration;
 use crate::core::engine::{BackupRequest, BackupStatus, Status};
+use crate::files::TreeCopy;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -55,7 +56,7 @@ enum Command {
         #[command(flatten)]
         source: SourceArgs,
     },
-    /// Restore every database from each target, check it, and throw it away. No node has to run.
+    /// Restore every database and read every block from each target, check it, and throw it away. No node has to run.
     Drill {
         #[command(flatten)]
         source: SourceArgs,
@@ -110,10 +111,10 @@ fn drill(args: &SourceArgs, as_json: bool) -> Result<(), Failure> {
     for url in &urls {
         let (findings, line) = match args.open_at(url) {
             Ok(source) => {
+                let (target, catalog) = (&source.target, &source.catalog);
+                let blocks = BlockCheck { list: &TreeCopy::used_blocks, reads_all: true };
                 let findings =
-                    crate::backup::drill(&source.target, &source.catalog, None, &scratch, &|_| {
-                        None
-                    });
+                    crate::backup::drill(target, catalog, None, &scratch, &|_| None, blocks);
                 let all = source.catalog.live().count();
                 let line =
                     format!("{} of {all} databases were restored and are sound", findings.proven);
@@ -138,6 +139,7 @@ fn drill(args: &SourceArgs, as_json: bool) -> Result<(), Failure> {
             proven: all().map(|findings| findings.proven).min().unwrap_or_default(),
             failure: failures.first().cloned(),
             damaged: all().flat_map(|findings| findings.damaged.clone()).collect(),
+            ..Findings::default()
         };
         print(&json(&Drilled { together, targets })?)?;
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use super::scratch::Scratch;
-use super::source::Source;
+use super::source::{Source, block_from};
 use crate::backup::{JointPlan, Plan};
 use crate::cli::output::{tell, utc};
 use crate::cli::{Exit, Failure};
@@ -64,7 +64,9 @@ impl Tree {
         let name = DatabaseName::of_tree();
         let Some(plan) = joint.plans.get(&name) else { return Ok(None) };
         let (file, _) = source.download_to_scratch(&name, plan)?;
-        Ok(Some(Self { copy: TreeCopy::open(file.path()).map_err(unreadable)?, _file: file }))
+        let target = source.target.clone();
+        let copy = TreeCopy::open(file.path(), Box::new(move |block| block_from(&target, block)));
+        Ok(Some(Self { copy: copy.map_err(unreadable)?, _file: file }))
     }
 }
 
@@ -202,6 +204,18 @@ impl Contents {
         self.items = items.map(|(path, item)| (moved(path), item)).collect();
         self.items.entry(root.clone()).or_insert(Item::ImpliedFolder);
         self.root = root;
+    }
+
+    /// For each further name of a file among the items, the first one.
+    pub fn hard_links(&self) -> BTreeMap<&Path, &Path> {
+        let (mut first_names, mut links) = (BTreeMap::new(), BTreeMap::new());
+        for (path, item) in &self.items {
+            if let Item::Entry(entry @ Entry { hard_links: 1.., .. }) = item {
+                let first = *first_names.entry(entry.id).or_insert(path.as_path());
+                links.extend((first != path).then_some((path.as_path(), first)));
+            }
+        }
+        links
     }
 
     /// Whether `backup.exclude` left a database of this path out at that time.

@@ -10,7 +10,7 @@ use crate::backup::check_room;
 use crate::cli::export::NewFile;
 use crate::cli::output::show_progress;
 use crate::cli::{Exit, Failure, file_failure};
-use crate::files::{set_attributes, set_permissions, unpack_entry};
+use crate::files::{set_attributes, set_permissions, set_xattrs, unpack_entry};
 use crate::store::{beside, durable};
 
 /// Returns how many bytes an earlier try had restored. `force` replaces a file, and never a folder.
@@ -68,14 +68,16 @@ fn write_all(source: &Source, contents: &Contents, copy: &Path) -> Result<(), Fa
             .create(copy)
             .map_err(|error| file_failure("make", copy, &error))?;
     }
+    let hard_links = contents.hard_links();
     for (path, item) in &contents.items {
         show_progress(&path.to_string_lossy());
+        let link_to: Option<PathBuf> = hard_links.get(path.as_path()).map(|first| place(first));
         let path: PathBuf = place(path);
         let failed = |error: &dyn std::fmt::Display| file_failure("write", &path, error);
         match item {
             Item::ImpliedFolder => fs::create_dir(&path).map_err(|error| failed(&error))?,
             Item::Entry(entry) => {
-                unpack_entry(contents.tree_copy()?, entry, &path)
+                unpack_entry(contents.tree_copy()?, entry, &path, link_to.as_deref())
                     .map_err(|error| failed(&error))?;
             }
             Item::Database(name, plan, entry) => {
@@ -83,6 +85,10 @@ fn write_all(source: &Source, contents: &Contents, copy: &Path) -> Result<(), Fa
                 File::open(&path)
                     .and_then(|file| file.sync_all())
                     .map_err(|error| failed(&error))?;
+                if let Some(entry) = entry {
+                    set_xattrs(contents.tree_copy()?, entry, &path)
+                        .map_err(|error| failed(&error))?;
+                }
                 let owned = entry.as_ref().map(|entry| set_permissions(entry.permissions, &path));
                 owned.transpose().map_err(|error| failed(&error))?;
             }

@@ -19,7 +19,7 @@ use super::source::Source;
 use crate::backup::check_room;
 use crate::cli::output::show_progress;
 use crate::cli::{Exit, Failure, file_failure};
-use crate::files::{Entry, set_attributes, set_permissions, unpack_entry};
+use crate::files::{Entry, set_attributes, set_permissions, set_xattrs, unpack_entry};
 use crate::store::{beside, replace};
 
 /// How long programs may keep a database from being replaced.
@@ -90,8 +90,10 @@ impl<'a> InPlace<'a> {
         }
         self.has_begun.set(true);
         self.make_folders()?;
+        let hard_links = self.contents.hard_links();
         for (path, entry) in &work.files {
-            self.write_file(path, entry)?;
+            let link_to = hard_links.get(path).map(|first| self.place(first));
+            self.write_file(path, entry, link_to.as_deref())?;
         }
         for (path, copy) in &work.databases {
             let backs_up = is_database || outcome.undo_ms.is_some();
@@ -278,7 +280,12 @@ impl<'a> InPlace<'a> {
         Ok(())
     }
 
-    fn write_file(&self, path: &Path, entry: &Entry) -> Result<(), Failure> {
+    fn write_file(
+        &self,
+        path: &Path,
+        entry: &Entry,
+        link_to: Option<&Path>,
+    ) -> Result<(), Failure> {
         show_progress(&path.to_string_lossy());
         let place = self.place(path);
         let new = place.with_file_name(format!(".litefs-restore-{}", std::process::id()));
@@ -287,7 +294,8 @@ impl<'a> InPlace<'a> {
             let _ = fs::remove_file(&new);
             file_failure("write", &place, error)
         };
-        unpack_entry(self.contents.tree_copy()?, entry, &new).map_err(|error| failed(&error))?;
+        unpack_entry(self.contents.tree_copy()?, entry, &new, link_to)
+            .map_err(|error| failed(&error))?;
         if self.mount.databases.contains_key(path)
             || self.found(path).is_some_and(|found| found.is_dir())
         {
@@ -413,6 +421,11 @@ impl<'a> InPlace<'a> {
         };
         for (path, item) in self.contents.items.iter().rev().filter(|(path, _)| is_written(path)) {
             let place = self.place(path);
+            if let Some(entry) = item.entry().filter(|_| self.mount.config.has_files()) {
+                set_xattrs(self.contents.tree_copy()?, entry, &place).map_err(|error| {
+                    file_failure("set the extended attributes of", &place, &error)
+                })?;
+            }
             let set = match item {
                 _ if !self.mount.config.has_files() => Ok(()),
                 Item::Entry(entry) => set_attributes(entry, &place),

@@ -11,5 +11,5 @@ pub mod new_cluster;
 mod now;
 pub mod restore;
 mod scratch;
-mod source;
+pub mod source;
 mod time;

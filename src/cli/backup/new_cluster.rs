@@ -5,13 +5,16 @@ use std::path::{Path, PathBuf};
 use super::contents::{as_of, warn_of_time};
 use super::source::{Secrets, Source};
 use super::time::{self, read_time};
-use crate::backup::{Claims, JointPlan, check_room};
+use crate::backup::{Claims, JointPlan, check_room, read_block};
+use crate::blocks::BlockStore;
 use crate::cli::failure::file_failure;
-use crate::cli::output::{print, size, utc};
+use crate::cli::output::{print, show_progress, size, tell, utc};
 use crate::cli::{Exit, Failure};
 use crate::core::clock::signed_unix_ms;
 use crate::core::config::{BackupTarget, Config, EngineKind};
-use crate::node::{DataFolder, FirstDatabase, found_with};
+use crate::files::TreeCopy;
+use crate::node::{BLOCKS, DataFolder, FirstDatabase, found_with};
+use crate::store::durable;
 
 #[derive(Debug, clap::Args)]
 pub struct RestoreArgs {
@@ -74,6 +77,9 @@ impl RestoreArgs {
                 plan.position,
                 size(plan.bytes())
             ))?;
+            if name.is_tree() {
+                download_blocks(&source, &file(number), &folder.join(BLOCKS))?;
+            }
             databases.push(FirstDatabase {
                 name,
                 position: plan.position,
@@ -87,9 +93,47 @@ impl RestoreArgs {
     }
 }
 
+/// Downloads the blocks of a restored tree, except those that an earlier try has stored.
+fn download_blocks(source: &Source, tree: &Path, folder: &Path) -> Result<(), Failure> {
+    let store = BlockStore::new(folder.to_owned());
+    let mut blocks =
+        TreeCopy::used_blocks(tree).map_err(|error| file_failure("read", tree, &error))?;
+    let all_bytes: u64 = blocks.iter().map(|(_, block)| block.bytes).sum();
+    blocks.retain(|(_, block)| !store.has(block));
+    let mut left_bytes = blocks.iter().map(|(_, block)| block.bytes).sum();
+    check_room(tree, left_bytes)?;
+    for (_, block) in blocks {
+        show_progress(&format!(
+            "large files: {} of {}",
+            size(all_bytes - left_bytes),
+            size(all_bytes)
+        ));
+        left_bytes -= block.bytes;
+        match read_block(&source.target, &block) {
+            // One damaged block must not keep all other data from coming back.
+            Err(error) if error.is_damage() => {
+                tell(&format!("warning: a part of a file is lost: {error}"));
+            }
+            content => store
+                .put(&block, &content?)
+                .map_err(|error| Failure::new(Exit::Io, error.to_string()))?,
+        }
+    }
+    show_progress("");
+    if all_bytes > 0 { print(&format!("large files: {}\n", size(all_bytes))) } else { Ok(()) }
+}
+
 impl Downloaded {
     /// Makes them the databases of the new cluster, which may go on with the same target.
     pub fn found(self, config: &Config) -> Result<(), Failure> {
+        let (downloaded, blocks) = (self.folder.join(BLOCKS), config.data_dir.join(BLOCKS));
+        if downloaded.exists() {
+            // An earlier try may have moved its blocks, and may have been interrupted then.
+            let _ = std::fs::remove_dir_all(&blocks);
+            let moved =
+                std::fs::rename(&downloaded, &blocks).and_then(|()| durable::sync_parent(&blocks));
+            moved.map_err(|error| file_failure("make", &blocks, &error))?;
+        }
         found_with(config, &self.databases)
             .map_err(|error| Failure::new(Exit::Io, error.to_string()))?;
         Claims::update(&config.data_dir, |claims| *claims = self.claims)?;

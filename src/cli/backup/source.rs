@@ -4,6 +4,7 @@ use std::path::{Component, Path, PathBuf};
 
 use super::scratch::Scratch;
 use crate::backup::{self, BackupError, Catalog, Plan, Wanted};
+use crate::blocks::{Block, BlockError, Content};
 use crate::cli::config_file::load_config;
 use crate::cli::output::{show_progress, size, tell, utc};
 use crate::cli::target::Target;
@@ -13,7 +14,7 @@ use crate::core::config::{BackupTarget, Config};
 use crate::core::engine::Status;
 
 /// What it takes to read a target.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 pub struct Secrets {
     /// For S3: a file with credentials; else they come from the environment.
     #[arg(long, value_name = "FILE")]
@@ -24,7 +25,7 @@ pub struct Secrets {
 }
 
 /// Where a backup is.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 pub struct SourceArgs {
     /// The target, such as `file:///mnt/backup`; else the first one of the node's configuration that works.
     #[arg(long = "from", value_name = "URL")]
@@ -180,6 +181,11 @@ impl Source {
     }
 }
 
+pub fn block_from(target: &backup::Target, block: &Block) -> Result<Content, BlockError> {
+    backup::read_block(target, block)
+        .map_err(|error| BlockError::Backup { block: *block, why: error.to_string() })
+}
+
 impl From<BackupError> for Failure {
     fn from(error: BackupError) -> Self {
         use BackupError as E;
@@ -207,9 +213,11 @@ impl From<BackupError> for Failure {
             | E::Damaged { .. }
             | E::CorruptPage { .. } => Exit::Data,
             E::Io { .. } | E::NoRoom { .. } | E::Store(_) => Exit::Io,
-            E::Storage { .. } | E::Displaced { .. } | E::NoMajority(_) | E::Busy(_) => {
-                Exit::Unavailable
-            }
+            E::Storage { .. }
+            | E::Displaced { .. }
+            | E::NoMajority(_)
+            | E::Busy(_)
+            | E::Block(_) => Exit::Unavailable,
         };
         Self::new(exit, error.to_string())
     }

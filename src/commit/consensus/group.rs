@@ -3,6 +3,7 @@
 //! The real one is made of `raft` and `mesh` by [`crate::node`]; tests and the simulation bring
 //! their own.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,6 +31,11 @@ pub trait Group: Send + Sync + 'static {
 
     /// The other members.
     fn others(&self) -> Vec<NodeId>;
+
+    /// The members that vote, as far as this node knows.
+    fn voters(&self) -> BTreeSet<NodeId> {
+        self.others().into_iter().chain([self.me()]).collect()
+    }
 
     /// Whether this node can ask the other one, as far as it knows; not the other way round.
     fn reaches(&self, node: NodeId) -> bool;

@@ -49,6 +49,8 @@ pub enum Request {
     Announce { txid: u64, keys: Vec<u64> },
     /// When was this database last committed to? An earlier version answers with an error.
     CommitTime { database: DatabaseName },
+    /// Do you know format 2 of the tree, which has blocks? An earlier version answers with an error.
+    KnowsBlocks,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

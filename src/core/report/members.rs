@@ -44,6 +44,8 @@ pub enum Wish {
     RotateCa,
     /// Report the progress of that.
     CaStatus,
+    /// Raise the tree to format 2, and report the progress of that.
+    UpgradeFiles,
 }
 
 /// The answer to a request.
@@ -79,6 +81,25 @@ pub enum Told {
         /// The members for which the next step waits.
         waits_for: Vec<WaitsFor>,
     },
+    /// The tree has format 2, and its old content is this far on its way into blocks.
+    Files {
+        upgrade: FilesUpgrade,
+    },
+}
+
+/// The step that the upgrade of the tree has reached.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(tag = "step", rename_all = "snake_case")]
+pub enum FilesUpgrade {
+    /// The leader is moving large files into blocks. At least so many are left.
+    Packing {
+        files: u64,
+    },
+    /// The old copies of these files have to expire before the tree can be rebuilt.
+    Expiring,
+    Done,
+    /// The tree has too many small files to be rebuilt. It reuses its free space, but does not give it back.
+    DoneWithoutRebuild,
 }
 
 /// The step that the replacement of the CA has reached.

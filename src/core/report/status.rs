@@ -1,5 +1,7 @@
 //! A node and its cluster, as `/status` reports them.
 
+use std::collections::BTreeMap;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -68,6 +70,9 @@ pub struct Status {
     /// The age of the oldest write to a file that only this node has; 0 if there is none.
     #[serde(default)]
     pub unpublished_age_ms: u64,
+    /// The content of large files.
+    #[serde(default)]
+    pub blocks: BlockStatus,
     /// The webhooks. Only the leader knows.
     #[serde(default)]
     pub webhooks: Vec<WebhookStatus>,
@@ -83,6 +88,23 @@ pub struct Status {
     /// The nodes that run no applications, because an operator has drained them.
     #[serde(default)]
     pub drained: Vec<String>,
+}
+
+/// The blocks, which hold the content of large files.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct BlockStatus {
+    /// The format of the tree. It is 0 if there is no tree, and 1 until `litefs-py files upgrade`.
+    pub format: u32,
+    /// The size of all blocks, including those of files that were removed in the last two minutes.
+    pub bytes: u64,
+    /// How much of that this node lacks.
+    pub missing_bytes: u64,
+    /// How much of that neither a quorum of the nodes nor the backup has.
+    pub lost_bytes: u64,
+    /// How much the member lacks that lacks most. A member that cannot be reached lacks all of it.
+    pub under_replicated_bytes: u64,
+    /// The members that lack something, with the number of bytes.
+    pub missing_bytes_by_member: BTreeMap<String, u64>,
 }
 
 /// A setting that differs between the nodes.

@@ -2,17 +2,18 @@
 //!
 //! Each change is in the spool before it is answered. The kernel repeats what a killed daemon had not answered.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use super::edits::{joined, take_changes};
+use super::sent::Sent;
 use super::spool::{Instance, RANGES_MAX, Spool};
 use super::state::{Change, DraftState};
+use crate::blocks::BLOCK_BYTES;
 use crate::files::error::{FileError, Result};
-use crate::files::tables::{Entry, HOLE, PIECE_BYTES, PieceId, check_size, now_ns};
+use crate::files::tables::{Entry, Format, HOLE, PIECE_BYTES, PieceId, block_of, now_ns};
 use crate::files::tree::{Tree, check_reserve};
 
 /// A piece that is in the spool.
@@ -26,10 +27,7 @@ pub struct Draft {
     pub(in crate::files) pieces: Vec<PieceId>,
     /// The pieces of the version that it began with. `None`: only the last daemon knew them.
     pub(in crate::files) base: Option<Vec<PieceId>>,
-    /// Local pieces that the tree has already, by their index.
-    pub(in crate::files) sent: BTreeMap<usize, PieceId>,
-    /// How much was changed since pieces were last sent.
-    pub(in crate::files) unsent_bytes: u64,
+    pub(in crate::files) sent: Sent,
     /// When it was first changed. `None` with a change: under the last daemon.
     pub(in crate::files) changed_at: Option<Instant>,
     /// A thread whose append may have a second part to come, and when the first one came.
@@ -39,12 +37,20 @@ pub struct Draft {
     folder: PathBuf,
     instance: Instance,
     serial: u64,
+    /// That of the tree when the draft began.
+    format: Format,
     /// `None`: the disk had no room for it. Programs can still read.
     spool: Option<Spool>,
 }
 
 impl Draft {
-    pub fn new(folder: &Path, instance: Instance, entry: Entry, pieces: Vec<PieceId>) -> Self {
+    pub fn new(
+        folder: &Path,
+        format: Format,
+        instance: Instance,
+        entry: Entry,
+        pieces: Vec<PieceId>,
+    ) -> Self {
         let state = DraftState {
             base_size: entry.size,
             entry: Entry { stamp: rand::random(), ..entry },
@@ -54,14 +60,14 @@ impl Draft {
             state,
             base: Some(pieces.clone()),
             pieces,
-            sent: BTreeMap::new(),
-            unsent_bytes: 0,
+            sent: Sent::default(),
             changed_at: None,
             split_append: None,
             guarded: None,
             folder: folder.to_owned(),
             instance,
             serial: 0,
+            format,
             spool: None,
         }
     }
@@ -69,12 +75,13 @@ impl Draft {
     /// Those that the last daemon left.
     pub fn load_all(folder: &Path) -> io::Result<Vec<Self>> {
         let mut drafts: Vec<Self> = Vec::new();
-        for (instance, serial) in Spool::list(folder)?.into_iter().rev() {
-            let spool = Spool::open(folder, instance, serial, false)?;
+        for (instance, serial, format) in Spool::list(folder)?.into_iter().rev() {
+            let spool = Spool::open(folder, (instance, serial, format), false)?;
             match DraftState::decode(&spool.state()?) {
                 Some(state) if drafts.last().is_none_or(|later| later.instance != instance) => {
                     let draft = Self::new(
                         folder,
+                        format,
                         instance,
                         Entry::default(),
                         spool.pieces(state.entry.size)?,
@@ -93,7 +100,7 @@ impl Draft {
 
     /// Begins anew with this version, for the same programs. Returns the draft of before, which can still be read.
     pub fn rebase(&mut self, entry: Entry, pieces: Vec<PieceId>) -> Self {
-        let mut new = Self::new(&self.folder, self.instance, entry, pieces);
+        let mut new = Self::new(&self.folder, self.format, self.instance, entry, pieces);
         new.serial = self.serial + 1;
         new.state.handles = std::mem::take(&mut self.state.handles);
         new.state.users = std::mem::take(&mut self.state.users);
@@ -103,6 +110,25 @@ impl Draft {
         let old = std::mem::replace(self, new);
         old.spool.iter().for_each(|spool| spool.remove(old.state.is_overdue));
         old
+    }
+
+    /// Rule 67: the version that it began with has these pieces now, with the same content.
+    pub fn follow_packing(&mut self, packed: Vec<PieceId>) -> io::Result<()> {
+        if self.base.as_ref() == Some(&packed) {
+            return Ok(());
+        }
+        for (own, packed) in self.pieces.iter_mut().zip(&packed).filter(|(own, _)| **own > HOLE) {
+            *own = *packed;
+        }
+        self.base = Some(packed);
+        self.spool.as_ref().map_or(Ok(()), |spool| spool.write_pieces(0, &self.pieces))
+    }
+
+    /// Whether reading these bytes needs a block.
+    pub fn reads_blocks(&self, offset: u64, len: u64) -> bool {
+        let mut indices = offset / PIECE_BYTES..offset.saturating_add(len).div_ceil(PIECE_BYTES);
+        indices.end = indices.end.min(self.pieces.len() as u64);
+        indices.any(|index| block_of(self.pieces[index as usize]).is_some())
     }
 
     pub fn discard(&mut self) {
@@ -115,7 +141,7 @@ impl Draft {
         let spool = if let Some(spool) = self.spool.take() {
             spool
         } else {
-            let spool = Spool::open(&self.folder, self.instance, self.serial, true)?;
+            let spool = Spool::open(&self.folder, (self.instance, self.serial, self.format), true)?;
             spool.write_pieces(0, &self.pieces)?;
             spool
         };
@@ -179,9 +205,15 @@ impl Draft {
         let mut bytes = vec![0; len.min(self.state.entry.size.saturating_sub(offset)) as usize];
         let (mut rest, mut at) = (bytes.as_mut_slice(), offset);
         while !rest.is_empty() {
-            let within = (at % PIECE_BYTES) as usize;
-            let (part, after) = rest.split_at_mut(rest.len().min(PIECE_BYTES as usize - within));
-            match self.pieces.get((at / PIECE_BYTES) as usize).copied().unwrap_or(HOLE) {
+            let (index, within) = ((at / PIECE_BYTES) as usize, (at % PIECE_BYTES) as usize);
+            let id = self.pieces.get(index).copied().unwrap_or(HOLE);
+            // The spool gives several pieces in one call.
+            let following =
+                self.pieces.iter().skip(index + 1).take(rest.len() / PIECE_BYTES as usize);
+            let count = 1 + following.take_while(|next| id == LOCAL && **next == LOCAL).count();
+            let (part, after) =
+                rest.split_at_mut(rest.len().min(count * PIECE_BYTES as usize - within));
+            match id {
                 HOLE => {}
                 LOCAL => self.spool.as_ref().ok_or(FileError::PieceGone)?.read(at, part)?,
                 id => {
@@ -210,7 +242,7 @@ impl Draft {
                 self.spool()?.sync()?;
             }
         }
-        self.unsent_bytes += PIECE_BYTES;
+        self.sent.unsent_bytes += PIECE_BYTES;
         Ok(self.set_piece(index, LOCAL)?)
     }
 
@@ -222,8 +254,8 @@ impl Draft {
 
     /// Makes a piece ready to be changed.
     fn edit_piece(&mut self, tree: &Tree, index: usize) -> Result<()> {
-        if self.sent.remove(&index).is_some() {
-            self.unsent_bytes += PIECE_BYTES;
+        if self.sent.forget(index) {
+            self.sent.unsent_bytes += PIECE_BYTES;
         }
         self.make_local(tree, index)
     }
@@ -275,6 +307,10 @@ impl Draft {
         let done = done.and_then(|()| Ok(self.spool()?.write(offset, bytes)?));
         if done.is_err() {
             self.resize(size)?;
+        } else {
+            self.sent
+                .filled
+                .extend((offset / BLOCK_BYTES..end / BLOCK_BYTES).map(|at| at as usize));
         }
         done
     }
@@ -303,6 +339,7 @@ impl Draft {
                 self.put(tree, at, &zeros[..len as usize])?;
             }
             if len == PIECE_BYTES {
+                self.sent.forget(index);
                 self.set_piece(index, HOLE)?;
             }
             at += len;
@@ -312,11 +349,11 @@ impl Draft {
     }
 
     fn resize(&mut self, size: u64) -> Result<()> {
-        check_size(size)?;
+        self.format.check_size(size)?;
         let (old, new) = (self.pieces.len(), size.div_ceil(PIECE_BYTES) as usize);
         if size < self.state.entry.size {
             self.spool()?.truncate(size)?;
-            self.sent.split_off(&new);
+            self.sent.forget_from(new);
         }
         self.spool()?.write_pieces(old, &vec![HOLE; new.saturating_sub(old)])?;
         self.pieces.resize(new, HOLE);

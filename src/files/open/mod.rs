@@ -2,12 +2,14 @@
 
 mod draft;
 mod edits;
+mod sent;
 mod spool;
 mod state;
 
 use parking_lot::Mutex;
 
 pub use draft::{Draft, LOCAL};
+pub use sent::{Sending, Sent, SentBlock};
 pub use spool::Instance;
 pub use state::{Change, DraftState, Opener};
 
@@ -38,11 +40,20 @@ pub(super) struct KernelView {
     pub is_scheduled: bool,
     /// The drafts from before those changes, if the file may be mapped.
     pub earlier: Vec<Draft>,
+    /// The kernel has dropped what it had cached before the file was opened, or that was of the same version.
+    pub is_of_draft: bool,
+    /// A write has failed, so a mapping may have bytes that the draft lacks.
+    pub has_failed_write: bool,
 }
 
 impl KernelView {
     pub fn is_behind(&self) -> bool {
         self.told < self.changes
+    }
+
+    /// Rule 70: whether a program that opens the file may use the pages that the kernel has.
+    pub fn may_be_kept(&self) -> bool {
+        self.is_of_draft && !self.has_failed_write && !self.is_behind()
     }
 }
 

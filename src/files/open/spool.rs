@@ -1,7 +1,8 @@
 //! The file in the data folder that has a draft, so that the next daemon finds it.
 //!
 //! It is sparse: the draft's state, the ranges that were written, the ids of its pieces, and the pieces that only this node has, each at a fixed offset.
-//! A draft that begins anew gets a file with a higher serial number, whose state is written last.
+//! A draft that begins anew gets a file with a higher serial number, whose state is written last. The spools of format 2 have
+//! room for the ids of a larger file, and another name.
 
 use std::fs::{self, File};
 use std::io;
@@ -9,12 +10,11 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use crate::files::tables::{FILE_BYTES_MAX, FileId, PIECE_BYTES, PieceId, pack, unpack};
+use crate::files::tables::{FileId, Format, PIECE_BYTES, PieceId, from_bytes, to_bytes};
 use crate::store::{durable, read_or_zeros};
 
 const RANGES_OFFSET: u64 = 1 << 19;
 const PIECES_OFFSET: u64 = 1 << 20;
-const CONTENT_OFFSET: u64 = PIECES_OFFSET + FILE_BYTES_MAX / PIECE_BYTES * 8;
 
 /// How many written ranges a spool has room for, each with two numbers.
 pub const RANGES_MAX: usize = (PIECES_OFFSET - RANGES_OFFSET) as usize / 16;
@@ -29,11 +29,24 @@ pub struct Instance {
 pub struct Spool {
     file: File,
     path: PathBuf,
+    format: Format,
+}
+
+fn prefix(format: Format) -> &'static str {
+    match format {
+        Format::One => "draft-",
+        Format::Two => "draft2-",
+    }
 }
 
 impl Spool {
-    pub fn open(folder: &Path, instance: Instance, serial: u64, is_new: bool) -> io::Result<Self> {
-        let path = folder.join(format!("draft-{}-{}-{serial}", instance.file, instance.number));
+    pub fn open(
+        folder: &Path,
+        (instance, serial, format): (Instance, u64, Format),
+        is_new: bool,
+    ) -> io::Result<Self> {
+        let Instance { file, number } = instance;
+        let path = folder.join(format!("{}{file}-{number}-{serial}", prefix(format)));
         Ok(Self {
             file: File::options()
                 .read(true)
@@ -42,16 +55,19 @@ impl Spool {
                 .truncate(is_new)
                 .open(&path)?,
             path,
+            format,
         })
     }
 
     /// Those in a folder, ascending.
-    pub fn list(folder: &Path) -> io::Result<Vec<(Instance, u64)>> {
+    pub fn list(folder: &Path) -> io::Result<Vec<(Instance, u64, Format)>> {
         let parse = |name: &str| {
-            let mut parts = name.strip_prefix("draft-")?.split('-');
+            let mut formats = [Format::One, Format::Two].into_iter();
+            let format = formats.find(|format| name.starts_with(prefix(*format)))?;
+            let mut parts = name.split('-').skip(1);
             let instance =
                 Instance { file: parts.next()?.parse().ok()?, number: parts.next()?.parse().ok()? };
-            Some((instance, parts.next()?.parse().ok()?))
+            Some((instance, parts.next()?.parse().ok()?, format))
         };
         let mut found = Vec::new();
         for entry in fs::read_dir(folder)? {
@@ -76,7 +92,7 @@ impl Spool {
     }
 
     pub fn write_range(&self, index: usize, range: &Range<u64>) -> io::Result<()> {
-        let bytes = pack(&[range.start.cast_signed(), range.end.cast_signed()]);
+        let bytes = to_bytes(&[range.start.cast_signed(), range.end.cast_signed()]);
         self.file.write_all_at(&bytes, RANGES_OFFSET + index as u64 * 16)
     }
 
@@ -84,29 +100,34 @@ impl Spool {
         let mut bytes = vec![0; count.min(RANGES_MAX) * 16];
         read_or_zeros(&self.file, &mut bytes, RANGES_OFFSET)?;
         let range = |[start, end]: &[i64; 2]| start.cast_unsigned()..end.cast_unsigned();
-        Ok(unpack(&bytes).as_chunks().0.iter().map(range).collect())
+        Ok(from_bytes(&bytes).as_chunks().0.iter().map(range).collect())
     }
 
     pub fn write_pieces(&self, first: usize, pieces: &[PieceId]) -> io::Result<()> {
-        self.file.write_all_at(&pack(pieces), PIECES_OFFSET + first as u64 * 8)
+        self.file.write_all_at(&to_bytes(pieces), PIECES_OFFSET + first as u64 * 8)
     }
 
     /// Those of a file of this size.
     pub fn pieces(&self, size: u64) -> io::Result<Vec<PieceId>> {
-        let mut bytes = vec![0; size.min(FILE_BYTES_MAX).div_ceil(PIECE_BYTES) as usize * 8];
-        read_or_zeros(&self.file, &mut bytes, PIECES_OFFSET).map(|()| unpack(&bytes))
+        let mut bytes =
+            vec![0; size.min(self.format.file_bytes_max()).div_ceil(PIECE_BYTES) as usize * 8];
+        read_or_zeros(&self.file, &mut bytes, PIECES_OFFSET).map(|()| from_bytes(&bytes))
+    }
+
+    fn content_offset(&self) -> u64 {
+        PIECES_OFFSET + self.format.file_bytes_max() / PIECE_BYTES * 8
     }
 
     pub fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.file.write_all_at(bytes, CONTENT_OFFSET + offset)
+        self.file.write_all_at(bytes, self.content_offset() + offset)
     }
 
     pub fn read(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
-        read_or_zeros(&self.file, into, CONTENT_OFFSET + offset)
+        read_or_zeros(&self.file, into, self.content_offset() + offset)
     }
 
     pub fn truncate(&self, size: u64) -> io::Result<()> {
-        self.file.set_len(CONTENT_OFFSET + size)
+        self.file.set_len(self.content_offset() + size)
     }
 
     pub fn sync(&self) -> io::Result<()> {

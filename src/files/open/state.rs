@@ -28,6 +28,7 @@ pub struct Opener {
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a field of the spool")]
 pub struct DraftState {
     /// Its version is the one that was opened. Size, time and stamp are the draft's own.
     pub entry: Entry,
@@ -48,6 +49,9 @@ pub struct DraftState {
     pub users: Users,
     #[serde(skip)]
     pub edits: Edits,
+    /// A program has changed the permissions in `entry`, and they are published with the content. It follows those two.
+    #[serde(skip)]
+    pub has_new_permissions: bool,
 }
 
 /// What stays when the draft begins anew.
@@ -82,6 +86,11 @@ impl DraftState {
         self.change != Change::None && !self.is_nameless
     }
 
+    /// Whether `O_TMPFILE` has made it, and it has never had a name.
+    pub fn is_unnamed(&self) -> bool {
+        self.entry.name.is_empty()
+    }
+
     pub fn has_writer(&self) -> bool {
         self.handles.values().any(|writes| *writes)
     }
@@ -91,13 +100,15 @@ impl DraftState {
     }
 
     pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
-        postcard::to_allocvec(&(self, &self.users, &self.edits)).map_err(io::Error::other)
+        postcard::to_allocvec(&(self, &self.users, &self.edits, self.has_new_permissions))
+            .map_err(io::Error::other)
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let (mut state, rest) = postcard::take_from_bytes::<Self>(bytes).ok()?;
-        if let Ok(added) = postcard::from_bytes(rest) {
+        if let Ok((added, rest)) = postcard::take_from_bytes(rest) {
             (state.users, state.edits) = added;
+            state.has_new_permissions = postcard::from_bytes(rest).unwrap_or(false);
             return Some(state);
         }
         // Version 0.1.0 kept no ranges, and published a draft as a whole.

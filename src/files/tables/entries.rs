@@ -21,6 +21,10 @@ pub const TOMBSTONE: i64 = i64::MIN;
 /// A folder with more folders in it than this has the link count 1, as on ext4 beyond its own limit.
 const SUBFOLDERS_COUNTED_MAX: u32 = 1000;
 
+/// The mode of a row that is only a further name of a file. As on ext4, a file has at most 65,000 names.
+const HARD_LINK: u32 = 0;
+const HARD_LINKS_MAX: u32 = 64_999;
+
 const ENTRIES_MAX: i64 = 10_000_000;
 const NAME_BYTES_MAX: usize = 255;
 pub(super) const PATH_BYTES_MAX: usize = 4095;
@@ -46,6 +50,12 @@ pub struct Entry {
     pub version: i64,
     /// By this number, the request or the draft that made this version knows it again.
     pub stamp: i64,
+    /// How many further names the file has.
+    #[serde(skip)]
+    pub hard_links: u32,
+    /// The row of the name, if the file was found by one of these. `parent` and `name` are then those of that row.
+    #[serde(skip)]
+    pub link_row: Option<FileId>,
 }
 
 impl Entry {
@@ -99,19 +109,43 @@ pub fn join(folder: &[u8], name: &[u8]) -> Vec<u8> {
 impl Tables<'_> {
     pub(super) fn entries(&self, condition: &str, values: impl Params) -> Result<Vec<Entry>> {
         let columns = "id, parent, name, mode, uid, gid, size, mtime_ns, ctime_ns, version, stamp";
-        self.rows(&format!("SELECT {columns} FROM entries WHERE {condition}"), values, |row| {
-            Ok(Entry {
-                id: row.get(0)?,
-                parent: row.get(1)?,
-                name: row.get(2)?,
-                permissions: Permissions { mode: row.get(3)?, uid: row.get(4)?, gid: row.get(5)? },
-                size: row.get::<_, i64>(6)?.cast_unsigned(),
-                mtime_ns: row.get(7)?,
-                ctime_ns: row.get(8)?,
-                version: row.get(9)?,
-                stamp: row.get(10)?,
-            })
-        })
+        let links = if self.has_blocks() {
+            "(SELECT count(*) FROM entries AS link WHERE link.mode = 0 AND link.version = entries.id)"
+        } else {
+            "0"
+        };
+        self.rows(
+            &format!("SELECT {columns}, {links} FROM entries WHERE {condition}"),
+            values,
+            |row| {
+                Ok(Entry {
+                    id: row.get(0)?,
+                    parent: row.get(1)?,
+                    name: row.get(2)?,
+                    permissions: Permissions {
+                        mode: row.get(3)?,
+                        uid: row.get(4)?,
+                        gid: row.get(5)?,
+                    },
+                    size: row.get::<_, i64>(6)?.cast_unsigned(),
+                    mtime_ns: row.get(7)?,
+                    ctime_ns: row.get(8)?,
+                    version: row.get(9)?,
+                    stamp: row.get(10)?,
+                    hard_links: row.get(11)?,
+                    link_row: None,
+                })
+            },
+        )
+    }
+
+    /// Gives the file in place of a row that is a further name of it.
+    fn follow(&self, row: Entry) -> Result<Entry> {
+        if row.permissions.mode != HARD_LINK {
+            return Ok(row);
+        }
+        let file = self.entry(row.version)?.ok_or(Errno(libc::EIO))?;
+        Ok(Entry { parent: row.parent, name: row.name, link_row: Some(row.id), ..file })
     }
 
     /// Also one that was removed a moment ago.
@@ -128,16 +162,16 @@ impl Tables<'_> {
         if name.len() > NAME_BYTES_MAX {
             return Err(Errno(libc::ENAMETOOLONG));
         }
-        Ok(self
-            .entries(
-                "parent = ? AND name = ? AND +node IN (0, ?) ORDER BY node",
-                params![parent, name, self.node],
-            )?
-            .pop())
+        let mut rows = self.entries(
+            "parent = ? AND name = ? AND +node IN (0, ?) ORDER BY node",
+            params![parent, name, self.node],
+        )?;
+        rows.pop().map(|row| self.follow(row)).transpose()
     }
 
     pub fn children(&self, parent: FileId) -> Result<Vec<Entry>> {
-        self.entries("parent = ? AND node IN (0, ?)", [parent, self.node])
+        let rows = self.entries("parent = ? AND node IN (0, ?)", [parent, self.node])?;
+        rows.into_iter().map(|row| self.follow(row)).collect()
     }
 
     pub fn at(&self, path: &[u8]) -> Result<Option<Entry>> {
@@ -203,7 +237,37 @@ impl Tables<'_> {
         &self,
         parent: FileId,
         name: &[u8],
-        mut permissions: Permissions,
+        permissions: Permissions,
+        target: &[u8],
+    ) -> Result<Entry> {
+        self.insert_as(
+            self.next_number()?,
+            parent,
+            name,
+            self.inherit(parent, permissions)?,
+            target,
+        )
+    }
+
+    /// The permissions that a new entry gets in a folder. inode(7): the set-group-ID bit of a folder.
+    pub fn inherit(&self, parent: FileId, mut permissions: Permissions) -> Result<Permissions> {
+        if let Some(folder) =
+            self.entry(parent)?.filter(|folder| folder.permissions.mode & libc::S_ISGID != 0)
+        {
+            let is_folder = permissions.mode & libc::S_IFMT == libc::S_IFDIR;
+            permissions.gid = folder.permissions.gid;
+            permissions.mode |= if is_folder { libc::S_ISGID } else { 0 };
+        }
+        Ok(permissions)
+    }
+
+    /// Like [`Self::insert`], with an id that was drawn earlier, and with exactly these permissions.
+    pub fn insert_as(
+        &self,
+        id: FileId,
+        parent: FileId,
+        name: &[u8],
+        permissions: Permissions,
         target: &[u8],
     ) -> Result<Entry> {
         self.check_free(parent, name)?;
@@ -216,15 +280,7 @@ impl Tables<'_> {
             return Err(FileError::refused(libc::ENOSPC, why));
         }
         let kind = permissions.mode & libc::S_IFMT;
-        // inode(7): the set-group-ID bit of a folder.
-        if let Some(folder) =
-            self.entry(parent)?.filter(|folder| folder.permissions.mode & libc::S_ISGID != 0)
-        {
-            permissions.gid = folder.permissions.gid;
-            permissions.mode |= if kind == libc::S_IFDIR { libc::S_ISGID } else { 0 };
-        }
         let node = if matches!(kind, libc::S_IFSOCK | libc::S_IFIFO) { self.node } else { 0 };
-        let id = self.next_number()?;
         self.run(
             "INSERT INTO entries (id, parent, name, node, content) VALUES (?, ?, ?, ?, ?)",
             params![id, parent, name, node, target],
@@ -243,6 +299,36 @@ impl Tables<'_> {
         self.update(&mut entry)?;
         self.touch(parent)?;
         Ok(entry)
+    }
+
+    /// Gives a file a further name. Returns the file under that name.
+    pub fn link(&self, file: &Entry, parent: FileId, name: &[u8]) -> Result<Entry> {
+        self.require_format_two(libc::EPERM, "hard links")?;
+        if file.hard_links >= HARD_LINKS_MAX {
+            return Err(Errno(libc::EMLINK));
+        }
+        let permissions = Permissions { mode: HARD_LINK, ..Permissions::default() };
+        let row = self.insert_as(self.next_number()?, parent, name, permissions, b"")?;
+        let mut row = Entry { version: file.id, ..row };
+        self.update(&mut row)?;
+        self.update(&mut file.clone())?;
+        self.follow(row)
+    }
+
+    /// Removes one name of a file that has several. If that is the name in the file's own row, the file takes another one.
+    fn unlink(&self, file: &Entry) -> Result<()> {
+        let row = match file.link_row {
+            Some(row) => self.entry(row)?,
+            None => self.entries("mode = 0 AND version = ? LIMIT 1", [file.id])?.pop(),
+        };
+        let row = row.ok_or(Errno(libc::ENOENT))?;
+        self.run("DELETE FROM entries WHERE id = ?", [row.id])?;
+        self.run("UPDATE totals SET entries = entries - 1", [])?;
+        if file.link_row.is_none() {
+            return self.place(file, row.parent, &row.name);
+        }
+        self.update(&mut file.clone())?;
+        self.touch(file.parent)
     }
 
     fn check_free(&self, parent: FileId, name: &[u8]) -> Result<()> {
@@ -308,6 +394,9 @@ impl Tables<'_> {
         if self.any_child(entry.id)?.is_some() {
             return Err(Errno(libc::ENOTEMPTY));
         }
+        if entry.hard_links > 0 {
+            return self.unlink(entry);
+        }
         // The sockets of other nodes go with their folder.
         for gone in self.entries("parent = ?", [entry.id])?.iter().chain([entry]) {
             self.run("UPDATE totals SET entries = entries - 1", [])?;
@@ -346,8 +435,11 @@ impl Tables<'_> {
         ]);
         self.run(
             "UPDATE entries SET parent = ?, name = ?, ctime_ns = ? WHERE id = ?",
-            params![parent, name, self.now_ns, entry.id],
+            params![parent, name, self.now_ns, entry.link_row.unwrap_or(entry.id)],
         )?;
+        if entry.link_row.is_some() {
+            self.set_ctime(entry.id, self.now_ns)?;
+        }
         self.touch(entry.parent)
     }
 }

@@ -1,13 +1,23 @@
 //! The tables of the tree, within one SQLite transaction. Nothing here knows of the cluster or the kernel.
 
+mod blocks;
 mod entries;
+mod layout;
 mod locks;
 mod pieces;
 mod schema;
 #[cfg(test)]
 mod tests;
+mod upkeep;
+mod xattrs;
 
 pub use entries::{Entry, FileId, Permissions, ROOT, Subject, TOMBSTONE, join};
+pub use layout::{
+    HOLE, PieceId, RANGE_PIECES, block_of, from_bytes, in_block, is_loose, is_worth_a_block,
+    pieces_of_range, to_bytes,
+};
 pub use locks::{FileLock, Locker, Wanted};
-pub use pieces::{FILE_BYTES_MAX, HOLE, PIECE_BYTES, Piece, PieceId, check_size, pack, unpack};
-pub use schema::{Tables, now_ns};
+pub use pieces::Piece;
+pub use schema::{EXPIRY, Format, Tables, now_ns};
+
+pub use crate::blocks::PIECE_BYTES;

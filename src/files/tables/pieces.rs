@@ -5,25 +5,14 @@ use std::collections::BTreeMap;
 use rusqlite::params;
 use sha2::{Digest, Sha256};
 
-use super::entries::{Entry, FileId, PATH_BYTES_MAX, Permissions, REMOVED, ROOT, join};
-use super::schema::Tables;
+use super::entries::{Entry, FileId, PATH_BYTES_MAX, Permissions, ROOT, join};
+use super::layout::{HOLE, PieceId, RANGE_PIECES, block_of, decode, encode, is_loose};
+use super::schema::{Format, Tables};
+use crate::blocks::{BlockId, PIECE_BYTES};
 use crate::files::error::{FileError, Result};
 
-pub type PieceId = i64;
-
-pub const PIECE_BYTES: u64 = 64 << 10;
-pub const FILE_BYTES_MAX: u64 = 16 << 30;
-
-/// A piece of zeros, which is not stored.
-pub const HOLE: PieceId = 0;
-
-/// How long a removed entry stays; a piece that no file uses any more; and one that was sent ahead of its file.
-const REMOVED_NS: i64 = 10_000_000_000;
-const UNUSED_NS: i64 = 120_000_000_000;
+/// How long a piece stays that was sent ahead of its file.
 const AHEAD_NS: i64 = 3_600_000_000_000;
-
-/// How many entries, and how many pieces, one transaction deletes.
-const EXPIRED_AT_ONCE: i64 = 128;
 
 /// The folder for versions that lost against another one (nothing-discarded).
 const ASIDE: &[u8] = b"lost+found";
@@ -43,28 +32,29 @@ impl Piece {
     }
 }
 
-pub fn check_size(size: u64) -> Result<()> {
-    if size > FILE_BYTES_MAX {
-        let why = format!(
-            "a file that is no database has at most {} GiB; split it",
-            FILE_BYTES_MAX >> 30
-        );
-        return Err(FileError::refused(libc::EFBIG, why));
+impl Format {
+    pub const fn file_bytes_max(self) -> u64 {
+        match self {
+            Self::One => 16 << 30,
+            Self::Two => 256 << 30,
+        }
     }
-    Ok(())
-}
 
-pub fn pack(pieces: &[PieceId]) -> Vec<u8> {
-    pieces.iter().flat_map(|id| id.to_be_bytes()).collect()
-}
-
-pub fn unpack(bytes: &[u8]) -> Vec<PieceId> {
-    bytes.as_chunks().0.iter().map(|id| PieceId::from_be_bytes(*id)).collect()
+    pub fn check_size(self, size: u64) -> Result<()> {
+        if size > self.file_bytes_max() {
+            let why = format!(
+                "a file that is no database has at most {} GiB; split it",
+                self.file_bytes_max() >> 30
+            );
+            return Err(FileError::refused(libc::EFBIG, why));
+        }
+        Ok(())
+    }
 }
 
 impl Tables<'_> {
     pub fn pieces(&self, file: FileId) -> Result<Vec<PieceId>> {
-        Ok(unpack(&self.content(file)?))
+        Ok(decode(&self.content(file)?, (self.format().file_bytes_max() / PIECE_BYTES) as usize))
     }
 
     /// Zeros follow these bytes, up to the end of the piece or of the file.
@@ -72,12 +62,18 @@ impl Tables<'_> {
         if id == HOLE {
             return Ok(Vec::new());
         }
+        if let Some((block, index)) = block_of(id) {
+            return Ok((self.read_block)(&self.block(block)?.ok_or(FileError::PieceGone)?, index)?);
+        }
         self.value("SELECT bytes FROM piece_bytes WHERE id = ?", [id])?.ok_or(FileError::PieceGone)
     }
 
-    /// How often files use it. `None`: it has expired.
+    /// How often files use it, or its block. `None`: it has expired.
     pub fn uses(&self, id: PieceId) -> Result<Option<i64>> {
-        self.value("SELECT uses FROM pieces WHERE id = ?", [id])
+        match block_of(id) {
+            Some((block, _)) => self.uses_of_block(block),
+            None => self.value("SELECT uses FROM pieces WHERE id = ?", [id]),
+        }
     }
 
     pub fn store(&self, piece: &Piece) -> Result<PieceId> {
@@ -97,25 +93,55 @@ impl Tables<'_> {
 
     /// Gives the file a new version. Rule 33: fails if one of its pieces has expired.
     pub fn set_content(&self, entry: &mut Entry, pieces: &[PieceId], size: u64) -> Result<()> {
-        check_size(size)?;
-        let mut changes = BTreeMap::<PieceId, i64>::new();
-        for (id, change) in
-            self.pieces(entry.id)?.iter().map(|id| (id, -1)).chain(pieces.iter().map(|id| (id, 1)))
-        {
-            *changes.entry(*id).or_default() += change;
+        self.format().check_size(size)?;
+        self.set_pieces(entry.id, pieces)?;
+        (entry.size, entry.version) = (size, self.next_number()?);
+        self.update(entry)
+    }
+
+    /// Changes where the content is, and nothing that programs see.
+    pub fn set_pieces(&self, file: FileId, pieces: &[PieceId]) -> Result<()> {
+        let old = self.pieces(file)?;
+        let (mut of_pieces, mut of_blocks) =
+            (BTreeMap::<PieceId, i64>::new(), BTreeMap::<BlockId, i64>::new());
+        for index in 0..old.len().max(pieces.len()) {
+            let [before, now] = [&old, pieces].map(|all| all.get(index).copied().unwrap_or(HOLE));
+            for (id, change) in [(before, -1), (now, 1)] {
+                match block_of(id) {
+                    _ if before == now || id == HOLE => {}
+                    Some((block, _)) => *of_blocks.entry(block).or_default() += change,
+                    None => *of_pieces.entry(id).or_default() += change,
+                }
+            }
         }
-        for (id, change) in changes.into_iter().filter(|(id, change)| *id != HOLE && *change != 0) {
-            if self.run(
-                "UPDATE pieces SET uses = uses + ?, expires_ns = ? WHERE id = ?",
-                [change, self.now_ns + UNUSED_NS, id],
-            )? == 0
-            {
+        for (id, change) in of_pieces.into_iter().filter(|(_, change)| *change != 0) {
+            let add = "UPDATE pieces SET uses = uses + ?, expires_ns = ? WHERE id = ?";
+            if self.run(add, [change, self.now_ns + self.expiry_ns, id])? == 0 {
                 return Err(FileError::PieceGone);
             }
         }
-        self.run("UPDATE entries SET content = ? WHERE id = ?", params![pack(pieces), entry.id])?;
-        (entry.size, entry.version) = (size, self.next_number()?);
-        self.update(entry)
+        for (id, change) in of_blocks.into_iter().filter(|(_, change)| *change != 0) {
+            self.add_uses_of_block(id, change)?;
+        }
+        let content = encode(pieces, self.has_blocks());
+        self.run("UPDATE entries SET content = ? WHERE id = ?", params![content, file])?;
+        if old.len().max(pieces.len()) > 1 {
+            self.note_looseness(file, pieces)?;
+        }
+        Ok(())
+    }
+
+    /// Lists a file in `loose_files`, or takes it off. A range that keeps changing is not packed at once.
+    pub(super) fn note_looseness(&self, file: FileId, pieces: &[PieceId]) -> Result<()> {
+        if !self.has_blocks() {
+            return Ok(());
+        }
+        if pieces.chunks(RANGE_PIECES).any(is_loose) {
+            let due_ns = self.now_ns + self.expiry_ns / 4;
+            self.run("INSERT OR IGNORE INTO loose_files VALUES (?, ?)", [file, due_ns]).map(drop)
+        } else {
+            self.run("DELETE FROM loose_files WHERE file = ?", [file]).map(drop)
+        }
     }
 
     /// Up to which size this node has appended the draft with this stamp.
@@ -183,38 +209,5 @@ impl Tables<'_> {
         entry.mtime_ns = version.mtime_ns;
         self.set_content(&mut entry, &left?, version.size)?;
         Ok(String::from_utf8_lossy(&self.path(entry.id)?).into_owned())
-    }
-
-    fn expired(&self) -> Result<(Vec<Entry>, Vec<PieceId>)> {
-        let unused = "SELECT id FROM pieces WHERE uses = 0 AND expires_ns <= ? LIMIT ?";
-        Ok((
-            self.entries(
-                "parent = ? AND ctime_ns <= ? LIMIT ?",
-                [REMOVED, self.now_ns - REMOVED_NS, EXPIRED_AT_ONCE],
-            )?,
-            self.rows(unused, [self.now_ns, EXPIRED_AT_ONCE], |row| row.get(0))?,
-        ))
-    }
-
-    pub fn has_expired(&self) -> Result<bool> {
-        Ok(self.expired()? != Default::default())
-    }
-
-    /// Deletes some of what has expired.
-    pub fn expire(&self) -> Result<()> {
-        let (entries, pieces) = self.expired()?;
-        for mut entry in entries {
-            if entry.is_file() {
-                self.set_content(&mut entry, &[], 0)?;
-            }
-            self.run("DELETE FROM entries WHERE id = ?", [entry.id])?;
-            self.run("DELETE FROM appends WHERE file = ?", [entry.id])?;
-            self.run("DELETE FROM lock_waiters WHERE file = ?", [entry.id])?;
-        }
-        for id in pieces {
-            self.run("DELETE FROM pieces WHERE id = ?", [id])?;
-            self.run("DELETE FROM piece_bytes WHERE id = ?", [id])?;
-        }
-        Ok(())
     }
 }

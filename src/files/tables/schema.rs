@@ -1,16 +1,26 @@
 //! The format of the tree.
 
-use std::cell::RefCell;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::cell::{Cell, RefCell};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rusqlite::types::FromSql;
 use rusqlite::{Connection, OptionalExtension, Params, Row};
 
+use crate::blocks::{Block, BlockError};
 use crate::files::error::{FileError, Result};
 
-const FORMAT: i64 = 1;
+/// How long content stays after its last use, for programs that still have it open.
+pub const EXPIRY: Duration = Duration::from_mins(2);
 
-const SCHEMA: &str = "
+/// A tree has format 1 if version 0.1.0 was a member when it was made, until `litefs-py files upgrade`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Format {
+    One = 1,
+    /// It adds blocks, hard links and extended attributes.
+    Two = 2,
+}
+
+const FORMAT_ONE: &str = "
 -- One row. Ids, versions and renewals all come from last_number, so none is used twice.
 CREATE TABLE totals (format, last_number, entries);
 INSERT INTO totals VALUES (1, 1, 0);
@@ -38,7 +48,30 @@ CREATE TABLE locks (
 CREATE TABLE leases (node INTEGER PRIMARY KEY, renewal);
 ";
 
-/// What version 0.2.0 has added. The format stays the same: version 0.1.0 ignores the table, and its SQLite keeps the
+const FORMAT_TWO: &str = "
+UPDATE totals SET format = 2;
+
+-- uses counts pieces. published is drawn from last_number at the block's first use.
+CREATE TABLE blocks (id INTEGER PRIMARY KEY, sha256 UNIQUE, bytes, uses, expires_ns, published);
+CREATE INDEX unused_blocks ON blocks (expires_ns) WHERE uses = 0;
+CREATE INDEX published_blocks ON blocks (published) WHERE published IS NOT NULL;
+
+-- One row. bytes is the size of all published blocks, and removed counts those that have expired. voters has the ids of
+-- the nodes that vote, or are about to, and voters_number rises when that changes. The files up to the id
+-- unexamined_up_to are from format 1, and may have to be listed in loose_files.
+CREATE TABLE block_totals (bytes, removed, voters, voters_number, unexamined_up_to);
+INSERT INTO block_totals SELECT 0, 0, x'', 0, coalesce(max(id), 0) FROM entries WHERE id > 1;
+
+-- The files that have a range which should become a block.
+CREATE TABLE loose_files (file INTEGER PRIMARY KEY, due_ns);
+
+-- An entry with the mode 0 is a further name of a file. Its version is the id of that file.
+CREATE INDEX hard_links ON entries (version) WHERE mode = 0;
+
+CREATE TABLE xattrs (file, name, value, PRIMARY KEY (file, name)) WITHOUT ROWID;
+";
+
+/// What version 0.2.0 has added to format 1. The number stays the same: version 0.1.0 ignores the table, and its SQLite keeps the
 /// index up to date. A tree of that version gets them with its next change.
 const ADDITIONS: [&str; 2] = [
     // For the link counts of folders.
@@ -54,23 +87,68 @@ pub fn now_ns() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as i64)
 }
 
+/// Reads one piece of a block.
+pub type BlockReader<'a> = &'a dyn Fn(&Block, usize) -> std::result::Result<Vec<u8>, BlockError>;
+
 pub struct Tables<'a> {
     pub sql: &'a Connection,
     /// The node that reads or writes, and its time.
     pub node: i64,
     pub now_ns: i64,
+    pub expiry_ns: i64,
+    pub read_block: BlockReader<'a>,
+    /// It is known after [`Self::create`] or [`Self::check_format`].
+    format: Cell<Format>,
     /// The keys of what the transaction has changed, for the other nodes (Rule 49).
     pub changed: RefCell<Vec<u64>>,
 }
 
 impl<'a> Tables<'a> {
     pub fn new(sql: &'a Connection, node: i64, now_ns: i64) -> Self {
-        Self { sql, node, now_ns, changed: RefCell::default() }
+        Self {
+            sql,
+            node,
+            now_ns,
+            expiry_ns: EXPIRY.as_nanos() as i64,
+            read_block: &|block, _| Err(BlockError::Missing(*block)),
+            format: Cell::new(Format::One),
+            changed: RefCell::default(),
+        }
     }
 
-    pub fn create(&self) -> Result<()> {
-        self.sql.execute_batch(SCHEMA)?;
-        self.extend()
+    pub fn format(&self) -> Format {
+        self.format.get()
+    }
+
+    pub fn has_blocks(&self) -> bool {
+        self.format() >= Format::Two
+    }
+
+    pub fn create(&self, format: Format) -> Result<()> {
+        if format >= Format::Two {
+            self.sql.execute_batch("PRAGMA auto_vacuum = INCREMENTAL")?;
+        }
+        self.sql.execute_batch(FORMAT_ONE)?;
+        self.extend()?;
+        if format >= Format::Two { self.upgrade() } else { Ok(()) }
+    }
+
+    /// Raises the format to 2, unless it is that already.
+    pub fn upgrade(&self) -> Result<()> {
+        if !self.has_blocks() {
+            self.sql.execute_batch(FORMAT_TWO)?;
+            self.format.set(Format::Two);
+        }
+        Ok(())
+    }
+
+    /// Fails in format 1. `what` is a plural.
+    pub fn require_format_two(&self, errno: i32, what: &str) -> Result<()> {
+        if self.has_blocks() {
+            return Ok(());
+        }
+        let why = format!("{what} need format 2 of the tree; run litefs-py files upgrade");
+        Err(FileError::refused(errno, why))
     }
 
     pub fn extend(&self) -> Result<()> {
@@ -88,18 +166,24 @@ impl<'a> Tables<'a> {
     }
 
     pub fn check_format(&self) -> Result<()> {
-        match self.value("SELECT format FROM totals", [])? {
-            Some(FORMAT) => Ok(()),
-            _ => Err(FileError::refused(
-                libc::EIO,
-                "a later version wrote the tree of files; upgrade litefs-py",
-            )),
-        }
+        self.format.set(match self.value("SELECT format FROM totals", [])? {
+            Some(1) => Format::One,
+            Some(2) => Format::Two,
+            _ => {
+                let why = "a later version wrote the tree of files; upgrade litefs-py";
+                return Err(FileError::refused(libc::EIO, why));
+            }
+        });
+        Ok(())
+    }
+
+    pub fn last_number(&self) -> Result<i64> {
+        Ok(self.value("SELECT last_number FROM totals", [])?.unwrap_or_default())
     }
 
     pub fn next_number(&self) -> Result<i64> {
         self.run("UPDATE totals SET last_number = last_number + 1", [])?;
-        Ok(self.value("SELECT last_number FROM totals", [])?.unwrap_or_default())
+        self.last_number()
     }
 
     /// Returns how many rows it changed.

@@ -9,12 +9,15 @@ const FOLDER: Permissions = Permissions { mode: libc::S_IFDIR | 0o755, ..FILE };
 
 fn tree() -> Connection {
     let sql = Connection::open_in_memory().unwrap();
-    on(&sql, 1, 0).create().unwrap();
+    on(&sql, 1, 0).create(Format::Two).unwrap();
     sql
 }
 
 fn on(sql: &Connection, node: i64, seconds: i64) -> Tables<'_> {
-    Tables::new(sql, node, seconds * 1_000_000_000)
+    let tables = Tables::new(sql, node, seconds * 1_000_000_000);
+    // It fails before the tables are created.
+    let _ = tables.check_format();
+    tables
 }
 
 /// Rule 31: each of these was right for the kernel that asked.
@@ -57,7 +60,7 @@ fn a_piece_expires_after_its_last_file_and_is_not_used_again() {
 fn a_full_tree_and_a_later_format_are_refused() {
     let sql = tree();
     let tables = on(&sql, 1, 0);
-    tables.run("UPDATE totals SET entries = 9999999, format = 2", []).unwrap();
+    tables.run("UPDATE totals SET entries = 9999999, format = 3", []).unwrap();
     let last = tables.insert(ROOT, b"last", FILE, b"").unwrap();
     assert_eq!(tables.insert(ROOT, b"more", FILE, b"").unwrap_err().errno(), libc::ENOSPC);
     tables.remove(&last, false).unwrap();
@@ -79,4 +82,48 @@ fn a_lease_that_was_renewed_meanwhile_is_not_ended() {
         [(); 2].map(|()| first.renew_lease().and_then(|()| second.leases()).unwrap()[0].1);
     assert!(!second.end_lease(1, old).unwrap() && !lock(&second));
     assert!(second.end_lease(1, new).unwrap() && lock(&second));
+}
+
+/// Rule 64.
+#[test]
+fn a_block_expires_after_its_last_file_and_its_id_does_not_return() {
+    let sql = tree();
+    let tables = on(&sql, 1, 0);
+    let [mut a, mut b] = [b"a", b"b"].map(|name| tables.insert(ROOT, name, FILE, b"").unwrap());
+    let (block, is_new) = tables.register_block([7; 32], 2 * PIECE_BYTES).unwrap();
+    assert!(is_new && tables.register_block([7; 32], 2 * PIECE_BYTES).unwrap() == (block, false));
+    assert_eq!(tables.published_after(0, 9).unwrap(), []);
+    let pieces = [0, 1].map(|index| in_block(block.id, index));
+    tables.set_content(&mut a, &pieces, block.bytes).unwrap();
+    assert_eq!(tables.published_after(0, 9).unwrap(), [(tables.last_published().unwrap(), block)]);
+    let is_there_at = |seconds| {
+        on(&sql, 1, seconds).expire().unwrap();
+        tables.block(block.id).unwrap().is_some()
+    };
+    assert!(is_there_at(5000));
+    assert_eq!(tables.block_totals().unwrap().bytes, block.bytes);
+    tables.remove(&a, false).unwrap();
+    assert!(is_there_at(10_000) && is_there_at(10_119) && !is_there_at(10_120));
+    assert_eq!(tables.block_totals().unwrap().bytes, 0);
+    assert!(matches!(tables.set_content(&mut b, &pieces, 7), Err(FileError::PieceGone)));
+    assert!(tables.register_block([7; 32], block.bytes).unwrap().0.id > block.id);
+}
+
+#[test]
+fn a_file_stays_until_its_last_name_is_removed() {
+    for order in [[b"a", b"b", b"c"], [b"c", b"a", b"b"], [b"b", b"c", b"a"]] {
+        let sql = tree();
+        let tables = on(&sql, 1, 0);
+        let file = tables.insert(ROOT, b"a", FILE, b"").unwrap();
+        for name in [b"b", b"c"] {
+            assert_eq!(tables.link(&file, ROOT, name).unwrap().id, file.id);
+        }
+        for (name, others) in order.into_iter().zip([2, 1, 0]) {
+            let found = tables.child(ROOT, name).unwrap().unwrap();
+            assert_eq!((found.id, found.hard_links), (file.id, others));
+            tables.remove(&found, false).unwrap();
+            assert_eq!(tables.children(ROOT).unwrap().len(), others as usize);
+            assert_eq!(tables.named(file.id).unwrap().is_some(), others > 0);
+        }
+    }
 }

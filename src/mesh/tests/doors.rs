@@ -246,6 +246,7 @@ async fn a_port_in_use_says_so() {
         raft: Arc::new(NoStreams),
         bulk: Arc::new(NoStreams),
         litefs: Arc::new(NoStreams),
+        blocks: Arc::new(NoStreams),
         joins: Arc::new(NoJoins),
     };
     let refused = mesh.listen(handlers).await.expect_err("in use");

@@ -30,6 +30,7 @@ async fn door(ca: &Ca) -> Door {
         raft: Arc::new(NoStreams),
         bulk: Arc::new(NoStreams),
         litefs: Arc::new(NoStreams),
+        blocks: Arc::new(NoStreams),
         joins: Arc::clone(&asked) as _,
     };
     let mesh = Mesh::new(config(ca, 1, Vec::new())).expect("a mesh");

@@ -131,6 +131,7 @@ impl Node {
             raft: Arc::new(ToTest(raft_sender)),
             bulk: Arc::new(ToTest(bulk_sender)),
             litefs: Arc::new(NoStreams),
+            blocks: Arc::new(NoStreams),
             joins: Arc::new(NoJoins),
         };
         let mesh = Mesh::new(config).expect("a mesh");

@@ -2,12 +2,16 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 
 use super::interrupts::Interrupts;
 use super::kernel::FileCache;
-use crate::files::{Entry, FileError, FileId, Files, Instance, Opener, ROOT, RequestId};
+use crate::core::Position;
+use crate::files::{
+    Asked, CacheTimes, Entry, FileError, FileId, Files, Instance, Opener, ROOT, RequestId,
+};
 use crate::fuse::{Connection, FileAttr, FileHandle, INodeNo, Notifier, OpenFlags, Request};
 use crate::mount::nodes::attributes::of_entry;
 use crate::mount::nodes::inodes::{instance_of, node_of};
@@ -64,8 +68,13 @@ pub enum Answer {
     Data(Vec<u8>),
     Written(u32),
     Attributes(FileAttr),
-    Entry(FileAttr),
-    Opened(FileHandle),
+    /// The kernel may use them for this time.
+    CachedAttributes(FileAttr, Duration),
+    Entry(FileAttr, CacheTimes),
+    /// With whether the kernel may keep the pages that it has.
+    Opened(FileHandle, bool),
+    /// With the room that the request has for it.
+    Xattr(Vec<u8>, u32),
     Created(FileAttr, FileHandle),
     Locked {
         start: u64,
@@ -123,6 +132,18 @@ impl Call<'_> {
     pub fn show(&self, entry: Entry) -> Result<(Instance, FileAttr)> {
         let instance = self.files.instance_of(&entry, |instance| self.is_database(instance))?;
         Ok((instance, of_entry(instance, &self.files.stat_of(instance, Some(entry))?)))
+    }
+
+    /// Like [`Self::show`], and lets the kernel cache the answer. `position`: that of the tree before the entry was read.
+    pub fn show_cached(
+        &self,
+        entry: Entry,
+        position: Position,
+        asked: Asked,
+    ) -> Result<(FileAttr, CacheTimes)> {
+        let instance = self.files.instance_of(&entry, |instance| self.is_database(instance))?;
+        let stat = self.files.stat_of(instance, Some(entry))?;
+        Ok((of_entry(instance, &stat), self.files.allow_caching(instance, &stat, position, asked)))
     }
 
     pub fn attributes(&self, instance: Instance) -> Result<FileAttr> {

@@ -3,8 +3,10 @@
 use rustix::fs::FallocateFlags;
 
 use super::call::{Answer, Call, Result, errno};
-use crate::files::{Instance, NewAttributes, Opener, Subject, Writing};
+use crate::files::{Asked, Instance, NewAttributes, Opener, ROOT, Subject, Writing};
 use crate::fuse::{Attributes, FileHandle, OpenFlags, Operation};
+use crate::mount::nodes::attributes::of_entry;
+use crate::mount::nodes::inodes::node_of;
 
 impl Call<'_> {
     pub async fn on_content(&self, instance: Instance) -> Result<Answer> {
@@ -12,7 +14,10 @@ impl Call<'_> {
         let done = match self.request.operation {
             Operation::SetAttributes(wanted) => return self.set_attributes(instance, wanted).await,
             Operation::Open { flags } => {
-                return self.open(instance, flags).await.map(Answer::Opened);
+                let handle = self.open(instance, flags).await?;
+                // An inode that was made for a database has its own pages.
+                let keeps = files.keeps_cache(instance) && self.request.node == node_of(instance);
+                return Ok(Answer::Opened(handle, keeps));
             }
             Operation::Write { handle, offset, data, flags, is_mapped, .. } => {
                 let how = match (is_mapped, flags.appends()) {
@@ -32,6 +37,7 @@ impl Call<'_> {
                 flushed.and(self.unlock_owner(instance.file, owner).await)
             }
             Operation::Release { handle, .. } => {
+                self.note_opened(instance);
                 let released = files.release(instance, handle.0).await;
                 released.and(self.unlock_handle(handle).await)
             }
@@ -44,7 +50,23 @@ impl Call<'_> {
 
     pub async fn get_attributes(&self, instance: Instance) -> Result<Answer> {
         self.files.await_announced(Subject::Entry(instance.file)).await;
-        self.attributes(instance).map(Answer::Attributes)
+        if instance.file == ROOT || self.request.node != node_of(instance) {
+            return self.attributes(instance).map(Answer::Attributes);
+        }
+        let (position, stat) = (self.files.position(), self.files.stat(instance)?);
+        let times = self.files.allow_caching(instance, &stat, position, Asked::Attributes);
+        Ok(Answer::CachedAttributes(of_entry(instance, &stat), times.attributes))
+    }
+
+    pub async fn read(&self, instance: Instance, offset: u64, len: u32) -> Result<Answer> {
+        self.note_opened(instance);
+        self.files.read(instance, offset, len).await.map(Answer::Data)
+    }
+
+    fn note_opened(&self, instance: Instance) {
+        if self.request.node == node_of(instance) {
+            self.files.note_opened(instance);
+        }
     }
 
     async fn open(&self, instance: Instance, flags: OpenFlags) -> Result<FileHandle> {

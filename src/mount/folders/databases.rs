@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::call::{Answer, Call, Result, errno};
+use super::xattrs::is_about_xattrs;
 use crate::commit::Except;
 use crate::commit::door::{self, FileKind, Handle};
 use crate::core::DatabaseName;
@@ -98,6 +99,9 @@ impl Call<'_> {
     }
 
     pub async fn on_database(&self, inode: Option<Inode>) -> Result<Answer> {
+        if is_about_xattrs(&self.request.operation) {
+            return self.on_xattrs(self.id_for_xattrs(inode).await?).await;
+        }
         let (known, part) = match (inode, &self.request.operation) {
             // What counts is the daemon's own order of syncs (Rule 12).
             (_, Operation::Sync) => return Ok(Answer::Done),
@@ -154,6 +158,16 @@ impl Call<'_> {
             }
             _ => Ok(Answer::Database),
         }
+    }
+
+    /// Only the main file of a database has extended attributes. Reading them gives it no entry.
+    async fn id_for_xattrs(&self, inode: Option<Inode>) -> Result<Option<FileId>> {
+        let Some(Inode::Part { slot, part: Part::Database }) = inode else { return Ok(None) };
+        let known = self.shared.tree.of(slot).ok_or(FileError::Errno(libc::ESTALE))?;
+        if matches!(self.request.operation, Operation::SetXattr { .. }) {
+            return self.lock_id(&known).await.map(Some);
+        }
+        Ok(self.files.entry_at(known.name.as_str().as_bytes())?.map(|entry| entry.id))
     }
 
     async fn lock_id(&self, known: &Known) -> Result<FileId> {

@@ -15,6 +15,11 @@ pub(super) struct FileCache {
 }
 
 impl Kernel for FileCache {
+    /// With a negative offset the kernel leaves the pages alone, and takes no lock of the inode (`fuse_reverse_inval_inode`).
+    fn drop_attributes(&self, instance: Instance) {
+        self.notifier.inval_inode(node_of(instance), -1, 0).unwrap_or_else(|error| report(&error));
+    }
+
     /// The kernel writes a changed page before it drops it (`fuse_launder_folio`).
     fn drop_cache(&self, instance: Instance, size: Option<u64>) {
         let node = node_of(instance);

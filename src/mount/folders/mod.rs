@@ -11,5 +11,7 @@ mod kernel;
 mod locks;
 mod names;
 mod routing;
+mod xattrs;
 
 pub(super) use call::Folders;
+pub(super) use xattrs::is_unsupported_xattr;

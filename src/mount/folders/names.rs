@@ -12,11 +12,12 @@ use super::call::{Answer, Call, Result, errno, folder_of};
 use super::databases::path_of;
 use crate::core::DatabaseName;
 use crate::files::{
-    FileError, FileId, Found, Instance, NewEntry, Permissions, ROOT, Renaming, Subject,
+    Asked, CacheTimes, FileError, FileId, Files, Found, Instance, NewEntry, Permissions, ROOT,
+    Renaming, Subject,
 };
-use crate::fuse::{FileAttr, FileHandle, FileType, INodeNo, OpenFlags, Operation};
+use crate::fuse::{FileAttr, FileHandle, FileType, FolderListing, INodeNo, OpenFlags, Operation};
 use crate::mount::listings::Entry;
-use crate::mount::nodes::inodes::number_of;
+use crate::mount::nodes::inodes::{GENERATION, instance_of, number_of};
 use crate::mount::nodes::names::{BadName, Part, Special, database_of_super_journal};
 use crate::mount::process;
 
@@ -41,12 +42,25 @@ impl Call<'_> {
             return Ok(Answer::Database);
         }
         self.files.await_announced(Subject::Name(folder, name.as_bytes())).await;
-        match self.files.find(folder, name.as_bytes())? {
+        let mut position = self.files.position();
+        let mut found = self.files.find(folder, name.as_bytes())?;
+        // The change of a file is announced under only one of its names.
+        if let Found::Entry(entry) = &found
+            && entry.hard_links > 0
+        {
+            self.files.await_announced(Subject::Entry(entry.id)).await;
+            position = self.files.position();
+            found = self.files.find(folder, name.as_bytes())?;
+        }
+        match found {
             Found::Database(name) => {
                 self.bind(&name, None).await.map(|()| Answer::DatabaseAt(path_of(&name, "")))
             }
             Found::Companion(name, suffix) => self.find_companion(&name, suffix),
-            Found::Entry(entry) => Ok(Answer::Entry(self.show(entry)?.1)),
+            Found::Entry(entry) => {
+                let (attributes, times) = self.show_cached(entry, position, Asked::Lookup)?;
+                Ok(Answer::Entry(attributes, times))
+            }
             Found::Nothing => errno(libc::ENOENT),
         }
     }
@@ -57,7 +71,10 @@ impl Call<'_> {
                 if let Found::Companion(database, _) = self.files.find(folder, name.as_bytes())? {
                     self.makes_way(&database).await?;
                 }
-                Ok(Answer::Entry(self.make(folder, name, mode, target).await?.1))
+                Ok(Answer::Entry(
+                    self.make(folder, name, mode, target).await?.1,
+                    CacheTimes::default(),
+                ))
             }
             Operation::Create { name, flags, mode } => self.create(folder, name, flags, mode).await,
             Operation::Unlink { name } => self.unlink(folder, name).await,
@@ -65,11 +82,35 @@ impl Call<'_> {
             Operation::Rename { from, folder: other, to, flags } => {
                 self.rename((folder, from), (other, to), flags).await
             }
-            _ => Err(FileError::refused(
-                libc::EPERM,
-                "the mount has no hard links; copy the file, or use a symbolic link",
-            )),
+            Operation::Link { file, name } => self.link(file, folder, name).await,
+            _ => errno(libc::ENOSYS),
         }
+    }
+
+    async fn link(&self, file: INodeNo, folder: FileId, name: &OsStr) -> Result<Answer> {
+        check_name(folder, name)?;
+        let instance = instance_of(self.folders.resolve(file)).ok_or_else(Files::no_link)?;
+        if let Found::Companion(database, _) = self.files.find(folder, name.as_bytes())? {
+            self.makes_way(&database).await?;
+        }
+        let to = (folder, name.as_bytes());
+        self.files.link(instance, to, self.id(), self.request.thread).await?;
+        // The kernel expects the inode that it has named (`fuse_link`).
+        let attributes = FileAttr { node: file, ..self.attributes(instance)? };
+        Ok(Answer::Entry(attributes, CacheTimes::default()))
+    }
+
+    pub async fn create_unnamed(
+        &self,
+        folder: FileId,
+        flags: OpenFlags,
+        mode: u32,
+    ) -> Result<Answer> {
+        let permissions = Permissions { mode, uid: self.request.uid, gid: self.request.gid };
+        let user = (self.new_handle().0, self.opener(flags));
+        let instance = self.files.make_unnamed(folder, permissions, user, self.id()).await?;
+        // The kernel takes one link away (`d_tmpfile`).
+        Ok(Answer::Created(FileAttr { nlink: 1, ..self.attributes(instance)? }, self.new_handle()))
     }
 
     async fn make(
@@ -163,6 +204,42 @@ impl Call<'_> {
             Err(FileError::Errno(libc::ENOENT)) if self.request.is_resent() => Ok(Answer::Done),
             done => done.map(|()| Answer::Done),
         }
+    }
+
+    /// READDIRPLUS. Names whose entries the kernel may not cache are only listed.
+    pub async fn list_plus(
+        &self,
+        folder: FileId,
+        handle: FileHandle,
+        offset: u64,
+        len: u32,
+    ) -> Result<Answer> {
+        self.list(folder, handle, offset).await?;
+        let listing = self.shared.listings.0.lock().get(&handle.0).cloned().flatten();
+        let listing = listing.ok_or(FileError::Errno(libc::EBADF))?;
+        let mut room = Some(len as usize);
+        let fits = |entry: &&Entry| {
+            room = room.and_then(|room| room.checked_sub(FolderListing::plus_len(&entry.name)));
+            room.is_some()
+        };
+        let part: Vec<_> = listing.iter().skip(offset as usize).take_while(fits).collect();
+        let (position, mut answer) = (self.files.position(), FolderListing::new(len));
+        let names: Vec<_> = part.iter().map(|entry| entry.name.as_bytes()).collect();
+        // The names are listed even if the tree cannot be read now.
+        let mut found = self.files.entries_named(folder, &names).unwrap_or_default().into_iter();
+        for (listed, next) in part.into_iter().zip(offset.saturating_add(1)..) {
+            let entry = found.next().flatten();
+            let entry =
+                entry.filter(|entry| number_of(entry.id) == listed.inode && !entry.is_tombstone());
+            let shown =
+                entry.and_then(|entry| self.show_cached(entry, position, Asked::Listing).ok());
+            let cached = shown.as_ref().filter(|(_, times)| !times.name.is_zero());
+            let lookup =
+                cached.map(|(attributes, times)| (attributes, times.name, times.attributes));
+            answer.add_lookup(lookup, GENERATION);
+            answer.add(listed.inode, next, listed.kind, &listed.name);
+        }
+        Ok(Answer::Data(answer.bytes().to_vec()))
     }
 
     /// Makes the listing, which is then handed out in parts.

@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
 use super::call::{Answer, Call, Folders, Result};
+use super::xattrs::is_about_xattrs;
 use crate::files::FileError;
 use crate::fuse::{Errno, FopenFlags, INodeNo, Opened, Operation, Reply, Request};
 use crate::mount::lock_caches::key_of;
@@ -13,7 +14,7 @@ use crate::mount::nodes::names::Part;
 
 impl Folders {
     /// What an inode stands for now: an entry of the tree, or a file of a database.
-    fn resolve(&self, node: INodeNo) -> INodeNo {
+    pub(super) fn resolve(&self, node: INodeNo) -> INodeNo {
         let node = self.aliases.read().get(&node).map_or(node, |instance| node_of(*instance));
         let slot = self.shared.tree.bindings.slot_of(node);
         slot.and_then(|slot| Inode::Part { slot, part: Part::Database }.number()).unwrap_or(node)
@@ -21,6 +22,9 @@ impl Folders {
 
     /// The kernel forgets an inode. Returns the number under which its references are counted.
     pub fn forget(&self, node: INodeNo) -> INodeNo {
+        if let Some(instance) = instance_of(node) {
+            self.files.forget(instance);
+        }
         let was_alias = self.aliases.write().remove(&node).is_some();
         if was_alias { node } else { self.resolve(node) }
     }
@@ -28,7 +32,7 @@ impl Folders {
     /// The inode of a database's file, if the tree has nothing to do with this request. All that SQLite asks in a
     /// transaction is of that kind.
     pub fn database_alone(&self, request: &Request<'_>) -> Option<INodeNo> {
-        if key_of(request).is_some() {
+        if key_of(request).is_some() && !is_about_xattrs(&request.operation) {
             return Some(request.node);
         }
         let node = self.resolve(request.node);
@@ -85,8 +89,11 @@ impl Folders {
     }
 
     fn give(&self, answer: Answer, node: INodeNo, request: &Request<'_>, reply: Reply) {
-        // Each open drops the kernel's cache: the inode may have stood for an earlier version.
-        let opened = |handle| Opened::new(handle, FopenFlags::empty());
+        let opened = |handle, keeps_cache| {
+            let flags =
+                if keeps_cache { FopenFlags::FOPEN_KEEP_CACHE } else { FopenFlags::empty() };
+            Opened::new(handle, flags)
+        };
         match answer {
             Answer::Done => reply.ok(),
             Answer::Data(bytes) => reply.data(&bytes),
@@ -94,10 +101,14 @@ impl Folders {
             Answer::Attributes(attributes) => {
                 reply.attr(if node == INodeNo::ROOT { &FOLDER } else { &NEVER }, &attributes);
             }
-            Answer::Entry(attributes) => reply.entry(&NEVER, &attributes, GENERATION),
-            Answer::Opened(handle) => reply.opened(&opened(handle)),
+            Answer::CachedAttributes(attributes, time) => reply.attr(&time, &attributes),
+            Answer::Entry(attributes, times) => {
+                reply.entry_for(&times.name, &times.attributes, &attributes, GENERATION);
+            }
+            Answer::Xattr(bytes, len_max) => reply.xattr(&bytes, len_max),
+            Answer::Opened(handle, keeps_cache) => reply.opened(&opened(handle, keeps_cache)),
             Answer::Created(attributes, handle) => {
-                reply.created(&NEVER, &attributes, GENERATION, &opened(handle));
+                reply.created(&NEVER, &attributes, GENERATION, &opened(handle, false));
             }
             Answer::Locked { start, end, kind, pid } => reply.locked(start, end, kind, pid),
             Answer::Database => self.shared.answer(node, None, request, reply),
@@ -118,10 +129,17 @@ impl Call<'_> {
         let answer = match self.request.operation {
             Operation::Lookup { name } => self.lookup(folder, name).await,
             Operation::GetAttributes => self.get_attributes(instance).await,
-            Operation::Read { offset, len, .. } => {
-                self.files.read(instance, offset, len).map(Answer::Data)
-            }
+            Operation::Read { offset, len, .. } => self.read(instance, offset, len).await,
             Operation::ReadLink => self.files.read_link(instance.file).map(Answer::Data),
+            Operation::ReadFolder { handle, offset, len, is_plus: true } => {
+                Box::pin(self.list_plus(folder, handle, offset, len)).await
+            }
+            Operation::CreateUnnamed { flags, mode } => {
+                Box::pin(self.create_unnamed(folder, flags, mode)).await
+            }
+            _ if is_about_xattrs(&self.request.operation) => {
+                Box::pin(self.on_xattrs(Some(instance.file))).await
+            }
             Operation::ReadFolder { handle, offset, .. } => {
                 Box::pin(self.list(folder, handle, offset)).await
             }

@@ -15,11 +15,14 @@ use tokio::time::timeout;
 use super::peers::{ANSWER_TIMEOUT, Peers, Request};
 use super::reader::Reader;
 use crate::backup::{
-    BackupError, Claim, Claims, Cluster, Committed, Pause, Version, Watch, agreed_offset_ms,
+    BackupError, BlockList, Claim, Claims, Cluster, Committed, Pause, Version, Watch,
+    agreed_offset_ms,
 };
+use crate::blocks::{Block, BlockError, Content};
 use crate::cluster::DatabaseState;
 use crate::core::DatabaseName;
-use crate::core::clock::signed_unix_ms;
+use crate::core::clock::{signed_unix_ms, since_boot};
+use crate::files::{BlockRows, Files};
 use crate::node::members::Membership;
 
 /// How long the rest of the voters is waited for, once a majority has answered.
@@ -45,6 +48,10 @@ impl LedCluster {
     pub fn new(peers: &Arc<Peers>, term: u64) -> Arc<Self> {
         let time = Mutex::new((signed_unix_ms(), Instant::now()));
         Arc::new(Self { peers: Arc::clone(peers), term, runtime: Handle::current(), time })
+    }
+
+    fn files(&self) -> Result<&Arc<Files>, BackupError> {
+        self.peers.membership.files.get().ok_or_else(tree_is_busy)
     }
 
     /// Runs a task on the node's runtime, which may end before this thread does.
@@ -148,6 +155,37 @@ impl Cluster for LedCluster {
     fn watch(&self, name: &DatabaseName) -> Result<Box<dyn Watch>, BackupError> {
         Ok(Box::new(Reader::open(&self.peers.membership.databases, name)?))
     }
+
+    fn list_blocks(
+        &self,
+        published_after: Option<i64>,
+        read_at: Duration,
+    ) -> Result<Option<BlockList>, BackupError> {
+        let files = self.files()?;
+        let rows = files.block_rows(published_after).map_err(|_| tree_is_busy())?;
+        let Some(BlockRows { blocks, last_number }) = rows else { return Ok(None) };
+        let pin =
+            self.peers.membership.blocks.pin(blocks.iter().map(|(_, block)| block.id).collect());
+        // Rule 68: the rows are newer than the state that is backed up, but none of its blocks can have expired yet.
+        if since_boot().saturating_sub(read_at) > files.expiry() / 2 {
+            return Err(tree_is_busy());
+        }
+        Ok(Some(BlockList { blocks, last_number, pin }))
+    }
+
+    fn read_block(&self, block: &Block) -> Result<Option<Content>, BackupError> {
+        let (files, blocks) = (self.files()?, &self.peers.membership.blocks);
+        match futures::executor::block_on(blocks.fetch(*block, files.quorums())) {
+            // It has expired before this node had it. The next attempt begins with a newer tree.
+            Err(_) if !files.has_block(block.id).unwrap_or(false) => Err(tree_is_busy()),
+            Err(BlockError::Lost(_)) => Ok(None),
+            fetched => Ok(Some(fetched?)),
+        }
+    }
+}
+
+fn tree_is_busy() -> BackupError {
+    BackupError::Busy(DatabaseName::of_tree())
 }
 
 /// Waits until readers see the transactions that are in the log, but not for long.

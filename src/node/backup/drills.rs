@@ -12,9 +12,10 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::peers::{ANSWER_TIMEOUT, DrillOrder, Peers, Request};
-use crate::backup::{Catalog, Cluster, Findings, Progress, Target, Uploader, drill};
+use crate::backup::{BlockCheck, Catalog, Cluster, Findings, Progress, Target, Uploader, drill};
 use crate::core::config::{BackupSettings, BackupTarget};
 use crate::core::{DatabaseName, NodeId};
+use crate::files::TreeCopy;
 
 /// Between two looks whether a drill is due, or has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -180,7 +181,15 @@ impl Drills {
             let line = catalog.live_line(name).filter(|line| !line.is_stale)?;
             (line.incarnation == own.incarnation).then_some(own.position)
         };
-        Ok(drill(&target, &catalog, order.only.as_ref(), &self.peers.scratch(), &position_of))
+        let blocks = BlockCheck { list: &TreeCopy::used_blocks, reads_all: false };
+        Ok(drill(
+            &target,
+            &catalog,
+            order.only.as_ref(),
+            &self.peers.scratch(),
+            &position_of,
+            blocks,
+        ))
     }
 }
 

@@ -5,6 +5,7 @@ mod cluster;
 mod drills;
 mod peers;
 mod reader;
+mod repair;
 mod service;
 
 pub use service::Backups;

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use super::cluster::LedCluster;
 use super::drills::Drills;
 use super::peers::{ANSWER_TIMEOUT, PeerError, Peers, Request};
+use super::repair::read_from_any;
 use crate::backup::{Claim, Claims, Progress, Uploader};
 use crate::core::NodeId;
 use crate::core::clock::signed_unix_ms;
@@ -35,10 +36,17 @@ pub struct Backups {
 
 impl Backups {
     pub fn new(membership: &Arc<Membership>) -> Arc<Self> {
-        let (peers, settings) = (Peers::new(membership), watch::Sender::default());
+        let (peers, settings) =
+            (Peers::new(membership), watch::Sender::<BackupSettings>::default());
         // Best effort: the last daemon may have ended during a drill.
         let _ = std::fs::remove_dir_all(peers.scratch());
         let drills = Drills::new(&peers, settings.subscribe());
+        let current = settings.subscribe();
+        // It is set once.
+        let _ = membership.blocks.backup.set(Box::new(move |block| {
+            let targets = current.borrow().targets.clone();
+            read_from_any(&targets, block)
+        }));
         Arc::new(Self {
             peers,
             settings,

@@ -109,6 +109,7 @@ impl Membership {
             Wish::SetAddress { name, address } => self.set_address(&name, address).await,
             Wish::RotateCa => self.start_rotation().await,
             Wish::CaStatus => self.ca_status().await,
+            Wish::UpgradeFiles => self.upgrade_files().await,
         }
     }
 
@@ -203,12 +204,14 @@ impl Membership {
         let record = Node { name: known.name_of(id), address, part };
         self.change(Change::Register { node: id, record }).await?;
         self.settle().await?;
-        let done = match part {
-            Part::Voter => self.raft.membership().borrow().voters.contains(&id),
-            _ => true,
+        let what = match (part, self.raft.membership().borrow().voters.contains(&id)) {
+            (Part::Voter, false) => Some(format!("{name} votes once it has caught up")),
+            (Part::Learner | Part::Removed, true) => Some(format!(
+                "{name} stops voting once a quorum of the other voters has all large files"
+            )),
+            _ => None,
         };
-        if !done {
-            let what = format!("{name} votes once it has caught up");
+        if let Some(what) = what {
             return Ok(Told::Accepted { what });
         }
         Ok(Told::Done { name: name.to_owned(), id })

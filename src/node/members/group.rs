@@ -1,7 +1,7 @@
 //! The group of nodes as the write path sees it: who leads, whether a majority can be reached, and how far this
 //! node lags behind its leader. It is made of `raft` and `mesh`.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -211,6 +211,10 @@ impl Group for NodeGroup {
 
     fn others(&self) -> Vec<NodeId> {
         self.roster.others(self.me)
+    }
+
+    fn voters(&self) -> BTreeSet<NodeId> {
+        self.roster.now().voters.clone()
     }
 
     fn reaches(&self, node: NodeId) -> bool {

@@ -5,7 +5,7 @@
 //! leader goes on with it.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,12 +17,14 @@ use super::group::NodeGroup;
 use super::leaders::Leaders;
 use super::roster::{Known, Roster};
 use super::steps::{self, Step};
+use crate::blocks::Blocks;
 use crate::cluster::{Authority, Change, Refused, Root};
 use crate::commit::{AllDatabases, Arbiter};
 use crate::core::NodeId;
 use crate::core::config::Config;
 use crate::core::history::Cause;
 use crate::core::members::NotDone;
+use crate::files::Files;
 use crate::mesh::{Ca, CallError, Mesh, PeerEventKind};
 use crate::node::methods::IDENTITY;
 use crate::node::tasks::Tasks;
@@ -47,6 +49,9 @@ pub struct Membership {
     pub certificates: Arc<Certificates>,
     pub databases: Arc<AllDatabases>,
     pub arbiter: Arc<Arbiter>,
+    pub blocks: Arc<Blocks>,
+    /// With `mount.files`, once the node serves them.
+    pub files: OnceLock<Arc<Files>>,
     /// Held while the members are changed on this leader: one change at a time.
     pub busy: Mutex<()>,
     /// Why this node is no longer a member, once it is not.
@@ -173,8 +178,15 @@ impl Membership {
             let progress = self.raft.status();
             let ready = |id: NodeId| self.is_up(id) && progress.has_caught_up(id, LAG_MAX_ENTRIES);
             let Some(step) = steps::next(self.me, state.registry().nodes(), &present, ready) else {
+                self.settle_voters(&present.voters).await;
                 return Ok(());
             };
+            if let Step::Voters { voters, .. } = &step
+                && !present.joint
+                && !self.have_all_blocks(voters).await
+            {
+                return Ok(());
+            }
             tracing::info!(?step, "changing the members");
             let late = |_| RaftError::Timeout(STEP_TIMEOUT);
             match step {

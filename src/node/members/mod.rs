@@ -7,6 +7,7 @@
 mod address;
 mod administration;
 mod admission;
+mod blocks;
 mod caretaker;
 mod certificates;
 mod commit_pause;

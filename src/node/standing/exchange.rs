@@ -1,7 +1,7 @@
 //! Exchanges the standing with the other nodes, and acts on what they say.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -13,9 +13,8 @@ use super::message::{Message, NoAnswer, Room, Standing, Successor};
 use super::room::{MemberRoom, room_of, size_limit};
 use crate::cluster::{CRASH_RETURN_TIME, RETURN_TIME};
 use crate::core::config::{ChangeError, shared_digests};
-use crate::core::engine::{ConfigDifference, Disk};
+use crate::core::engine::{BlockStatus, ConfigDifference, Disk};
 use crate::core::{DatabaseName, NodeId};
-use crate::files::Files;
 use crate::node::members::Membership;
 use crate::node::runtime_config::RuntimeConfig;
 
@@ -33,7 +32,6 @@ pub struct Standings {
     room: Mutex<Option<Room>>,
     /// What each other node said last.
     heard: Mutex<BTreeMap<NodeId, Standing>>,
-    files: OnceLock<Arc<Files>>,
 }
 
 impl Standings {
@@ -55,14 +53,11 @@ impl Standings {
             }),
             room: Mutex::default(),
             heard: Mutex::default(),
-            files: OnceLock::new(),
         })
     }
 
     /// Runs until the node stops.
-    pub async fn run(self: Arc<Self>, files: Option<Arc<Files>>) {
-        // It is set once.
-        let _ = files.map(|files| self.files.set(files));
+    pub async fn run(self: Arc<Self>) {
         loop {
             self.measure_room().await;
             self.exchange(ANSWER_TIMEOUT).await;
@@ -124,6 +119,29 @@ impl Standings {
         own.keys().filter_map(difference).collect()
     }
 
+    fn own_blocks(&self) -> BlockStatus {
+        self.membership.files.get().map(|files| files.block_status()).unwrap_or_default()
+    }
+
+    /// The blocks of this node, and what the other members said last of theirs.
+    pub fn blocks(&self) -> BlockStatus {
+        let (membership, mut status) = (&self.membership, self.own_blocks());
+        let (known, heard) = (membership.roster.now(), self.heard.lock());
+        for (id, member) in &known.members {
+            let standing = heard.get(id).filter(|_| membership.is_up(*id));
+            let missing_bytes = match standing {
+                _ if *id == membership.me => status.missing_bytes,
+                Some(standing) => standing.missing_block_bytes,
+                None => status.bytes,
+            };
+            if missing_bytes > 0 {
+                status.missing_bytes_by_member.insert(member.name.clone(), missing_bytes);
+                status.under_replicated_bytes = status.under_replicated_bytes.max(missing_bytes);
+            }
+        }
+        status
+    }
+
     fn message(&self) -> Message {
         let config = self.config.running();
         let standing = Standing {
@@ -131,6 +149,7 @@ impl Standings {
             has_files: config.has_files(),
             successor: *self.successor.lock(),
             room: *self.room.lock(),
+            missing_block_bytes: self.own_blocks().missing_bytes,
         };
         Message { standing: Some(standing), settings: self.settings.known() }
     }
@@ -192,7 +211,7 @@ impl Standings {
     }
 
     fn limit_files(&self) {
-        let Some(files) = self.files.get() else { return };
+        let Some(files) = self.membership.files.get() else { return };
         let (membership, heard) = (&self.membership, self.heard.lock());
         let known = membership.roster.now();
         let member = |id: &NodeId| MemberRoom {

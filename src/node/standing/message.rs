@@ -25,6 +25,9 @@ pub struct Standing {
     pub successor: Successor,
     /// `None`: its disk does not say.
     pub room: Option<Room>,
+    /// How many bytes of blocks it lacks.
+    #[serde(default)]
+    pub missing_block_bytes: u64,
 }
 
 /// Whether another daemon goes on with the node's applications when this one ends.

@@ -214,7 +214,11 @@ impl RaftHandlers {
     pub async fn serve(&self, from: NodeId, purpose: Purpose, stream: Stream) {
         match purpose {
             Purpose::Raft => self.services.serve_appends(from.0, stream).await,
-            Purpose::Bulk | Purpose::Rpc | Purpose::Litefs | Purpose::Application => {
+            Purpose::Bulk
+            | Purpose::Rpc
+            | Purpose::Litefs
+            | Purpose::Application
+            | Purpose::Blocks => {
                 self.services.serve_transfer(from.0, stream).await;
             }
         }

@@ -75,8 +75,11 @@ impl OwnConnection {
             if state.head.position != base {
                 return None;
             }
-            let replaced = written.range(..=base_pages);
-            checksum = replaced.fold(checksum, |sum, (pgno, _)| sum.toggle(state.table.get(*pgno)));
+            let replaced = written.range(..=base_pages).map(|(pgno, _)| *pgno);
+            let cut_off = (pages + 1..=base_pages).filter(|pgno| *pgno != lock_page(PAGE_SIZE));
+            checksum = replaced
+                .chain(cut_off)
+                .fold(checksum, |sum, pgno| sum.toggle(state.table.get(pgno)));
         }
         let new = Position { txid: Txid(base.txid.0 + 1), checksum };
         self.cached = Some(new);

@@ -9,6 +9,7 @@ use std::sync::{Arc, Once};
 use std::{ptr, slice};
 
 use parking_lot::{Mutex, MutexGuard};
+use rusqlite::config::DbConfig;
 use rusqlite::ffi::{self, SQLITE_OK, sqlite3_file, sqlite3_vfs};
 use rusqlite::{Connection, OpenFlags};
 
@@ -35,6 +36,9 @@ pub fn connect(view: &Arc<Mutex<View>>) -> rusqlite::Result<Connection> {
     connection.execute_batch(&format!(
         "PRAGMA page_size = {PAGE_SIZE}; PRAGMA journal_mode = MEMORY; PRAGMA temp_store = MEMORY"
     ))?;
+    // Otherwise SQLite compiles a statement again whenever a bound value could decide on a partial index
+    // (sqlite.org/queryplanner-ng.html, "The Query Planner Stability Guarantee").
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
     Ok(connection)
 }
 

@@ -210,6 +210,7 @@ impl Engine for EmbeddedEngine {
                 .files
                 .as_ref()
                 .map_or(0, |files| files.unpublished_age().as_millis() as u64),
+            blocks: self.services.standings.blocks(),
             webhooks: self.services.webhooks.status(),
             config_differences: self.services.standings.differences(),
             catch_up_failures,
@@ -323,8 +324,11 @@ impl Engine for EmbeddedEngine {
 
     fn barrier(&self, timeout: Duration) -> Later<'_, Result<BarrierPassed, Unavailable>> {
         Box::pin(async move {
-            let passed = self.databases.barrier(timeout).await;
-            passed.map(|index| BarrierPassed { index }).map_err(Unavailable)
+            let index = self.databases.barrier(timeout).await.map_err(Unavailable)?;
+            if let Some(files) = &self.files {
+                files.until_cache_is_current().await.map_err(|why| Unavailable(why.to_string()))?;
+            }
+            Ok(BarrierPassed { index })
         })
     }
 

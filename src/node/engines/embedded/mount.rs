@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use crate::blocks::Blocks;
 use crate::commit::AllDatabases;
 use crate::core::config::{Config, Immutable, Passthrough};
-use crate::files::{Files, Lease, Permissions};
+use crate::files::{Files, Lease, Permissions, Timing};
 use crate::mount::{Mount, MountConfig, MountError, PausedMount};
 use crate::node::accounts;
 use crate::node::data_folder::DataFolder;
@@ -20,13 +21,14 @@ use crate::node::takeover::{KILL_VISIBLE_TIMEOUT, RETRY_DELAY};
 /// So many files may be opened between two starts of the node, each of which has a number of its own.
 const HANDLE_BITS: u32 = 24;
 
-/// Tests shorten the lease of file locks with this variable.
-const LEASE_VARIABLE: &str = "LITEFS_PY_DEV_LEASE_MS";
-
-fn lease() -> Lease {
-    let (usual, set_ms) = (Lease::default(), std::env::var(LEASE_VARIABLE).ok());
-    let time = set_ms.and_then(|ms| ms.parse().ok()).map_or(usual.time, Duration::from_millis);
-    Lease { time, ..usual }
+/// Tests shorten the lease of file locks, and the time for which unused content stays, with these variables.
+fn timing() -> Timing {
+    let set = |name| Some(Duration::from_millis(std::env::var(name).ok()?.parse().ok()?));
+    let Timing { lease, expiry } = Timing::default();
+    Timing {
+        lease: Lease { time: set("LITEFS_PY_DEV_LEASE_MS").unwrap_or(lease.time), ..lease },
+        expiry: set("LITEFS_PY_DEV_EXPIRY_MS").unwrap_or(expiry),
+    }
 }
 
 /// How the databases are to be mounted. `goes_on`: with the mount of the last daemon.
@@ -34,6 +36,7 @@ pub fn mount_config(
     config: &Config,
     folder: &DataFolder,
     databases: &Arc<AllDatabases>,
+    blocks: &Arc<Blocks>,
     goes_on: bool,
 ) -> Result<MountConfig, NodeError> {
     let settings = &config.mount;
@@ -45,7 +48,8 @@ pub fn mount_config(
         gid: group,
     };
     let files = config.has_files().then(|| {
-        Files::load(Arc::clone(databases), folder.part("files"), defaults, lease(), goes_on)
+        let (databases, blocks) = (Arc::clone(databases), Arc::clone(blocks));
+        Files::load(databases, blocks, folder.part("files"), defaults, timing(), goes_on)
     });
     Ok(MountConfig {
         files: files.transpose().map_err(NodeError::io("read the drafts of files"))?,
@@ -108,7 +112,8 @@ pub async fn mount(config: &Config, parts: &Parts) -> Result<Mount, NodeError> {
         ErrorKind::AlreadyExists | ErrorKind::NotConnected => Ok(()),
         _ => Err(NodeError::Io { what: "make the mount point", source: error }),
     })?;
-    let mount_config = mount_config(config, &parts.folder, &parts.membership.databases, false)?;
+    let (databases, blocks) = (&parts.membership.databases, &parts.membership.blocks);
+    let mount_config = mount_config(config, &parts.folder, databases, blocks, false)?;
     let started = Instant::now();
     loop {
         let databases = Arc::clone(&parts.membership.databases);

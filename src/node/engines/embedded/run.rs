@@ -175,7 +175,7 @@ async fn start_services(
         backups.set(&config.backup);
         webhooks.set(&config.webhooks);
     });
-    parts.tasks.spawn(standings.run(engine.files.clone()));
+    parts.tasks.spawn(standings.run());
     let console = NodeConsole::new(Arc::clone(engine) as _, &events, &reports);
     Ok(api::serve(Arc::clone(engine) as _, console, options).await?)
 }
@@ -202,7 +202,11 @@ fn start_engine(
     runtime_config: &Arc<RuntimeConfig>,
     files: Option<Arc<Files>>,
 ) -> Result<Arc<EmbeddedEngine>, NodeError> {
-    files.iter().try_for_each(Files::start).map_err(NodeError::io("start the upkeep of files"))?;
+    if let Some(files) = &files {
+        files.start(config.scrub_interval).map_err(NodeError::io("start the upkeep of files"))?;
+        // It is set once.
+        let _ = parts.membership.files.set(Arc::clone(files));
+    }
     let intake: Arc<dyn Intake> = parts.membership.databases.clone();
     let uploads = Uploads::open(&parts.folder.part("imports"), intake);
     let uploads = uploads.map_err(NodeError::io("make the folder of imports"))?;

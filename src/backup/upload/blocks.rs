@@ -1,0 +1,93 @@
+//! Sends the blocks of the tree, and removes those that no line needs any more.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use super::file::Route;
+use crate::backup::claims::Claim;
+use crate::backup::cluster::BlockList;
+use crate::backup::error::BackupError;
+use crate::backup::layout::{
+    Catalog, FirstBlocks, LineRecord, block_name, put_block, remove_blocks, stored_blocks,
+};
+use crate::blocks::{Block, BlockId};
+use crate::core::DatabaseName;
+
+/// How many blocks are sent at the same time.
+const THREADS_MAX: usize = 4;
+
+/// Rule 68: returns when the target has all of these.
+pub fn send_blocks(route: &Route, blocks: &[&Block]) -> Result<(), BackupError> {
+    let next = AtomicUsize::new(0);
+    let send_next = || {
+        while let Some(block) = blocks.get(next.fetch_add(1, Ordering::Relaxed)) {
+            // The other files are backed up without a block that is lost. The drills report it.
+            let sent = route.cluster.read_block(block).and_then(|content| {
+                let put =
+                    |content| put_block(&route.target, block, &content, route.cluster.now_ms());
+                content.map_or(Ok(()), put)
+            });
+            sent.inspect_err(|_| next.store(blocks.len(), Ordering::Relaxed))?;
+        }
+        Ok(())
+    };
+    std::thread::scope(|scope| {
+        let spawn =
+            |_| std::thread::Builder::new().name("backup".into()).spawn_scoped(scope, send_next);
+        let threads: Vec<_> =
+            (1..THREADS_MAX.min(blocks.len())).map(spawn).filter_map(Result::ok).collect();
+        let own = send_next();
+        let busy = || Err(BackupError::Busy(DatabaseName::of_tree()));
+        threads
+            .into_iter()
+            .fold(own, |all, thread| all.and(thread.join().unwrap_or_else(|_| busy())))
+    })
+}
+
+/// Sends the published blocks of a list that the target lacks, or has in a damaged copy.
+pub fn send_missing(
+    route: &Route,
+    list: &BlockList,
+    damaged: &BTreeSet<BlockId>,
+) -> Result<(), BackupError> {
+    let stored = stored_blocks(&route.target)?;
+    let published =
+        list.blocks.iter().filter(|(published, _)| *published > 0).map(|(_, block)| block);
+    let is_needed = |block: &&Block| {
+        damaged.contains(&block.id) || !stored.contains(&block_name(&route.target, block))
+    };
+    send_blocks(route, &published.filter(is_needed).collect::<Vec<_>>())
+}
+
+/// Gives a new line of the tree all that it needs of blocks.
+pub fn begin_line(
+    route: &Route,
+    line: &LineRecord,
+    list: &BlockList,
+    damaged: &BTreeSet<BlockId>,
+) -> Result<(), BackupError> {
+    send_missing(route, list, damaged)?;
+    FirstBlocks { last_number: list.last_number, ids: list.pin.to_vec() }.put(&route.target, line)
+}
+
+/// Rule 69. The catalog is read after the blocks are listed, so that no block of a later writer is among them.
+pub fn remove_unneeded(route: &Route, claim: Claim) -> Result<(), BackupError> {
+    let (target, tree) = (&route.target, DatabaseName::of_tree());
+    let mut names = Vec::from_iter(stored_blocks(target)?);
+    if names.is_empty() {
+        return Ok(());
+    }
+    let catalog = Catalog::read(target)?;
+    // Without a line of its own history, nothing protects the blocks that this leader is sending.
+    let has_own_line =
+        catalog.live_line(&tree).is_some_and(|line| line.has_blocks && !line.is_stale);
+    if catalog.summary.claim != claim || !has_own_line {
+        return Ok(());
+    }
+    let lines = catalog.databases().get(&tree).into_iter().flat_map(|history| &history.lines);
+    for line in lines.filter(|line| line.has_blocks) {
+        let first = FirstBlocks::read(target, line)?;
+        names.retain(|name| Block::id_in(name).is_some_and(|id| !first.may_need(id)));
+    }
+    remove_blocks(target, &names)
+}

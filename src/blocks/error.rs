@@ -1,0 +1,42 @@
+//! Why a block cannot be read, stored or fetched.
+
+use std::io;
+use std::path::PathBuf;
+
+use super::block::Block;
+
+#[derive(Debug, thiserror::Error)]
+pub enum BlockError {
+    /// It has not arrived yet, or it is damaged. Another node may have it.
+    #[error("the block {} is missing or damaged on this node", .0.file_name())]
+    Missing(Block),
+    #[error(
+        "the block {} is lost, because neither a quorum of the nodes nor the backup has it; restore or remove its file",
+        .0.file_name()
+    )]
+    Lost(Block),
+    #[error("no node that answers has the block {}; bring the other nodes back", .0.file_name())]
+    Unreachable(Block),
+    #[error("{} has no room for more large files; remove some, or make room", .0.display())]
+    NoRoom(PathBuf),
+    #[error("no quorum of the nodes has room for more large files; remove some, or make room")]
+    NoRoomOnQuorum,
+    #[error("no quorum of the nodes has stored a block in time; try again")]
+    NoQuorum,
+    #[error("the backup cannot give the block {}: {why}", .block.file_name())]
+    Backup { block: Block, why: String },
+    #[error("cannot use {}: {source}", .path.display())]
+    Io { path: PathBuf, source: io::Error },
+    #[error("the node is stopping")]
+    Stopping,
+}
+
+impl BlockError {
+    pub fn is_out_of_room(&self) -> bool {
+        match self {
+            Self::NoRoom(_) | Self::NoRoomOnQuorum => true,
+            Self::Io { source, .. } => source.kind() == io::ErrorKind::StorageFull,
+            _ => false,
+        }
+    }
+}

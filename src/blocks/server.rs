@@ -1,0 +1,70 @@
+//! Answers the requests of another node.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use futures::future::BoxFuture;
+
+use super::error::BlockError;
+use super::peer::IDLE_TIMEOUT;
+use super::shared::Blocks;
+use super::wire::{self, Answer, Request};
+use crate::core::NodeId;
+use crate::mesh::{Connection, StreamHandler};
+use crate::raft::links::{LinkError, Stream};
+
+fn refusal(error: BlockError) -> Answer {
+    match error {
+        BlockError::Missing(_) => Answer::Missing,
+        error if error.is_out_of_room() => Answer::NoRoom,
+        error => Answer::Failed(error.to_string()),
+    }
+}
+
+struct Server(Arc<Blocks>);
+
+impl StreamHandler for Server {
+    fn accept(&self, _from: NodeId, connection: Connection) -> BoxFuture<'_, ()> {
+        Box::pin(self.0.serve(connection.into()))
+    }
+}
+
+impl Blocks {
+    pub fn handler(self: &Arc<Self>) -> Arc<dyn StreamHandler> {
+        Arc::new(Server(Arc::clone(self)))
+    }
+
+    /// Returns when the stream ends, breaks or stays idle.
+    pub async fn serve(self: &Arc<Self>, mut stream: Stream) {
+        while self.answer_next(&mut stream).await.is_ok() {}
+    }
+
+    async fn answer_next(self: &Arc<Self>, stream: &mut Stream) -> Result<(), LinkError> {
+        let stored = match wire::receive(stream, 2 * IDLE_TIMEOUT).await? {
+            Request::Confirm(block) => self.on_disk(move |me| me.store.confirm(&block)).await,
+            Request::Put(block, sums) => {
+                let content = wire::receive_content(stream, &block, sums).await?;
+                self.on_disk(move |me| {
+                    if content.is_of(&block) {
+                        me.store.put(&block, &content)
+                    } else {
+                        Err(BlockError::Missing(block))
+                    }
+                })
+                .await
+            }
+            Request::Get(block) => match self.on_disk(move |me| me.store.read(&block)).await {
+                Ok(content) => {
+                    let answer = Answer::Content(content.sums.clone());
+                    return wire::send(stream, &answer, Some(&content)).await;
+                }
+                Err(error) => Err(error),
+            },
+            Request::Progress => {
+                let answer = Answer::Progress(self.progress.load(Ordering::Acquire));
+                return wire::send(stream, &answer, None).await;
+            }
+        };
+        wire::send(stream, &stored.map_or_else(refusal, |()| Answer::Stored), None).await
+    }
+}

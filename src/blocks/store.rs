@@ -1,0 +1,313 @@
+//! The blocks on this node's disk. All calls block.
+//!
+//! The file of a block is `<group>/<id>-<hash>`. It begins with a header of 4 KiB, which has the checksum of each piece
+//! (8 bytes, big-endian). The content follows, and may be padded with zeros to a multiple of 4 KiB.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
+use rustix::fs::{OFlags, fcntl_setfl};
+
+use super::block::{Block, BlockId, CHUNK_BYTES, Content, PIECE_BYTES, into_chunks, sum_of};
+use super::error::BlockError;
+use crate::store::durable;
+
+/// So many consecutive ids share a directory.
+pub const GROUP_IDS: i64 = 1 << 16;
+
+/// `O_DIRECT` needs offsets, lengths and addresses that are multiples of the disk's sector (open(2)).
+const HEADER_BYTES: usize = 4096;
+
+/// Rule 52: blocks leave more of the disk than the tree does, so that a node without room for blocks still follows the
+/// tree. A disk below 2 GiB keeps a share of this.
+const RESERVE_BYTES: u64 = 640 << 20;
+
+/// The name of a file that is being written begins with this.
+const UNFINISHED: &str = "new";
+
+/// How many buffers for `O_DIRECT` are kept.
+const BUFFERS_MAX: usize = 4;
+
+pub struct BlockStore {
+    folder: PathBuf,
+    /// It tells the unfinished files of this process from those of earlier ones.
+    process: u64,
+    /// The groups whose directories are known to be durable.
+    groups: Mutex<BTreeSet<i64>>,
+    damaged: Mutex<BTreeSet<BlockId>>,
+    buffers: Mutex<Vec<Vec<u8>>>,
+}
+
+fn failed(path: &Path) -> impl Fn(io::Error) -> BlockError {
+    |source| BlockError::Io { path: path.to_owned(), source }
+}
+
+fn names_in(folder: &Path) -> Result<Vec<String>, BlockError> {
+    let entries = match fs::read_dir(folder) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.map_err(failed(folder))?,
+    };
+    let mut names = Vec::new();
+    for entry in entries {
+        names.extend(entry.map_err(failed(folder))?.file_name().into_string());
+    }
+    names.sort_unstable();
+    Ok(names)
+}
+
+impl BlockStore {
+    /// The directory is made with the first block.
+    pub fn new(folder: PathBuf) -> Self {
+        Self {
+            folder,
+            process: rand::random(),
+            groups: Mutex::default(),
+            damaged: Mutex::default(),
+            buffers: Mutex::default(),
+        }
+    }
+
+    pub fn folder(&self) -> &Path {
+        &self.folder
+    }
+
+    fn folder_of(&self, group: i64) -> PathBuf {
+        self.folder.join(format!("{group:x}"))
+    }
+
+    fn path_of(&self, block: &Block) -> PathBuf {
+        self.folder_of(block.id / GROUP_IDS).join(block.file_name())
+    }
+
+    /// Whether the block is here, and no read has found it damaged.
+    pub fn has(&self, block: &Block) -> bool {
+        !self.damaged.lock().contains(&block.id) && self.path_of(block).exists()
+    }
+
+    /// The blocks that reads have found damaged, and that are not repaired yet.
+    pub fn damaged(&self) -> Vec<BlockId> {
+        self.damaged.lock().iter().copied().collect()
+    }
+
+    /// The file stays until a sound copy replaces it, because its other pieces may be the last copies.
+    fn unreadable(&self, block: &Block, error: io::Error) -> BlockError {
+        let is_damage = error.raw_os_error() == Some(libc::EIO)
+            || matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData);
+        if !is_damage && error.kind() != io::ErrorKind::NotFound {
+            return failed(&self.path_of(block))(error);
+        }
+        if is_damage && self.damaged.lock().insert(block.id) {
+            let path = self.path_of(block);
+            tracing::warn!(path = %path.display(), %error, "a block is damaged, and is fetched again");
+        }
+        BlockError::Missing(*block)
+    }
+
+    /// A piece beyond the end of the block is empty.
+    pub fn read_piece(&self, block: &Block, index: usize) -> Result<Vec<u8>, BlockError> {
+        if index >= block.pieces() {
+            return Ok(Vec::new());
+        }
+        let offset = index as u64 * PIECE_BYTES;
+        let read = || {
+            let file = File::open(self.path_of(block))?;
+            let (mut sum, mut piece) =
+                ([0; 8], vec![0; PIECE_BYTES.min(block.bytes - offset) as usize]);
+            file.read_exact_at(&mut sum, index as u64 * 8)?;
+            file.read_exact_at(&mut piece, HEADER_BYTES as u64 + offset)?;
+            let is_sound = u64::from_be_bytes(sum) == sum_of(&block.sha256, index, &piece);
+            if is_sound { Ok(piece) } else { Err(wrong_checksum()) }
+        };
+        read().map_err(|error| self.unreadable(block, error))
+    }
+
+    pub fn read(&self, block: &Block) -> Result<Content, BlockError> {
+        let read = || {
+            let file = File::open(self.path_of(block))?;
+            let (mut sums, mut bytes) =
+                (vec![0; block.pieces() * 8], vec![0; block.bytes as usize]);
+            file.read_exact_at(&mut sums, 0)?;
+            file.read_exact_at(&mut bytes, HEADER_BYTES as u64)?;
+            let sums = sums.as_chunks().0.iter().copied().map(u64::from_be_bytes).collect();
+            let content = Content { sha256: block.sha256, chunks: into_chunks(bytes.into()), sums };
+            if content.is_of(block) { Ok(content) } else { Err(wrong_checksum()) }
+        };
+        read().map_err(|error| self.unreadable(block, error))
+    }
+
+    /// Reads a block that should be here. If it is damaged or gone, it is among the [`Self::damaged`] ones afterwards.
+    pub fn scrub(&self, block: &Block) -> Result<(), BlockError> {
+        match self.read(block) {
+            Err(BlockError::Missing(_)) => _ = self.damaged.lock().insert(block.id),
+            read => _ = read?,
+        }
+        Ok(())
+    }
+
+    /// A block that the tree no longer has needs no repair.
+    pub fn forget_damage(&self, id: BlockId) {
+        self.damaged.lock().remove(&id);
+    }
+
+    /// Returns if this node has the block, undamaged and durably. Rule 63: the process that renamed the file may have been
+    /// killed before it synced the directory.
+    pub fn confirm(&self, block: &Block) -> Result<(), BlockError> {
+        self.read(block)?;
+        let folder = self.durable_folder_of(block)?;
+        durable::sync_folder(&folder).map_err(failed(&folder))
+    }
+
+    fn durable_folder_of(&self, block: &Block) -> Result<PathBuf, BlockError> {
+        let (group, folder) = (block.id / GROUP_IDS, self.folder_of(block.id / GROUP_IDS));
+        if !self.groups.lock().contains(&group) || !folder.exists() {
+            durable::make_folder(&self.folder).map_err(failed(&self.folder))?;
+            durable::make_folder(&folder).map_err(failed(&folder))?;
+            self.groups.lock().insert(group);
+        }
+        Ok(folder)
+    }
+
+    pub fn check_room(&self) -> Result<(), BlockError> {
+        let there = self.folder.ancestors().find(|path| path.exists()).unwrap_or(&self.folder);
+        let disk = rustix::fs::statvfs(there).map_err(|error| failed(there)(error.into()))?;
+        let [bytes, free] = [disk.f_blocks, disk.f_bavail].map(|n| n.saturating_mul(disk.f_frsize));
+        if free < RESERVE_BYTES * (bytes >> 20).min(2048) / 2048 {
+            return Err(BlockError::NoRoom(self.folder.clone()));
+        }
+        Ok(())
+    }
+
+    /// Stores a block durably, in place of a damaged one. The caller has checked the content.
+    pub fn put(&self, block: &Block, content: &Content) -> Result<(), BlockError> {
+        self.check_room()?;
+        let (folder, path) = (self.durable_folder_of(block)?, self.path_of(block));
+        let unfinished =
+            folder.join(format!("{UNFINISHED}.{:x}.{:x}", self.process, rand::random::<u64>()));
+        let write = || {
+            let file = File::create_new(&unfinished)?;
+            self.write(&file, content)?;
+            file.sync_data()?;
+            fs::rename(&unfinished, &path)?;
+            durable::sync_folder(&folder)
+        };
+        write().map_err(failed(&path)).inspect_err(|_| {
+            // Best effort: the next process removes it otherwise.
+            let _ = fs::remove_file(&unfinished);
+        })?;
+        self.damaged.lock().remove(&block.id);
+        Ok(())
+    }
+
+    /// Large blocks bypass the page cache if the file system allows that. The mount has its own cache of the content, and
+    /// a node that only stores a copy would push its databases out of memory.
+    fn write(&self, file: &File, content: &Content) -> io::Result<()> {
+        let mut header: Vec<u8> = content.sums.iter().flat_map(|sum| sum.to_be_bytes()).collect();
+        header.resize(HEADER_BYTES, 0);
+        if content.bytes() >= CHUNK_BYTES && fcntl_setfl(file, OFlags::DIRECT).is_ok() {
+            match self.write_aligned(file, &header, content) {
+                // The disk has larger sectors.
+                Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
+                written => return written,
+            }
+            fcntl_setfl(file, OFlags::empty())?;
+        }
+        file.write_all_at(&header, 0)?;
+        let offsets = (HEADER_BYTES as u64..).step_by(CHUNK_BYTES as usize);
+        content.chunks.iter().zip(offsets).try_for_each(|(chunk, at)| file.write_all_at(chunk, at))
+    }
+
+    fn write_aligned(&self, file: &File, header: &[u8], content: &Content) -> io::Result<()> {
+        let kept = self.buffers.lock().pop();
+        let mut buffer = kept.unwrap_or_else(|| vec![0; CHUNK_BYTES as usize + 2 * HEADER_BYTES]);
+        let start = buffer.as_ptr().align_offset(HEADER_BYTES);
+        let (aligned, mut offset, mut before) = (&mut buffer[start..], 0, header);
+        for chunk in &content.chunks {
+            let end = before.len() + chunk.len();
+            let padded_end = end.next_multiple_of(HEADER_BYTES);
+            aligned[..before.len()].copy_from_slice(before);
+            aligned[before.len()..end].copy_from_slice(chunk);
+            aligned[end..padded_end].fill(0);
+            file.write_all_at(&aligned[..padded_end], offset)?;
+            (offset, before) = (offset + end as u64, &[]);
+        }
+        let mut buffers = self.buffers.lock();
+        if buffers.len() < BUFFERS_MAX {
+            buffers.push(buffer);
+        }
+        Ok(())
+    }
+
+    /// The groups that have a directory. The group of a block is its id divided by [`GROUP_IDS`].
+    pub fn groups(&self) -> Result<Vec<i64>, BlockError> {
+        let names = names_in(&self.folder)?;
+        Ok(names.iter().filter_map(|name| i64::from_str_radix(name, 16).ok()).collect())
+    }
+
+    /// The file names of the blocks in a group. It also removes what earlier processes have left unfinished.
+    pub fn list(&self, group: i64) -> Result<Vec<String>, BlockError> {
+        let (mut names, own) =
+            (names_in(&self.folder_of(group))?, format!("{UNFINISHED}.{:x}.", self.process));
+        for name in names.extract_if(.., |name| Block::id_in(name).is_none()) {
+            if name.starts_with(UNFINISHED) && !name.starts_with(&own) {
+                self.remove(group, &name)?;
+            }
+        }
+        Ok(names)
+    }
+
+    pub fn remove(&self, group: i64, file_name: &str) -> Result<(), BlockError> {
+        let path = self.folder_of(group).join(file_name);
+        fs::remove_file(&path).map_err(failed(&path))
+    }
+}
+
+fn wrong_checksum() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "its checksum is wrong")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::blocks::block::BLOCK_BYTES;
+
+    fn sample(id: BlockId, bytes: u64) -> (Block, Content) {
+        let content = Content::of_bytes((0..bytes).map(|at| (at % 251) as u8).collect());
+        (Block { id, sha256: content.sha256, bytes }, content)
+    }
+
+    #[test]
+    fn blocks_of_every_size_are_read_as_they_were_written() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = BlockStore::new(folder.path().join("blocks"));
+        for (id, bytes) in (1..).zip([1, PIECE_BYTES + 1, CHUNK_BYTES + 7, BLOCK_BYTES]) {
+            let (block, content) = sample(id * 40_000, bytes);
+            assert!(matches!(store.read(&block), Err(BlockError::Missing(_))));
+            store.put(&block, &content).unwrap();
+            assert_eq!(store.read(&block).unwrap().chunks, content.chunks);
+            for index in [0, block.pieces() - 1, block.pieces()] {
+                assert_eq!(store.read_piece(&block, index).unwrap(), content.piece(index));
+            }
+        }
+        assert_eq!(store.groups().unwrap(), [0, 1, 2]);
+        assert_eq!(store.list(1).unwrap().len(), 2);
+    }
+
+    #[test]
+    fn a_damaged_piece_is_refused_and_the_others_stay_readable() {
+        let folder = tempfile::tempdir().unwrap();
+        let (store, (block, content)) =
+            (BlockStore::new(folder.path().to_owned()), sample(5, 3 * PIECE_BYTES));
+        store.put(&block, &content).unwrap();
+        let file = File::options().write(true).open(store.path_of(&block)).unwrap();
+        file.write_all_at(b"??", HEADER_BYTES as u64 + PIECE_BYTES).unwrap();
+        assert!(matches!(store.read_piece(&block, 1), Err(BlockError::Missing(_))));
+        assert!(store.confirm(&block).is_err() && !store.has(&block));
+        assert_eq!(store.read_piece(&block, 2).unwrap(), content.piece(2));
+        store.put(&block, &content).unwrap();
+        assert!(store.confirm(&block).is_ok() && store.damaged().is_empty());
+    }
+}

@@ -1,0 +1,52 @@
+//! `litefs-py files upgrade`: raises the format of the tree, and waits until its large files are in blocks.
+
+use std::time::Duration;
+
+use hyper::Method;
+
+use super::Failure;
+use super::member::{Shown, ask};
+use super::output::{json, print, show_progress};
+use crate::core::members::{FilesUpgrade, Told};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Command {
+    /// Move the files of version 0.1.0 to format 2, while the cluster runs. You can interrupt it and run it again.
+    /// Afterwards, no node can be downgraded.
+    Upgrade(Shown),
+}
+
+pub fn run(Args { command: Command::Upgrade(shown) }: &Args) -> Result<(), Failure> {
+    loop {
+        let told =
+            ask(shown, Method::POST, "/files/upgrade", None).inspect_err(|_| show_progress(""))?;
+        let (is_done, text) = match &told {
+            Told::Files { upgrade: FilesUpgrade::Done } => (true, "The files have format 2.".to_owned()),
+            Told::Files { upgrade: FilesUpgrade::DoneWithoutRebuild } => (
+                true,
+                "The files have format 2. The tree is too large to be rebuilt, so it reuses its free space, and does not \
+                 give it back to the disk."
+                    .to_owned(),
+            ),
+            Told::Files { upgrade: FilesUpgrade::Packing { files } } => {
+                (false, format!("moving large files into blocks; at least {files} are left"))
+            }
+            Told::Files { upgrade: FilesUpgrade::Expiring } => (false, "waiting for the old copies to expire".to_owned()),
+            _ => (false, "rebuilding the tree".to_owned()),
+        };
+        if is_done {
+            show_progress("");
+            return print(&if shown.json { json(&told)? } else { text + "\n" });
+        }
+        show_progress(&text);
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}

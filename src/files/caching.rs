@@ -1,0 +1,135 @@
+//! Decides what the kernel may cache of names, attributes and content, and ends that when other nodes change them.
+
+use std::time::{Duration, Instant};
+
+use super::attributes::Stat;
+use super::cached_entries::{CACHE_TIME, is_other_name};
+use super::error::Result;
+use super::open::Instance;
+use super::state::{COMPANIONS, Files};
+use super::tables::{Entry, FileId, ROOT, Subject};
+use crate::core::Position;
+
+/// For how long the kernel may use an answer without asking again.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct CacheTimes {
+    pub name: Duration,
+    pub attributes: Duration,
+}
+
+/// How the kernel has come to ask for an entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Asked {
+    Attributes,
+    Lookup,
+    Listing,
+}
+
+impl Files {
+    /// The names of directories are cached, for the walks of paths. That of a file is only cached after a listing, for
+    /// `ls -l`, because another node's change of the file has to wait until that has run out. `position`: that of the
+    /// tree before the entry was read.
+    pub fn allow_caching(
+        &self,
+        instance: Instance,
+        Stat { entry, .. }: &Stat,
+        position: Position,
+        asked: Asked,
+    ) -> CacheTimes {
+        let instances = self.instances(entry.id);
+        // An empty file may be a database, or become one without any change of the tree. The daemon itself removes the
+        // files beside a database.
+        let may_change_unannounced = (entry.is_file() && entry.size == 0)
+            || COMPANIONS.iter().chain(&["-pos"]).any(|end| entry.name.ends_with(end.as_bytes()))
+            || instances.iter().any(|open| {
+                let state = &open.draft.lock().state;
+                state.has_writer() || state.is_unpublished()
+            });
+        if may_change_unannounced || entry.is_removed() || entry.id == ROOT {
+            return CacheTimes::default();
+        }
+        let has_name = match asked {
+            Asked::Attributes => false,
+            Asked::Lookup => entry.is_folder(),
+            Asked::Listing => entry.is_folder() || (instances.is_empty() && entry.hard_links == 0),
+        };
+        // In this order, an announcement either finds the record, or is found here.
+        self.cached_entries.add(instance, entry.clone(), position, has_name);
+        if self.announced(Subject::Entry(entry.id)).is_some() || self.position() != position {
+            return CacheTimes::default();
+        }
+        let is_settled = !entry.is_folder() || self.announced(Subject::Listing(entry.id)).is_none();
+        let time = |is_allowed| if is_allowed { CACHE_TIME } else { Duration::ZERO };
+        CacheTimes { name: time(has_name), attributes: time(is_settled) }
+    }
+
+    fn drop_attributes(&self, instance: Instance) {
+        if let Some(kernel) = self.kernel.get() {
+            kernel.drop_attributes(instance);
+        }
+    }
+
+    /// Rule 49: another node is about to change what these keys stand for. Returns until when the kernel may have one of
+    /// the names.
+    pub(super) fn revoke_cached(&self, keys: &[u64]) -> Option<Instant> {
+        let mut until = self.cached_entries.outdated_until();
+        for key in keys {
+            // The key of an entry is its id, and that of a listing is the complement.
+            let (is_entry, id): (_, FileId) = (key.cast_signed() > 0, key.cast_signed());
+            for (instance, cached) in self.cached_entries.of(if is_entry { id } else { !id }) {
+                self.drop_attributes(instance);
+                until = until.max(cached.name_until.filter(|_| is_entry));
+            }
+        }
+        until.filter(|until| *until > Instant::now())
+    }
+
+    /// Rule 18: returns when the kernel shows nothing older than the tree that this node has now. This node may have
+    /// missed the announcements.
+    pub async fn until_cache_is_current(&self) -> Result<()> {
+        let cached = self.cached_entries.older_than(self.position());
+        let mut until = self.cached_entries.outdated_until();
+        if !cached.is_empty() {
+            let newest: Vec<Option<Entry>> = self.tree.read(|tables| {
+                cached.iter().map(|(instance, _)| tables.entry(instance.file)).collect()
+            })?;
+            for ((instance, cached), newest) in cached.into_iter().zip(newest) {
+                if newest.as_ref() != Some(&cached.entry) {
+                    self.drop_attributes(instance);
+                }
+                if newest.is_none_or(|newest| is_other_name(&cached.entry, &newest)) {
+                    until = until.max(cached.name_until);
+                }
+            }
+        }
+        if let Some(left) = until.and_then(|until| until.checked_duration_since(Instant::now())) {
+            self.sleep(left).await;
+        }
+        Ok(())
+    }
+
+    /// The kernel has just opened the instance. Returns whether it may keep the pages that it has cached (Rule 70).
+    pub fn keeps_cache(&self, instance: Instance) -> bool {
+        let Ok(open) = self.open_file(instance) else { return false };
+        // A new version may have come since the lookup. The kernel would read it only up to the old size.
+        let size = open.draft.lock().state.entry.size;
+        if self.cached_entries.of(instance.file).iter().any(|(_, cached)| cached.entry.size != size)
+        {
+            self.drop_attributes(instance);
+        }
+        open.cache.lock().may_be_kept()
+    }
+
+    /// The kernel reads or releases a handle. So it has finished an open, with which it dropped any pages that it was not
+    /// allowed to keep (`fuse_open`).
+    pub fn note_opened(&self, instance: Instance) {
+        if let Ok(open) = self.open_file(instance) {
+            open.cache.lock().is_of_draft = true;
+        }
+    }
+
+    /// The kernel has dropped the inode.
+    pub fn forget(&self, instance: Instance) {
+        self.cached_versions.lock().remove(&instance);
+    }
+}

@@ -1,0 +1,129 @@
+//! Further names of a file, and files that begin without a name (`O_TMPFILE`).
+
+use std::sync::Arc;
+
+use super::error::FileError::{self, Errno};
+use super::error::Result;
+use super::names::{Found, RequestId};
+use super::open::{Draft, Instance, OpenFile, Opener, Sent};
+use super::publish::Cause;
+use super::queue::Kind;
+use super::state::Files;
+use super::tables::{Entry, FileId, Permissions, Tables};
+
+impl Files {
+    /// Makes a file that only this node has, and opens it. The tree only gives it an id.
+    pub async fn make_unnamed(
+        &self,
+        folder: FileId,
+        permissions: Permissions,
+        (handle, opener): (u64, Opener),
+        request: RequestId,
+    ) -> Result<Instance> {
+        let has_handle =
+            |open: &Arc<OpenFile>| open.draft.lock().state.handles.contains_key(&handle);
+        if request.is_resent
+            && let Some(open) = self.open_files().into_iter().find(has_handle)
+        {
+            return Ok(open.instance);
+        }
+        let draw = move |files: &Self, tables: &Tables<'_>| {
+            files.tree.check_grant(&tables.path(folder)?)?;
+            let (id, permissions) = (tables.next_number()?, tables.inherit(folder, permissions)?);
+            let (mtime_ns, ctime_ns) = (tables.now_ns, tables.now_ns);
+            Ok(Entry { id, permissions, mtime_ns, ctime_ns, version: id, ..Entry::default() })
+        };
+        let entry = self.change(Kind::NewName, draw).await?;
+        let instance = Instance { file: entry.id, number: 0 };
+        let mut draft =
+            Draft::new(&self.tree.folder, self.tree.format(), instance, entry, Vec::new());
+        draft.state.is_nameless = true;
+        draft.state.handles.insert(handle, true);
+        draft.state.users.openers.insert(handle, opener);
+        draft.note();
+        self.open.lock().insert(instance, Arc::new(OpenFile::new(draft)));
+        Ok(instance)
+    }
+
+    /// link(2). Returns the file under its new name.
+    pub async fn link(
+        &self,
+        instance: Instance,
+        (parent, name): (FileId, &[u8]),
+        request: RequestId,
+        thread: u32,
+    ) -> Result<Entry> {
+        let unnamed =
+            self.open_file(instance).ok().filter(|open| open.draft.lock().state.is_unnamed());
+        if let Some(open) = unnamed {
+            return self.give_first_name(&open, parent, name).await;
+        }
+        // Otherwise other nodes would see the new name with the old content.
+        for open in self.instances(instance.file) {
+            self.publish(&open, Cause::Call(thread)).await?;
+        }
+        let name = name.to_vec();
+        let link = move |files: &Self, tables: &Tables<'_>| {
+            let file = tables.named(instance.file)?.ok_or(Errno(libc::ENOENT))?;
+            files.tree.check_grant_of(tables, file.id)?;
+            if !matches!(file.kind(), libc::S_IFREG | libc::S_IFLNK)
+                || files.database_at(&tables.path(file.id)?)?.is_some()
+            {
+                return Err(Self::no_link());
+            }
+            match files.find_to_change(tables, parent, &name)? {
+                Found::Nothing => tables.link(&file, parent, &name),
+                Found::Entry(entry) if request.is_resent && entry.id == file.id => Ok(entry),
+                _ => Err(Errno(libc::EEXIST)),
+            }
+        };
+        self.change(Kind::NewName, link).await
+    }
+
+    pub fn no_link() -> FileError {
+        let why =
+            "a database, a socket or a pipe has only one name; copy it, or use a symbolic link";
+        FileError::refused(libc::EPERM, why)
+    }
+
+    /// The name and the content are committed together, so no node ever shows a part of the file.
+    async fn give_first_name(
+        &self,
+        open: &Arc<OpenFile>,
+        parent: FileId,
+        name: &[u8],
+    ) -> Result<Entry> {
+        let _writer = open.writer.lock().await;
+        let (own, mut attempts) = (open.draft.lock().state.entry.clone(), 0..3);
+        let (entry, pieces, path) = loop {
+            let (upload, own, name) = (self.send_ahead(open).await?, own.clone(), name.to_vec());
+            let kind = Kind::Content(upload.bytes());
+            let insert = move |files: &Self, tables: &Tables<'_>| {
+                let mut entry = match files.find_to_change(tables, parent, &name)? {
+                    Found::Nothing if tables.entry(own.id)?.is_none() => {
+                        tables.insert_as(own.id, parent, &name, own.permissions, b"")?
+                    }
+                    // An earlier attempt was committed after all.
+                    Found::Entry(entry) if entry.id == own.id => entry,
+                    _ => return Err(Errno(libc::EEXIST)),
+                };
+                let pieces = upload.store(tables)?;
+                (entry.mtime_ns, entry.stamp) = (own.mtime_ns, own.stamp);
+                tables.set_content(&mut entry, &pieces, own.size)?;
+                Ok((entry, pieces, tables.path(own.id)?))
+            };
+            match self.change(kind, insert).await {
+                Err(FileError::PieceGone | FileError::VotersChanged)
+                    if attempts.next().is_some() =>
+                {
+                    open.draft.lock().sent = Sent::default();
+                }
+                named => break named?,
+            }
+        };
+        let mut draft = open.draft.lock();
+        draft.state.users.path = path;
+        draft.rebase(entry.clone(), pieces);
+        Ok(entry)
+    }
+}

@@ -1,0 +1,82 @@
+//! What the cluster has got of a draft before the draft is published, and what is on its way.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use tokio::task::JoinHandle;
+
+use crate::blocks::BlockId;
+use crate::files::error::Result;
+use crate::files::tables::{HOLE, PieceId, RANGE_PIECES, block_of, in_block, pieces_of_range};
+
+/// A block that a quorum has synced.
+#[derive(Debug, Clone, Copy)]
+pub struct SentBlock {
+    pub id: BlockId,
+    /// Rule 66: the number of the voters of which that was a quorum.
+    pub voters_number: i64,
+}
+
+/// A range that is being sent as a block.
+pub struct Sending {
+    pub range: usize,
+    /// A bit for each piece that the block does not have as the draft has it now.
+    pub outdated: u64,
+    /// It began while the program was still writing.
+    pub is_early: bool,
+    pub task: JoinHandle<Result<SentBlock>>,
+}
+
+#[derive(Default)]
+pub struct Sent {
+    /// The ids under which the cluster has these pieces, by their index.
+    pub pieces: BTreeMap<usize, PieceId>,
+    /// The lowest number of those of the blocks among them.
+    pub voters_number: Option<i64>,
+    /// The oldest one comes first.
+    pub sending: VecDeque<Sending>,
+    /// The ranges whose last byte was written just now.
+    pub filled: Vec<usize>,
+    /// How much was changed since it was last sent.
+    pub unsent_bytes: u64,
+}
+
+impl Sent {
+    /// A piece is about to change. Returns whether it was sent, or is being sent.
+    pub fn forget(&mut self, index: usize) -> bool {
+        let (mut was_sent, bit) =
+            (self.pieces.remove(&index).is_some(), 1 << (index % RANGE_PIECES));
+        for sending in self.sending.iter_mut().filter(|one| one.range == index / RANGE_PIECES) {
+            was_sent |= sending.outdated & bit == 0;
+            sending.outdated |= bit;
+        }
+        was_sent
+    }
+
+    /// The file is cut before this piece.
+    pub fn forget_from(&mut self, first: usize) {
+        self.pieces.split_off(&first);
+        for sending in &mut self.sending {
+            let kept = pieces_of_range(sending.range, first).len() as u32;
+            sending.outdated |= u64::MAX.checked_shl(kept).unwrap_or(0);
+        }
+    }
+
+    pub fn is_sending(&self, range: usize) -> bool {
+        self.sending.iter().any(|one| one.range == range)
+    }
+
+    /// `pieces`: those of the draft. Its holes stay holes.
+    pub fn add_block(&mut self, sending: &Sending, block: SentBlock, pieces: &[PieceId]) {
+        for (within, index) in pieces_of_range(sending.range, pieces.len()).enumerate() {
+            if sending.outdated & 1 << within == 0 && pieces[index] != HOLE {
+                self.pieces.insert(index, in_block(block.id, within));
+            }
+        }
+        self.voters_number =
+            Some(self.voters_number.map_or(block.voters_number, |n| n.min(block.voters_number)));
+    }
+
+    pub fn blocks(&self) -> BTreeSet<BlockId> {
+        self.pieces.values().filter_map(|piece| Some(block_of(*piece)?.0)).collect()
+    }
+}

@@ -1,0 +1,146 @@
+//! The leader moves ranges into blocks that appends, small writes or format 1 have left in the tree.
+
+use futures::executor::block_on;
+
+use super::error::{FileError, Result};
+use super::open::SentBlock;
+use super::queue::Kind;
+use super::sending::{WINDOW_RANGES, outcome};
+use super::state::Files;
+use super::tables::{
+    FileId, Format, HOLE, PIECE_BYTES, PieceId, RANGE_PIECES, Tables, in_block, is_loose,
+    pieces_of_range,
+};
+use crate::blocks::{BLOCK_BYTES, Content};
+use crate::core::members::FilesUpgrade;
+
+/// A rebuild keeps the whole tree in memory, several times.
+const REBUILD_BYTES_MAX: u64 = 512 << 20;
+
+/// One range of a file, with the pieces that it had and the block that was made of them.
+type Packed = (usize, Vec<PieceId>, SentBlock);
+
+/// Rule 67: replaces only ranges that are unchanged, and keeps the file's version.
+fn replace_ranges(tables: &Tables<'_>, file: FileId, packed: &[Packed]) -> Result<()> {
+    if tables.named(file)?.is_none() {
+        return Ok(());
+    }
+    let mut pieces = tables.pieces(file)?;
+    for (range, old, block) in packed {
+        if block.voters_number != tables.next_voters()?.number {
+            return Err(FileError::VotersChanged);
+        }
+        let indices = pieces_of_range(*range, pieces.len());
+        if pieces[indices.clone()] == *old {
+            for (index, piece) in
+                pieces[indices].iter_mut().enumerate().filter(|(_, id)| **id != HOLE)
+            {
+                *piece = in_block(block.id, index);
+            }
+        }
+    }
+    tables.set_pieces(file, &pieces)
+}
+
+#[expect(
+    clippy::redundant_closure_for_method_calls,
+    reason = "the methods are for one lifetime only"
+)]
+impl Files {
+    /// Packs the files that are due. One that fails does not keep the others waiting. Blocks.
+    pub(super) fn pack(&self) -> Result<()> {
+        if !self.leads() || self.tree.read(|tables| Ok(tables.format()))? < Format::Two {
+            return Ok(());
+        }
+        while self.tree.read(|tables| tables.unexamined_up_to())? > 0 {
+            block_on(self.queue.submit(Kind::Small, |tables| tables.examine_old_files()))?;
+        }
+        let (mut last, mut failure) = (0, None);
+        while let Some(file) = self.tree.read(|tables| tables.next_loose_file(last))? {
+            last = file;
+            match self.pack_file(file) {
+                Err(error) if error.is_unavailable() || error.errno() == libc::ENOSPC => {
+                    return Err(error);
+                }
+                // The file has changed meanwhile.
+                Ok(()) | Err(FileError::PieceGone | FileError::VotersChanged) => {}
+                Err(error) => failure = Some(error),
+            }
+        }
+        failure.map_or(Ok(()), Err)
+    }
+
+    fn pack_file(&self, file: FileId) -> Result<()> {
+        let found = self.tree.read(|tables| {
+            tables.named(file)?.map(|entry| Ok((entry.size, tables.pieces(file)?))).transpose()
+        })?;
+        let (size, pieces) = found.unwrap_or_default();
+        let loose: Vec<_> =
+            pieces.chunks(RANGE_PIECES).enumerate().filter(|(_, range)| is_loose(range)).collect();
+        for batch in loose.chunks(WINDOW_RANGES) {
+            if !self.leads() || self.is_stopped() {
+                return Err(FileError::stopping());
+            }
+            let start = |(range, old): &(usize, &[PieceId])| {
+                let (ids, len) =
+                    (old.to_vec(), BLOCK_BYTES.min(size - *range as u64 * BLOCK_BYTES));
+                let read = move |files: &Self| {
+                    let mut bytes = Vec::with_capacity(BLOCK_BYTES as usize);
+                    for (count, id) in (1..).zip(&ids) {
+                        bytes.extend(files.tree.read(|tables| tables.piece(*id))?);
+                        bytes.resize(count * PIECE_BYTES as usize, 0);
+                    }
+                    bytes.truncate(len as usize);
+                    Ok(Content::of_bytes(bytes))
+                };
+                (*range, old.to_vec(), self.start_block(read))
+            };
+            let mut packed: Vec<Packed> = Vec::new();
+            for (range, old, task) in batch.iter().map(start).collect::<Vec<_>>() {
+                packed.push((range, old, block_on(outcome(task))?));
+            }
+            let replace = move |tables: &Tables<'_>| replace_ranges(tables, file, &packed);
+            block_on(self.queue.submit(Kind::Small, replace))?;
+        }
+        block_on(self.queue.submit(Kind::Small, move |tables| tables.note_packed(file)))
+    }
+
+    /// Takes the next step from format 1 to format 2, and says how far that is. The caller is the leader, and makes sure
+    /// that the members stay the same.
+    pub async fn upgrade(&self) -> Result<FilesUpgrade> {
+        if !self.exists() {
+            return Ok(FilesUpgrade::Done);
+        }
+        if self.tree.read(|tables| Ok(tables.format()))? < Format::Two {
+            let (earlier, silent) =
+                self.blocking(|files| Ok(files.tree.databases.members_without_blocks()?)).await?;
+            let why = match (earlier.first(), silent.first()) {
+                (Some(node), _) => {
+                    Some(format!("{node} runs an earlier version; upgrade it first"))
+                }
+                (_, Some(node)) => Some(format!("{node} does not answer; start it, or remove it")),
+                (None, None) => None,
+            };
+            why.map_or(Ok(()), |why| Err(FileError::refused(libc::EPERM, why)))?;
+            self.queue.submit(Kind::Alone, |tables| tables.upgrade()).await?;
+        }
+        let look = |tables: &Tables<'_>| {
+            let (files, used_bytes) = (tables.old_loose_files()?, tables.used_bytes()?);
+            Ok(if files > 0 || tables.unexamined_up_to()? > 0 {
+                Some(FilesUpgrade::Packing { files })
+            } else if tables.can_shrink()? {
+                Some(FilesUpgrade::Done)
+            } else if used_bytes.saturating_sub(tables.unused_bytes()?) > REBUILD_BYTES_MAX {
+                Some(FilesUpgrade::DoneWithoutRebuild)
+            } else {
+                (used_bytes > REBUILD_BYTES_MAX).then_some(FilesUpgrade::Expiring)
+            })
+        };
+        if let Some(progress) = self.blocking(move |files| files.tree.read(look)).await? {
+            return Ok(progress);
+        }
+        let rebuild =
+            |tables: &Tables<'_>| if tables.can_shrink()? { Ok(()) } else { tables.rebuild() };
+        self.queue.submit(Kind::Alone, rebuild).await.map(|()| FilesUpgrade::Done)
+    }
+}

@@ -1,0 +1,133 @@
+//! Which blocks this node, the voters and the backup have to keep, and the removal of the others from this node's disk.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+
+use super::error::Result;
+use super::queue::Kind;
+use super::state::Files;
+use super::tables::{Format, Tables};
+use crate::blocks::{Block, BlockId, GROUP_IDS, Quorums};
+use crate::core::NodeId;
+
+/// A block that arrives after its row has expired is found by a sweep after this time at the latest.
+const FULL_SWEEP_PERIOD: Duration = Duration::from_hours(1);
+
+/// How many blocks the tree had removed at the last complete sweep, and when that was.
+pub(super) type LastSweep = Option<(i64, Instant)>;
+
+/// What the tree says of its blocks at one position.
+pub struct BlockRows {
+    /// Each with the number of its publication, or 0.
+    pub blocks: Vec<(i64, Block)>,
+    /// Every later block has a higher id.
+    pub last_number: i64,
+}
+
+#[expect(
+    clippy::redundant_closure_for_method_calls,
+    reason = "the methods are for one lifetime only"
+)]
+impl Files {
+    /// Removes the blocks that have expired in the tree. Blocks.
+    pub(super) fn sweep_blocks(&self, last: &mut LastSweep) -> Result<()> {
+        if !self.exists() {
+            return Ok(());
+        }
+        let (blocks, removed) =
+            (&self.tree.blocks, self.tree.read(|tables| tables.block_totals())?.removed);
+        if last.is_some_and(|(then, at)| then == removed && at.elapsed() < FULL_SWEEP_PERIOD) {
+            return Ok(());
+        }
+        let mut is_complete = true;
+        for group in blocks.store.groups()? {
+            let mut names = blocks.store.list(group)?;
+            let ids = group * GROUP_IDS..(group + 1) * GROUP_IDS;
+            let (rows, last_number) = self.tree.read(|tables| {
+                Ok((tables.blocks_in(ids.clone(), GROUP_IDS)?, tables.last_number()?))
+            })?;
+            let needed: BTreeSet<_> = rows.iter().map(|(_, block)| block.file_name()).collect();
+            // Rule 65: a block with a higher id may have a row that this node has not applied yet.
+            names.retain(|name| !needed.contains(name) && Block::id_in(name) <= Some(last_number));
+            if !names.is_empty() {
+                self.tree.databases.shared().group.sync_committed_mark()?;
+            }
+            for name in names {
+                if Block::id_in(&name).is_some_and(|id| blocks.is_pinned(id)) {
+                    is_complete = false;
+                } else {
+                    blocks.store.remove(group, &name)?;
+                }
+            }
+        }
+        *last = is_complete.then(|| (removed, Instant::now()));
+        Ok(())
+    }
+
+    /// For the backup: all blocks, or those that were published after a number. `None`: the tree has format 1.
+    pub fn block_rows(&self, published_after: Option<i64>) -> Result<Option<BlockRows>> {
+        self.tree.read(|tables| {
+            let blocks = match published_after {
+                Some(number) => tables.published_after(number, i64::MAX)?,
+                None => tables.blocks_in(0..BlockId::MAX, i64::MAX)?,
+            };
+            let last_number = tables.last_number()?;
+            Ok(tables.has_blocks().then_some(BlockRows { blocks, last_number }))
+        })
+    }
+
+    /// Whether the block has not expired yet.
+    pub fn has_block(&self, id: BlockId) -> Result<bool> {
+        Ok(self.tree.read(|tables| tables.block(id))?.is_some())
+    }
+
+    /// How long a block stays after its last use.
+    pub fn expiry(&self) -> Duration {
+        self.tree.expiry
+    }
+
+    /// Rule 66: makes the writers of all nodes count these voters, too. Returns whether a quorum of them has every block
+    /// that was published before. A new voter also has to know blocks at all.
+    pub async fn prepare_voters(&self, voters: &BTreeSet<NodeId>) -> Result<bool> {
+        if !self.has_format_two()? {
+            return Ok(true);
+        }
+        let (next, present) = (voters.clone(), self.tree.databases.shared().group.voters());
+        let ask = async |node: &NodeId| (*node, self.tree.blocks.progress_of(*node).await);
+        // A version without blocks never answers, and writers must not wait for it.
+        let newcomers = join_all(voters.difference(&present).map(ask).collect::<Vec<_>>()).await;
+        if newcomers.iter().any(|(_, progress)| progress.is_none()) {
+            return Ok(false);
+        }
+        let announce =
+            move |tables: &Tables<'_>| tables.set_next_voters(&next).and(tables.last_published());
+        let needed = self.queue.submit(Kind::Small, announce).await?;
+        if needed == 0 {
+            return Ok(true);
+        }
+        let answers = join_all(voters.iter().map(ask).collect::<Vec<_>>()).await;
+        let quorums = Quorums { others: Vec::new(), voters: vec![voters.clone()] };
+        let has_all =
+            |node: &NodeId| answers.iter().any(|(one, at)| one == node && *at >= Some(needed));
+        Ok(quorums.is_met(has_all))
+    }
+
+    /// No change of the voters is under way. Takes back one that was prepared and has not happened.
+    pub async fn settle_voters(&self, voters: &BTreeSet<NodeId>) -> Result<()> {
+        if !self.has_format_two()? {
+            return Ok(());
+        }
+        let named = self.tree.read(|tables| tables.next_voters())?.nodes;
+        if named.is_empty() || named == *voters {
+            return Ok(());
+        }
+        let voters = voters.clone();
+        self.queue.submit(Kind::Small, move |tables| tables.set_next_voters(&voters)).await
+    }
+
+    fn has_format_two(&self) -> Result<bool> {
+        Ok(self.exists() && self.tree.read(|tables| Ok(tables.format()))? >= Format::Two)
+    }
+}

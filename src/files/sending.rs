@@ -1,0 +1,241 @@
+//! Gives the cluster the content of a new version, ahead of the transaction that publishes it.
+//!
+//! A range with enough changes goes to the nodes as a block. Other pieces go into the tree, in transactions of their own.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io::Read;
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures::executor::block_on;
+use tokio::task::JoinHandle;
+
+use super::error::{FileError, Result};
+use super::merge::Upload;
+use super::open::{Draft, LOCAL, OpenFile, Sending, Sent, SentBlock};
+use super::queue::{BATCH_BYTES, Kind};
+use super::state::Files;
+use super::tables::{
+    Format, PIECE_BYTES, Piece, PieceId, RANGE_PIECES, Tables, is_worth_a_block, pieces_of_range,
+};
+use crate::blocks::{BLOCK_BYTES, BlockId, CHUNK_BYTES, Content};
+
+/// A writer waits while so many ranges of its file are on their way.
+pub(super) const WINDOW_RANGES: usize = 4;
+
+/// How many pieces of a range the cluster lacks, and how many the range has.
+fn unsent_pieces(draft: &Draft, range: usize) -> (usize, usize) {
+    let indices = pieces_of_range(range, draft.pieces.len());
+    let is_unsent =
+        |index: &usize| draft.pieces[*index] == LOCAL && !draft.sent.pieces.contains_key(index);
+    (indices.clone().filter(is_unsent).count(), indices.len())
+}
+
+pub(super) async fn outcome(task: JoinHandle<Result<SentBlock>>) -> Result<SentBlock> {
+    task.await.map_err(|_| FileError::stopping())?
+}
+
+impl Files {
+    /// Begins to make a block of what `read` gives, and to send it to the nodes. `read` runs on a thread that may block.
+    pub(super) fn start_block(
+        &self,
+        read: impl Fn(&Self) -> Result<Content> + Send + Sync + 'static,
+    ) -> JoinHandle<Result<SentBlock>> {
+        let (me, read) = (self.shared(), Arc::new(read));
+        self.tree.databases.shared().runtime.spawn(async move {
+            let (me, mut fetched) = (me?, Vec::new());
+            let _slot = me.sending_slots.acquire().await;
+            loop {
+                let (files, read) = (Arc::clone(&me), Arc::clone(&read));
+                match me.block_pool.run(move || read(&files)).await? {
+                    Ok(content) => return me.send_block(content).await,
+                    Err(error) => me.fetch_missing(error, &mut fetched).await?,
+                }
+            }
+        })
+    }
+
+    /// Rule 64: the row comes first. Rule 63: then a quorum syncs the block, even if the row was there already.
+    async fn send_block(&self, content: Content) -> Result<SentBlock> {
+        let (sha256, bytes) = (content.sha256, content.bytes());
+        let register = move |tables: &Tables<'_>| {
+            Ok((tables.register_block(sha256, bytes)?, tables.next_voters()?))
+        };
+        let ((block, is_new), next) = self.queue.submit(Kind::Content(0), register).await?;
+        let (mut quorums, databases) = (self.quorums(), Arc::clone(&self.tree.databases));
+        quorums.voters.extend(Some(next.nodes).filter(|nodes| !nodes.is_empty()));
+        let retry_time = databases.shared().settings.now().commit_timeout;
+        let is_hopeless = move || !databases.hears_majority();
+        self.tree
+            .blocks
+            .replicate((block, content, is_new), quorums, retry_time, is_hopeless)
+            .await?;
+        Ok(SentBlock { id: block.id, voters_number: next.number })
+    }
+
+    /// Postpones the expiry of those among these blocks that no file uses.
+    pub(super) async fn renew_blocks(&self, blocks: BTreeSet<BlockId>) -> Result<()> {
+        let renew =
+            move |tables: &Tables<'_>| blocks.iter().try_for_each(|id| tables.renew_block(*id));
+        self.queue.submit(Kind::Small, renew).await
+    }
+
+    fn start_range(&self, open: &Arc<OpenFile>, range: usize, is_early: bool) {
+        let mut draft = open.draft.lock();
+        let start = range as u64 * BLOCK_BYTES;
+        let (end, source) = (draft.state.entry.size.min(start + BLOCK_BYTES), Arc::clone(open));
+        let task = self.start_block(move |files| {
+            let chunk = |offset: u64| {
+                let len = CHUNK_BYTES.min(end - offset);
+                let mut bytes = source.draft.lock().read(&files.tree, offset, len)?;
+                // The file may have been cut meanwhile. Those pieces of the block are not used then.
+                bytes.resize(len as usize, 0);
+                Ok(bytes.into())
+            };
+            let chunks = (start..end).step_by(CHUNK_BYTES as usize).map(chunk);
+            chunks.collect::<Result<_>>().map(Content::new)
+        });
+        draft.sent.unsent_bytes = draft.sent.unsent_bytes.saturating_sub(end - start);
+        draft.sent.sending.push_back(Sending { range, outdated: 0, is_early, task });
+    }
+
+    /// Waits until at most so many ranges are on their way. One that began early and has failed is simply unsent again.
+    async fn finish_ranges(&self, open: &OpenFile, left: usize) -> Result<()> {
+        loop {
+            let oldest = {
+                let sending = &mut open.draft.lock().sent.sending;
+                if sending.len() > left { sending.pop_front() } else { None }
+            };
+            let Some(mut sending) = oldest else { return Ok(()) };
+            match (&mut sending.task).await.map_err(|_| FileError::stopping())? {
+                Ok(block) => {
+                    let Draft { sent, pieces, .. } = &mut *open.draft.lock();
+                    sent.add_block(&sending, block, pieces);
+                }
+                Err(_) if sending.is_early => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Begins to send those of these ranges that a program has written completely. The caller has the writer's lock.
+    pub(super) async fn send_filled(&self, open: &Arc<OpenFile>, ranges: Vec<usize>) -> Result<()> {
+        for range in ranges {
+            let is_ready = {
+                let draft = open.draft.lock();
+                unsent_pieces(&draft, range).0 == RANGE_PIECES && !draft.sent.is_sending(range)
+            };
+            if is_ready && self.tree.format() >= Format::Two {
+                self.finish_ranges(open, WINDOW_RANGES - 1).await?;
+                self.start_range(open, range, true);
+            }
+        }
+        Ok(())
+    }
+
+    async fn send_ranges(&self, open: &Arc<OpenFile>) -> Result<()> {
+        let count = open.draft.lock().pieces.len().div_ceil(RANGE_PIECES);
+        // The second round sends the ranges whose early attempt has failed, or is outdated.
+        for _ in 0..2 {
+            for range in 0..count {
+                let is_due = {
+                    let draft = open.draft.lock();
+                    let (unsent, all) = unsent_pieces(&draft, range);
+                    is_worth_a_block(unsent, all) && !draft.sent.is_sending(range)
+                };
+                if is_due {
+                    self.finish_ranges(open, WINDOW_RANGES).await?;
+                    self.start_range(open, range, false);
+                }
+            }
+            self.finish_ranges(open, 0).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends what the cluster lacks of a draft, except for the last few pieces. The caller has the writer's lock.
+    pub(super) async fn send_ahead(&self, open: &Arc<OpenFile>) -> Result<Upload> {
+        if self.tree.format() >= Format::Two {
+            let sent = self.send_ranges(open).await;
+            // A later attempt must not fail with the errors of this one.
+            open.draft.lock().sent.sending.clear();
+            sent.inspect_err(|_| open.draft.lock().sent.unsent_bytes = 0)?;
+        }
+        let upload = {
+            let Draft { sent, pieces, .. } = &mut *open.draft.lock();
+            sent.unsent_bytes = 0;
+            upload_of(pieces.clone(), sent)
+        };
+        let read = |offset| open.draft.lock().read(&self.tree, offset, PIECE_BYTES);
+        let note = |index, id| _ = open.draft.lock().sent.pieces.insert(index, id);
+        self.send_pieces(upload, read, note).await
+    }
+
+    /// Sends so many bytes of a stream, except for the last few pieces. Blocks.
+    pub(super) fn send_stream(&self, mut stream: impl Read, size: u64) -> Result<Upload> {
+        let pieces = vec![LOCAL; size.div_ceil(PIECE_BYTES) as usize];
+        let mut read = move |len| {
+            let mut bytes = Vec::with_capacity(len as usize);
+            stream.by_ref().take(len).read_to_end(&mut bytes)?;
+            Ok::<_, FileError>(bytes)
+        };
+        let (mut sent, mut window, mut renewed) =
+            (Sent::default(), VecDeque::new(), Instant::now());
+        let is_block = |range: &usize| {
+            let count = pieces_of_range(*range, pieces.len()).len();
+            self.tree.format() >= Format::Two && is_worth_a_block(count, count)
+        };
+        let mut ranges = 0..(0..pieces.len()).take_while(is_block).count();
+        loop {
+            while window.len() < WINDOW_RANGES
+                && let Some(range) = ranges.next()
+            {
+                let content = Content::of_bytes(read(BLOCK_BYTES)?);
+                let task = self.start_block(move |_| Ok(content.clone()));
+                window.push_back(Sending { range, outdated: 0, is_early: false, task });
+            }
+            let Some(mut sending) = window.pop_front() else { break };
+            let block = block_on(&mut sending.task).map_err(|_| FileError::stopping())??;
+            sent.add_block(&sending, block, &pieces);
+            if renewed.elapsed() > self.tree.expiry / 3 {
+                renewed = Instant::now();
+                block_on(self.renew_blocks(sent.blocks()))?;
+            }
+        }
+        block_on(self.send_pieces(upload_of(pieces, &sent), |_| read(PIECE_BYTES), |_, _| ()))
+    }
+
+    /// Stores the pieces that are [`LOCAL`], except for the last few. `read` gives each one by its offset, in order, and
+    /// `sent` learns its id.
+    async fn send_pieces(
+        &self,
+        mut upload: Upload,
+        mut read: impl FnMut(u64) -> Result<Vec<u8>>,
+        sent: impl Fn(usize, PieceId),
+    ) -> Result<Upload> {
+        for index in 0..upload.pieces.len() {
+            if upload.pieces[index] != LOCAL {
+                continue;
+            }
+            if upload.bytes() >= BATCH_BYTES {
+                let batch = std::mem::take(&mut upload.last);
+                let store = move |tables: &Tables<'_>| -> Result<Vec<_>> {
+                    batch.iter().map(|(index, piece)| Ok((*index, tables.store(piece)?))).collect()
+                };
+                for (index, id) in self.queue.submit(Kind::Content(BATCH_BYTES), store).await? {
+                    upload.pieces[index] = id;
+                    sent(index, id);
+                }
+            }
+            upload.last.insert(index, Piece::new(read(index as u64 * PIECE_BYTES)?));
+        }
+        Ok(upload)
+    }
+}
+
+fn upload_of(mut pieces: Vec<PieceId>, sent: &Sent) -> Upload {
+    for (index, id) in &sent.pieces {
+        pieces[*index] = *id;
+    }
+    Upload { pieces, last: BTreeMap::new(), voters_number: sent.voters_number }
+}

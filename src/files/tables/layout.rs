@@ -1,0 +1,125 @@
+//! Where each piece of a file is: in the table `pieces`, in a block, or nowhere because it is a hole.
+
+use std::ops::Range;
+
+use crate::blocks::{BLOCK_BYTES, BlockId, PIECE_BYTES};
+
+/// A row of the table `pieces`, a [`HOLE`], or a piece of a block ([`in_block`]).
+pub type PieceId = i64;
+
+/// A piece of zeros, which is not stored.
+pub const HOLE: PieceId = 0;
+
+/// A file consists of *ranges* of so many pieces. A block has the content of one range.
+pub const RANGE_PIECES: usize = (BLOCK_BYTES / PIECE_BYTES) as usize;
+
+const IN_BLOCK: PieceId = 1 << 62;
+const INDEX_BITS: u32 = RANGE_PIECES.ilog2();
+
+pub fn in_block(block: BlockId, index: usize) -> PieceId {
+    IN_BLOCK | block << INDEX_BITS | index.cast_signed() as i64
+}
+
+/// The block that has this piece, and the piece's index in it.
+pub fn block_of(piece: PieceId) -> Option<(BlockId, usize)> {
+    (piece >= IN_BLOCK)
+        .then(|| ((piece - IN_BLOCK) >> INDEX_BITS, piece.cast_unsigned() as usize % RANGE_PIECES))
+}
+
+/// The indices of the pieces in one range, of a file with so many pieces.
+pub fn pieces_of_range(range: usize, pieces: usize) -> Range<usize> {
+    (range * RANGE_PIECES).min(pieces)..((range + 1) * RANGE_PIECES).min(pieces)
+}
+
+/// Whether a range becomes a new block, if so many of its pieces have changed. Small files and small changes stay in the
+/// tree, and a block costs at most four times the changed pieces.
+pub fn is_worth_a_block(changed: usize, pieces: usize) -> bool {
+    changed > 1 && changed * 4 > pieces
+}
+
+/// Whether so much of a range lies outside of its main block that it should become a new one.
+pub fn is_loose(range: &[PieceId]) -> bool {
+    let block = |piece: &PieceId| block_of(*piece).map(|(block, _)| block);
+    let stored = || range.iter().filter(|piece| **piece != HOLE);
+    let first = stored().next().and_then(block);
+    if first.is_some() && stored().all(|piece| block(piece) == first) {
+        return false;
+    }
+    let blocks = || stored().filter_map(block);
+    let in_main = blocks().map(|one| blocks().filter(|other| *other == one).count()).max();
+    is_worth_a_block(stored().count() - in_main.unwrap_or(0), range.len())
+}
+
+/// Numbers of 8 bytes each, big-endian.
+pub fn to_bytes(numbers: &[i64]) -> Vec<u8> {
+    numbers.iter().flat_map(|number| number.to_be_bytes()).collect()
+}
+
+pub fn from_bytes(bytes: &[u8]) -> Vec<i64> {
+    bytes.as_chunks().0.iter().map(|number| i64::from_be_bytes(*number)).collect()
+}
+
+/// The column `content` of a file. In format 2, a negative number `-n` repeats the step of the piece before it `n` times:
+/// a hole is followed by holes, and a piece of a block by the next ones. So a range takes 16 bytes.
+pub fn encode(pieces: &[PieceId], has_runs: bool) -> Vec<u8> {
+    let follows =
+        |a: &PieceId, b: &PieceId| has_runs && Some(*b) == step_of(*a).map(|step| a + step);
+    let numbers = pieces.chunk_by(follows).flat_map(|run| {
+        let more = run.len().cast_signed() as i64 - 1;
+        [Some(run[0]), (more > 0).then_some(-more)].into_iter().flatten()
+    });
+    to_bytes(&numbers.collect::<Vec<_>>())
+}
+
+/// It gives at most `pieces_max` pieces, whatever a damaged tree says.
+pub fn decode(content: &[u8], pieces_max: usize) -> Vec<PieceId> {
+    let mut pieces = Vec::new();
+    for number in from_bytes(content) {
+        if number >= 0 {
+            pieces.push(number);
+            continue;
+        }
+        let last = pieces.last().copied().unwrap_or(HOLE);
+        let count = (number.unsigned_abs() as usize).min(pieces_max.saturating_sub(pieces.len()));
+        let step = step_of(last).unwrap_or(0);
+        pieces.extend((1..).take(count).map(|n: i64| last.saturating_add(n * step)));
+    }
+    pieces
+}
+
+fn step_of(piece: PieceId) -> Option<i64> {
+    if piece == HOLE { Some(0) } else { block_of(piece).map(|_| 1) }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn whole(block: BlockId) -> Vec<PieceId> {
+        (0..RANGE_PIECES).map(|index| in_block(block, index)).collect()
+    }
+
+    proptest! {
+        #[test]
+        fn pieces_are_decoded_as_they_were(changes in proptest::collection::vec((0..192_usize, 0..3_i64), 0..40)) {
+            let mut pieces = [whole(7), whole(8), vec![HOLE; RANGE_PIECES]].concat();
+            let most = 32 + 24 * changes.len();
+            for (index, id) in changes {
+                pieces[index] = id;
+            }
+            let content = encode(&pieces, true);
+            prop_assert!(content.len() <= most);
+            prop_assert_eq!(decode(&content, 192), pieces);
+        }
+    }
+
+    #[test]
+    fn a_range_is_loose_when_more_than_a_quarter_lies_outside_its_block() {
+        let with = |others: &[PieceId]| is_loose(&[others, &whole(7)[others.len()..]].concat());
+        assert!(!with(&[]) && !with(&[5; 16]) && !with(&[HOLE; 40]));
+        assert!(with(&[5; 17]) && with(&whole(9)[..17]));
+        assert!(!is_loose(&[5]) && is_loose(&[5, 6]));
+    }
+}

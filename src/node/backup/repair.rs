@@ -1,0 +1,31 @@
+//! Reads from the backup a block that no node can give.
+
+use crate::backup::{Target, read_block};
+use crate::blocks::{Block, BlockError, Content};
+use crate::core::config::BackupTarget;
+
+/// `None`: every target has answered, and none has a sound copy. Blocks.
+pub fn read_from_any(
+    targets: &[BackupTarget],
+    block: &Block,
+) -> Result<Option<Content>, BlockError> {
+    let mut failure = None;
+    for target in targets {
+        match Target::open(target).and_then(|opened| read_block(&opened, block)) {
+            Ok(content) => {
+                let (url, block) = (&target.url, block.file_name());
+                tracing::warn!(
+                    url,
+                    block,
+                    "no other node could give a block; it comes from the backup"
+                );
+                return Ok(Some(content));
+            }
+            Err(error) if error.is_damage() => {}
+            Err(error) => {
+                failure = Some(BlockError::Backup { block: *block, why: error.to_string() });
+            }
+        }
+    }
+    failure.map_or(Ok(None), Err)
+}
