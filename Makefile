@@ -67,7 +67,7 @@ torture: ## what takes longer, in parts of at most 40 minutes; PART=nemesis-3 fo
 	@python3 scripts/torture.py $(PART)
 
 bench: ## measures beside plain SQLite, into bench/results; half an hour, 40 GB; PART='writes --quick'
-	@scripts/setup.sh system rust s3 keepalived
+	@scripts/setup.sh system rust s3 keepalived gluster
 	cargo build --locked --release
 	python3 bench/bench.py $(PART)
 

@@ -25,7 +25,7 @@ from applications import applications
 from common import Bench, Skipped
 from counts import counts
 from five import five
-from folders import files
+from folders import files, growth
 from large import joining, large, twenty
 from listeners import events
 from pauses import failover, restarts, switchover
@@ -45,8 +45,8 @@ PARTS = {
     part.__name__: part
     for part in (
         resources, writes, reads, native, bulk, parallel, spread, fifty, lag, events, counts,
-        switchover, failover, restarts, applications, peers, amplification, backup, files, five,
-        large, joining, twenty, litefs,
+        switchover, failover, restarts, applications, peers, amplification, backup, files, growth,
+        five, large, joining, twenty, litefs,
     )
 }  # fmt: skip
 

@@ -1,42 +1,55 @@
-"""A mount with `mount.files`: small files, a large one, many of them, and what it costs a database."""
+"""Ordinary files on the mount, beside the plain disk and GlusterFS, and what they cost a node and its backup."""
 
+import json
 import os
+import random
+import shutil
 import sys
+import tarfile
 import time
+from collections import defaultdict
 from pathlib import Path
 
 from common import DB, Bench, work
+from gluster import gluster
 from table import Reach
 
-from backup import LONG, speed
-from harness import DevCluster, run
+from backup import LONG, back_up
+from harness import LOG_SCHEMA, DevCluster, Node, run, wait_for
+from harness.backups import Target, backing_up, configure, status
 
-MAKE_FILES = """
-import os, sys, time
-folder, count = sys.argv[1], int(sys.argv[2])
-os.mkdir(folder); os.chdir(folder); began = time.monotonic()
-for number in range(count):
-    with open(str(number), "wb") as file: file.write(os.urandom(100))
-print(count / (time.monotonic() - began))
-"""
+FILE_WORK = Path(__file__).with_name("file_work.py")
+LARGE_MB = 400
+TAR_FOLDERS, TAR_FILES = 52, 1000
+
+# The steps of file_work.py: what each one is, its unit, and its goal beside the plain disk.
+STEPS = {
+    "write": (f"a file of {LARGE_MB} MB written and synced", "MB/s", Reach(ratio=0.25)),
+    "read": ("that file read again", "MB/s", Reach(ratio=0.9)),
+    "synced": ("400 files of 4 KB, each synced", "/s", None),
+    "tar": ("tar x of 1,053 files and folders", "/s", None),
+    "list": ("ls -lR of them", "/s", Reach(ratio=0.2)),
+    "grep": ("grep -r in them", "/s", None),
+    "remove": ("rm -r of them", "/s", None),
+    "tars": ("eight tar x at once", "/s", None),
+}
 
 
 def files(bench: Bench) -> None:
-    size, count = (200e6, 5000) if bench.options.quick else (1e9, 100_000)
-    bench.needs(8 * size)
+    bench.needs(8e6 * LARGE_MB * bench.options.runs)
     flat = transactions(bench, bench.fresh_cluster(flat=True))
     cluster = bench.fresh_cluster()
     among_files = transactions(bench, cluster)
-    bench.note(
-        "small transactions with mount.files", "/s", among_files, flat, Reach(ratio=1), "without"
-    )
-    rates = [make_files(cluster.leader().mount / str(n), 500) for n in range(bench.options.runs)]
-    bench.note(
-        "small files made and closed", "/s", rates, among_files, Reach(ratio=0.3), "transactions"
-    )
-    large_file(bench, cluster, size)
-    many_files(bench, count)
+    what = "small transactions with mount.files"
+    bench.note(what, "/s", among_files, flat, Reach(ratio=1), "without")
+    beside_peers(bench, cluster)
+    cost_of_a_large_file(bench, cluster)
+    backup_of_a_small_change(bench, cluster)
     bench.put_away()
+
+
+def file_work(*arguments: object) -> dict[str, float]:
+    return json.loads(run(sys.executable, FILE_WORK, *arguments, deadline=4 * LONG).stdout)
 
 
 def transactions(bench: Bench, cluster: DevCluster) -> list[float]:
@@ -45,28 +58,107 @@ def transactions(bench: Bench, cluster: DevCluster) -> list[float]:
     return bench.runs(("writes", database, bench.options.seconds, "FULL"))[0]
 
 
-def make_files(folder: Path, count: int) -> float:
-    return float(run(sys.executable, "-c", MAKE_FILES, folder, count, deadline=LONG).stdout)
+def make_archive(folder: Path) -> Path:
+    """Its files have the sizes of source code."""
+    chance, top = random.Random(1), folder / "sources"
+    for number in range(TAR_FILES):
+        path = top / str(number % TAR_FOLDERS) / str(number)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(chance.randbytes(int(chance.lognormvariate(7.5, 1))).hex())
+    with tarfile.open(folder / "sources.tar", "w") as archive:
+        archive.add(top, "sources")
+    shutil.rmtree(top)
+    return folder / "sources.tar"
 
 
-def large_file(bench: Bench, cluster: DevCluster, size: float) -> None:
-    """Once only: a second copy would find its pieces there."""
-    source = bench.folder / "random"
-    with source.open("wb") as file:
-        file.writelines(os.urandom(1_000_000) for _ in range(int(size / 1e6)))
-    copies = [cluster.leader().mount / "large", bench.folder / "copy"]
-    ours, plain = ([speed(["cp", "--reflink=never", source, copy], copy)] for copy in copies)
-    bench.note(f"a file of {size / 1e9:g} GB copied in", "MB/s", ours, plain, Reach(ratio=0.5))
-    source.unlink()
+def beside_peers(bench: Bench, cluster: DevCluster) -> None:
+    archive, rates = make_archive(bench.folder), defaultdict(list)
+    (bench.folder / "files").mkdir()
+    with gluster(bench.folder / "gluster") as volume:
+        mounts = {"plain": bench.folder / "files", "ours": cluster.leader().mount}
+        mounts |= {"GlusterFS": volume} if volume else {}
+        for _ in range(bench.options.runs):
+            for name, mount in mounts.items():
+                for step, rate in file_work("steps", mount, archive, LARGE_MB).items():
+                    rates[name, step].append(rate)
+    for step, (what, unit, reach) in STEPS.items():
+        bench.note(what, unit, rates["ours", step], rates["plain", step], reach)
+        if volume:
+            peer = rates["GlusterFS", step]
+            bench.note(what, unit, rates["ours", step], peer, Reach(ratio=1), "GlusterFS")
 
 
-def many_files(bench: Bench, count: int) -> None:
-    cluster = bench.fresh_cluster(nodes=1)
-    make_files(cluster.leader().mount / "many", count)
-    cluster.stop()
-    began = time.monotonic()
-    node = cluster.start().leader()
-    run("cksum", node.mount / "many/0")
-    bench.note(f"a node with {count:,} files starts", "s", [time.monotonic() - began])
-    run("ls", "-f", node.mount / "many", deadline=LONG)
-    bench.note("its memory, after they were listed", "MB", [node.resident() / 1e6])
+def counter(nodes: list[Node], name: str) -> int:
+    """The sum of one of the counters in proc_pid_io(5)."""
+    texts = [Path(f"/proc/{node.pid}/io").read_text().split() for node in nodes]
+    return sum(int(words[words.index(f"{name}:") + 1]) for words in texts)
+
+
+def until_replicated(node: Node) -> None:
+    def is_replicated() -> bool:
+        return not node.by_socket("/cluster")[1]["blocks"]["under_replicated_bytes"]
+
+    wait_for(is_replicated, LONG, "three copies")
+
+
+def cost_of_a_large_file(bench: Bench, cluster: DevCluster) -> None:
+    leader, written, waits = cluster.leader(), [], []
+    cluster.create("log.db", *LOG_SCHEMA)
+    for number in range(bench.options.runs):
+        before = counter(cluster.nodes, "write_bytes")
+        file_work("large", leader.mount / f"alone-{number}", LARGE_MB)
+        until_replicated(leader)
+        written.append((counter(cluster.nodes, "write_bytes") - before) / 1e6 / LARGE_MB)
+        with cluster.writing("log.db", leader) as (writer,):
+            began = writer.times()[-1]
+            file_work("large", leader.mount / f"beside-{number}", LARGE_MB)
+        waits.append(writer.gap(began))
+    bench.note("bytes written by all nodes for a large file", "times", written, None, Reach(most=3.5))
+    bench.note("longest wait of a COMMIT beside it", "s", waits, None, Reach(most=0.1))
+
+
+def backup_of_a_small_change(bench: Bench, cluster: DevCluster) -> None:
+    """One small file changes, and the drill of everything runs, as it does once a day."""
+    leader, target = cluster.leader(), Target.in_folder(bench.folder / "backup")
+
+    def stored_bytes() -> int:
+        return sum(path.stat().st_size for path in target.folder.rglob("*") if path.is_file())
+
+    def drill() -> None:
+        last = status(leader)["proven_ms"]
+        configure(cluster.nodes, drill_interval="5s")
+        wait_for(lambda: status(leader)["proven_ms"] != last, LONG, "a drill")
+        configure(cluster.nodes, drill_interval="0s")
+
+    with backing_up(cluster.nodes, target):
+        back_up(bench, leader)
+        drill()
+        stored, read = stored_bytes(), counter(cluster.nodes, "rchar")
+        run("cp", __file__, leader.mount / "small")
+        back_up(bench, leader)
+        drill()
+        what = f"a backup of {stored / 1e9:.1f} GB after one small change"
+        bench.note(f"{what}: uploaded", "MB", [(stored_bytes() - stored) / 1e6])
+        bench.note(f"{what}: read", "MB", [(counter(cluster.nodes, "rchar") - read) / 1e6])
+    shutil.rmtree(target.folder)
+
+
+def growth(bench: Bench) -> None:
+    """The start and the memory of a node, with ten times as many bytes, and with ten times as many files."""
+    large_mb, count = (200, 5000) if bench.options.quick else (1000, 100_000)
+    bench.needs(12e6 * large_mb)
+    for command, first, name in (("large", large_mb, "MB in large files"), ("many", count, "files")):
+        cluster, total = bench.fresh_cluster(nodes=1), 0
+        for more in (first, 9 * first):
+            total += more
+            file_work(command, cluster.leader().mount / str(total), more)
+            cluster.stop()
+            os.sync()
+            began = time.monotonic()
+            node = cluster.start().leader()
+            run("stat", node.mount / str(total))
+            bench.note(f"a node with {total:,} {name} starts", "s", [time.monotonic() - began])
+            run("bash", "-c", 'find "$0" -type f | wc -l', node.mount, deadline=LONG)
+            until_replicated(node)
+            bench.note("its memory, after they were listed", "MB", [node.resident() / 1e6])
+    bench.put_away()

@@ -86,6 +86,20 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} changed pages of a database."
           description: The log names them, and says whether they were mended. Replace the disk.
+      - alert: LitefsPyBlocksUnderReplicated
+        expr: litefs_py_block_under_replicated_bytes > 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "Large files have had fewer copies than there are members for an hour, says {{ $labels.instance }}."
+          description: A member is down, its disk is full, or it is still fetching them. litefs-py status names it.
+      - alert: LitefsPyBlocksLost
+        expr: litefs_py_block_lost_bytes > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} cannot read parts of large files."
+          description: Neither a quorum nor the backup has them. Start the nodes that are down.
       - alert: LitefsPySetAside
         expr: increase(litefs_py_set_aside_total[1h]) > 0
         labels: { severity: warning }

@@ -71,7 +71,7 @@ PROMISES = [
     "programs-run",
     "one-instance",
 ]
-RULES = [f"Rule {number}" for number in range(1, 63)]
+RULES = [f"Rule {number}" for number in range(1, 72)]
 HEAD = """\
 # Mutants
 

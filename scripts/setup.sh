@@ -19,6 +19,7 @@
 #     deny    cargo-deny in target/tools
 #     posix   pjdfstest and fsx in target/tools, always compiled
 #     keepalived  Debian's package, for the benchmark
+#     gluster  Debian's GlusterFS, for the benchmark
 #     applications  Gitea, ChromaDB and Prometheus in target/tools; Gitea needs micromamba
 #
 # Tools that are written in Rust come from conda-forge if the machine has micromamba. Otherwise they are compiled,
@@ -301,6 +302,11 @@ setup_keepalived() {
     PATH="$PATH:/usr/sbin" command -v keepalived >/dev/null || optional keepalived
 }
 
+# Debian's package neither enables nor starts its service.
+setup_gluster() {
+    PATH="$PATH:/usr/sbin" command -v glusterd >/dev/null || optional glusterfs-server
+}
+
 setup_applications() {
     command -v go >/dev/null || optional golang-go
     if command -v micromamba >/dev/null; then
@@ -316,7 +322,7 @@ setup_applications() {
 for part in "$@"; do
     case $part in
     system | rust | python | uv | nextest | web | go | s3 | static | aarch64 | packages | images | deny | nix | \
-        posix | applications | keepalived)
+        posix | applications | keepalived | gluster)
         "setup_$part"
         ;;
     *) fail "there is no part '$part'; see the head of this file" ;;

@@ -144,3 +144,30 @@ impl Files {
         self.queue.submit(Kind::Alone, rebuild).await.map(|()| FilesUpgrade::Done)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::files::tables::{Permissions, Piece, ROOT};
+
+    /// Rule 67.
+    #[test]
+    fn a_range_that_has_changed_during_the_packing_stays_as_it_is() {
+        let sql = rusqlite::Connection::open_in_memory().unwrap();
+        let tables = Tables::new(&sql, 1, 0);
+        tables.create(Format::Two).unwrap();
+        let permissions = Permissions { mode: libc::S_IFREG | 0o644, uid: 0, gid: 0 };
+        let mut file = tables.insert(ROOT, b"log", permissions, b"").unwrap();
+        let [a, b, c] = [1, 2, 3].map(|byte| tables.store(&Piece::new(vec![byte])).unwrap());
+        let (block, _) = tables.register_block([7; 32], 2 * PIECE_BYTES).unwrap();
+        let packed = [(0, vec![a, b], SentBlock { id: block.id, voters_number: 0 })];
+        for (pieces, expected) in
+            [([a, c], [a, c]), ([a, b], [0, 1].map(|at| in_block(block.id, at)))]
+        {
+            tables.set_content(&mut file, &pieces, block.bytes).unwrap();
+            replace_ranges(&tables, file.id, &packed).unwrap();
+            assert_eq!(tables.pieces(file.id).unwrap(), expected);
+            assert_eq!(tables.named(file.id).unwrap().unwrap().version, file.version);
+        }
+    }
+}

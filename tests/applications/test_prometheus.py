@@ -4,7 +4,7 @@ import json
 
 from failover import program
 
-from harness import wait_for
+from harness import run, wait_for
 
 # The number of samples that each machine takes, at least.
 SAMPLES = 20
@@ -15,7 +15,7 @@ def start(site):
     job = {"job_name": "self", "static_configs": [{"targets": [address]}]}
     config.write_text(json.dumps({"global": {"scrape_interval": "250ms"}, "scrape_configs": [job]}))
     options = [f"--config.file={config}", f"--web.listen-address={address}"]
-    options += [f"--storage.tsdb.path={site.folder}"]
+    options += [f"--storage.tsdb.path={site.folder}", "--web.enable-admin-api"]
     site.start(program("prometheus"), *options, ready="/-/ready")
 
 
@@ -40,3 +40,6 @@ def test_prometheus_goes_on_on_another_node(site):
     start(site)
     assert before <= samples(site)
     assert before < take_samples(site)
+    # A snapshot links the files of the blocks that exist, after it has written one of the newest samples.
+    name = site.ask("/api/v1/admin/tsdb/snapshot", {})["data"]["name"]
+    assert run("find", site.folder / "snapshots" / name, "-name", "index", "-size", "+0").stdout

@@ -190,4 +190,5 @@ def members_and_tokens(node, cluster):
     assert node.ask("POST", "/members", {"name": "new", "address": "127.0.0.1:9"}) == 409
     assert node.ask("DELETE", "/members/{name}", name="new") == 200
     assert node.ask("DELETE", "/members/{name}", name="new") == 404
+    assert node.ask("POST", "/files/upgrade") == 200
     assert node.ask("POST", "/ca/rotate") == 202

@@ -132,8 +132,9 @@ def test_a_store_through_a_mapping_after_the_close(programs):
 def test_only_what_has_changed_travels(programs, settle):
     a, b, _ = programs
     a("large = bytearray(os.urandom(8 << 20)); write('f', large)")
-    before = a.node.databases(tree=True)[TREE]
+    before, blocks = a.node.databases(tree=True)[TREE], set(a.node.data.glob("blocks/*/0*"))
     a("large[5 << 20] ^= 1; write('new', large); os.replace('new', 'f')")
+    assert len(set(a.node.data.glob("blocks/*/0*")) - blocks) <= 1
     after = a.node.databases(tree=True)[TREE]
     assert after["pages"] - before["pages"] < 25
     assert int(after["position"][:16], 16) - int(before["position"][:16], 16) < 8
@@ -167,10 +168,8 @@ def test_limits(programs):
     a = programs[0]
     a("write('f', '')")
     for code, errno, reason in [
-        ("os.link('f', 'g')", "EPERM", "no hard links"),
         ("os.mknod('g', 0o20600, os.makedev(1, 3))", "EPERM", "no devices"),
-        ("os.setxattr('f', 'user.a', b'')", "ENOTSUP", ""),
-        ("os.pwrite(os.open('f', os.O_WRONLY), b'x', 16 << 30)", "EFBIG", "at most 16 GiB"),
+        ("os.pwrite(os.open('f', os.O_WRONLY), b'x', 256 << 30)", "EFBIG", "at most 256 GiB"),
         ("write('x' * 256, '')", "ENAMETOOLONG", ""),
         (f"write('../{TREE}', '')", "EPERM", "the mount's own"),
         ("while True: os.mkdir('x' * 255); os.chdir('x' * 255)", "ENAMETOOLONG", "4095 bytes"),

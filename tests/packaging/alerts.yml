@@ -151,3 +151,18 @@ tests:
             exp_annotations:
               summary: No other machine could take alone over.
               description: Start its guard on a second machine, or undrain or upgrade that machine.
+  - name: a member lacks blocks for a moment after each write, and another one for good
+    interval: 1m
+    input_series:
+      - series: 'litefs_py_block_under_replicated_bytes{instance="a"}'
+        values: 100x30 0 100x40
+      - series: 'litefs_py_block_under_replicated_bytes{instance="b"}'
+        values: 100x72
+    alert_rule_test:
+      - eval_time: 70m
+        alertname: LitefsPyBlocksUnderReplicated
+        exp_alerts:
+          - exp_labels: { instance: b, severity: warning }
+            exp_annotations:
+              summary: Large files have had fewer copies than there are members for an hour, says b.
+              description: A member is down, its disk is full, or it is still fetching them. litefs-py status names it.

@@ -1,6 +1,5 @@
 # The tests of pjdfstest that do not pass on the mount, and why. `*` stands for any characters.
 # Each test that is named here has to have that outcome, and every other test has to pass.
-# pjdfstest has no test of extended attributes, which the mount does not keep either.
 
 fail:
   - reason: The mount keeps no devices, so mknod gives EPERM.
@@ -8,16 +7,9 @@ fail:
       - "*::block"
       - "*::char"
 
-  - reason: The mount has no hard links, so link gives EPERM.
+  - reason: A pipe or a socket stays on its node and has only one name, so link gives EPERM.
     tests:
-      - link::changed_ctime_success::*
-      - link::remove_link::*
-      - link::share_metadata::*
-      - rename::to_multiply_linked::*
-      # These make a second link to look at the file afterwards.
-      - rename::preserve_metadata::*
-      - unlink::unchanged_ctime_failed::*
-      - unlink::update_ctime_success::*
+      - link::changed_ctime_success::fifo
 
   - reason: The time of the last access is not kept, so stat does not show the one that was set.
     tests:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 def content(name):
     chance = random.Random(name)
-    return chance.randbytes(chance.choice([10, 500, 5000, 70_000]))
+    return chance.randbytes(chance.choice([10, 500, 5000, 70_000, 300_000]))
 
 
 def write(log, folder):

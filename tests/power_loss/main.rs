@@ -9,6 +9,7 @@
 //! `POWER_LOSS_THOROUGH=1` takes more tears, and double faults at every operation.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
+mod blocks;
 mod cluster;
 mod cuts;
 mod disk;

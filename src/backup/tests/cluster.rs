@@ -38,6 +38,8 @@ fn sums(pages: &[i64]) -> impl Iterator<Item = Checksum> {
 pub struct View {
     pub index: u64,
     pub databases: BTreeMap<DatabaseName, Database>,
+    /// The blocks of the tree. The id of each is also the number of its publication.
+    pub blocks: Vec<(Block, Content)>,
     pub claims: Claims,
     pub is_replaced: bool,
     /// How wrong this leader's clock is, and those of the two other nodes.
@@ -132,12 +134,21 @@ impl Cluster for Node {
         Ok(())
     }
 
-    fn list_blocks(&self, _: Option<i64>, _: Duration) -> Result<Option<BlockList>, BackupError> {
-        Ok(None)
+    fn list_blocks(
+        &self,
+        after: Option<i64>,
+        _: Duration,
+    ) -> Result<Option<BlockList>, BackupError> {
+        let view = self.view.lock();
+        let wanted = view.blocks.iter().filter(|(block, _)| Some(block.id) > after);
+        let blocks: Vec<_> = wanted.map(|(block, _)| (block.id, *block)).collect();
+        let pin = Arc::new(blocks.iter().map(|(id, _)| *id).collect());
+        Ok(Some(BlockList { blocks, last_number: view.index.cast_signed(), pin }))
     }
 
-    fn read_block(&self, _: &Block) -> Result<Option<Content>, BackupError> {
-        Ok(None)
+    fn read_block(&self, block: &Block) -> Result<Option<Content>, BackupError> {
+        let view = self.view.lock();
+        Ok(view.blocks.iter().find(|(one, _)| one == block).map(|(_, content)| content.clone()))
     }
 
     fn watch(&self, name: &DatabaseName) -> Result<Box<dyn Watch>, BackupError> {

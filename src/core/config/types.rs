@@ -41,8 +41,8 @@ pub struct Config {
     #[serde(default = "default_wal_warn_bytes", with = "units::size")]
     #[schemars(with = "SizeText")]
     pub wal_warn_bytes: u64,
-    /// How often the node reads all its databases, to find pages that the disk changed and repair
-    /// them from the other nodes. `0s`: never.
+    /// How often the node reads all its databases and large files, to find what the disk has changed and repair it from
+    /// the other nodes. More large files than it can read in this time at 4 MB a second take up to 30 days. `0s`: never.
     #[serde(default = "default_scrub_interval", with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub scrub_interval: Duration,

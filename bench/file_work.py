@@ -1,0 +1,86 @@
+"""What the benchmark does with ordinary files, in a process of its own. It prints rates a second, as JSON.
+
+file_work.py steps FOLDER ARCHIVE MB    the steps that are compared with other file systems
+file_work.py large FILE MB              writes and syncs a file
+file_work.py many FOLDER COUNT          makes small files, a thousand to a folder
+"""
+
+import json
+import os
+import subprocess
+import sys
+import tarfile
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+SYNCED_FILES = 400
+TARS = 8
+
+
+def rate(amount: float, work: Callable[[], object]) -> float:
+    began = time.monotonic()
+    work()
+    return amount / (time.monotonic() - began)
+
+
+def large(path: str, mb: str) -> dict[str, float]:
+    """No two megabytes are equal, and none can be compressed."""
+    content = bytearray(os.urandom(1_000_000))
+
+    def write() -> None:
+        with open(path, "wb", 0) as file:
+            for _ in range(int(mb)):
+                content[:16] = os.urandom(16)
+                file.write(content)
+            os.fsync(file)
+
+    return {"write": rate(int(mb), write)}
+
+
+def write_synced() -> None:
+    os.mkdir("synced")
+    for number in range(SYNCED_FILES):
+        with open(f"synced/{number}", "wb", 0) as file:
+            file.write(os.urandom(4000))
+            os.fsync(file)
+
+
+def shell(script: str) -> Callable[[], object]:
+    return lambda: subprocess.run(["bash", "-euc", script], stdout=subprocess.DEVNULL, check=True)
+
+
+def steps(folder: str, archive: str, mb: str) -> dict[str, float]:
+    with tarfile.open(archive) as opened:
+        entries = len(opened.getnames())
+    os.environ["ARCHIVE"] = os.path.abspath(archive)
+    os.chdir(folder)
+    os.sync()
+    rates = large("large", mb)
+    shell("cat large")()
+    rates["read"] = rate(int(mb), shell("cat large"))
+    rates["synced"] = rate(SYNCED_FILES, write_synced)
+    rates["tar"] = rate(entries, shell('tar xf "$ARCHIVE"'))
+    rates["list"] = rate(entries, shell("ls -lR sources"))
+    rates["grep"] = rate(entries, shell("grep -rc abc sources | cat"))
+    rates["remove"] = rate(entries, shell("rm -r sources"))
+    tars = f'seq {TARS} | xargs -P {TARS} -I N tar xf "$ARCHIVE" --one-top-level=tar-N'
+    rates["tars"] = rate(TARS * entries, shell(tars))
+    shell(f"ls -d large synced tar-* | xargs -P {TARS} -n 1 rm -r")()
+    return rates
+
+
+def many(folder: str, count: str) -> dict[str, float]:
+    def fill(first: int) -> None:
+        (path := Path(folder, str(first))).mkdir(parents=True)
+        for number in range(first, min(first + 1000, int(count))):
+            (path / str(number)).write_bytes(os.urandom(100))
+
+    with ThreadPoolExecutor(64) as pool:
+        return {"many": rate(int(count), lambda: list(pool.map(fill, range(0, int(count), 1000))))}
+
+
+if __name__ == "__main__":
+    command = {"steps": steps, "large": large, "many": many}[sys.argv[1]]
+    print(json.dumps(command(*sys.argv[2:])))

@@ -1,0 +1,95 @@
+//! The blocks of the tree in the backup, while the tree changes and its lines expire.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::cluster::View;
+use super::storage::Fault;
+use super::world::{DAY_MS, Leader, World};
+use crate::backup::layout::stored_blocks;
+use crate::backup::{Plan, Wanted, read_block};
+use crate::blocks::{Block, Content};
+use crate::core::{DatabaseName, Position};
+
+/// Each state that the tree has had, with its blocks.
+#[derive(Default)]
+struct States(Mutex<Vec<(Position, Vec<Block>)>>);
+
+impl States {
+    /// One transaction adds a block. The first block stays for good, and so does the last one before the new one.
+    fn change(&self, world: &World, leader: &Leader) {
+        world.write(leader, DatabaseName::TREE, 4);
+        let position = leader.positions()[&DatabaseName::of_tree()];
+        let mut view = leader.node.view.lock();
+        let content = Content::of_bytes(world.pass(1).to_be_bytes().to_vec());
+        let block = Block { id: view.index.cast_signed(), sha256: content.sha256, bytes: 8 };
+        if view.blocks.len() > 2 {
+            view.blocks.remove(1);
+        }
+        view.blocks.push((block, content));
+        self.0.lock().push((position, view.blocks.iter().map(|(block, _)| *block).collect()));
+    }
+
+    /// Every state that the backup offers for one of the last days has all of its blocks.
+    fn check(&self, world: &World) {
+        let (target, catalog) = world.backup();
+        let days = (0..7).map(|day| Wanted::At(world.pass(0) - day * DAY_MS));
+        for wanted in days.chain([Wanted::Newest]) {
+            let Ok(plan) = Plan::new(&target, &catalog, &DatabaseName::of_tree(), wanted) else {
+                continue;
+            };
+            let states = self.0.lock();
+            let state = states.iter().find(|(position, _)| *position == plan.position);
+            for block in &state.unwrap().1 {
+                assert!(read_block(&target, block).is_ok(), "{wanted:?} lacks {block:?}");
+            }
+        }
+    }
+
+    fn live(&self, world: &World, leader: &mut Leader) {
+        for days in [0, 0, 4, 0, 4, 0, 4, 0] {
+            if leader.node.view.lock().is_replaced {
+                return;
+            }
+            world.pass(days * DAY_MS);
+            self.change(world, leader);
+            let _ = world.round(leader);
+        }
+    }
+}
+
+/// Rule 69.
+#[test]
+fn blocks_leave_the_backup_with_the_last_line_that_needs_them() {
+    let (world, states) = (World::new(), States::default());
+    let mut leader = world.leader(View::default());
+    for _ in 0..30 {
+        world.pass(DAY_MS);
+        states.change(&world, &leader);
+        world.settle(&mut leader);
+        states.check(&world);
+    }
+    let stored = stored_blocks(&world.backup().0).unwrap().len();
+    assert!((8..16).contains(&stored), "{stored} of 30 blocks are left");
+}
+
+/// Rules 68 and 69. The leader wakes up when its successor has sent blocks of its own, and has removed others.
+#[test]
+fn each_stored_tree_has_its_blocks_wherever_a_leader_is_paused() {
+    let world = World::new();
+    States::default().live(&world, &mut world.leader(View::default()));
+    let requests = world.storage.state.lock().requests;
+    for request in 0..requests {
+        let (world, states) = (World::new(), Arc::new(States::default()));
+        let mut paused = world.leader(View::default());
+        let (same, node, known) = (Arc::clone(&world), paused.node.clone(), Arc::clone(&states));
+        let meanwhile = move || {
+            known.check(&same);
+            known.live(&same, &mut same.successor(&node));
+        };
+        world.storage.state.lock().fault = Some((request, Fault::Pause(Box::new(meanwhile))));
+        states.live(&world, &mut paused);
+        states.check(&world);
+    }
+}

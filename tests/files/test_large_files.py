@@ -1,0 +1,322 @@
+"""Large files, whose content is in blocks beside the tree: copies, repair, space, members and the backup."""
+
+import re
+import shutil
+import signal
+
+import pytest
+
+from harness import PROGRAM, Machine, taken_down, wait_for
+from harness.backups import ROWS, TABLE, Target, back_up, backing_up, configure, refusal, status
+
+TREE = ".litefs-files"
+MIB = 1 << 20
+# The first bytes of a block's file are its checksums.
+HEADER_BYTES = 4096
+EXPIRY_MS = 6000
+
+
+@pytest.fixture(scope="module", autouse=True)
+def short_expiry():
+    """Unused content stays for some seconds, and not for two minutes."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("LITEFS_PY_DEV_EXPIRY_MS", str(EXPIRY_MS))
+        yield
+
+
+@pytest.fixture(autouse=True)
+def no_blocks_are_left(short_expiry, cluster, folder, settle):
+    """Each test begins without blocks, and shows at its end that their space comes back (Rule 65)."""
+    yield
+    cluster.heal()
+    settle()
+    shutil.rmtree(cluster.leader().mount / folder)
+    wait_for(lambda: not any(map(blocks_of, cluster.nodes)), 60, "the removal of all blocks")
+
+
+def blocks_of(node):
+    return sorted(node.data.glob("blocks/*/0*"))
+
+
+def block_status(node):
+    return node.by_socket("/cluster")[1]["blocks"]
+
+
+def metric(node, name):
+    return int(re.search(rf"^litefs_py_{name} (\d+)", node.ask("/metrics")[1], re.M)[1])
+
+
+def until_all_have(cluster, count):
+    def have_all():
+        return all(
+            len(blocks_of(node)) == count and not block_status(node)["under_replicated_bytes"]
+            for node in cluster.nodes
+        )
+
+    wait_for(have_all, 30, f"{count} blocks on each node")
+
+
+def damage(path, offset=HEADER_BYTES + 100_000):
+    with path.open("r+b") as file:
+        file.seek(offset)
+        byte = file.read(1)[0]
+        file.seek(offset)
+        file.write(bytes([byte ^ 1]))
+
+
+def write_random(program, name, size):
+    program(f"write({name!r}, random.Random({name!r}).randbytes({size}))")
+
+
+def has_random(program, name, size):
+    return program(f"open({name!r}, 'rb').read() == random.Random({name!r}).randbytes({size})")
+
+
+def test_content_is_stored_once_and_outside_the_tree(cluster, programs, settle):
+    a, b, _ = programs
+    size, pages = 9 * MIB + 5, a.node.databases(tree=True)[TREE]["pages"]
+    write_random(a, "f", size)
+    # Rule 63: close has returned.
+    assert sum(len(blocks_of(node)) for node in cluster.nodes) >= 2 * 3
+    settle()
+    b("shutil.copy('f', 'copy')")
+    settle()
+    assert all(has_random(program, "f", size) for program in programs)
+    assert a("open('copy', 'rb').read() == open('f', 'rb').read()")
+    until_all_have(cluster, 3)
+    assert a.node.databases(tree=True)[TREE]["pages"] - pages < 10
+    wait_for(lambda: metric(b.node, "block_bytes") == size, 10, "the metric")
+
+
+def test_a_block_whose_hash_is_known_is_sent_to_the_nodes_that_lack_it(cluster, programs):
+    """Rule 63. The tree has the block's row, as it has when a writer died before it sent anything."""
+    a, b, _ = programs
+    write_random(a, "f", MIB)
+    until_all_have(cluster, 1)
+    for node in cluster.nodes:
+        blocks_of(node)[0].unlink()
+    b("write('again', random.Random('f').randbytes(1 << 20))")
+    assert sum(len(blocks_of(node)) for node in cluster.nodes) >= 2
+
+
+def test_a_node_keeps_a_block_whose_row_it_may_not_have_applied_yet(cluster, programs):
+    """Rule 65."""
+    a = programs[0]
+    write_random(a, "f", MIB)
+    until_all_have(cluster, 1)
+    (block,) = blocks_of(a.node)
+    early = block.with_name(f"{0xFFFF:016x}-{'0' * 32}")
+    early.touch()
+    a("os.unlink('f')")
+    # The sweep goes through the names in their order, so the second one has passed both.
+    wait_for(lambda: not block.exists(), 60, "a sweep")
+    write_random(a, "g", MIB)
+    a("os.unlink('g')")
+    wait_for(lambda: not set(blocks_of(a.node)) - {early}, 60, "a second sweep")
+    early.unlink()
+
+
+def test_changes_of_every_kind_to_a_large_file(programs, settle):
+    """The nodes take turns, and a bytearray is the model."""
+    for program in programs:
+        program("model, chance = bytearray(), random.Random(7)")
+    step = """
+        at, size = chance.randrange(14 << 20), chance.choice([1, 70_000, 1 << 20, 5 << 20])
+        data, cuts = chance.randbytes(size), chance.random() < 0.25
+        model.extend(bytes(max(0, at - len(model))))
+        model[at:None if cuts else at + size] = b'' if cuts else data
+        if is_writer:
+            file = os.open('f', os.O_CREAT | os.O_WRONLY)
+            os.ftruncate(file, at) if cuts else os.pwrite(file, data, at)
+            os.close(file)"""
+    for turn in range(18):
+        for number, program in enumerate(programs):
+            program(f"is_writer = {turn % 3 == number}")
+            program(step)
+        settle()
+        assert all(program("open('f', 'rb').read() == model") for program in programs), turn
+
+
+def test_appended_content_moves_into_blocks_beneath_a_reader_and_a_writer(cluster, programs, settle):
+    """Rule 67."""
+    a, b, c = programs
+    a("model = bytearray(); log = os.open('log', os.O_CREAT | os.O_WRONLY | os.O_APPEND)")
+    append = "model += (more := os.urandom(30_000)); os.write(log, more); os.fsync(log)"
+    for _ in range(145):
+        a(append)
+    settle()
+    b("reader = open('log', 'rb')")
+    pages = c.node.databases(tree=True)[TREE]["pages"]
+
+    def is_packed():
+        a(append)
+        return blocks_of(c.node) and c.node.databases(tree=True)[TREE]["pages"] < pages
+
+    wait_for(is_packed, 60, "a smaller tree")
+    a("os.close(log)")
+    settle()
+    assert b("calls.digest(reader.read(4 << 20))") == a("calls.digest(model[:4 << 20])")
+    assert c("calls.digest(open('log', 'rb').read())") == a("calls.digest(model)")
+
+
+def test_a_removed_file_stays_readable_for_a_program_that_has_it_open(cluster, programs, settle):
+    a, b, _ = programs
+    write_random(a, "f", MIB)
+    write_random(a, "closed", MIB)
+    settle()
+    b("file = open('f', 'rb')")
+    until_all_have(cluster, 2)
+    a("os.unlink('f'); os.unlink('closed')")
+    wait_for(lambda: len(blocks_of(b.node)) < 2, 60, "the removal of the other block")
+    assert b("file.read() == random.Random('f').randbytes(1 << 20)")
+    b("file.close()")
+
+
+def test_a_node_that_was_away_is_reported_and_fetches_what_it_lacks(cluster, programs, program_on):
+    a, away, leader = programs
+    away.process.kill()
+    cluster.kill(away.node, signal.SIGTERM)
+    write_random(a, "f", 10 * MIB)
+    wait_for(lambda: metric(leader.node, "block_under_replicated_bytes") == 10 * MIB, 20, "a report")
+    shown = cluster.command("status", "--config", leader.node.config, check=False).stdout
+    assert f"in large files have no reachable copy on {away.node.name}" in shown
+    cluster.restart(away.node)
+    until_all_have(cluster, 3)
+    assert has_random(program_on(away.node), "f", 10 * MIB)
+
+
+def test_a_damaged_block_is_repaired_when_it_is_read(cluster, programs):
+    a, b, _ = programs
+    write_random(a, "f", 5 * MIB)
+    until_all_have(cluster, 2)
+    first, second = blocks_of(b.node)
+    sound = first.read_bytes(), second.read_bytes()
+    damage(first)
+    second.unlink()
+    assert has_random(b, "f", 5 * MIB)
+    assert (first.read_bytes(), second.read_bytes()) == sound
+    assert "a block is damaged" in b.node.log()
+
+
+def test_the_scrub_repairs_blocks_that_nobody_reads(make_cluster, program_in):
+    cluster = make_cluster({"scrub_interval: 24h": "scrub_interval: 1s"})
+    write_random(program_in(cluster.leader().mount), "f", 5 * MIB)
+    until_all_have(cluster, 2)
+    first, second = blocks_of(cluster.followers()[0])
+    sound = first.read_bytes()
+    damage(first)
+    second.unlink()
+    wait_for(lambda: second.exists() and first.read_bytes() == sound, 30, "the repair")
+    cluster.stop()
+
+
+def test_a_block_that_no_node_has_comes_from_the_backup_or_is_an_error(cluster, programs, tmp_path):
+    a, b, c = programs
+    write_random(a, "saved", MIB)
+    until_all_have(cluster, 1)
+    with backing_up(cluster.nodes, Target.in_folder(tmp_path / "backup")):
+        back_up(c.node)
+        for node in cluster.nodes:
+            damage(blocks_of(node)[0])
+        assert has_random(b, "saved", MIB)
+        assert "it comes from the backup" in "".join(node.log() for node in cluster.nodes)
+    write_random(a, "unsaved", MIB)
+    until_all_have(cluster, 2)
+    for node in cluster.nodes:
+        damage(blocks_of(node)[1])
+    assert b.errno("open('unsaved', 'rb').read()") == "EIO"
+    wait_for(lambda: metric(b.node, "block_lost_bytes") == MIB, 20, "the metric")
+    assert b("len(os.pread(os.open('unsaved', os.O_RDONLY), 100, 900_000))") == 100
+    b.process.kill()
+
+
+def test_voters_change_only_when_a_quorum_of_them_has_the_blocks(tmp_path, program_in):
+    """Rule 66. The second node cannot store blocks at first, because a file is in the place of their directory."""
+    with taken_down([Machine(tmp_path, name, PROGRAM) for name in ("n1", "n2")]) as (first, second):
+        first.init().start()
+        with program_in(first.mount) as program:
+            write_random(program, "f", 5 * MIB)
+        second.join(first.ask_cli("token", "create").stdout.strip(), first, check=True)
+        (second.data / "blocks").touch()
+        second.start()
+        wait_for(lambda: block_status(second)["missing_bytes"] == 5 * MIB, 20, "missing blocks")
+        answer = first.ask_cli("member", "promote", "n2", "--json", check=False)
+        assert first.members()["n2"] != "voter", answer
+        first.sql("app.db", TABLE, ROWS)
+        (second.data / "blocks").unlink()
+        wait_for(lambda: first.members()["n2"] == "voter", 60, "the promotion")
+        assert len(blocks_of(second)) == 2
+
+
+# The backup
+
+
+@pytest.fixture(params=["plain", "encrypted"])
+def target(request, tmp_path):
+    files = {}
+    if request.param == "encrypted":
+        files["key_file"] = tmp_path / "key"
+        files["key_file"].write_text("k" * 44 + "\n")
+    return Target.in_folder(tmp_path / "backup", **files)
+
+
+def stored(target):
+    """The blocks in the target, each with its inode, which a second upload would change."""
+    return {path: path.stat().st_ino for path in sorted(target.folder.glob(f"{TREE}/blocks/*"))}
+
+
+def test_the_backup_uploads_each_block_once_and_restores_it(
+    cluster, programs, program_in, folder, target, tmp_path
+):
+    """Rule 68."""
+    a, _, leader = programs
+    write_random(a, "before", 5 * MIB)
+    with backing_up(cluster.nodes, target):
+        back_up(a.node)
+        first = stored(target)
+        assert len(first) == 2
+        cluster.command("switchover", "--config", leader.node.config)
+        write_random(a, "after", 100_000)
+        a("os.link('after', 'link'); os.setxattr('after', 'user.a', b'b'); write('small', 'x')")
+        back_up(a.node)
+    assert first.items() < stored(target).items() and len(stored(target)) == 3
+    hashes = [path.name.split("-")[1] for path in blocks_of(a.node)]
+    shows_hashes = any(one in path.name for one in hashes for path in stored(target))
+    assert shows_hashes == (not target.secrets)
+
+    def check(path):
+        with program_in(path) as program:
+            assert program("listing()") == a("listing()")
+            assert program("os.path.samefile('after', 'link')")
+            assert program("os.getxattr('link', 'user.a') == b'b'")
+
+    target.command("restore", folder, tmp_path / "copy")
+    check(tmp_path / "copy")
+    target.restore(TREE, tmp_path / "tree")
+    target.command("unpack", tmp_path / "tree", tmp_path / "from-backup")
+    check(tmp_path / "from-backup" / folder)
+    cluster.command("unpack", tmp_path / "tree", tmp_path / "from-node", "--config", a.node.config)
+    check(tmp_path / "from-node" / folder)
+    with taken_down([Machine(tmp_path, "new", PROGRAM)]) as (new,):
+        restore = ["--restore", target.url, *target.secrets]
+        new.cli("init", "--cluster", "new", *new.place(), *restore, check=True)
+        new.configure().start()
+        check(new.mount / folder)
+
+
+def test_a_drill_finds_damaged_and_missing_blocks_and_they_are_sent_again(
+    cluster, programs, folder, tmp_path
+):
+    a, target = programs[0], Target.in_folder(tmp_path / "backup")
+    write_random(a, "f", 5 * MIB)
+    with backing_up(cluster.nodes, target):
+        back_up(a.node)
+        first, second = stored(target)
+        sound = first.read_bytes(), second.read_bytes()
+        damage(first)
+        assert first.name in refusal(target.command("backup", "drill", check=False))
+        assert "is damaged" in refusal(target.command("restore", folder, tmp_path / "f", check=False))
+        second.unlink()
+        configure(cluster.nodes, drill_interval="1s")
+        wait_for(lambda: status(cluster.leader())["proven_ms"], 60, "a drill that passes")
+    assert (first.read_bytes(), second.read_bytes()) == sound
