@@ -11,6 +11,7 @@ from collections import defaultdict
 from pathlib import Path
 
 from common import DB, Bench, work
+from disk import own_disk
 from gluster import gluster
 from table import Reach
 
@@ -43,9 +44,10 @@ def files(bench: Bench) -> None:
     what = "small transactions with mount.files"
     bench.note(what, "/s", among_files, flat, Reach(ratio=1), "without")
     beside_peers(bench, cluster)
-    cost_of_a_large_file(bench, cluster)
+    commits_beside_a_large_file(bench, cluster)
     backup_of_a_small_change(bench, cluster)
     bench.put_away()
+    bytes_written(bench)
 
 
 def file_work(*arguments: object) -> dict[str, float]:
@@ -101,20 +103,30 @@ def until_replicated(node: Node) -> None:
     wait_for(is_replicated, LONG, "three copies")
 
 
-def cost_of_a_large_file(bench: Bench, cluster: DevCluster) -> None:
-    leader, written, waits = cluster.leader(), [], []
+def commits_beside_a_large_file(bench: Bench, cluster: DevCluster) -> None:
+    leader, waits = cluster.leader(), []
     cluster.create("log.db", *LOG_SCHEMA)
     for number in range(bench.options.runs):
-        before = counter(cluster.nodes, "write_bytes")
-        file_work("large", leader.mount / f"alone-{number}", LARGE_MB)
-        until_replicated(leader)
-        written.append((counter(cluster.nodes, "write_bytes") - before) / 1e6 / LARGE_MB)
         with cluster.writing("log.db", leader) as (writer,):
             began = writer.times()[-1]
-            file_work("large", leader.mount / f"beside-{number}", LARGE_MB)
+            file_work("large", leader.mount / f"large-{number}", LARGE_MB)
         waits.append(writer.gap(began))
-    bench.note("bytes written by all nodes for a large file", "times", written, None, Reach(most=3.5))
-    bench.note("longest wait of a COMMIT beside it", "s", waits, None, Reach(most=0.1))
+    bench.note("longest wait of a COMMIT beside a large file", "s", waits, None, Reach(most=0.1))
+
+
+def bytes_written(bench: Bench) -> None:
+    with own_disk(bench.folder, 8e9) as disk:
+        try:
+            leader = bench.fresh_cluster(folder=disk.path / "dev").leader()
+            before = disk.written()
+            file_work("large", leader.mount / "large", LARGE_MB)
+            until_replicated(leader)
+            times = (disk.written() - before) / 1e6 / LARGE_MB
+        finally:
+            bench.put_away()
+    bench.note(
+        "bytes written by all nodes for a large file", "times", [times], None, Reach(most=3.5)
+    )
 
 
 def backup_of_a_small_change(bench: Bench, cluster: DevCluster) -> None:
@@ -147,7 +159,10 @@ def growth(bench: Bench) -> None:
     """The start and the memory of a node, with ten times as many bytes, and with ten times as many files."""
     large_mb, count = (200, 5000) if bench.options.quick else (1000, 100_000)
     bench.needs(12e6 * large_mb)
-    for command, first, name in (("large", large_mb, "MB in large files"), ("many", count, "files")):
+    for command, first, name in (
+        ("large", large_mb, "MB in large files"),
+        ("many", count, "files"),
+    ):
         cluster, total = bench.fresh_cluster(nodes=1), 0
         for more in (first, 9 * first):
             total += more

@@ -280,7 +280,7 @@ def verify_steps() -> list[Step]:
             *other_lint_steps(),
             after=("downloads",),
         ),
-        pytest_step("files", "tests/files"),
+        pytest_step("files", "tests/files", slots=2),
         pytest_step("nemesis", "tests/torture"),
         python_step("python", "-m", "integration", slots=2),
         browser,

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, checksum};
+use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
 use crate::core::hex::hex;
 
@@ -58,7 +58,13 @@ pub struct Content {
 
 impl Content {
     pub fn new(chunks: Vec<Bytes>) -> Self {
-        let sha256 = chunks.iter().fold(Sha256::new(), Sha256::chain_update).finalize().into();
+        // On a processor without SHA instructions, ring is twice as fast as the crate sha2.
+        let mut hash = Context::new(&SHA256);
+        for chunk in &chunks {
+            hash.update(chunk);
+        }
+        let mut sha256 = [0; 32];
+        sha256.copy_from_slice(hash.finish().as_ref());
         let mut content = Self { sha256, chunks, sums: Vec::new() };
         content.sums = content.actual_sums().collect();
         content

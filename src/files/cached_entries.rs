@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::open::Instance;
+use super::instance::Instance;
 use super::tables::{Entry, FileId};
 use crate::core::Position;
 

@@ -81,8 +81,7 @@ impl Files {
     }
 
     pub fn no_link() -> FileError {
-        let why =
-            "a database, a socket or a pipe has only one name; copy it, or use a symbolic link";
+        let why = "a database, a socket or a pipe cannot have hard links; copy it, or use a symbolic link";
         FileError::refused(libc::EPERM, why)
     }
 

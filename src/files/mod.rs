@@ -18,6 +18,7 @@ mod epochs;
 mod error;
 mod fetching;
 mod holdings;
+mod instance;
 mod kernel;
 mod leases;
 mod links;

@@ -277,7 +277,9 @@ def test_handles_of_an_earlier_epoch_stay_fenced_when_the_application_returns(si
             "write('notes', 'first'); draft = open('notes', 'r+b', 0); idle = open('idle', 'wb', 0); os.fsync(idle)"
         )
         client.run("SELECT count(*) FROM counts")
-        site.network.cut(between([holder.name], [one.name for one in site.nodes if one is not holder]))
+        site.network.cut(
+            between([holder.name], [one.name for one in site.nodes if one is not holder])
+        )
         program("draft.write(b'stale')")
         answers = [site.answer("/count", other_than=holder)]
         site.network.heal()

@@ -15,8 +15,10 @@ from harness.machine import leader_of
 # from one moment to the next, as the reserve of a real disk is.
 DISK_MIB = 600
 RESERVE_MIB = DISK_MIB // 4
+BLOCK_RESERVE_MIB = DISK_MIB * 640 // 2048
 
-# Writes files until the folder has the given MiB or there is no room, and prints how many MiB it has.
+# Writes files until the folder has the given MiB or there is no room, and prints how many MiB it has. The files are so
+# sparse that their content stays in the tree, as that of many small files does.
 FILL = """
 import errno, os, sys
 folder, wanted = sys.argv[1], int(sys.argv[2])
@@ -24,7 +26,9 @@ os.makedirs(folder, exist_ok=True)
 while (mib := 2 * len(os.listdir(folder))) < wanted:
     try:
         with open(f"{folder}/{mib}", "wb") as file:
-            file.write(os.urandom(2 << 20))
+            for offset in (3 << 20, 7 << 20):
+                file.seek(offset)
+                file.write(os.urandom(1 << 20))
     except OSError as error:
         assert error.errno == errno.ENOSPC, error
         if os.path.exists(f"{folder}/{mib}"):
@@ -112,3 +116,26 @@ def test_files_stop_no_node_and_one_that_cannot_catch_up_says_why(three):
     (small.data / "ballast").unlink()
     wait_for(small.is_ready, 90, "n3 to catch up")
     assert not small.by_socket("/cluster")[1]["catch_up_failures"]
+
+
+def test_large_files_need_room_on_a_quorum_only(three, tmp_path):
+    first, second, small = three
+    source = tmp_path / "large"
+    source.write_bytes(os.urandom(6 << 20))
+    leave_free(small, BLOCK_RESERVE_MIB - 10)
+    run("cp", source, first.mount / "large")
+    small.barrier()
+    run("cmp", source, small.mount / "large")
+    assert not list(small.data.glob("blocks/*/0*"))
+
+    def missing_bytes():
+        return first.by_socket("/cluster")[1]["blocks"]["missing_bytes_by_member"]
+
+    wait_for(lambda: missing_bytes() == {"n3": 6 << 20}, 30, "the report")
+    leave_free(second, BLOCK_RESERVE_MIB - 10)
+    source.write_bytes(os.urandom(1 << 20))
+    assert "No space left" in run("cp", source, first.mount / "more", check=False).stderr
+    small.sql("app.db", TABLE)
+    for node in (second, small):
+        (node.data / "ballast").unlink()
+    wait_for(lambda: not missing_bytes(), 90, "three copies")

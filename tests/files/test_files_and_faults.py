@@ -124,7 +124,7 @@ def test_the_backup_has_the_files(cluster, programs, program_in, folder, tmp_pat
         )
     assert shell(a.folder / "app.db", "SELECT count(*) FROM t").stdout == "40\n"
     target.restore(TREE, tmp_path / "tree", "--at", before)
-    unpack = ["unpack", tmp_path / "tree", tmp_path / "out"]
+    unpack = ["unpack", tmp_path / "tree", tmp_path / "out", "--from", target.url]
     cluster.command(*unpack)
     assert program_in(tmp_path / "out" / folder)("listing('media', True)") == media
     assert "exists" in refusal(cluster.command(*unpack, check=False))

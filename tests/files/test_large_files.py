@@ -137,7 +137,9 @@ def test_changes_of_every_kind_to_a_large_file(programs, settle):
         assert all(program("open('f', 'rb').read() == model") for program in programs), turn
 
 
-def test_appended_content_moves_into_blocks_beneath_a_reader_and_a_writer(cluster, programs, settle):
+def test_appended_content_moves_into_blocks_beneath_a_reader_and_a_writer(
+    cluster, programs, settle
+):
     """Rule 67."""
     a, b, c = programs
     a("model = bytearray(); log = os.open('log', os.O_CREAT | os.O_WRONLY | os.O_APPEND)")
@@ -177,7 +179,9 @@ def test_a_node_that_was_away_is_reported_and_fetches_what_it_lacks(cluster, pro
     away.process.kill()
     cluster.kill(away.node, signal.SIGTERM)
     write_random(a, "f", 10 * MIB)
-    wait_for(lambda: metric(leader.node, "block_under_replicated_bytes") == 10 * MIB, 20, "a report")
+    wait_for(
+        lambda: metric(leader.node, "block_under_replicated_bytes") == 10 * MIB, 20, "a report"
+    )
     shown = cluster.command("status", "--config", leader.node.config, check=False).stdout
     assert f"in large files have no reachable copy on {away.node.name}" in shown
     cluster.restart(away.node)
@@ -315,7 +319,9 @@ def test_a_drill_finds_damaged_and_missing_blocks_and_they_are_sent_again(
         sound = first.read_bytes(), second.read_bytes()
         damage(first)
         assert first.name in refusal(target.command("backup", "drill", check=False))
-        assert "is damaged" in refusal(target.command("restore", folder, tmp_path / "f", check=False))
+        assert "is damaged" in refusal(
+            target.command("restore", folder, tmp_path / "f", check=False)
+        )
         second.unlink()
         configure(cluster.nodes, drill_interval="1s")
         wait_for(lambda: status(cluster.leader())["proven_ms"], 60, "a drill that passes")

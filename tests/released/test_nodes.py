@@ -79,6 +79,43 @@ def test_the_nodes_of_a_release_go_on(places, archive):
         assert backups.restore_cluster(places["n1"], "encrypted") == backups.held(written["n1"])
 
 
+def test_the_files_of_format_1_are_upgraded(places):
+    """The command is refused while a member is down, can be interrupted, and changes nothing that programs see."""
+    release = RELEASED / "0.1.0-5e6680d"
+    for place in places.values():
+        place.renew()
+    nodes.unpack(release / "nodes.tar.xz", places)
+    backups.unpack(release / "backups.tar.xz", places)
+    for place in places.values():
+        renew_certificate(place)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("LITEFS_PY_DEV_EXPIRY_MS", "6000")
+        start_all(places)
+        first, second, third = places.values()
+        first.sh("head -c 9M /dev/urandom >/litefs/shop/large")
+        assert "format 1" in first.sh("litefs-py status; ! ln /litefs/shop/log /litefs/link").stdout
+        before, old_time = nodes.told(first), backups.take(places)
+        third.stop()
+        assert "n3 does not answer" in first.sh("! litefs-py files upgrade").stderr
+        third.start()
+
+    def is_begun():
+        first.sh("timeout 1 litefs-py files upgrade || true")
+        return "format 1" not in first.sh("litefs-py status || true").stdout
+
+    wait_for(is_begun, 60, "the beginning of the upgrade")
+    assert "have format 2" in second.sh("litefs-py files upgrade", deadline=180).stdout
+    assert all(nodes.told(place)["tree"] == before["tree"] for place in places.values())
+    tree = json.loads(first.sh("curl -s '127.0.0.1:8008/databases?tree=true'").stdout)
+    assert next(one["pages"] for one in tree if one["name"] == ".litefs-files") < 500
+    first.sh("ln /litefs/shop/large /litefs/shop/link")
+    after = nodes.told(first)
+    backups.take(places)
+    nodes.kill(places)
+    assert backups.restore_cluster(first, "encrypted") == backups.held(after)
+    assert backups.restore_cluster(first, "plain", "--at", old_time) == backups.held(before)
+
+
 @pytest.mark.parametrize("state", ["earlier", "newest"])
 @pytest.mark.parametrize("target", backups.TARGETS)
 @pytest.mark.parametrize("archive", BACKUPS, ids=lambda path: path.parent.name)

@@ -6,7 +6,7 @@ use crate::source::rooms;
 
 /// Who alone may name a crate. A crate that several rooms need is not here.
 const CRATES: [(&str, &[&str]); 12] = [
-    ("ring", &["backup"]),
+    ("ring", &["blocks", "backup"]),
     ("ureq", &["backup", "events", "mesh"]),
     ("openraft", &["raft"]),
     ("rusqlite", &["store", "files"]),

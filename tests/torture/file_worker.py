@@ -32,7 +32,9 @@ UPLOADS = "uploads.db"
 def content(name):
     """It fills some pieces, or a small block. Every 25th file has more than one block."""
     number = int(name.split("-")[1])
-    return name.encode() * ((4 << 20) // len(name) + 9000 if number % 25 == 5 else 1 + number**5 % 20_000)
+    return name.encode() * (
+        (4 << 20) // len(name) + 9000 if number % 25 == 5 else 1 + number**5 % 20_000
+    )
 
 
 def count_in(data):

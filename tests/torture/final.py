@@ -102,6 +102,10 @@ def restored_folder(daemons, name, times):
         }
         if missing := sorted(set(rows) - whole):
             problems.append(f"{name} at {at} has rows without their files: {missing[:5]}")
+        if at == "now":
+            listed = run("ls", daemons.nodes[0].mount / name, deadline=LONGEST).stdout.split()
+            if lacking := sorted({file for file in listed if file[0].isdigit()} - whole):
+                problems.append(f"the backup of {name} lacks files: {lacking[:5]}")
     shutil.rmtree(copy, ignore_errors=True)
     return problems + [f"{name} has no row in the end"] * (not rows)
 

@@ -8,6 +8,8 @@ from disk_faults import wipe
 from faults import fault, some_node
 from operators import Operator
 
+from harness.processes import wait_until
+
 
 def bother(world, rng, node):
     """Something dies while a node catches up: the leader, the node itself, or nobody."""
@@ -18,6 +20,19 @@ def bother(world, rng, node):
         world.daemons.kill(world.daemons.leading() or world.daemons.nodes[0])
     elif victim == "itself":
         world.daemons.kill(node)
+
+
+def until_blocks_are_fetched(daemons):
+    """The manual asks for this before a disk is wiped, because the last wiped node may still lack large files."""
+
+    def has_all(node):
+        code, status = node.ask("/cluster")
+        # The earlier version has no blocks, and a node has no format until it has looked at the tree.
+        blocks = status.get("blocks", {"format": 1, "missing_bytes": 0}) if code == 200 else {}
+        return blocks.get("format") and not blocks["missing_bytes"]
+
+    for node in daemons.running():
+        wait_until(lambda node=node: has_all(node), 10)
 
 
 def come_back(world, rng, operator, node):
@@ -96,6 +111,7 @@ def wiped(world, rng):
     else:
         anew = False
     world.note(anew=anew)
+    until_blocks_are_fetched(world.daemons)
     world.daemons.kill(node, hold=True)
     world.daemons.wait_dead(node)
     wipe(node)

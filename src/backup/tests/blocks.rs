@@ -19,7 +19,7 @@ struct States(Mutex<Vec<(Position, Vec<Block>)>>);
 impl States {
     /// One transaction adds a block. The first block stays for good, and so does the last one before the new one.
     fn change(&self, world: &World, leader: &Leader) {
-        world.write(leader, DatabaseName::TREE, 4);
+        leader.node.view.lock().write(&DatabaseName::of_tree(), 4, world.pass(1));
         let position = leader.positions()[&DatabaseName::of_tree()];
         let mut view = leader.node.view.lock();
         let content = Content::of_bytes(world.pass(1).to_be_bytes().to_vec());

@@ -10,7 +10,8 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use crate::files::tables::{FileId, Format, PIECE_BYTES, PieceId, from_bytes, to_bytes};
+pub use crate::files::instance::Instance;
+use crate::files::tables::{Format, PIECE_BYTES, PieceId, from_bytes, to_bytes};
 use crate::store::{durable, read_or_zeros};
 
 const RANGES_OFFSET: u64 = 1 << 19;
@@ -18,13 +19,6 @@ const PIECES_OFFSET: u64 = 1 << 20;
 
 /// How many written ranges a spool has room for, each with two numbers.
 pub const RANGES_MAX: usize = (PIECES_OFFSET - RANGES_OFFSET) as usize / 16;
-
-/// One of the versions of a file that are open on this node. Rule 32: the kernel has an inode for each.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Instance {
-    pub file: FileId,
-    pub number: u16,
-}
 
 pub struct Spool {
     file: File,

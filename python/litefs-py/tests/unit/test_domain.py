@@ -51,6 +51,7 @@ def test_tokens_join_to_the_further(one, other):
         (status.Backup, "BackupStatus"),
         (status.ConfigDifference, "ConfigDifference"),
         (status.CatchUpFailure, "CatchUpFailure"),
+        (status.Blocks, "BlockStatus"),
         (status.Application, "ApplicationStatus"),
         (status.ApplicationOptions, "ApplicationOptions"),
         (status.Imported, "Imported"),

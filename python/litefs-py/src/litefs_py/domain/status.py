@@ -142,6 +142,18 @@ class CatchUpFailure:
 
 
 @dataclass(frozen=True)
+class Blocks:
+    """The content of large files. `missing_bytes` is what this node lacks of it."""
+
+    format: int = 0
+    bytes: int = 0
+    missing_bytes: int = 0
+    lost_bytes: int = 0
+    under_replicated_bytes: int = 0
+    missing_bytes_by_member: dict[str, int] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
 class ApplicationOptions:
     """The options on which all guards of an application agree. `directory` is relative to the mount."""
 
@@ -201,6 +213,7 @@ class Status:
     catch_up_failures: list[CatchUpFailure] = field(default_factory=list)
     applications: list[Application] = field(default_factory=list)
     drained: list[str] = field(default_factory=list)
+    blocks: Blocks = field(default_factory=Blocks)
 
     @property
     def can_write(self) -> bool:

@@ -330,7 +330,7 @@ class Config(Section):
     )
     scrub_interval: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="24h",
-        description="How often the node reads all its databases, to find pages that the disk changed and repair them from the other nodes. `0s`: never.",
+        description="How often the node reads all its databases and large files, to find what the disk has changed and repair it from the other nodes. More large files than it can read in this time at 4 MB a second take up to 30 days. `0s`: never.",
     )
     wal_warn_bytes: Annotated[str, Field(pattern=_SIZE)] = Field(
         default="256MiB",
