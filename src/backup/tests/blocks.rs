@@ -66,12 +66,15 @@ fn blocks_leave_the_backup_with_the_last_line_that_needs_them() {
     let mut leader = world.leader(View::default());
     for _ in 0..30 {
         world.pass(DAY_MS);
-        states.change(&world, &leader);
-        world.settle(&mut leader);
-        states.check(&world);
+        // The second block of a day is in the first state of no line.
+        for _ in 0..3 {
+            states.change(&world, &leader);
+            world.settle(&mut leader);
+            states.check(&world);
+        }
     }
     let stored = stored_blocks(&world.backup().0).unwrap().len();
-    assert!((8..16).contains(&stored), "{stored} of 30 blocks are left");
+    assert!((21..45).contains(&stored), "{stored} of 90 blocks are left");
 }
 
 /// Rules 68 and 69. The leader wakes up when its successor has sent blocks of its own, and has removed others.
