@@ -66,9 +66,8 @@ torture: ## what takes longer, in parts of at most 40 minutes; PART=nemesis-3 fo
 	@scripts/setup.sh system rust python uv s3 packages images aarch64
 	@python3 scripts/torture.py $(PART)
 
-bench: ## measures beside plain SQLite, into bench/results; half an hour, 40 GB; PART='writes --quick'
+bench: static ## measures beside plain SQLite, into bench/results; half an hour, 40 GB; PART='writes --quick'
 	@scripts/setup.sh system rust s3 keepalived gluster
-	cargo build --locked --release
 	python3 bench/bench.py $(PART)
 
 demo: ## three nodes, real data and a web application, with machines killed; cleans up after itself

@@ -24,6 +24,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 from applications import applications
 from common import Bench, Skipped
 from counts import counts
+from distance import distance
 from five import five
 from folders import files, growth
 from large import joining, large, twenty
@@ -36,8 +37,10 @@ from table import markdown
 
 from backup import backup
 from harness import ROOT, Hung
-from harness.programs import fastest_build
 from litefs import litefs
+
+# The program of the wheels and of the Debian package.
+SHIPPED = ROOT / "target" / f"{platform.machine()}-unknown-linux-musl" / "dist" / "litefs-py"
 
 # In this order. `resources` wants a cluster that nobody has used; those after `failover` make their
 # own, and put this one away.
@@ -45,8 +48,8 @@ PARTS = {
     part.__name__: part
     for part in (
         resources, writes, reads, native, bulk, parallel, spread, fifty, lag, events, counts,
-        switchover, failover, restarts, applications, peers, amplification, backup, files, growth,
-        five, large, joining, twenty, litefs,
+        switchover, failover, restarts, applications, peers, distance, amplification, backup,
+        files, growth, five, large, joining, twenty, litefs,
     )
 }  # fmt: skip
 
@@ -57,7 +60,7 @@ def read_options():
     parser.add_argument("--quick", action="store_true", help="3 rounds, 3 short runs, small data")
     parser.add_argument("--rounds", type=int, help="of each failover and switchover (20)")
     parser.add_argument("--runs", type=int, help="of everything else (5)")
-    parser.add_argument("--program", type=Path, help="default: target/release, else target/debug")
+    parser.add_argument("--program", type=Path, default=SHIPPED, help="default: that of `make static`")
     parser.add_argument("--folder", type=Path, help="on the disk to measure; default: target")
     options = parser.parse_args()
     for part in options.parts:
@@ -66,8 +69,8 @@ def read_options():
     options.rounds = options.rounds or (3 if options.quick else 20)
     options.runs = options.runs or (3 if options.quick else 5)
     options.seconds = 1 if options.quick else 3
-    if options.program is None:
-        options.program = fastest_build()
+    if not options.program.exists():
+        parser.error(f"there is no {options.program}; build it with `make static`")
     # Not in /tmp, which may be memory: the same disk for both, and a real one.
     options.folder = options.folder or ROOT / "target"
     return options

@@ -1,16 +1,18 @@
-"""Small writes beside the peers that this machine has. Each has three nodes and one client on its leader, and answers
-when a majority has synced the write. They take turns, and only one runs at a time."""
+"""Small writes beside the floor, and beside the peers that this machine has. Each has three nodes and one client on its
+leader, and answers when a majority has synced the write. They take turns, and only one runs at a time."""
 
 import json
 import re
 import shutil
 import subprocess
+import sys
 import tempfile
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
 from common import ROOT, Bench, Skipped, work
+from floor import floor_rate
 from table import Reach
 
 from harness import end_process, run, spawn, wait_for
@@ -18,6 +20,13 @@ from harness.processes import free_port, wait_until
 
 POSTGRES = max(Path("/usr/lib/postgresql").glob("*/bin"), default=None)
 HIQLITE = ROOT / "target" / "hiqlite" / "release" / "hiqlite-peer"
+# By the other system, and by whether the client has the native library.
+GOALS = {
+    ("the floor", "without"): Reach(ratio=0.65),
+    ("PostgreSQL", "with"): Reach(ratio=1.1),
+    ("hiqlite", "with"): Reach(ratio=1.5),
+    ("etcd", "with"): Reach(ratio=1),
+}
 
 
 def peers(bench: Bench) -> None:
@@ -28,8 +37,10 @@ def peers(bench: Bench) -> None:
         "hiqlite": (build_hiqlite(), hiqlite),
     }
     found = {name: measure for name, (is_there, measure) in known.items() if is_there}
-    if not found:
-        raise Skipped("no peer is installed (Debian: etcd-server, etcd-client, postgresql)")
+    if missing := ", ".join(sorted(known.keys() - found.keys())):
+        print(f"  not installed, and left out: {missing}", file=sys.stderr)
+    found["the floor"] = lambda *_: floor_rate(bench)
+    found["the floor with batches"] = lambda *_: floor_rate(bench, requests=3, batch=32)
     rates: dict[str, list[float]] = {name: [] for name in ["FULL", *found]}
     ours: dict[str, list[float]] = {"without": [], "with": []}
     for _ in range(bench.options.runs):
@@ -43,8 +54,8 @@ def peers(bench: Bench) -> None:
             with tempfile.TemporaryDirectory(dir=bench.folder.parent) as folder:
                 rates[name].append(measure(Path(folder), seconds))
     for name, theirs in rates.items():
-        reach = Reach(ratio=0.3 if name == "FULL" else 1)
         for how, rate in ours.items():
+            reach = GOALS.get((name, how))
             bench.note(f"small durable writes, {how} the library", "/s", rate, theirs, reach, name)
 
 

@@ -29,7 +29,7 @@ class Reach:
 
     def __str__(self):
         if self.ratio is not None:
-            return f"{self.ratio} of plain"
+            return f"ratio ≥ {self.ratio}"
         parts = [f"≤ {number(self.most)}"] if self.most is not None else []
         parts += [f"worst ≤ {number(self.worst)}"] if self.worst is not None else []
         return ", ".join(parts)
