@@ -146,10 +146,13 @@ impl RaftNode {
             staged: StagedTransfer { links: Arc::clone(&links), files: Arc::clone(&staged) },
             inbox: Inbox::new(&config.folder, Arc::clone(&replica), Arc::clone(&transfers)),
             health: ReplicationHealth::default(),
+            pacer: Arc::default(),
         });
         begin_replay(&replica, &now).await?;
         let machine = Arc::new(SharedMachine::new(replica, file, log.clone(), now));
-        let network = Network { links: Arc::clone(&links), pins: Arc::clone(&pins), transfers };
+        let pacer = Arc::clone(&services.pacer);
+        let network =
+            Network { links: Arc::clone(&links), pacer, pins: Arc::clone(&pins), transfers };
         let raft =
             Raft::new(config.id.0, settings, network, log.clone(), Machine(Arc::clone(&machine)))
                 .await
@@ -188,6 +191,7 @@ impl RaftNode {
         tasks.push(tokio::spawn(compact_by_size(Arc::clone(&compactor), stops, fatal)));
         let (leadership, membership, watchers) = metrics::start(&raft, machine.applied());
         tasks.extend(watchers);
+        services.pacer.follow(membership.clone());
         let inner = Inner {
             id: config.id,
             raft,
@@ -288,7 +292,13 @@ impl RaftNode {
         command: Command,
     ) -> Result<(), ProposeError> {
         self.check_proposal(leader, &command)?;
+        self.hurry(command.id().node);
         self.submit_in_term(term, Proposal::Command(command)).await
+    }
+
+    /// A program on that node waits for the log. If this node leads, it sends what it has held back for a batch.
+    pub fn hurry(&self, node: NodeId) {
+        self.inner.services.pacer.hurry(node.0, Instant::now());
     }
 
     /// Like [`RaftNode::submit`], for a change that must enter the log in this term or not at all.

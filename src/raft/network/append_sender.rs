@@ -9,6 +9,8 @@
 //! and openraft gets its result together with that of the next request.
 
 use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -16,10 +18,11 @@ use futures::stream::{BoxStream, unfold};
 use openraft::errors::RPCError;
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, Sleep, sleep_until};
 
-use super::commit_notes::Notes;
 use super::convert::rpc_error;
+use super::pace::Pace;
+use super::pacer::Pacer;
 use crate::mesh::Purpose;
 use crate::raft::links::{LinkError, Links, Stream};
 use crate::raft::types::{LogId, Types};
@@ -63,12 +66,15 @@ struct Session<'s, S> {
     heard: Instant,
     /// The last entry that the follower has confirmed in this session.
     answered: Option<LogId>,
-    notes: Notes,
+    pace: Pace,
+    /// Fires no later than the next deadline. It is moved only when that deadline is earlier, which is rare.
+    timer: Pin<Box<Sleep>>,
 }
 
 /// Sends the requests of `input`. The returned stream has the answers, in the same order.
 pub async fn session<'s, S>(
     links: &dyn Links,
+    pacer: &Arc<Pacer>,
     to: u64,
     home: &'s mut Option<Stream>,
     input: S,
@@ -94,7 +100,8 @@ where
         bytes: 0,
         heard: Instant::now(),
         answered: None,
-        notes: Notes::new(to),
+        pace: Pace::new(Arc::clone(pacer), to),
+        timer: Box::pin(sleep_until(Instant::now() + SILENCE_MAX)),
     };
     Ok(unfold(session, |mut session| async move {
         let item = session.next().await?;
@@ -134,9 +141,17 @@ where
             if self.input.is_none() && self.in_flight.is_empty() {
                 return Ok(None);
             }
-            let more =
-                self.in_flight.len() < REQUESTS_IN_FLIGHT_MAX && self.bytes < BYTES_IN_FLIGHT_MAX;
-            let waiting = !self.in_flight.is_empty();
+            let now = Instant::now();
+            if let Some(note) = self.pace.take_note(now) {
+                // A note is only held back from a follower that has acknowledged entries in this session.
+                self.send(stream, &note, true).await?;
+            }
+            let pause_ends = self.pace.pause_ends(now);
+            let silence_ends = self.in_flight.front().map(|_| self.heard + SILENCE_MAX);
+            self.wake_by([pause_ends, self.pace.note_due(now), silence_ends], now);
+            let takes_more = pause_ends.is_none()
+                && self.in_flight.len() < REQUESTS_IN_FLIGHT_MAX
+                && self.bytes < BYTES_IN_FLIGHT_MAX;
             tokio::select! {
                 biased;
                 frame = stream.receiver.receive() => {
@@ -147,38 +162,47 @@ where
                         return Ok(Some(result));
                     }
                 }
-                request = next(&mut self.input), if more && self.input.is_some() => match request {
-                    Some(request) => {
-                        if let Some(request) = self.notes.pass(request, Instant::now()) {
-                            self.send(stream, request).await?;
-                        }
-                    }
+                request = next(&mut self.input), if takes_more && self.input.is_some() => match request {
+                    Some(request) => self.pass(stream, request).await?,
                     None => self.input = None,
                 },
-                () = until(self.notes.due()) => {
-                    if let Some(note) = self.notes.take() {
-                        self.send(stream, note).await?;
+                () = self.pace.hurried() => {}
+                () = &mut self.timer => {
+                    if silence_ends.is_some_and(|ends| ends <= Instant::now()) {
+                        let why = format!("the follower sent nothing for {SILENCE_MAX:?}");
+                        return Err(LinkError::new(why));
                     }
-                }
-                () = sleep_until(self.heard + SILENCE_MAX), if waiting => {
-                    let why = format!("the follower sent nothing for {SILENCE_MAX:?}");
-                    return Err(LinkError::new(why));
                 }
             }
         }
     }
 
-    async fn send(
+    /// Makes the timer fire no later than the earliest of these deadlines.
+    fn wake_by(&mut self, deadlines: [Option<Instant>; 3], now: Instant) {
+        let earliest = deadlines.into_iter().flatten().min().unwrap_or(now + SILENCE_MAX);
+        if earliest < self.timer.deadline() || self.timer.is_elapsed() {
+            self.timer.as_mut().reset(earliest);
+        }
+    }
+
+    async fn pass(
         &mut self,
         stream: &mut Stream,
         request: AppendEntriesRequest<Types>,
     ) -> Result<(), LinkError> {
-        let previous = request.prev_log_id;
-        let last = request.entries.last().map(|entry| entry.log_id);
-        // The first request of a session is never quiet: its answer tells openraft what the
-        // follower has.
-        let quiet = last.is_none() && previous.is_some() && previous == self.answered;
-        let frame = encode(&WireAppend { quiet, ..WireAppend::of(&request) });
+        let Some(request) = self.pace.pass(request, Instant::now()) else { return Ok(()) };
+        // The first request of a session is never quiet, because its answer tells openraft what the follower has.
+        let is_known = request.prev_log_id.is_some() && request.prev_log_id == self.answered;
+        self.send(stream, &request, request.entries.is_empty() && is_known).await
+    }
+
+    async fn send(
+        &mut self,
+        stream: &mut Stream,
+        request: &AppendEntriesRequest<Types>,
+        quiet: bool,
+    ) -> Result<(), LinkError> {
+        let frame = encode(&WireAppend { quiet, ..WireAppend::of(request) });
         if quiet {
             return stream.sender.send(frame).await;
         }
@@ -186,7 +210,8 @@ where
             self.heard = Instant::now();
         }
         self.bytes += frame.len();
-        let last = last.or(previous);
+        let previous = request.prev_log_id;
+        let last = request.entries.last().map(|entry| entry.log_id).or(previous);
         self.in_flight.push_back(Sent { previous, last, bytes: frame.len() });
         stream.sender.send(frame).await
     }
@@ -202,6 +227,9 @@ where
         self.bytes -= sent.bytes;
         let response = appended.response();
         self.answered = if response.is_success() { sent.last } else { None };
+        if let Some(answered) = self.answered {
+            self.pace.note_acknowledged(answered.index);
+        }
         // openraft relies on it that only a request with a previous entry can conflict.
         if response.is_conflict() && sent.previous.is_none() {
             return Err(LinkError::new(
@@ -209,14 +237,6 @@ where
             ));
         }
         Ok(Some(response.into_stream_result(sent.previous, sent.last)))
-    }
-}
-
-/// Waits until `due`, or for ever if there is no such time.
-async fn until(due: Option<Instant>) {
-    match due {
-        Some(due) => sleep_until(due).await,
-        None => std::future::pending().await,
     }
 }
 
@@ -263,7 +283,9 @@ mod tests {
     fn a_dead_node_is_tried_when_openraft_has_something_to_send() {
         let (nobody, mut home) = (Nobody::default(), None);
         let backing_off = stream::pending::<AppendEntriesRequest<Types>>();
-        assert!(session(&nobody, 2, &mut home, backing_off).now_or_never().is_none());
+        assert!(
+            session(&nobody, &Arc::default(), 2, &mut home, backing_off).now_or_never().is_none()
+        );
         assert_eq!(nobody.0.load(Ordering::SeqCst), 0);
         let request = AppendEntriesRequest {
             vote: Vote::new(1, 1),
@@ -271,7 +293,8 @@ mod tests {
             entries: Vec::new(),
             leader_commit: None,
         };
-        let tried = session(&nobody, 2, &mut home, stream::iter([request])).now_or_never();
+        let tried =
+            session(&nobody, &Arc::default(), 2, &mut home, stream::iter([request])).now_or_never();
         assert!(tried.is_some_and(|tried| tried.is_err()));
         assert_eq!(nobody.0.load(Ordering::SeqCst), 1);
     }

@@ -26,6 +26,7 @@ use serde::de::DeserializeOwned;
 
 use super::append_sender;
 use super::convert::{rpc_error, wire_error};
+use super::pacer::Pacer;
 use crate::mesh::LogThrottle;
 use crate::raft::links::{Links, Stream};
 use crate::raft::methods;
@@ -53,6 +54,7 @@ static FAILED_SNAPSHOTS: LogThrottle = LogThrottle::new();
 
 pub struct Network {
     pub links: Arc<dyn Links>,
+    pub pacer: Arc<Pacer>,
     pub pins: Arc<Pins>,
     pub transfers: Arc<DatabaseTransfers>,
 }
@@ -69,6 +71,7 @@ pub struct Client {
     to: u64,
     usage: Use,
     links: Arc<dyn Links>,
+    pacer: Arc<Pacer>,
     pins: Arc<Pins>,
     transfers: Arc<DatabaseTransfers>,
     /// The append stream, kept between two sessions.
@@ -81,6 +84,7 @@ impl Network {
             to,
             usage,
             links: Arc::clone(&self.links),
+            pacer: Arc::clone(&self.pacer),
             pins: Arc::clone(&self.pins),
             transfers: Arc::clone(&self.transfers),
             stream: None,
@@ -148,7 +152,7 @@ impl RaftNetworkV2<Types> for Client {
             return stream_append_sequential(self, input, option);
         }
         let to = self.to;
-        Box::pin(append_sender::session(&*self.links, to, &mut self.stream, input))
+        Box::pin(append_sender::session(&*self.links, &self.pacer, to, &mut self.stream, input))
     }
 
     async fn vote(

@@ -8,7 +8,8 @@
 mod append_receiver;
 mod append_sender;
 pub mod client;
-mod commit_notes;
 mod convert;
+mod pace;
+pub mod pacer;
 pub mod replication_health;
 pub mod server;

@@ -9,6 +9,7 @@ use openraft::raft::TransferLeaderRequest;
 use openraft::type_config::alias::SnapshotOf;
 
 use super::append_receiver::{AppendReceiver, check_sender};
+use super::pacer::Pacer;
 use super::replication_health::ReplicationHealth;
 use crate::core::NodeId;
 use crate::mesh::{Connection, LogThrottle, Purpose, RpcHandler, StreamHandler, unknown_method};
@@ -46,6 +47,7 @@ pub struct Services {
     pub staged: StagedTransfer,
     pub inbox: Inbox,
     pub health: ReplicationHealth,
+    pub pacer: Arc<Pacer>,
 }
 
 impl Services {
@@ -112,6 +114,7 @@ impl Services {
                 Ok(encode(&WireTransferred::of(&response)))
             }
             methods::READ_INDEX => {
+                self.pacer.hurry(from, tokio::time::Instant::now());
                 let asked = tokio::time::timeout(READ_INDEX_TIMEOUT, read_index_here(raft)).await;
                 let index = asked.map_err(|_| failed("no quorum answered"))?;
                 Ok(encode(&index.map_err(failed)?))
