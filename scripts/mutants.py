@@ -63,7 +63,7 @@ PROMISES = [
     "bounded-answer",
     "readers-go-on",
     "converges",
-    "no-open-door",
+    "authenticated-access",
     "newest-wins",
     "written-back",
     "lock-protects",

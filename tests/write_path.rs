@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use common::{Client, Cluster, Newcomer, eventually, sqlite};
 use litefs_py::cluster::State;
-use litefs_py::commit::door::{DatabaseFiles, Databases, Handle, LockRequest, Owner};
+use litefs_py::commit::file_api::{DatabaseFiles, Databases, Handle, LockRequest, Owner};
 use litefs_py::commit::{Database, Settings};
 use litefs_py::core::DatabaseName;
 use litefs_py::core::ports::{ByteRange, DaemonLocks, LockFile, LockKind};

@@ -1,4 +1,4 @@
-//! Decides which requests need a token (no-open-door).
+//! Decides which requests need a token (authenticated-access).
 
 use std::io::Read;
 use std::net::IpAddr;

@@ -19,7 +19,7 @@ use super::request::{Asked, Named, TimeoutQuery, read_body};
 use crate::core::applications::{
     ApplicationAction, ApplicationError, ApplicationStatus, GuardAnswer, GuardReport,
 };
-use crate::core::engine::{Engine, Later};
+use crate::core::engine::{BoxedFuture, Engine};
 
 /// How long a request waits for a change of an application.
 const WATCH_TIME: Duration = Duration::from_secs(5);
@@ -33,7 +33,7 @@ pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
-type Outcome<'a, T> = Later<'a, Result<T, ApplicationError>>;
+type Outcome<'a, T> = BoxedFuture<'a, Result<T, ApplicationError>>;
 
 /// The room `node` implements it. Each method returns within a few seconds, or within its `time` (bounded-answer).
 pub trait Applications: Send + Sync {

@@ -13,9 +13,9 @@ use crate::core::console::{
     EventStart, EventStream, ReportedNode, RestoreRequest, RestoreStatus, RestoreUnderWay,
 };
 use crate::core::engine::{
-    BackupRefusal, BackupRequest, BackupStatus, BarrierPassed, CheckedDatabase, Copy,
-    DatabaseStatus, Disk, Engine, JournalMode, Latency, Later, Machine, MemberRole, MemberStatus,
-    Metrics, Quorum, RaftRole, Role, Status, Switchover, SwitchoverError, Unavailable, Writer,
+    BackupRefusal, BackupRequest, BackupStatus, BarrierPassed, BoxedFuture, CheckedDatabase, Copy,
+    DatabaseStatus, Disk, Engine, JournalMode, Latency, Machine, MemberRole, MemberStatus, Metrics,
+    Quorum, RaftRole, Role, Status, Switchover, SwitchoverError, Unavailable, Writer,
 };
 use crate::core::history::{Cause, LeaderChange};
 use crate::core::members::{CaStep, NotDone, Told, Wish};
@@ -170,7 +170,7 @@ impl Engine for FakeEngine {
     fn change_config(
         &self,
         patch: serde_json::Value,
-    ) -> Later<'_, Result<ConfigView, ChangeError>> {
+    ) -> BoxedFuture<'_, Result<ConfigView, ChangeError>> {
         Box::pin(async move {
             let changed = self.changed.lock().unwrap().patched(&example(), &patch)?.0;
             *self.changed.lock().unwrap() = changed;
@@ -178,7 +178,7 @@ impl Engine for FakeEngine {
         })
     }
 
-    fn barrier(&self, timeout: Duration) -> Later<'_, Result<BarrierPassed, Unavailable>> {
+    fn barrier(&self, timeout: Duration) -> BoxedFuture<'_, Result<BarrierPassed, Unavailable>> {
         Box::pin(async move {
             self.begun.fetch_add(1, Ordering::Relaxed);
             let takes = *self.takes.lock().unwrap();
@@ -195,7 +195,7 @@ impl Engine for FakeEngine {
         to: Option<String>,
         asked: &'static str,
         timeout: Duration,
-    ) -> Later<'_, Result<Switchover, SwitchoverError>> {
+    ) -> BoxedFuture<'_, Result<Switchover, SwitchoverError>> {
         Box::pin(async move {
             self.asked.lock().unwrap().push((to, timeout));
             *self.asked_by.lock().unwrap() = Some(asked);
@@ -205,7 +205,7 @@ impl Engine for FakeEngine {
         })
     }
 
-    fn administer(&self, wish: Wish, _: Duration) -> Later<'_, Result<Told, NotDone>> {
+    fn administer(&self, wish: Wish, _: Duration) -> BoxedFuture<'_, Result<Told, NotDone>> {
         Box::pin(async move {
             match wish {
                 Wish::CreateToken { ttl_seconds, .. } => Ok(Told::Token {
@@ -238,11 +238,11 @@ impl Engine for FakeEngine {
         &self,
         _: BackupRequest,
         _: Duration,
-    ) -> Later<'_, Result<Vec<BackupStatus>, BackupRefusal>> {
+    ) -> BoxedFuture<'_, Result<Vec<BackupStatus>, BackupRefusal>> {
         Box::pin(async { Ok(self.status().backups) })
     }
 
-    fn check(&self, database: DatabaseName, _: Duration) -> Later<'_, CheckedDatabase> {
+    fn check(&self, database: DatabaseName, _: Duration) -> BoxedFuture<'_, CheckedDatabase> {
         let copies = self.copies.lock().unwrap().clone();
         Box::pin(async move { CheckedDatabase { name: database, copies } })
     }
@@ -250,7 +250,7 @@ impl Engine for FakeEngine {
 
 impl Console for FakeEngine {
     /// One event, one that the filter has dropped, and then silence.
-    fn events(&self, start: EventStart, filter: EventFilter) -> Later<'_, EventStream> {
+    fn events(&self, start: EventStart, filter: EventFilter) -> BoxedFuture<'_, EventStream> {
         *self.subscribed.lock().unwrap() = Some((start, filter));
         let data = EventData::Leader { term: 7, leader: Some("n1".into()) };
         let batches = [
@@ -260,11 +260,11 @@ impl Console for FakeEngine {
         Box::pin(async { stream::iter(batches).chain(stream::pending()).boxed() })
     }
 
-    fn nodes(&self) -> Later<'_, Vec<ReportedNode>> {
+    fn nodes(&self) -> BoxedFuture<'_, Vec<ReportedNode>> {
         Box::pin(async { Vec::new() })
     }
 
-    fn doctor(&self) -> Later<'_, Result<Vec<Check>, Unavailable>> {
+    fn doctor(&self) -> BoxedFuture<'_, Result<Vec<Check>, Unavailable>> {
         Box::pin(async { Ok(Vec::new()) })
     }
 
@@ -272,14 +272,14 @@ impl Console for FakeEngine {
         &self,
         request: RestoreRequest,
         _: Duration,
-    ) -> Later<'_, Result<RestoreStatus, RestoreUnderWay>> {
+    ) -> BoxedFuture<'_, Result<RestoreStatus, RestoreUnderWay>> {
         Box::pin(async { Err(RestoreUnderWay(request.database)) })
     }
 
     fn backup_contents(
         &self,
         request: ContentsRequest,
-    ) -> Later<'_, Result<BackupContents, Unavailable>> {
+    ) -> BoxedFuture<'_, Result<BackupContents, Unavailable>> {
         Box::pin(async { Err(Unavailable(request.path.unwrap_or_default())) })
     }
 
@@ -290,7 +290,7 @@ impl Console for FakeEngine {
 
 /// Databases in and out have nothing to move here: `tests/cluster` has real ones.
 impl Transfers for FakeEngine {
-    fn begin_upload(&self, upload: Upload) -> Later<'_, Result<Uploaded, TransferError>> {
+    fn begin_upload(&self, upload: Upload) -> BoxedFuture<'_, Result<Uploaded, TransferError>> {
         let missing = TransferError::Missing(format!("no import of {}", upload.database));
         Box::pin(async move { Err(missing) })
     }
@@ -300,7 +300,7 @@ impl Transfers for FakeEngine {
         upload: UploadId,
         offset: u64,
         piece: bytes::Bytes,
-    ) -> Later<'_, Result<Uploaded, TransferError>> {
+    ) -> BoxedFuture<'_, Result<Uploaded, TransferError>> {
         Box::pin(async move { Ok(Uploaded { upload, received: offset + piece.len() as u64 }) })
     }
 
@@ -308,22 +308,26 @@ impl Transfers for FakeEngine {
         &self,
         _: UploadId,
         _: Duration,
-    ) -> Later<'_, Result<Option<Imported>, TransferError>> {
+    ) -> BoxedFuture<'_, Result<Option<Imported>, TransferError>> {
         Box::pin(async { Ok(None) })
     }
 
-    fn drop_upload(&self, upload: UploadId) -> Later<'_, Result<Uploaded, TransferError>> {
+    fn drop_upload(&self, upload: UploadId) -> BoxedFuture<'_, Result<Uploaded, TransferError>> {
         Box::pin(async move { Ok(Uploaded { upload, received: 0 }) })
     }
 
     /// Endless: of as many bytes as can be announced.
-    fn export(&self, _: DatabaseName, _: Duration) -> Later<'_, Result<Export, TransferError>> {
+    fn export(
+        &self,
+        _: DatabaseName,
+        _: Duration,
+    ) -> BoxedFuture<'_, Result<Export, TransferError>> {
         let position = Position { txid: Txid(31), checksum: Checksum(Checksum::FLAG) };
         let file = Box::new(Endless(Arc::clone(&self.export_over)));
         let export = Export { position: Some(position), bytes: u64::MAX, file };
         Box::pin(async { Ok(export) })
     }
-    fn diverged(&self) -> Later<'_, Result<Vec<Diverged>, TransferError>> {
+    fn diverged(&self) -> BoxedFuture<'_, Result<Vec<Diverged>, TransferError>> {
         Box::pin(async { Ok(Vec::new()) })
     }
 
@@ -331,11 +335,11 @@ impl Transfers for FakeEngine {
         &self,
         id: String,
         _: Option<DatabaseName>,
-    ) -> Later<'_, Result<Export, TransferError>> {
+    ) -> BoxedFuture<'_, Result<Export, TransferError>> {
         Box::pin(async { Err(TransferError::Missing(id)) })
     }
 
-    fn drop_diverged(&self, id: String) -> Later<'_, Result<Diverged, TransferError>> {
+    fn drop_diverged(&self, id: String) -> BoxedFuture<'_, Result<Diverged, TransferError>> {
         Box::pin(async { Err(TransferError::Missing(id)) })
     }
 }

@@ -1,7 +1,7 @@
 //! The HTTP API: health checks, metrics, administration, as Patroni's users know it.
 //!
 //! Promises:
-//! - no-open-door: from other machines, only the health endpoints and the empty page can be used without the bearer token, and
+//! - authenticated-access: from other machines, only the health endpoints and the empty page can be used without the bearer token, and
 //!   `/metrics` if it is configured so. On loopback, so can everything that changes nothing. What changes
 //!   something, such as `POST /switchover`, and what gives out the data of a database, needs the token or the Unix
 //!   socket. Only root and the socket's group can open that one (mode 0660).

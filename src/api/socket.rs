@@ -51,7 +51,7 @@ impl ShortPath {
     }
 }
 
-/// Listens on a Unix socket of mode 0660 (no-open-door). A socket that was left there by an earlier
+/// Listens on a Unix socket of mode 0660 (authenticated-access). A socket that was left there by an earlier
 /// process is replaced in one step. Its folder is made if it is not there: /run is empty after each boot.
 /// Non-blocking.
 ///

@@ -588,7 +588,7 @@ async fn members_are_changed_by_who_may() {
         ("/ca/rotate", "", 202),
     ] {
         assert_eq!(api.post(path, Some(BEARER), body).await.code, code, "{path} {body}");
-        assert_eq!(api.post(path, None, body).await.code, 401, "{path}: no-open-door");
+        assert_eq!(api.post(path, None, body).await.code, 401, "{path}: authenticated-access");
     }
     let delete = |path| api.by_socket("DELETE", path);
     assert_eq!(delete("/members/n1").await.code, 412);

@@ -17,7 +17,7 @@ use crate::core::applications::{
     ApplicationError, ApplicationOptions, ApplicationStatus, GuardAnswer, GuardReport, check_guard,
 };
 use crate::core::config::Config;
-use crate::core::engine::Later;
+use crate::core::engine::BoxedFuture;
 use crate::guard::{
     self, AddressSpec, GuardError, HealthUrl, Node, Payload, Settings, Tunnel, Unit,
 };
@@ -225,7 +225,7 @@ impl Node for ApiNode {
     fn report<'a>(
         &'a self,
         report: &'a GuardReport,
-    ) -> Later<'a, Result<GuardAnswer, ApplicationError>> {
+    ) -> BoxedFuture<'a, Result<GuardAnswer, ApplicationError>> {
         Box::pin(async move {
             let (path, body) =
                 (format!("{}/reports", self.path), serde_json::to_string(report).ok());
@@ -233,14 +233,14 @@ impl Node for ApiNode {
         })
     }
 
-    fn watch(&self, after: u64) -> Later<'_, Result<ApplicationStatus, ApplicationError>> {
+    fn watch(&self, after: u64) -> BoxedFuture<'_, Result<ApplicationStatus, ApplicationError>> {
         Box::pin(async move {
             let path = format!("{}?after={after}", self.path);
             self.read(self.client.ask(Method::GET, &path, None, READ_TIMEOUT).await)
         })
     }
 
-    fn connect(&self, epoch: u64) -> Later<'_, Result<Box<dyn Tunnel>, ApplicationError>> {
+    fn connect(&self, epoch: u64) -> BoxedFuture<'_, Result<Box<dyn Tunnel>, ApplicationError>> {
         Box::pin(async move {
             let upgraded =
                 self.client.upgrade(&format!("{}/connections?epoch={epoch}", self.path)).await;

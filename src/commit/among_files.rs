@@ -7,7 +7,7 @@ use futures::future::join_all;
 use super::consensus::rpc::{Answer, Request, UNREADABLE, Usage};
 use super::database::Database;
 use super::databases::AllDatabases;
-use super::door::DatabaseFiles;
+use super::file_api::DatabaseFiles;
 use super::settings::CALL_TIMEOUT;
 use super::transfer::prepare_file;
 use crate::cluster::{Command, Verdict};

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::announcements::Announcements;
-use super::door::{self, DatabaseFiles, Errno, Reply};
+use super::file_api::{self, DatabaseFiles, Errno, Reply};
 use super::gate::{self, Queued};
 use crate::cluster::{Command, Effect, State, Ticket, Verdict};
 use crate::commit::consensus::arbiter::{Arbiter, Holder};
@@ -122,7 +122,7 @@ impl AllDatabases {
         self.names().values().cloned().collect()
     }
 
-    pub fn lie_among_files(&self, is_written: IsWritten) {
+    pub fn share_names_with_files(&self, is_written: IsWritten) {
         let _ = self.is_written_as_file.set(is_written);
     }
 
@@ -461,7 +461,7 @@ impl Holder for AllDatabases {
     }
 }
 
-impl door::Databases for AllDatabases {
+impl file_api::Databases for AllDatabases {
     fn list(&self) -> Vec<Arc<dyn DatabaseFiles>> {
         self.all().into_iter().map(|database| database as Arc<dyn DatabaseFiles>).collect()
     }

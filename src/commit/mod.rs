@@ -19,8 +19,8 @@ mod consensus;
 mod counters;
 mod database;
 mod databases;
-pub mod door;
 mod fencing;
+pub mod file_api;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 mod gate;

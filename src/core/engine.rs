@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 pub use super::JournalMode;
+pub use super::boxed_future::BoxedFuture;
 use super::config::{ChangeError, ConfigView};
-pub use super::later::Later;
 pub use super::report::actions::*;
 pub use super::report::backup::*;
 pub use super::report::check::*;
@@ -21,7 +21,7 @@ use crate::core::DatabaseName;
 
 /// The replication engine of this node.
 ///
-/// Methods that do not return [`Later`] answer from memory, because health checks call them. The
+/// Methods that do not return [`BoxedFuture`] answer from memory, because health checks call them. The
 /// others return within their `timeout` (bounded-answer).
 pub trait Engine: Transfers {
     fn status(&self) -> Status;
@@ -39,12 +39,14 @@ pub trait Engine: Transfers {
 
     /// Changes settings while the node runs, by a JSON merge patch. Changes nothing if any part of
     /// it is invalid.
-    fn change_config(&self, patch: serde_json::Value)
-    -> Later<'_, Result<ConfigView, ChangeError>>;
+    fn change_config(
+        &self,
+        patch: serde_json::Value,
+    ) -> BoxedFuture<'_, Result<ConfigView, ChangeError>>;
 
     /// Waits until this node has applied, visibly to a new reader (Rule 18), all that was committed
     /// before the call.
-    fn barrier(&self, timeout: Duration) -> Later<'_, Result<BarrierPassed, Unavailable>>;
+    fn barrier(&self, timeout: Duration) -> BoxedFuture<'_, Result<BarrierPassed, Unavailable>>;
 
     /// Hands the leadership over, to the named node or to the one with the most entries. `asked`:
     /// through which interface the switchover was requested, for the history.
@@ -53,10 +55,10 @@ pub trait Engine: Transfers {
         to: Option<String>,
         asked: &'static str,
         timeout: Duration,
-    ) -> Later<'_, Result<Switchover, SwitchoverError>>;
+    ) -> BoxedFuture<'_, Result<Switchover, SwitchoverError>>;
 
     /// Changes the members of the cluster. Any node can do this.
-    fn administer(&self, wish: Wish, timeout: Duration) -> Later<'_, Result<Told, NotDone>>;
+    fn administer(&self, wish: Wish, timeout: Duration) -> BoxedFuture<'_, Result<Told, NotDone>>;
 
     /// Waits until every target of the backup has all that was committed before the call. `takes_over`: also a target
     /// that belongs to another cluster or history.
@@ -64,17 +66,17 @@ pub trait Engine: Transfers {
         &self,
         request: BackupRequest,
         timeout: Duration,
-    ) -> Later<'_, Result<Vec<BackupStatus>, BackupRefusal>>;
+    ) -> BoxedFuture<'_, Result<Vec<BackupStatus>, BackupRefusal>>;
 
     /// Like [`Self::change_config`], and changes the settings of the backup and the webhooks on all nodes. An engine that
     /// has neither changes this node alone.
     fn change_config_everywhere(
         &self,
         patch: serde_json::Value,
-    ) -> Later<'_, Result<ConfigView, ChangeError>> {
+    ) -> BoxedFuture<'_, Result<ConfigView, ChangeError>> {
         self.change_config(patch)
     }
 
     /// Reads a database byte by byte on every node, and compares the copies. Writers can go on.
-    fn check(&self, database: DatabaseName, timeout: Duration) -> Later<'_, CheckedDatabase>;
+    fn check(&self, database: DatabaseName, timeout: Duration) -> BoxedFuture<'_, CheckedDatabase>;
 }

@@ -3,6 +3,7 @@
 //!
 //! Knows no other room. Does no I/O.
 
+mod boxed_future;
 pub mod clock;
 pub mod config;
 pub mod console;
@@ -11,7 +12,6 @@ pub mod engine;
 pub mod hex;
 pub mod ids;
 mod journal_mode;
-mod later;
 pub mod patterns;
 pub mod ports;
 pub mod position;

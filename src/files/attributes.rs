@@ -5,7 +5,7 @@ use super::open::{Change, Instance};
 use super::queue::Kind;
 use super::state::Files;
 use super::tables::{Entry, HOLE, PIECE_BYTES, Permissions, PieceId, ROOT, Tables};
-use crate::commit::door::DatabaseFiles;
+use crate::commit::file_api::DatabaseFiles;
 use crate::core::DatabaseName;
 
 /// The stamp of the top folder once a program has given it an owner or a mode. Until then the settings decide.

@@ -22,7 +22,7 @@ use super::tables::{EXPIRY, Entry, FileId, Permissions, PieceId, Subject, Tables
 use super::tree::{SizeLimit, Tree};
 use super::waiters::Waiters;
 use crate::blocks::{BlockError, BlockId, Blocks, Quorums};
-use crate::commit::door::DatabaseFiles;
+use crate::commit::file_api::DatabaseFiles;
 use crate::commit::{AllDatabases, Except};
 use crate::core::engine::BlockStatus;
 use crate::core::{DatabaseName, Position};

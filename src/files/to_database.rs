@@ -17,7 +17,7 @@ use super::state::Files;
 use super::tables::{Entry, FileId, ROOT, Tables};
 use super::tree::check_room;
 use super::tree_copy::write_out;
-use crate::commit::door::{Databases, is_of_sqlite};
+use crate::commit::file_api::{Databases, is_of_sqlite};
 use crate::core::DatabaseName;
 use crate::store::{DatabaseHeader, SqliteFile, SqliteFileError, beside, play_back, read_schema};
 

@@ -15,7 +15,7 @@ use super::error::{FileError, Result};
 use super::queue::Kind;
 use super::state::{COMPANIONS, Files};
 use super::tables::{TOMBSTONE, Tables};
-use crate::commit::door::{DatabaseFiles, Databases};
+use crate::commit::file_api::{DatabaseFiles, Databases};
 use crate::commit::{Database, Except};
 use crate::core::DatabaseName;
 use crate::core::transfer::TransferError;

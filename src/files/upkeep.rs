@@ -27,7 +27,7 @@ impl Files {
         // It is set once.
         let _ = self.tree.databases.announcements.on_hearing.set(revoke);
         let me = Arc::downgrade(self);
-        self.tree.databases.lie_among_files(Box::new(move |name| {
+        self.tree.databases.share_names_with_files(Box::new(move |name| {
             me.upgrade().is_some_and(|files| files.is_written(name))
         }));
         let me = Arc::downgrade(self);

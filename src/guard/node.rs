@@ -3,7 +3,7 @@
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::core::applications::{ApplicationError, ApplicationStatus, GuardAnswer, GuardReport};
-use crate::core::engine::Later;
+use crate::core::engine::BoxedFuture;
 
 /// A connection to the instance.
 pub trait Tunnel: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -15,11 +15,11 @@ pub trait Node: Send + Sync {
     fn report<'a>(
         &'a self,
         report: &'a GuardReport,
-    ) -> Later<'a, Result<GuardAnswer, ApplicationError>>;
+    ) -> BoxedFuture<'a, Result<GuardAnswer, ApplicationError>>;
 
     /// The status, as soon as its index is above `after`, or after some seconds without a change.
-    fn watch(&self, after: u64) -> Later<'_, Result<ApplicationStatus, ApplicationError>>;
+    fn watch(&self, after: u64) -> BoxedFuture<'_, Result<ApplicationStatus, ApplicationError>>;
 
     /// Connects to the instance of this epoch, on another machine.
-    fn connect(&self, epoch: u64) -> Later<'_, Result<Box<dyn Tunnel>, ApplicationError>>;
+    fn connect(&self, epoch: u64) -> BoxedFuture<'_, Result<Box<dyn Tunnel>, ApplicationError>>;
 }

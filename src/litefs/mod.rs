@@ -37,7 +37,7 @@
 //!   ([`attachment`]).
 //! - bounded-answer: every request of LiteFS is answered within an eighth of the lease's time to
 //!   live, with the safe answer if there is no better one ([`consul`]).
-//! - no-open-door: everything listens on 127.0.0.1. Between nodes, LiteFS's traffic goes through
+//! - authenticated-access: everything listens on 127.0.0.1. Between nodes, LiteFS's traffic goes through
 //!   the mesh ([`tunnel`]).
 //! - converges: whatever ends is started again.
 //!

@@ -133,7 +133,7 @@ mod tests {
         assert_eq!(read["lease"]["hostname"], "n1");
         assert_eq!(read["lease"]["consul"]["ttl"], "1s");
         assert_eq!(read["tracing"], json!({"enabled": true, "path": "/var/log/t"}));
-        // no-open-door
+        // authenticated-access
         assert!(!text.contains("0.0.0.0") && read.get("proxy").is_none());
     }
 }

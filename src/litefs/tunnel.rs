@@ -1,6 +1,6 @@
 //! Tunnels for LiteFS's HTTP between nodes.
 //!
-//! LiteFS has no authentication, so it listens on 127.0.0.1 only (no-open-door). A tunnel leads
+//! LiteFS has no authentication, so it listens on 127.0.0.1 only (authenticated-access). A tunnel leads
 //! from a local port through the mesh, which uses mutual TLS, to the LiteFS of another node.
 //!
 //! LiteFS reads its replication stream without a time limit. So the tunnel closes a connection when

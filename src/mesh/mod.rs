@@ -4,7 +4,7 @@
 //! frames. [`Mesh::peer_events`] tells when the process of another node has died.
 //!
 //! What it promises:
-//! - **no-open-door**: nobody gets past the handshake without a certificate of this cluster's CA
+//! - **authenticated-access**: nobody gets past the handshake without a certificate of this cluster's CA
 //!   for a configured member. The node that connects also checks the name of the other one,
 //!   whatever its address.
 //! - **bounded-answer**: connecting, the handshake, a frame that has begun, a write that the other

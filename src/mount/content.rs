@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::nodes::special;
 use super::process;
 use super::shared::Shared;
-use crate::commit::door::{self, FileKind, Handle, Owner, Writer};
+use crate::commit::file_api::{self, FileKind, Handle, Owner, Writer};
 use crate::fuse::{Attributes, Errno, FileAttr, FileHandle, INodeNo, LockOwner, Reply};
 use crate::mount::nodes::caching::{FOLDER, NEVER};
 use crate::mount::nodes::inodes::Inode;
@@ -41,7 +41,7 @@ impl Shared {
     /// The disk changed what was read. Another thread waits for the right bytes.
     fn read_mended(&self, inode: Option<Inode>, offset: u64, len: u32, reply: Reply) {
         let Some((known, _)) = self.file(inode) else { return reply.error(Errno::EIO) };
-        let answer = move |read: Result<Vec<u8>, door::Errno>| match read {
+        let answer = move |read: Result<Vec<u8>, file_api::Errno>| match read {
             Ok(bytes) => reply.data(&bytes),
             Err(error) => reply.error(Errno::from_i32(error.0)),
         };

@@ -7,7 +7,7 @@
 
 use super::lock_caches::ASK_BYTE;
 use super::shared::Shared;
-use crate::commit::door::{Handle, LockRequest, Owner};
+use crate::commit::file_api::{Handle, LockRequest, Owner};
 use crate::core::ports::{ByteRange, LockFile, LockKind};
 use crate::fuse::{Errno, Lock, Reply, Request};
 use crate::mount::nodes::inodes::Inode;
@@ -93,7 +93,7 @@ impl Shared {
 }
 
 /// Gives an answer that holds nothing.
-pub(super) fn done(result: Result<(), crate::commit::door::Errno>, reply: Reply) {
+pub(super) fn done(result: Result<(), crate::commit::file_api::Errno>, reply: Reply) {
     match result {
         Ok(()) => reply.ok(),
         Err(error) => reply.error(Errno::from_i32(error.0)),

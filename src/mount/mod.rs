@@ -2,7 +2,7 @@
 //! database's files, or to [`folders`]. A mount without `mount.files` is flat: it has databases only.
 //!
 //! What stands here is the kernel's side only: names, inode numbers, attributes, what the kernel
-//! may cache, and how each request becomes a call of [`commit::door`](crate::commit::door).
+//! may cache, and how each request becomes a call of [`commit::file_api`](crate::commit::file_api).
 //! What a write, a lock or an unlink *means* is decided behind that door.
 //!
 //! ```text
@@ -16,7 +16,7 @@
 //! ```
 //!
 //! Two worker threads read requests. A call that takes long (the commit point, a lock, a truncate,
-//! an unlink) is answered by whoever calls its [`Reply`](crate::commit::door::Reply), on any
+//! an unlink) is answered by whoever calls its [`Reply`](crate::commit::file_api::Reply), on any
 //! thread; reads, opens and creations are answered by the worker itself.
 //!
 //! Keeps:
@@ -43,7 +43,7 @@
 //! - Read and written only, it is to be closed before [`Mount::stop`], which otherwise waits for it
 //!   and then ends the connection by force: a mapping is good for nothing from then on.
 //!
-//! May know: `core`, `fuse`, `files`, `commit::door`.
+//! May know: `core`, `fuse`, `files`, `commit::file_api`.
 
 mod config;
 mod content;
@@ -72,7 +72,7 @@ mod tests;
 
 pub use config::MountConfig;
 pub use mountpoint::{MountError, clear as clear_mount, clear_litefs, end_by_force};
-pub use record::NoSuccession;
+pub use record::NotResumable;
 pub use session::Mount;
 pub use succession::{InheritedMount, PausedMount};
 pub use waiting::time_left as time_left_to_follow;

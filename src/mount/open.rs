@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::nodes::special;
 use super::shared::Shared;
 use super::{folder, process, shm_opener};
-use crate::commit::door::{FileKind, Handle, Owner};
+use crate::commit::file_api::{FileKind, Handle, Owner};
 use crate::core::Position;
 use crate::fuse::{
     BackingId, Errno, FileHandle, FopenFlags, LockOwner, OpenFlags, Opened, Reply, Request,

@@ -30,7 +30,7 @@ pub struct Record {
 
 /// Why a mount cannot be gone on with.
 #[derive(Debug, thiserror::Error)]
-pub enum NoSuccession {
+pub enum NotResumable {
     #[error("the mount of before has ended")]
     Ended,
     #[error("the node has another engine now")]
@@ -55,23 +55,23 @@ fn boot() -> io::Result<String> {
 ///
 /// # Errors
 /// There is none that counts.
-pub fn read(data: &Path) -> Result<Record, NoSuccession> {
+pub fn read(data: &Path) -> Result<Record, NotResumable> {
     #[derive(Deserialize)]
     struct Version {
         format: u32,
     }
     let bytes = match fs::read(data.join(NAME)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err(NoSuccession::NothingLeft);
+            return Err(NotResumable::NothingLeft);
         }
         bytes => bytes?,
     };
     let found: Version = serde_json::from_slice(&bytes).map_err(io::Error::from)?;
     if !(1..=FORMAT).contains(&found.format) {
-        return Err(NoSuccession::Format(found.format));
+        return Err(NotResumable::Format(found.format));
     }
     let record: Record = serde_json::from_slice(&bytes).map_err(io::Error::from)?;
-    if record.boot == boot()? { Ok(record) } else { Err(NoSuccession::NothingLeft) }
+    if record.boot == boot()? { Ok(record) } else { Err(NotResumable::NothingLeft) }
 }
 
 /// Writes it.

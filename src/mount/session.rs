@@ -17,7 +17,7 @@ use super::dispatcher::Dispatcher;
 use super::mountpoint::{self, MountError, SOURCE};
 use super::record;
 use super::shared::Shared;
-use crate::commit::door::Databases;
+use crate::commit::file_api::Databases;
 use crate::files::Files;
 use crate::fuse::{self, Connection, Features, Limits, MountOptions};
 

@@ -12,7 +12,7 @@ use super::config::MountConfig;
 use super::listings::Listings;
 use super::lock_caches::Offers;
 use super::refusals::Refusals;
-use crate::commit::door::Databases;
+use crate::commit::file_api::Databases;
 use crate::fuse::{Errno, FileAttr, FileHandle, Reply};
 use crate::mount::nodes::attributes::Ownership;
 use crate::mount::nodes::names::{self, BadName, Name};

@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use super::config::MountConfig;
 use super::mountpoint::{self, MountError};
-use super::record::{self, NoSuccession};
+use super::record::{self, NotResumable};
 use super::session::Mount;
 use super::shared::Shared;
 use super::waiting;
-use crate::commit::door::Databases;
+use crate::commit::file_api::Databases;
 use crate::fuse::{self, Connection, Notifier};
 use crate::mount::nodes::names::Special;
 
@@ -40,20 +40,20 @@ impl InheritedMount {
         data: &Path,
         kept: &[RawFd],
         has_files: bool,
-    ) -> Result<Self, NoSuccession> {
+    ) -> Result<Self, NotResumable> {
         let kept = fuse::inherited_descriptors(kept);
         let record = record::read(data)?;
         let connection = Connection::take_over(kept, record.max_write);
         let device = mountpoint::device_of(path)?;
         if connection.has_ended() || device != Some(record.device) {
-            return Err(NoSuccession::Ended);
+            return Err(NotResumable::Ended);
         }
         if record.has_files != has_files {
-            return Err(NoSuccession::OtherFiles);
+            return Err(NotResumable::OtherFiles);
         }
         let time_left = waiting::time_left(data);
         if time_left.is_zero() {
-            Err(NoSuccession::TooLate)
+            Err(NotResumable::TooLate)
         } else {
             Ok(Self { connection, time_left })
         }

@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use sd_notify::NotifyState;
 
 use crate::core::config::{Config, EngineKind};
-use crate::mount::{InheritedMount, Mount, NoSuccession, time_left_to_follow};
+use crate::mount::{InheritedMount, Mount, NotResumable, time_left_to_follow};
 use crate::node::data_folder::DataFolderError;
 
 /// What the descriptors are called.
@@ -46,11 +46,11 @@ pub fn inherited(config: &Config, has_files: bool) -> Option<InheritedMount> {
     let found = if config.engine == EngineKind::Embedded {
         InheritedMount::find(path, &config.data_dir, &kept, has_files)
     } else {
-        Err(NoSuccession::OtherEngine)
+        Err(NotResumable::OtherEngine)
     };
     match found {
         Ok(mount) => Some(mount),
-        Err(NoSuccession::Ended) => None,
+        Err(NotResumable::Ended) => None,
         Err(why) => {
             give_up(path, &why);
             None

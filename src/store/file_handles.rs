@@ -45,7 +45,7 @@ impl Database {
     /// Whether the files are closed, or can stay open without harm: a wal-index that is mapped
     /// through the mount is never unmapped, because the kernel writes it back first, and the daemon
     /// would wait for itself (see `mount`).
-    pub fn is_put_away(&self) -> bool {
+    pub fn has_closed_files(&self) -> bool {
         let Ok(files) = self.files_if_open() else { return true };
         let is_empty = || {
             let live = files.shm.view().ok().and_then(|view| self.live_header(&view).ok());

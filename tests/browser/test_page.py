@@ -209,7 +209,7 @@ def test_the_command_that_it_shows_adds_a_member(cluster, visit, tmp_path):
 
 
 def test_off_loopback_it_shows_nothing_without_the_token(make_cluster, settings, visit):
-    """no-open-door."""
+    """authenticated-access."""
     cluster = make_cluster(nodes=1, settings=settings)
     (node,) = cluster.nodes
     cluster.create("secret.db", TABLE)

@@ -59,7 +59,7 @@ def test_roles_and_health(cluster, db):
 
 
 def test_nothing_listens_off_loopback(cluster):
-    """no-open-door: LiteFS knows no authentication, so nobody else may reach it."""
+    """authenticated-access: LiteFS knows no authentication, so nobody else may reach it."""
     ports = {node.port for node in cluster.nodes}
     found = set()
     for table in ("tcp", "tcp6"):
@@ -73,7 +73,7 @@ def test_nothing_listens_off_loopback(cluster):
 
 
 def test_the_facade_lets_nobody_in_without_its_token(cluster):
-    """no-open-door: and the token is in no log."""
+    """authenticated-access: and the token is in no log."""
     text = (cluster.nodes[0].folder / "data/litefs-daemon/litefs.yml").read_text()
     token = text.split("http://litefs:")[1].split("@")[0]
     url = "http://" + text.split("@")[1].split('"')[0]

@@ -20,7 +20,7 @@ const PROMISES: [&str; 16] = [
     "bounded-answer",
     "readers-go-on",
     "converges",
-    "no-open-door",
+    "authenticated-access",
     "newest-wins",
     "written-back",
     "lock-protects",

@@ -1,4 +1,4 @@
-"""bounded-answer, no-open-door: the API against clients that are slow, or that send too much."""
+"""bounded-answer, authenticated-access: the API against clients that are slow, or that send too much."""
 
 import os
 import time

@@ -1,4 +1,4 @@
-"""no-open-door: what listens where, seen from the outside.
+"""authenticated-access: what listens where, seen from the outside.
 
 Every TCP port of a node is tried from another network namespace, and compared with what the kernel says
 listens there. Off loopback it is the mesh, which wants a certificate, and the API, if it is so configured.

@@ -1,4 +1,4 @@
-"""no-open-door, bounded-answer: strangers at the mesh port, and members that misbehave.
+"""authenticated-access, bounded-answer: strangers at the mesh port, and members that misbehave.
 
 Each is turned away within a known time and memory, and told of in the log once, while the cluster goes on
 committing (the fixture `attack` sees to that).

@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use litefs_py::commit::door::{Errno, FileKind, Handle};
+use litefs_py::commit::file_api::{Errno, FileKind, Handle};
 use litefs_py::core::DatabaseName;
 use litefs_py::core::ports::{LockFile, LockKind};
 use rusqlite::{Connection, OpenFlags};

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use litefs_py::blocks::Blocks;
 use litefs_py::cluster::{Command, State};
-use litefs_py::commit::door::Databases;
+use litefs_py::commit::file_api::Databases;
 use litefs_py::commit::peers::{Group, Leadership, SharedGroup};
 use litefs_py::commit::{AllDatabases, Arbiter, Fetching, METHOD, Service, Settings, Shared};
 use litefs_py::core::{Boot, DatabaseName, EntryId, Incarnation, NodeId, Position, SystemClock};

@@ -10,7 +10,7 @@ use std::fs::File;
 use std::ptr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use litefs_py::commit::door::{Errno, FileKind, Handle};
+use litefs_py::commit::file_api::{Errno, FileKind, Handle};
 use litefs_py::core::ports::{LockFile, LockKind};
 use litefs_py::sqlite::locks::{DMS, PENDING, RESERVED, SHARED_FIRST, SHARED_SIZE, WRITE};
 use litefs_py::sqlite::wal_index::REGION_SIZE;

@@ -36,7 +36,7 @@ async fn a_browser_gets_the_page_and_a_load_balancer_its_answer() {
     }
 }
 
-/// no-open-door.
+/// authenticated-access.
 #[tokio::test]
 async fn off_loopback_only_the_empty_page_comes_without_the_token() {
     let api = Api::new("0.0.0.0:0", true, false).await;

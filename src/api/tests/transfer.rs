@@ -10,7 +10,7 @@ fn with_token(more: &str) -> String {
     format!("authorization: Bearer {TOKEN}\r\n{more}")
 }
 
-/// no-open-door: what is in a database is for who has the token, on loopback, too.
+/// authenticated-access: what is in a database is for who has the token, on loopback, too.
 #[tokio::test]
 async fn no_open_door_to_what_is_in_a_database() {
     let api = Api::loopback().await;

@@ -1,7 +1,7 @@
 //! The page of the cluster: one HTML file with its style and its script.
 //!
 //! The file has no data, so anyone may load it. Its script asks the API like any other client, with the token that the
-//! operator has typed (no-open-door). There is no cookie, so no other site can make the browser change anything.
+//! operator has typed (authenticated-access). There is no cookie, so no other site can make the browser change anything.
 
 use std::sync::LazyLock;
 

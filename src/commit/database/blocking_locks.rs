@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::state::Database;
-use crate::commit::door::{Errno, LockRequest, Reply};
+use crate::commit::file_api::{Errno, LockRequest, Reply};
 use crate::commit::process;
 
 const RETRY_DELAY: Duration = Duration::from_millis(20);

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::state::{Database, Later, State};
-use crate::commit::door::{Errno, Handle, LockRequest, Owner, Reply};
+use crate::commit::file_api::{Errno, Handle, LockRequest, Owner, Reply};
 use crate::core::ports::LockFile;
 use crate::store::JournalMode;
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::state::Database;
 use crate::capture::ReadAt;
-use crate::commit::door::{Errno, FileKind};
+use crate::commit::file_api::{Errno, FileKind};
 use crate::store::{JournalMode, OpenFiles, StoreError};
 
 impl Database {

@@ -12,7 +12,7 @@ use parking_lot::MutexGuard;
 
 use super::state::{Database, Later};
 use crate::commit::counters::count;
-use crate::commit::door::Errno;
+use crate::commit::file_api::Errno;
 use crate::commit::gate::{Event, RequestId};
 use crate::core::EntryId;
 use crate::store::{CheckpointMode, JournalMode, StoreError};

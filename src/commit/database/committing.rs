@@ -19,7 +19,7 @@ use crate::cluster::{Command, Payload, Verdict};
 use crate::commit::consensus::propose::Event;
 use crate::commit::consensus::stage::StagedPayload;
 use crate::commit::counters::count;
-use crate::commit::door::{Errno, FileKind};
+use crate::commit::file_api::{Errno, FileKind};
 use crate::commit::gate;
 use crate::commit::stop::stop_to_recover;
 use crate::core::ports::KernelCache;

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use super::state::{Database, Later};
 use super::writing::{Follow, JournalAnswer, JournalEnd, JournalFollow, Withheld, Writing};
 use crate::capture::JournalCommit;
-use crate::commit::door::Errno;
+use crate::commit::file_api::Errno;
 use crate::commit::gate::Event;
 use crate::store::StoreError;
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::state::Database;
 use crate::commit::counters::count;
-use crate::commit::door::{Errno, FileKind, Reply};
+use crate::commit::file_api::{Errno, FileKind, Reply};
 
 /// How long a read waits (bounded-answer).
 const READ_TIMEOUT: Duration = Duration::from_secs(3);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::state::{Database, State};
 use super::writing::{Follow, JournalFollow, Writing};
 use crate::capture::{DatabaseShape, JournalCapture, JournalCommit, WalCapture};
-use crate::commit::door::{Errno, FileKind, LockRequest, Owner, Reply};
+use crate::commit::file_api::{Errno, FileKind, LockRequest, Owner, Reply};
 use crate::commit::gate::Phase;
 use crate::core::ports::{ByteRange, LockFile, LockKind};
 use crate::sqlite::locks;

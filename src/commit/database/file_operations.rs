@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::state::{Database, Opened};
-use crate::commit::door::{
+use crate::commit::file_api::{
     Conflict, DatabaseFiles, Errno, FileKind, Handle, LockRequest, Owner, Reply, ShmBacking, Writer,
 };
 use crate::commit::gate::{Event, Life};
@@ -288,7 +288,7 @@ impl DatabaseFiles for Database {
     fn has_frames(&self) -> bool {
         let is_copied =
             || self.store.backfill().is_ok_and(|(frames, backfilled)| frames <= backfilled);
-        self.is_wal() && !self.store.is_put_away() && !is_copied()
+        self.is_wal() && !self.store.has_closed_files() && !is_copied()
     }
 
     fn is_open(&self) -> bool {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::state::{Database, Later, State};
 use super::writing::{Follow, JournalAnswer, JournalEnd, Withheld, Writing};
 use crate::capture::{JournalCapture, JournalCommit, JournalEvent};
-use crate::commit::door::{Errno, FileKind, Reply};
+use crate::commit::file_api::{Errno, FileKind, Reply};
 use crate::commit::gate::{Hold, Phase};
 use crate::core::ports::LockFile;
 use crate::store::JournalMode;

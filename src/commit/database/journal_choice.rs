@@ -6,7 +6,7 @@
 //! process is let in.
 
 use super::state::{Database, State};
-use crate::commit::door::{LockRequest, Owner};
+use crate::commit::file_api::{LockRequest, Owner};
 use crate::commit::gate::{Hold, covers};
 use crate::core::ports::LockFile;
 use crate::sqlite::locks;

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use serde::{Deserialize, Serialize};
 
 use super::state::{Database, Opened, State};
-use crate::commit::door::{Handle, Owner};
+use crate::commit::file_api::{Handle, Owner};
 use crate::commit::gate::{ClusterLock, FileLocks, Hold};
 use crate::core::{Position, TransactionId};
 use crate::store;

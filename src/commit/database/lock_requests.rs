@@ -7,7 +7,7 @@ use super::state::{Database, Later, State};
 use super::writing::{Follow, JournalFollow, Writing};
 use crate::capture::{JournalCapture, WalCapture};
 use crate::commit::counters::count;
-use crate::commit::door::{Errno, FileKind, Reply};
+use crate::commit::file_api::{Errno, FileKind, Reply};
 use crate::commit::gate::{Answer, Event, LockRequest, RequestId};
 use crate::core::ports::{LockFile, LockKind};
 

@@ -47,7 +47,7 @@ impl Database {
     fn put_away_if_idle(self: &Arc<Self>) {
         let mut state = self.state.lock();
         // It is in use. This is called again when that ends.
-        if !state.is_idle() || self.store.is_put_away() {
+        if !state.is_idle() || self.store.has_closed_files() {
             state.last_use.is_watched = false;
             return;
         }
@@ -75,7 +75,7 @@ impl Database {
         // The leader goes through all locks that are held with each one that it gives.
         let mut later = Later::default();
         self.step_in(&mut state, Event::PutAway, &mut later);
-        if !self.store.is_put_away() {
+        if !self.store.has_closed_files() {
             self.put_away_later(&mut state);
         }
         drop(state);

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use crate::commit::door::Reply;
+use crate::commit::file_api::Reply;
 use crate::commit::gate::{LockRequest, RequestId};
 
 #[derive(Default)]

@@ -25,7 +25,7 @@ use crate::commit::consensus::arbiter::Arbiter;
 use crate::commit::consensus::group::{Leadership, SharedGroup};
 use crate::commit::consensus::propose::Proposer;
 use crate::commit::counters::Counters;
-use crate::commit::door::{Errno, FileKind, Handle, Owner, Reply};
+use crate::commit::file_api::{Errno, FileKind, Handle, Owner, Reply};
 use crate::commit::gate::{ClusterLock, Event, Gate, Life};
 use crate::commit::notice::Notices;
 use crate::commit::settings::{LiveSettings, Settings};

@@ -20,7 +20,7 @@ use super::writing::{Follow, InheritedProposal, JournalEnd, JournalFollow, Withh
 use crate::capture::WalCapture;
 use crate::cluster::{Refusal, Verdict};
 use crate::commit::consensus::propose;
-use crate::commit::door::Errno;
+use crate::commit::file_api::Errno;
 use crate::commit::gate::{Event, Hold, Phase, Queued};
 use crate::core::{Position, TransactionId};
 use crate::store::{Inherited, StoreError};
@@ -293,7 +293,7 @@ fn inherited_hold(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commit::door::{Handle, Owner};
+    use crate::commit::file_api::{Handle, Owner};
     use crate::commit::gate::request::LockOwner;
     use crate::core::ports::LockFile;
     use crate::core::{Boot, Checksum, NodeId, Txid};

@@ -9,7 +9,7 @@ use super::state::Database;
 use super::writing::Withheld;
 use crate::capture::{ReadAt, WalTransaction};
 use crate::cluster::Payload;
-use crate::commit::door::Errno;
+use crate::commit::file_api::Errno;
 use crate::commit::settings::Settings;
 use crate::core::Position;
 use crate::core::clock::signed_unix_ms;

@@ -9,7 +9,7 @@ use super::bytes::Wal;
 use super::state::{Database, Later, State};
 use super::writing::{Follow, Withheld, Writing};
 use crate::capture::{CaptureError, JournalEvent, Refusal, WalEvent};
-use crate::commit::door::{Errno, FileKind, Handle, Reply, Writer};
+use crate::commit::file_api::{Errno, FileKind, Handle, Reply, Writer};
 use crate::commit::gate::Phase;
 use crate::core::ports::LockFile;
 use crate::sqlite::wal::{HEADER_SIZE, frame_offset};

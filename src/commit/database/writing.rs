@@ -8,7 +8,7 @@ use crate::cluster::Verdict;
 use crate::core::Position;
 use crate::store::Preview;
 
-use crate::commit::door::{Errno, Reply};
+use crate::commit::file_api::{Errno, Reply};
 use crate::commit::gate::Owner;
 
 pub struct Writing {

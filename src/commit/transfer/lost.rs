@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use crate::cluster;
 use crate::commit::database::state::{Database, State};
 use crate::commit::databases::AllDatabases;
-use crate::commit::door::Errno;
+use crate::commit::file_api::Errno;
 use crate::commit::gate::Life;
 use crate::core::{DatabaseName, EntryId, Incarnation, NodeId};
 use crate::raft::{IncomingDatabase, SnapshotDatabase};

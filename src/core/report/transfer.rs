@@ -11,7 +11,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::position_text::{self, PositionText};
-use crate::core::later::Later;
+use crate::core::boxed_future::BoxedFuture;
 use crate::core::{DatabaseName, Incarnation, JournalMode, Position};
 
 /// The largest piece of an upload, in bytes.
@@ -22,7 +22,7 @@ pub const PIECE_MAX: usize = 8 << 20;
 /// Every method returns within its `timeout`, or soon (bounded-answer).
 pub trait Transfers: Send + Sync {
     /// Begins an upload, or continues an earlier one of the same bytes.
-    fn begin_upload(&self, upload: Upload) -> Later<'_, Result<Uploaded, TransferError>>;
+    fn begin_upload(&self, upload: Upload) -> BoxedFuture<'_, Result<Uploaded, TransferError>>;
 
     /// Adds the next piece, which begins at `offset`. Pieces must come in order.
     fn upload_piece(
@@ -30,7 +30,7 @@ pub trait Transfers: Send + Sync {
         id: UploadId,
         offset: u64,
         piece: bytes::Bytes,
-    ) -> Later<'_, Result<Uploaded, TransferError>>;
+    ) -> BoxedFuture<'_, Result<Uploaded, TransferError>>;
 
     /// Checks an upload that is complete, and creates the database on all nodes in one transaction.
     /// `None`: it is not finished within `timeout`; call this again.
@@ -38,30 +38,30 @@ pub trait Transfers: Send + Sync {
         &self,
         id: UploadId,
         timeout: Duration,
-    ) -> Later<'_, Result<Option<Imported>, TransferError>>;
+    ) -> BoxedFuture<'_, Result<Option<Imported>, TransferError>>;
 
     /// Discards an upload, unless it is being imported already.
-    fn drop_upload(&self, id: UploadId) -> Later<'_, Result<Uploaded, TransferError>>;
+    fn drop_upload(&self, id: UploadId) -> BoxedFuture<'_, Result<Uploaded, TransferError>>;
 
     /// Exports the present state of a database on this node. Writers can go on.
     fn export(
         &self,
         database: DatabaseName,
         timeout: Duration,
-    ) -> Later<'_, Result<Export, TransferError>>;
+    ) -> BoxedFuture<'_, Result<Export, TransferError>>;
 
     /// Lists the databases that were set aside on this node (nothing-discarded).
-    fn diverged(&self) -> Later<'_, Result<Vec<Diverged>, TransferError>>;
+    fn diverged(&self) -> BoxedFuture<'_, Result<Vec<Diverged>, TransferError>>;
 
     /// Exports one of them. `database` can be left out if there is only one under this id.
     fn export_diverged(
         &self,
         id: String,
         database: Option<DatabaseName>,
-    ) -> Later<'_, Result<Export, TransferError>>;
+    ) -> BoxedFuture<'_, Result<Export, TransferError>>;
 
     /// Deletes them for good, and returns what was deleted.
-    fn drop_diverged(&self, id: String) -> Later<'_, Result<Diverged, TransferError>>;
+    fn drop_diverged(&self, id: String) -> BoxedFuture<'_, Result<Diverged, TransferError>>;
 }
 
 /// What is going to be uploaded.

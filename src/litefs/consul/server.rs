@@ -8,7 +8,7 @@
 //! ended.
 //!
 //! The server draws a new token at each start, which only LiteFS's configuration file has
-//! (no-open-door).
+//! (authenticated-access).
 
 use std::convert::Infallible;
 use std::net::Ipv4Addr;

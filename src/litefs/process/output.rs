@@ -62,7 +62,7 @@ fn log_line(line: &str) {
     }
 }
 
-/// Hides the token in the URL of the Consul server, which LiteFS prints (no-open-door).
+/// Hides the token in the URL of the Consul server, which LiteFS prints (authenticated-access).
 fn hide_token(line: &str) -> String {
     let hidden = line.split_once("http://litefs:").and_then(|(before, rest)| {
         let (_, after) = rest.split_once('@')?;

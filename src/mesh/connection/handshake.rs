@@ -221,7 +221,7 @@ pub struct Listener<'a, M> {
     pub log: LogMembers,
 }
 
-/// Accepts or refuses a connection (no-open-door).
+/// Accepts or refuses a connection (authenticated-access).
 pub async fn admit<M: Fn(&str) -> Option<NodeId>>(
     stream: TcpStream,
     tls: &Tls,

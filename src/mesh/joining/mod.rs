@@ -2,7 +2,7 @@
 //! certificate.
 //!
 //! The new node knows the hash of the CA from its token, and checks the listener by it before it
-//! sends anything. The listener lets in whoever has the secret of a valid token (no-open-door). The
+//! sends anything. The listener lets in whoever has the secret of a valid token (authenticated-access). The
 //! new node sends a certificate request, so that its private key never leaves it.
 
 pub mod door;

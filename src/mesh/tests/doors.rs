@@ -1,4 +1,4 @@
-//! no-open-door: who is not let in, from either side.
+//! authenticated-access: who is not let in, from either side.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

@@ -62,7 +62,7 @@ async fn a_node_that_knows_the_ca_gets_an_answer() {
     assert_eq!(*door.asked.0.lock().expect("a lock"), [wish]);
 }
 
-/// no-open-door, from the other side: a secret is told to nobody but the token's cluster.
+/// authenticated-access, from the other side: a secret is told to nobody but the token's cluster.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stranger_hears_nothing() {
     let (ca, other) = (Ca::create("test").expect("a CA"), Ca::create("test").expect("a CA"));

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use super::call::{Answer, Call, Result, errno};
 use super::xattrs::is_about_xattrs;
 use crate::commit::Except;
-use crate::commit::door::{self, FileKind, Handle};
+use crate::commit::file_api::{self, FileKind, Handle};
 use crate::core::DatabaseName;
 use crate::files::{self, CLOSE_TIMEOUT, FileError, FileId, Instance, NewAttributes, Opener};
 use crate::fuse::{Attributes, FileType, OpenFlags, Operation};
@@ -348,7 +348,7 @@ impl Call<'_> {
                 })
             };
             companions
-                .extend(entry(Part::Journal).filter(|_| files.exists(door::FileKind::Journal)));
+                .extend(entry(Part::Journal).filter(|_| files.exists(file_api::FileKind::Journal)));
             companions.extend(entry(Part::Wal).filter(|_| files.is_used() && files.has_frames()));
             main_files.extend(entry(Part::Database));
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::call::{Answer, Call, Result};
-use crate::commit::door::is_of_sqlite;
+use crate::commit::file_api::is_of_sqlite;
 use crate::core::ports::{ByteRange, LockKind};
 use crate::files::{Caller, FileError, FileId, Holder, Instance, LockRequest, Locker};
 use crate::fuse::{FileHandle, Lock, LockOwner};

@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 
-use crate::commit::door::FileKind;
+use crate::commit::file_api::FileKind;
 use crate::core::{DatabaseName, NameError};
 
 /// The files that the folder shows of each database.

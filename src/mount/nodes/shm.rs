@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::commit::door;
+use crate::commit::file_api;
 use crate::fuse::{BackingId, Errno, FileHandle};
 
 /// What waits until the daemon has the shm open.
@@ -72,7 +72,7 @@ impl Shm {
     /// [`Self::closed`].
     pub(in crate::mount) fn backing(
         &self,
-        files: &dyn door::DatabaseFiles,
+        files: &dyn file_api::DatabaseFiles,
         register: impl FnOnce(&File) -> io::Result<BackingId>,
     ) -> Result<Arc<BackingId>, Errno> {
         let mut state = self.state();
@@ -80,7 +80,7 @@ impl Shm {
             backed.open += 1;
             return Ok(backed.backing.clone());
         }
-        let door::ShmBacking { file, keeps } =
+        let file_api::ShmBacking { file, keeps } =
             files.shm_backing().map_err(|e| Errno::from_i32(e.0))?;
         let backing = register(&file).map(Arc::new).map_err(|error| {
             tracing::error!(database = %files.name(), %error, "the kernel refused the shm for passthrough");
@@ -97,10 +97,10 @@ impl Shm {
         &self,
         backing: BackingId,
         open: u64,
-        files: &dyn door::DatabaseFiles,
+        files: &dyn file_api::DatabaseFiles,
     ) {
         match files.shm_backing() {
-            Ok(door::ShmBacking { keeps, .. }) => {
+            Ok(file_api::ShmBacking { keeps, .. }) => {
                 let backing = Arc::new(backing);
                 *self.state() = State::Passthrough(Backed { backing, open, _keeps: keeps });
             }
@@ -111,7 +111,7 @@ impl Shm {
     }
 
     /// One of those that have it open closed it. After the last the kernel lets go of the file.
-    pub(in crate::mount) fn closed(&self, files: &dyn door::DatabaseFiles) {
+    pub(in crate::mount) fn closed(&self, files: &dyn file_api::DatabaseFiles) {
         let mut state = self.state();
         if let State::Passthrough(backed) = &mut *state {
             backed.open = backed.open.saturating_sub(1);

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use parking_lot::Mutex;
 
-use crate::commit::door::Databases;
+use crate::commit::file_api::Databases;
 use crate::fuse::FileHandle;
 use crate::mount::nodes::names::Special;
 use crate::mount::nodes::tree::Known;

@@ -12,7 +12,7 @@ use std::time::SystemTime;
 
 use parking_lot::{Mutex, RwLock};
 
-use crate::commit::door::{DatabaseFiles, Databases};
+use crate::commit::file_api::{DatabaseFiles, Databases};
 use crate::core::ports::KernelCache;
 use crate::core::{DatabaseName, Position};
 use crate::files::{Entry, Files};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::fixture::{Fixture, until};
-use crate::commit::door::{Databases, FileKind};
+use crate::commit::file_api::{Databases, FileKind};
 use crate::core::DatabaseName;
 
 fn errno<T: std::fmt::Debug>(result: std::io::Result<T>) -> i32 {

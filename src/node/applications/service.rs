@@ -18,7 +18,7 @@ use crate::core::applications::{
     ApplicationAction, ApplicationError, ApplicationState, ApplicationStatus, GuardAnswer,
     GuardReport,
 };
-use crate::core::engine::Later;
+use crate::core::engine::BoxedFuture;
 use crate::files::Files;
 use crate::mesh::{Connection, StreamHandler};
 use crate::node::members::Membership;
@@ -156,7 +156,7 @@ impl api::Applications for ApplicationService {
         name: &'a str,
         after: u64,
         time: Duration,
-    ) -> Later<'a, Result<ApplicationStatus>> {
+    ) -> BoxedFuture<'a, Result<ApplicationStatus>> {
         Box::pin(async move {
             let has_changed =
                 |all: &Applications| all.get(name).is_none_or(|one| one.index > after);
@@ -171,7 +171,7 @@ impl api::Applications for ApplicationService {
         name: &'a str,
         action: ApplicationAction,
         time: Duration,
-    ) -> Later<'a, Result<Option<ApplicationStatus>>> {
+    ) -> BoxedFuture<'a, Result<Option<ApplicationStatus>>> {
         Box::pin(self.steer(name, action, time))
     }
 
@@ -180,15 +180,23 @@ impl api::Applications for ApplicationService {
         member: &'a str,
         is_drained: bool,
         time: Duration,
-    ) -> Later<'a, Result<Vec<ApplicationStatus>>> {
+    ) -> BoxedFuture<'a, Result<Vec<ApplicationStatus>>> {
         Box::pin(self.set_drained(member, is_drained, time))
     }
 
-    fn report<'a>(&'a self, name: &'a str, report: GuardReport) -> Later<'a, Result<GuardAnswer>> {
+    fn report<'a>(
+        &'a self,
+        name: &'a str,
+        report: GuardReport,
+    ) -> BoxedFuture<'a, Result<GuardAnswer>> {
         Box::pin(async move { self.guards()?.report(name, report).await })
     }
 
-    fn connect<'a>(&'a self, name: &'a str, epoch: u64) -> Later<'a, Result<Box<dyn ByteStream>>> {
+    fn connect<'a>(
+        &'a self,
+        name: &'a str,
+        epoch: u64,
+    ) -> BoxedFuture<'a, Result<Box<dyn ByteStream>>> {
         Box::pin(tunnels::open(&self.leader, name, epoch))
     }
 }

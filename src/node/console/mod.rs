@@ -13,7 +13,7 @@ use crate::core::console::{
     BackupContents, Check, Console, ContentsRequest, EventFilter, EventStart, EventStream,
     ReportedNode, RestoreRequest, RestoreStatus, RestoreUnderWay,
 };
-use crate::core::engine::{Engine, Later, Unavailable};
+use crate::core::engine::{BoxedFuture, Engine, Unavailable};
 use crate::node::events::{EventSource, subscribe};
 
 pub struct NodeConsole {
@@ -42,15 +42,15 @@ impl NodeConsole {
 }
 
 impl Console for NodeConsole {
-    fn events(&self, start: EventStart, filter: EventFilter) -> Later<'_, EventStream> {
+    fn events(&self, start: EventStart, filter: EventFilter) -> BoxedFuture<'_, EventStream> {
         Box::pin(subscribe(&self.events, &self.engine, start, filter))
     }
 
-    fn nodes(&self) -> Later<'_, Vec<ReportedNode>> {
+    fn nodes(&self) -> BoxedFuture<'_, Vec<ReportedNode>> {
         Box::pin(self.reports.collect(&self.events.membership))
     }
 
-    fn doctor(&self) -> Later<'_, Result<Vec<Check>, Unavailable>> {
+    fn doctor(&self) -> BoxedFuture<'_, Result<Vec<Check>, Unavailable>> {
         Box::pin(self.commands.doctor())
     }
 
@@ -58,14 +58,14 @@ impl Console for NodeConsole {
         &self,
         request: RestoreRequest,
         timeout: Duration,
-    ) -> Later<'_, Result<RestoreStatus, RestoreUnderWay>> {
+    ) -> BoxedFuture<'_, Result<RestoreStatus, RestoreUnderWay>> {
         Box::pin(self.commands.restore(request, timeout))
     }
 
     fn backup_contents(
         &self,
         request: ContentsRequest,
-    ) -> Later<'_, Result<BackupContents, Unavailable>> {
+    ) -> BoxedFuture<'_, Result<BackupContents, Unavailable>> {
         Box::pin(self.commands.backup_contents(request))
     }
 

@@ -161,7 +161,7 @@ mod tests {
     use crate::cluster::Node;
     use crate::core::EntryId;
 
-    /// no-open-door: a used token repeats its answer to the same node, and gives nobody another node's name.
+    /// authenticated-access: a used token repeats its answer to the same node, and gives nobody another node's name.
     #[test]
     fn an_answer_is_repeated_for_the_same_name_only() {
         let mut state = State::default();

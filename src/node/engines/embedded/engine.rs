@@ -9,9 +9,10 @@ use super::lag_watch::LAG_MAX_MS;
 use crate::commit::{AllDatabases, Arbiter, Uploads};
 use crate::core::config::{ChangeError, Config, ConfigView};
 use crate::core::engine::{
-    BackupRefusal, BackupRequest, BackupStatus, BarrierPassed, CatchUpFailure, CheckedDatabase,
-    Copy, DatabaseStatus, Engine, JournalMode, Later, MemberRole, MemberStatus, Metrics, Quorum,
-    RaftRole, Role, SnapshotStage, Status, Switchover, SwitchoverError, Unavailable, Writer,
+    BackupRefusal, BackupRequest, BackupStatus, BarrierPassed, BoxedFuture, CatchUpFailure,
+    CheckedDatabase, Copy, DatabaseStatus, Engine, JournalMode, MemberRole, MemberStatus, Metrics,
+    Quorum, RaftRole, Role, SnapshotStage, Status, Switchover, SwitchoverError, Unavailable,
+    Writer,
 };
 use crate::core::history::LeaderChange;
 use crate::core::members::{NotDone, Told, Wish};
@@ -304,7 +305,7 @@ impl Engine for EmbeddedEngine {
     fn change_config(
         &self,
         patch: serde_json::Value,
-    ) -> Later<'_, Result<ConfigView, ChangeError>> {
+    ) -> BoxedFuture<'_, Result<ConfigView, ChangeError>> {
         let runtime_config = Arc::clone(&self.runtime_config);
         Box::pin(async move {
             let changed = tokio::task::spawn_blocking(move || runtime_config.change(&patch)).await;
@@ -315,14 +316,14 @@ impl Engine for EmbeddedEngine {
     fn change_config_everywhere(
         &self,
         patch: serde_json::Value,
-    ) -> Later<'_, Result<ConfigView, ChangeError>> {
+    ) -> BoxedFuture<'_, Result<ConfigView, ChangeError>> {
         Box::pin(async move {
             self.services.standings.change_everywhere(patch).await?;
             Ok(self.runtime_config.view())
         })
     }
 
-    fn barrier(&self, timeout: Duration) -> Later<'_, Result<BarrierPassed, Unavailable>> {
+    fn barrier(&self, timeout: Duration) -> BoxedFuture<'_, Result<BarrierPassed, Unavailable>> {
         Box::pin(async move {
             let index = self.databases.barrier(timeout).await.map_err(Unavailable)?;
             if let Some(files) = &self.files {
@@ -337,7 +338,7 @@ impl Engine for EmbeddedEngine {
         to: Option<String>,
         asked: &'static str,
         timeout: Duration,
-    ) -> Later<'_, Result<Switchover, SwitchoverError>> {
+    ) -> BoxedFuture<'_, Result<Switchover, SwitchoverError>> {
         Box::pin(async move {
             let target = match &to {
                 None => None,
@@ -368,7 +369,7 @@ impl Engine for EmbeddedEngine {
         })
     }
 
-    fn administer(&self, wish: Wish, timeout: Duration) -> Later<'_, Result<Told, NotDone>> {
+    fn administer(&self, wish: Wish, timeout: Duration) -> BoxedFuture<'_, Result<Told, NotDone>> {
         Box::pin(self.membership.ask(wish, timeout))
     }
 
@@ -376,11 +377,11 @@ impl Engine for EmbeddedEngine {
         &self,
         request: BackupRequest,
         timeout: Duration,
-    ) -> Later<'_, Result<Vec<BackupStatus>, BackupRefusal>> {
+    ) -> BoxedFuture<'_, Result<Vec<BackupStatus>, BackupRefusal>> {
         Box::pin(self.services.backups.now(request, timeout))
     }
 
-    fn check(&self, database: DatabaseName, timeout: Duration) -> Later<'_, CheckedDatabase> {
+    fn check(&self, database: DatabaseName, timeout: Duration) -> BoxedFuture<'_, CheckedDatabase> {
         Box::pin(async move {
             let known = self.membership.roster.now();
             let copies = known.members.iter().map(async |(id, Named { name, .. })| {

@@ -7,14 +7,14 @@ use bytes::Bytes;
 
 use super::engine::EmbeddedEngine;
 use crate::core::DatabaseName;
-use crate::core::engine::Later;
+use crate::core::engine::BoxedFuture;
 use crate::core::transfer::{
     Diverged, Export, Imported, TransferError, Transfers, Upload, UploadId, Uploaded,
 };
 use crate::files::Files;
 
 impl Transfers for EmbeddedEngine {
-    fn begin_upload(&self, upload: Upload) -> Later<'_, Result<Uploaded, TransferError>> {
+    fn begin_upload(&self, upload: Upload) -> BoxedFuture<'_, Result<Uploaded, TransferError>> {
         let (uploads, files) = (Arc::clone(&self.uploads), self.files.clone());
         Box::pin(blocking(move || {
             check_place(files.as_deref(), &upload.database).and_then(|()| uploads.begin(&upload))
@@ -26,7 +26,7 @@ impl Transfers for EmbeddedEngine {
         id: UploadId,
         offset: u64,
         piece: Bytes,
-    ) -> Later<'_, Result<Uploaded, TransferError>> {
+    ) -> BoxedFuture<'_, Result<Uploaded, TransferError>> {
         let uploads = Arc::clone(&self.uploads);
         Box::pin(blocking(move || uploads.piece(&id, offset, &piece)))
     }
@@ -35,7 +35,7 @@ impl Transfers for EmbeddedEngine {
         &self,
         id: UploadId,
         timeout: Duration,
-    ) -> Later<'_, Result<Option<Imported>, TransferError>> {
+    ) -> BoxedFuture<'_, Result<Option<Imported>, TransferError>> {
         Box::pin(async move {
             let imported = self.uploads.finish(id, timeout).await?;
             if let Some((files, name)) =
@@ -48,7 +48,7 @@ impl Transfers for EmbeddedEngine {
         })
     }
 
-    fn drop_upload(&self, id: UploadId) -> Later<'_, Result<Uploaded, TransferError>> {
+    fn drop_upload(&self, id: UploadId) -> BoxedFuture<'_, Result<Uploaded, TransferError>> {
         let uploads = Arc::clone(&self.uploads);
         Box::pin(blocking(move || uploads.forget(&id)))
     }
@@ -57,12 +57,12 @@ impl Transfers for EmbeddedEngine {
         &self,
         database: DatabaseName,
         timeout: Duration,
-    ) -> Later<'_, Result<Export, TransferError>> {
+    ) -> BoxedFuture<'_, Result<Export, TransferError>> {
         let (databases, uploads) = (Arc::clone(&self.databases), Arc::clone(&self.uploads));
         Box::pin(blocking(move || databases.export(&database, uploads.folder(), timeout)))
     }
 
-    fn diverged(&self) -> Later<'_, Result<Vec<Diverged>, TransferError>> {
+    fn diverged(&self) -> BoxedFuture<'_, Result<Vec<Diverged>, TransferError>> {
         let databases = Arc::clone(&self.databases);
         Box::pin(blocking(move || databases.diverged()))
     }
@@ -71,12 +71,12 @@ impl Transfers for EmbeddedEngine {
         &self,
         id: String,
         database: Option<DatabaseName>,
-    ) -> Later<'_, Result<Export, TransferError>> {
+    ) -> BoxedFuture<'_, Result<Export, TransferError>> {
         let databases = Arc::clone(&self.databases);
         Box::pin(blocking(move || databases.export_diverged(&id, database.as_ref())))
     }
 
-    fn drop_diverged(&self, id: String) -> Later<'_, Result<Diverged, TransferError>> {
+    fn drop_diverged(&self, id: String) -> BoxedFuture<'_, Result<Diverged, TransferError>> {
         let databases = Arc::clone(&self.databases);
         Box::pin(blocking(move || databases.drop_diverged(&id)))
     }

@@ -17,8 +17,9 @@ use crate::cluster::Tenure;
 use crate::commit::Uploads;
 use crate::core::config::{ChangeError, Config, ConfigView, JournalPolicy};
 use crate::core::engine::{
-    BackupRefusal, BackupRequest, BackupStatus, BarrierPassed, CheckedDatabase, DatabaseStatus,
-    Engine, JournalMode, Later, Metrics, Role, Status, Switchover, SwitchoverError, Unavailable,
+    BackupRefusal, BackupRequest, BackupStatus, BarrierPassed, BoxedFuture, CheckedDatabase,
+    DatabaseStatus, Engine, JournalMode, Metrics, Role, Status, Switchover, SwitchoverError,
+    Unavailable,
 };
 use crate::core::history::LeaderChange;
 use crate::core::members::{NotDone, Told, Wish};
@@ -182,13 +183,13 @@ impl Engine for LitefsEngine {
     fn change_config(
         &self,
         patch: serde_json::Value,
-    ) -> Later<'_, Result<ConfigView, ChangeError>> {
+    ) -> BoxedFuture<'_, Result<ConfigView, ChangeError>> {
         self.common.change_config(patch)
     }
 
     /// Waits until this node has everything that the primary has now. The primary shows a commit before it
     /// acknowledges it.
-    fn barrier(&self, timeout: Duration) -> Later<'_, Result<BarrierPassed, Unavailable>> {
+    fn barrier(&self, timeout: Duration) -> BoxedFuture<'_, Result<BarrierPassed, Unavailable>> {
         Box::pin(async move {
             let begun = Instant::now();
             let wanted = self.primary_positions(timeout).await?;
@@ -214,7 +215,7 @@ impl Engine for LitefsEngine {
         to: Option<String>,
         asked: &'static str,
         timeout: Duration,
-    ) -> Later<'_, Result<Switchover, SwitchoverError>> {
+    ) -> BoxedFuture<'_, Result<Switchover, SwitchoverError>> {
         Box::pin(async move {
             let refused = |why: String| Err(SwitchoverError::Refused(why));
             let target = match &to {
@@ -238,7 +239,7 @@ impl Engine for LitefsEngine {
         })
     }
 
-    fn administer(&self, wish: Wish, timeout: Duration) -> Later<'_, Result<Told, NotDone>> {
+    fn administer(&self, wish: Wish, timeout: Duration) -> BoxedFuture<'_, Result<Told, NotDone>> {
         self.common.administer(wish, timeout)
     }
 
@@ -246,11 +247,11 @@ impl Engine for LitefsEngine {
         &self,
         _: BackupRequest,
         _: Duration,
-    ) -> Later<'_, Result<Vec<BackupStatus>, BackupRefusal>> {
+    ) -> BoxedFuture<'_, Result<Vec<BackupStatus>, BackupRefusal>> {
         Box::pin(async { Err(BackupRefusal::Failed("the backup needs engine: embedded".into())) })
     }
 
-    fn check(&self, database: DatabaseName, timeout: Duration) -> Later<'_, CheckedDatabase> {
+    fn check(&self, database: DatabaseName, timeout: Duration) -> BoxedFuture<'_, CheckedDatabase> {
         Box::pin(async move {
             let copies = self.litefs.copies_of(database.as_str(), timeout).await;
             let copies = copies.into_iter().map(|(node, copy)| (self.common.name_of(node), copy));
@@ -260,7 +261,7 @@ impl Engine for LitefsEngine {
 }
 
 impl Transfers for LitefsEngine {
-    fn begin_upload(&self, upload: Upload) -> Later<'_, Result<Uploaded, TransferError>> {
+    fn begin_upload(&self, upload: Upload) -> BoxedFuture<'_, Result<Uploaded, TransferError>> {
         self.common.begin_upload(upload)
     }
 
@@ -269,7 +270,7 @@ impl Transfers for LitefsEngine {
         id: UploadId,
         offset: u64,
         piece: Bytes,
-    ) -> Later<'_, Result<Uploaded, TransferError>> {
+    ) -> BoxedFuture<'_, Result<Uploaded, TransferError>> {
         self.common.upload_piece(id, offset, piece)
     }
 
@@ -277,11 +278,11 @@ impl Transfers for LitefsEngine {
         &self,
         id: UploadId,
         timeout: Duration,
-    ) -> Later<'_, Result<Option<Imported>, TransferError>> {
+    ) -> BoxedFuture<'_, Result<Option<Imported>, TransferError>> {
         self.common.finish_upload(id, timeout)
     }
 
-    fn drop_upload(&self, id: UploadId) -> Later<'_, Result<Uploaded, TransferError>> {
+    fn drop_upload(&self, id: UploadId) -> BoxedFuture<'_, Result<Uploaded, TransferError>> {
         self.common.drop_upload(id)
     }
 
@@ -290,7 +291,7 @@ impl Transfers for LitefsEngine {
         &self,
         database: DatabaseName,
         timeout: Duration,
-    ) -> Later<'_, Result<Export, TransferError>> {
+    ) -> BoxedFuture<'_, Result<Export, TransferError>> {
         Box::pin(async move {
             let unavailable = |why: String| TransferError::Unavailable(why);
             let seen = self.litefs.seen();
@@ -307,7 +308,7 @@ impl Transfers for LitefsEngine {
         })
     }
 
-    fn diverged(&self) -> Later<'_, Result<Vec<Diverged>, TransferError>> {
+    fn diverged(&self) -> BoxedFuture<'_, Result<Vec<Diverged>, TransferError>> {
         self.common.diverged()
     }
 
@@ -315,11 +316,11 @@ impl Transfers for LitefsEngine {
         &self,
         id: String,
         database: Option<DatabaseName>,
-    ) -> Later<'_, Result<Export, TransferError>> {
+    ) -> BoxedFuture<'_, Result<Export, TransferError>> {
         self.common.export_diverged(id, database)
     }
 
-    fn drop_diverged(&self, id: String) -> Later<'_, Result<Diverged, TransferError>> {
+    fn drop_diverged(&self, id: String) -> BoxedFuture<'_, Result<Diverged, TransferError>> {
         self.common.drop_diverged(id)
     }
 }

@@ -3,4 +3,4 @@
 use std::pin::Pin;
 
 /// A boxed future, because a trait object cannot have `async` methods.
-pub type Later<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+pub type BoxedFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
