@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::core::hex::hex;
 
-/// The tree never gives an id twice, so the removal of a block is final.
+/// The tree never reuses an id, so the removal of a block is final.
 pub type BlockId = i64;
 
 pub const BLOCK_BYTES: u64 = 4 << 20;

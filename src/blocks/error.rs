@@ -23,7 +23,7 @@ pub enum BlockError {
     NoRoomOnQuorum,
     #[error("no quorum of the nodes has stored a block in time; try again")]
     NoQuorum,
-    #[error("the backup cannot give the block {}: {why}", .block.file_name())]
+    #[error("cannot read the block {} from the backup: {why}", .block.file_name())]
     Backup { block: Block, why: String },
     #[error("cannot use {}: {source}", .path.display())]
     Io { path: PathBuf, source: io::Error },

@@ -1,4 +1,4 @@
-//! Sends a block to a quorum, and fetches one from whoever has it. These calls work with any executor.
+//! Sends a block to a quorum, and fetches one from any node that has it. These calls work with any executor.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::shared::Blocks;
 use super::wire::{Answer, Request};
 use crate::core::NodeId;
 
-/// Between two attempts to give a node a block, and between two checks whether to give up.
+/// The time between two attempts to send a node a block, and between two checks whether to give up.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The nodes of a cluster, as far as blocks are concerned.
@@ -140,8 +140,8 @@ impl Blocks {
         }
     }
 
-    /// Gets a block that this node lacks, from another node or else from the backup, and stores it. If the disk does not
-    /// take it, it stays in memory for a while.
+    /// Gets a block that this node lacks, from another node or else from the backup, and stores it. If the disk does
+    /// not take it, it stays in memory for a while.
     pub async fn fetch(
         self: &Arc<Self>,
         block: Block,
@@ -156,15 +156,15 @@ impl Blocks {
             if let Ok(content) = me.on_disk(move |me| me.store.read(&block)).await {
                 return Ok(content);
             }
-            let kept = me.unstored(&block);
-            let is_kept = kept.is_some();
-            let content = match kept {
+            let in_memory = me.unstored(&block);
+            let was_in_memory = in_memory.is_some();
+            let content = match in_memory {
                 Some(content) => content,
                 None => me.find(block, quorums).await?,
             };
             me.on_disk(move |me| {
                 if let Err(error) = me.store.put(&block, &content)
-                    && !is_kept
+                    && !was_in_memory
                 {
                     tracing::debug!(%error, "a fetched block is only kept in memory");
                     me.keep_unstored(&block, content.clone());

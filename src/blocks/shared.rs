@@ -1,4 +1,4 @@
-//! The blocks of one node, with its ways to the other nodes and to the backup.
+//! The blocks of one node, with its connections to the other nodes and to the backup.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ use super::store::BlockStore;
 use crate::core::NodeId;
 use crate::raft::links::Links;
 
-/// A node whose disk is full keeps so many fetched blocks in memory, for the programs that read them.
+/// A node whose disk is full keeps this many fetched blocks in memory, for the programs that read them.
 const UNSTORED_MAX: usize = 8;
 
 /// Fetches of blocks whose ids differ by a multiple of this take turns.

@@ -16,14 +16,14 @@ use super::block::{Block, BlockId, CHUNK_BYTES, Content, PIECE_BYTES, into_chunk
 use super::error::BlockError;
 use crate::store::durable;
 
-/// So many consecutive ids share a directory.
+/// This many consecutive ids share a directory.
 pub const GROUP_IDS: i64 = 1 << 16;
 
 /// `O_DIRECT` needs offsets, lengths and addresses that are multiples of the disk's sector (open(2)).
 const HEADER_BYTES: usize = 4096;
 
 /// Rule 52: blocks leave more of the disk than the tree does, so that a node without room for blocks still follows the
-/// tree. A disk below 2 GiB keeps a share of this.
+/// tree.
 const RESERVE_BYTES: u64 = 640 << 20;
 
 /// The name of a file that is being written begins with this.
@@ -34,12 +34,17 @@ const BUFFERS_MAX: usize = 4;
 
 pub struct BlockStore {
     folder: PathBuf,
-    /// It tells the unfinished files of this process from those of earlier ones.
+    /// A random number that distinguishes the unfinished files of this process from those of earlier ones.
     process: u64,
     /// The groups whose directories are known to be durable.
     groups: Mutex<BTreeSet<i64>>,
     damaged: Mutex<BTreeSet<BlockId>>,
     buffers: Mutex<Vec<Vec<u8>>>,
+}
+
+/// How much of a reserve a disk keeps free. A disk below 2 GiB keeps a proportional share.
+pub fn reserve_on(disk_bytes: u64, reserve_bytes: u64) -> u64 {
+    reserve_bytes * (disk_bytes >> 20).min(2048) / 2048
 }
 
 fn failed(path: &Path) -> impl Fn(io::Error) -> BlockError {
@@ -153,8 +158,8 @@ impl BlockStore {
         self.damaged.lock().remove(&id);
     }
 
-    /// Returns if this node has the block, undamaged and durably. Rule 63: the process that renamed the file may have been
-    /// killed before it synced the directory.
+    /// Returns if this node has the block, undamaged and durably. Rule 63: the process that renamed the file may have
+    /// been killed before it synced the directory.
     pub fn confirm(&self, block: &Block) -> Result<(), BlockError> {
         self.read(block)?;
         let folder = self.durable_folder_of(block)?;
@@ -175,7 +180,7 @@ impl BlockStore {
         let there = self.folder.ancestors().find(|path| path.exists()).unwrap_or(&self.folder);
         let disk = rustix::fs::statvfs(there).map_err(|error| failed(there)(error.into()))?;
         let [bytes, free] = [disk.f_blocks, disk.f_bavail].map(|n| n.saturating_mul(disk.f_frsize));
-        if free < RESERVE_BYTES * (bytes >> 20).min(2048) / 2048 {
+        if free < reserve_on(bytes, RESERVE_BYTES) {
             return Err(BlockError::NoRoom(self.folder.clone()));
         }
         Ok(())
@@ -202,8 +207,8 @@ impl BlockStore {
         Ok(())
     }
 
-    /// Large blocks bypass the page cache if the file system allows that. The mount has its own cache of the content, and
-    /// a node that only stores a copy would push its databases out of memory.
+    /// Large blocks bypass the page cache if the file system allows that. The mount has its own cache of the content,
+    /// and a node that only stores a copy would push its databases out of memory.
     fn write(&self, file: &File, content: &Content) -> io::Result<()> {
         let mut header: Vec<u8> = content.sums.iter().flat_map(|sum| sum.to_be_bytes()).collect();
         header.resize(HEADER_BYTES, 0);
@@ -221,8 +226,8 @@ impl BlockStore {
     }
 
     fn write_aligned(&self, file: &File, header: &[u8], content: &Content) -> io::Result<()> {
-        let kept = self.buffers.lock().pop();
-        let mut buffer = kept.unwrap_or_else(|| vec![0; CHUNK_BYTES as usize + 2 * HEADER_BYTES]);
+        let spare = self.buffers.lock().pop();
+        let mut buffer = spare.unwrap_or_else(|| vec![0; CHUNK_BYTES as usize + 2 * HEADER_BYTES]);
         let start = buffer.as_ptr().align_offset(HEADER_BYTES);
         let (aligned, mut offset, mut before) = (&mut buffer[start..], 0, header);
         for chunk in &content.chunks {

@@ -1,17 +1,18 @@
 //! What `stat` shows of an entry, and what `chmod`, `chown` and `touch` change.
 
 use super::error::{FileError, Result};
-use super::open::{Change, Instance};
+use super::instance::Instance;
+use super::open::Change;
 use super::queue::Kind;
 use super::state::Files;
 use super::tables::{Entry, HOLE, PIECE_BYTES, Permissions, PieceId, ROOT, Tables};
 use crate::commit::file_api::DatabaseFiles;
 use crate::core::DatabaseName;
 
-/// The stamp of the top folder once a program has given it an owner or a mode. Until then the settings decide.
+/// The stamp of the root directory once a program has set its owner or mode. Until then the settings decide.
 const HAS_OWN_PERMISSIONS: i64 = 1;
 
-/// For how many folders the link count is kept.
+/// The maximum number of directories whose link count is cached.
 const FOLDER_LINKS_MAX: usize = 4096;
 
 pub struct Stat {
@@ -43,8 +44,9 @@ impl NewAttributes {
     }
 }
 
-/// The time of a database's last change, the same on all nodes: that of its last commit, unless its entry has got a time
-/// since. The entry's stamp then is the time of that commit. A file that has just become a database keeps its time.
+/// The time of a database's last change, which is the same on all nodes. It is the time of the last commit, unless a
+/// program has set the entry's time since. In that case the entry's stamp is the time of that commit. A file that has
+/// just become a database keeps its time.
 pub fn database_mtime_ns(database: &dyn DatabaseFiles, entry: Option<&Entry>) -> Option<i64> {
     let committed_ms = database.committed_ms();
     let is_set = |entry: &&Entry| {
@@ -109,7 +111,7 @@ impl Files {
         Ok(Stat { entry, links, stored_bytes: stored })
     }
 
-    /// Each walk of a path asks for the folders on it, so the count is kept until the folder changes.
+    /// Each walk of a path asks for the directories on it, so the count is kept until the directory changes.
     fn links_of_folder(&self, folder: &Entry) -> Result<u32> {
         let known = self.folder_links.lock().get(&folder.id).copied();
         if let Some((_, links)) = known.filter(|(ctime_ns, _)| *ctime_ns == folder.ctime_ns) {
@@ -127,7 +129,13 @@ impl Files {
     pub async fn set_attributes(&self, instance: Instance, mut new: NewAttributes) -> Result<()> {
         if let Ok(open) = self.open_file(instance) {
             let _writer = open.writer.lock().await;
-            let (in_tree, mut draft) = (self.tree.entry(instance.file)?, open.draft.lock());
+            let may_be_first = {
+                let state = &open.draft.lock().state;
+                state.is_unnamed()
+                    || (state.is_unpublished() && state.entry.version == state.entry.id)
+            };
+            let in_tree = if may_be_first { self.tree.entry(instance.file)? } else { None };
+            let mut draft = open.draft.lock();
             let state = &mut draft.state;
             // The first version of a new file gets its mode and its owner in the same commit as its content.
             let is_first = in_tree.as_ref().map_or(state.is_unnamed(), |entry| {

@@ -1,7 +1,8 @@
 //! The names and attributes that the kernel may still use without asking.
 //!
-//! Rule 71: the kernel gets them for a short time, and a name is never taken back. Taking it back needs the lock of its
-//! directory, which a local `create` holds while it waits for the tree. Whoever needs an outdated name to be gone waits.
+//! Rule 71: the kernel may cache them for a short time, and a name is never invalidated. That would need the lock of
+//! its directory, which a local `create` holds while it waits for the tree. Whoever needs an outdated name to be gone
+//! waits until it expires.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -15,7 +16,8 @@ use crate::core::Position;
 /// It is long enough for the walks of a few paths, and for `ls -l` to use a part of a listing.
 pub const CACHE_TIME: Duration = Duration::from_millis(50);
 
-/// The kernel counts in ticks of up to 10 ms, rounds up, and begins when it has processed the answer (`fuse_time_to_jiffies`).
+/// The kernel counts in ticks of up to 10 ms, rounds up, and begins when it has processed the answer
+/// (`fuse_time_to_jiffies`).
 const KERNEL_DELAY: Duration = Duration::from_millis(25);
 
 /// With more records than this, those that have run out are dropped.
@@ -23,7 +25,7 @@ const PRUNE_MIN: usize = 256;
 
 #[derive(Clone)]
 pub struct Cached {
-    /// As the tree had it at this position.
+    /// The entry as the tree had it at `position`.
     pub entry: Entry,
     pub position: Position,
     attributes_until: Instant,
@@ -41,7 +43,7 @@ struct State {
 #[derive(Default)]
 pub struct CachedEntries(Mutex<State>);
 
-/// Whether a name that led to the one entry may not lead to the other.
+/// Whether the two entries differ in their directory, name or version.
 pub fn is_other_name(one: &Entry, other: &Entry) -> bool {
     (one.parent, &one.name, one.version) != (other.parent, &other.name, other.version)
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::attributes::Stat;
 use super::cached_entries::{CACHE_TIME, is_other_name};
 use super::error::Result;
-use super::open::Instance;
+use super::instance::Instance;
 use super::state::{COMPANIONS, Files};
 use super::tables::{Entry, FileId, ROOT, Subject};
 use crate::core::Position;
@@ -17,7 +17,7 @@ pub struct CacheTimes {
     pub attributes: Duration,
 }
 
-/// How the kernel has come to ask for an entry.
+/// The kind of request in which the kernel asks for an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Asked {
     Attributes,
@@ -69,8 +69,8 @@ impl Files {
         }
     }
 
-    /// Rule 49: another node is about to change what these keys stand for. Returns until when the kernel may have one of
-    /// the names.
+    /// Rule 49: another node is about to change what these keys stand for. Returns until when the kernel may have one
+    /// of the names.
     pub(super) fn revoke_cached(&self, keys: &[u64]) -> Option<Instant> {
         let mut until = self.cached_entries.outdated_until();
         for key in keys {
@@ -120,8 +120,8 @@ impl Files {
         open.cache.lock().may_be_kept()
     }
 
-    /// The kernel reads or releases a handle. So it has finished an open, with which it dropped any pages that it was not
-    /// allowed to keep (`fuse_open`).
+    /// The kernel reads or releases a handle. So it has finished an open, with which it dropped any pages that it was
+    /// not allowed to keep (`fuse_open`).
     pub fn note_opened(&self, instance: Instance) {
         if let Ok(open) = self.open_file(instance) {
             open.cache.lock().is_of_draft = true;

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::error::{FileError, Result};
-use super::open::{Change, Draft, Instance, OpenFile, Opener};
+use super::instance::Instance;
+use super::open::{Change, Draft, OpenFile, Opener};
 use super::publish::Cause;
 use super::state::Files;
 use super::tables::Entry;
@@ -14,11 +15,11 @@ use super::tree::check_room;
 /// The unit in which the kernel splits writes. Larger pages end at multiples of it, too.
 const PAGE_BYTES: u64 = 4096;
 
-/// How the bytes of a write find their place.
+/// How the offset of a write is determined.
 #[derive(Debug, Clone, Copy)]
 pub enum Writing {
     AtOffset,
-    /// With `O_APPEND`. The number of the request, by which a repeated one is known.
+    /// The file was opened with `O_APPEND`. The request's number identifies a resent write.
     Append(u64),
     /// The kernel writes back pages of a mapping of this handle.
     Mapped(u64),
@@ -159,7 +160,7 @@ impl Files {
         Ok(pieces.map(|pieces| open.draft.lock().follow_packing(pieces)).transpose()?.is_some())
     }
 
-    /// `thread`: who makes the change.
+    /// `thread` is the thread that makes the change.
     async fn edit(
         &self,
         instance: Instance,
@@ -219,11 +220,12 @@ impl Files {
                     if draft.append(tree, request, bytes)? != offset {
                         self.changed_beneath_kernel(open, draft, None);
                     }
-                    // The kernel ends a request after a part of a page that it has not cached (`fuse_fill_write_pages`).
+                    // The kernel ends a request after a part of a page that it has not cached
+                    // (`fuse_fill_write_pages`).
                     let within = offset % PAGE_BYTES;
-                    let may_go_on =
+                    let may_continue =
                         within > 0 && (offset + bytes.len() as u64).is_multiple_of(PAGE_BYTES);
-                    draft.split_append = may_go_on.then(|| (thread, Instant::now()));
+                    draft.split_append = may_continue.then(|| (thread, Instant::now()));
                     Ok(())
                 };
                 self.edit(instance, thread, append).await?;
@@ -248,8 +250,8 @@ impl Files {
         }
     }
 
-    /// If a program syncs each append, the append itself waits for the commit that the `fsync` would wait for. That costs
-    /// it nothing, and the record is safe even if the machine is lost between the two calls.
+    /// If a program syncs each append, the append itself waits for the commit that the `fsync` would wait for. That
+    /// costs it nothing, and the record is safe even if the machine is lost between the two calls.
     async fn publish_before_sync(&self, open: &Arc<OpenFile>, thread: u32) {
         let is_expected = {
             let mut habit = open.appends.lock();
@@ -263,7 +265,7 @@ impl Files {
         }
     }
 
-    /// `O_TRUNC`.
+    /// Empties the file for `O_TRUNC`.
     pub async fn empty(&self, instance: Instance, thread: u32) -> Result<()> {
         self.edit(instance, thread, |_, draft| draft.truncate(&self.tree, 0, Change::Emptied)).await
     }

@@ -42,7 +42,8 @@ impl Files {
         Ok(())
     }
 
-    /// Rule 54: what is unpublished now goes to `lost+found`, and the handles that are open now never write again. Blocks.
+    /// Rule 54: what is unpublished now goes to `lost+found`, and the handles that are open now never write again.
+    /// Blocks.
     pub fn fence_directory(&self, directory: &str) -> Result<()> {
         for open in self.drafts_in(directory)? {
             open.draft.lock().fence();
@@ -50,8 +51,8 @@ impl Files {
         Ok(())
     }
 
-    /// Rule 55: frees all locks in a directory, in a transaction that always changes the tree. The log then refuses every
-    /// transaction that a node built before it knew of the present grant, because its base is outdated.
+    /// Rule 55: frees all locks in a directory, in a transaction that always changes the tree. The log then refuses
+    /// every transaction that a node built before it knew of the present grant, because its base is outdated.
     pub async fn begin_epoch(&self, directory: &str) -> Result<()> {
         let directory = directory.to_owned();
         let begin = move |tables: &Tables<'_>| {

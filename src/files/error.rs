@@ -6,10 +6,10 @@ use crate::core::transfer::TransferError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    /// What any disk would answer, such as ENOENT. It is not worth a line in the log.
+    /// An error that any file system could return, such as ENOENT. It is not logged.
     #[error("{}", std::io::Error::from_raw_os_error(*.0))]
     Errno(i32),
-    /// What a disk would have done.
+    /// The mount refuses an operation that a local file system would allow.
     #[error("{why}")]
     Refused { errno: i32, why: String },
     #[error("{0} is a database now; open it again")]
@@ -39,7 +39,7 @@ impl FileError {
         TransferError::Unavailable("the node is stopping".to_owned()).into()
     }
 
-    /// Whether the cluster could not be used, which passes by itself.
+    /// Whether the cluster is temporarily unavailable.
     pub fn is_unavailable(&self) -> bool {
         matches!(
             self,
@@ -50,7 +50,7 @@ impl FileError {
         )
     }
 
-    /// `status` says when the cluster cannot be used, and a plain error number is for the program alone.
+    /// `status` already reports an unavailable cluster, and a plain error number concerns only the calling program.
     pub(super) fn is_worth_logging(&self) -> bool {
         !matches!(self, Self::Cluster(_) | Self::Errno(_))
     }

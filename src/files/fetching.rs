@@ -60,7 +60,7 @@ impl Files {
         }
     }
 
-    /// One round. Blocks.
+    /// Runs one round of fetching. Blocks.
     pub(super) fn fetch_blocks(&self, fetcher: &mut Fetcher) -> Result<()> {
         let (store, position) = (&self.tree.blocks.store, self.position());
         let damaged = store.damaged();
@@ -86,8 +86,14 @@ impl Files {
         }
         let mut waiting_bytes = 0;
         self.for_published(fetcher.cursor, |rows| {
-            let missing = rows.iter().filter(|(_, block)| !store.has(block));
-            waiting_bytes += missing.map(|(_, block)| block.bytes).sum::<u64>();
+            for (number, block) in rows {
+                if !store.has(block) {
+                    waiting_bytes += block.bytes;
+                } else if waiting_bytes == 0 {
+                    // The scan that fetches begins at the first missing block. Usually there is none.
+                    fetcher.cursor = *number;
+                }
+            }
             Ok(())
         })?;
         let report = |fetcher: &Fetcher, waiting_bytes: u64| {
@@ -162,8 +168,8 @@ impl Files {
         Ok(())
     }
 
-    /// Reads the next blocks, so that all are read once in `interval`, or in up to 30 days if they are many. The fetcher
-    /// repairs what this finds. Blocks.
+    /// Reads the next blocks, so that all are read once in `interval`, or in up to 30 days if they are many. The
+    /// fetcher repairs what this finds. Blocks.
     #[expect(clippy::cast_precision_loss, reason = "it is only a rate")]
     pub(super) fn scrub_blocks(&self, interval: Duration, budget: &mut ScrubBudget) -> Result<()> {
         let ScrubBudget(allowed_bytes, since) = budget;

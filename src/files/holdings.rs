@@ -73,9 +73,9 @@ impl Holder {
 #[derive(Default, Serialize, Deserialize)]
 pub struct Holdings {
     pub holders: BTreeMap<Locker, Holder>,
-    /// By [`Lease::clock`].
+    /// The time of the last renewal, by [`Lease::clock`].
     pub renewed: Duration,
-    /// Those whose locks have ended with the lease, until their programs let go of them.
+    /// The holders whose locks have ended with the lease. They stay here until their programs release the locks.
     #[serde(skip)]
     pub lost: BTreeMap<Locker, Holder>,
     /// It rises with each new or lost holder.
@@ -91,7 +91,7 @@ impl Holdings {
             .unwrap_or_default()
     }
 
-    /// In place, so that a full disk rarely matters. The end of a longer list is not read.
+    /// Overwrites the file in place, so that a full disk rarely matters. The rest of a longer old list is never read.
     pub fn save(&self, folder: &Path) {
         let write = || {
             let bytes = postcard::to_allocvec(self).map_err(io::Error::other)?;

@@ -1,7 +1,7 @@
 //! A node's lease, under which it has all its locks of files (lock-protects).
 //!
-//! Rule 37: a node that has locks renews its lease. It stops trusting them after the lease's time, and the other nodes free
-//! them when they have seen no renewal for longer than that. No node compares its clock with another's.
+//! Rule 37: a node that has locks renews its lease. It stops trusting them after the lease's time, and the other nodes
+//! free them when they have seen no renewal for longer than that. No node compares its clock with another's.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -86,8 +86,8 @@ impl Files {
         Ok(!unneeded.is_empty())
     }
 
-    /// One transaction that makes the tree agree with the holdings and runs `work`. Rule 47: it also renews the lease if
-    /// that is due, so that programs which keep the node busy with locks cannot delay the renewal.
+    /// One transaction that makes the tree agree with the holdings and runs `work`. Rule 47: it also renews the lease
+    /// if that is due, so that programs which keep the node busy with locks cannot delay the renewal.
     pub(super) async fn change_locks<T: Send + 'static>(
         &self,
         work: impl Fn(&Tables<'_>) -> Result<LockChange<T>> + Send + 'static,
@@ -116,13 +116,16 @@ impl Files {
         self.change_locks(|_| Ok(LockChange { value: (), granted: None })).await
     }
 
-    /// Renews this node's lease, and ends those of silent nodes. `seen`: since when each has had its last renewal.
+    /// Renews this node's lease, and ends those of silent nodes. `seen` says when this node first saw each renewal.
     #[expect(
         clippy::redundant_closure_for_method_calls,
         reason = "the method is for one lifetime only"
     )]
-    pub(super) async fn tend_leases(&self, seen: &mut BTreeMap<(i64, i64), Instant>) -> Result<()> {
-        // Without a majority nobody could renew.
+    pub(super) async fn maintain_leases(
+        &self,
+        seen: &mut BTreeMap<(i64, i64), Instant>,
+    ) -> Result<()> {
+        // Without a quorum nobody could renew.
         if !self.tree.databases.hears_majority() {
             seen.clear();
             return Ok(());

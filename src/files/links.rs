@@ -1,11 +1,12 @@
-//! Further names of a file, and files that begin without a name (`O_TMPFILE`).
+//! Hard links, and files that are created without a name (`O_TMPFILE`).
 
 use std::sync::Arc;
 
 use super::error::FileError::{self, Errno};
 use super::error::Result;
+use super::instance::Instance;
 use super::names::{Found, RequestId};
-use super::open::{Draft, Instance, OpenFile, Opener, Sent};
+use super::open::{Draft, OpenFile, Opener, Sent};
 use super::publish::Cause;
 use super::queue::Kind;
 use super::state::Files;

@@ -78,7 +78,7 @@ async fn unless<T>(
 }
 
 impl Files {
-    /// The lock that is in the way, as far as this node has heard.
+    /// The conflicting lock, as far as this node knows.
     pub fn conflict(
         &self,
         locker: Locker,
@@ -152,7 +152,7 @@ impl Files {
                 }
                 Attempt::Conflict => {
                     free_since = None;
-                    // flock(2): a conversion lets go of the old lock first.
+                    // flock(2): a conversion releases the old lock first.
                     self.unlock(|other, _| locker.is_flock && *other == locker, request.thread)
                         .await?;
                     unless(give_up.as_mut(), async {
@@ -252,8 +252,8 @@ impl Files {
         self.unlock(|other, _| *other == locker, thread).await
     }
 
-    /// Releases all locks of some lockers. An error says that something which was written under them is not published yet.
-    /// The locks then stay in the tree until it is, or until the lease ends.
+    /// Releases all locks of some lockers. An error says that something which was written under them is not published
+    /// yet. The locks then stay in the tree until it is, or until the lease ends.
     pub async fn unlock(
         &self,
         which: impl Fn(&Locker, &Holder) -> bool,
@@ -274,7 +274,7 @@ impl Files {
         }
         let published = self.publish_guarded(&held, thread).await;
         if let Err(error) = self.renew_lease().await {
-            tracing::warn!(%error, "a lock is released later");
+            tracing::warn!(%error, "cannot release a lock now; the release is retried");
         }
         collected.and(published)
     }

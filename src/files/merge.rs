@@ -7,21 +7,18 @@ use super::error::{FileError, Result};
 use super::open::LOCAL;
 use super::tables::{HOLE, PIECE_BYTES, Piece, PieceId, Tables};
 
-/// The pieces of a new version. Those that are [`LOCAL`] come with the last transaction, which stores them if it needs them.
+/// The pieces of a new version. Those that are [`LOCAL`] come with the last transaction, which stores them if it needs
+/// them.
 pub struct Upload {
     pub pieces: Vec<PieceId>,
     pub last: BTreeMap<usize, Piece>,
-    /// The number of the voters of which a quorum has its new blocks, if it has any.
+    /// The version of the set of voters of which a quorum has the new blocks. It is `None` without new blocks.
     pub voters_number: Option<i64>,
 }
 
 impl Upload {
-    /// Rule 66: fails if the voters have changed since its blocks were sent.
     fn check_voters(&self, tables: &Tables<'_>) -> Result<()> {
-        match self.voters_number {
-            Some(number) if number != tables.next_voters()?.number => Err(FileError::VotersChanged),
-            _ => Ok(()),
-        }
+        self.voters_number.map_or(Ok(()), |number| tables.check_voters(number))
     }
 
     pub fn bytes(&self) -> u64 {
@@ -57,9 +54,9 @@ fn padded(mut piece: Vec<u8>) -> Vec<u8> {
 pub struct Difference {
     /// The pieces of that version, if they are known.
     pub base: Option<Vec<PieceId>>,
-    /// Sorted, and apart from each other.
+    /// The written ranges, sorted and disjoint.
     pub written: Vec<Range<u64>>,
-    /// All from here on is the draft's, and so is the end of the file.
+    /// The offset from which the draft replaces everything, including the end of the file.
     pub cut: Option<u64>,
     pub base_size: u64,
     pub size: u64,
@@ -73,7 +70,7 @@ pub struct Merged {
 }
 
 impl Difference {
-    /// `theirs`, `their_size`: the newest version.
+    /// `theirs` and `their_size` describe the newest version.
     pub fn merge(
         &self,
         tables: &Tables<'_>,

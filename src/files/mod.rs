@@ -1,10 +1,11 @@
-//! Folders, ordinary files and their locks, for a mount with `mount.files`.
+//! Directories, ordinary files and their locks, for a mount with `mount.files`.
 //!
-//! All of them are rows of one SQLite database, the *tree* ([`tables`], [`tree`]). The cluster replicates, checks and backs
-//! it up like any other. A change of [`names`] is one transaction. What programs write stays in a *draft* on this node
-//! ([`open`]) until they close or sync the file, or until its [`writeback`]. It is then published as a new version
+//! All of them are rows of one SQLite database, the *tree* ([`tables`], [`tree`]). The cluster replicates, checks and
+//! backs it up like any other. A change of [`names`] is one transaction. What programs write stays in a *draft* on this
+//! node ([`open`]) until they close or sync the file, or until its [`writeback`]. It is then published as a new version
 //! ([`publish`], [`merge`]). The content of large files is in *blocks* beside the tree ([`sending`], [`packing`],
-//! [`fetching`], [`retention`]). A database hides the file of its path; [`to_database`] and [`to_file`] turn one into the other.
+//! [`fetching`], [`retention`]). A database hides the file of its path; [`to_database`] and [`to_file`] turn one into
+//! the other.
 //!
 //! Calls that wait for other nodes are `async`, and run on any executor. Their changes go through one [`queue`].
 //!
@@ -50,9 +51,10 @@ pub use caching::{Asked, CacheTimes};
 pub use content::Writing;
 pub use error::FileError;
 pub use holdings::{Holder, Lease};
+pub use instance::Instance;
 pub use locking::LockRequest;
 pub use names::{Found, NewEntry, Renaming, RequestId};
-pub use open::{Instance, Opener};
+pub use open::Opener;
 pub use process::process_of;
 pub use retention::BlockRows;
 pub use state::{Files, Kernel, Timing};

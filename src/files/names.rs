@@ -1,4 +1,4 @@
-//! Finds, makes, removes and renames the names of the mount. Rule 31: a majority has each change before it returns.
+//! Finds, makes, removes and renames the names of the mount. Rule 31: a quorum has each change before it returns.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ pub enum Found {
     Nothing,
 }
 
-/// The kernel's number of a request, and whether the last daemon has seen it.
+/// The kernel's number of a request, and whether the previous daemon has seen it.
 #[derive(Clone, Copy)]
 pub struct RequestId {
     pub number: u64,
@@ -32,7 +32,7 @@ pub struct RequestId {
 
 pub struct NewEntry {
     pub permissions: Permissions,
-    /// Of a symbolic link.
+    /// The target of a symbolic link.
     pub target: Vec<u8>,
     pub request: RequestId,
 }
@@ -46,7 +46,7 @@ pub enum Renaming {
 
 impl Files {
     pub fn find(&self, parent: FileId, name: &[u8]) -> Result<Found> {
-        // The databases of the top folder do not depend on the tree.
+        // The databases of the root directory do not depend on the tree.
         let in_top = if parent == ROOT { self.find_database(name)? } else { None };
         match in_top {
             Some(found @ Found::Companion(_, POSITION)) => {
@@ -102,7 +102,7 @@ impl Files {
         request.number.cast_signed() ^ self.tree.node().rotate_right(16)
     }
 
-    /// The entries of a folder, and the databases in it. Most databases have an entry, too.
+    /// The entries of a directory, and the databases in it. Most databases have an entry, too.
     pub fn list(&self, folder: FileId) -> Result<(Vec<Entry>, Vec<DatabaseName>)> {
         let (path, mut entries) =
             self.tree.read(|tables| Ok((tables.path(folder)?, tables.children(folder)?)))?;
@@ -118,7 +118,7 @@ impl Files {
         Ok((entries, databases))
     }
 
-    /// The entries that these names of a folder have now.
+    /// The entries that these names of a directory have now.
     pub fn entries_named(&self, folder: FileId, names: &[&[u8]]) -> Result<Vec<Option<Entry>>> {
         self.tree.read(|tables| names.iter().map(|name| tables.child(folder, name)).collect())
     }
@@ -187,7 +187,7 @@ impl Files {
         }
     }
 
-    /// `thread`, `process`: who asks.
+    /// `thread` and `process` identify the caller.
     pub async fn rename(
         &self,
         from: (FileId, &[u8]),
@@ -264,7 +264,7 @@ fn last_name_of(entry: &Entry) -> Option<FileId> {
     (entry.hard_links == 0).then_some(entry.id)
 }
 
-/// A folder without databases takes along the entries that deleted ones have left (Rule 50).
+/// Rule 50: removing a directory also removes the tombstones that deleted databases have left in it.
 fn remove_entry(tables: &Tables<'_>, entry: &Entry, as_folder: bool) -> Result<()> {
     while let Some(tombstone) = tables.any_child(entry.id)?.filter(Entry::is_tombstone) {
         tables.remove(&tombstone, false)?;

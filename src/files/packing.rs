@@ -27,9 +27,7 @@ fn replace_ranges(tables: &Tables<'_>, file: FileId, packed: &[Packed]) -> Resul
     }
     let mut pieces = tables.pieces(file)?;
     for (range, old, block) in packed {
-        if block.voters_number != tables.next_voters()?.number {
-            return Err(FileError::VotersChanged);
-        }
+        tables.check_voters(block.voters_number)?;
         let indices = pieces_of_range(*range, pieces.len());
         if pieces[indices.clone()] == *old {
             for (index, piece) in
@@ -105,8 +103,8 @@ impl Files {
         block_on(self.queue.submit(Kind::Small, move |tables| tables.note_packed(file)))
     }
 
-    /// Takes the next step from format 1 to format 2, and says how far that is. The caller is the leader, and makes sure
-    /// that the members stay the same.
+    /// Takes the next step from format 1 to format 2, and says how far that is. The caller is the leader, and makes
+    /// sure that the members stay the same.
     pub async fn upgrade(&self) -> Result<FilesUpgrade> {
         if !self.exists() {
             return Ok(FilesUpgrade::Done);

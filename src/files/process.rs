@@ -65,7 +65,8 @@ pub fn parent_and_start_ticks(pid: u32) -> Option<(u32, u64)> {
     Some((field(&stat, 4)? as u32, field(&stat, 22)?))
 }
 
-/// Whether a signal has ended the process, which still waits for its files to be closed (`PF_SIGNALED`, `linux/sched.h`).
+/// Whether a signal has ended the process, which still waits for its files to be closed (`PF_SIGNALED`,
+/// `linux/sched.h`).
 pub fn is_killed(pid: u32) -> bool {
     let flags = fs::read(format!("/proc/{pid}/stat")).ok().and_then(|stat| field(&stat, 9));
     flags.is_some_and(|flags| flags & 0x400 != 0)

@@ -1,10 +1,10 @@
 //! Makes a draft the next version of its file (newest-wins).
 //!
-//! The content of a large file is sent ahead. One transaction then changes the entry, so other nodes see whole
-//! versions. A try whose outcome stayed open can be repeated: the tree knows the draft by its stamp.
+//! The content of a large file is sent ahead. One transaction then changes the entry, so other nodes see only whole
+//! versions. An attempt with an unknown outcome can be retried, because the tree recognises the draft by its stamp.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::MutexGuard;
 
@@ -43,15 +43,16 @@ struct Version {
 }
 
 enum Outcome {
-    /// `is_merged`: it has bytes of other drafts. `replaced`: where the version is kept that lost against it.
+    /// `is_merged` says that it has bytes of other drafts. `replaced` is the path to which a conflicting version was
+    /// set aside.
     Published {
         version: Version,
         is_merged: bool,
         replaced: Option<String>,
     },
-    /// `newest`: the version with which its programs go on.
+    /// `newest` is the version with which the draft's programs continue.
     SetAside {
-        kept: String,
+        path: String,
         newest: Option<Version>,
     },
     Nameless,
@@ -86,7 +87,7 @@ impl Attempt {
 }
 
 impl Files {
-    /// Returns when a majority has what was written. Rule 34: after an error the draft stays, and is tried again.
+    /// Returns when a quorum has what was written. Rule 34: after an error the draft stays, and is tried again.
     pub(super) async fn publish(&self, open: &Arc<OpenFile>, cause: Cause) -> Result<()> {
         if !open.draft.lock().state.is_unpublished() {
             return Ok(());
@@ -131,9 +132,9 @@ impl Files {
         let mut draft = open.draft.lock();
         match outcome {
             Ok(Outcome::Published { version: Version { entry, pieces }, is_merged, replaced }) => {
-                if let Some(kept) = replaced {
+                if let Some(path) = replaced {
                     tracing::warn!(
-                        kept,
+                        kept = path,
                         "two programs have changed a file at once; the earlier version is set aside"
                     );
                 }
@@ -148,9 +149,9 @@ impl Files {
                 draft.note();
                 Ok(())
             }
-            Ok(Outcome::SetAside { kept, newest }) => {
+            Ok(Outcome::SetAside { path, newest }) => {
                 tracing::warn!(
-                    kept,
+                    kept = path,
                     "what a program wrote cannot become the file's next version, and is set aside"
                 );
                 draft.state.users.has_lost_writes = true;
@@ -164,13 +165,15 @@ impl Files {
                 Err(FileError::Errno(libc::EIO))
             }
             Err(error) => {
-                // A released lock waits for its drafts while there is no majority, but not for room on a disk.
+                // A released lock waits for its drafts while there is no quorum, but not for room on a disk.
                 let holdings = self.holdings.lock();
                 let is_released = |guard| !holdings.holders.contains_key(guard);
                 let is_waited_for = draft.state.edits.guards.iter().any(is_released);
                 drop(holdings);
-                draft.state.is_fenced |= is_waited_for && !error.is_unavailable();
-                draft.keep()?;
+                let is_temporary =
+                    error.is_unavailable() || matches!(error, FileError::VotersChanged);
+                draft.state.is_fenced |= is_waited_for && !is_temporary;
+                draft.make_durable()?;
                 Err(error)
             }
         }
@@ -191,13 +194,16 @@ impl Files {
         {
             return Ok(outcome);
         }
-        // A piece that was there already may expire meanwhile, and is sent the second time. One that this node lacks, too,
-        // is lost.
-        let mut attempts = 0;
+        // A piece that the tree already had may expire meanwhile, and the second attempt sends it. If this node lacks
+        // it too, it is lost.
+        let (mut attempts, mut deadline) = (0, None);
         while attempts < 2 {
             match self.replace(&attempt).await {
                 Err(FileError::PieceGone) => attempts += 1,
-                Err(FileError::VotersChanged) => {}
+                // The timeout begins with the first retry, because sending a large file may take longer than that.
+                Err(FileError::VotersChanged) if deadline.is_none_or(|at| Instant::now() < at) => {
+                    deadline = deadline.or_else(|| Some(self.tree.deadline()));
+                }
                 outcome => return outcome,
             }
             open.draft.lock().sent = Sent::default();
@@ -303,7 +309,8 @@ impl Files {
         let (pieces, size) = if is_merged {
             let merged = difference.merge(tables, upload, &theirs, entry.size)?;
             if merged.is_conflict && entry.stamp != own.stamp {
-                // Of two versions with the same bytes changed, a close wins, and otherwise the one that was written last.
+                // Of two versions with the same bytes changed, a close wins, and otherwise the one that was written
+                // last.
                 let is_older =
                     attempt.is_overtaken_by(&entry) && state.edits.last_ns < entry.ctime_ns;
                 if attempt.cause == Cause::Writeback && is_older {
@@ -334,7 +341,7 @@ impl Files {
         Ok(Outcome::Published { version: Version { entry, pieces }, is_merged, replaced })
     }
 
-    /// nothing-discarded.
+    /// Stores the draft in `lost+found` (nothing-discarded).
     fn set_aside(
         &self,
         tables: &Tables<'_>,
@@ -354,7 +361,7 @@ impl Files {
         if is_needless {
             return Ok(Outcome::Nameless);
         }
-        let kept = tables.set_aside(own, &pieces, &path, self.defaults)?;
-        Ok(Outcome::SetAside { kept, newest })
+        let path = tables.set_aside(own, &pieces, &path, self.defaults)?;
+        Ok(Outcome::SetAside { path, newest })
     }
 }

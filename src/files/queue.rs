@@ -1,7 +1,7 @@
 //! The changes of the tree that wait for their commit.
 //!
-//! Rule 46: one thread commits all that are waiting in one transaction, each under a savepoint. A request that waits for
-//! its change occupies no thread.
+//! Rule 46: one thread commits all that are waiting in one transaction, each under a savepoint. A request that waits
+//! for its change occupies no thread.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -29,7 +29,7 @@ pub enum Kind {
     /// It needs no room on the disk worth mentioning.
     Small,
     NewName,
-    /// It stores about so many bytes.
+    /// It stores about this many bytes.
     Content(u64),
     /// Rule 47: it renews the lease, so it goes ahead of all others.
     Locks,
@@ -124,7 +124,7 @@ impl CommitQueue {
         std::thread::Builder::new().name("files-commit".into()).spawn(run).map(|_| queue)
     }
 
-    /// Queues `work` at once, to be run on the newest tree. The future ends when a majority has what it changed.
+    /// Queues `work` at once, to be run on the newest tree. The future ends when a quorum has what it changed.
     pub fn submit<T, F>(&self, kind: Kind, work: F) -> impl Future<Output = Result<T>> + use<T, F>
     where
         T: Send + 'static,
@@ -183,7 +183,7 @@ impl Shared {
             }
             Err(error) => Some(error),
         };
-        // bounded-answer: those that have waited long enough do not get a try of their own.
+        // bounded-answer: changes whose deadline has passed fail with this batch, without an attempt of their own.
         if let (Some(FileError::Cluster(_)), Some(waiting)) = (&failure, &mut *self.waiting.lock())
         {
             let now = Instant::now();

@@ -88,8 +88,8 @@ impl Files {
         self.tree.expiry
     }
 
-    /// Rule 66: makes the writers of all nodes count these voters, too. Returns whether a quorum of them has every block
-    /// that was published before. A new voter also has to know blocks at all.
+    /// Rule 66: makes the writers of all nodes count these voters, too. Returns whether a quorum of them has every
+    /// block that was published before. A new voter also has to know blocks at all.
     pub async fn prepare_voters(&self, voters: &BTreeSet<NodeId>) -> Result<bool> {
         if !self.has_format_two()? {
             return Ok(true);

@@ -1,6 +1,7 @@
 //! Gives the cluster the content of a new version, ahead of the transaction that publishes it.
 //!
-//! A range with enough changes goes to the nodes as a block. Other pieces go into the tree, in transactions of their own.
+//! A range with enough changes goes to the nodes as a block. Other pieces go into the tree, in transactions of their
+//! own.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::Read;
@@ -20,7 +21,7 @@ use super::tables::{
 };
 use crate::blocks::{BLOCK_BYTES, BlockId, CHUNK_BYTES, Content};
 
-/// A writer waits while so many ranges of its file are on their way.
+/// A writer waits while this many ranges of its file are being sent.
 pub(super) const WINDOW_RANGES: usize = 4;
 
 /// How many pieces of a range the cluster lacks, and how many the range has.
@@ -36,7 +37,8 @@ pub(super) async fn outcome(task: JoinHandle<Result<SentBlock>>) -> Result<SentB
 }
 
 impl Files {
-    /// Begins to make a block of what `read` gives, and to send it to the nodes. `read` runs on a thread that may block.
+    /// Begins to make a block of what `read` gives, and to send it to the nodes. `read` runs on a thread that may
+    /// block.
     pub(super) fn start_block(
         &self,
         read: impl Fn(&Self) -> Result<Content> + Send + Sync + 'static,
@@ -99,7 +101,8 @@ impl Files {
         draft.sent.sending.push_back(Sending { range, outdated: 0, is_early, task });
     }
 
-    /// Waits until at most so many ranges are on their way. One that began early and has failed is simply unsent again.
+    /// Waits until at most this many ranges are on their way. One that began early and has failed is simply unsent
+    /// again.
     async fn finish_ranges(&self, open: &OpenFile, left: usize) -> Result<()> {
         loop {
             let oldest = {
@@ -171,7 +174,7 @@ impl Files {
         self.send_pieces(upload, read, note).await
     }
 
-    /// Sends so many bytes of a stream, except for the last few pieces. Blocks.
+    /// Sends this many bytes of a stream, except for the last few pieces. Blocks.
     pub(super) fn send_stream(&self, mut stream: impl Read, size: u64) -> Result<Upload> {
         let pieces = vec![LOCAL; size.div_ceil(PIECE_BYTES) as usize];
         let mut read = move |len| {
@@ -205,8 +208,8 @@ impl Files {
         block_on(self.send_pieces(upload_of(pieces, &sent), |_| read(PIECE_BYTES), |_, _| ()))
     }
 
-    /// Stores the pieces that are [`LOCAL`], except for the last few. `read` gives each one by its offset, in order, and
-    /// `sent` learns its id.
+    /// Stores the pieces that are [`LOCAL`], except for the last few. `read` gives each one by its offset, in order,
+    /// and `sent` learns its id.
     async fn send_pieces(
         &self,
         mut upload: Upload,

@@ -15,7 +15,8 @@ use tokio::sync::Semaphore;
 use super::cached_entries::CachedEntries;
 use super::error::{FileError, Result};
 use super::holdings::{Holdings, Lease};
-use super::open::{Draft, Instance, OpenFile};
+use super::instance::Instance;
+use super::open::{Draft, OpenFile};
 use super::pool::Pool;
 use super::queue::{CommitQueue, Kind};
 use super::tables::{EXPIRY, Entry, FileId, Permissions, PieceId, Subject, Tables};
@@ -28,7 +29,7 @@ use crate::core::engine::BlockStatus;
 use crate::core::{DatabaseName, Position};
 use crate::store::durable;
 
-/// How the files end that SQLite keeps beside a database.
+/// The suffixes of the files that SQLite keeps beside a database.
 pub(super) const COMPANIONS: [&str; 3] = ["-journal", "-wal", "-shm"];
 
 /// The threads of each pool.
@@ -56,13 +57,13 @@ impl Default for Timing {
 
 /// The kernel's cache of ordinary files. Only [`Self::drop_attributes`] never waits for requests of the mount.
 pub trait Kernel: Send + Sync {
-    /// Has it ask for the attributes of an instance again.
+    /// Makes the kernel ask for the attributes of an instance again.
     fn drop_attributes(&self, instance: Instance);
 
-    /// Has it write the changed pages of an instance, and drop all of them. `size`: the file has this size now.
+    /// Makes the kernel write the changed pages of an instance, and drop all its pages. `size` is the file's new size.
     fn drop_cache(&self, instance: Instance, size: Option<u64>);
 
-    /// Has it begin to write the changed pages of all files.
+    /// Makes the kernel start writing the changed pages of all files.
     fn write_back(&self) -> io::Result<()>;
 }
 
@@ -78,7 +79,7 @@ pub struct Files {
     pub(super) me: Weak<Self>,
     pub(super) tree: Arc<Tree>,
     pub(super) queue: CommitQueue,
-    /// Those of the settings, for what no program has made.
+    /// The permissions from the settings, for entries that no program has created.
     pub(super) defaults: Permissions,
     pub(super) lease: Lease,
     /// It is taken before any draft.
@@ -88,11 +89,12 @@ pub struct Files {
     /// Held while the tree's locks are changed. It has the time at which the last renewal of the lease began.
     pub(super) locking: tokio::sync::Mutex<Option<Instant>>,
     pub(super) waiters: Waiters,
-    /// The link count of a folder, as of its change time.
+    /// The link count of a directory, as of its change time.
     pub(super) folder_links: Mutex<BTreeMap<FileId, (i64, u32)>>,
     pub(super) unfit: Mutex<LastUnfit>,
     pub(super) cached_entries: CachedEntries,
-    /// The version that the kernel may have cached of each instance that is closed (Rule 70). It is taken after any draft.
+    /// The version that the kernel may have cached of each instance that is closed (Rule 70). It is taken after any
+    /// draft.
     pub(super) cached_versions: Mutex<BTreeMap<Instance, i64>>,
     pub(super) sending_slots: Semaphore,
     /// What the last round of fetching has found.
@@ -114,19 +116,19 @@ impl fmt::Debug for Files {
 }
 
 impl Files {
-    /// Reads what the last daemon left in `folder`. `goes_on`: programs still use its mount.
+    /// Loads what the previous daemon left in `folder`. `is_resumed` says that programs still use its mount.
     pub fn load(
         databases: Arc<AllDatabases>,
         blocks: Arc<Blocks>,
         folder: PathBuf,
         defaults: Permissions,
         Timing { lease, expiry }: Timing,
-        goes_on: bool,
+        is_resumed: bool,
     ) -> io::Result<Arc<Self>> {
         durable::make_folder(&folder)?;
         fs::set_permissions(&folder, fs::Permissions::from_mode(0o700))?;
         let (mut drafts, mut holdings) = (Draft::load_all(&folder)?, Holdings::load(&folder));
-        if !goes_on {
+        if !is_resumed {
             for draft in &mut drafts {
                 draft.state.handles.clear();
                 draft.state.users.openers.clear();
@@ -163,7 +165,7 @@ impl Files {
             slow_pool: Pool::new(&runtime, POOL_THREADS),
             listing_pool: Pool::new(&runtime, POOL_THREADS),
         });
-        // Best effort: the last daemon may have ended while it converted a file.
+        // Best effort: the previous daemon may have ended while it converted a file.
         let _ = fs::remove_dir_all(files.scratch());
         fs::create_dir_all(files.scratch())?;
         Ok(files)
@@ -182,7 +184,7 @@ impl Files {
         self.tree.databases.shared().stopped.load(Ordering::Acquire)
     }
 
-    /// Runs `work` on the newest tree, and returns when a majority has what it changed. It runs again if another node
+    /// Runs `work` on the newest tree, and returns when a quorum has what it changed. It runs again if another node
     /// came first, or if it needs a block that has to be fetched.
     pub(super) async fn change<T: Send + 'static>(
         &self,
@@ -275,7 +277,7 @@ impl Files {
         pending.filter(|(txid, _)| self.position().txid.0 < *txid)
     }
 
-    /// Waits until this node shows all that was published before the call, if a majority can say what that is.
+    /// Waits until this node shows all that was published before the call, if a quorum can say what that is.
     pub async fn catch_up(&self) {
         if self.tree.databases.hears_majority() {
             self.tree.databases.catch_up(&self.tree.name, CATCH_UP_TIMEOUT).await;
@@ -294,7 +296,7 @@ impl Files {
         self.tree.folder.join("scratch")
     }
 
-    /// What was read of the tree is right for as long as this stays.
+    /// Whatever was read from the tree stays valid as long as this position does not change.
     pub fn position(&self) -> Position {
         self.tree.position()
     }
@@ -320,8 +322,8 @@ impl Files {
         else {
             return Ok(None);
         };
-        // Until its first commit, the other nodes see an empty file. They may have filled or removed that, or have put a
-        // file beside it.
+        // Until its first commit, the other nodes see an empty file. They may have filled or removed that, or have put
+        // a file beside it.
         let has_changed = |tables: &Tables<'_>| {
             for suffix in COMPANIONS {
                 if tables.at(&[path, suffix.as_bytes()].concat())?.is_some() {
@@ -344,7 +346,7 @@ impl Files {
         Ok(entry.is_tombstone() && self.database_at(&tables.path(entry.id)?)?.is_none())
     }
 
-    /// The databases in this folder, and in the folders below it.
+    /// The databases in this directory, and in the directories below it.
     pub(super) fn databases_below(&self, folder: &[u8]) -> Result<Vec<DatabaseName>> {
         let Ok(folder) = str::from_utf8(folder) else { return Ok(Vec::new()) };
         let prefix = if folder.is_empty() { String::new() } else { format!("{folder}/") };

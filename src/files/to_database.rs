@@ -10,7 +10,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::error::{FileError, Result};
-use super::open::{Change, Instance};
+use super::instance::Instance;
+use super::open::Change;
 use super::publish::Cause;
 use super::queue::Kind;
 use super::state::Files;
@@ -36,7 +37,7 @@ const JOURNAL_MAGIC: [u8; 8] = [0xd9, 0xd5, 0x05, 0xf9, 0x20, 0xa1, 0x63, 0xd7];
 /// The entries of [`PARTS`].
 type Parts = Vec<Option<Entry>>;
 
-/// Who asks for SQLite's first lock.
+/// The program that asks for SQLite's first lock.
 #[derive(Clone, Copy)]
 pub struct Caller {
     pub uid: u32,
@@ -56,9 +57,9 @@ fn parts(tables: &Tables<'_>, name: &DatabaseName) -> Result<Parts> {
 }
 
 /// What keeps these files from being one database, as far as that can be told without copying them. The daemon absorbs
-/// the files beside the main one, so the caller must be one whose SQLite would recover them. `writes`: it has opened the
-/// main file for writing.
-fn look_at(
+/// the files beside the main one, so the caller must be one whose SQLite would recover them. `writes`: it has opened
+/// the main file for writing.
+fn check_fitness(
     tables: &Tables<'_>,
     main: &Entry,
     parts: &Parts,
@@ -82,7 +83,7 @@ fn look_at(
     let first = tables.pieces(main.id)?.first().map(|id| tables.piece(*id)).transpose()?;
     let Some(first) = first else { return Ok(None) };
     if !first.starts_with(MAGIC) {
-        return Ok(Some(Unfit("it is encrypted, or no database".to_owned())));
+        return Ok(Some(Unfit("it is encrypted, or not a database".to_owned())));
     }
     let is_padded = !writes && size_in_header(&first).is_some_and(|size| size < main.size);
     Ok(is_padded.then(|| {
@@ -97,8 +98,8 @@ fn size_in_header(first_page: &[u8]) -> Option<u64> {
 }
 
 impl Files {
-    /// Rule 35: SQLite has asked for a lock in this file. Returns the database that it is from now on. `None`: it stays an
-    /// ordinary file.
+    /// Rule 35: SQLite has asked for a lock in this file. Returns the database that it is from now on. `None`: it stays
+    /// an ordinary file.
     pub async fn turn_into_database(
         &self,
         instance: Instance,
@@ -149,7 +150,7 @@ impl Files {
             files.tree.check_grant_of(tables, file)?;
             let in_use = is_locked(tables)?
                 .then(|| Unfit("another connection is using it as an ordinary file".to_owned()));
-            let unfit = in_use.or(look_at(tables, &main, &parts, caller.uid, writes)?);
+            let unfit = in_use.or(check_fitness(tables, &main, &parts, caller.uid, writes)?);
             let is_own = writes && caller.uid == main.permissions.uid;
             if unfit.is_none() && main.size == 0 {
                 files.drop_parts(tables, &asked, &parts, is_own)?;
@@ -169,7 +170,7 @@ impl Files {
         let (imported, taken) = (name.clone(), Arc::clone(&parts));
         match self.blocking(move |files| files.import(&imported, &taken)).await {
             Ok(Some(unfit)) => return Ok(self.leave_ordinary(file, &path, &unfit)),
-            // Unless another node was quicker.
+            // The error does not count if another node has imported the database first.
             Err(error) if self.database_at(&path)?.is_none() => return Err(error),
             _ => {}
         }
@@ -224,7 +225,7 @@ impl Files {
         })
     }
 
-    /// Blocks.
+    /// Imports the parts as a database, or says why they are not one. Blocks.
     fn import(&self, name: &DatabaseName, parts: &Parts) -> Result<Option<Unfit>> {
         let versions: Vec<_> = parts.iter().flatten().map(|entry| entry.version).collect();
         if let Some((_, why)) =
@@ -290,8 +291,8 @@ impl Files {
         })
     }
 
-    /// The main file's entry stays, for the database's mode, owner, times and inode number. `is_own`: the caller owns the
-    /// file, and has opened it for writing.
+    /// The main file's entry stays, for the database's mode, owner, times and inode number. `is_own`: the caller owns
+    /// the file, and has opened it for writing.
     fn drop_parts(
         &self,
         tables: &Tables<'_>,
@@ -316,13 +317,13 @@ impl Files {
                 return Ok(());
             }
             if entry.size > 0 && is_newer && *suffix != "-shm" {
-                let kept = tables.set_aside(
+                let path = tables.set_aside(
                     &entry,
                     &tables.pieces(entry.id)?,
                     &tables.path(entry.id)?,
                     self.defaults,
                 )?;
-                tracing::warn!(database = %name, kept, "a file was written while it became a database, and is set aside");
+                tracing::warn!(database = %name, kept = path, "a file was written while it became a database, and is set aside");
             }
             if !suffix.is_empty() {
                 tables.remove(&entry, false)?;
@@ -338,7 +339,7 @@ impl Files {
                 && entry.parent == ROOT
                 && entry.ctime_ns == entry.mtime_ns
             {
-                // The settings decide on a new database of the top folder, unless somebody has run chmod or chown.
+                // The settings decide on a new database of the root directory, unless somebody has run chmod or chown.
                 entry.permissions = self.defaults;
                 tables.update(&mut entry)?;
             }

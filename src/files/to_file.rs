@@ -20,7 +20,7 @@ use crate::commit::{Database, Except};
 use crate::core::DatabaseName;
 use crate::core::transfer::TransferError;
 
-/// The kernel reports a last close after `close` has returned. So long is waited for it.
+/// The kernel reports a last close only after `close` has returned. The daemon waits this long for it.
 pub const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -86,7 +86,7 @@ impl Files {
         let Some(incarnation) = database.incarnation() else {
             return Ok(self.tree.databases.discard_empty(name, except));
         };
-        // A program that moves its open database has seen a WAL in the folder, and moves that next.
+        // A program that moves its open database has seen a WAL in the directory, and moves that next.
         let companions =
             if companions.is_empty() && database.is_used() { &["-wal"] } else { companions };
         let copied = self.blocking(move |files| files.copy_into_entry(&database, companions));
@@ -172,7 +172,7 @@ impl Files {
             Some(entry) if files.is_deleted(tables, &entry)? => tables.remove(&entry, false),
             _ => Ok(()),
         };
-        // If this fails, the mark stays until the name or its folder is changed again.
+        // If this fails, the mark stays until the name or its directory is changed again.
         let _ = self.change(Kind::Small, remove).await;
         Ok(())
     }

@@ -10,18 +10,18 @@ use parking_lot::Mutex;
 
 use super::error::{FileError, Result};
 use super::tables::{Entry, FileId, Format, Tables, join, now_ns};
-use crate::blocks::{Block, Blocks};
+use crate::blocks::{Block, Blocks, reserve_on};
 use crate::commit::AllDatabases;
 use crate::core::applications::is_within;
 use crate::core::{DatabaseName, Position};
 use crate::store::OwnConnection;
 
-/// How long a change waits for its verdict. The kernel may keep a folder locked meanwhile.
+/// How long a change waits for its verdict. The kernel may keep a directory locked meanwhile.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a damaged page may take to be mended, and how often it is read meanwhile.
-const MEND_TIMEOUT: Duration = Duration::from_secs(3);
-const MEND_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How long the repair of a corrupt page may take, and how often the page is read meanwhile.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(3);
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How many connections are kept, each with a cache of 2 MB; and how many statements each one keeps.
 const IDLE_MAX: usize = 4;
@@ -35,7 +35,7 @@ pub struct Tree {
     pub name: DatabaseName,
     /// How long content stays after its last use.
     pub expiry: Duration,
-    /// On the disk of the data folder.
+    /// The directory for drafts and locks, which is on the disk of the data directory.
     pub folder: PathBuf,
     pub size_limit: Mutex<Option<SizeLimit>>,
     /// A transaction has found format 2. The format never goes back.
@@ -57,11 +57,6 @@ pub fn check_room(folder: &Path, bytes: u64) -> Result<()> {
 
 /// Rule 52: content leaves this much of a disk to the log and the databases.
 pub const CONTENT_RESERVE_BYTES: u64 = 512 << 20;
-
-/// A disk below 2 GiB keeps a share of a reserve.
-fn reserve_on(disk_bytes: u64, reserve_bytes: u64) -> u64 {
-    reserve_bytes * (disk_bytes >> 20).min(2048) / 2048
-}
 
 pub fn content_reserve_bytes(disk_bytes: u64) -> u64 {
     reserve_on(disk_bytes, CONTENT_RESERVE_BYTES)
@@ -121,8 +116,8 @@ impl Tree {
         }
     }
 
-    /// Rule 55: fails if `path` lies in the directory of an application that this node may not write. `moves`: the change
-    /// also affects everything below the path. The path is only looked up if there are any applications.
+    /// Rule 55: fails if `path` lies in the directory of an application that this node may not write. `moves`: the
+    /// change also affects everything below the path. The path is only looked up if there are any applications.
     fn check_grants<P: AsRef<[u8]>>(
         &self,
         path: impl FnOnce() -> Result<P>,
@@ -193,12 +188,12 @@ impl Tree {
         Ok(self.entry(id)?.filter(|entry| !entry.is_removed()))
     }
 
-    /// By when a change that is asked for now has to be done.
+    /// The deadline of a change that is requested now.
     pub fn deadline(&self) -> Instant {
         Instant::now() + self.databases.shared().settings.now().commit_timeout
     }
 
-    /// Runs `work` on the newest tree, and returns when a majority has what it changed. It runs again if another node
+    /// Runs `work` on the newest tree, and returns when a quorum has what it changed. It runs again if another node
     /// came first. A tree that grows must leave `reserve_bytes` of the disk free. Only the commit queue calls this.
     pub fn commit(
         &self,
@@ -267,15 +262,15 @@ impl Tree {
         }
     }
 
-    /// One transaction of SQLite. What it writes is lost, unless `take` takes it. If there is no tree yet, `work` finds an
-    /// empty one of `new_format`.
+    /// One transaction of SQLite. What it writes is lost, unless `take` takes it. If there is no tree yet, `work` finds
+    /// an empty one of `new_format`.
     fn transaction<T, W>(
         &self,
         work: &dyn Fn(&Tables<'_>) -> Result<T>,
         take: fn(&mut OwnConnection) -> W,
         new_format: Format,
     ) -> Result<(T, W)> {
-        let deadline = Instant::now() + MEND_TIMEOUT;
+        let deadline = Instant::now() + REPAIR_TIMEOUT;
         loop {
             let idle = self.idle.lock().pop();
             let mut connection = idle.map_or_else(OwnConnection::open, Ok)?;
@@ -295,7 +290,7 @@ impl Tree {
             let is_reusable = exists && (done.is_ok() || tables.run("ROLLBACK", []).is_ok());
             let done = done.map(|value| (value, take(&mut connection)));
             if self.databases.end_own(&self.name, &mut connection) && Instant::now() < deadline {
-                std::thread::sleep(MEND_POLL_INTERVAL);
+                std::thread::sleep(REPAIR_POLL_INTERVAL);
                 continue;
             }
             let mut idle = self.idle.lock();

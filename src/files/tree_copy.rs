@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use rusqlite::{Connection, OpenFlags};
 
 use super::error::{FileError, Result};
-use super::tables::{Entry, HOLE, PIECE_BYTES, PieceId, ROOT, Tables};
+use super::tables::{Entry, Format, HOLE, PIECE_BYTES, PieceId, ROOT, Tables};
 use crate::blocks::{Block, BlockError, Content};
 use crate::store::{immutable_uri, read_or_zeros};
 
@@ -31,6 +31,7 @@ pub type BlockSource = Box<dyn Fn(&Block) -> std::result::Result<Content, BlockE
 
 pub struct TreeCopy {
     sql: Connection,
+    format: Format,
     source: BlockSource,
     /// The last two blocks that were read. The pieces of a range may alternate between blocks.
     recent: RefCell<Vec<Content>>,
@@ -40,20 +41,22 @@ impl TreeCopy {
     pub fn open(path: &Path, source: BlockSource) -> Result<Self> {
         let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
         let sql = Connection::open_with_flags(immutable_uri(path), flags)?;
-        let copy = Self { sql, source, recent: RefCell::default() };
-        copy.tables()?;
-        Ok(copy)
+        let format = {
+            let tables = Tables::new(&sql, 0, 0);
+            tables.check_format()?;
+            tables.format()
+        };
+        Ok(Self { sql, format, source, recent: RefCell::default() })
     }
 
     /// The blocks that the files of a copy use, each with the number of its publication, in that order.
     pub fn used_blocks(path: &Path) -> std::io::Result<Vec<(i64, Block)>> {
         let copy = Self::open(path, Box::new(|block| Err(BlockError::Missing(*block))));
-        copy.and_then(|copy| copy.tables()?.used_blocks()).map_err(std::io::Error::other)
+        copy.and_then(|copy| copy.tables().used_blocks()).map_err(std::io::Error::other)
     }
 
-    fn tables(&self) -> Result<Tables<'_>> {
-        let tables = Tables::new(&self.sql, 0, 0);
-        tables.check_format().map(|()| tables)
+    fn tables(&self) -> Tables<'_> {
+        Tables::new(&self.sql, 0, 0).with_format(self.format)
     }
 
     fn piece(&self, id: PieceId) -> Result<Vec<u8>> {
@@ -66,34 +69,34 @@ impl TreeCopy {
             recent.truncate(2);
             Ok(piece)
         };
-        let mut tables = self.tables()?;
+        let mut tables = self.tables();
         tables.read_block = &read_block;
         tables.piece(id)
     }
 
     /// Each name with its value.
     pub fn xattrs(&self, entry: &Entry) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
-        self.tables()?.xattrs(entry.id)
+        self.tables().xattrs(entry.id)
     }
 
-    /// `path` is relative to the top folder.
+    /// `path` is relative to the root directory.
     pub fn entry(&self, path: &Path) -> Result<Option<Entry>> {
-        self.tables()?.at(path.as_os_str().as_bytes())
+        self.tables().at(path.as_os_str().as_bytes())
     }
 
-    /// All that lies in a folder and in the folders below it, each folder before its content.
+    /// All that lies in a directory and in the directories below it, each directory before its content.
     pub fn below(&self, folder: &Path) -> Result<Vec<(PathBuf, Entry)>> {
         let is_top = folder.as_os_str().is_empty();
         let id = if is_top { Some(ROOT) } else { self.entry(folder)?.map(|entry| entry.id) };
         let (mut waiting, mut found) =
             (Vec::from_iter(id.map(|id| (id, folder.to_owned()))), Vec::new());
         while let Some((id, folder)) = waiting.pop() {
-            for entry in self.tables()?.children(id)? {
-                // Whoever writes these paths relies on it that none leads out of the folder.
+            for entry in self.tables().children(id)? {
+                // Whoever writes these paths relies on none of them leading out of the directory.
                 let is_no_name =
                     entry.name.contains(&b'/') || matches!(&entry.name[..], b"" | b"." | b"..");
                 if is_no_name || entry.id == ROOT {
-                    let why = "it is damaged: an entry lies outside of its folder";
+                    let why = "it is damaged: an entry lies outside of its directory";
                     return Err(FileError::refused(libc::EINVAL, why));
                 }
                 let path = folder.join(OsStr::from_bytes(&entry.name));
@@ -107,23 +110,23 @@ impl TreeCopy {
     }
 
     pub fn link_target(&self, link: &Entry) -> Result<PathBuf> {
-        Ok(OsStr::from_bytes(&self.tables()?.content(link.id)?).into())
+        Ok(OsStr::from_bytes(&self.tables().content(link.id)?).into())
     }
 
     /// Writes the content of a file into an empty one.
     pub fn write(&self, entry: &Entry, file: &File) -> Result<()> {
-        write_out(file, entry.size, &self.tables()?.pieces(entry.id)?, |id| self.piece(id))
+        write_out(file, entry.size, &self.tables().pieces(entry.id)?, |id| self.piece(id))
     }
 
     pub fn begins_with(&self, entry: &Entry, bytes: &[u8]) -> Result<bool> {
         let first =
-            self.tables()?.pieces(entry.id)?.first().map(|id| self.piece(*id)).transpose()?;
+            self.tables().pieces(entry.id)?.first().map(|id| self.piece(*id)).transpose()?;
         Ok(first.is_some_and(|first| first.starts_with(bytes)))
     }
 
     /// Whether a file of the same size has the same content.
     pub fn is_equal(&self, entry: &Entry, file: &File) -> Result<bool> {
-        let (tables, mut theirs) = (self.tables()?, Vec::new());
+        let (tables, mut theirs) = (self.tables(), Vec::new());
         let mut pieces = tables.pieces(entry.id)?.into_iter();
         for offset in (0..entry.size).step_by(PIECE_BYTES as usize) {
             let mut ours = pieces.next().map(|id| self.piece(id)).transpose()?.unwrap_or_default();

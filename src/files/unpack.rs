@@ -1,4 +1,4 @@
-//! Writes the files of a tree to a plain folder, without any node.
+//! Writes the files of a tree to a plain directory, without any node.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -32,8 +32,9 @@ pub fn unpack(tree: &Path, source: BlockSource, into: &Path) -> Result<usize> {
     Ok(entries.len())
 }
 
-/// Makes a file, a link or an empty folder under a name that is free. A folder gets its attributes after its content.
-/// `link_to`: another name of the same file, which is there already. A file system without hard links gets a copy.
+/// Makes a file, a link or an empty directory under a name that is free. A directory gets its attributes after its
+/// content. `link_to`: another name of the same file, which is there already. A file system without hard links gets a
+/// copy.
 pub fn unpack_entry(
     tree: &TreeCopy,
     entry: &Entry,

@@ -37,7 +37,7 @@ impl Files {
         self.every(MAPPINGS_PERIOD, "files-mappings", Self::write_back_mappings)?;
         let mut seen = BTreeMap::new();
         self.every(self.lease.time * 2 / 15, "files-leases", move |files| {
-            block_on(files.tend_leases(&mut seen))
+            block_on(files.maintain_leases(&mut seen))
         })?;
         self.every(tidy_period, "files-keep", Self::keep_open_versions)?;
         self.every(tidy_period, "files-pack", Self::pack)?;
@@ -71,7 +71,7 @@ impl Files {
                 let began = Instant::now();
                 let failure = job(&files).err().filter(FileError::is_worth_logging);
                 if let Some(error) = failure.as_ref().filter(|_| !has_failed) {
-                    tracing::warn!(job = name, %error, "upkeep of the files fails, and is tried again");
+                    tracing::warn!(job = name, %error, "a background job for files has failed, and will be retried");
                 }
                 has_failed = failure.is_some();
                 drop(files);
@@ -86,8 +86,8 @@ impl Files {
         std::thread::Builder::new().name(name.into()).spawn(run).map(drop)
     }
 
-    /// Learns from the other nodes when the databases were changed that came in a snapshot. `asked`: the position of each
-    /// at which all nodes have answered.
+    /// Learns from the other nodes when the databases were changed that came in a snapshot. `asked`: the position of
+    /// each at which all nodes have answered.
     fn ask_commit_times(&self, asked: &mut BTreeMap<DatabaseName, Position>) -> Result<()> {
         let databases = &self.tree.databases;
         asked.retain(|name, _| databases.find(name).is_some());
@@ -156,7 +156,7 @@ impl Files {
         kept.into_iter().collect()
     }
 
-    /// On the leader. `checked`: the databases whose folders it has seen.
+    /// On the leader. `checked`: the databases whose directories it has seen.
     #[expect(
         clippy::redundant_closure_for_method_calls,
         reason = "the method is for one lifetime only"
@@ -177,7 +177,7 @@ impl Files {
         made.into_iter().collect::<Result<()>>().map(|()| *checked = all)
     }
 
-    /// Makes the folders of a database that no program has created. Blocks.
+    /// Makes the directories of a database that no program has created. Blocks.
     pub fn make_folder_of(&self, database: &DatabaseName) -> Result<()> {
         let folder = database.split().0.as_bytes();
         if folder.is_empty() || self.entry_at(folder)?.is_some_and(|entry| entry.is_folder()) {

@@ -12,6 +12,7 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::MutexGuard;
 
 use super::error::Result;
+use super::instance::Instance;
 use super::open::{Change, Draft, OpenFile};
 use super::publish::Cause;
 use super::state::Files;
@@ -67,7 +68,7 @@ impl Files {
         }
     }
 
-    async fn write_back_one(self: Arc<Self>, open: Arc<OpenFile>) -> super::open::Instance {
+    async fn write_back_one(self: Arc<Self>, open: Arc<OpenFile>) -> Instance {
         let (began, was_overdue) = (Instant::now(), open.draft.lock().state.is_overdue);
         // The first attempt is made in any case: its failure makes the draft survive a power loss.
         if (!was_overdue || self.tree.databases.hears_majority())

@@ -25,7 +25,8 @@ impl Files {
             .collect())
     }
 
-    /// Without a value it removes the attribute. `must_exist`: it fails unless the attribute is there, or unless it is not.
+    /// Without a value it removes the attribute. `must_exist`: it fails unless the attribute is there, or unless it is
+    /// not.
     pub async fn set_xattr(
         &self,
         file: FileId,

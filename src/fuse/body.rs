@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::types::{FileAttr, INodeNo};
 
-/// The rest of a message that is being read. Every field is missing from a message that is too short.
+/// The unread part of a message. Reading a field returns `None` if the message is too short.
 pub(super) struct Fields<'a>(pub &'a [u8]);
 
 impl<'a> Fields<'a> {
@@ -27,7 +27,7 @@ impl<'a> Fields<'a> {
         Some(())
     }
 
-    /// A name, which ends with a zero.
+    /// Reads a name that ends with a NUL byte.
     pub fn name(&mut self) -> Option<&'a OsStr> {
         let end = self.0.iter().position(|byte| *byte == 0)?;
         let (name, rest) = self.0.split_at(end);
@@ -40,7 +40,7 @@ impl<'a> Fields<'a> {
 pub(super) struct Body(pub Vec<u8>);
 
 impl Body {
-    /// Long enough for all that have a fixed size: CREATE's has 144 bytes.
+    /// The capacity fits every answer of a fixed size. The largest is that of CREATE, with 144 bytes.
     pub fn new() -> Self {
         Self(Vec::with_capacity(144))
     }

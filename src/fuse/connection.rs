@@ -1,4 +1,4 @@
-//! What ties a mount to this process.
+//! The connection between a mount and this process.
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -14,7 +14,7 @@ pub struct Connection {
     pub(super) devices: Vec<Device>,
     /// The largest WRITE that was agreed on, in bytes.
     pub(super) max_write: u32,
-    /// Another process goes on with it: what is not answered is left to that one, and so are backing files.
+    /// The connection is left to the next daemon, together with its unanswered requests and its backing files.
     left: AtomicBool,
 }
 
@@ -23,12 +23,12 @@ impl Connection {
         Arc::new(Self { devices, max_write, left: AtomicBool::new(false) })
     }
 
-    /// Goes on with the connection of a process that has ended. `max_write`: as that one had agreed on.
-    pub fn take_over(descriptors: Vec<OwnedFd>, max_write: u32) -> Arc<Self> {
+    /// Adopts the previous daemon's connection. `max_write` is the value that this daemon had negotiated.
+    pub fn inherit(descriptors: Vec<OwnedFd>, max_write: u32) -> Arc<Self> {
         Self::new(descriptors.into_iter().map(Device::of).collect(), max_write)
     }
 
-    /// For whoever keeps them while no process serves.
+    /// The descriptors to put into the fd store.
     pub fn descriptors(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
         self.devices.iter().map(AsFd::as_fd)
     }
@@ -38,8 +38,8 @@ impl Connection {
         self.devices.first().is_none_or(Device::has_ended)
     }
 
-    /// Another process goes on with it. From now on no thread reads more than one request: one that waits for it does
-    /// so until it comes. What is not answered in time is left to that process.
+    /// Leaves the connection to the next daemon. Each worker reads at most one more request, and blocks until that
+    /// arrives. The next daemon gets all requests that are not answered in time.
     pub fn leave(&self) {
         self.left.store(true, Ordering::Release);
     }
@@ -53,7 +53,7 @@ impl Connection {
         self.max_write
     }
 
-    /// Hands a file to the kernel, which then reads, writes and maps it without asking.
+    /// Registers a file for passthrough. The kernel then reads, writes and maps it without sending requests.
     ///
     /// # Errors
     /// The kernel has no passthrough, or not for this process or this file system.
@@ -62,12 +62,12 @@ impl Connection {
         Ok(BackingId { connection: Arc::clone(self), id })
     }
 
-    /// A file that was handed to the kernel by the process before this one.
+    /// A backing file that the previous daemon registered.
     pub fn known_backing(self: &Arc<Self>, id: u32) -> BackingId {
         BackingId { connection: Arc::clone(self), id }
     }
 
-    /// Tells the kernel something that it has not asked.
+    /// Sends a notification to the kernel.
     pub(super) fn notify(&self, parts: &[IoSlice<'_>]) -> io::Result<()> {
         self.first()?.write(parts)
     }
@@ -77,7 +77,7 @@ impl Connection {
     }
 }
 
-/// The number of a file that the kernel uses in place of ours. It is given back when this is dropped.
+/// The kernel's id of a backing file for passthrough. Dropping it unregisters the file.
 #[derive(Debug)]
 pub struct BackingId {
     connection: Arc<Connection>,
@@ -92,7 +92,7 @@ impl Drop for BackingId {
         if let Ok(device) = self.connection.first()
             && let Err(error) = device.close_backing(self.id)
         {
-            tracing::debug!(%error, id = self.id, "a backing file was not given back");
+            tracing::debug!(%error, id = self.id, "cannot unregister a backing file");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! One descriptor of `/dev/fuse`.
 //!
-//! `unsafe`: three requests of ioctl(2), which take a pointer, and descriptors that this process was started with.
+//! `unsafe` is needed for three ioctl(2) calls that take a pointer, and for owning inherited descriptors.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -24,7 +24,7 @@ struct BackingMap {
     padding: u64,
 }
 
-/// Requests are read from it, one by each read, and answered by a write to the same one.
+/// Each read returns one request. Its answer must be written to the same descriptor.
 #[derive(Debug)]
 pub(super) struct Device(File);
 
@@ -46,12 +46,12 @@ impl Device {
         Ok(new)
     }
 
-    /// The next request. Waits for one.
+    /// Blocks until the next request arrives.
     pub fn read(&self, buffer: &mut [u8]) -> io::Result<usize> {
         Ok(rustix::io::read(&self.0, buffer)?)
     }
 
-    /// An answer, or a notification. The kernel takes all of it, or nothing.
+    /// Writes an answer or a notification. The kernel takes all of it or nothing.
     pub fn write(&self, parts: &[IoSlice<'_>]) -> io::Result<()> {
         rustix::io::writev(&self.0, parts)?;
         Ok(())
@@ -84,15 +84,15 @@ impl AsFd for Device {
     }
 }
 
-/// Takes what this process was started with (`sd_listen_fds(3)`). Numbers that are none are left out.
+/// Takes ownership of inherited descriptors (`sd_listen_fds(3)`). Numbers that are not open are skipped.
 pub fn inherited_descriptors(numbers: &[RawFd]) -> Vec<OwnedFd> {
     let is_open =
         |number: &RawFd| std::path::Path::new("/proc/self/fd").join(number.to_string()).exists();
-    // SAFETY: they are open, and whoever started this process says that they are ours. Nobody else in it uses them.
+    // SAFETY: they are open, and whoever started this process has passed them to it. No other code in it uses them.
     numbers.iter().filter(|n| is_open(n)).map(|n| unsafe { OwnedFd::from_raw_fd(*n) }).collect()
 }
 
-/// What ioctl(2) returned: the number that it answers, or -1.
+/// Converts the return value of ioctl(2), which is -1 after an error.
 fn done(returned: i32) -> io::Result<u32> {
     u32::try_from(returned).map_err(|_| io::Error::last_os_error())
 }

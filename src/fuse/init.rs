@@ -1,4 +1,4 @@
-//! INIT, the first request: what both sides can do.
+//! INIT, the first request, which negotiates features and limits.
 
 use std::io::{self, IoSlice};
 
@@ -8,20 +8,20 @@ use super::request;
 use super::types::Features;
 
 const MAJOR: u32 = 7;
-/// The version whose structures this room knows.
+/// The protocol version that this room implements.
 const MINOR: u32 = 40;
-/// The first that answers INIT with all fields (Linux 3.15).
+/// The oldest version whose answer to INIT has all fields (Linux 3.15).
 const MINOR_MIN: u32 = 23;
 
-/// In nanoseconds, how exact times are.
+/// The granularity of timestamps in nanoseconds.
 const TIME_GRANULARITY: u32 = 1;
 
-/// Sizes that are agreed on.
+/// The limits that are negotiated.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// Bytes of one WRITE.
+    /// The maximum size of one WRITE in bytes.
     pub max_write: u32,
-    /// Requests that nobody waits for directly, in flight at once.
+    /// The maximum number of background requests in flight, such as readahead.
     pub max_background: u16,
     /// How deep file systems may be stacked below a file for passthrough.
     pub stack_depth: u32,
@@ -66,7 +66,7 @@ pub(super) fn negotiate(
         .u32(readahead)
         .u32(agreed.0 as u32)
         .u16(limits.max_background)
-        // From here on the kernel calls the connection congested.
+        // With this many background requests, the kernel considers the connection congested.
         .u16(limits.max_background / 4 * 3)
         .u32(limits.max_write)
         .u32(TIME_GRANULARITY)

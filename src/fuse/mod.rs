@@ -1,16 +1,16 @@
-//! The kernel's FUSE protocol: its requests in, our answers out.
+//! The kernel's FUSE protocol.
 //!
-//! A [`Connection`] is all that ties a mount to this process: the descriptors of `/dev/fuse` over which the kernel
-//! asks. [`mount()`] begins one, and [`serve`] answers on it, with a thread for each descriptor.
+//! A [`Connection`] has the descriptors of `/dev/fuse` over which the kernel sends a mount's requests. [`mount()`]
+//! creates one, and [`serve`] answers its requests with a thread for each descriptor.
 //!
-//! A connection can outlive its process, as long as somebody has its descriptors. The next process goes on with it
-//! ([`Connection::take_over`]): the kernel does not negotiate again, and is asked to send once more what the last one
-//! had read and not answered.
+//! A connection outlives its process as long as another process has its descriptors. The next daemon resumes it
+//! ([`Connection::inherit`]). The kernel does not negotiate again, and is asked to resend the requests that the
+//! previous daemon had read but not answered.
 //!
-//! Source of all numbers and structures: `include/uapi/linux/fuse.h` of Linux 6.18. Why this is no library:
-//! `docs/decisions/own-fuse-session.md`.
+//! All numbers and structures are from `include/uapi/linux/fuse.h` of Linux 6.18. `docs/decisions/own-fuse-session.md`
+//! explains why no library is used.
 //!
-//! Knows nothing of databases.
+//! This room knows nothing of databases.
 
 mod body;
 mod connection;

@@ -1,4 +1,4 @@
-//! Mounts: as root by mount(2), else by fusermount3.
+//! Mounts with mount(2) as root, and with fusermount3 otherwise.
 
 use std::ffi::CString;
 use std::io::{self, IoSliceMut};
@@ -18,23 +18,23 @@ use super::device::Device;
 use super::init::{self, Limits};
 use super::types::Features;
 
-/// In its environment fusermount3 finds the number of the socket over which it sends the descriptor.
+/// The environment variable that tells fusermount3 over which socket to send the descriptor.
 const SOCKET_VARIABLE: &str = "_FUSE_COMMFD";
 
 pub struct MountOptions<'a> {
-    /// What `mount` shows as the source, and behind `fuse.` as the type.
+    /// What `mount` shows as the source, and after `fuse.` as the type.
     pub source: &'a str,
     /// Whether other users may use it.
     pub allow_other: bool,
     /// Whether programs on it may be executed.
     pub exec: bool,
-    /// Threads that will read requests, each from a descriptor of its own.
+    /// The number of threads that will read requests, each from its own descriptor.
     pub workers: usize,
     pub wanted: Features,
     pub limits: Limits,
 }
 
-/// Mounts, and agrees with the kernel on what both can do. Returns the wanted features that the kernel has.
+/// Mounts, and negotiates with the kernel. Returns the wanted features that the kernel supports.
 ///
 /// # Errors
 /// The kernel, or fusermount3, refuses.
@@ -113,7 +113,7 @@ fn mount_as_user(path: &Path, options: &MountOptions<'_>) -> io::Result<Device> 
     }
 }
 
-/// `None`: the other side closed the socket without having sent one.
+/// Returns `None` if the other side closed the socket without sending a descriptor.
 fn receive(socket: &UnixStream) -> io::Result<Option<OwnedFd>> {
     let mut byte = [0];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];

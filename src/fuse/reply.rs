@@ -17,11 +17,11 @@ const HEADER_LEN: usize = 16;
 const ENTRY_LEN: usize = 128;
 const DIRENT_LEN: usize = 24;
 
-/// The answer to one request, to be given on any thread. If it is dropped without one, the kernel is told EIO.
+/// Answers one request, from any thread. If it is dropped without an answer, the kernel gets EIO.
 #[derive(Debug)]
 pub struct Reply {
     connection: Arc<Connection>,
-    /// The kernel takes an answer only from the descriptor that it was asked on.
+    /// The kernel accepts an answer only on the descriptor from which the request was read.
     device: usize,
     unique: u64,
     is_given: bool,
@@ -31,7 +31,7 @@ pub struct Reply {
 pub struct Opened<'a> {
     pub handle: FileHandle,
     pub flags: FopenFlags,
-    /// The file that the kernel uses from now on instead of asking.
+    /// The backing file for passthrough.
     pub backing: Option<&'a BackingId>,
 }
 
@@ -69,17 +69,17 @@ impl Reply {
         self.give(-error.code(), &[]);
     }
 
-    /// For INTERRUPT, which wants no answer.
+    /// Sends no answer, as INTERRUPT requires.
     pub fn none(mut self) {
         self.is_given = true;
     }
 
-    /// Whether the next process gets the request if this is dropped.
+    /// Whether the next daemon gets the request if this is dropped.
     pub fn is_left(&self) -> bool {
         self.connection.is_left()
     }
 
-    /// Done, and there is nothing to say.
+    /// Reports success with an empty answer.
     pub fn ok(self) {
         self.give(0, &[]);
     }
@@ -92,13 +92,13 @@ impl Reply {
         self.give(0, &Body::new().u32(bytes).u32(0).0);
     }
 
-    /// `ttl`: for how long the kernel believes the attributes.
+    /// `ttl` is how long the kernel may cache the attributes.
     pub fn attr(self, ttl: &Duration, attributes: &FileAttr) {
         let body = Body::new().u64(ttl.as_secs()).u32(ttl.subsec_nanos()).u32(0);
         self.give(0, &body.attributes(attributes).0);
     }
 
-    /// `ttl`: for how long the kernel believes the name and the attributes.
+    /// `ttl` is how long the kernel may cache the name and the attributes.
     pub fn entry(self, ttl: &Duration, attributes: &FileAttr, generation: Generation) {
         self.entry_for(ttl, ttl, attributes, generation);
     }
@@ -114,7 +114,7 @@ impl Reply {
         self.give(0, &entry(name_ttl, ttl, attributes, generation).0);
     }
 
-    /// The value of an extended attribute, or the list of their names. `len_max`: as the request says.
+    /// Sends the value of an extended attribute, or the list of names. `len_max` is the size of the caller's buffer.
     pub fn xattr(self, bytes: &[u8], len_max: u32) {
         match len_max {
             0 => self.give(0, &Body::new().u32(bytes.len() as u32).u32(0).0),
@@ -137,13 +137,13 @@ impl Reply {
         self.give(0, &opened.write(entry(ttl, ttl, attributes, generation)).0);
     }
 
-    /// The lock that is in the way; `F_UNLCK`: none is.
+    /// Reports the conflicting lock. The kind is `F_UNLCK` if there is none.
     pub fn locked(self, start: u64, end: u64, kind: i32, pid: u32) {
         let body = Body::new().u64(start).u64(end).u32(kind.cast_unsigned()).u32(pid);
         self.give(0, &body.0);
     }
 
-    /// `struct fuse_kstatfs`, from what statvfs(3) says. `name_max`: bytes of the longest name.
+    /// Sends a `struct fuse_kstatfs` with the values of statvfs(3). `name_max` is the longest name in bytes.
     pub fn file_system(self, of: &rustix::fs::StatVfs, name_max: u32) {
         let small = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
         let body = Body::new()
@@ -159,7 +159,7 @@ impl Reply {
         self.give(0, &body.0);
     }
 
-    /// Hands a file to the kernel, to be named in the answer.
+    /// Registers a backing file for passthrough, whose id then goes into the answer.
     ///
     /// # Errors
     /// The kernel does not take it.
@@ -177,7 +177,7 @@ impl Reply {
         let header = header(self.unique, error, body.len());
         match device.write(&[IoSlice::new(&header.0), IoSlice::new(body)]) {
             Ok(()) => {}
-            // The process that asked was killed, and waits no longer; or nothing is mounted any more.
+            // The calling process was killed and no longer waits, or the mount has ended.
             Err(failed) if matches!(failed.raw_os_error(), Some(libc::ENOENT | libc::ENODEV)) => {}
             Err(failed) => tracing::error!(%failed, "the kernel refused an answer"),
         }
@@ -209,19 +209,19 @@ fn entry(
         .attributes(attributes)
 }
 
-/// A part of a folder's listing: as many names as the kernel has room for.
+/// A part of a directory's listing: as many names as the kernel has room for.
 pub struct FolderListing {
     body: Body,
     len_max: usize,
 }
 
 impl FolderListing {
-    /// `len_max`: in bytes, as the request says.
+    /// `len_max` is the size of the kernel's buffer in bytes.
     pub fn new(len_max: u32) -> Self {
         Self { body: Body(Vec::new()), len_max: len_max as usize }
     }
 
-    /// Adds a name (`struct fuse_dirent`), if there is room. `next`: the offset at which the listing goes on after it.
+    /// Adds a name (`struct fuse_dirent`) if it fits. `next` is the offset of the entry that follows it.
     pub fn add(
         &mut self,
         inode: INodeNo,
@@ -251,8 +251,9 @@ impl FolderListing {
         ENTRY_LEN + (DIRENT_LEN + name.len()).next_multiple_of(8)
     }
 
-    /// Adds what precedes each name in an answer to READDIRPLUS (`struct fuse_direntplus`). The caller has seen to the
-    /// room. `found`: the attributes, with the times for the name and for them. Without it the kernel only lists the name.
+    /// Adds what precedes each name in an answer to READDIRPLUS (`struct fuse_direntplus`). The caller has checked that
+    /// it fits. `found` has the attributes, and how long the name and the attributes may be cached. Without it, the
+    /// kernel only lists the name.
     pub fn add_lookup(
         &mut self,
         found: Option<(&FileAttr, Duration, Duration)>,

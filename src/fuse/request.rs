@@ -1,17 +1,17 @@
-//! Requests of the kernel, taken apart.
+//! Parses the kernel's requests.
 
 use std::ffi::OsStr;
 
 use super::body::Fields;
 use super::types::{Features, FileHandle, INodeNo, LockOwner, OpenFlags};
 
-/// The kernel reads into no shorter buffer (`FUSE_MIN_READ_BUFFER`).
+/// The smallest buffer that the kernel accepts for reading a request (`FUSE_MIN_READ_BUFFER`).
 pub(super) const BUFFER_MIN: usize = 8192;
 
 /// The request was read before, by a process that did not answer it (`FUSE_UNIQUE_RESEND`).
 const RESENT: u64 = 1 << 63;
 
-/// `FUSE_WRITE_LOCKOWNER`, `FUSE_RELEASE_FLOCK_UNLOCK`: the field with the owner counts.
+/// `FUSE_WRITE_LOCKOWNER`, `FUSE_RELEASE_FLOCK_UNLOCK`: the owner field is valid.
 const WRITE_HAS_OWNER: u32 = 1 << 1;
 const RELEASE_HAS_OWNER: u32 = 1 << 1;
 
@@ -29,16 +29,16 @@ const HAS_HANDLE: u32 = 1 << 6;
 /// `FUSE_LK_FLOCK`.
 const IS_FLOCK: u32 = 1;
 
-/// One request, and who makes it.
+/// One request, with its caller.
 #[derive(Debug)]
 pub struct Request<'a> {
     pub(super) unique: u64,
     pub node: INodeNo,
-    /// The thread that asks, as seen from here; 0 if it is not.
+    /// The calling thread's id in the daemon's PID namespace, or 0 if it is not visible there.
     pub thread: u32,
     pub uid: u32,
     pub gid: u32,
-    /// All of it, for a task that outlives the buffer.
+    /// The whole message, which a task copies if it outlives the buffer.
     pub message: &'a [u8],
     pub operation: Operation<'a>,
 }
@@ -49,7 +49,7 @@ impl Request<'_> {
         self.unique & !RESENT
     }
 
-    /// Whether another process has read it before, and may have done it.
+    /// Whether the previous daemon has read this request, and may have carried it out.
     pub fn is_resent(&self) -> bool {
         self.unique & RESENT != 0
     }
@@ -60,7 +60,7 @@ pub enum Operation<'a> {
     Lookup {
         name: &'a OsStr,
     },
-    /// The kernel gives back so many references to each inode. It wants no answer.
+    /// The kernel drops this many references to each inode. It expects no answer.
     Forget(Vec<(INodeNo, u64)>),
     GetAttributes,
     SetAttributes(Attributes),
@@ -79,7 +79,7 @@ pub enum Operation<'a> {
         flags: OpenFlags,
         mode: u32,
     },
-    /// `len`: the room for the answer. If it is 0, only the length is asked for.
+    /// `len` is the size of the caller's buffer. If it is 0, the caller only asks for the length.
     GetXattr {
         name: &'a OsStr,
         len: u32,
@@ -142,7 +142,7 @@ pub enum Operation<'a> {
         handle: FileHandle,
         owner: LockOwner,
     },
-    /// The last one closed it.
+    /// The last process has closed the file.
     Release {
         handle: FileHandle,
         owner: Option<LockOwner>,
@@ -163,12 +163,12 @@ pub enum Operation<'a> {
     FileSystem,
     /// The connection ends.
     Destroy,
-    /// One that this room does not know, by its number.
+    /// An operation that this room does not know, with its opcode.
     Other(u32),
 }
 
 impl<'a> Operation<'a> {
-    /// What people call it, and the name that it changes.
+    /// The operation's name for log lines, and the file name that it changes.
     pub fn describe(&self) -> (&'static str, Option<&'a OsStr>) {
         match *self {
             Self::Make { name, mode, .. } => match mode & libc::S_IFMT {
@@ -190,7 +190,7 @@ impl<'a> Operation<'a> {
     }
 }
 
-/// What SETATTR wants changed. The time of the last access is not read.
+/// The changes that SETATTR asks for. The access time is ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Attributes {
     pub handle: Option<FileHandle>,
@@ -238,7 +238,7 @@ impl Header {
     }
 }
 
-/// `None`: the message is cut short, or has no end where a name should have one.
+/// Returns `None` if the message is truncated, or a name in it is not terminated.
 pub fn parse(message: &[u8]) -> Option<Request<'_>> {
     let mut fields = Fields(message);
     let Header { opcode, unique, node, uid, gid, thread } = Header::read(&mut fields)?;
@@ -246,7 +246,7 @@ pub fn parse(message: &[u8]) -> Option<Request<'_>> {
     Some(Request { unique, node, thread, uid, gid, message, operation })
 }
 
-/// The number to answer a message by that cannot be taken apart.
+/// The request number with which to answer a message that cannot be parsed.
 pub(super) fn unique_of(message: &[u8]) -> Option<u64> {
     Header::read(&mut Fields(message)).map(|header| header.unique)
 }
@@ -352,7 +352,7 @@ fn xattr<'a>(opcode: u32, fields: &mut Fields<'a>) -> Option<Operation<'a>> {
     })
 }
 
-/// `between`: the bytes between the mode and the name.
+/// `between` is the number of bytes between the mode and the name.
 fn make<'a>(kind: u32, between: usize, fields: &mut Fields<'a>) -> Option<Operation<'a>> {
     let mode = kind | fields.u32()?;
     fields.skip(between)?;
@@ -405,7 +405,8 @@ fn attributes(fields: &mut Fields<'_>) -> Option<Attributes> {
     let sets = fields.u32()?;
     fields.skip(4)?;
     let (handle, size) = (FileHandle(fields.u64()?), fields.u64()?);
-    // A lock's owner; then the seconds of three times, and their nanoseconds. That of the last change is in the middle.
+    // A lock owner comes first, then the seconds of three times, and then their nanoseconds. The mtime is the second of
+    // the three.
     fields.skip(8 + 8)?;
     let seconds = fields.u64()?.cast_signed();
     fields.skip(8 + 4)?;
@@ -443,7 +444,7 @@ mod tests {
 
     use super::*;
 
-    /// A message of the kernel: the header, and what follows.
+    /// Builds a message of the kernel from a header and a body.
     fn message(opcode: u32, body: &[u8]) -> Vec<u8> {
         let len = u32::try_from(40 + body.len()).unwrap();
         let mut message = Vec::new();

@@ -10,14 +10,14 @@ use super::reply::Reply;
 use super::request::{self, Operation, Request};
 use super::types::{Errno, INodeNo};
 
-/// Room for what comes before the bytes of a WRITE.
+/// The space for the headers that precede the data of a WRITE.
 const BEFORE_DATA: usize = 4096;
 
 pub trait Filesystem: Send + Sync + 'static {
     /// May give the answer later, on another thread.
     fn answer(&self, request: &Request<'_>, reply: Reply);
 
-    /// The kernel gives back so many references to an inode.
+    /// The kernel drops `count` references to an inode.
     fn forget(&self, inode: INodeNo, count: u64);
 }
 
@@ -27,7 +27,7 @@ pub struct Workers {
     threads: Vec<JoinHandle<io::Result<()>>>,
 }
 
-/// Begins to read requests. A thread ends when nothing is mounted any more, or the connection is left.
+/// Starts the workers. They exit when the mount ends, or when the connection is left to the next daemon.
 ///
 /// # Errors
 /// No thread can be started.
@@ -50,14 +50,14 @@ impl Workers {
     /// Waits until all have ended.
     ///
     /// # Errors
-    /// The first that failed.
+    /// The error of the first worker that failed.
     pub fn join(self) -> io::Result<()> {
         let joined = self.threads.into_iter().map(|thread| {
             thread
                 .join()
                 .unwrap_or_else(|_| Err(io::Error::other("a thread of the mount panicked")))
         });
-        // All of them are waited for.
+        // All workers are joined, even after one has failed.
         joined.collect::<Vec<_>>().into_iter().collect()
     }
 }
@@ -76,7 +76,7 @@ impl<F: Filesystem> Worker<F> {
             let len = match device.read(&mut buffer) {
                 Ok(len) => len,
                 Err(error) => match error.raw_os_error() {
-                    // ENOENT: the request was taken back while it was read.
+                    // ENOENT means that the request was interrupted while it was being read.
                     Some(libc::ENOENT | libc::EINTR | libc::EAGAIN) => continue,
                     Some(libc::ENODEV) => return Ok(()),
                     _ => return Err(error),
@@ -115,7 +115,7 @@ impl<F: Filesystem> Worker<F> {
         true
     }
 
-    /// One bad request does not end a thread. A reply that a panic drops answers EIO; the panic itself is already on
+    /// A panic in one request does not end the worker. The dropped reply answers EIO, and the panic is already on
     /// stderr.
     fn guarded(&self, handle: impl FnOnce()) {
         if catch_unwind(AssertUnwindSafe(handle)).is_err() {

@@ -1,10 +1,10 @@
-//! What requests and answers are made of.
+//! The types of the fields in requests and answers.
 
 use std::io;
 use std::ops::BitOr;
 use std::time::SystemTime;
 
-/// An error number, as the kernel takes it (positive).
+/// A positive error number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Errno(i32);
 
@@ -26,7 +26,7 @@ impl Errno {
     pub const EPERM: Self = Self(libc::EPERM);
     pub const ESTALE: Self = Self(libc::ESTALE);
 
-    /// A number that is none becomes EIO.
+    /// An invalid number becomes EIO.
     pub fn from_i32(code: i32) -> Self {
         if code > 0 { Self(code) } else { Self::EIO }
     }
@@ -49,18 +49,18 @@ impl INodeNo {
     pub const ROOT: Self = Self(1);
 }
 
-/// The number that was given to an open file when it was opened.
+/// The number that the daemon assigned to a file when it was opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct FileHandle(pub u64);
 
-/// Stays the same for as long as the process, or the open file description, lives.
+/// Identifies a process or an open file description for as long as that exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct LockOwner(pub u64);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Generation(pub u64);
 
-/// Those of open(2).
+/// The flags of open(2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OpenFlags(pub u32);
 
@@ -100,7 +100,7 @@ pub struct FopenFlags(pub u32);
 impl FopenFlags {
     pub const FOPEN_DIRECT_IO: Self = Self(1);
     pub const FOPEN_KEEP_CACHE: Self = Self(1 << 1);
-    /// No FLUSH is asked for when a process closes the file.
+    /// The kernel sends no FLUSH when a process closes the file.
     pub const FOPEN_NOFLUSH: Self = Self(1 << 5);
     pub const FOPEN_PARALLEL_DIRECT_WRITES: Self = Self(1 << 6);
     pub const FOPEN_PASSTHROUGH: Self = Self(1 << 7);
@@ -138,13 +138,13 @@ pub enum FileType {
 }
 
 impl FileType {
-    /// `None`: a device.
+    /// Returns `None` for a device.
     pub fn of(mode: u32) -> Option<Self> {
         let all = [Self::Directory, Self::RegularFile, Self::Symlink, Self::Socket, Self::Pipe];
         all.into_iter().find(|kind| kind.mode() == mode & libc::S_IFMT)
     }
 
-    /// The bits of `st_mode` that say it.
+    /// The file type bits of `st_mode`.
     pub(super) fn mode(self) -> u32 {
         match self {
             Self::Directory => libc::S_IFDIR,
@@ -159,12 +159,12 @@ impl FileType {
 /// What stat(2) shows of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileAttr {
-    /// The number by which the kernel asks for it, and the one that programs see.
+    /// `node` is the inode number in the kernel's requests, and `ino` is the one that programs see.
     pub node: INodeNo,
     pub ino: INodeNo,
-    /// Bytes.
+    /// The size in bytes.
     pub size: u64,
-    /// Of 512 bytes each.
+    /// The number of blocks of 512 bytes.
     pub blocks: u64,
     pub atime: SystemTime,
     pub mtime: SystemTime,
@@ -175,11 +175,11 @@ pub struct FileAttr {
     pub nlink: u32,
     pub uid: u32,
     pub gid: u32,
-    /// The best size of a read, in bytes.
+    /// The preferred size of a read in bytes.
     pub blksize: u32,
 }
 
-/// What the kernel can do, and what it is asked to.
+/// The feature flags that INIT negotiates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Features(pub u64);
 
@@ -197,7 +197,7 @@ impl Features {
     /// `max_pages` says how long a request may be.
     pub const MAX_PAGES: Self = Self(1 << 22);
     pub const EXPLICIT_INVAL_DATA: Self = Self(1 << 25);
-    /// There are more than 32 of them.
+    /// INIT has a second word of flags.
     pub const INIT_EXT: Self = Self(1 << 30);
     pub const PASSTHROUGH: Self = Self(1 << 37);
 

@@ -1,35 +1,32 @@
-//! Where and how the databases are mounted.
+//! The settings of the mount.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::files::Files;
 
-/// Where and how the databases are mounted.
 #[derive(Debug, Clone)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a setting of its own")]
 pub struct MountConfig {
-    /// An empty folder.
+    /// The mount point, which must be an empty directory.
     pub path: PathBuf,
-    /// User and group that every file belongs to.
+    /// The user and the group that own the files.
     pub owner: u32,
     pub group: u32,
-    /// Permission bits of the database files, such as 0o660; the folder may also be entered by
-    /// whoever may read them.
+    /// The permission bits of database files, such as 0o660. Whoever may read them may also enter the directory.
     pub mode: u16,
     /// Whether users other than the daemon's may use the mount, as `mode` says.
     pub allow_other: bool,
     /// Whether programs on the mount may be executed.
     pub exec: bool,
-    /// Whether to hand the shm to the kernel, where it takes it.
+    /// Whether to use passthrough for the shm, if the kernel supports it.
     pub passthrough: bool,
-    /// Whether nobody is to make files in the folder beneath while nothing is mounted.
+    /// Whether to make the mount point immutable, so that no program creates files in it while nothing is mounted.
     pub immutable: bool,
-    /// The data folder: its file system's space is shown as the mount's own, and passthrough is
-    /// tried with a file of it.
+    /// The data directory. The mount reports the space of its file system, and tests passthrough with a file in it.
     pub data: PathBuf,
-    /// Open files are numbered from here on. No earlier daemon of this node has come so far.
+    /// The first file handle. It is higher than any that an earlier daemon of this node has used.
     pub first_handle: u64,
-    /// With `mount.files`.
+    /// It is `None` unless `mount.files` is set.
     pub files: Option<Arc<Files>>,
 }

@@ -1,7 +1,7 @@
 //! Reading, writing and truncating.
 //!
-//! A write and a truncate are answered when the write path says so: at the commit point that is
-//! when the transaction is committed, or will not be.
+//! The write path decides when a write or a truncate is answered. At the commit point, that is when the transaction has
+//! been committed or refused.
 
 use std::sync::Arc;
 
@@ -10,12 +10,12 @@ use super::process;
 use super::shared::Shared;
 use crate::commit::file_api::{self, FileKind, Handle, Owner, Writer};
 use crate::fuse::{Attributes, Errno, FileAttr, FileHandle, INodeNo, LockOwner, Reply};
-use crate::mount::nodes::caching::{FOLDER, NEVER};
+use crate::mount::nodes::caching::{FOLDER_TTL, NO_CACHING};
 use crate::mount::nodes::inodes::Inode;
 
-/// Who writes, as the kernel says it.
+/// The lock owner and the thread that the kernel reports for a write.
 #[derive(Clone, Copy)]
-pub(super) struct By {
+pub(super) struct WriteOrigin {
     pub(super) owner: Option<LockOwner>,
     pub(super) thread: u32,
 }
@@ -38,7 +38,7 @@ impl Shared {
         }
     }
 
-    /// The disk changed what was read. Another thread waits for the right bytes.
+    /// The page on the disk is corrupt. Another thread waits for its repair, and then answers.
     fn read_mended(&self, inode: Option<Inode>, offset: u64, len: u32, reply: Reply) {
         let Some((known, _)) = self.file(inode) else { return reply.error(Errno::EIO) };
         let answer = move |read: Result<Vec<u8>, file_api::Errno>| match read {
@@ -58,10 +58,10 @@ impl Shared {
         match inode.ok_or(Errno::ESTALE)? {
             Inode::Folder => Err(Errno::EISDIR),
             Inode::Special(which) => Ok(self.texts.read(handle, offset, len, || {
-                special::content(which, self.tree.databases.as_ref()).unwrap_or_default()
+                special::content(which, self.inodes.databases.as_ref()).unwrap_or_default()
             })),
             Inode::Part { slot, part } => {
-                let known = self.tree.of(slot).ok_or(Errno::ESTALE)?;
+                let known = self.inodes.of(slot).ok_or(Errno::ESTALE)?;
                 match part.file() {
                     Some(kind) => known
                         .files
@@ -79,7 +79,7 @@ impl Shared {
         handle: FileHandle,
         offset: u64,
         data: &[u8],
-        by: By,
+        origin: WriteOrigin,
         reply: Reply,
     ) {
         let Some((known, kind)) = self.file(Inode::of(inode)) else {
@@ -95,8 +95,8 @@ impl Shared {
             kind,
             Handle(handle.0),
             Writer {
-                owner: by.owner.map(|owner| Owner(owner.0)),
-                pid: &|| process::of_thread(by.thread),
+                owner: origin.owner.map(|owner| Owner(owner.0)),
+                pid: &|| process::of_thread(origin.thread),
             },
             offset,
             data.to_vec(),
@@ -108,7 +108,7 @@ impl Shared {
                     Ok(written) => reply.written(written),
                     Err(error) => {
                         let refuse = move || reply.error(Errno::from_i32(error.0));
-                        match cached.and_then(|(shared, known)| shared.tree.cache_of(&known)) {
+                        match cached.and_then(|(shared, known)| shared.inodes.cache_of(&known)) {
                             Some(cache) => cache.drop_refused(offset, len, refuse),
                             None => refuse(),
                         }
@@ -118,8 +118,8 @@ impl Shared {
         );
     }
 
-    /// What `chmod`, `chown`, `truncate` and their like ask for. Times are not kept: setting them is
-    /// accepted and changes nothing.
+    /// Handles `chmod`, `chown`, `truncate` and similar calls. Times are not stored, so setting them succeeds and
+    /// changes nothing.
     pub(super) fn change(
         self: &Arc<Self>,
         inode: Option<Inode>,
@@ -163,23 +163,24 @@ impl Shared {
 
     fn attributes(&self, inode: Option<Inode>) -> Result<(FileAttr, std::time::Duration), Errno> {
         match inode.ok_or(Errno::ESTALE)? {
-            Inode::Folder => Ok((self.ownership.folder(), FOLDER)),
-            Inode::Special(which) => {
-                self.ownership.special(which, &self.tree).map(|attributes| (attributes, NEVER))
-            }
+            Inode::Folder => Ok((self.ownership.folder(), FOLDER_TTL)),
+            Inode::Special(which) => self
+                .ownership
+                .special(which, &self.inodes)
+                .map(|attributes| (attributes, NO_CACHING)),
             Inode::Part { slot, part } => {
-                let known = self.tree.of(slot).ok_or(Errno::ESTALE)?;
-                Ok((self.ownership.part(&known, part, &self.tree)?, NEVER))
+                let known = self.inodes.of(slot).ok_or(Errno::ESTALE)?;
+                Ok((self.ownership.part(&known, part, &self.inodes)?, NO_CACHING))
             }
         }
     }
 
-    /// The database's file behind an inode: none of those that are made at each read.
+    /// The database file that an inode refers to. Returns `None` for generated files.
     pub(super) fn file(
         &self,
         inode: Option<Inode>,
-    ) -> Option<(Arc<crate::mount::nodes::tree::Known>, FileKind)> {
+    ) -> Option<(Arc<crate::mount::nodes::table::KnownDatabase>, FileKind)> {
         let Inode::Part { slot, part } = inode? else { return None };
-        Some((self.tree.of(slot)?, part.file()?))
+        Some((self.inodes.of(slot)?, part.file()?))
     }
 }

@@ -1,20 +1,20 @@
-//! The requests about the files of databases, each handed to the file that knows what it means.
+//! Routes each request about the files of a database to its handler.
 
 use std::ffi::OsStr;
 use std::sync::Arc;
 
-use super::content::By;
+use super::content::WriteOrigin;
 use super::lock_caches::key_of;
 use super::shared::Shared;
 use crate::fuse::{Errno, INodeNo, Operation, Reply, Request};
 use crate::mount::nodes::inodes::Inode;
 
-/// Why what makes a folder, a link or another name is refused.
-const FLAT: &str = "the folder is flat and holds databases only, each under one name for life; \
-                    set mount.files for folders and other files, and use VACUUM INTO for a copy";
+/// The reason that is logged when a flat mount refuses `mkdir`, `link`, `rename` and similar calls.
+const FLAT: &str = "the mount is flat and holds databases only, which cannot be renamed or linked; \
+                    set mount.files for directories and other files, and use VACUUM INTO for a copy";
 
 impl Shared {
-    /// `node` and `path` count in place of the inode and the name in the request.
+    /// `node` and `path` replace the inode and the name in the request.
     pub(super) fn answer(
         self: &Arc<Self>,
         node: INodeNo,
@@ -46,8 +46,8 @@ impl Shared {
                 self.read(inode, *handle, *offset, *len, reply);
             }
             Operation::Write { handle, offset, owner, data, .. } => {
-                let by = By { owner: *owner, thread };
-                self.write(node, *handle, *offset, data, by, reply);
+                let origin = WriteOrigin { owner: *owner, thread };
+                self.write(node, *handle, *offset, data, origin, reply);
             }
             Operation::Flush { handle, owner } => self.flush(inode, *handle, *owner, reply),
             Operation::Release { handle, owner } => self.release(inode, *handle, *owner, reply),
@@ -59,11 +59,11 @@ impl Shared {
             }
             Operation::ReleaseFolder { handle } => self.close_folder(*handle, reply),
             Operation::FileSystem => self.statfs(reply),
-            // Not ENOSYS, after which the kernel would ask for no other file either.
+            // After ENOSYS, the kernel would stop sending this request for all files.
             Operation::Allocate { .. } => reply.error(Errno::EOPNOTSUPP),
-            // ENOSYS makes the kernel answer by itself from then on. That is wanted of FSYNC, since an application's
-            // sync means nothing here: what counts is the daemon's own order. And of GETXATTR, which would be asked
-            // before each write. Only a flat mount gets here with those.
+            // After ENOSYS, the kernel answers these requests by itself. That is wanted for FSYNC, because durability
+            // depends only on the daemon's own syncs. It is also wanted for GETXATTR, which the kernel would send
+            // before each write. These two only get here on a flat mount.
             Operation::Other(_)
             | Operation::GetXattr { .. }
             | Operation::ListXattrs { .. }
@@ -82,7 +82,7 @@ impl Shared {
 
     pub(super) fn forget(&self, inode: INodeNo, count: u64) {
         if let Some(Inode::Part { slot, .. }) = Inode::of(inode) {
-            self.tree.forget(slot, count);
+            self.inodes.forget(slot, count);
         }
     }
 }

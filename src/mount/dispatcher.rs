@@ -1,8 +1,8 @@
-//! Where all requests of the kernel arrive.
+//! The entry point for all requests of the kernel.
 //!
-//! Requests about the files of a database go straight to their handlers. So do all requests of a flat mount, which has no
-//! other files. Each of the rest becomes a task. Rule 46: the FUSE worker runs that task until it has to wait, and it then
-//! occupies no thread until it can go on.
+//! Requests about the files of a database go straight to their handlers. So do all requests of a flat mount, which has
+//! no other files. Every other request becomes a task. Rule 46: the FUSE worker runs that task until it has to wait,
+//! and a waiting task occupies no thread.
 
 use std::io;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::shared::Shared;
 use crate::files::Files;
 use crate::fuse::{self, Connection, Errno, INodeNo, Operation, Reply, Request};
 
-/// The threads on which tasks go on after they have waited.
+/// The number of threads on which tasks continue after they have waited.
 const TASK_THREADS: usize = 2;
 
 pub(super) struct Dispatcher {
@@ -24,7 +24,7 @@ pub(super) struct Dispatcher {
     tasks: Option<Arc<Tasks>>,
 }
 
-/// Each task keeps this alive, so the end of the mount cuts none off.
+/// Each task keeps this alive, so unmounting does not cancel any task.
 struct Tasks {
     folders: Folders,
     handle: Handle,
@@ -71,8 +71,9 @@ impl Dispatcher {
             }
         });
         Parked::run(&tasks.handle, task, |task| {
-            // The kernel keeps the folder locked while a name is changed.
-            let removal = request.operation.describe().1.map(|_| self.shared.tree.removals.begin());
+            // The kernel keeps the directory locked while a name is changed.
+            let removal =
+                request.operation.describe().1.map(|_| self.shared.inodes.removals.begin());
             Box::pin(async move {
                 task.await;
                 drop(removal);
@@ -91,7 +92,7 @@ impl fuse::Filesystem for Dispatcher {
             reply.none();
         } else if is_unsupported_xattr(&request.operation) {
             reply.error(Errno::EOPNOTSUPP);
-        } else if let Some(node) = tasks.folders.database_alone(request) {
+        } else if let Some(node) = tasks.folders.database_only_inode(request) {
             self.shared.answer(node, None, request, reply);
         } else {
             self.start_task(tasks, request, reply);

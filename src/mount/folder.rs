@@ -1,4 +1,4 @@
-//! The one flat folder: looking up, listing, unlinking, and what it refuses.
+//! The directory of a flat mount: lookups, listings, unlinking, and the operations that it refuses.
 
 use std::ffi::OsStr;
 use std::sync::Arc;
@@ -12,12 +12,12 @@ use crate::core::{NameError, Position};
 use crate::fuse::{
     Errno, FileHandle, FileType, FolderListing, FopenFlags, INodeNo, Opened, Reply, Request,
 };
-use crate::mount::nodes::caching::NEVER;
+use crate::mount::nodes::caching::NO_CACHING;
 use crate::mount::nodes::inodes::{GENERATION, Inode};
 use crate::mount::nodes::names::{BadName, Name, Part, Special};
-use crate::mount::nodes::tree::Known;
+use crate::mount::nodes::table::KnownDatabase;
 
-/// The errno for a name that cannot be.
+/// The errno for an invalid name.
 pub(super) fn refusal(why: &BadName) -> Errno {
     match why {
         BadName::Name(NameError::TooLong(_)) => Errno::ENAMETOOLONG,
@@ -26,35 +26,35 @@ pub(super) fn refusal(why: &BadName) -> Errno {
     }
 }
 
-const COPIED: &str = "the bytes of one file are not the database, and its removal would be one on all \
+const COPIED: &str = "a copy of the main file alone may be incomplete, and removing it would delete the database on all \
                       nodes; use SQLite's .backup, .restore or VACUUM INTO, and rm to delete it";
 
 impl Shared {
-    /// `thread`: who asks.
+    /// `thread` is the calling thread.
     pub(super) fn lookup(&self, thread: u32, name: &OsStr, reply: Reply) {
         let found = match self.parse(name) {
             Ok(Name::Special(which)) => self
                 .ownership
-                .special(which, &self.tree)
-                .map(|attributes| (attributes, NEVER, None)),
+                .special(which, &self.inodes)
+                .map(|attributes| (attributes, NO_CACHING, None)),
             Ok(Name::File(base, part)) => self
-                .tree
+                .inodes
                 .find(&base)
                 .filter(|known| self.is_there(known, part))
                 // With `mount.files`, the database that was just found may be an ordinary file by now.
-                .ok_or(if part == Part::Database && self.tree.files.is_some() {
+                .ok_or(if part == Part::Database && self.inodes.files.is_some() {
                     Errno::ESTALE
                 } else {
                     Errno::ENOENT
                 })
                 .and_then(|known| {
-                    let mut attributes = self.ownership.part(&known, part, &self.tree)?;
+                    let mut attributes = self.ownership.part(&known, part, &self.inodes)?;
                     if part == Part::Wal {
                         attributes.node = known.wal_number().ok_or(Errno::EOVERFLOW)?;
                         attributes.ino = attributes.node;
                     }
                     // Another node may have deleted the name: it is looked up each time.
-                    Ok((attributes, NEVER, Some(known)))
+                    Ok((attributes, NO_CACHING, Some(known)))
                 }),
             Err(why @ BadName::Name(NameError::TooLong(_))) => {
                 self.refusals.log("a name that is too long", &name, &why);
@@ -66,7 +66,7 @@ impl Shared {
             Ok((attributes, ttl, known)) => {
                 if let Some(known) = known {
                     known.looked_up_by(thread);
-                    known.refer();
+                    known.add_reference();
                 }
                 reply.entry(&ttl, &attributes, GENERATION);
             }
@@ -74,9 +74,9 @@ impl Shared {
         }
     }
 
-    /// A shm that has to be opened through the mount is there as soon as its database is:
-    /// [`shm`](crate::mount::nodes::shm) says why.
-    fn is_there(&self, known: &Known, part: Part) -> bool {
+    /// Without passthrough, the shm exists as soon as its database does. [`shm`](crate::mount::nodes::shm) explains
+    /// why.
+    fn is_there(&self, known: &KnownDatabase, part: Part) -> bool {
         match part.file() {
             Some(kind) => {
                 part == Part::Database
@@ -106,11 +106,12 @@ impl Shared {
             }
         };
         for which in Special::ALL {
-            if special::content(which, self.tree.databases.as_ref()).is_some() {
+            if special::content(which, self.inodes.databases.as_ref()).is_some() {
                 add(Inode::Special(which), which.name().to_owned());
             }
         }
-        for files in self.tree.databases.list().into_iter().filter(|files| files.name().is_flat()) {
+        for files in self.inodes.databases.list().into_iter().filter(|files| files.name().is_flat())
+        {
             let (name, slot) = (files.name(), files.slot());
             for part in Part::ALL {
                 if part.file().is_none_or(|kind| part == Part::Database || files.exists(kind)) {
@@ -121,7 +122,7 @@ impl Shared {
         entries
     }
 
-    /// `offset`: how many entries were given already. `len`: bytes that the kernel has room for.
+    /// `offset` is the number of entries that were already returned. `len` is the size of the kernel's buffer in bytes.
     pub(super) fn read_folder(&self, handle: FileHandle, offset: u64, len: u32, reply: Reply) {
         let listings = || self.listings.0.lock();
         let known = listings().get(&handle.0).cloned();
@@ -150,18 +151,18 @@ impl Shared {
         reply.ok();
     }
 
-    /// Unlinking a journal is a commit point: the write path answers.
+    /// Unlinking a journal is a commit point, so the write path answers the request.
     pub(super) fn unlink(&self, request: &Request<'_>, name: &OsStr, reply: Reply) {
         let thread = request.thread;
-        // The kernel had found the name. If it is gone when the request is sent again, the last daemon removed it and was
-        // killed before it answered. SQLite would take ENOENT for a failed COMMIT (`unixDelete` in os_unix.c).
+        // The kernel had found the name. If it is gone when the request is sent again, the previous daemon removed it
+        // and was killed before it answered. SQLite would take ENOENT for a failed COMMIT (`unixDelete` in os_unix.c).
         let missing = |reply: Reply| {
             if request.is_resent() { reply.ok() } else { reply.error(Errno::ENOENT) }
         };
         let Ok(Name::File(base, part)) = self.parse(name) else {
-            return self.refuse("unlink", &name, "the mount makes this file itself", reply);
+            return self.refuse("unlink", &name, "the mount generates this file", reply);
         };
-        let Some(known) = self.tree.find(&base) else { return missing(reply) };
+        let Some(known) = self.inodes.find(&base) else { return missing(reply) };
         match (part, part.file()) {
             (Part::Database, _)
                 if process::is_copier(thread) && known.files.position() != Position::EMPTY =>
@@ -169,16 +170,16 @@ impl Shared {
                 self.refuse("unlink by a program that copies files", &name, COPIED, reply);
             }
             (Part::Database, _) => {
-                let removal = self.tree.removals.begin();
+                let removal = self.inodes.removals.begin();
                 let answer = |result| {
                     done(result, reply);
                     drop(removal);
                 };
-                self.tree.databases.unlink(&base, Box::new(answer));
+                self.inodes.databases.unlink(&base, Box::new(answer));
             }
             (Part::Journal | Part::Wal | Part::Shm, Some(kind)) if known.files.exists(kind) => {
                 let process = process::of_thread(thread);
-                let removal = self.tree.removals.begin();
+                let removal = self.inodes.removals.begin();
                 let answer = |result| {
                     done(result, reply);
                     drop(removal);
@@ -187,12 +188,12 @@ impl Shared {
             }
             (Part::Journal | Part::Wal | Part::Shm, _) => missing(reply),
             (Part::Position, _) => {
-                self.refuse("unlink", &name, "the mount makes this file itself", reply);
+                self.refuse("unlink", &name, "the mount generates this file", reply);
             }
         }
     }
 
-    /// Says why something cannot be done here, and answers EPERM.
+    /// Logs the reason for the refusal, and answers EPERM.
     pub(super) fn refuse(
         &self,
         what: &'static str,

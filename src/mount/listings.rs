@@ -1,4 +1,4 @@
-//! The listings of the folder that are being read.
+//! The directory listings that programs are reading.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -14,7 +14,7 @@ pub(super) struct Entry {
     pub name: OsString,
 }
 
-/// What each open folder showed when it was first read: a listing that goes on does not shift. None yet: SQLite
-/// opens the folder to sync it, with each journal, and reads nothing.
+/// The entries of each open directory as of its first read, so that offsets stay valid while the listing is read. The
+/// value is `None` before that read, because SQLite opens the directory for each journal only to sync it.
 #[derive(Default)]
 pub(super) struct Listings(pub Mutex<HashMap<u64, Option<Arc<Vec<Entry>>>>>);

@@ -1,10 +1,10 @@
 //! Hands the native library its lock cache.
 //!
-//! The library asks with `F_GETLK` of [`ASK_BYTE`] on the wal-index. The answer has a random key. For a moment, every folder
-//! then has a file with the key in its name, which no listing shows. The library maps it, by passthrough.
+//! The library asks with `F_GETLK` of [`ASK_BYTE`] on the wal-index. The answer has a random key. For a moment, every
+//! directory then has a file with the key in its name, which no listing shows. The library maps it, by passthrough.
 //!
-//! inotify tells that name to others, so only the thread that asked finds the file. It has the owner and the mode of its
-//! database, because whoever may write it can fill the node's disk through it.
+//! inotify tells that name to others, so only the thread that asked finds the file. It has the owner and the mode of
+//! its database, because whoever may write it can fill the node's disk through it.
 
 use std::collections::VecDeque;
 use std::ffi::OsStr;
@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use crate::fuse::{
     BackingId, Errno, FileAttr, FileHandle, FopenFlags, INodeNo, Opened, Operation, Reply, Request,
 };
-use crate::mount::nodes::caching::NEVER;
+use crate::mount::nodes::caching::NO_CACHING;
 use crate::mount::nodes::inodes::{GENERATION, LOCK_CACHES};
 
 pub(super) const ASK_BYTE: u64 = 1 << 40;
@@ -29,7 +29,7 @@ struct Offer {
     /// It is also the inode number.
     key: u64,
     backing: BackingId,
-    /// The thread that asked, and its user.
+    /// The thread that asked, and its uid.
     asker: (u32, u32),
     attributes: FileAttr,
 }
@@ -51,7 +51,7 @@ pub(super) fn key_of(request: &Request<'_>) -> Option<u64> {
 }
 
 impl Offers {
-    /// `index`: the attributes of the wal-index.
+    /// `index` has the attributes of the wal-index.
     pub(super) fn add(
         &self,
         cache: Option<File>,
@@ -83,9 +83,9 @@ impl Offers {
             }
             (_, None) => reply.error(Errno::ENOENT),
             (Operation::Lookup { .. }, Some(offer)) => {
-                reply.entry(&NEVER, &offer.attributes, GENERATION);
+                reply.entry(&NO_CACHING, &offer.attributes, GENERATION);
             }
-            (Operation::GetAttributes, Some(offer)) => reply.attr(&NEVER, &offer.attributes),
+            (Operation::GetAttributes, Some(offer)) => reply.attr(&NO_CACHING, &offer.attributes),
             (Operation::Open { .. }, Some(offer)) => {
                 reply.opened(&Opened {
                     handle: FileHandle(0),

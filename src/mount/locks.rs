@@ -1,9 +1,8 @@
 //! POSIX locks: `F_GETLK`, `F_SETLK`, `F_SETLKW`.
 //!
-//! The kernel sends the locks of the database and of the shm here (`FUSE_POSIX_LOCKS`); flock(2)
-//! stays with the kernel, or goes to [`super::folders`].
-//! Locks go with FLUSH of their owner, open-file-description locks with
-//! RELEASE: `open` passes both on.
+//! The kernel forwards the locks on the database and on the shm to the daemon (`FUSE_POSIX_LOCKS`). It handles flock(2)
+//! itself, or that goes to [`super::folders`]. A FLUSH releases the locks of its owner, and a RELEASE those of the open
+//! file description. The module `open` passes both on.
 
 use super::lock_caches::ASK_BYTE;
 use super::shared::Shared;
@@ -12,14 +11,14 @@ use crate::core::ports::{ByteRange, LockFile, LockKind};
 use crate::fuse::{Errno, Lock, Reply, Request};
 use crate::mount::nodes::inodes::Inode;
 use crate::mount::nodes::names::Part;
-use crate::mount::nodes::tree::Known;
+use crate::mount::nodes::table::KnownDatabase;
 
-/// The lock that the kernel asks for, on this part of a database.
+/// Converts the kernel's lock request on this part of a database.
 fn request_for(asked: &Lock, part: Part) -> Result<LockRequest, Errno> {
     let file = match part {
         Part::Database => LockFile::Database,
         Part::Shm => LockFile::Shm,
-        // SQLite locks no other file, and nobody is to think he holds one.
+        // SQLite locks no other file, and no program may believe that it holds such a lock.
         Part::Journal | Part::Wal | Part::Position => return Err(Errno::ENOLCK),
     };
     if asked.start > asked.end {
@@ -37,8 +36,8 @@ fn request_for(asked: &Lock, part: Part) -> Result<LockRequest, Errno> {
 }
 
 impl Shared {
-    /// The answer is exact: the first opener of a shm asks whether byte 128 is free and, when it
-    /// is, truncates the file.
+    /// The answer has to be exact. A program that opens a shm asks whether byte 128 is free, and truncates the file if
+    /// it is.
     pub(super) fn get_lock(
         &self,
         inode: Option<Inode>,
@@ -53,7 +52,7 @@ impl Shared {
         if request.file == LockFile::Shm
             && asked.start == ASK_BYTE
             && self.passthrough()
-            && let Ok(index) = self.ownership.part(&known, Part::Shm, &self.tree)
+            && let Ok(index) = self.ownership.part(&known, Part::Shm, &self.inodes)
         {
             return self.lock_caches.add(known.files.lock_cache(request), index, from, reply);
         }
@@ -65,8 +64,8 @@ impl Shared {
         }
     }
 
-    /// Answered when granted or refused: at most `lock_wait` later, or, of one who wants to wait, `commit_timeout`
-    /// (bounded-answer).
+    /// Answers when the lock is granted or refused (bounded-answer). That takes at most `lock_wait`, or
+    /// `commit_timeout` for a blocking request.
     pub(super) fn set_lock(&self, inode: Option<Inode>, asked: &Lock, reply: Reply) {
         match self.lockable(inode, asked) {
             Ok((known, request)) => known.files.set_lock(request, Box::new(|r| done(r, reply))),
@@ -80,10 +79,10 @@ impl Shared {
         &self,
         inode: Option<Inode>,
         asked: &Lock,
-    ) -> Result<(std::sync::Arc<Known>, LockRequest), Errno> {
+    ) -> Result<(std::sync::Arc<KnownDatabase>, LockRequest), Errno> {
         match inode {
             Some(Inode::Part { slot, part }) => {
-                let known = self.tree.of(slot).ok_or(Errno::ESTALE)?;
+                let known = self.inodes.of(slot).ok_or(Errno::ESTALE)?;
                 Ok((known, request_for(asked, part)?))
             }
             Some(_) => Err(Errno::ENOLCK),
@@ -92,7 +91,7 @@ impl Shared {
     }
 }
 
-/// Gives an answer that holds nothing.
+/// Sends an empty answer, or the error.
 pub(super) fn done(result: Result<(), crate::commit::file_api::Errno>, reply: Reply) {
     match result {
         Ok(()) => reply.ok(),

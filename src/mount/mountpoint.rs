@@ -1,4 +1,4 @@
-//! The folder to be mounted on: whether it can be, and what a dead daemon left there.
+//! Checks that the mount point can be used, and clears stale mounts that a dead daemon has left on it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,29 +11,27 @@ use rustix::mount::{UnmountFlags, unmount};
 
 use crate::store::bare::{self, Left};
 
-/// The source that `mount` shows, by which a mount of ours is known.
+/// The source that `mount` shows. It identifies a mount of litefs-py.
 pub(super) const SOURCE: &str = "litefs-py";
-/// Where the kernel's FUSE is.
 const DEVICE: &str = "/dev/fuse";
-/// Where connections are ended.
+/// The FUSE control file system, through which connections are aborted.
 const CONNECTIONS: &str = "/sys/fs/fuse/connections";
-/// How long whatever is mounted there already may take to answer a stat.
-const ANSWER: Duration = Duration::from_secs(3);
-/// For the mount of a daemon that is just ending: it lasts until the last of its threads is gone.
-const ENDING: Duration = Duration::from_secs(3);
-/// Between two looks at it.
-const AGAIN: Duration = Duration::from_millis(20);
-/// Of what lies in the bare folder, so many are named.
-const NAMED: usize = 5;
-/// Dead mounts upon each other: more than a few are another trouble.
-const MOST_STALE: usize = 16;
+/// How long an existing mount may take to answer a `stat`.
+const STAT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long to wait for the mount of a daemon that is exiting. It stays until the daemon's last thread has ended.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// An error names at most this many of the files in the mount point.
+const NAMES_SHOWN_MAX: usize = 5;
+/// The maximum number of stacked stale mounts that are cleared. More than that points to another problem.
+const STALE_MOUNTS_MAX: usize = 16;
 
-/// Why the databases cannot be mounted, or not be unmounted.
+/// Why mounting or unmounting failed.
 #[derive(Debug, thiserror::Error)]
 pub enum MountError {
-    #[error("the mount point {path:?} does not exist; create the folder")]
+    #[error("the mount point {path:?} does not exist; create the directory")]
     Missing { path: PathBuf },
-    #[error("the mount point {path:?} is not a folder")]
+    #[error("the mount point {path:?} is not a directory")]
     NotAFolder { path: PathBuf },
     #[error(
         "the mount point {path:?} is not empty (it holds {found}); move what is in it away: \
@@ -41,15 +39,15 @@ pub enum MountError {
     )]
     NotEmpty { path: PathBuf, found: String },
     #[error(
-        "a program uses {found:?} in the bare mount point {path:?}: a database that no other node will \
-         have; end that program, or let it open the database anew"
+        "a program uses {found:?} in the bare mount point {path:?}, where it is not replicated; \
+         end that program, or make it reopen the database"
     )]
     BareInUse { path: PathBuf, found: String },
     #[error("another litefs-py is mounted on {path:?}; stop it, or choose another mount point")]
     InUse { path: PathBuf },
     #[error("what is mounted on {path:?} does not answer; unmount it: umount -l {path:?}")]
     Unresponsive { path: PathBuf },
-    #[error("cannot look at the mount point {path:?}: {source}")]
+    #[error("cannot inspect the mount point {path:?}: {source}")]
     Look { path: PathBuf, source: io::Error },
     #[error("cannot clear the mount that a dead daemon left on {path:?}: {source}")]
     Stale { path: PathBuf, source: io::Error },
@@ -65,21 +63,21 @@ pub enum MountError {
     Mount { path: PathBuf, source: io::Error },
     #[error("cannot unmount {path:?}: {source}")]
     Unmount { path: PathBuf, source: io::Error },
-    #[error("{path:?} is unmounted, but programs still hold files of it open; end them")]
+    #[error("{path:?} is unmounted, but programs still hold files of it open; stop those programs")]
     Held { path: PathBuf },
 }
 
-/// Clears what a dead daemon left, and says whether the folder can be mounted on.
+/// Clears stale mounts, and checks that the directory can be mounted on.
 pub(super) fn prepare(path: &Path) -> Result<(), MountError> {
     let device = std::fs::File::options().read(true).write(true).open(DEVICE);
     device.map_err(|source| MountError::NoDevice { source })?;
-    let deadline = Instant::now() + ENDING;
+    let deadline = Instant::now() + EXIT_TIMEOUT;
     let mut cleared = 0;
-    while cleared < MOST_STALE {
+    while cleared < STALE_MOUNTS_MAX {
         let left = match stat(path)? {
             Some(Ok(true)) => match check_empty(path) {
                 Err(MountError::InUse { .. }) if Instant::now() < deadline => {
-                    std::thread::sleep(AGAIN);
+                    std::thread::sleep(POLL_INTERVAL);
                     continue;
                 }
                 checked => return checked,
@@ -93,8 +91,8 @@ pub(super) fn prepare(path: &Path) -> Result<(), MountError> {
                 return Err(MountError::Missing { path: path.to_owned() });
             }
             Some(Err(source)) => return Err(MountError::Look { path: path.to_owned(), source }),
-            // A daemon of ours that hangs, perhaps one that was killed and waits for its own
-            // answers: ending the connection lets it go. Another file system is not ours to end.
+            // One of our daemons hangs, perhaps because it was killed and waits for its own answers. Aborting the
+            // connection lets it exit. Other file systems are never aborted.
             None if is_ours(&mounts(path)?, path) => UnmountFlags::FORCE | UnmountFlags::DETACH,
             None => return Err(MountError::Unresponsive { path: path.to_owned() }),
         };
@@ -102,12 +100,12 @@ pub(super) fn prepare(path: &Path) -> Result<(), MountError> {
         detach(path, left).map_err(|source| MountError::Stale { path: path.to_owned(), source })?;
         cleared += 1;
     }
-    let source = io::Error::other("there are too many of them upon each other");
+    let source = io::Error::other("too many stale mounts are stacked on it");
     Err(MountError::Stale { path: path.to_owned(), source })
 }
 
-/// As `chattr +i`: a program that runs while nothing is mounted gets an error, and makes no database
-/// that no other node will ever have. As far as it can be done (`ioctl_iflags(2)`).
+/// Does what `chattr +i` does, where that is possible (`ioctl_iflags(2)`). A program that runs while nothing is mounted
+/// then gets an error, instead of creating a database that is never replicated.
 pub(super) fn make_immutable(path: &Path) {
     let set = || {
         let folder = rustix::fs::open(path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
@@ -122,8 +120,8 @@ pub(super) fn make_immutable(path: &Path) {
     }
 }
 
-/// Whether it is a folder; none when nobody answers. On a thread of its own: a daemon that hangs
-/// never does (bounded-answer).
+/// Whether the path is a directory. Returns `None` after a timeout. The `stat` runs on its own thread, because a daemon
+/// that hangs never answers it (bounded-answer).
 fn stat(path: &Path) -> Result<Option<io::Result<bool>>, MountError> {
     let (answer, answered) = mpsc::channel();
     let asked = path.to_owned();
@@ -132,7 +130,7 @@ fn stat(path: &Path) -> Result<Option<io::Result<bool>>, MountError> {
         .name("mount-point".into())
         .spawn(look)
         .map_err(|source| MountError::Look { path: path.to_owned(), source })?;
-    Ok(answered.recv_timeout(ANSWER).ok())
+    Ok(answered.recv_timeout(STAT_TIMEOUT).ok())
 }
 
 fn mounts(path: &Path) -> Result<String, MountError> {
@@ -152,17 +150,17 @@ fn check_empty(path: &Path) -> Result<(), MountError> {
         Left::InUse(found) => Err(MountError::BareInUse { path: path.to_owned(), found }),
         Left::Files(names) => {
             let mut found: Vec<String> =
-                names.iter().take(NAMED).map(|name| format!("{name:?}")).collect();
-            if names.len() > NAMED {
-                found.push(format!("{} more", names.len() - NAMED));
+                names.iter().take(NAMES_SHOWN_MAX).map(|name| format!("{name:?}")).collect();
+            if names.len() > NAMES_SHOWN_MAX {
+                found.push(format!("{} more", names.len() - NAMES_SHOWN_MAX));
             }
             Err(MountError::NotEmpty { path: path.to_owned(), found: found.join(", ") })
         }
     }
 }
 
-/// `proc_pid_mountinfo(5)`: the fifth field is the mount point; after a field "-" come type, source
-/// and options. Blanks and backslashes are written in octal.
+/// `proc_pid_mountinfo(5)`: the fifth field is the mount point. The type, the source and the options follow a field
+/// "-". Spaces and backslashes are escaped in octal.
 fn is_ours(table: &str, path: &Path) -> bool {
     any_mount(table, path, |_, source| source == SOURCE)
 }
@@ -171,7 +169,7 @@ fn is_fuse(table: &str, path: &Path) -> bool {
     any_mount(table, path, |kind, _| kind == "fuse" || kind.starts_with("fuse."))
 }
 
-/// Whether type and source of what is mounted there are as wanted.
+/// Whether a mount on `path` has a type and a source that `wanted` accepts.
 fn any_mount(table: &str, path: &Path, wanted: impl Fn(&str, &str) -> bool) -> bool {
     table.lines().any(|line| {
         let Some((mount, about)) = line.split_once(" - ") else { return false };
@@ -182,8 +180,8 @@ fn any_mount(table: &str, path: &Path, wanted: impl Fn(&str, &str) -> bool) -> b
     })
 }
 
-/// Takes away what is mounted there, whoever still waits for it: those get ENOTCONN. For a daemon
-/// that is dead or hangs. Touches nothing that is mounted.
+/// Aborts and detaches the mount of a daemon that is dead or hangs, without accessing the mount. Programs that still
+/// wait for it get ENOTCONN.
 ///
 /// # Errors
 /// It cannot be unmounted.
@@ -191,8 +189,8 @@ pub fn end_by_force(path: &Path) -> io::Result<()> {
     detach(path, UnmountFlags::FORCE | UnmountFlags::DETACH)
 }
 
-/// Takes away a mount of ours, as [`end_by_force`] does; another file system is left alone. Whether there
-/// was one.
+/// Removes a mount of litefs-py like [`end_by_force`], and leaves other file systems alone. Returns whether there was
+/// one.
 ///
 /// # Errors
 /// It cannot be unmounted.
@@ -200,8 +198,8 @@ pub fn clear(path: &Path) -> Result<bool, MountError> {
     clear_if(path, is_ours(&mounts(path)?, path))
 }
 
-/// The same of LiteFS's: whatever is mounted there by FUSE. LiteFS leaves its mount behind when a program
-/// still has a file open, or when it was killed.
+/// Like [`clear`], for LiteFS: it removes any FUSE mount on the path. LiteFS leaves its mount behind if it is killed,
+/// or if a program still has a file open.
 ///
 /// # Errors
 /// It cannot be unmounted.
@@ -217,18 +215,18 @@ fn clear_if(path: &Path, there: bool) -> Result<bool, MountError> {
     Ok(there)
 }
 
-/// Unmounts: as root by umount(2), else by fusermount3.
+/// Unmounts with umount(2), or with fusermount3 if that is not permitted.
 pub(super) fn detach(path: &Path, flags: UnmountFlags) -> io::Result<()> {
     match unmount(path, flags) {
         Err(rustix::io::Errno::PERM) => {
-            // fusermount3 has no force.
+            // fusermount3 cannot unmount by force.
             if flags.contains(UnmountFlags::FORCE)
                 && let Err(error) = end_connection(path)
             {
                 tracing::warn!(
                     ?path, %error,
-                    "cannot end the connection of the mount: processes that wait for it may hang \
-                     until root does (mount -t fusectl none {CONNECTIONS})"
+                    "cannot abort the mount's connection; processes that wait for it may hang \
+                     until root aborts it (mount -t fusectl none {CONNECTIONS})"
                 );
             }
             fusermount(path, flags.contains(UnmountFlags::DETACH))
@@ -237,21 +235,20 @@ pub(super) fn detach(path: &Path, flags: UnmountFlags) -> io::Result<()> {
     }
 }
 
-/// The kernel's "FUSE control filesystem": a folder for each connection, named by the minor number
-/// of the mount's device. What is in it belongs to the user who mounted.
+/// The kernel's "FUSE control filesystem" has a directory for each connection, named after the minor number of the
+/// mount's device. Its files belong to the user who mounted.
 fn end_connection(path: &Path) -> io::Result<()> {
     let minor = device_of(path)?.ok_or_else(|| io::Error::other("it is not mounted"))?;
     std::fs::write(format!("{CONNECTIONS}/{minor}/abort"), "1")
 }
 
-/// `proc_pid_mountinfo(5)`: the third field is the device, major and minor. The last mounted lies on
-/// top.
+/// `proc_pid_mountinfo(5)`: the third field has the device's major and minor numbers. The last mount is on top.
 fn minor_of(table: &str, path: &Path) -> Option<u32> {
     let ours = table.lines().rev().find(|line| is_ours(line, path))?;
     ours.split(' ').nth(2)?.split_once(':')?.1.parse().ok()
 }
 
-/// The minor number of the device of our mount there, if there is one.
+/// The minor device number of our mount on `path`, if there is one.
 pub(super) fn device_of(path: &Path) -> io::Result<Option<u32>> {
     let table = std::fs::read("/proc/self/mountinfo")?;
     Ok(minor_of(&String::from_utf8_lossy(&table), path))
@@ -278,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mount_of_ours_is_known_by_point_and_source() {
+    fn our_mount_is_recognised_by_its_mount_point_and_source() {
         let table = "22 27 0:21 / /proc rw,relatime - proc proc rw\n\
                      90 27 0:50 / /my\\040litefs rw,nosuid shared:1 - fuse.litefs-py litefs-py rw\n\
                      91 27 0:51 / /other rw - fuse.sshfs host: rw\n\
@@ -288,7 +285,7 @@ mod tests {
         assert_eq!(minor_of(table, Path::new("/other")), None);
         assert!(!is_ours(table, Path::new("/other")));
         assert!(!is_ours(table, Path::new("/proc")));
-        // LiteFS's may be any FUSE mount at its point.
+        // Any FUSE mount on the mount point may be that of LiteFS.
         assert!(is_fuse(table, Path::new("/other")));
         assert!(!is_fuse(table, Path::new("/proc")));
         assert!(!is_fuse(table, Path::new("/elsewhere")));

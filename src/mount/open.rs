@@ -13,23 +13,23 @@ use crate::core::Position;
 use crate::fuse::{
     BackingId, Errno, FileHandle, FopenFlags, LockOwner, OpenFlags, Opened, Reply, Request,
 };
-use crate::mount::nodes::caching::{MADE_AT_READ, NEVER, OWN_SHM, open_flags};
+use crate::mount::nodes::caching::{GENERATED_FILE, NO_CACHING, OWN_SHM, open_flags};
 use crate::mount::nodes::inodes::{GENERATION, Inode};
 use crate::mount::nodes::names::{Name, Part};
-use crate::mount::nodes::tree::Known;
+use crate::mount::nodes::table::KnownDatabase;
 
 /// How the names of SQLite's temporary files begin. It creates them with `O_EXCL`, and databases without.
 const TEMPORARY: &str = "etilqs_";
 
-/// A file to be created, as an application names it.
+/// A file that was just created for an application.
 struct Created {
-    known: Arc<Known>,
+    known: Arc<KnownDatabase>,
     part: Part,
     kind: FileKind,
 }
 
 impl Shared {
-    /// `thread`: who asks.
+    /// `thread` is the calling thread.
     pub(super) fn open(
         self: &Arc<Self>,
         thread: u32,
@@ -56,12 +56,12 @@ impl Shared {
         match inode.ok_or(Errno::ESTALE)? {
             Inode::Folder => Err(Errno::EISDIR),
             Inode::Special(which) => {
-                special::content(which, self.tree.databases.as_ref()).ok_or(Errno::ENOENT)?;
-                self.open_made(write)
+                special::content(which, self.inodes.databases.as_ref()).ok_or(Errno::ENOENT)?;
+                self.open_generated(write)
             }
             Inode::Part { slot, part } => {
                 let known = self.current(slot)?;
-                let Some(kind) = part.file() else { return self.open_made(write) };
+                let Some(kind) = part.file() else { return self.open_generated(write) };
                 if !known.files.exists(kind) {
                     return Err(Errno::ESTALE);
                 }
@@ -75,18 +75,23 @@ impl Shared {
         }
     }
 
-    fn open_made(&self, write: bool) -> Result<(FileHandle, FopenFlags), Errno> {
-        if write { Err(Errno::EACCES) } else { Ok((self.next_handle(), MADE_AT_READ)) }
+    fn open_generated(&self, write: bool) -> Result<(FileHandle, FopenFlags), Errno> {
+        if write { Err(Errno::EACCES) } else { Ok((self.next_handle(), GENERATED_FILE)) }
     }
 
-    /// On ESTALE the kernel walks the path once more and asks anew: a name that stands for
-    /// another incarnation by now, or for a journal that is gone, is found or created then.
-    fn current(&self, slot: u64) -> Result<Arc<Known>, Errno> {
-        let known = self.tree.of(slot).ok_or(Errno::ESTALE)?;
-        if self.tree.is_current(&known) { Ok(known) } else { Err(Errno::ESTALE) }
+    /// After ESTALE the kernel resolves the path again and retries. It then finds the incarnation that has the name
+    /// now, or creates a journal that has been removed.
+    fn current(&self, slot: u64) -> Result<Arc<KnownDatabase>, Errno> {
+        let known = self.inodes.of(slot).ok_or(Errno::ESTALE)?;
+        if self.inodes.is_current(&known) { Ok(known) } else { Err(Errno::ESTALE) }
     }
 
-    fn open_file(&self, known: &Known, kind: FileKind, write: bool) -> Result<FileHandle, Errno> {
+    fn open_file(
+        &self,
+        known: &KnownDatabase,
+        kind: FileKind,
+        write: bool,
+    ) -> Result<FileHandle, Errno> {
         let handle = self.next_handle();
         known.files.open(kind, Handle(handle.0), write).map_err(|e| Errno::from_i32(e.0))?;
         Ok(handle)
@@ -120,7 +125,7 @@ impl Shared {
         shm_opener::when_opened(self, &known, Box::new(then));
     }
 
-    fn pass_shm_through(&self, known: &Known, write: bool, reply: Reply) {
+    fn pass_shm_through(&self, known: &KnownDatabase, write: bool, reply: Reply) {
         if !known.files.exists(FileKind::Shm) {
             return reply.error(Errno::ESTALE);
         }
@@ -135,7 +140,7 @@ impl Shared {
 
     fn back_shm(
         &self,
-        known: &Known,
+        known: &KnownDatabase,
         write: bool,
         register: impl FnOnce(&File) -> io::Result<BackingId>,
     ) -> Result<(FileHandle, Arc<BackingId>), Errno> {
@@ -147,7 +152,7 @@ impl Shared {
         Ok((opened?, backing))
     }
 
-    /// `open(O_CREAT)` of a name that was not there when the kernel looked.
+    /// Handles `open(O_CREAT)` of a name that the kernel's lookup did not find.
     pub(super) fn create(
         &self,
         request: &Request<'_>,
@@ -161,15 +166,15 @@ impl Shared {
             Err(error) => return reply.error(error),
         };
         let Created { known, part, kind } = made;
-        let attributes = match self.ownership.part(&known, part, &self.tree) {
+        let attributes = match self.ownership.part(&known, part, &self.inodes) {
             Ok(attributes) => attributes,
             Err(error) => return reply.error(error),
         };
-        let ttl = NEVER;
+        let ttl = NO_CACHING;
         if part == Part::Shm {
             match self.back_shm(&known, write, |file| reply.open_backing(file)) {
                 Ok((handle, backing)) => {
-                    known.refer();
+                    known.add_reference();
                     let flags = FopenFlags::empty();
                     let opened = Opened { handle, flags, backing: Some(&backing) };
                     reply.created(&ttl, &attributes, GENERATION, &opened);
@@ -180,7 +185,7 @@ impl Shared {
         }
         match self.open_file(&known, kind, write) {
             Ok(handle) => {
-                known.refer();
+                known.add_reference();
                 let opened = Opened::new(handle, open_flags(part));
                 reply.created(&ttl, &attributes, GENERATION, &opened);
             }
@@ -198,36 +203,36 @@ impl Shared {
             }
         };
         let Some(kind) = part.file() else { return Err(Errno::EACCES) };
-        // The last daemon may have created the file, and was killed before it answered. Only this node knows an empty
-        // database or a journal, and the kernel has kept the folder locked since it found that the name was free.
-        let is_made = |known: &Known| {
+        // The previous daemon may have created the file and been killed before it answered. Only this node knows an
+        // empty database or a journal, and the kernel has kept the directory locked since it found the name free.
+        let is_made = |known: &KnownDatabase| {
             request.is_resent()
                 && (part != Part::Database || known.files.position() == Position::EMPTY)
         };
-        let known = match self.tree.find(&base) {
+        let known = match self.inodes.find(&base) {
             Some(known) if part == Part::Database && exclusive && !is_made(&known) => {
                 return Err(Errno::EEXIST);
             }
             Some(known) => known,
             None if exclusive && base.as_str().starts_with(TEMPORARY) => {
-                let why = "the mount takes no temporary files of SQLite; set SQLITE_TMPDIR, or PRAGMA \
-                           temp_store_directory, to another folder";
+                let why = "SQLite's temporary files cannot be on the mount; set SQLITE_TMPDIR, or PRAGMA \
+                           temp_store_directory, to another directory";
                 self.refusals.log("create a temporary file", &name, &why);
                 return Err(Errno::EPERM);
             }
             None if part == Part::Database => {
-                let created = self.tree.databases.create(&base);
-                self.tree.know(created.map_err(|e| Errno::from_i32(e.0))?)
+                let created = self.inodes.databases.create(&base);
+                self.inodes.get_or_insert(created.map_err(|e| Errno::from_i32(e.0))?)
             }
             None => {
-                let why = "it accompanies a database that does not exist; create that one first";
+                let why = "it belongs to a database that does not exist; create the database first";
                 self.refusals.log("create beside no database", &name, &why);
                 return Err(Errno::ENOENT);
             }
         };
         if part == Part::Shm && !self.passthrough() {
-            // CREATE holds the folder's lock, which the daemon's own open needs; asked again, the
-            // kernel finds the name present, and asks for OPEN.
+            // CREATE holds the directory's lock, which the daemon's own open needs. On the retry, the kernel finds the
+            // name and sends OPEN.
             return Err(Errno::ESTALE);
         }
         if part != Part::Database {
@@ -242,7 +247,7 @@ impl Shared {
         Ok(Created { known, part, kind })
     }
 
-    /// Each close of a file: the owner's locks on it end.
+    /// Handles each close of a file, which releases the owner's locks on it.
     pub(super) fn flush(
         &self,
         inode: Option<Inode>,
@@ -258,7 +263,7 @@ impl Shared {
         reply.ok();
     }
 
-    /// The last close of an open file.
+    /// Handles the last close of an open file.
     pub(super) fn release(
         &self,
         inode: Option<Inode>,

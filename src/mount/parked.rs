@@ -1,7 +1,7 @@
 //! Runs a task on the calling thread until it has to wait.
 //!
-//! The runtime gets the task only when it is woken. If it got it at once, one of its threads would wake up for each request
-//! that waits, only to find that it still has to.
+//! The runtime gets the task only when it is woken. Otherwise one of its threads would wake up for each waiting
+//! request, only to find that it still has to wait.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -24,15 +24,15 @@ pub(super) struct Parked {
 }
 
 impl Parked {
-    /// Polls `task` once. If it has to wait, `go_on` wraps it, and it continues on `runtime` when it is woken.
-    pub(super) fn run(runtime: &Handle, mut task: Task, go_on: impl FnOnce(Task) -> Task) {
+    /// Polls `task` once. If it has to wait, `on_wait` wraps it, and it continues on `runtime` when it is woken.
+    pub(super) fn run(runtime: &Handle, mut task: Task, on_wait: impl FnOnce(Task) -> Task) {
         let parked = Arc::new(Self { state: Mutex::new(State::Running), runtime: runtime.clone() });
         let _for_timers = runtime.enter();
         let waker = Waker::from(Arc::clone(&parked));
         if task.as_mut().poll(&mut Context::from_waker(&waker)).is_ready() {
             return;
         }
-        let waiting = State::Waiting(go_on(task));
+        let waiting = State::Waiting(on_wait(task));
         let before = std::mem::replace(&mut *parked.state.lock(), waiting);
         if matches!(before, State::Woken) {
             waker.wake();

@@ -1,7 +1,7 @@
-//! Which process a request came from.
+//! Finds the process that a request came from.
 
-/// FUSE names the thread that asked; locks are known by their process. The thread itself when
-/// /proc does not say (it has ended, or lives where this daemon does not see it).
+/// FUSE reports the calling thread, but locks belong to its process. Returns the thread's own id if `/proc` does not
+/// show it, because it has ended or is in another PID namespace.
 pub(super) fn of_thread(thread: u32) -> u32 {
     crate::files::process_of(thread).unwrap_or(thread)
 }
@@ -9,8 +9,8 @@ pub(super) fn of_thread(thread: u32) -> u32 {
 /// Programs that remove a file because they put, or have put, a copy of its bytes elsewhere.
 const COPIERS: [&str; 3] = ["mv", "cp", "install"];
 
-/// `mv` into or out of the mount first tries rename(2), which the kernel itself answers (EXDEV), and
-/// then copies and unlinks: the unlink is the first that is seen here.
+/// `mv` into or out of the mount first tries rename(2), which the kernel itself refuses with EXDEV. It then copies and
+/// unlinks, so the unlink is the first sign of the move that the daemon sees.
 pub(super) fn is_copier(thread: u32) -> bool {
     program_of(thread).is_some_and(|program| COPIERS.contains(&program.as_str()))
 }
@@ -37,7 +37,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_thread_stands_for_itself() {
+    fn an_unknown_thread_counts_as_its_own_process() {
         assert_eq!(of_thread(0), 0);
     }
 }

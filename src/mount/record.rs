@@ -1,4 +1,4 @@
-//! What a daemon writes down of its mount for the next one.
+//! The record of the mount that a daemon writes for the next one.
 
 use std::fs;
 use std::io;
@@ -8,42 +8,43 @@ use serde::{Deserialize, Serialize};
 
 use super::waiting;
 
-/// The version of all that one daemon leaves to the next: this record, and what is kept of each database.
-/// A mount with files has format 2. Version 0.1.0 cannot answer its READDIRPLUS, so it has to mount anew.
+/// The version of the whole restart state, which is this record and the saved state of each database. A mount with
+/// files has format 2. Version 0.1.0 cannot answer its READDIRPLUS, so it has to mount again.
 const FORMAT: u32 = 2;
 
-/// In the data folder.
+/// The name of the file in the data directory.
 const NAME: &str = "mount";
 
-/// What the next daemon has to know of the mount.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     format: u32,
-    /// Of the machine's start: after another one, nothing of it counts.
+    /// The kernel's boot id. The record is ignored after a reboot.
     boot: String,
-    /// The minor number of the mount's device, which names the connection.
+    /// The minor number of the mount's device, which identifies the connection.
     pub device: u32,
     pub max_write: u32,
     #[serde(default)]
     pub has_files: bool,
 }
 
-/// Why a mount cannot be gone on with.
+/// Why the previous daemon's mount cannot be resumed.
 #[derive(Debug, thiserror::Error)]
 pub enum NotResumable {
-    #[error("the mount of before has ended")]
+    #[error("the previous daemon's mount has ended")]
     Ended,
-    #[error("the node has another engine now")]
+    #[error("the node's engine was changed")]
     OtherEngine,
     #[error("mount.files was changed")]
     OtherFiles,
     #[error("the node did not start in time")]
     TooLate,
-    #[error("the last daemon left nothing to go on with")]
+    #[error("the previous daemon left no restart state")]
     NothingLeft,
-    #[error("what the last daemon left has format {0}, and this version knows format {FORMAT}")]
+    #[error(
+        "the previous daemon's restart state has format {0}, and this version knows format {FORMAT}"
+    )]
     Format(u32),
-    #[error("what the last daemon left cannot be read: {0}")]
+    #[error("the previous daemon's restart state cannot be read: {0}")]
     Unreadable(#[from] io::Error),
 }
 
@@ -51,10 +52,10 @@ fn boot() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }
 
-/// Reads it.
+/// Reads the previous daemon's record.
 ///
 /// # Errors
-/// There is none that counts.
+/// The record is missing, unreadable, of an unknown format, or from before a reboot.
 pub fn read(data: &Path) -> Result<Record, NotResumable> {
     #[derive(Deserialize)]
     struct Version {
@@ -74,12 +75,12 @@ pub fn read(data: &Path) -> Result<Record, NotResumable> {
     if record.boot == boot()? { Ok(record) } else { Err(NotResumable::NothingLeft) }
 }
 
-/// Writes it.
+/// Writes the record atomically.
 ///
 /// # Errors
-/// The disk's.
+/// The file cannot be written.
 pub fn write(data: &Path, device: u32, max_write: u32, has_files: bool) -> io::Result<()> {
-    waiting::is_over(data);
+    waiting::reset(data);
     let format = if has_files { FORMAT } else { 1 };
     let record = Record { format, boot: boot()?, device, max_write, has_files };
     let beside = data.join("mount.new");
@@ -87,9 +88,9 @@ pub fn write(data: &Path, device: u32, max_write: u32, has_files: bool) -> io::R
     fs::rename(beside, data.join(NAME))
 }
 
-/// After the mount has ended in order there is nothing to go on with.
+/// Removes the record after a clean unmount, which leaves nothing to resume.
 pub fn forget(data: &Path) {
-    waiting::is_over(data);
+    waiting::reset(data);
     // If it stays, the next start finds that the mount has ended.
     let _ = fs::remove_file(data.join(NAME));
 }

@@ -1,5 +1,5 @@
-//! Log lines about what the mount refuses: each says why and what to do, and the same one not
-//! more than once in [`PAUSE`], so that a program that tries for ever does not fill the disk.
+//! Logs the operations that the mount refuses, each with the reason and a remedy. An operation is logged at most once
+//! in [`LOG_INTERVAL`], so that a program that retries forever does not fill the disk.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -7,30 +7,30 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Long enough to keep a log readable, short enough to see that it still happens.
-const PAUSE: Duration = Duration::from_secs(10);
+/// It is long enough to keep the log readable, and short enough to show that the refusals continue.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub(super) struct Refusals(Mutex<HashMap<&'static str, Said>>);
+pub(super) struct Refusals(Mutex<HashMap<&'static str, LastLine>>);
 
-struct Said {
+struct LastLine {
     at: Instant,
     kept_back: u64,
 }
 
 impl Refusals {
-    /// `what`: the operation, and the key by which lines are held back.
+    /// `what` names the operation. Each operation has its own rate limit.
     pub(super) fn log(&self, what: &'static str, on: &dyn fmt::Debug, why: &dyn fmt::Display) {
         if let Some(kept_back) = self.due(what, Instant::now()) {
             tracing::warn!(operation = what, on = ?on, kept_back, "refused: {why}");
         }
     }
 
-    /// How many lines were kept back since the last one, when it is time for another.
+    /// If another line is due, returns how many were suppressed since the last one.
     fn due(&self, what: &'static str, now: Instant) -> Option<u64> {
-        let mut said = self.0.lock();
-        match said.get_mut(what) {
-            Some(last) if now.duration_since(last.at) < PAUSE => {
+        let mut last_lines = self.0.lock();
+        match last_lines.get_mut(what) {
+            Some(last) if now.duration_since(last.at) < LOG_INTERVAL => {
                 last.kept_back = last.kept_back.saturating_add(1);
                 None
             }
@@ -39,7 +39,7 @@ impl Refusals {
                 Some(std::mem::take(&mut last.kept_back))
             }
             None => {
-                said.insert(what, Said { at: now, kept_back: 0 });
+                last_lines.insert(what, LastLine { at: now, kept_back: 0 });
                 Some(0)
             }
         }
@@ -51,13 +51,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_line_comes_once_a_pause_and_counts_the_others() {
+    fn a_refusal_is_logged_once_per_interval_with_the_suppressed_count() {
         let refusals = Refusals::default();
         let start = Instant::now();
         assert_eq!(refusals.due("mkdir", start), Some(0));
         assert_eq!(refusals.due("mkdir", start + Duration::from_secs(1)), None);
         assert_eq!(refusals.due("mkdir", start + Duration::from_secs(2)), None);
         assert_eq!(refusals.due("rename", start + Duration::from_secs(2)), Some(0));
-        assert_eq!(refusals.due("mkdir", start + PAUSE), Some(2));
+        assert_eq!(refusals.due("mkdir", start + LOG_INTERVAL), Some(2));
     }
 }

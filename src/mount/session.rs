@@ -1,4 +1,4 @@
-//! One life of the mount: how it begins, and how it ends.
+//! Mounting and unmounting.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -21,31 +21,28 @@ use crate::commit::file_api::Databases;
 use crate::files::Files;
 use crate::fuse::{self, Connection, Features, Limits, MountOptions};
 
-/// Threads that read requests. Two are enough: 8.3k transactions a second with one, 14.3k with
-/// two, and no more with three (ENGINE.md, "FUSE").
+/// The number of threads that read requests. One handles 8,300 transactions a second and two handle 14,300. A third
+/// adds nothing.
 const WORKERS: usize = 2;
 const LIMITS: Limits = Limits {
-    // What SQLite writes at once is a page; `cp` and VACUUM INTO gain.
+    // SQLite writes one page at a time, but `cp` and VACUUM INTO gain from large writes.
     max_write: 1 << 20,
-    // Readahead: some for each of a few hundred readers' scans, and little enough to keep both workers free
-    // for commits.
+    // This allows readahead for the scans of a few hundred readers, and still leaves both workers free for commits.
     max_background: 64,
-    // 2 rather than 1, so that the backing file may lie on an overlay, as in a container.
+    // With a depth of 2, the backing file may be on an overlay file system, as in a container.
     stack_depth: 2,
 };
-/// How long programs may take to close their files once the mount is to end; what still holds one
-/// then gets ENOTCONN.
-const CLOSING: Duration = Duration::from_secs(1);
-/// How long the workers may take to end after that.
-const ENDING: Duration = Duration::from_secs(2);
-/// Between two tries to unmount.
-const RETRY: Duration = Duration::from_millis(20);
+/// How long programs may take to close their files when unmounting. Those that still have one open then get ENOTCONN.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the workers may take to exit after the unmount.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The mounted folder. Dropping it unmounts, as [`Mount::stop`] does.
+/// A running mount. Dropping it unmounts, like [`Mount::stop`].
 #[derive(Debug)]
 pub struct Mount {
     pub(super) path: PathBuf,
-    /// The data folder.
+    /// The data directory.
     pub(super) data: PathBuf,
     passthrough: bool,
     pub files: Option<Arc<Files>>,
@@ -56,12 +53,11 @@ pub struct Mount {
 }
 
 impl Mount {
-    /// Mounts `databases`. Clears what a dead daemon left on the mount point. May take some
-    /// seconds when what is mounted there does not answer.
+    /// Mounts `databases`, after clearing stale mounts from the mount point. This may take some seconds if an existing
+    /// mount does not answer.
     ///
     /// # Errors
-    /// A mount point that is not an empty folder or has a live mount on it, no /dev/fuse, or
-    /// the kernel's refusal.
+    /// The mount point is not an empty directory or has an active mount, `/dev/fuse` is missing, or the kernel refuses.
     pub fn start(config: MountConfig, databases: Arc<dyn Databases>) -> Result<Self, MountError> {
         mountpoint::prepare(&config.path)?;
         if config.immutable {
@@ -69,14 +65,14 @@ impl Mount {
         }
         let shared = Shared::of(&config, databases);
         let connection = mount(&config, &shared)?;
-        shared.tree.use_connection(&connection);
+        shared.inodes.use_connection(&connection);
         if shared.passthrough() {
-            shared.set_passthrough(takes_files(&connection, &config.data));
+            shared.set_passthrough(supports_passthrough(&connection, &config.data));
         }
         Self::run(connection, shared, config)
     }
 
-    /// Begins to answer.
+    /// Starts answering requests.
     pub(super) fn run(
         connection: Arc<Connection>,
         shared: Arc<Shared>,
@@ -98,9 +94,9 @@ impl Mount {
                 Ok(()) => tracing::info!(path = ?mounted, "the mount has ended"),
                 Err(error) => {
                     tracing::error!(path = ?mounted, %error, "the mount has failed");
-                    // Nobody answers any more.
+                    // No worker is left to answer requests.
                     if let Err(error) = mountpoint::end_by_force(&mounted) {
-                        tracing::error!(path = ?mounted, %error, "the mount was left behind");
+                        tracing::error!(path = ?mounted, %error, "cannot unmount; a stale mount remains");
                     }
                 }
             }
@@ -124,22 +120,21 @@ impl Mount {
         })
     }
 
-    /// Whether the shm is handed to the kernel, or shared through the mount.
+    /// Whether the shm uses passthrough. Otherwise it is shared through the mount.
     pub fn passthrough(&self) -> bool {
         self.passthrough
     }
 
-    /// Turns true when the mount has ended, by [`stop`](Self::stop) or from outside.
+    /// Becomes true when the mount has ended, through [`stop`](Self::stop) or an external unmount.
     pub fn ended(&self) -> watch::Receiver<bool> {
         self.ended.clone()
     }
 
-    /// Unmounts and joins the threads, within some seconds (bounded-answer): plainly while
-    /// programs close their files, then by ending the connection, which gives ENOTCONN to
-    /// whoever still holds one. To be called from a thread that may block.
+    /// Unmounts and joins the threads within a few seconds (bounded-answer). It first retries a normal unmount while
+    /// programs close their files. Then it aborts the connection, and programs with open files get ENOTCONN. It blocks.
     ///
     /// # Errors
-    /// When it cannot be unmounted, or (not as root) programs still hold its files.
+    /// The unmount fails, or the daemon is not root and programs still have files open.
     pub fn stop(mut self) -> Result<(), MountError> {
         self.end()
     }
@@ -148,7 +143,7 @@ impl Mount {
         let Some(session) = self.session.take() else { return Ok(()) };
         if !session.is_finished() {
             self.unmount()?;
-            if self.finished.recv_timeout(ENDING) == Err(mpsc::RecvTimeoutError::Timeout) {
+            if self.finished.recv_timeout(EXIT_TIMEOUT) == Err(mpsc::RecvTimeoutError::Timeout) {
                 return Err(MountError::Held { path: self.path.clone() });
             }
         }
@@ -160,17 +155,17 @@ impl Mount {
     }
 
     fn unmount(&self) -> Result<(), MountError> {
-        let deadline = Instant::now() + CLOSING;
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
         loop {
             match mountpoint::detach(&self.path, UnmountFlags::empty()) {
                 Ok(()) => return Ok(()),
-                // Nothing is mounted there: someone was quicker.
+                // Somebody else has already unmounted it.
                 Err(error) if error.raw_os_error() == Some(libc::EINVAL) => return Ok(()),
                 Err(error)
                     if error.kind() == std::io::ErrorKind::ResourceBusy
                         && Instant::now() < deadline =>
                 {
-                    std::thread::sleep(RETRY);
+                    std::thread::sleep(RETRY_INTERVAL);
                 }
                 Err(_) => break,
             }
@@ -185,7 +180,7 @@ impl Mount {
 impl Drop for Mount {
     fn drop(&mut self) {
         if let Err(error) = self.end() {
-            tracing::error!(%error, "the mount was left behind");
+            tracing::error!(%error, "cannot unmount; a stale mount remains");
         }
     }
 }
@@ -195,7 +190,7 @@ fn mount(config: &MountConfig, shared: &Shared) -> Result<Arc<Connection>, Mount
     let passthrough = if config.passthrough { Features::PASSTHROUGH } else { Features(0) };
     let mut for_files = Features(0);
     if config.files.is_some() {
-        shared.tree.bindings.clear().map_err(failed)?;
+        shared.inodes.bindings.clear().map_err(failed)?;
         // Otherwise `> file` would empty the file on all nodes first, and a `flock` would succeed on each.
         for_files =
             Features::ATOMIC_O_TRUNC.union(Features::FLOCK_LOCKS).union(Features::READDIRPLUS);
@@ -205,8 +200,8 @@ fn mount(config: &MountConfig, shared: &Shared) -> Result<Arc<Connection>, Mount
         allow_other: config.allow_other,
         exec: config.exec,
         workers: WORKERS,
-        // Explicit invalidation: only `notify` drops pages, no change of time or size does.
-        // Parallel folder operations: a held unlink blocks as little as the kernel allows.
+        // With explicit invalidation only `notify` drops pages, and a change of time or size does not. With parallel
+        // directory operations, an unanswered unlink blocks as little as the kernel allows.
         wanted: Features::POSIX_LOCKS
             .union(Features::EXPLICIT_INVAL_DATA)
             .union(Features::PARALLEL_DIROPS)
@@ -215,31 +210,31 @@ fn mount(config: &MountConfig, shared: &Shared) -> Result<Arc<Connection>, Mount
         limits: LIMITS,
     };
     let (connection, agreed) = fuse::mount(&config.path, &options).map_err(failed)?;
-    // Without these locks two nodes' writers would not meet.
+    // Without these locks, writers on two nodes would not exclude each other.
     if !agreed.contains(Features::POSIX_LOCKS) {
-        let why = "the kernel keeps POSIX locks to itself";
+        let why = "the kernel does not forward POSIX locks to FUSE";
         return Err(failed(io::Error::new(io::ErrorKind::Unsupported, why)));
     }
     shared.set_passthrough(agreed.contains(Features::PASSTHROUGH));
     Ok(connection)
 }
 
-/// Whether the kernel takes a file of the data folder for passthrough: it wants `CAP_SYS_ADMIN`,
-/// and a file system that is not stacked too deep.
-fn takes_files(connection: &Arc<Connection>, data: &Path) -> bool {
-    let taken = nameless(data).and_then(|file| connection.open_backing(file));
+/// Whether the kernel accepts a file in the data directory for passthrough. That needs `CAP_SYS_ADMIN`, and a file
+/// system that is not stacked too deep.
+fn supports_passthrough(connection: &Arc<Connection>, data: &Path) -> bool {
+    let taken = temporary_file(data).and_then(|file| connection.open_backing(file));
     if let Err(error) = &taken {
-        tracing::info!(%error, "no passthrough here; the shm is shared through the mount");
+        tracing::info!(%error, "passthrough is not available; the shm is shared through the mount");
     }
     taken.is_ok()
 }
 
-/// A file without a name, in a folder.
-fn nameless(folder: &Path) -> io::Result<OwnedFd> {
+/// Creates a file without a name in a directory.
+fn temporary_file(folder: &Path) -> io::Result<OwnedFd> {
     let flags = OFlags::RDWR | OFlags::CLOEXEC;
     let mode = Mode::RUSR | Mode::WUSR;
     match rustix::fs::open(folder, flags | OFlags::TMPFILE, mode) {
-        // Not every file system can.
+        // Not every file system supports `O_TMPFILE`.
         Err(Errno::OPNOTSUPP | Errno::ISDIR | Errno::NOSYS) => {
             let path = folder.join("passthrough-is-tried");
             let file = rustix::fs::open(&path, flags | OFlags::CREATE, mode)?;

@@ -1,4 +1,4 @@
-//! What all handlers of requests share.
+//! The state that all request handlers share.
 
 use std::ffi::OsStr;
 use std::path::PathBuf;
@@ -17,26 +17,26 @@ use crate::fuse::{Errno, FileAttr, FileHandle, Reply};
 use crate::mount::nodes::attributes::Ownership;
 use crate::mount::nodes::names::{self, BadName, Name};
 use crate::mount::nodes::special::Texts;
-use crate::mount::nodes::tree::Tree;
+use crate::mount::nodes::table::InodeTable;
 
-/// Bytes of the longest name: that of any file on Linux.
+/// The maximum length of a name in bytes, as for any file on Linux.
 const NAME_MAX: u32 = 255;
 
 pub(super) struct Shared {
-    pub(super) tree: Tree,
+    pub(super) inodes: InodeTable,
     pub(super) ownership: Ownership,
-    /// The attributes of the top folder as they were last read, with `mount.files`.
+    /// The attributes of the root directory as they were last read, with `mount.files`.
     pub(super) top_folder: Mutex<FileAttr>,
     pub(super) texts: Texts,
     pub(super) listings: Listings,
     pub(super) lock_caches: Offers,
     pub(super) refusals: Refusals,
-    /// Where it is mounted: the daemon opens shm files through it.
+    /// The mount point, through which the daemon opens shm files.
     pub(super) path: PathBuf,
-    /// Its file system's space is what statfs(2) tells.
+    /// The data directory. statfs(2) reports the space of its file system.
     pub(super) data: PathBuf,
     handles: AtomicU64,
-    /// The setting, then what the kernel offers, then whether it took a file.
+    /// It starts as the setting, and is turned off if the kernel lacks passthrough or refuses a test file.
     passthrough: AtomicBool,
 }
 
@@ -49,7 +49,11 @@ impl Shared {
             since: SystemTime::now(),
         };
         Arc::new(Self {
-            tree: Tree::new(databases, config.files.clone(), config.data.join("files/inodes")),
+            inodes: InodeTable::new(
+                databases,
+                config.files.clone(),
+                config.data.join("files/inodes"),
+            ),
             ownership,
             top_folder: Mutex::new(ownership.folder()),
             texts: Texts::default(),
@@ -64,10 +68,10 @@ impl Shared {
     }
 
     pub(super) fn parse(&self, name: &OsStr) -> Result<Name, BadName> {
-        names::parse(name, self.tree.files.is_some())
+        names::parse(name, self.inodes.files.is_some())
     }
 
-    /// Settled before the first request.
+    /// This does not change after the first request.
     pub(super) fn passthrough(&self) -> bool {
         self.passthrough.load(Ordering::Acquire)
     }
@@ -76,7 +80,7 @@ impl Shared {
         self.passthrough.store(on, Ordering::Release);
     }
 
-    /// Unique while the mount lives.
+    /// A handle is unique for the life of the mount.
     pub(super) fn next_handle(&self) -> FileHandle {
         FileHandle(self.handles.fetch_add(1, Ordering::Relaxed))
     }

@@ -9,10 +9,10 @@ use crate::fuse::Errno;
 use crate::mount::nodes::inodes::Inode;
 use crate::mount::nodes::names::Part;
 use crate::mount::nodes::shm::{State, Waiting};
-use crate::mount::nodes::tree::Known;
+use crate::mount::nodes::table::KnownDatabase;
 
-/// Calls `then` once the daemon has the shm open through the mount; opens it when nobody did.
-pub(super) fn when_opened(shared: &Arc<Shared>, known: &Arc<Known>, then: Waiting) {
+/// Calls `then` once the daemon has the shm open through the mount. The first caller starts that open.
+pub(super) fn when_opened(shared: &Arc<Shared>, known: &Arc<KnownDatabase>, then: Waiting) {
     let mut state = known.shm.state();
     match &mut *state {
         State::Opening { waiting, .. } => return waiting.push(then),
@@ -27,12 +27,12 @@ pub(super) fn when_opened(shared: &Arc<Shared>, known: &Arc<Known>, then: Waitin
     let thread =
         std::thread::Builder::new().name("shm-open".into()).spawn(move || open(&shared, &opened));
     if let Err(error) = thread {
-        tracing::error!(%error, "no thread to open a shm through the mount");
+        tracing::error!(%error, "cannot start a thread to open a shm through the mount");
         known.shm.finish(Err(Errno::EAGAIN));
     }
 }
 
-fn open(shared: &Shared, known: &Known) {
+fn open(shared: &Shared, known: &KnownDatabase) {
     let thread = rustix::thread::gettid().as_raw_nonzero().get().unsigned_abs();
     if let State::Opening { thread: opener, .. } = &mut *known.shm.state() {
         *opener = Some(thread);
@@ -44,7 +44,7 @@ fn open(shared: &Shared, known: &Known) {
     known.shm.finish(result);
 }
 
-fn open_through_mount(shared: &Shared, known: &Known) -> Result<(), Errno> {
+fn open_through_mount(shared: &Shared, known: &KnownDatabase) -> Result<(), Errno> {
     let path = shared.path.join(format!("{}{}", known.name, Part::Shm.suffix()));
     let file = File::options().read(true).write(true).open(path)?;
     // The name may stand for another incarnation by now.

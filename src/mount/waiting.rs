@@ -1,4 +1,4 @@
-//! How long programs have waited for the next daemon, over all tries to start one.
+//! Limits how long programs wait for the next daemon, over all attempts to start one.
 
 use std::fs;
 use std::path::Path;
@@ -6,26 +6,26 @@ use std::time::Duration;
 
 use crate::core::clock::since_boot;
 
-/// A node starts in less, unless something is wrong. After that time programs get errors (bounded-answer).
+/// A healthy node starts in less time. After it, programs get errors (bounded-answer).
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// In the data folder: when they began to wait, in seconds since the machine's start.
+/// The file in the data directory that says when the wait began, in seconds since boot.
 const NAME: &str = "mount-waits";
 
-/// What is left of the time that programs wait. It begins with the first call after the last daemon.
+/// How much longer programs may be kept waiting. The wait begins with the first call after the previous daemon exited.
 pub fn time_left(data: &Path) -> Duration {
     let (path, now) = (data.join(NAME), since_boot().as_secs());
     let written = fs::read_to_string(&path).ok().and_then(|text| text.trim().parse().ok());
     let began = written.filter(|began| *began <= now).unwrap_or_else(|| {
-        // Without it each try has all the time.
+        // If this fails, each attempt gets the full time.
         let _ = fs::write(&path, now.to_string());
         now
     });
     WAIT_MAX.saturating_sub(Duration::from_secs(now - began))
 }
 
-/// A daemon serves them, or they do not wait any more.
-pub fn is_over(data: &Path) {
+/// Ends the wait, because a daemon serves the mount again or the mount has ended.
+pub fn reset(data: &Path) {
     // If it stays, the next wait is shorter.
     let _ = fs::remove_file(data.join(NAME));
 }
@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_tries_together_have_so_much_time() {
+    fn all_start_attempts_share_one_timeout() {
         let data = tempfile::tempdir().unwrap();
         assert_eq!(time_left(data.path()), WAIT_MAX);
         let now = since_boot().as_secs().cast_signed();
@@ -43,9 +43,9 @@ mod tests {
         assert!(time_left(data.path()) <= WAIT_MAX / 3);
         fs::write(data.path().join(NAME), (now - 40).to_string()).unwrap();
         assert_eq!(time_left(data.path()), Duration::ZERO);
-        is_over(data.path());
+        reset(data.path());
         assert_eq!(time_left(data.path()), WAIT_MAX);
         fs::write(data.path().join(NAME), (now + 1000).to_string()).unwrap();
-        assert_eq!(time_left(data.path()), WAIT_MAX, "of before the machine started anew");
+        assert_eq!(time_left(data.path()), WAIT_MAX, "a time from before a reboot is ignored");
     }
 }

@@ -9,10 +9,11 @@ use std::time::Instant;
 
 use super::edits::{joined, take_changes};
 use super::sent::Sent;
-use super::spool::{Instance, RANGES_MAX, Spool};
+use super::spool::{RANGES_MAX, Spool};
 use super::state::{Change, DraftState};
 use crate::blocks::BLOCK_BYTES;
 use crate::files::error::{FileError, Result};
+use crate::files::instance::Instance;
 use crate::files::tables::{Entry, Format, HOLE, PIECE_BYTES, PieceId, block_of, now_ns};
 use crate::files::tree::{Tree, check_reserve};
 
@@ -25,10 +26,10 @@ const FREE_BYTES_MIN: u64 = 256 << 20;
 pub struct Draft {
     pub(in crate::files) state: DraftState,
     pub(in crate::files) pieces: Vec<PieceId>,
-    /// The pieces of the version that it began with. `None`: only the last daemon knew them.
+    /// The pieces of the version that it began with. `None`: only the previous daemon knew them.
     pub(in crate::files) base: Option<Vec<PieceId>>,
     pub(in crate::files) sent: Sent,
-    /// When it was first changed. `None` with a change: under the last daemon.
+    /// When it was first changed. It is also `None` if the change was made under the previous daemon.
     pub(in crate::files) changed_at: Option<Instant>,
     /// A thread whose append may have a second part to come, and when the first one came.
     pub(in crate::files) split_append: Option<(u32, Instant)>,
@@ -37,7 +38,7 @@ pub struct Draft {
     folder: PathBuf,
     instance: Instance,
     serial: u64,
-    /// That of the tree when the draft began.
+    /// The tree's format when the draft began.
     format: Format,
     /// `None`: the disk had no room for it. Programs can still read.
     spool: Option<Spool>,
@@ -72,7 +73,7 @@ impl Draft {
         }
     }
 
-    /// Those that the last daemon left.
+    /// Loads the drafts that the previous daemon left.
     pub fn load_all(folder: &Path) -> io::Result<Vec<Self>> {
         let mut drafts: Vec<Self> = Vec::new();
         for (instance, serial, format) in Spool::list(folder)?.into_iter().rev() {
@@ -98,7 +99,7 @@ impl Draft {
         self.instance
     }
 
-    /// Begins anew with this version, for the same programs. Returns the draft of before, which can still be read.
+    /// Starts a new draft from this version, for the same programs. Returns the old draft, which can still be read.
     pub fn rebase(&mut self, entry: Entry, pieces: Vec<PieceId>) -> Self {
         let mut new = Self::new(&self.folder, self.format, self.instance, entry, pieces);
         new.serial = self.serial + 1;
@@ -165,8 +166,8 @@ impl Draft {
         self.note();
     }
 
-    /// Rule 34: from now on it survives a power loss, until it is published.
-    pub fn keep(&mut self) -> io::Result<()> {
+    /// Rule 34: makes the draft survive a power loss until it is published.
+    pub fn make_durable(&mut self) -> io::Result<()> {
         self.state.is_overdue = true;
         self.save()?;
         self.spool()?.sync()

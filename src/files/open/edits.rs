@@ -1,4 +1,5 @@
-//! Which bytes of a draft programs have changed. Rule 43: only those are published onto a version that has come meanwhile.
+//! Which bytes of a draft programs have changed. Rule 43: only those are published onto a version that has come
+//! meanwhile.
 
 use std::ops::Range;
 

@@ -8,9 +8,10 @@ mod state;
 
 use parking_lot::Mutex;
 
+use super::instance::Instance;
+
 pub use draft::{Draft, LOCAL};
 pub use sent::{Sending, Sent, SentBlock};
-pub use spool::Instance;
 pub use state::{Change, DraftState, Opener};
 
 pub struct OpenFile {
@@ -22,7 +23,7 @@ pub struct OpenFile {
     pub(super) appends: Mutex<AppendHabit>,
 }
 
-/// How a program uses a log.
+/// Tracks whether a program syncs after each append.
 #[derive(Default)]
 pub(super) struct AppendHabit {
     pub since_sync: u64,

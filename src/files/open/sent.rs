@@ -12,7 +12,7 @@ use crate::files::tables::{HOLE, PieceId, RANGE_PIECES, block_of, in_block, piec
 #[derive(Debug, Clone, Copy)]
 pub struct SentBlock {
     pub id: BlockId,
-    /// Rule 66: the number of the voters of which that was a quorum.
+    /// Rule 66: the version of the set of voters that this quorum belongs to.
     pub voters_number: i64,
 }
 
@@ -30,7 +30,7 @@ pub struct Sending {
 pub struct Sent {
     /// The ids under which the cluster has these pieces, by their index.
     pub pieces: BTreeMap<usize, PieceId>,
-    /// The lowest number of those of the blocks among them.
+    /// The lowest `voters_number` among the blocks that were sent.
     pub voters_number: Option<i64>,
     /// The oldest one comes first.
     pub sending: VecDeque<Sending>,

@@ -1,8 +1,8 @@
-//! The file in the data folder that has a draft, so that the next daemon finds it.
+//! The file in the data directory that has a draft, so that the next daemon finds it.
 //!
-//! It is sparse: the draft's state, the ranges that were written, the ids of its pieces, and the pieces that only this node has, each at a fixed offset.
-//! A draft that begins anew gets a file with a higher serial number, whose state is written last. The spools of format 2 have
-//! room for the ids of a larger file, and another name.
+//! The file is sparse. It has the draft's state, the written ranges, the ids of its pieces, and the pieces that only
+//! this node has, each at a fixed offset. A rebased draft gets a file with a higher serial number, whose state is
+//! written last. Spools of format 2 have another name, and room for the ids of a larger file.
 
 use std::fs::{self, File};
 use std::io;
@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-pub use crate::files::instance::Instance;
+use crate::files::instance::Instance;
 use crate::files::tables::{Format, PIECE_BYTES, PieceId, from_bytes, to_bytes};
 use crate::store::{durable, read_or_zeros};
 
@@ -53,7 +53,7 @@ impl Spool {
         })
     }
 
-    /// Those in a folder, ascending.
+    /// Lists the spools in a directory, in ascending order.
     pub fn list(folder: &Path) -> io::Result<Vec<(Instance, u64, Format)>> {
         let parse = |name: &str| {
             let mut formats = [Format::One, Format::Two].into_iter();
@@ -101,7 +101,7 @@ impl Spool {
         self.file.write_all_at(&to_bytes(pieces), PIECES_OFFSET + first as u64 * 8)
     }
 
-    /// Those of a file of this size.
+    /// Reads the piece ids of a file of this size.
     pub fn pieces(&self, size: u64) -> io::Result<Vec<PieceId>> {
         let mut bytes =
             vec![0; size.min(self.format.file_bytes_max()).div_ceil(PIECE_BYTES) as usize * 8];
@@ -133,7 +133,7 @@ impl Spool {
         let removed = fs::remove_file(&self.path)
             .and_then(|()| if is_durable { durable::sync_parent(&self.path) } else { Ok(()) });
         if let Err(error) = removed {
-            tracing::warn!(path = %self.path.display(), %error, "a draft that is done stays in the data folder");
+            tracing::warn!(path = %self.path.display(), %error, "cannot remove a finished draft from the data directory");
         }
     }
 }

@@ -12,9 +12,9 @@ use crate::files::tables::{Entry, Locker};
 pub enum Change {
     #[default]
     None,
-    /// By `O_TRUNC`, and nothing was written since.
+    /// The file was opened with `O_TRUNC`, and nothing was written since.
     Emptied,
-    /// With `O_APPEND` alone.
+    /// All writes used `O_APPEND`.
     Appended,
     Rewritten,
 }
@@ -54,7 +54,7 @@ pub struct DraftState {
     pub has_new_permissions: bool,
 }
 
-/// What stays when the draft begins anew.
+/// The part of the state that stays when the draft is rebased.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Users {
     pub openers: BTreeMap<u64, Opener>,

@@ -133,6 +133,11 @@ impl Tables<'_> {
         Ok(found.pop().unwrap_or_default())
     }
 
+    /// Rule 66: fails if the voters have changed since a block was sent to a quorum of those with this number.
+    pub fn check_voters(&self, number: i64) -> Result<()> {
+        if number == self.next_voters()?.number { Ok(()) } else { Err(FileError::VotersChanged) }
+    }
+
     pub fn set_next_voters(&self, nodes: &BTreeSet<NodeId>) -> Result<()> {
         let ids: Vec<_> = nodes.iter().map(|node| node.0.cast_signed()).collect();
         let set = "UPDATE block_totals SET voters = ?1, voters_number = voters_number + 1 WHERE voters <> ?1";

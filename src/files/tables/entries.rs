@@ -18,7 +18,7 @@ pub(super) const REMOVED: FileId = 0;
 /// Rule 50: the stamp of an entry whose database is being deleted.
 pub const TOMBSTONE: i64 = i64::MIN;
 
-/// A folder with more folders in it than this has the link count 1, as on ext4 beyond its own limit.
+/// A directory with more directories in it than this has the link count 1, as on ext4 beyond its own limit.
 const SUBFOLDERS_COUNTED_MAX: u32 = 1000;
 
 /// The mode of a row that is only a further name of a file. As on ext4, a file has at most 65,000 names.
@@ -48,7 +48,7 @@ pub struct Entry {
     pub ctime_ns: i64,
     /// It rises with each new content.
     pub version: i64,
-    /// By this number, the request or the draft that made this version knows it again.
+    /// The request or the draft that made this version recognises it by this number.
     pub stamp: i64,
     /// How many further names the file has.
     #[serde(skip)]
@@ -101,7 +101,7 @@ impl Subject<'_> {
     }
 }
 
-/// The path of a name in a folder. That of the top folder is empty.
+/// The path of a name in a directory. That of the root directory is empty.
 pub fn join(folder: &[u8], name: &[u8]) -> Vec<u8> {
     if folder.is_empty() { name.to_vec() } else { [folder, b"/", name].concat() }
 }
@@ -148,12 +148,12 @@ impl Tables<'_> {
         Ok(Entry { parent: row.parent, name: row.name, link_row: Some(row.id), ..file })
     }
 
-    /// Also one that was removed a moment ago.
+    /// Also finds an entry that was removed a moment ago.
     pub fn entry(&self, id: FileId) -> Result<Option<Entry>> {
         Ok(self.entries("id = ?", [id])?.pop())
     }
 
-    /// One that still has a name.
+    /// Finds an entry only if it still has a name.
     pub fn named(&self, id: FileId) -> Result<Option<Entry>> {
         Ok(self.entry(id)?.filter(|entry| !entry.is_removed()))
     }
@@ -190,12 +190,13 @@ impl Tables<'_> {
         Ok(self.at(path)?.filter(Entry::is_file))
     }
 
-    /// Any one of the entries in a folder.
+    /// Any one of the entries in a directory.
     pub fn any_child(&self, parent: FileId) -> Result<Option<Entry>> {
         Ok(self.entries("parent = ? AND node IN (0, ?) LIMIT 1", [parent, self.node])?.pop())
     }
 
-    /// Its own name, its `.`, and the `..` of each folder in it. Programs take 1 for "not counted" (ext4(5), `dir_nlink`).
+    /// Its own name, its `.`, and the `..` of each directory in it. Programs take 1 for "not counted" (ext4(5),
+    /// `dir_nlink`).
     pub fn links_of_folder(&self, folder: FileId) -> u32 {
         let query = "SELECT count(*) FROM (
             SELECT 1 FROM entries INDEXED BY subfolders WHERE parent = ? AND mode & 61440 = 16384 LIMIT ?)";
@@ -209,7 +210,7 @@ impl Tables<'_> {
         self.changed.borrow_mut().extend(subjects.iter().map(|subject| subject.key()));
     }
 
-    /// The entry and the folders that it lies in, from the top one's child on.
+    /// The directories that lead to the entry, followed by the entry itself. The root directory is left out.
     fn lineage(&self, mut id: FileId) -> Result<Vec<Entry>> {
         let mut lineage = Vec::new();
         while id != ROOT {
@@ -232,7 +233,7 @@ impl Tables<'_> {
         self.value("SELECT content FROM entries WHERE id = ?", [id])?.ok_or(Errno(libc::ESTALE))
     }
 
-    /// `target`: of a symbolic link.
+    /// `target` is the target of a symbolic link.
     pub fn insert(
         &self,
         parent: FileId,
@@ -249,7 +250,7 @@ impl Tables<'_> {
         )
     }
 
-    /// The permissions that a new entry gets in a folder. inode(7): the set-group-ID bit of a folder.
+    /// The permissions that a new entry gets in a directory. inode(7): the set-group-ID bit of a directory.
     pub fn inherit(&self, parent: FileId, mut permissions: Permissions) -> Result<Permissions> {
         if let Some(folder) =
             self.entry(parent)?.filter(|folder| folder.permissions.mode & libc::S_ISGID != 0)
@@ -275,7 +276,7 @@ impl Tables<'_> {
             == 0
         {
             let why = format!(
-                "the mount has {ENTRIES_MAX} files and folders, and takes no more; remove some"
+                "the mount has {ENTRIES_MAX} files and directories, which is the limit; remove some"
             );
             return Err(FileError::refused(libc::ENOSPC, why));
         }
@@ -315,7 +316,8 @@ impl Tables<'_> {
         self.follow(row)
     }
 
-    /// Removes one name of a file that has several. If that is the name in the file's own row, the file takes another one.
+    /// Removes one name of a file that has several. If that is the name in the file's own row, the file takes another
+    /// one.
     fn unlink(&self, file: &Entry) -> Result<()> {
         let row = match file.link_row {
             Some(row) => self.entry(row)?,
@@ -339,7 +341,7 @@ impl Tables<'_> {
         self.child(parent, name)?.map_or(Ok(()), |_| Err(Errno(libc::EEXIST)))
     }
 
-    /// The folder of this path. Those that are missing are made.
+    /// The directory of this path. Those that are missing are made.
     pub fn make_folders(&self, path: &[u8], permissions: Permissions) -> Result<FileId> {
         let mut names = path.split(|byte| *byte == b'/').filter(|name| !name.is_empty());
         names.try_fold(ROOT, |parent, name| match self.child(parent, name)? {
@@ -349,7 +351,7 @@ impl Tables<'_> {
         })
     }
 
-    /// Stores all but its place and its content.
+    /// Stores all fields except the parent, the name and the content.
     pub fn update(&self, entry: &mut Entry) -> Result<()> {
         entry.ctime_ns = self.now_ns;
         if !entry.is_removed() {
@@ -386,7 +388,7 @@ impl Tables<'_> {
         .map(drop)
     }
 
-    /// `as_folder`: what the caller takes it for. Its kernel may know another entry of that name.
+    /// `as_folder` is the kind that the caller expects. Its kernel may have cached another entry of that name.
     pub fn remove(&self, entry: &Entry, as_folder: bool) -> Result<()> {
         if entry.is_folder() != as_folder {
             return Err(Errno(if as_folder { libc::ENOTDIR } else { libc::EISDIR }));
@@ -397,7 +399,7 @@ impl Tables<'_> {
         if entry.hard_links > 0 {
             return self.unlink(entry);
         }
-        // The sockets of other nodes go with their folder.
+        // The sockets of other nodes go with their directory.
         for gone in self.entries("parent = ?", [entry.id])?.iter().chain([entry]) {
             self.run("UPDATE totals SET entries = entries - 1", [])?;
             self.place(gone, REMOVED, &gone.id.to_be_bytes())?;
@@ -405,7 +407,8 @@ impl Tables<'_> {
         Ok(())
     }
 
-    /// The name must be free. Rule 31: each kernel has checked its own idea of the tree only.
+    /// The name must be free. Rule 31: the checks are repeated here, because each kernel knows only its own view of the
+    /// tree.
     pub fn rename(&self, entry: &Entry, parent: FileId, name: &[u8]) -> Result<()> {
         if self.lineage(parent)?.iter().any(|folder| folder.id == entry.id) {
             return Err(Errno(libc::EINVAL));

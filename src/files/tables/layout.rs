@@ -10,7 +10,7 @@ pub type PieceId = i64;
 /// A piece of zeros, which is not stored.
 pub const HOLE: PieceId = 0;
 
-/// A file consists of *ranges* of so many pieces. A block has the content of one range.
+/// A file consists of *ranges* of this many pieces. A block has the content of one range.
 pub const RANGE_PIECES: usize = (BLOCK_BYTES / PIECE_BYTES) as usize;
 
 const IN_BLOCK: PieceId = 1 << 62;
@@ -26,13 +26,13 @@ pub fn block_of(piece: PieceId) -> Option<(BlockId, usize)> {
         .then(|| ((piece - IN_BLOCK) >> INDEX_BITS, piece.cast_unsigned() as usize % RANGE_PIECES))
 }
 
-/// The indices of the pieces in one range, of a file with so many pieces.
+/// The indices of the pieces in one range, of a file with this many pieces.
 pub fn pieces_of_range(range: usize, pieces: usize) -> Range<usize> {
     (range * RANGE_PIECES).min(pieces)..((range + 1) * RANGE_PIECES).min(pieces)
 }
 
-/// Whether a range becomes a new block, if so many of its pieces have changed. Small files and small changes stay in the
-/// tree, and a block costs at most four times the changed pieces.
+/// Whether a range becomes a new block, if this many of its pieces have changed. Small files and small changes stay in
+/// the tree, and a block costs at most four times the changed pieces.
 pub fn is_worth_a_block(changed: usize, pieces: usize) -> bool {
     changed > 1 && changed * 4 > pieces
 }
@@ -59,8 +59,8 @@ pub fn from_bytes(bytes: &[u8]) -> Vec<i64> {
     bytes.as_chunks().0.iter().map(|number| i64::from_be_bytes(*number)).collect()
 }
 
-/// The column `content` of a file. In format 2, a negative number `-n` repeats the step of the piece before it `n` times:
-/// a hole is followed by holes, and a piece of a block by the next ones. So a range takes 16 bytes.
+/// The column `content` of a file. In format 2, a negative number `-n` repeats the step of the piece before it `n`
+/// times: a hole is followed by holes, and a piece of a block by the next ones. So a range takes 16 bytes.
 pub fn encode(pieces: &[PieceId], has_runs: bool) -> Vec<u8> {
     let follows =
         |a: &PieceId, b: &PieceId| has_runs && Some(*b) == step_of(*a).map(|step| a + step);

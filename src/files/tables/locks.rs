@@ -50,7 +50,7 @@ impl Tables<'_> {
         Ok(table)
     }
 
-    /// The lock that is in the way. Its process is 0 if it runs on another node.
+    /// The conflicting lock. Its pid is 0 if its holder runs on another node.
     pub fn conflict(
         &self,
         locker: Locker,
@@ -145,7 +145,7 @@ impl Tables<'_> {
         self.run(&delete, self.waiter(wanted)).map(drop)
     }
 
-    /// Those of this node.
+    /// The lockers of this node.
     pub fn lockers(&self) -> Result<Vec<Locker>> {
         self.rows(
             "SELECT DISTINCT file, is_flock, owner FROM locks WHERE node = ?",

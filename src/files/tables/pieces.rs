@@ -14,7 +14,7 @@ use crate::files::error::{FileError, Result};
 /// How long a piece stays that was sent ahead of its file.
 const AHEAD_NS: i64 = 3_600_000_000_000;
 
-/// The folder for versions that lost against another one (nothing-discarded).
+/// The directory for versions that lost against another one (nothing-discarded).
 const ASIDE: &[u8] = b"lost+found";
 
 pub struct Piece {
@@ -43,7 +43,7 @@ impl Format {
     pub fn check_size(self, size: u64) -> Result<()> {
         if size > self.file_bytes_max() {
             let why = format!(
-                "a file that is no database has at most {} GiB; split it",
+                "an ordinary file has at most {} GiB; split it",
                 self.file_bytes_max() >> 30
             );
             return Err(FileError::refused(libc::EFBIG, why));
@@ -177,21 +177,22 @@ impl Tables<'_> {
         self.set_content(entry, &pieces, entry.size + bytes.len() as u64)
     }
 
-    /// Keeps a version as a file of its own, and returns its path. That repeats the folders of `path`, the file's own
-    /// path. Pieces that have expired become zeros. `keeper`: the owner of these folders, who alone may enter them.
+    /// Stores a version as a separate file in `lost+found`, and returns its new path. That repeats the directories of
+    /// `path`, the file's own path. Expired pieces become zeros. `owner` owns these directories, and nobody else may
+    /// enter them.
     pub fn set_aside(
         &self,
         version: &Entry,
         pieces: &[PieceId],
         path: &[u8],
-        keeper: Permissions,
+        owner: Permissions,
     ) -> Result<String> {
-        let permissions = Permissions { mode: libc::S_IFDIR | 0o700, ..keeper };
+        let permissions = Permissions { mode: libc::S_IFDIR | 0o700, ..owner };
         let (folders, name) =
             path.split_at(path.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1));
         let end = &name[name.len().saturating_sub(200)..];
         let name = [format!("{:016x}-", version.stamp ^ version.version).as_bytes(), end].concat();
-        // The path may be too long, or somebody's file may have the name of one of the folders.
+        // The path may be too long, or somebody's file may have the name of one of the directories.
         let within = join(ASIDE, folders);
         let places = [&within[..], ASIDE]
             .into_iter()

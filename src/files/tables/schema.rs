@@ -71,10 +71,10 @@ CREATE INDEX hard_links ON entries (version) WHERE mode = 0;
 CREATE TABLE xattrs (file, name, value, PRIMARY KEY (file, name)) WITHOUT ROWID;
 ";
 
-/// What version 0.2.0 has added to format 1. The number stays the same: version 0.1.0 ignores the table, and its SQLite keeps the
-/// index up to date. A tree of that version gets them with its next change.
+/// What version 0.2.0 has added to format 1. The number stays the same: version 0.1.0 ignores the table, and its SQLite
+/// keeps the index up to date. A tree of that version gets them with its next change.
 const ADDITIONS: [&str; 2] = [
-    // For the link counts of folders.
+    // For the link counts of directories.
     "CREATE INDEX IF NOT EXISTS subfolders ON entries (parent) WHERE mode & 61440 = 16384",
     // The nodes that wait for an exclusive lock, and in which order.
     "CREATE TABLE IF NOT EXISTS lock_waiters (
@@ -114,6 +114,12 @@ impl<'a> Tables<'a> {
             format: Cell::new(Format::One),
             changed: RefCell::default(),
         }
+    }
+
+    /// For a tree whose format was checked before, and cannot have changed.
+    pub fn with_format(self, format: Format) -> Self {
+        self.format.set(format);
+        self
     }
 
     pub fn format(&self) -> Format {

@@ -20,9 +20,9 @@ fn on(sql: &Connection, node: i64, seconds: i64) -> Tables<'_> {
     tables
 }
 
-/// Rule 31: each of these was right for the kernel that asked.
+/// Rule 31: each of these changes was valid for the kernel that asked for it.
 #[test]
-fn the_second_of_two_nodes_is_judged_by_what_the_first_did() {
+fn a_change_that_conflicts_with_another_nodes_change_is_refused() {
     let sql = tree();
     let tables = on(&sql, 1, 0);
     let [a, b] = [b"a", b"b"].map(|name| tables.insert(ROOT, name, FOLDER, b"").unwrap());

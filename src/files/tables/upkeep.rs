@@ -9,7 +9,7 @@ use crate::files::error::Result;
 /// How many entries, pieces and blocks one transaction deletes, and how many files it examines.
 const ROWS_AT_ONCE: i64 = 128;
 
-/// The tree keeps so many free pages for its next changes, and one transaction gives so many back.
+/// The tree keeps this many free pages for its next changes, and one transaction gives this many back.
 const FREE_PAGES_MAX: i64 = 256;
 const VACUUM_PAGES: i64 = 128;
 

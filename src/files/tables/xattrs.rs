@@ -27,7 +27,8 @@ impl Tables<'_> {
         self.rows("SELECT name, value FROM xattrs WHERE file = ?", [file], |row| row.try_into())
     }
 
-    /// Without a value it removes the attribute. `must_exist`: it fails unless the attribute is there, or unless it is not.
+    /// Without a value it removes the attribute. `must_exist`: it fails unless the attribute is there, or unless it is
+    /// not.
     pub fn set_xattr(
         &self,
         entry: &mut Entry,

@@ -1,4 +1,4 @@
-//! One request, and what it is answered with.
+//! One request about the tree, and the answers that it can have.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use super::interrupts::Interrupts;
 use super::kernel::FileCache;
 use crate::core::Position;
 use crate::files::{
-    Asked, CacheTimes, Entry, FileError, FileId, Files, Instance, Opener, ROOT, RequestId,
+    Asked, CacheTimes, Entry, FileError, FileId, Files, Instance, Opener, ROOT, RequestId, Stat,
 };
 use crate::fuse::{Connection, FileAttr, FileHandle, INodeNo, Notifier, OpenFlags, Request};
 use crate::mount::nodes::attributes::of_entry;
@@ -22,7 +22,7 @@ use crate::mount::shared::Shared;
 /// repeats for the next daemon leaves no second handle.
 const FILE_HANDLE: u64 = 1 << 62;
 
-/// How many threads are remembered whose `open` the kernel is repeating.
+/// The maximum number of remembered threads whose `open` the kernel is retrying.
 const RETRYING_MAX: usize = 256;
 
 pub type Result<T> = std::result::Result<T, FileError>;
@@ -31,9 +31,9 @@ pub type Result<T> = std::result::Result<T, FileError>;
 pub(in crate::mount) struct Folders {
     pub(super) shared: Arc<Shared>,
     pub(super) files: Arc<Files>,
-    /// Held while a database gets its inode, or gives it back.
+    /// Held while a database is bound to an inode, or unbound from it.
     pub(super) binding: tokio::sync::Mutex<()>,
-    /// Inodes that were made for a database, and stand for the ordinary file that it has become.
+    /// Inodes that were created for a database, and now refer to the ordinary file that it has become.
     pub(super) aliases: RwLock<HashMap<INodeNo, Instance>>,
     /// The threads whose `open` was answered ESTALE.
     retrying: Mutex<VecDeque<u32>>,
@@ -68,12 +68,12 @@ pub enum Answer {
     Data(Vec<u8>),
     Written(u32),
     Attributes(FileAttr),
-    /// The kernel may use them for this time.
+    /// The kernel may cache the attributes for this time.
     CachedAttributes(FileAttr, Duration),
     Entry(FileAttr, CacheTimes),
-    /// With whether the kernel may keep the pages that it has.
+    /// The flag says whether the kernel may keep its cached pages.
     Opened(FileHandle, bool),
-    /// With the room that the request has for it.
+    /// The number is the size of the caller's buffer.
     Xattr(Vec<u8>, u32),
     Created(FileAttr, FileHandle),
     Locked {
@@ -82,9 +82,9 @@ pub enum Answer {
         kind: i32,
         pid: u32,
     },
-    /// The handlers of a database's files answer.
+    /// The request is passed on to the handlers for database files.
     Database,
-    /// They answer for this path, in place of the name in the request.
+    /// Like `Database`, but this path replaces the name in the request.
     DatabaseAt(Vec<u8>),
 }
 
@@ -109,7 +109,7 @@ impl Call<'_> {
         Opener { pid: process::of_thread(self.request.thread), may_map: flags.reads_and_writes() }
     }
 
-    /// Has the kernel look the name up again. It does that once for each `open` (`do_filp_open`).
+    /// Makes the kernel look the name up again. It does that at most once for each `open` (`do_filp_open`).
     pub fn retry_open<T>(&self) -> Result<T> {
         let mut retrying = self.folders.retrying.lock();
         retrying.push_front(self.request.thread);
@@ -117,7 +117,7 @@ impl Call<'_> {
         errno(libc::ESTALE)
     }
 
-    /// Whether this request is that second try. Forgets the first one.
+    /// Whether this request is the retry that [`Self::retry_open`] caused. It clears that record.
     pub fn is_retry(&self) -> bool {
         let mut retrying = self.folders.retrying.lock();
         let found = retrying.iter().position(|thread| *thread == self.request.thread);
@@ -125,24 +125,29 @@ impl Call<'_> {
     }
 
     pub fn is_database(&self, instance: Instance) -> bool {
-        self.shared.tree.bindings.slot_of(node_of(instance)).is_some()
+        self.shared.inodes.bindings.slot_of(node_of(instance)).is_some()
     }
 
-    /// What the kernel is told of an entry that it has looked up or made.
-    pub fn show(&self, entry: Entry) -> Result<(Instance, FileAttr)> {
+    fn stat(&self, entry: Entry) -> Result<(Instance, Stat)> {
         let instance = self.files.instance_of(&entry, |instance| self.is_database(instance))?;
-        Ok((instance, of_entry(instance, &self.files.stat_of(instance, Some(entry))?)))
+        Ok((instance, self.files.stat_of(instance, Some(entry))?))
     }
 
-    /// Like [`Self::show`], and lets the kernel cache the answer. `position`: that of the tree before the entry was read.
+    /// The instance and the attributes that the kernel gets for an entry that it has looked up or created.
+    pub fn show(&self, entry: Entry) -> Result<(Instance, FileAttr)> {
+        let (instance, stat) = self.stat(entry)?;
+        Ok((instance, of_entry(instance, &stat)))
+    }
+
+    /// Like [`Self::show`], but lets the kernel cache the answer. `position` is the tree's position before the entry
+    /// was read.
     pub fn show_cached(
         &self,
         entry: Entry,
         position: Position,
         asked: Asked,
     ) -> Result<(FileAttr, CacheTimes)> {
-        let instance = self.files.instance_of(&entry, |instance| self.is_database(instance))?;
-        let stat = self.files.stat_of(instance, Some(entry))?;
+        let (instance, stat) = self.stat(entry)?;
         Ok((of_entry(instance, &stat), self.files.allow_caching(instance, &stat, position, asked)))
     }
 
@@ -151,7 +156,8 @@ impl Call<'_> {
         if instance.file != ROOT {
             return found;
         }
-        // The databases of the top folder do not depend on the tree. While that cannot be read, its last rights stay.
+        // Databases in the root directory do not depend on the tree. While the tree cannot be read, the root directory
+        // keeps its last known attributes.
         let mut last = self.shared.top_folder.lock();
         *last = found.unwrap_or(*last);
         Ok(*last)

@@ -81,7 +81,7 @@ impl Call<'_> {
         }
         files.open(instance, handle.0, flags.writes() || flags.truncates(), self.opener(flags))?;
         if needs_newest {
-            // Without a majority the program gets what this node has, and its `close` fails.
+            // Without a quorum the program gets what this node has, and its `close` fails.
             let _ = files.refresh(instance).await;
         }
         if flags.truncates()
@@ -92,7 +92,7 @@ impl Call<'_> {
         Ok(handle)
     }
 
-    /// With `FUSE_ATOMIC_O_TRUNC` the kernel leaves it to the daemon to drop the bits that a write drops
+    /// With `FUSE_ATOMIC_O_TRUNC`, the daemon has to clear the set-user-ID and set-group-ID bits, as a write would
     /// (`setattr_should_drop_suidgid`).
     async fn empty(&self, instance: Instance) -> Result<()> {
         if self.request.uid != 0 {
@@ -129,7 +129,7 @@ impl Call<'_> {
         let (files, thread) = (self.files, self.request.thread);
         match (wanted.size, wanted.handle) {
             (Some(size), Some(_)) => files.truncate(instance, size, thread).await?,
-            // truncate(2): no close follows.
+            // This is truncate(2), so no close follows that would publish the change.
             (Some(size), None) => {
                 let handle = self.new_handle().0;
                 files.catch_up().await;

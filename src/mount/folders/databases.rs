@@ -1,7 +1,7 @@
-//! What is different for a database when it lies among files (database-is-a-file).
+//! The special handling of databases on a mount that also has ordinary files (database-is-a-file).
 //!
-//! While SQLite uses a database on this node, only SQLite changes it. Otherwise it is one complete file, and a call that
-//! changes it, or puts a file beside it, makes an ordinary file of it first.
+//! While SQLite uses a database on this node, only SQLite changes it. Otherwise it is one complete file, and a call
+//! that changes it, or puts a file beside it, makes an ordinary file of it first.
 
 use std::collections::BTreeMap;
 use std::slice::from_ref;
@@ -19,7 +19,7 @@ use crate::fuse::{Attributes, FileType, OpenFlags, Operation};
 use crate::mount::listings::Entry;
 use crate::mount::nodes::inodes::{Inode, instance_of, node_of};
 use crate::mount::nodes::names::Part;
-use crate::mount::nodes::tree::Known;
+use crate::mount::nodes::table::KnownDatabase;
 use crate::mount::process::is_copier;
 
 /// How long the main file may take to become complete.
@@ -30,21 +30,21 @@ pub fn path_of(name: &DatabaseName, suffix: &str) -> Vec<u8> {
     format!("{name}{suffix}").into_bytes()
 }
 
-/// Whether the `-wal` and the `-shm` of a database are there. The top folder keeps them until somebody removes them, as a
-/// flat mount does.
-pub fn shows_wal(known: &Known) -> bool {
+/// Whether the `-wal` and the `-shm` of a database are visible. In the root directory they stay until a program removes
+/// them, as on a flat mount.
+pub fn shows_wal(known: &KnownDatabase) -> bool {
     known.files.is_used()
         || (known.name.split().0.is_empty() && !known.is_wal_removed.load(Ordering::Relaxed))
 }
 
 impl Call<'_> {
-    fn known(&self, name: &DatabaseName) -> Result<Arc<Known>> {
-        self.shared.tree.find(name).ok_or(FileError::Errno(libc::ESTALE))
+    fn known(&self, name: &DatabaseName) -> Result<Arc<KnownDatabase>> {
+        self.shared.inodes.find(name).ok_or(FileError::Errno(libc::ESTALE))
     }
 
     /// Decides once which inode the kernel has for a database. There must be only one, since each has its own cache.
     pub async fn bind(&self, name: &DatabaseName, preferred: Option<Instance>) -> Result<()> {
-        let (tree, known) = (&self.shared.tree, self.known(name)?);
+        let (inodes, known) = (&self.shared.inodes, self.known(name)?);
         if known.main.get().is_some() {
             return Ok(());
         }
@@ -59,7 +59,7 @@ impl Call<'_> {
                     .open(FileKind::Database, Handle(*handle), *writes)
                     .map_err(|error| FileError::Errno(error.0))?;
             }
-            tree.bindings.add(node_of(instance), known.slot);
+            inodes.bindings.add(node_of(instance), known.slot);
             Ok(())
         };
         let entry = self.files.entry_at(name.as_str().as_bytes())?.filter(files::Entry::is_file);
@@ -67,12 +67,12 @@ impl Call<'_> {
             self.files.hand_over(&entry, preferred, |other| self.is_database(other), take)
         });
         let (shared, node) = (Arc::clone(&self.folders.shared), instance.transpose()?.map(node_of));
-        self.files.kernel_pool.run(move || shared.tree.set_main(&known, node, true)).await
+        self.files.kernel_pool.run(move || shared.inodes.set_main(&known, node, true)).await
     }
 
-    /// The reverse of [`Self::bind`]: the database becomes an ordinary file, with the same inode and handles. It ends with
-    /// ESTALE, so that the request is routed again.
-    async fn unbind(&self, known: &Known) -> Result<Answer> {
+    /// The reverse of [`Self::bind`]: the database becomes an ordinary file, with the same inode and handles. It ends
+    /// with ESTALE, so that the request is routed again.
+    async fn unbind(&self, known: &KnownDatabase) -> Result<Answer> {
         self.files.turn_into_files(from_ref(&known.name), Except::PlainHandles, &[]).await?;
         let (_alone, node) = (self.folders.binding.lock().await, self.request.node);
         let Some(entry) = self.files.entry_at(known.name.as_str().as_bytes())? else {
@@ -88,7 +88,7 @@ impl Call<'_> {
         if own.is_none() {
             self.folders.aliases.write().insert(node, instance);
         }
-        self.shared.tree.bindings.remove(node, known.slot);
+        self.shared.inodes.bindings.remove(node, known.slot);
         for handle in handles {
             // It may have been closed meanwhile.
             if !known.files.release(FileKind::Database, handle, None) {
@@ -103,30 +103,32 @@ impl Call<'_> {
             return self.on_xattrs(self.id_for_xattrs(inode).await?).await;
         }
         let (known, part) = match (inode, &self.request.operation) {
-            // What counts is the daemon's own order of syncs (Rule 12).
+            // Rule 12: durability depends only on the daemon's own syncs.
             (_, Operation::Sync) => return Ok(Answer::Done),
             (_, Operation::Release { handle, .. }) => {
-                // The kernel does not look at the answer, and the database has to hear of the close in any case.
+                // The kernel ignores the answer, and the database has to learn of the close in any case.
                 let _ = self.unlock_handle(*handle).await;
                 return Ok(Answer::Database);
             }
-            // `chown -R` comes by these files, too. They have the rights of the settings.
+            // `chown -R` also reaches these files. They keep the permissions from the settings.
             (Some(Inode::Special(which)), Operation::SetAttributes(wanted))
                 if wanted.size.is_none() =>
             {
-                let attributes = self.shared.ownership.special(which, &self.shared.tree);
+                let attributes = self.shared.ownership.special(which, &self.shared.inodes);
                 return attributes
                     .map(Answer::Attributes)
                     .map_err(|error| FileError::Errno(error.code()));
             }
             (Some(Inode::Part { slot, part }), _) => {
-                (self.shared.tree.of(slot).ok_or(FileError::Errno(libc::ESTALE))?, part)
+                (self.shared.inodes.of(slot).ok_or(FileError::Errno(libc::ESTALE))?, part)
             }
             (_, Operation::SetLock(asked)) if asked.is_flock => return errno(libc::ENOLCK),
             _ => return Ok(Answer::Database),
         };
         let is_plain = || {
-            part == Part::Database && !known.files.is_used() && self.shared.tree.is_current(&known)
+            part == Part::Database
+                && !known.files.is_used()
+                && self.shared.inodes.is_current(&known)
         };
         match &self.request.operation {
             Operation::SetLock(asked) if part == Part::Database => {
@@ -150,7 +152,8 @@ impl Call<'_> {
             {
                 self.unbind(&known).await
             }
-            // truncate(2) of a file beside it. The kernel looks the name up again (`do_sys_truncate`).
+            // This is truncate(2) of a companion file. After ESTALE the kernel looks the name up again
+            // (`do_sys_truncate`).
             Operation::SetAttributes(_)
                 if part.file().is_some() && self.is_closed(&known).await =>
             {
@@ -160,26 +163,26 @@ impl Call<'_> {
         }
     }
 
-    /// Only the main file of a database has extended attributes. Reading them gives it no entry.
+    /// Only the main file of a database has extended attributes. Reading them does not create an entry in the tree.
     async fn id_for_xattrs(&self, inode: Option<Inode>) -> Result<Option<FileId>> {
         let Some(Inode::Part { slot, part: Part::Database }) = inode else { return Ok(None) };
-        let known = self.shared.tree.of(slot).ok_or(FileError::Errno(libc::ESTALE))?;
+        let known = self.shared.inodes.of(slot).ok_or(FileError::Errno(libc::ESTALE))?;
         if matches!(self.request.operation, Operation::SetXattr { .. }) {
             return self.lock_id(&known).await.map(Some);
         }
         Ok(self.files.entry_at(known.name.as_str().as_bytes())?.map(|entry| entry.id))
     }
 
-    async fn lock_id(&self, known: &Known) -> Result<FileId> {
+    async fn lock_id(&self, known: &KnownDatabase) -> Result<FileId> {
         match instance_of(self.request.node) {
             Some(instance) => Ok(instance.file),
-            None if self.shared.tree.is_current(known) => self.files.id_of(&known.name).await,
+            None if self.shared.inodes.is_current(known) => self.files.id_of(&known.name).await,
             None => errno(libc::ESTALE),
         }
     }
 
-    /// Rule 16: nobody gets in before the kernel has dropped what it cached of the file.
-    async fn check_bound(&self, known: &Known) -> Result<()> {
+    /// Rule 16: no program may open or lock the database before the kernel has dropped its cached pages of the file.
+    async fn check_bound(&self, known: &KnownDatabase) -> Result<()> {
         if known.main.get().is_none() {
             self.bind(&known.name, None).await?;
         }
@@ -187,7 +190,7 @@ impl Call<'_> {
     }
 
     /// Whether no program on this node has the database open. The kernel reports a last close a moment late.
-    async fn is_closed(&self, known: &Known) -> bool {
+    async fn is_closed(&self, known: &KnownDatabase) -> bool {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         while known.files.is_open() {
             if known.files.is_used() || Instant::now() >= deadline {
@@ -195,12 +198,12 @@ impl Call<'_> {
             }
             self.files.sleep(POLL_INTERVAL).await;
         }
-        self.shared.tree.is_current(known)
+        self.shared.inodes.is_current(known)
     }
 
-    async fn open_database(&self, known: &Known, flags: OpenFlags) -> Result<Answer> {
+    async fn open_database(&self, known: &KnownDatabase, flags: OpenFlags) -> Result<Answer> {
         self.check_bound(known).await?;
-        if flags.truncates() && self.shared.tree.is_current(known) {
+        if flags.truncates() && self.shared.inodes.is_current(known) {
             return self.unbind(known).await;
         }
         known.is_wal_removed.store(false, Ordering::Relaxed);
@@ -221,9 +224,9 @@ impl Call<'_> {
         Ok(Answer::Database)
     }
 
-    /// SQLite empties the WAL at its last close, so that the main file alone is the database. Here that is done when
-    /// somebody wants the file. A database that is being written has no such promise.
-    async fn complete(&self, known: &Known) -> Result<()> {
+    /// SQLite empties the WAL at its last close, so that the main file alone is the database. The mount does that only
+    /// when a program opens the file to copy it. There is no such guarantee for a database that is being written.
+    async fn complete(&self, known: &KnownDatabase) -> Result<()> {
         let (position, deadline) = (known.files.position(), Instant::now() + COMPLETE_TIMEOUT);
         loop {
             let files = Arc::clone(&known.files);
@@ -242,7 +245,12 @@ impl Call<'_> {
         }
     }
 
-    async fn open_companion(&self, known: &Known, part: Part, flags: OpenFlags) -> Result<Answer> {
+    async fn open_companion(
+        &self,
+        known: &KnownDatabase,
+        part: Part,
+        flags: OpenFlags,
+    ) -> Result<Answer> {
         // A program that opens it to read and write may only want its locks.
         let changes = flags.truncates() || (flags.writes() && !flags.reads_and_writes());
         if changes && part.file().is_some() && self.is_closed(known).await {
@@ -256,8 +264,8 @@ impl Call<'_> {
         Ok(Answer::Database)
     }
 
-    /// The database becomes an ordinary file, and this one of its companions an empty one.
-    async fn turn_into_file_with(&self, known: &Known, part: Part) -> Result<()> {
+    /// Turns the database into an ordinary file, and this companion into an empty ordinary file.
+    async fn turn_into_file_with(&self, known: &KnownDatabase, part: Part) -> Result<()> {
         let companions: &[&str] = match part {
             Part::Journal => &["-journal"],
             Part::Wal => &["-wal"],
@@ -267,8 +275,9 @@ impl Call<'_> {
         self.files.turn_into_files(from_ref(&known.name), Except::Nobody, companions).await
     }
 
-    /// Somebody wants to put a file beside a database. Returns whether that has become an ordinary file for it.
-    pub async fn makes_way(&self, name: &DatabaseName) -> Result<bool> {
+    /// A program wants to create a companion file. Turns the database into an ordinary file if it is closed, and
+    /// returns whether it did.
+    pub async fn turn_into_file_if_closed(&self, name: &DatabaseName) -> Result<bool> {
         let is_closed = self.is_closed(&*self.known(name)?).await;
         if is_closed {
             self.files.turn_into_files(from_ref(name), Except::Nobody, &[]).await?;
@@ -279,7 +288,7 @@ impl Call<'_> {
     /// The files beside a database always have its permissions, which is what SQLite asks for.
     async fn set_permissions(
         &self,
-        known: &Known,
+        known: &KnownDatabase,
         part: Part,
         wanted: &Attributes,
     ) -> Result<Answer> {
@@ -287,17 +296,17 @@ impl Call<'_> {
         let new = NewAttributes { mode, uid, gid, mtime_ns };
         if part == Part::Database
             && new != NewAttributes::default()
-            && self.shared.tree.is_current(known)
+            && self.shared.inodes.is_current(known)
         {
             self.files.set_database_attributes(known.name.clone(), new).await?;
         }
-        let attributes = self.shared.ownership.part(known, part, &self.shared.tree);
+        let attributes = self.shared.ownership.part(known, part, &self.shared.inodes);
         attributes.map(Answer::Attributes).map_err(|error| FileError::Errno(error.code()))
     }
 
     pub async fn delete(&self, name: &DatabaseName) -> Result<()> {
         let thread = self.request.thread;
-        if let Some(known) = self.shared.tree.find(name).filter(|_| is_copier(thread)) {
+        if let Some(known) = self.shared.inodes.find(name).filter(|_| is_copier(thread)) {
             self.files.check_unused(name, Except::Nobody).await?;
             let (reader, position) = *known.last_copy.lock();
             if reader == thread && position != Some(known.files.position()) {
@@ -312,9 +321,10 @@ impl Call<'_> {
 
     pub fn find_companion(&self, name: &DatabaseName, suffix: &str) -> Result<Answer> {
         let is_of_wal = [Part::Wal.suffix(), Part::Shm.suffix()].contains(&suffix);
-        let is_hidden =
-            |known: Arc<Known>| !known.shm.is_opener(self.request.thread) && !shows_wal(&known);
-        if is_of_wal && self.shared.tree.find(name).is_none_or(is_hidden) {
+        let is_hidden = |known: Arc<KnownDatabase>| {
+            !known.shm.is_opener(self.request.thread) && !shows_wal(&known)
+        };
+        if is_of_wal && self.shared.inodes.find(name).is_none_or(is_hidden) {
             return errno(libc::ENOENT);
         }
         Ok(Answer::DatabaseAt(path_of(name, suffix)))
@@ -332,12 +342,12 @@ impl Call<'_> {
         Ok(Answer::Done)
     }
 
-    /// The companions that a copy needs, and the main files.
+    /// Lists the companion files that a copy needs, and the main files.
     pub fn list_databases(&self, names: &[DatabaseName]) -> (Vec<Entry>, Vec<Entry>) {
         let (mut companions, mut main_files) = (Vec::new(), Vec::new());
         for (name, files) in names
             .iter()
-            .filter_map(|name| Some((name.split().1, self.shared.tree.databases.get(name)?)))
+            .filter_map(|name| Some((name.split().1, self.shared.inodes.databases.get(name)?)))
         {
             let entry = |part: Part| {
                 let inode = Inode::Part { slot: files.slot(), part }.number()?;
@@ -355,11 +365,11 @@ impl Call<'_> {
         (companions, main_files)
     }
 
-    /// Whether a name that a flat mount would list in the top folder is there.
+    /// Whether to list a name that a flat mount would list in the root directory.
     pub fn is_listed(&self, entry: &Entry) -> bool {
         match Inode::of(entry.inode) {
             Some(Inode::Part { slot, part: Part::Wal | Part::Shm }) => {
-                self.shared.tree.of(slot).is_none_or(|known| shows_wal(&known))
+                self.shared.inodes.of(slot).is_none_or(|known| shows_wal(&known))
             }
             _ => true,
         }

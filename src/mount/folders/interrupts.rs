@@ -5,7 +5,8 @@ use std::collections::{HashMap, VecDeque};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-/// How many interrupts are remembered that nobody waits for. One may come before its request has begun to wait.
+/// The maximum number of remembered interrupts that no request waits for. An interrupt may arrive before its request
+/// has begun to wait.
 const EARLY_MAX: usize = 4096;
 
 #[derive(Default)]

@@ -15,7 +15,8 @@ pub(super) struct FileCache {
 }
 
 impl Kernel for FileCache {
-    /// With a negative offset the kernel leaves the pages alone, and takes no lock of the inode (`fuse_reverse_inval_inode`).
+    /// With a negative offset the kernel leaves the pages alone, and takes no lock of the inode
+    /// (`fuse_reverse_inval_inode`).
     fn drop_attributes(&self, instance: Instance) {
         self.notifier.inval_inode(node_of(instance), -1, 0).unwrap_or_else(|error| report(&error));
     }
@@ -28,7 +29,7 @@ impl Kernel for FileCache {
         grown.and(self.notifier.inval_inode(node, 0, 0)).unwrap_or_else(|error| report(&error));
     }
 
-    /// Unlike dropping them, syncfs(2) leaves the pages in the cache.
+    /// syncfs(2) writes the changed pages and leaves them in the cache.
     fn write_back(&self) -> io::Result<()> {
         let mount = File::open(&self.mount_point)?;
         // It fails if the write of any file has failed. The programs of that file are told by their own calls.

@@ -9,7 +9,7 @@ use crate::files::{Caller, FileError, FileId, Holder, Instance, LockRequest, Loc
 use crate::fuse::{FileHandle, Lock, LockOwner};
 use crate::mount::locks::{kind_of, type_of};
 
-/// The kernel releases a `flock` after `close` has returned. One who does not want to wait gives it this much time.
+/// The kernel releases a `flock` only after `close` has returned. A non-blocking request waits this long for that.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
 
 fn parts(file: FileId, asked: &Lock) -> Result<(Locker, ByteRange, LockKind)> {
@@ -38,7 +38,7 @@ impl Call<'_> {
             match self.files.turn_into_database(instance, caller).await {
                 Ok(None) => {}
                 Ok(Some(name)) => return Err(FileError::IsDatabase(name)),
-                // SQLite's busy timeout waits for a majority.
+                // SQLite's busy timeout waits for a quorum.
                 Err(FileError::Cluster(why)) => {
                     return Err(FileError::refused(libc::EAGAIN, why.to_string()));
                 }
@@ -76,13 +76,13 @@ impl Call<'_> {
         self.files.lock(request, give_up).await.map(|()| Answer::Done)
     }
 
-    /// A process has closed the file.
+    /// Releases the record locks of a process that has closed the file.
     pub async fn unlock_owner(&self, file: FileId, owner: LockOwner) -> Result<()> {
         let locker = Locker { file, is_flock: false, owner: owner.0.cast_signed() };
         self.files.unlock(|other, _| *other == locker, self.request.thread).await
     }
 
-    /// The last process has.
+    /// Releases the locks of a handle that the last process has closed.
     pub async fn unlock_handle(&self, handle: FileHandle) -> Result<()> {
         self.files.unlock(|_, holder| holder.handle == Some(handle.0), self.request.thread).await
     }

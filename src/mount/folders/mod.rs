@@ -1,7 +1,7 @@
-//! The mount with `mount.files`: folders and ordinary files, with the databases among them.
+//! The mount with `mount.files`, which has directories and ordinary files as well as databases.
 //!
-//! Each request that the dispatcher hands over becomes a [`call`]. [`routing`] finds what it is about, and gives the answer.
-//! What SQLite does with a database's files goes on to the handlers that a flat mount has, too.
+//! Each request from the dispatcher becomes a [`call`]. [`routing`] finds out what it refers to, and sends the answer.
+//! SQLite's operations on the files of a database are passed on to the same handlers that a flat mount uses.
 
 mod call;
 mod content;

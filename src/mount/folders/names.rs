@@ -1,4 +1,4 @@
-//! Requests about the names in a folder.
+//! Requests about the names in a directory.
 
 use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
@@ -30,7 +30,7 @@ fn check_name(folder: FileId, name: &OsStr) -> Result<()> {
     if is_reserved(folder, name) {
         return Err(FileError::refused(
             libc::EPERM,
-            "this name in the top folder is the mount's own",
+            "this name in the root directory is reserved for the mount's own use",
         ));
     }
     Ok(())
@@ -69,7 +69,7 @@ impl Call<'_> {
         match self.request.operation {
             Operation::Make { name, mode, target } => {
                 if let Found::Companion(database, _) = self.files.find(folder, name.as_bytes())? {
-                    self.makes_way(&database).await?;
+                    self.turn_into_file_if_closed(&database).await?;
                 }
                 Ok(Answer::Entry(
                     self.make(folder, name, mode, target).await?.1,
@@ -91,11 +91,11 @@ impl Call<'_> {
         check_name(folder, name)?;
         let instance = instance_of(self.folders.resolve(file)).ok_or_else(Files::no_link)?;
         if let Found::Companion(database, _) = self.files.find(folder, name.as_bytes())? {
-            self.makes_way(&database).await?;
+            self.turn_into_file_if_closed(&database).await?;
         }
         let to = (folder, name.as_bytes());
         self.files.link(instance, to, self.id(), self.request.thread).await?;
-        // The kernel expects the inode that it has named (`fuse_link`).
+        // The kernel expects the inode that it named in the request (`fuse_link`).
         let attributes = FileAttr { node: file, ..self.attributes(instance)? };
         Ok(Answer::Entry(attributes, CacheTimes::default()))
     }
@@ -138,10 +138,10 @@ impl Call<'_> {
     ) -> Result<Answer> {
         self.is_retry();
         if let Found::Companion(database, suffix) = self.files.find(folder, name.as_bytes())?
-            && !self.makes_way(&database).await?
+            && !self.turn_into_file_if_closed(&database).await?
         {
             if let Some(known) =
-                self.shared.tree.find(&database).filter(|_| suffix == Part::Journal.suffix())
+                self.shared.inodes.find(&database).filter(|_| suffix == Part::Journal.suffix())
             {
                 known.journal_creator.store(self.request.uid, Ordering::Relaxed);
             }
@@ -153,7 +153,7 @@ impl Call<'_> {
             return Err(FileError::refused(libc::EPERM, BadName::SuperJournal.to_string()));
         }
         let (instance, attributes) = match self.make(folder, name, mode, "".as_ref()).await {
-            // Another node was quicker. The kernel checks the permissions of its file.
+            // Another node has created the file first. On the retry, the kernel checks that file's permissions.
             Err(FileError::Errno(libc::EEXIST)) if !flags.is_exclusive() => self.retry_open(),
             made => made,
         }?;
@@ -187,7 +187,7 @@ impl Call<'_> {
             flags if flags.is_empty() => Renaming::Replace,
             RenameFlags::NOREPLACE => Renaming::NoReplace,
             RenameFlags::EXCHANGE => Renaming::Exchange(self.id()),
-            // rename(2): what a file system answers that lacks a flag.
+            // rename(2) gives this error for a flag that the file system does not support.
             _ => return errno(libc::EINVAL),
         };
         let (folder, thread) = (folder_of(to.0)?, self.request.thread);
@@ -198,7 +198,8 @@ impl Call<'_> {
         )
     }
 
-    /// The kernel had found the name. If it is gone now, the last daemon did that and was killed before it answered.
+    /// The kernel had found the name. If it is gone when the request is resent, the previous daemon completed the
+    /// request and was killed before it answered.
     fn unless_done_before(&self, done: Result<()>) -> Result<Answer> {
         match done {
             Err(FileError::Errno(libc::ENOENT)) if self.request.is_resent() => Ok(Answer::Done),
@@ -248,7 +249,7 @@ impl Call<'_> {
             return Ok(Answer::Database);
         }
         self.files.await_announced(Subject::Listing(folder)).await;
-        // A large folder takes long, and the FUSE workers are needed for commits.
+        // A large directory takes long, and the FUSE workers are needed for commits.
         let files = Arc::clone(&self.folders.files);
         let (entries, databases) =
             self.files.listing_pool.run(move || files.list(folder)).await??;

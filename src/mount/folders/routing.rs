@@ -1,4 +1,4 @@
-//! Finds out whether a request is about a database or about the tree, and gives its answer.
+//! Decides whether a request is about a database or about the tree, and sends its answer.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -8,7 +8,7 @@ use super::xattrs::is_about_xattrs;
 use crate::files::FileError;
 use crate::fuse::{Errno, FopenFlags, INodeNo, Opened, Operation, Reply, Request};
 use crate::mount::lock_caches::key_of;
-use crate::mount::nodes::caching::{FOLDER, NEVER};
+use crate::mount::nodes::caching::{FOLDER_TTL, NO_CACHING};
 use crate::mount::nodes::inodes::{GENERATION, Inode, instance_of, node_of};
 use crate::mount::nodes::names::Part;
 
@@ -16,7 +16,7 @@ impl Folders {
     /// What an inode stands for now: an entry of the tree, or a file of a database.
     pub(super) fn resolve(&self, node: INodeNo) -> INodeNo {
         let node = self.aliases.read().get(&node).map_or(node, |instance| node_of(*instance));
-        let slot = self.shared.tree.bindings.slot_of(node);
+        let slot = self.shared.inodes.bindings.slot_of(node);
         slot.and_then(|slot| Inode::Part { slot, part: Part::Database }.number()).unwrap_or(node)
     }
 
@@ -29,9 +29,9 @@ impl Folders {
         if was_alias { node } else { self.resolve(node) }
     }
 
-    /// The inode of a database's file, if the tree has nothing to do with this request. All that SQLite asks in a
-    /// transaction is of that kind.
-    pub fn database_alone(&self, request: &Request<'_>) -> Option<INodeNo> {
+    /// Returns the inode of a database file, if the request does not involve the tree. That is true of all requests
+    /// that SQLite makes in a transaction.
+    pub fn database_only_inode(&self, request: &Request<'_>) -> Option<INodeNo> {
         if key_of(request).is_some() && !is_about_xattrs(&request.operation) {
             return Some(request.node);
         }
@@ -40,7 +40,7 @@ impl Folders {
             return None;
         }
         let main = || match Inode::of(node) {
-            Some(Inode::Part { slot, part: Part::Database }) => self.shared.tree.of(slot),
+            Some(Inode::Part { slot, part: Part::Database }) => self.shared.inodes.of(slot),
             _ => None,
         };
         let is_alone = match &request.operation {
@@ -69,7 +69,7 @@ impl Folders {
                 Ok(answer) => return self.give(answer, node, request, reply),
                 // Rule 35: the file has become a database meanwhile, or the database a file.
                 Err(_) if self.resolve(request.node) != node => node = self.resolve(request.node),
-                // The kernel asks the next daemon.
+                // The kernel resends the request to the next daemon.
                 Err(_) if reply.is_left() => return,
                 Err(error) => {
                     self.log(node, request, &error);
@@ -99,7 +99,10 @@ impl Folders {
             Answer::Data(bytes) => reply.data(&bytes),
             Answer::Written(len) => reply.written(len),
             Answer::Attributes(attributes) => {
-                reply.attr(if node == INodeNo::ROOT { &FOLDER } else { &NEVER }, &attributes);
+                reply.attr(
+                    if node == INodeNo::ROOT { &FOLDER_TTL } else { &NO_CACHING },
+                    &attributes,
+                );
             }
             Answer::CachedAttributes(attributes, time) => reply.attr(&time, &attributes),
             Answer::Entry(attributes, times) => {
@@ -108,7 +111,7 @@ impl Folders {
             Answer::Xattr(bytes, len_max) => reply.xattr(&bytes, len_max),
             Answer::Opened(handle, keeps_cache) => reply.opened(&opened(handle, keeps_cache)),
             Answer::Created(attributes, handle) => {
-                reply.created(&NEVER, &attributes, GENERATION, &opened(handle, false));
+                reply.created(&NO_CACHING, &attributes, GENERATION, &opened(handle, false));
             }
             Answer::Locked { start, end, kind, pid } => reply.locked(start, end, kind, pid),
             Answer::Database => self.shared.answer(node, None, request, reply),

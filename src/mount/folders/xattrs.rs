@@ -15,8 +15,8 @@ pub fn is_about_xattrs(operation: &Operation<'_>) -> bool {
     )
 }
 
-/// Whether the answer is EOPNOTSUPP for every file. The kernel asks for `security.capability` before each write that goes
-/// through its cache (`file_remove_privs`), so this has to be quick.
+/// Whether the answer is EOPNOTSUPP for every file. The kernel asks for `security.capability` before each write that
+/// goes through its cache (`file_remove_privs`), so this has to be quick.
 pub fn is_unsupported_xattr(operation: &Operation<'_>) -> bool {
     match operation {
         Operation::GetXattr { name, .. } | Operation::SetXattr { name, .. } => {
@@ -27,7 +27,7 @@ pub fn is_unsupported_xattr(operation: &Operation<'_>) -> bool {
 }
 
 impl Call<'_> {
-    /// `file`: its entry in the tree, if it has one.
+    /// `file` is the file's entry in the tree, if it has one.
     pub async fn on_xattrs(&self, file: Option<FileId>) -> Result<Answer> {
         let Some(file) = file else {
             return match self.request.operation {
@@ -55,7 +55,7 @@ impl Call<'_> {
                 } else {
                     flags.contains(XattrFlags::CREATE).then_some(false)
                 };
-                // The last daemon may have done it already.
+                // The previous daemon may have done it already.
                 let must_exist = must_exist.filter(|_| !self.request.is_resent());
                 let set = self.files.set_xattr(file, name.as_bytes(), value, must_exist);
                 set.await.map(|()| Answer::Done)

@@ -1,4 +1,4 @@
-//! Owner, mode, size and times of the files, and what `chmod` and its like may ask.
+//! The owner, mode, size and times of files, and the changes that `chmod` and `chown` may make.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
@@ -8,24 +8,24 @@ use crate::fuse::{Errno, FileAttr, FileType, INodeNo};
 use crate::mount::nodes::inodes::{Inode, instance_of, node_of, number_of};
 use crate::mount::nodes::names::{Part, Special};
 use crate::mount::nodes::special;
-use crate::mount::nodes::tree::{Known, Tree};
+use crate::mount::nodes::table::{InodeTable, KnownDatabase};
 
-/// In bytes; what SQLite and `cp` take as the best size of a read.
+/// The preferred size of a read in bytes, which SQLite and `cp` use.
 const BLOCK: u32 = 4096;
 const FILE_BLOCK: u32 = 64 << 10;
 /// `st_blocks` counts these, whatever the block size is (stat(2)).
 const SECTOR: u64 = 512;
 const READ_BITS: u16 = 0o444;
 
-/// Who owns the files and what they allow: by setting, alike for all. The kernel checks them
+/// The owner and the mode from the settings, which are the same for all files. The kernel enforces them
 /// (`default_permissions`).
 #[derive(Debug, Clone, Copy)]
 pub(in crate::mount) struct Ownership {
     pub(in crate::mount) owner: u32,
     pub(in crate::mount) group: u32,
-    /// Of the database files; the folder may also be entered by whoever may read them.
+    /// The mode of database files. Whoever may read them may also enter the directory.
     pub(in crate::mount) mode: u16,
-    /// Of what does not change in the mount's life.
+    /// The timestamp of files that do not change while the mount exists.
     pub(in crate::mount) since: SystemTime,
 }
 
@@ -61,38 +61,43 @@ impl Ownership {
         }
     }
 
-    pub(in crate::mount) fn special(&self, which: Special, tree: &Tree) -> Result<FileAttr, Errno> {
+    pub(in crate::mount) fn special(
+        &self,
+        which: Special,
+        inodes: &InodeTable,
+    ) -> Result<FileAttr, Errno> {
         let number = Inode::Special(which).number().ok_or(Errno::EOVERFLOW)?;
-        let content = special::content(which, tree.databases.as_ref()).ok_or(Errno::ENOENT)?;
+        let content = special::content(which, inodes.databases.as_ref()).ok_or(Errno::ENOENT)?;
         Ok(self.attributes(number, self.mode & READ_BITS, len(&content), SystemTime::now()))
     }
 
-    /// What was removed and is still open somewhere has no link: SQLite looks for that, and the
-    /// kernel forgets it with the last close.
+    /// A file that was removed and is still open has a link count of 0. SQLite checks for that, and the kernel forgets
+    /// the inode at the last close.
     pub(in crate::mount) fn part(
         &self,
-        known: &Known,
+        known: &KnownDatabase,
         part: Part,
-        tree: &Tree,
+        inodes: &InodeTable,
     ) -> Result<FileAttr, Errno> {
         let inode = Inode::Part { slot: known.slot, part };
         let number = inode.number().ok_or(Errno::EOVERFLOW)?;
-        // The mount itself promises the shm, where the daemon opens it through the mount.
+        // Without passthrough the shm is shown before it exists. The `-pos` file is generated.
         let promised = matches!(part, Part::Shm | Part::Position);
         let there = part.file().is_some_and(|kind| known.files.exists(kind));
-        // It has ended since the kernel looked its name up. The kernel looks again (`vfs_statx`).
-        if part == Part::Database && !there && tree.files.is_some() && !known.files.is_open() {
+        // The database has ended since the kernel looked its name up. After ESTALE the kernel retries (`vfs_statx`).
+        if part == Part::Database && !there && inodes.files.is_some() && !known.files.is_open() {
             return Err(Errno::ESTALE);
         }
-        let entry = tree.entry(known)?;
+        let entry = inodes.entry(known)?;
         let mut own = entry.as_ref().map_or(*self, |entry| Self::of(entry.permissions));
-        // In a sticky folder only its owner may remove a journal, and that is how SQLite commits.
+        // In a sticky directory only its owner may remove a journal, and that is how SQLite commits.
         let creator = known.journal_creator.load(Ordering::Relaxed);
         if part == Part::Journal && creator != 0 {
             own.owner = creator;
         }
         // A closed database is one file, which is made complete when a program opens it.
-        let is_closed = || part == Part::Database && tree.files.is_some() && !known.files.is_used();
+        let is_closed =
+            || part == Part::Database && inodes.files.is_some() && !known.files.is_used();
         let perm = if part.file().is_some() { own.mode } else { own.mode & READ_BITS };
         let size = match part.file() {
             Some(_)
@@ -106,7 +111,7 @@ impl Ownership {
             Some(_) => 0,
             None => len(&special::position(known)),
         };
-        let nlink = u32::from((there || promised) && tree.is_current(known));
+        let nlink = u32::from((there || promised) && inodes.is_current(known));
         let node = known.main.get().copied().filter(|_| part == Part::Database).unwrap_or(number);
         let number = instance_of(node).map_or(number, |instance| number_of(instance.file));
         let mtime_ns = database_mtime_ns(known.files.as_ref(), entry.as_deref());
@@ -119,8 +124,8 @@ impl Ownership {
         Ok(FileAttr { node, ctime, nlink, ..own.attributes(number, perm, size, mtime) })
     }
 
-    /// Whether a change of mode or owner would change nothing. SQLite, run by root, gives each
-    /// journal and WAL the owner of its database: that is what they have here.
+    /// Whether the requested mode and owner are the present ones. When SQLite runs as root, it gives each journal and
+    /// WAL the owner of its database, which they already have here.
     pub(in crate::mount) fn is_already(
         self,
         attributes: &FileAttr,
@@ -165,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn the_folder_is_entered_by_whoever_may_read() {
+    fn read_permission_also_allows_entering_the_directory() {
         assert_eq!(ownership(0o660).folder().perm, 0o770);
         assert_eq!(ownership(0o640).folder().perm, 0o750);
         assert_eq!(ownership(0o664).folder().perm, 0o775);

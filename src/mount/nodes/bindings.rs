@@ -1,6 +1,6 @@
 //! Databases that began as ordinary files, and keep the inode that programs have open (Rule 35).
 //!
-//! Each binding is also an empty file `INODE-SLOT` in the data folder, for the next daemon.
+//! Each binding is also an empty file `INODE-SLOT` in the data directory, for the next daemon.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -24,7 +24,7 @@ impl Bindings {
         self.folder.join(format!("{}-{slot}", inode.0))
     }
 
-    /// Reads those of the last daemon, and returns the inode of each slot.
+    /// Reads the previous daemon's bindings, and returns the inode of each slot.
     pub(in crate::mount) fn load(&self) -> HashMap<u64, INodeNo> {
         let read = |file: fs::DirEntry| {
             let name = file.file_name();
@@ -36,7 +36,7 @@ impl Bindings {
         slots.iter().map(|(inode, slot)| (*slot, *inode)).collect()
     }
 
-    /// For a new mount.
+    /// Removes all bindings, before a new mount starts.
     pub(in crate::mount) fn clear(&self) -> io::Result<()> {
         if self.folder.exists() {
             fs::remove_dir_all(&self.folder)?;

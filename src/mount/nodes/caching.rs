@@ -1,35 +1,35 @@
-//! What the kernel may cache of each file, and for how long it may believe its attributes.
+//! What the kernel may cache of each file, and for how long.
 //!
 //! | file | data | attributes | because |
 //! |---|---|---|---|
-//! | database | page cache, kept over opens | never | readers share it; the daemon's own changes are dropped from it explicitly (Rule 16); believed attributes would show a size of before the last checkpoint |
-//! | WAL | never | never | cached writes arrive split, and one that failed was answered COMMIT OK |
-//! | journal | never | never | its deletion is a commit point, seen by other processes at once |
-//! | shm | passthrough, or kept | never | a mapping shared with the daemon; a cached size makes SQLite zero a live hash |
-//! | `-pos`, `.primary`, `.lag` | never | never | made at each read |
+//! | database | page cache, kept between opens | never | Readers share it, and the daemon invalidates what it changes (Rule 16). A cached size could be from before the last checkpoint. |
+//! | WAL | never | never | Cached writes arrive split, and COMMIT can succeed although one of them failed. |
+//! | journal | never | never | Its deletion is a commit point, which other processes must see at once. |
+//! | shm | passthrough, or page cache | never | The daemon shares the mapping. A cached size makes SQLite zero a hash table that is in use. |
+//! | `-pos`, `.primary`, `.lag` | never | never | They are generated on each read. |
 //!
-//! Nowhere is anything written back later (`FUSE_WRITEBACK_CACHE`): COMMIT returned unseen.
+//! `FUSE_WRITEBACK_CACHE` is never used, because a COMMIT would return before the daemon has seen its writes.
 
 use std::time::Duration;
 
 use crate::fuse::FopenFlags;
 use crate::mount::nodes::names::Part;
 
-/// How long the kernel believes the folder's attributes, which do not change.
-pub(in crate::mount) const FOLDER: Duration = Duration::from_secs(1);
+/// How long the kernel caches the directory's attributes, which do not change.
+pub(in crate::mount) const FOLDER_TTL: Duration = Duration::from_secs(1);
 
-/// For files that other processes, or this daemon, change at any time: all of them. Reads of what
-/// the kernel has cached ask for no attributes.
-pub(in crate::mount) const NEVER: Duration = Duration::ZERO;
+/// For all files, because other processes or this daemon may change them at any time. Reads from the page cache do not
+/// ask for attributes.
+pub(in crate::mount) const NO_CACHING: Duration = Duration::ZERO;
 
-/// How a file made at each read is opened: it has no locks, so that no FLUSH is asked for.
-pub(in crate::mount) const MADE_AT_READ: FopenFlags =
+/// The flags for a file that is generated on each read. It has no locks, so it needs no FLUSH.
+pub(in crate::mount) const GENERATED_FILE: FopenFlags =
     FopenFlags::FOPEN_DIRECT_IO.union(FopenFlags::FOPEN_NOFLUSH);
 
-/// How a file is opened that is not the shm in passthrough.
+/// The flags with which a file is opened, except for a shm in passthrough.
 pub(in crate::mount) fn open_flags(part: Part) -> FopenFlags {
     match part {
-        // FLUSH is wanted of both: POSIX locks end with it.
+        // Both need FLUSH, because it releases POSIX locks.
         Part::Database | Part::Shm => FopenFlags::FOPEN_KEEP_CACHE,
         // Without the parallel flag each write would wait for the one before it, which may be
         // withheld at its commit point.
@@ -38,13 +38,12 @@ pub(in crate::mount) fn open_flags(part: Part) -> FopenFlags {
                 | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES
                 | FopenFlags::FOPEN_NOFLUSH
         }
-        Part::Journal | Part::Position => MADE_AT_READ,
+        Part::Journal | Part::Position => GENERATED_FILE,
     }
 }
 
-/// How the daemon's own open of a shm through the mount is answered. Without FLUSH: closing would
-/// otherwise ask this process for an answer, also when it was killed and cannot give one, and a
-/// killed daemon would hang in the kernel for ever.
+/// The flags for the daemon's own open of a shm through the mount. With FLUSH, closing the file would wait for an
+/// answer from this very process. A killed daemon cannot give one, and would hang in the kernel forever.
 pub(in crate::mount) const OWN_SHM: FopenFlags =
     FopenFlags::FOPEN_KEEP_CACHE.union(FopenFlags::FOPEN_NOFLUSH);
 

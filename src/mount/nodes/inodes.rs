@@ -1,20 +1,20 @@
 //! Inode numbers.
 //!
-//! Rule 17: they live as long as the database's incarnation and are never used again: a number is
-//! made of the incarnation's slot, which the write path gives once in the daemon's life, and of
-//! the file's kind. A journal that is deleted and made again keeps its number. The WAL has two:
-//! [`Known::wal_number`](crate::mount::nodes::tree::Known::wal_number) says why.
+//! Rule 17: a number lives as long as the database's incarnation, and is never reused. It is made of the kind of file
+//! and of the incarnation's slot, which the write path assigns only once. A journal that is deleted and created again
+//! keeps its number. The WAL has two numbers, as
+//! [`KnownDatabase::wal_number`](crate::mount::nodes::table::KnownDatabase::wal_number) explains.
 
 use crate::files::{FileId, Instance, ROOT};
 use crate::fuse::{Generation, INodeNo};
 use crate::mount::nodes::names::{Part, Special};
 
-/// Numbers are not used again, so that no second generation of one exists.
+/// Inode numbers are never reused, so there is only one generation.
 pub(in crate::mount) const GENERATION: Generation = Generation(1);
 
-/// Below it: the folder, and files that belong to no database.
+/// Lower numbers belong to the directory, and to files that are not part of a database.
 const FIRST: u64 = 16;
-/// Numbers kept for each database; a power of two above the number of [`Part`]s.
+/// How many numbers each database has. It is a power of two above the number of [`Part`]s.
 const PER_DATABASE: u64 = 8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub(in crate::mount) enum Inode {
 }
 
 impl Inode {
-    /// None for a slot so high that its numbers do not fit: none is ever given.
+    /// Returns `None` if the slot is so high that its numbers overflow. No such slot is ever assigned.
     pub(in crate::mount) fn number(self) -> Option<INodeNo> {
         match self {
             Inode::Folder => Some(INodeNo::ROOT),
@@ -54,13 +54,14 @@ impl Inode {
     }
 }
 
-/// The kernel knows an entry of the tree by this bit, its id, and the number of the instance. No slot comes so far.
+/// The kernel's number for an entry of the tree has this bit, the entry's id and the instance's number. The numbers of
+/// databases never get this high.
 const IN_TREE: u64 = 1 << 62;
 
-/// The numbers of lock caches. No slot comes so far either.
+/// The inode numbers of lock caches. Those of databases never get this high either.
 pub(in crate::mount) const LOCK_CACHES: std::ops::Range<u64> = 1 << 61..IN_TREE;
 
-/// Programs see this plus its id: the same on all nodes, and for all versions.
+/// Programs see an entry's id plus this as its inode number, which is the same on all nodes and for all versions.
 const FIRST_IN_TREE: u64 = 1 << 40;
 
 pub(in crate::mount) fn node_of(instance: Instance) -> INodeNo {
@@ -113,7 +114,7 @@ mod tests {
         }
 
         #[test]
-        fn a_number_nobody_gave_is_read_without_panic(number in any::<u64>()) {
+        fn any_inode_number_is_parsed_without_panic(number in any::<u64>()) {
             match Inode::of(INodeNo(number)) {
                 Some(Inode::Part { slot, part: Part::Wal }) if second_wal(slot) == Some(INodeNo(number)) => {}
                 Some(inode) => prop_assert_eq!(inode.number(), Some(INodeNo(number))),
@@ -123,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_no_database_have_their_own() {
+    fn special_files_have_their_own_inode_numbers() {
         for special in Special::ALL {
             let inode = Inode::Special(special);
             assert_eq!(inode.number().and_then(Inode::of), Some(inode));

@@ -1,8 +1,8 @@
-//! The files of the mount as the kernel knows them: by number.
+//! The inodes of the mount.
 //!
-//! [`tree`] has the databases that the kernel holds numbers of, [`inodes`] the numbers, [`names`] the names.
-//! [`attributes`] is what `stat` shows. [`notify`] tells the kernel when something changed by another way than
-//! through the mount.
+//! [`table`] has the databases whose inodes the kernel holds. [`inodes`] assigns the numbers, [`names`] parses names,
+//! and [`attributes`] has what `stat` shows. [`notify`] tells the kernel about changes that did not go through the
+//! mount.
 
 pub mod attributes;
 pub mod bindings;
@@ -12,4 +12,4 @@ pub mod names;
 pub mod notify;
 pub mod shm;
 pub mod special;
-pub mod tree;
+pub mod table;

@@ -1,11 +1,11 @@
-//! What a name in the folder stands for.
+//! Parses the names of files on the mount.
 
 use std::ffi::OsStr;
 
 use crate::commit::file_api::FileKind;
 use crate::core::{DatabaseName, NameError};
 
-/// The files that the folder shows of each database.
+/// The files that the directory shows of each database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::mount) enum Part {
     Database,
@@ -20,7 +20,7 @@ impl Part {
     pub(in crate::mount) const ALL: [Part; 5] =
         [Part::Database, Part::Journal, Part::Wal, Part::Shm, Part::Position];
 
-    /// SQLite's name for it, after the database's own name.
+    /// The suffix that follows the database's name.
     pub(in crate::mount) fn suffix(self) -> &'static str {
         match self {
             Part::Database => "",
@@ -31,7 +31,7 @@ impl Part {
         }
     }
 
-    /// The file it is, as the write path calls it; none for `-pos`, which is made here.
+    /// The write path's name for this file. Returns `None` for `-pos`, which the mount generates.
     pub(in crate::mount) fn file(self) -> Option<FileKind> {
         match self {
             Part::Database => Some(FileKind::Database),
@@ -46,7 +46,7 @@ impl Part {
 /// The files that belong to no database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::mount) enum Special {
-    /// `.primary`: the primary's name; exists only when another node is it.
+    /// `.primary` has the primary's name. It exists only while another node is the primary.
     Primary,
     /// `.lag`: milliseconds behind the primary.
     Lag,
@@ -69,7 +69,7 @@ pub(in crate::mount) enum Name {
     File(DatabaseName, Part),
 }
 
-/// Why a name names nothing here.
+/// Why a name is invalid on the mount.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(in crate::mount) enum BadName {
     #[error("the name is not UTF-8")]
@@ -83,7 +83,7 @@ pub(in crate::mount) enum BadName {
     Name(#[from] NameError),
 }
 
-/// Reads a name of the flat folder, or a path.
+/// Parses a name in a flat mount, or a path.
 pub(in crate::mount) fn parse(name: &OsStr, is_path: bool) -> Result<Name, BadName> {
     let database = |name: &str| {
         if is_path && name != DatabaseName::TREE {
@@ -109,8 +109,8 @@ pub(in crate::mount) fn parse(name: &OsStr, is_path: bool) -> Result<Name, BadNa
     Ok(Name::File(database(name)?, Part::Database))
 }
 
-/// SQLite, `vdbeCommit` in vdbeaux.c: `"%s-mj%06X9%02X"`; nine hexadecimal digits, the seventh
-/// a 9.
+/// SQLite names a super-journal `"%s-mj%06X9%02X"` (`vdbeCommit` in vdbeaux.c). That gives nine hexadecimal digits, of
+/// which the seventh is a 9.
 pub(in crate::mount) fn database_of_super_journal(name: &str) -> Option<&str> {
     let (database, digits) = name.rsplit_once("-mj")?;
     (digits.len() == 9 && digits.bytes().all(|b| b.is_ascii_hexdigit())).then_some(database)
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_name_nothing_are_refused() {
+    fn invalid_names_are_not_parsed() {
         assert_eq!(name("app.db-mj0A1B2C9FF"), Err(BadName::SuperJournal));
         assert!(matches!(name("app.db-mj0A1B2C9F"), Ok(Name::File(..))), "eight digits");
         assert!(matches!(name(".hidden"), Err(BadName::Name(NameError::Dot(_)))));

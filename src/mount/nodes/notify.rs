@@ -1,8 +1,7 @@
-//! Telling the kernel to drop what it cached of a database.
+//! Tells the kernel to drop what it has cached of a database.
 //!
-//! Rule 16: called before the daemon's change can be reached; never from a FUSE worker, nor under
-//! a lock that a reader needs. The kernel waits for pages that are being read, and those reads
-//! are answered by the workers.
+//! Rule 16: this happens before any program can reach the daemon's change. It must not run on a FUSE worker, or under a
+//! lock that a reader needs. The kernel waits for pages that are being read, and the workers answer those reads.
 
 use std::ffi::OsStr;
 use std::io;
@@ -30,12 +29,12 @@ pub(in crate::mount) struct DatabaseCache {
     pub(in crate::mount) removals: Removals,
 }
 
-/// How many removals in the folder are not answered yet. The kernel keeps the folder locked for each.
+/// Counts the unanswered removals in the directory. The kernel keeps the directory locked during each one.
 #[derive(Clone, Default)]
 pub(in crate::mount) struct Removals(Arc<AtomicUsize>);
 
 impl Removals {
-    /// Counts one until what is returned is dropped.
+    /// Counts one removal until the returned guard is dropped.
     pub(in crate::mount) fn begin(&self) -> Removal {
         self.0.fetch_add(1, Ordering::AcqRel);
         Removal(self.clone())
@@ -53,8 +52,9 @@ impl Drop for Removal {
 impl DatabaseCache {
     /// Drops the bytes of a write that was refused, and then calls `answer`. Returns at once.
     ///
-    /// The kernel copies a write into its cache before it asks, and Linux 7.3 keeps it there after an error. It may hold
-    /// a page locked until the answer: then the answer goes first, and the page is dropped as soon as it is unlocked.
+    /// The kernel copies a write into its cache before it asks, and Linux 7.3 keeps it there after an error. It may
+    /// hold a page locked until the answer: then the answer goes first, and the page is dropped as soon as it is
+    /// unlocked.
     pub(in crate::mount) fn drop_refused(
         self,
         offset: u64,
@@ -80,8 +80,8 @@ impl DatabaseCache {
 
 impl KernelCache for DatabaseCache {
     fn invalidate(&self, offset: u64, len: u64) {
-        // The kernel's numbers are signed. A length of 0, or one that does not fit: to the end.
-        // An offset that does not fit lies behind every page.
+        // The kernel's numbers are signed. A length of 0 means "to the end", which also serves for a length that
+        // overflows. An offset that overflows lies beyond every page.
         let Ok(offset) = i64::try_from(offset) else { return };
         let len = i64::try_from(len).unwrap_or(0);
         if let Err(error) = self.notifier.inval_inode(self.inode, offset, len) {
@@ -89,18 +89,19 @@ impl KernelCache for DatabaseCache {
         }
     }
 
-    /// Invalidating is not enough where a file grows. A reader past the size that the kernel knows
-    /// asks for the size (GETATTR); but when attributes are invalidated while it asks, the kernel
-    /// throws the answer away and reads up to the old size: SQLite takes what is missing for zeros,
-    /// and the database for malformed. A page that is stored moves the size at once.
+    /// Invalidating is not enough when a file grows. A read beyond the known size makes the kernel ask for the size
+    /// (GETATTR). If the attributes are invalidated meanwhile, the kernel discards the answer and reads only up to the
+    /// old size. SQLite then takes the missing bytes for zeros, and reports a malformed database. Storing a page
+    /// updates the size at once.
     fn grown(&self, offset: u64, bytes: &[u8]) {
         if let Err(error) = self.notifier.store(self.inode, offset, bytes) {
             report(&error);
         }
     }
 
-    /// Locks the folder, too. A thread that waits for that cannot end, and a killed daemon not without it, while
-    /// the removal waits for the daemon's answer (bounded-answer): so it does not begin beside one.
+    /// This locks the directory, so it does not start while a removal is in progress (bounded-answer). A thread that
+    /// waits for that lock cannot be killed. A killed daemon would wait for that thread, while the removal waits for
+    /// the daemon's answer.
     fn deleted(&self) -> bool {
         if self.removals.0.load(Ordering::Acquire) > 0 {
             return false;
@@ -109,7 +110,7 @@ impl KernelCache for DatabaseCache {
         for part in Part::ALL {
             let name = format!("{}{}", self.name, part.suffix());
             let Some(inode) = (Inode::Part { slot, part }).number() else { continue };
-            // Only if the name still stands for it: another database may have it by now.
+            // The kernel removes the name only if it still has this inode. Another database may have it by now.
             if let Err(error) = self.notifier.delete(INodeNo::ROOT, inode, OsStr::new(&name)) {
                 report(&error);
             }
@@ -118,10 +119,10 @@ impl KernelCache for DatabaseCache {
     }
 }
 
-/// After the mount has ended there is no cache, and nothing to say.
+/// Logs a failed notification, unless the mount has ended and has no cache any more.
 pub(in crate::mount) fn report(error: &io::Error) {
     let ended = matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ENOTCONN | libc::EPERM));
     if !ended {
-        tracing::error!(%error, "the kernel refused what it was told of its cache");
+        tracing::error!(%error, "the kernel refused a cache notification");
     }
 }

@@ -1,15 +1,15 @@
-//! The shm: how the applications and the daemon come to map the same memory.
+//! Lets the applications and the daemon map the same memory for a database's shm.
 //!
 //! - **Passthrough** (kernel 6.9 and later, with `CAP_SYS_ADMIN`): the kernel hands reads, writes
 //!   and mappings to the backing file, which the daemon maps as well. Locks still come here.
-//! - **Through the mount** (elsewhere): the kernel keeps one page cache of the shm, and the daemon
-//!   uses that one, by opening the file through its own mount; the room's head says with what care.
+//! - **Through the mount** (otherwise): the kernel has one page cache of the shm, and the daemon shares it by opening
+//!   the file through its own mount. The documentation of [`crate::mount`] lists the precautions.
 //!
-//! Rule 3: in both cases before the first application has it open. The daemon's own open cannot
-//! be made by a FUSE worker, which would wait for itself; a thread makes it, and the application's
-//! open is answered afterwards. That an application holds no lock of the folder meanwhile, which
-//! the thread's own lookup needs, is why a shm is looked up as present before it is there
-//! ([`folder`](crate::mount::folder)): then the kernel asks for OPEN, never for CREATE.
+//! Rule 3: in both cases, the daemon has the shm before the first application has it open. A FUSE worker cannot make
+//! the daemon's own open, because it would wait for itself. So another thread makes it, and the application's open is
+//! answered afterwards. That thread's lookup needs the directory's lock, which the application must not hold meanwhile.
+//! Therefore a lookup finds the shm before it exists ([`folder`](crate::mount::folder)), and the kernel sends OPEN
+//! instead of CREATE.
 
 use std::any::Any;
 use std::fs::File;
@@ -22,7 +22,7 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::commit::file_api;
 use crate::fuse::{BackingId, Errno, FileHandle};
 
-/// What waits until the daemon has the shm open.
+/// A callback that runs when the daemon has the shm open.
 pub(in crate::mount) type Waiting = Box<dyn FnOnce(Result<(), Errno>) + Send>;
 
 /// No handle has this number.
@@ -31,7 +31,7 @@ const NONE: u64 = 0;
 /// How the shm of one database is shared.
 pub(in crate::mount) struct Shm {
     state: Mutex<State>,
-    /// The daemon's own handle, of which the write path is told nothing.
+    /// The daemon's own handle, which the write path does not know of.
     own: AtomicU64,
 }
 
@@ -41,19 +41,19 @@ pub(in crate::mount) enum State {
     New,
     Passthrough(Backed),
     Opening {
-        /// Which thread's OPEN is the daemon's own.
+        /// The thread whose OPEN is the daemon's own.
         thread: Option<u32>,
         waiting: Vec<Waiting>,
     },
     Opened,
 }
 
-/// The kernel demands the same one of every open of an inode, as long as any is open.
+/// The kernel requires the same backing file for all handles of an inode that are open at the same time.
 pub(in crate::mount) struct Backed {
     backing: Arc<BackingId>,
-    /// How many are.
+    /// The number of open handles.
     open: u64,
-    /// The daemon maps the same file meanwhile.
+    /// Makes the daemon keep the same file mapped.
     _keeps: Arc<dyn Any + Send + Sync>,
 }
 
@@ -68,8 +68,8 @@ impl Shm {
         self.state.lock()
     }
 
-    /// The backing file's number in the kernel, made by `register` at the first open. Each is followed by
-    /// [`Self::closed`].
+    /// Returns the kernel's id of the backing file, which `register` creates at the first open. Each call must be
+    /// followed by one of [`Self::closed`].
     pub(in crate::mount) fn backing(
         &self,
         files: &dyn file_api::DatabaseFiles,
@@ -92,8 +92,8 @@ impl Shm {
         Ok(backing)
     }
 
-    /// The kernel knows the backing file since before this daemon was started, and so many have the shm open.
-    pub(in crate::mount) fn go_on(
+    /// Adopts a backing file that the previous daemon registered. `open` is the number of open handles.
+    pub(in crate::mount) fn resume(
         &self,
         backing: BackingId,
         open: u64,
@@ -105,12 +105,12 @@ impl Shm {
                 *self.state() = State::Passthrough(Backed { backing, open, _keeps: keeps });
             }
             Err(error) => {
-                tracing::error!(database = %files.name(), errno = error.0, "its wal-index cannot be gone on with");
+                tracing::error!(database = %files.name(), errno = error.0, "cannot resume the database's wal-index after the restart");
             }
         }
     }
 
-    /// One of those that have it open closed it. After the last the kernel lets go of the file.
+    /// A handle was closed. After the last one, the kernel releases the backing file.
     pub(in crate::mount) fn closed(&self, files: &dyn file_api::DatabaseFiles) {
         let mut state = self.state();
         if let State::Passthrough(backed) = &mut *state {

@@ -1,4 +1,4 @@
-//! Files that are made at each read: `<db>-pos`, `.primary` and `.lag`, as LiteFS has them.
+//! Files that are generated on each read, as in LiteFS: `<db>-pos`, `.primary` and `.lag`.
 
 use std::collections::HashMap;
 
@@ -7,14 +7,14 @@ use parking_lot::Mutex;
 use crate::commit::file_api::Databases;
 use crate::fuse::FileHandle;
 use crate::mount::nodes::names::Special;
-use crate::mount::nodes::tree::Known;
+use crate::mount::nodes::table::KnownDatabase;
 
-/// `<db>-pos`: TXID and checksum, 16 hexadecimal digits each, a slash between.
-pub(in crate::mount) fn position(known: &Known) -> String {
+/// `<db>-pos` has the TXID and the checksum, with 16 hexadecimal digits each and a slash between them.
+pub(in crate::mount) fn position(known: &KnownDatabase) -> String {
     format!("{}\n", known.files.position())
 }
 
-/// None: the file is not there. `.primary` exists only while another node is the primary.
+/// Returns `None` if the file does not exist. `.primary` exists only while another node is the primary.
 pub(in crate::mount) fn content(which: Special, databases: &dyn Databases) -> Option<String> {
     match which {
         Special::Primary => databases.primary().map(|name| format!("{name}\n")),
@@ -22,13 +22,13 @@ pub(in crate::mount) fn content(which: Special, databases: &dyn Databases) -> Op
     }
 }
 
-/// What each open file read last: the text may change between two reads of one file, and half of
-/// an old one before half of a new one would be neither.
+/// The text that each handle is reading. The content may change between two reads, and a program must not get a mix of
+/// two versions.
 #[derive(Default)]
 pub(in crate::mount) struct Texts(Mutex<HashMap<u64, String>>);
 
 impl Texts {
-    /// A read from the beginning makes the text anew, by `make`; the others go on in that one.
+    /// A read at offset 0 generates a new text with `make`. Other reads continue in that text.
     pub(in crate::mount) fn read(
         &self,
         handle: FileHandle,

@@ -1,4 +1,4 @@
-//! What a transaction costs in requests; how fast it is says the project's benchmark.
+//! Counts the requests of a transaction. The project's benchmarks measure its speed.
 
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering;
@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use super::fixture::{Fixture, Python};
 
-/// ENGINE.md, "Figures": a small WAL transaction is 8 requests, 6 locks and 2 writes; a read 2 to
-/// 4 locks. Whatever the synchronous setting: syncs are answered by the kernel.
+/// A small WAL transaction takes 8 requests: 6 locks and 2 writes. A read takes 2 to 4 locks. The synchronous setting
+/// does not matter, because the kernel answers syncs itself.
 #[test]
 fn a_small_wal_transaction_is_eight_requests() {
     let fixture = Fixture::start(true);
@@ -39,7 +39,7 @@ fn a_small_wal_transaction_is_eight_requests() {
 
 /// `cargo test --lib mount::tests::cost -- --ignored --nocapture`
 ///
-/// The client is another process, as it must be: one that maps a file of its own mount hangs.
+/// The client must be another process, because a process that maps a file of its own mount hangs.
 #[test]
 #[ignore = "a figure, not a test"]
 fn speed() {

@@ -1,4 +1,4 @@
-//! One mount for one test, gone whatever the test does, and the programs that use it.
+//! A mount for one test, which is always unmounted afterwards, and the programs that use it.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use super::local::LocalDatabases;
 use crate::mount::{Mount, MountConfig};
 
-/// How long anything that must happen may take, on a busy machine.
+/// The timeout for anything that must happen, long enough for a busy machine.
 pub const SOON: Duration = Duration::from_secs(20);
 
-/// Declared in this order: the mount goes before the folders.
+/// The order of the fields unmounts before the directories are removed.
 pub struct Fixture {
     pub mount: Option<Mount>,
     pub databases: Arc<LocalDatabases>,
@@ -51,7 +51,7 @@ impl Fixture {
     pub fn with(passthrough: bool, change: impl FnOnce(&mut MountConfig)) -> Self {
         require_fuse();
         let folders = tempfile::tempdir().unwrap();
-        // Other users are to reach the mount through it.
+        // Other users must be able to reach the mount through this directory.
         let open = std::os::unix::fs::PermissionsExt::from_mode(0o755);
         std::fs::set_permissions(folders.path(), open).unwrap();
         let (path, data) = (folders.path().join("mnt"), folders.path().join("data"));
@@ -95,7 +95,7 @@ impl Fixture {
         assert!(shell.wait().unwrap().success());
     }
 
-    /// The daemon's own files of the mount, without which it would stay busy.
+    /// Closes the daemon's own files on the mount, which would keep it busy.
     pub fn close_own(&self) {
         for database in self.databases.databases.lock().unwrap().values() {
             database.through_mount.lock().unwrap().take();
@@ -110,7 +110,7 @@ impl Drop for Fixture {
     }
 }
 
-/// Waits until it holds.
+/// Waits until the condition is true.
 pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + SOON;
     while !holds() {
@@ -119,7 +119,7 @@ pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// A Python process that runs the lines it is given, and says what they print.
+/// A Python process that runs the lines it is given, and returns their output.
 pub struct Python {
     child: Child,
     to: ChildStdin,

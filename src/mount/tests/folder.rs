@@ -1,4 +1,4 @@
-//! The folder: what it shows, and what it refuses.
+//! What a flat mount shows, and what it refuses.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Seek};
@@ -37,7 +37,7 @@ fn the_folder_lists_what_is_there() {
     assert_eq!(by, std::process::id());
     let all = [".lag", ".primary", "a.db", "a.db-pos", "a.db-wal", "b.db", "b.db-pos"];
     assert_eq!(names(&fixture), all);
-    // More than one READDIR answers.
+    // The listing needs more than one READDIR.
     for n in 0..400 {
         fs::write(fixture.file(&format!("{n:0100}.db")), "").unwrap();
     }
@@ -52,7 +52,7 @@ fn the_folder_lists_what_is_there() {
 }
 
 #[test]
-fn position_primary_and_lag_are_as_litefs_has_them() {
+fn position_primary_and_lag_files_match_litefs() {
     let fixture = Fixture::start(true);
     fs::write(fixture.file("app.db"), "").unwrap();
     let files = fixture.databases.database("app.db");
@@ -66,7 +66,7 @@ fn position_primary_and_lag_are_as_litefs_has_them() {
     assert_eq!(read(".primary").unwrap(), "node-2\n");
     assert_eq!(read(".lag").unwrap(), "1234\n");
     assert_eq!(fs::metadata(fixture.file(".lag")).unwrap().len(), 5);
-    // One that stays open reads afresh from its beginning.
+    // A file that stays open gets new content when it is read from the beginning.
     let mut lag = File::open(fixture.file(".lag")).unwrap();
     for ms in [7, 123_456] {
         *fixture.databases.lag.lock().unwrap() = ms;
@@ -84,7 +84,7 @@ fn position_primary_and_lag_are_as_litefs_has_them() {
 }
 
 #[test]
-fn names_that_cannot_be_are_refused() {
+fn invalid_names_are_refused() {
     let fixture = Fixture::start(true);
     fs::write(fixture.file("app.db"), "").unwrap();
     let create = |name: &str| errno(File::create(fixture.file(name)));
@@ -122,7 +122,7 @@ fn a_super_journal_is_refused() {
 }
 
 #[test]
-fn what_makes_no_database_is_refused() {
+fn operations_that_a_flat_mount_lacks_are_refused() {
     let fixture = Fixture::start(true);
     let (app, new) = (fixture.file("app.db"), fixture.file("new"));
     fs::write(&app, "").unwrap();
@@ -132,13 +132,13 @@ fn what_makes_no_database_is_refused() {
     assert_eq!(errno(fs::rename(&app, &new)), libc::EPERM);
     assert!(!Command::new("mkfifo").arg(&new).stderr(Stdio::null()).status().unwrap().success());
     assert!(fs::metadata(&new).is_err());
-    // Accepted, as they change nothing; SQLite asks for them as root.
+    // These are accepted because they change nothing. SQLite makes such calls when it runs as root.
     let mode = |bits| fs::set_permissions(&app, fs::Permissions::from_mode(bits));
     mode(0o660).unwrap();
     chown(&app, Some(0), Some(0)).unwrap();
     let open = File::options().write(true).open(&app).unwrap();
     open.set_modified(std::time::UNIX_EPOCH).unwrap();
-    // Answered at once, and mean nothing.
+    // These are answered at once, and have no effect.
     open.sync_all().unwrap();
     File::open(&fixture.path).unwrap().sync_all().unwrap();
     assert_eq!(errno(mode(0o666)), libc::EPERM);
@@ -149,7 +149,7 @@ fn what_makes_no_database_is_refused() {
 }
 
 #[test]
-fn other_users_may_what_the_mode_says() {
+fn the_mode_decides_what_other_users_may_do() {
     let member = |fixture: &Fixture, groups: &str, sql: &str| {
         let output = Command::new("setpriv")
             .args(["--reuid=65534", "--regid=65534", groups, "--", "sqlite3"])
@@ -169,7 +169,7 @@ fn other_users_may_what_the_mode_says() {
 }
 
 #[test]
-fn statfs_tells_the_data_folders_space() {
+fn statfs_reports_the_space_of_the_data_directory() {
     let fixture = Fixture::start(true);
     let here = rustix::fs::statvfs(&fixture.path).unwrap();
     let data = rustix::fs::statvfs(std::env::temp_dir()).unwrap();
@@ -177,9 +177,9 @@ fn statfs_tells_the_data_folders_space() {
     assert_eq!(here.f_namemax, 255);
 }
 
-/// Rule 17, converges: what another node deletes and makes anew is another file.
+/// Rule 17, converges: a database that another node deletes and creates again is a different file.
 #[test]
-fn a_database_that_was_made_anew_is_another_file() {
+fn a_recreated_database_is_a_different_file() {
     let fixture = Fixture::start(true);
     let app = fixture.file("app.db");
     // The first came from another node and was looked up, the second is created here.
@@ -191,7 +191,7 @@ fn a_database_that_was_made_anew_is_another_file() {
     let first = Arc::downgrade(&files);
     drop(files);
     fixture.databases.remove("app.db");
-    // A name is believed for a second at most; opening looks again at once.
+    // The kernel caches a name for at most a second, and an open looks it up again at once.
     assert_eq!(errno(File::open(&app)), libc::ENOENT);
     until("the deleted name is gone", || fs::metadata(&app).is_err());
     fs::write(&app, "second").unwrap();
@@ -199,7 +199,7 @@ fn a_database_that_was_made_anew_is_another_file() {
     let after = fs::metadata(&app).unwrap().ino();
     assert_ne!(after, before);
     assert_eq!(fs::read(&app).unwrap(), b"second");
-    // What is open stays what it was, also when others come.
+    // An open file keeps its content, even when other databases are added.
     fixture.databases.remove("app.db");
     fs::write(fixture.file("other.db"), "").unwrap();
     assert_eq!(old.metadata().unwrap().ino(), before);

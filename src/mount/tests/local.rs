@@ -1,5 +1,4 @@
-//! Databases as plain files of one folder with a simple lock table: what stands behind the door
-//! in these tests.
+//! A fake write path for these tests. Its databases are plain files in one directory, with a simple lock table.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
@@ -47,7 +46,7 @@ impl LocalDatabases {
         self.databases.lock().unwrap()[&DatabaseName::new(name).unwrap()].clone()
     }
 
-    /// As a deletion by another node would: what is open can still be read.
+    /// Deletes a database as another node would. Open files can still be read.
     pub fn remove(&self, name: &str) {
         self.databases.lock().unwrap().remove(&DatabaseName::new(name).unwrap());
     }
@@ -90,7 +89,7 @@ impl Databases for LocalDatabases {
     }
 }
 
-/// A write that is held: done when called with true, else refused.
+/// A withheld write. It is performed if this is called with true, and refused otherwise.
 pub type Held = Box<dyn FnOnce(bool) + Send>;
 
 /// What the write path might do with the writes to a WAL.
@@ -117,8 +116,7 @@ pub struct LocalFiles {
     pub opened_too_early: AtomicBool,
     /// Whether the shm is shared through the mount.
     pub through: AtomicBool,
-    /// What is done when the kernel asks for the size of the database file, between finding it out
-    /// and answering; once.
+    /// Runs once when the kernel asks for the size of the database file, after the size is read and before the answer.
     pub while_sizing: Mutex<Option<Box<dyn FnOnce() + Send>>>,
 }
 
@@ -183,7 +181,7 @@ impl LocalFiles {
             .copied()
     }
 
-    /// Takes what `owner` holds in the range out of the table, keeping what lies beside it.
+    /// Removes the owner's locks within the range, and keeps the parts outside it.
     fn cut(held: &mut Vec<LockRequest>, asked: &LockRequest) {
         let mut kept = Vec::new();
         for h in held.drain(..) {

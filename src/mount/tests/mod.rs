@@ -1,6 +1,6 @@
 //! The real mount, driven by stock SQLite, over plain local files: no replication.
 //!
-//! They want /dev/fuse and the right to mount; without, each prints that it was skipped.
+//! These tests need `/dev/fuse` and the permission to mount.
 
 mod cost;
 mod fixture;

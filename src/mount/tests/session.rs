@@ -49,9 +49,9 @@ fn it_unmounts_cleanly() {
     assert!(!is_mounted(&path));
 }
 
-/// bounded-answer: a program that keeps a file open gets ENOTCONN, and does not keep the daemon.
+/// bounded-answer: a program that keeps a file open gets ENOTCONN, and does not block the unmount.
 #[test]
-fn a_file_left_open_does_not_keep_it() {
+fn an_open_file_does_not_block_the_unmount() {
     let mut fixture = Fixture::start(true);
     let mut holder = Python::start();
     let opened = holder.run(&format!("f = open('{}', 'a')", fixture.file("app.db")));
@@ -80,12 +80,12 @@ fn a_handler_that_panics_answers_and_the_mount_goes_on() {
         let error = File::create(fixture.file("panic.db")).unwrap_err();
         assert_eq!(error.raw_os_error(), Some(libc::EIO));
     }
-    // The lock of these tests' own table is poisoned by it; the mount's are not.
+    // The panic poisons the mutex of the fake lock table, but none of the mount's.
     assert_eq!(fs::read_to_string(fixture.file(".lag")).unwrap(), "0\n");
 }
 
 #[test]
-fn an_end_from_outside_is_noticed() {
+fn an_external_unmount_is_noticed() {
     let mut fixture = Fixture::start(true);
     let ended = fixture.mount.as_ref().unwrap().ended();
     unmount(&fixture.path, UnmountFlags::empty()).unwrap();
@@ -115,16 +115,16 @@ fn the_mount_of_a_dead_daemon_is_cleared() {
 #[test]
 #[ignore = "runs as the child of another test"]
 fn a_daemon_to_be_killed() {
-    let Some(folder) = std::env::var_os(FOLDER).map(PathBuf::from) else { return };
+    let Some(folder) = std::env::var_os(FOLDER_TTL).map(PathBuf::from) else { return };
     let mount = start(config(&folder.join("mnt"), &folder.join("data"), false)).unwrap();
     let mut ended = mount.ended();
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(ended.wait_for(|ended| *ended)).unwrap();
 }
 
-const FOLDER: &str = "LITEFS_PY_TEST_FOLDER";
+const FOLDER_TTL: &str = "LITEFS_PY_TEST_FOLDER";
 
-/// It holds a file of its own mount open, whose pages an application has changed.
+/// The daemon has a file of its own mount open, whose pages an application has changed.
 #[test]
 fn a_killed_daemon_ends_and_its_mount_is_cleared() {
     require_fuse();
@@ -134,7 +134,7 @@ fn a_killed_daemon_ends_and_its_mount_is_cleared() {
     fs::create_dir(&data).unwrap();
     let mut daemon = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "mount::tests::session::a_daemon_to_be_killed", "--ignored"])
-        .env(FOLDER, folders.path())
+        .env(FOLDER_TTL, folders.path())
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
@@ -162,9 +162,9 @@ fn a_killed_daemon_ends_and_its_mount_is_cleared() {
     assert!(!is_mounted(&path));
 }
 
-/// bounded-answer: a mount of ours that nobody serves is ended, another's is not ours to end.
+/// bounded-answer: our own unresponsive mount is aborted, but that of another file system is not.
 #[test]
-fn a_daemon_that_does_not_answer_is_ended() {
+fn only_our_own_unresponsive_mount_is_aborted() {
     require_fuse();
     let folders = tempfile::tempdir().unwrap();
     let (path, data) = (folders.path().join("mnt"), folders.path().join("data"));
@@ -175,14 +175,14 @@ fn a_daemon_that_does_not_answer_is_ended() {
     unmount(&path, UnmountFlags::FORCE | UnmountFlags::DETACH).unwrap();
     let mut ours = mount_nobody_serves("litefs-py", &path);
     start(config(&path, &data, true)).unwrap().stop().unwrap();
-    // Whoever hangs in a request of it is let go.
+    // A program that hangs in one of its requests is released.
     let ended = ours.read(&mut vec![0; 1 << 16]);
     assert_eq!(ended.unwrap_err().raw_os_error(), Some(libc::ENODEV));
     assert!(!is_mounted(&path));
 }
 
 #[test]
-fn a_mount_point_that_will_not_do_is_refused() {
+fn an_unusable_mount_point_is_refused() {
     require_fuse();
     let folders = tempfile::tempdir().unwrap();
     let data = folders.path().join("data");
@@ -199,7 +199,7 @@ fn a_mount_point_that_will_not_do_is_refused() {
     fs::create_dir(folders.path().join("used")).unwrap();
     let first = at("used").unwrap();
     assert!(matches!(at("used"), Err(MountError::InUse { .. })));
-    // Who was there is just ending: that is waited for.
+    // The previous daemon is just exiting, and the new one waits for that.
     std::thread::scope(|threads| {
         let next = threads.spawn(|| at("used"));
         std::thread::sleep(Duration::from_millis(200));
@@ -209,9 +209,9 @@ fn a_mount_point_that_will_not_do_is_refused() {
     });
 }
 
-/// While nothing is mounted no program makes a database of its own in the folder beneath.
+/// While nothing is mounted, no program can create a database in the mount point.
 #[test]
-fn the_bare_mount_point_takes_no_files() {
+fn the_unmounted_mount_point_is_immutable() {
     let mut fixture = Fixture::with(true, |config| config.immutable = true);
     fixture.sql("app.db", "CREATE TABLE t(a)");
     fixture.close_own();

@@ -126,8 +126,8 @@ fn with_passthrough_the_backing_file_is_the_live_wal_index() {
     assert_eq!(files.counts.reads.load(Ordering::SeqCst).min(1), 1, "the database was read");
 }
 
-/// no-lost-ack, invisible-until-committed, as far as the mount goes: COMMIT returns when the
-/// write path answers, what it refuses fails, and others read on meanwhile.
+/// The mount's part of no-lost-ack and invisible-until-committed: COMMIT returns when the write path answers, and fails
+/// if that refuses it. Other programs can read meanwhile.
 #[test]
 fn a_held_commit_keeps_nobody_else_waiting_and_a_refused_one_fails() {
     let fixture = Fixture::start(true);
@@ -173,7 +173,7 @@ fn backup_and_vacuum_into_the_mount() {
     for name in ["backup.db", "vacuum.db"] {
         assert_eq!(fixture.sql(name, "SELECT count(*) FROM t; PRAGMA integrity_check"), "300\nok");
     }
-    // And over one that is there: the write path decides about the truncate.
+    // Copying over an existing database needs a truncate, which the write path decides on.
     let copied = Command::new("cp").arg(&source).arg(fixture.file("backup.db")).status().unwrap();
     assert!(copied.success());
     let files = fixture.databases.database("backup.db");
@@ -181,7 +181,7 @@ fn backup_and_vacuum_into_the_mount() {
     assert_eq!(fixture.sql("backup.db", "PRAGMA integrity_check"), "ok");
 }
 
-/// Rule 16: nothing but an explicit invalidation drops the kernel's pages, and that does.
+/// Rule 16: the kernel drops its pages after an explicit invalidation, and only then.
 #[test]
 fn rule_16_the_cache_of_a_database_is_dropped_when_asked_only() {
     let fixture = Fixture::start(true);
@@ -193,7 +193,7 @@ fn rule_16_the_cache_of_a_database_is_dropped_when_asked_only() {
     let reads = || files.counts.reads.load(Ordering::SeqCst);
     assert_eq!(read().len(), len);
     let before = reads();
-    // The time changes, and the kernel has to ask for it, as it believes nothing any more.
+    // The time changes, and the kernel has to ask for it because it caches no attributes.
     let time = || std::fs::metadata(fixture.file("raw.db")).unwrap().modified().unwrap();
     let old = time();
     files.txid.fetch_add(1, Ordering::SeqCst);
@@ -213,9 +213,9 @@ fn rule_16_the_cache_of_a_database_is_dropped_when_asked_only() {
     assert_eq!(read(), changed);
 }
 
-/// Rule 16: who reads where a database grew gets what is there, also when something is invalidated
-/// at that very moment: the kernel then throws away the size that it asked for. A short read is a
-/// page of zeros to SQLite, and the database malformed.
+/// Rule 16: a read of the part by which a database grew is complete, even during an invalidation that makes the kernel
+/// discard the size that it asked for. SQLite would take a short read for a page of zeros, and report a malformed
+/// database.
 #[test]
 fn rule_16_a_database_that_grew_is_read_to_its_end_whatever_is_invalidated_meanwhile() {
     let fixture = Fixture::start(true);
@@ -228,7 +228,7 @@ fn rule_16_a_database_that_grew_is_read_to_its_end_whatever_is_invalidated_meanw
     daemon.write_all_at(&page, 1 << 16).unwrap();
     cache.grown(1 << 16, &page);
     cache.invalidate(1 << 16, 4096);
-    // Not from the worker that answers: another thread does it, and the worker waits for it.
+    // Another thread invalidates, because a worker must not. The worker waits for it.
     let other = std::sync::Arc::clone(cache);
     *files.while_sizing.lock().unwrap() = Some(Box::new(move || {
         std::thread::spawn(move || other.invalidate(0, 4096)).join().unwrap();

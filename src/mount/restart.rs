@@ -1,8 +1,7 @@
-//! A mount outlives its daemon as long as somebody keeps its descriptors. The next daemon goes on with it, and the
-//! applications notice a pause at most.
+//! Restarts the daemon without unmounting. A mount outlives its daemon as long as the fd store has its descriptors. The
+//! next daemon resumes it, and applications notice at most a pause.
 //!
-//! This works where the shm is passed through to the kernel. Elsewhere the daemon itself maps files of its mount, and
-//! those go with it.
+//! This needs passthrough. Without it, the daemon itself has files of its mount open, and those are lost when it exits.
 
 use std::fs;
 use std::io;
@@ -21,29 +20,29 @@ use crate::commit::file_api::Databases;
 use crate::fuse::{self, Connection, Notifier};
 use crate::mount::nodes::names::Special;
 
-/// Between two requests that end the threads.
+/// The time between the requests that wake the workers so that they exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The mount of a daemon that has ended.
+/// The mount of the previous daemon.
 pub struct InheritedMount {
     connection: Arc<Connection>,
     time_left: Duration,
 }
 
 impl InheritedMount {
-    /// `kept`: the numbers of its descriptors, which are this process's now. `data`: the data folder.
+    /// `descriptors` are the mount's descriptors, which this process has inherited. `data` is the data directory.
     ///
     /// # Errors
-    /// Why the mount has to be made anew.
+    /// The mount cannot be resumed, and the caller has to mount again.
     pub fn find(
         path: &Path,
         data: &Path,
-        kept: &[RawFd],
+        descriptors: &[RawFd],
         has_files: bool,
     ) -> Result<Self, NotResumable> {
-        let kept = fuse::inherited_descriptors(kept);
+        let descriptors = fuse::inherited_descriptors(descriptors);
         let record = record::read(data)?;
-        let connection = Connection::take_over(kept, record.max_write);
+        let connection = Connection::inherit(descriptors, record.max_write);
         let device = mountpoint::device_of(path)?;
         if connection.has_ended() || device != Some(record.device) {
             return Err(NotResumable::Ended);
@@ -59,7 +58,7 @@ impl InheritedMount {
         }
     }
 
-    /// For so long programs wait for [`PausedMount::serve`].
+    /// How much longer programs may be descriptors waiting for [`PausedMount::serve`].
     pub fn time_left(&self) -> Duration {
         self.time_left
     }
@@ -68,7 +67,7 @@ impl InheritedMount {
     pub fn connect(self, config: MountConfig, databases: Arc<dyn Databases>) -> PausedMount {
         let shared = Shared::of(&config, databases);
         shared.set_passthrough(true);
-        shared.tree.go_on(&self.connection);
+        shared.inodes.resume(&self.connection);
         PausedMount { connection: self.connection, shared, config }
     }
 }
@@ -85,52 +84,52 @@ impl PausedMount {
         &self.config.path
     }
 
-    /// Somebody has unmounted it.
+    /// Whether somebody has unmounted it.
     pub fn has_ended(&self) -> bool {
         self.connection.has_ended()
     }
 
-    /// Begins to answer, first what the last daemon had read and not answered. May block for a moment.
+    /// Starts answering, first the requests that the previous daemon had read but not answered. It may block briefly.
     ///
     /// # Errors
-    /// The kernel's; or no thread can be started.
+    /// The kernel refuses to resend requests, or a thread cannot be started.
     pub fn serve(self) -> Result<Mount, MountError> {
         let failed = |source| MountError::Mount { path: self.config.path.clone(), source };
-        // What the kernel has cached of the others, the replayed log may have changed.
-        self.shared.tree.forget_closed_files();
-        // Before anything is read: that would be sent again, too.
+        // Replaying the log may have changed closed databases of which the kernel has cached pages.
+        self.shared.inodes.invalidate_closed_databases();
+        // This comes before the first read, or that request would be resent too.
         Notifier::new(&self.connection).resend().map_err(failed)?;
-        // The last daemon may have had another setting.
+        // The previous daemon may have had another setting.
         if let Err(error) = fuse::set_exec(&self.config.path, self.config.exec) {
-            tracing::warn!(%error, "mount.exec stays as it was until the folder is mounted anew");
+            tracing::warn!(%error, "cannot change mount.exec; the old setting applies until the directory is mounted again");
         }
-        waiting::is_over(&self.config.data);
+        waiting::reset(&self.config.data);
         Mount::run(self.connection, self.shared, self.config)
     }
 }
 
 impl Mount {
-    /// For whoever keeps the mount while no daemon serves it. `None`: the next daemon could not go on with it.
-    pub fn to_keep(&self) -> Option<Arc<Connection>> {
+    /// The connection to put into the fd store. Returns `None` if the next daemon could not resume it.
+    pub fn resumable_connection(&self) -> Option<Arc<Connection>> {
         self.passthrough().then(|| Arc::clone(&self.connection))
     }
 
-    /// Writes down what the next daemon has to know.
+    /// Writes the record that the next daemon needs to resume the mount.
     ///
     /// # Errors
-    /// The disk's.
-    pub fn leave_record(&self) -> io::Result<()> {
+    /// The mount has ended, or the file cannot be written.
+    pub fn write_restart_record(&self) -> io::Result<()> {
         let device = mountpoint::device_of(&self.path)?.ok_or(io::ErrorKind::NotFound)?;
         record::write(&self.data, device, self.connection.max_write(), self.files.is_some())
     }
 
-    /// Leaves the mount to the next daemon. To be called from a thread that may block.
+    /// Stops serving without unmounting, so that the next daemon can resume the mount. It blocks.
     pub fn leave(mut self) {
         let Some(session) = self.session.take() else { return };
         self.connection.leave();
         let path = self.path.join(Special::Lag.name());
         while !session.is_finished() {
-            // Each of the threads ends with the next request. This makes one.
+            // A worker exits after its next request, so this causes one.
             let asked = path.clone();
             std::thread::spawn(move || fs::metadata(asked));
             std::thread::sleep(POLL_INTERVAL);

@@ -1,8 +1,7 @@
-//! The databases that the kernel has inode numbers of.
+//! The inode table, which has the databases whose inodes the kernel holds.
 //!
-//! The kernel counts how often it was told of an inode and gives the count back by FORGET. What
-//! stands here for a database is dropped when the kernel holds none of its inodes and the name
-//! stands for another incarnation, or for none.
+//! The kernel counts how often it was given an inode, and returns that count with FORGET. A database leaves the table
+//! when the kernel holds none of its inodes, and its name refers to another incarnation or to none.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -23,40 +22,41 @@ use crate::mount::nodes::names::Part;
 use crate::mount::nodes::notify::{DatabaseCache, Removals};
 use crate::mount::nodes::shm::Shm;
 
-/// How many threads are remembered, by the last digits of their number.
+/// The size of the hash table that remembers which threads have looked a database up.
 const LOOKUPS: usize = 16;
 
 /// No file has this number.
 const NO_INODE: u64 = 0;
-/// From so many known databases on those that are gone are looked for, each time that their number doubled.
-const MANY: usize = 64;
+/// Deleted databases are swept from the table when it reaches this size, and then whenever its size has doubled.
+const SWEEP_SIZE_MIN: usize = 64;
 
 /// One incarnation of a database, as the kernel knows it.
-pub(in crate::mount) struct Known {
+pub(in crate::mount) struct KnownDatabase {
     pub(in crate::mount) files: Arc<dyn DatabaseFiles>,
     pub(in crate::mount) name: DatabaseName,
     pub(in crate::mount) slot: u64,
     pub(in crate::mount) shm: Shm,
     /// The inode of the database file. With `mount.files` it is decided when a program first asks.
     pub(in crate::mount) main: OnceLock<INodeNo>,
-    /// The thread that last opened it to read only, and the position if the file alone was complete then.
+    /// The thread that last opened it read-only, and the position at that time if the main file was complete.
     pub(in crate::mount) last_copy: Mutex<(u32, Option<Position>)>,
     /// A program has removed its `-wal` or `-shm` since it was last opened.
     pub(in crate::mount) is_wal_removed: AtomicBool,
-    /// The user who created its journal last; 0 if that was root, who gives it away (`robustFchown`, `os_unix.c`).
+    /// The user who last created its journal. It is 0 for root, who changes the journal's owner (`robustFchown`,
+    /// `os_unix.c`).
     pub(in crate::mount) journal_creator: AtomicU32,
-    /// Its entry, as of a position of the tree.
+    /// Its entry in the tree, and the tree's position at which that was read.
     entry: Mutex<Option<(Position, Option<Arc<Entry>>)>>,
-    /// How many references the kernel holds to its inodes, all together.
+    /// The total number of references that the kernel holds to its inodes.
     references: Mutex<u64>,
     modified: Mutex<(Position, SystemTime)>,
-    /// The inode of the WAL that is being written; 0: none.
+    /// The inode through which the WAL is being written, or [`NO_INODE`].
     wal_in_use: AtomicU64,
-    /// Threads that looked a file of it up, and have not opened one since.
+    /// The threads that have looked up one of its files, and have not opened one since.
     lookups: [AtomicU32; LOOKUPS],
 }
 
-impl Known {
+impl KnownDatabase {
     fn new(files: Arc<dyn DatabaseFiles>) -> Self {
         let position = files.position();
         Self {
@@ -76,29 +76,28 @@ impl Known {
         }
     }
 
-    /// A thread finds a file of it in the folder.
     pub(in crate::mount) fn looked_up_by(&self, thread: u32) {
         self.lookups[thread as usize % LOOKUPS].store(thread, Ordering::Relaxed);
     }
 
-    /// Whether the thread that opens a file has found it in the folder. The kernel believes no name for longer
-    /// than one use of it ([`NEVER`](crate::mount::nodes::caching::NEVER)); of a file that is bound elsewhere it asks for none.
-    /// If many look at once, or the thread is not seen from here, the answer may be no all the same.
+    /// Whether the thread that opens a file has looked it up by name. The kernel caches none of these names
+    /// ([`NO_CACHING`](crate::mount::nodes::caching::NO_CACHING)), but it makes no lookup for a file that is
+    /// bind-mounted elsewhere. The answer may be a false negative if many threads look at once, or if the daemon cannot
+    /// see the thread.
     pub(in crate::mount) fn was_looked_up_by(&self, thread: u32) -> bool {
         thread != 0 && self.lookups[thread as usize % LOOKUPS].swap(0, Ordering::Relaxed) == thread
     }
 
-    /// The number under which the WAL is found now. While a write is not answered, the kernel keeps the
-    /// inode locked, for a COMMIT without a majority as long as that waits. Whoever opens the WAL as root
-    /// needs that lock, since SQLite then calls fchown(2) (`robustFchown`, `os_unix.c`): readers-go-on, so he
-    /// gets the other inode. Nothing of a WAL is cached, and both are the same bytes.
+    /// The inode number that a lookup of the WAL gets now. The kernel keeps an inode locked until its write is
+    /// answered, which takes long for a COMMIT without a quorum. A program that opens the WAL as root needs that lock,
+    /// because SQLite calls fchown(2) (`robustFchown`, `os_unix.c`). So it gets the WAL's other inode (readers-go-on).
+    /// Both inodes have the same bytes, because the WAL is never cached.
     pub(in crate::mount) fn wal_number(&self) -> Option<INodeNo> {
         let first = Inode::Part { slot: self.slot, part: Part::Wal }.number()?;
         let in_use = self.wal_in_use.load(Ordering::Acquire);
         if in_use == first.0 { inodes::second_wal(self.slot) } else { Some(first) }
     }
 
-    /// A write to the WAL begins, through this inode.
     pub(in crate::mount) fn wal_write_begins(&self, inode: INodeNo) {
         self.wal_in_use.store(inode.0, Ordering::Release);
     }
@@ -107,8 +106,8 @@ impl Known {
         self.wal_in_use.store(NO_INODE, Ordering::Release);
     }
 
-    /// When a transaction was last seen to have arrived, for a database whose last commit has no known
-    /// time. The kernel decides nothing by it (`FUSE_EXPLICIT_INVAL_DATA`).
+    /// When the mount first saw the present position. It is the mtime of a database whose last commit has no known
+    /// time. The kernel's caching does not depend on it (`FUSE_EXPLICIT_INVAL_DATA`).
     pub(in crate::mount) fn modified(&self) -> SystemTime {
         let position = self.files.position();
         let mut seen = self.modified.lock();
@@ -118,13 +117,13 @@ impl Known {
         seen.1
     }
 
-    /// The kernel is about to be told of one of its inodes.
-    pub(in crate::mount) fn refer(&self) {
+    /// Counts a reference to one of its inodes that the kernel is about to get.
+    pub(in crate::mount) fn add_reference(&self) {
         let mut references = self.references.lock();
         *references = references.saturating_add(1);
     }
 
-    /// Whether the kernel now holds none.
+    /// Subtracts `count` references, and returns whether none is left.
     fn forget(&self, count: u64) -> bool {
         let mut references = self.references.lock();
         *references = references.saturating_sub(count);
@@ -132,18 +131,18 @@ impl Known {
     }
 }
 
-pub(in crate::mount) struct Tree {
+pub(in crate::mount) struct InodeTable {
     pub(in crate::mount) databases: Arc<dyn Databases>,
     pub(in crate::mount) files: Option<Arc<Files>>,
     pub(in crate::mount) bindings: Bindings,
-    known: RwLock<HashMap<u64, Arc<Known>>>,
-    /// With so many known ones it is worth looking for those that are gone.
-    many: AtomicUsize,
+    known: RwLock<HashMap<u64, Arc<KnownDatabase>>>,
+    /// The size of the table at which the next sweep runs.
+    sweep_size: AtomicUsize,
     connection: OnceLock<Arc<Connection>>,
     pub(in crate::mount) removals: Removals,
 }
 
-impl Tree {
+impl InodeTable {
     pub(in crate::mount) fn new(
         databases: Arc<dyn Databases>,
         files: Option<Arc<Files>>,
@@ -154,7 +153,7 @@ impl Tree {
             files,
             bindings: Bindings::new(bindings),
             known: RwLock::default(),
-            many: AtomicUsize::new(MANY),
+            sweep_size: AtomicUsize::new(SWEEP_SIZE_MIN),
             connection: OnceLock::new(),
             removals: Removals::default(),
         }
@@ -165,25 +164,25 @@ impl Tree {
         let _ = self.connection.set(Arc::clone(connection));
     }
 
-    /// The mount is that of a daemon that has ended: the kernel may hold inodes of all databases.
-    pub(in crate::mount) fn go_on(&self, connection: &Arc<Connection>) {
+    /// Resumes the previous daemon's mount, for which the kernel may hold inodes of any database.
+    pub(in crate::mount) fn resume(&self, connection: &Arc<Connection>) {
         self.use_connection(connection);
         let bound = self.bindings.load();
         for files in self.databases.list() {
             let inherited = files.inherited_backing();
-            let known = self.know(files);
+            let known = self.get_or_insert(files);
             let node = bound.get(&known.slot).copied();
             if known.main.get().is_none() && (node.is_some() || known.files.is_open()) {
                 self.set_main(&known, node, false);
             }
             if let Some((id, open)) = inherited {
-                known.shm.go_on(connection.known_backing(id), open, known.files.as_ref());
+                known.shm.resume(connection.known_backing(id), open, known.files.as_ref());
             }
         }
     }
 
     /// Drops what the kernel has cached of databases that no application has open.
-    pub(in crate::mount) fn forget_closed_files(&self) {
+    pub(in crate::mount) fn invalidate_closed_databases(&self) {
         let known: Vec<_> = self.known.read().values().cloned().collect();
         for known in known {
             if !known.files.is_open()
@@ -195,28 +194,31 @@ impl Tree {
     }
 
     /// The database that has this name now.
-    pub(in crate::mount) fn find(&self, name: &DatabaseName) -> Option<Arc<Known>> {
-        self.databases.get(name).map(|files| self.know(files))
+    pub(in crate::mount) fn find(&self, name: &DatabaseName) -> Option<Arc<KnownDatabase>> {
+        self.databases.get(name).map(|files| self.get_or_insert(files))
     }
 
-    /// The database that an inode number was given for.
-    pub(in crate::mount) fn of(&self, slot: u64) -> Option<Arc<Known>> {
+    /// The database that was assigned this slot.
+    pub(in crate::mount) fn of(&self, slot: u64) -> Option<Arc<KnownDatabase>> {
         self.known.read().get(&slot).cloned()
     }
 
-    /// Whether its name still stands for it: not after a deletion or a restore.
-    pub(in crate::mount) fn is_current(&self, known: &Known) -> bool {
+    /// Whether its name still refers to it. That ends with a deletion or a restore.
+    pub(in crate::mount) fn is_current(&self, known: &KnownDatabase) -> bool {
         self.databases.get(&known.name).is_some_and(|files| files.slot() == known.slot)
     }
 
-    /// Finds or begins what stands for a database; the first time, gives it its kernel cache.
-    pub(in crate::mount) fn know(&self, files: Arc<dyn DatabaseFiles>) -> Arc<Known> {
+    /// Finds the database in the table, or adds it. On a flat mount, a new one also gets its kernel cache.
+    pub(in crate::mount) fn get_or_insert(
+        &self,
+        files: Arc<dyn DatabaseFiles>,
+    ) -> Arc<KnownDatabase> {
         let slot = files.slot();
         if let Some(known) = self.of(slot) {
             return known;
         }
-        let fresh = Arc::new(Known::new(files));
-        // First: whoever finds it in the table may have the kernel read the file.
+        let fresh = Arc::new(KnownDatabase::new(files));
+        // This comes first, because whoever finds the database in the table may make the kernel read the file.
         if self.files.is_none() {
             self.set_main(&fresh, None, false);
         }
@@ -227,16 +229,21 @@ impl Tree {
         table.insert(slot, fresh.clone());
         let count = table.len();
         drop(table);
-        if count >= self.many.load(Ordering::Relaxed) {
-            let left = self.reap();
-            self.many.store(left.saturating_mul(2).max(MANY), Ordering::Relaxed);
+        if count >= self.sweep_size.load(Ordering::Relaxed) {
+            let left = self.sweep();
+            self.sweep_size.store(left.saturating_mul(2).max(SWEEP_SIZE_MIN), Ordering::Relaxed);
         }
         fresh
     }
 
-    /// Gives the database file the inode of an entry, or else that of its slot. `is_cached`: the kernel may have other
-    /// bytes under that number.
-    pub(in crate::mount) fn set_main(&self, known: &Known, node: Option<INodeNo>, is_cached: bool) {
+    /// Gives the database file the inode of an entry, or else that of its slot. `is_cached` says that the kernel may
+    /// have cached other content for that inode.
+    pub(in crate::mount) fn set_main(
+        &self,
+        known: &KnownDatabase,
+        node: Option<INodeNo>,
+        is_cached: bool,
+    ) {
         let Some(node) = node.or(Inode::Part { slot: known.slot, part: Part::Database }.number())
         else {
             return;
@@ -250,18 +257,21 @@ impl Tree {
         let _ = known.main.set(node);
     }
 
-    pub(in crate::mount) fn cache_of(&self, known: &Known) -> Option<DatabaseCache> {
+    pub(in crate::mount) fn cache_of(&self, known: &KnownDatabase) -> Option<DatabaseCache> {
         self.cache_at(known, *known.main.get()?)
     }
 
-    fn cache_at(&self, known: &Known, inode: INodeNo) -> Option<DatabaseCache> {
+    fn cache_at(&self, known: &KnownDatabase, inode: INodeNo) -> Option<DatabaseCache> {
         let notifier = Notifier::new(self.connection.get()?);
         let (name, removals) = (known.name.clone(), self.removals.clone());
         Some(DatabaseCache { notifier, inode, slot: known.slot, name, removals })
     }
 
-    /// The entry that a database hides. While that cannot be read, the last one stays.
-    pub(in crate::mount) fn entry(&self, known: &Known) -> Result<Option<Arc<Entry>>, Errno> {
+    /// The tree's entry beneath a database. While the tree cannot be read, it returns the last known entry.
+    pub(in crate::mount) fn entry(
+        &self,
+        known: &KnownDatabase,
+    ) -> Result<Option<Arc<Entry>>, Errno> {
         let Some(files) = &self.files else { return Ok(None) };
         let (now, mut seen) = (files.position(), known.entry.lock());
         if seen.as_ref().is_none_or(|(then, _)| *then != now)
@@ -281,8 +291,8 @@ impl Tree {
         }
     }
 
-    /// Drops those that were deleted after the kernel had forgotten them. Returns how many are left.
-    fn reap(&self) -> usize {
+    /// Removes the databases that were deleted after the kernel had forgotten them. Returns the new size of the table.
+    fn sweep(&self) -> usize {
         let idle: Vec<_> = {
             let table = self.known.read();
             table.values().filter(|known| known.forget(0)).cloned().collect()
@@ -293,8 +303,8 @@ impl Tree {
         self.known.read().len()
     }
 
-    fn drop_if_gone(&self, known: &Known) {
-        // References from before it was a database, or from the last daemon, were not counted.
+    fn drop_if_gone(&self, known: &KnownDatabase) {
+        // References from before it was a database, or from the previous daemon, were not counted.
         if self.is_current(known) || (self.files.is_some() && known.files.is_open()) {
             return;
         }
