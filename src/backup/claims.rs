@@ -1,6 +1,6 @@
-//! How a cluster knows its own backup (Rule 26).
+//! How a cluster recognises its own backup (Rule 26).
 //!
-//! A leader draws a random number, stores it on a majority of the nodes, and only then writes it into the catalog. So
+//! A leader generates a random number, stores it on a quorum of the nodes, and only then writes it into the catalog. So
 //! every later leader of this cluster knows the claim that it finds there. Another cluster does not, whatever its name
 //! and certificates are. The claims are not in the log, so that nodes of an earlier version can still read that.
 
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::error::{BackupError, io_at};
 use crate::store::durable;
 
-/// In the data folder.
+/// The name of the file in the data directory.
 const FILE: &str = "backup-claims";
 
 /// How many claims a node remembers. It forgets those of the earliest terms.
@@ -29,12 +29,12 @@ pub struct Claim {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claims {
     known: BTreeSet<Claim>,
-    /// Those from before `litefs-py recover`. Their backup may have transactions that the operator gave up.
+    /// The claims from before `litefs-py recover`. Their backup may have transactions that the operator gave up.
     abandoned: BTreeSet<Claim>,
-    /// Those whose backup was found ahead of this cluster. With enough transactions of its own, a clone would no longer
-    /// look like one.
+    /// The claims whose backup was found ahead of this cluster. With enough transactions of its own, a clone would no
+    /// longer look like one.
     forked: BTreeSet<Claim>,
-    /// That of the cluster whose backup `litefs-py init --restore` read, and when it did so.
+    /// The claim of the cluster whose backup `litefs-py init --restore` read, and when it did so.
     #[serde(default)]
     inherited: Option<(Claim, i64)>,
 }
@@ -85,12 +85,12 @@ impl Claims {
         self.abandoned.retain(|claim| self.known.contains(claim));
     }
 
-    /// Changes the claims in a data folder, durably, and returns them.
+    /// Changes the claims in a data directory, durably, and returns them.
     pub fn update(data_dir: &Path, change: impl FnOnce(&mut Self)) -> Result<Self, BackupError> {
         let path = data_dir.join(FILE);
         let old: Self = match std::fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Self::default(),
-            // The other nodes have what a damaged file had.
+            // A damaged file counts as empty, because the other nodes have the same claims.
             bytes => {
                 serde_json::from_slice(&bytes.map_err(io_at("reading", &path))?).unwrap_or_default()
             }

@@ -1,10 +1,10 @@
-//! The time that goes into a backup is that of the majority (Rule 27). Restores go by it, and so does retention.
+//! The time that goes into a backup is the one on which a quorum agrees (Rule 27). Restores and retention use it.
 
 /// Clocks agree if they are at most this far apart.
 pub const SKEW_MAX_MS: i64 = 10_000;
 
 /// What this node has to add to its clock. `others_ms`: how far the clock of each other voter that answered is ahead of
-/// it. `None`: no majority of the voters agrees.
+/// it. `None`: no quorum of the voters agrees.
 pub fn agreed_offset_ms(others_ms: &[i64], voters: usize) -> Option<i64> {
     let all = || std::iter::once(0).chain(others_ms.iter().copied());
     all().find(|one| all().filter(|other| (other - one).abs() <= SKEW_MAX_MS).count() * 2 > voters)

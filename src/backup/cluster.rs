@@ -1,5 +1,5 @@
-//! What the backup needs of the cluster, as its leader sees it in one term. The node brings the real one, and the
-//! simulation its own.
+//! What the backup needs of the cluster, as its leader sees it in one term. The node and the simulation each implement
+//! it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -65,22 +65,22 @@ pub trait Cluster: Send + Sync {
     /// What this node has applied.
     fn committed(&self) -> Committed;
 
-    /// Milliseconds since 1970, by the clocks of the majority as [`Cluster::compare_clocks`] last found them.
+    /// Milliseconds since 1970, by the clocks of the quorum as [`Cluster::compare_clocks`] last found them.
     fn now_ms(&self) -> i64;
 
     fn compare_clocks(&self) -> Result<(), BackupError>;
 
-    /// Asks a majority whether this node still leads, and waits until it has applied all that is committed. Returns the
+    /// Asks a quorum whether this node still leads, and waits until it has applied all that is committed. Returns the
     /// claims that they know.
     fn confirm(&self) -> Result<Claims, BackupError>;
 
-    /// Draws a claim, and stores it on a majority.
+    /// Generates a claim, and stores it on a quorum.
     fn new_claim(&self) -> Result<Claim, BackupError>;
 
-    /// Adds to the claims of a majority.
+    /// Adds to the claims of a quorum.
     fn store_claims(&self, claims: Claims) -> Result<(), BackupError>;
 
-    /// Notes from now on which pages of a database change.
+    /// Tracks from now on which pages of a database change.
     fn watch(&self, name: &DatabaseName) -> Result<Box<dyn Watch>, BackupError>;
 
     /// All blocks, or those that were published after a number. They include those of each state of the tree since

@@ -1,7 +1,8 @@
 //! A drill restores databases from the target, and throws the result away.
 //!
 //! The pages must have the checksum that the cluster had at that position, and SQLite must find the file sound. Of the
-//! blocks of the tree, a drill reads those that are new, and the drill of all databases also reads a sample of the others.
+//! blocks of the tree, a drill reads those that are new, and the drill of all databases also reads a sample of the
+//! others.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -21,7 +22,7 @@ use crate::store::{beside, find_corruption};
 const SAMPLE_BYTES_MIN: u64 = 16 << 20;
 const SAMPLE_BYTES_MAX: u64 = 10_000_000_000;
 
-/// Gives the blocks that the files of a restored tree use, each with the number of its publication, in that order.
+/// Lists the blocks that the files of a restored tree use, each with the number of its publication, in that order.
 pub type BlockLister<'a> = &'a dyn Fn(&Path) -> std::io::Result<Vec<(i64, Block)>>;
 
 #[derive(Clone, Copy)]
@@ -43,7 +44,7 @@ pub struct Findings {
     /// The blocks that are in the target, and have to be sent again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub damaged_blocks: Vec<BlockId>,
-    /// Where the next drill goes on, if this one has read blocks and has found them sound.
+    /// Where the next drill continues, if this one has read blocks and has found them sound.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cursor: Option<DrillCursor>,
 }
@@ -105,7 +106,7 @@ fn check_blocks(
     damage.map_or(Ok(()), Err)
 }
 
-/// Restores all databases, or `only` these, into the folder `scratch`. `position_of`: where this node has a database
+/// Restores all databases, or `only` these, into the directory `scratch`. `position_of`: where this node has a database
 /// now, if it is a node.
 pub fn drill(
     target: &Target,
@@ -143,14 +144,14 @@ pub fn drill(
             Err(error) => Some(error.to_string()),
         };
         for suffix in ["", ".bookmark"] {
-            // Best effort: a node empties the folder when it starts.
+            // Best effort: a node empties the directory when it starts.
             let _ = std::fs::remove_file(beside(&path, suffix));
         }
         findings.proven += usize::from(failure.is_none());
         findings.failure = findings.failure.or(failure);
         match restored {
             Err(error) if error.is_damage() => findings.damaged.push(name.clone()),
-            // Each of the others would wait for the same failure.
+            // The other databases would only wait for the same failure.
             Err(BackupError::Storage { .. }) => break,
             _ => {}
         }

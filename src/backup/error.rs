@@ -18,17 +18,17 @@ pub enum BackupError {
     #[error("{what} {place} failed: {why}")]
     Storage { what: &'static str, place: String, why: String },
     #[error(
-        "{url:?} is no target: write file:// and the path of a folder, such as file:///mnt/backup, \
+        "{url:?} is not a valid target: write file:// and the path of a directory, such as file:///mnt/backup, \
          or s3://BUCKET/FOLDER"
     )]
     Url { url: String },
     #[error(
-        "{url:?} is no target: {why}; write s3://BUCKET/FOLDER?region=REGION, or \
+        "{url:?} is not a valid target: {why}; write s3://BUCKET/FOLDER?region=REGION, or \
          s3://BUCKET/FOLDER?endpoint=https://HOST:9000"
     )]
     BucketUrl { url: String, why: String },
     #[error(
-        "{} has no {key} in its section [default]; rename the section that is meant to [default]",
+        "{} has no {key} in its section [default]; rename the section that you want to use to [default]",
         path.display()
     )]
     CredentialsFile { path: PathBuf, key: &'static str },
@@ -37,23 +37,25 @@ pub enum BackupError {
          name a file that has them (`credentials` of the target)"
     )]
     NoCredentials { place: String },
-    #[error("{} holds no key: {why}; make one with: head -c 32 /dev/urandom | base64", path.display())]
+    #[error("{} holds no key: {why}; create one with: head -c 32 /dev/urandom | base64", path.display())]
     KeyFile { path: PathBuf, why: String },
     #[error("{place} {why}")]
     Key { place: String, why: &'static str },
     #[error("{} is not there; is its disk mounted?", path.display())]
     NoFolder { path: PathBuf },
     #[error(
-        "{place} has the backup of another cluster, named {name:?}, or this one was set back; {TAKE_OVER}"
+        "{place} has the backup of another cluster, named {name:?}, or this cluster was rolled back; {TAKE_OVER}"
     )]
     OtherCluster { place: String, name: String },
     #[error(
-        "{place} has transactions that this cluster lacks, so it is a clone or was set back; {TAKE_OVER}"
+        "{place} has transactions that this cluster lacks, so it is a clone or was rolled back; {TAKE_OVER}"
     )]
     Fork { place: String },
     #[error("{place} belongs to the cluster that this one was restored from, {why}; {TAKE_OVER}")]
     OriginalLives { place: String, why: String },
-    #[error("{place} holds a backup by Litestream {version}; litefs-py needs a folder of its own")]
+    #[error(
+        "{place} holds a backup by Litestream {version}; litefs-py needs a directory of its own"
+    )]
     Litestream { place: String, version: &'static str },
     #[error("{place} has no backup by litefs-py; check the URL")]
     NoCatalog { place: String },
@@ -74,27 +76,29 @@ pub enum BackupError {
     NoRoom { path: PathBuf, needed: u64, free: u64 },
     #[error("{0} cannot be read yet: a program locks it, or this node does not have all of it")]
     Busy(DatabaseName),
-    #[error("page {pgno} of {name} is damaged on this node; the backup goes on when it is mended")]
+    #[error(
+        "page {pgno} of {name} is damaged on this node; the backup continues when the page is repaired"
+    )]
     CorruptPage { name: DatabaseName, pgno: u32 },
     #[error(transparent)]
     Block(#[from] BlockError),
     #[error(transparent)]
     Store(#[from] StoreError),
-    #[error("there is no backup of {0} here; litefs-py backup list shows what there is")]
+    #[error("there is no backup of {0} here; litefs-py backup list shows the available backups")]
     NoBackup(DatabaseName),
-    #[error("{name} was deleted or excluded at {at}; --at restores what it was before")]
+    #[error("{name} was deleted or excluded at {at}; use --at to restore an earlier state")]
     Deleted { name: DatabaseName, at: String },
     #[error("the backup of {name} begins at {begins}")]
     TooEarly { name: DatabaseName, begins: String },
     #[error(
-        "the backup has all databases only from {horizon} on; some may reach further back, one by one"
+        "the backup has all databases only from {horizon} on; single databases may be restorable to an earlier time"
     )]
     Expired { horizon: String },
     #[error("the backup has no state of {name} at this position; the nearest one is {nearest}")]
     NoPosition { name: DatabaseName, nearest: String },
     #[error(
-        "{place} is missing files after transaction {after:016x}; was something removed by hand, or by \
-         a rule of the storage?"
+        "{place} is missing files after transaction {after:016x}; was something removed by hand, or by a \
+         lifecycle rule of the storage?"
     )]
     Gap { place: String, after: u64 },
     #[error("{place} is damaged: {why}")]
@@ -102,7 +106,7 @@ pub enum BackupError {
 }
 
 impl BackupError {
-    /// The target holds something wrong, so another try would fail in the same way.
+    /// The target holds something wrong, so a retry would fail in the same way.
     pub fn is_damage(&self) -> bool {
         matches!(self, Self::Gap { .. } | Self::Damaged { .. })
     }

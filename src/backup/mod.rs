@@ -1,8 +1,8 @@
-//! Continuous backup of all databases to a folder or to S3, in Litestream's layout, and the way back.
+//! Continuous backup of all databases to a directory or to S3, in Litestream's layout, and restores from it.
 //!
 //! The leader reads the pages of a database that have changed, and writes them to the [`target`] as an LTX file
-//! ([`upload`]). The files of a database form *lines*. A line is a folder with one whole copy and what followed it, and
-//! one process writes it. The *catalog* in the target says which lines count ([`layout`]). A leader *claims* the
+//! ([`upload`]). The files of a database form *lines*. A line is a directory with one whole copy and what followed it,
+//! and one process writes it. The *catalog* in the target says which lines count ([`layout`]). A leader *claims* the
 //! catalog before it writes, and from then on no earlier leader can change it. [`restore`] reads a line, and so does
 //! Litestream. A [`drill`] restores everything, to prove that it can be done.
 //!

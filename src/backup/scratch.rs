@@ -1,11 +1,11 @@
-//! Room on the local disk, for files on their way to or from a target.
+//! Temporary space on the local disk, for uploads and downloads.
 
 use std::fs::{self, File};
 use std::path::Path;
 
 use super::error::{BackupError, io_at};
 
-/// Fails unless the disk of this folder or file has so many bytes free.
+/// Fails unless the disk of this directory or file has this many bytes free.
 pub fn check_room(path: &Path, needed: u64) -> Result<(), BackupError> {
     let disk = rustix::fs::statvfs(path).map_err(|error| io_at("reading", path)(error.into()))?;
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
@@ -15,9 +15,10 @@ pub fn check_room(path: &Path, needed: u64) -> Result<(), BackupError> {
     Ok(())
 }
 
-/// Makes a folder that can take so many bytes. They may use half of what is free: a full disk would stop the node.
+/// Creates a directory that can take this many bytes. They may use half of what is free: a full disk would stop the
+/// node.
 pub fn prepare_folder(folder: &Path, bytes: u64) -> Result<(), BackupError> {
-    fs::create_dir_all(folder).map_err(io_at("making", folder))?;
+    fs::create_dir_all(folder).map_err(io_at("creating", folder))?;
     check_room(folder, bytes.saturating_mul(2))
 }
 
@@ -25,7 +26,7 @@ pub fn prepare_folder(folder: &Path, bytes: u64) -> Result<(), BackupError> {
 pub fn unnamed_file(folder: &Path, bytes: u64) -> Result<File, BackupError> {
     prepare_folder(folder, bytes)?;
     let path = folder.join(format!("{:016x}", rand::random::<u64>()));
-    let file = File::create_new(&path).map_err(io_at("making", &path))?;
+    let file = File::create_new(&path).map_err(io_at("creating", &path))?;
     fs::remove_file(&path).map_err(io_at("removing", &path))?;
     Ok(file)
 }

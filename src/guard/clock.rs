@@ -1,8 +1,8 @@
-//! The clock by which a guard trusts its grant.
+//! The clock by which a guard decides whether its grant has expired.
 
 use std::time::Duration;
 
 pub use crate::core::clock::since_boot;
 
-/// Timers stand still during a suspend, so whoever waits for a time of [`since_boot`] looks at it this often.
+/// Timers stop during a suspend, so code that waits for a time of [`since_boot`] polls it at this interval.
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(100);

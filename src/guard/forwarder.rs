@@ -1,7 +1,8 @@
-//! Takes the connections of clients to the instance, wherever it runs.
+//! Forwards the connections of clients to the instance, wherever it runs.
 //!
-//! Rule 60: a connection belongs to one epoch, and is closed when that ends. While there is no instance, new connections
-//! wait. Nothing is read from a client before an instance has accepted its connection, so no byte is ever sent twice.
+//! Rule 60: a connection belongs to one epoch, and is closed when that ends. While there is no instance, new
+//! connections wait. Nothing is read from a client before an instance has accepted its connection, so no byte is ever
+//! sent twice.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -123,7 +124,7 @@ impl Forwarder {
             let header = proxy_header(client.peer_addr()?, client.local_addr()?);
             instance.write_all(header.as_bytes()).await?;
         }
-        // A local instance closes its connections by ending. A remote one may be frozen, or cut off.
+        // A local instance closes its connections by ending. A remote one may be frozen, or behind a network partition.
         let epoch_ends = async {
             let is_over = |route: &Route| {
                 remote_epoch.is_some() && route.remote.map(|(epoch, _)| epoch) != remote_epoch

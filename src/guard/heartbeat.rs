@@ -47,7 +47,7 @@ impl Heartbeat {
         self.report.send_modify(|report| report.instance = instance);
     }
 
-    /// Waits for a renewal that is as `is_wanted` wants it.
+    /// Waits for a renewal for which `is_wanted` returns true.
     pub async fn until(&self, is_wanted: impl Fn(&Renewal) -> bool) -> Renewal {
         let mut renewals = self.renewal.subscribe();
         loop {
@@ -92,7 +92,8 @@ impl Heartbeat {
         }
     }
 
-    /// Follows the application in the node's log, for the forwarder and for a prompt report. `own_node` is that node's name.
+    /// Follows the application in the node's log, for the forwarder and for a prompt report. `own_node` is that node's
+    /// name.
     pub async fn follow(&self, own_node: &str, forwarder: &Forwarder) -> GuardError {
         self.until(|_| true).await;
         let mut index = 0;

@@ -21,7 +21,7 @@ use super::watchdog::{OWN_PROGRAM, TERMINATE};
 const NOT_INHERITED: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC"];
 
 pub struct Instance {
-    /// For reading. Orders are written to its clone, which needs no runtime and never blocks.
+    /// This stream is only read. Orders are written to its clone, which needs no runtime and never blocks.
     watchdog: UnixStream,
     orders: std::os::unix::net::UnixStream,
 }
@@ -59,7 +59,7 @@ pub fn check(payload: &Payload) -> Result<(), GuardError> {
 }
 
 /// Rule 56: ends whatever an earlier guard on this machine has left running. Blocks.
-pub fn take_over(settings: &Settings) -> Result<(), GuardError> {
+pub fn kill_leftovers(settings: &Settings) -> Result<(), GuardError> {
     kill_marked(&marker(settings));
     if let Payload::Unit(unit) = &settings.payload {
         unit.install_drop_in()?;

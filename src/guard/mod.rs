@@ -1,11 +1,12 @@
 //! The guard, `litefs-py run`: it runs an application on this machine for as long as the cluster grants that.
 //!
-//! [`heartbeat`] reports to the node, and so gets and renews the grant. [`supervisor`] starts and stops the instance, checks
-//! its [`health`] and holds the floating [`address`]. The instance runs below a [`watchdog`], a second process that kills it
-//! if the guard dies or freezes. [`forwarder`] takes the connections of clients to wherever the instance runs.
+//! [`heartbeat`] reports to the node, and so gets and renews the grant. [`supervisor`] starts and stops the instance,
+//! checks its [`health`] and holds the floating [`address`]. The instance runs below a [`watchdog`], a second process
+//! that kills it if the guard dies or freezes. [`forwarder`] forwards the connections of clients to wherever the
+//! instance runs.
 //!
-//! The guard decides nothing about data. The log refuses the writes of an instance that has lost its grant, whatever the
-//! guard does (one-instance).
+//! The guard decides nothing about data. The log refuses the writes of an instance that has lost its grant, whatever
+//! the guard does (one-instance).
 //!
 //! May know: `core`. It reaches its node through the trait [`Node`], which `cli` implements.
 

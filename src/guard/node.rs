@@ -10,7 +10,7 @@ pub trait Tunnel: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Tunnel for T {}
 
-/// It is about one application. Each method returns within some seconds.
+/// The node's API for one application. Each method returns within a few seconds.
 pub trait Node: Send + Sync {
     fn report<'a>(
         &'a self,

@@ -35,7 +35,8 @@ fn with_descendants(parents: &BTreeMap<i32, i32>, mut found: Vec<i32>) -> Vec<i3
     found
 }
 
-/// Kills what `find` returns, until it returns nothing. A process that waits for the mount ends when it gets its answer.
+/// Kills what `find` returns, until it returns nothing. A process that waits for the mount ends when it gets its
+/// answer.
 fn kill_all(find: impl Fn() -> Vec<i32>) {
     let mut pause = POLL_INTERVAL;
     loop {

@@ -5,7 +5,8 @@ use std::time::Duration;
 /// After this many failed starts in a row, the application moves.
 const FAILED_STARTS_MAX: u32 = 3;
 
-/// So many crashes in a row are restarted at once. The next ones wait, and after the last the application moves.
+/// The first crashes in a row are restarted at once, and later ones after a delay. After more than `CRASHES_MAX`, the
+/// application moves.
 const CRASHES_WITHOUT_DELAY: u32 = 5;
 const CRASHES_MAX: u32 = 8;
 
@@ -21,7 +22,8 @@ pub struct Restarts {
 }
 
 impl Restarts {
-    /// The pause before the next start. `ready_for` is `None` if the instance was never ready. `None`: give up here.
+    /// The pause before the next start. `ready_for` is `None` if the instance was never ready. Returns `None` if the
+    /// application should move to another machine.
     pub fn after_exit(&mut self, ready_for: Option<Duration>) -> Option<Duration> {
         let Some(ready_for) = ready_for else {
             self.failed_starts += 1;

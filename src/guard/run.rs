@@ -1,4 +1,4 @@
-//! The life of a guard: it checks its settings, registers, serves one grant after the other, and leaves.
+//! The main loop of a guard: it checks its settings, registers, serves one grant after the other, and leaves.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +33,7 @@ struct Guard {
     open_files: Option<u64>,
 }
 
-/// Runs until SIGTERM, SIGINT or SIGHUP. `on_start` is called once nothing speaks against this guard.
+/// Runs until SIGTERM, SIGINT or SIGHUP. `on_start` is called once the guard has passed its checks and is registered.
 pub async fn run(
     settings: Settings,
     node: Arc<dyn Node>,
@@ -109,7 +109,7 @@ async fn check_unused(
     }
 }
 
-/// Each connection takes two descriptors. Returns the limit before, which the application gets.
+/// Each connection takes two descriptors. Returns the previous limit, which the application gets.
 fn raise_open_files() -> Option<u64> {
     let limit = getrlimit(Resource::Nofile);
     // With the lower limit, further clients wait in the backlog.
@@ -153,8 +153,9 @@ impl Guard {
         // Once the first report is accepted, this is the only guard of the application on this machine.
         let Some(registered) = self.until(|_| true).await else { return Ok(()) };
         let settings = Arc::clone(&self.settings);
-        let cleaned = spawn_blocking(move || instance::take_over(&settings)).await;
-        cleaned.map_err(|error| GuardError::system("end the last instance")(error.into()))??;
+        let cleaned = spawn_blocking(move || instance::kill_leftovers(&settings)).await;
+        cleaned
+            .map_err(|error| GuardError::system("kill the previous instance")(error.into()))??;
         self.address.iter().try_for_each(FloatingAddress::remove)?;
         on_start();
         let (mut last_epoch, mut failure) = (registered.answer.index, None);
@@ -179,7 +180,9 @@ impl Guard {
             last_epoch = epoch;
         }
         if timeout(LEAVE_TIMEOUT, self.leave(last_epoch)).await.is_err() {
-            tracing::warn!("the leader has not heard that this guard exits");
+            tracing::warn!(
+                "cannot tell the leader that this guard exits; a grant that it holds will expire"
+            );
         }
         Ok(())
     }

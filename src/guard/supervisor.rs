@@ -22,7 +22,8 @@ use crate::core::applications::InstanceReport;
 /// How long the node may take to prepare the directory.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The health is checked often during the start, and then every second. So many failures in a row move the application.
+/// The health is checked often during the start, and then every second. After `HEALTH_FAILURES_MAX` failures in a row,
+/// the application moves.
 const START_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 const HEALTH_FAILURES_MAX: u32 = 3;
@@ -35,7 +36,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a grant ends on this machine.
 enum End {
-    /// The cluster or the guard's own signal asks for it, so the instance stops in order.
+    /// The cluster or a signal to the guard has requested it, so the instance is stopped gracefully.
     Requested,
     /// The grant is gone, or may be, so the instance is killed.
     Lost,
@@ -128,7 +129,7 @@ impl Supervisor<'_> {
             .await?;
         let failed = |what: &str, error: std::io::Error| End::Failed(format!("{what}: {error}"));
         made.unwrap_or_else(|error| Err(error.into()))
-            .map_err(|error| failed("its directory cannot be made", error))?;
+            .map_err(|error| failed("its directory cannot be created", error))?;
         tracing::info!(epoch = self.epoch, "starting the application");
         let instance =
             Instance::start(&self.settings, self.epoch, self.deadline(), self.open_files);

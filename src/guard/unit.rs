@@ -1,7 +1,7 @@
 //! Runs a systemd service as the instance. All calls block.
 //!
-//! A drop-in makes each start of the service depend on a *permit*, a file that says until when the grant holds. So neither
-//! `Restart=always` nor `systemctl start` starts it on a machine without the grant.
+//! A drop-in makes each start of the service depend on a *permit*, a file that says until when the grant holds. So
+//! neither `Restart=always` nor `systemctl start` starts it on a machine without the grant.
 
 use std::fs;
 use std::io;

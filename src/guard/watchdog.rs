@@ -1,4 +1,4 @@
-//! The watchdog: a process between the guard and the instance. It kills the instance when the grant runs out, so that
+//! The watchdog: a process between the guard and the instance. It kills the instance when the grant expires, so that
 //! happens even if the guard is killed or frozen (Rule 57).
 //!
 //! Its standard input is a socket. The guard sends numbers of 8 bytes, big-endian: a deadline in milliseconds of
@@ -30,12 +30,12 @@ pub const TERMINATE: u64 = 0;
 /// This program, even if its file has been replaced by an upgrade.
 pub const OWN_PROGRAM: &str = "/proc/self/exe";
 
-/// How often systemd is asked about a service whose main process does not tell that it has ended.
+/// How often systemd is asked about a service that has no main process to watch.
 const UNIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 pub async fn run(payload: &Payload) -> io::Result<()> {
     set_child_subreaper(Some(getpid()))?;
-    // systemd and terminals signal all processes at once. The guard then stops the instance in order.
+    // systemd and terminals signal all processes at once. The guard then stops the instance gracefully.
     let _ignored =
         [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()].map(signal);
     let guard = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
@@ -56,7 +56,7 @@ pub async fn run(payload: &Payload) -> io::Result<()> {
     };
     let how = tokio::select! {
         how = instance => how.unwrap_or_else(|error| error.to_string()),
-        () = obey(&mut guard, deadline, unit, &terminate) => "its grant ran out".to_owned(),
+        () = obey(&mut guard, deadline, unit, &terminate) => "its grant expired".to_owned(),
     };
     // The guard may be gone.
     let _ = guard.write_all(how.as_bytes()).await;
@@ -93,7 +93,8 @@ async fn obey(
     }
 }
 
-/// Returns how the main process ended. After [`TERMINATE`], it waits for all processes, because the main one may be a shell.
+/// Returns how the main process ended. After [`TERMINATE`], it waits for all processes, because the main one may be a
+/// shell.
 async fn run_command(
     command: &[OsString],
     mut terminates: watch::Receiver<bool>,
@@ -149,7 +150,7 @@ async fn run_unit(unit: &Unit, mut terminates: watch::Receiver<bool>) -> io::Res
 async fn until_unit_fails(unit: &Unit) -> io::Result<String> {
     on_unit(unit, Unit::start).await?;
     loop {
-        // systemd does not answer while it executes itself anew.
+        // systemd does not answer while it re-executes itself.
         let Ok(state) = on_unit(unit, Unit::state).await else {
             sleep(UNIT_POLL_INTERVAL).await;
             continue;

@@ -7,20 +7,40 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use serde::Serialize;
+use tokio::task::JoinError;
 
+use super::client::ClientError;
 use super::data::litefs_checksum_at;
-use super::messages::Request;
+use super::error::LeaseError;
+use super::messages::{RemoteError, Request};
 use super::node::Litefs;
-use super::positions::{Positions, Stand, compare};
+use super::positions::{Comparison, Positions, compare};
 use super::timing;
 use crate::cluster::LeaseChange;
 use crate::core::{NodeId, Position};
 use crate::mesh::RpcHandler;
 
-/// How long LiteFS may take to tell its status to another node. After that, its files are read.
+/// How long LiteFS may take to report its status for another node. After that, its files are read instead.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(300);
-/// The same, where its files would not do.
+/// How long LiteFS may take to report its status for a comparison, which its files cannot replace.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Why a request of another node was not answered. Its text is sent to that node.
+#[derive(Debug, thiserror::Error)]
+enum AnswerError {
+    #[error("a node may acquire or end the lease only for itself")]
+    OtherNode,
+    #[error("this node is not primary")]
+    NotPrimary,
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Lease(#[from] LeaseError),
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    #[error(transparent)]
+    Task(#[from] JoinError),
+}
 
 impl Litefs {
     /// Answers another node.
@@ -28,15 +48,22 @@ impl Litefs {
     /// # Errors
     /// The text is sent to the other node.
     pub async fn answer(self: &Arc<Self>, from: NodeId, request: &[u8]) -> Result<Bytes, String> {
-        let request: Request =
-            serde_json::from_slice(request).map_err(|error| error.to_string())?;
+        self.dispatch(from, request).await.map_err(|error| error.to_string())
+    }
+
+    async fn dispatch(
+        self: &Arc<Self>,
+        from: NodeId,
+        request: &[u8],
+    ) -> Result<Bytes, AnswerError> {
+        let request: Request = serde_json::from_slice(request)?;
         match request {
             Request::Hello => json(&()),
             Request::Change(change) => {
                 if let LeaseChange::Acquire { node, .. } | LeaseChange::End { node, .. } = &change
                     && *node != from
                 {
-                    return Err("a node takes and ends the lease only for itself".to_owned());
+                    return Err(AnswerError::OtherNode);
                 }
                 json(&self.propose_here(change).await?)
             }
@@ -51,18 +78,21 @@ impl Litefs {
             }
             Request::HandOver { to, asked, within_ms } => {
                 let within = Duration::from_millis(within_ms);
-                json(&self.hand_over(to, Some(asked), within).await)
+                let done = self.hand_over(to, Some(asked), within).await;
+                json(&done.map_err(|error| RemoteError(error.to_string())))
             }
         }
     }
 
     /// Compares another node's databases with those of this node, which must be primary: the
     /// databases of a replica may be about to be overwritten themselves.
-    async fn compare(&self, theirs: Positions) -> Result<BTreeMap<String, Stand>, String> {
-        let status =
-            self.client.status(COMPARE_TIMEOUT).await.map_err(|error| error.to_string())?;
+    async fn compare(
+        &self,
+        theirs: Positions,
+    ) -> Result<BTreeMap<String, Comparison>, AnswerError> {
+        let status = self.client.status(COMPARE_TIMEOUT).await?;
         if !status.primary {
-            return Err("this node is not primary".to_owned());
+            return Err(AnswerError::NotPrimary);
         }
         let folder = self.settings.folder.clone();
         let compared = tokio::task::spawn_blocking(move || {
@@ -74,12 +104,12 @@ impl Litefs {
             };
             theirs.into_iter().map(compare_one).collect()
         });
-        compared.await.map_err(|error| error.to_string())
+        Ok(compared.await?)
     }
 }
 
-fn json(value: &impl Serialize) -> Result<Bytes, String> {
-    serde_json::to_vec(value).map(Bytes::from).map_err(|error| error.to_string())
+fn json(value: &impl Serialize) -> Result<Bytes, AnswerError> {
+    Ok(serde_json::to_vec(value)?.into())
 }
 
 impl RpcHandler for Litefs {

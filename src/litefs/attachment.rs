@@ -12,28 +12,46 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use tokio::task::JoinError;
 use tokio::time::{Instant, sleep};
 
 use super::data::set_litefs_aside;
+use super::error::SetAsideError;
 use super::messages::Request;
 use super::node::Litefs;
-use super::positions::{Positions, Stand};
+use super::positions::{Comparison, Positions};
 use crate::cluster::Holder;
 use crate::core::clock::unix_seconds;
 use crate::core::{DatabaseName, Position};
+use crate::mesh::CallError;
 use crate::store::durable;
 
-/// Between two checks, if no log entry arrives.
+/// The interval between checks while no log entry arrives.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Between two attempts to compare.
+/// The delay before a comparison is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// How long LiteFS may take to tell its status, and the primary to compare.
+/// How long LiteFS may take to report its status, and the primary to compare.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Between two log lines while the databases cannot be compared.
+/// The interval between log lines while the databases cannot be compared.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The file with the last tenure in which LiteFS here was attached or primary.
 const LAST_TENURE_FILE: &str = "last-tenure";
+
+/// Why the databases were not compared with the primary's. The comparison is retried.
+#[derive(Debug, thiserror::Error)]
+enum CompareError {
+    #[error("LiteFS is still attached to the previous primary")]
+    StillAttached,
+    #[error("LiteFS has changed its databases while they were copied")]
+    ChangedDuringCopy,
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error(transparent)]
+    SetAside(#[from] SetAsideError),
+    #[error(transparent)]
+    Task(#[from] JoinError),
+}
 
 /// Lets LiteFS attach to each new primary. Runs until LiteFS has stopped.
 pub async fn keep_attached(litefs: Arc<Litefs>) {
@@ -90,7 +108,7 @@ impl Litefs {
         }
     }
 
-    /// Compares the databases, and then lets LiteFS attach. Tries again until another tenure
+    /// Compares the databases, and then lets LiteFS attach. Retries until another tenure
     /// begins. Returns the databases that LiteFS will overwrite.
     async fn allow_attachment(self: &Arc<Self>, holder: &Holder, last: Option<u64>) -> Positions {
         let mut logged: Option<Instant> = None;
@@ -100,11 +118,11 @@ impl Litefs {
                     *self.attachment.allowed.lock() = Some(holder.tenure);
                     return stale;
                 }
-                Err(why) if logged.is_none_or(|at| at.elapsed() > LOG_INTERVAL) => {
+                Err(error) if logged.is_none_or(|at| at.elapsed() > LOG_INTERVAL) => {
                     let primary = self.name_of(holder.node);
                     tracing::info!(
                         primary,
-                        why,
+                        why = error.to_string(),
                         "cannot compare the databases with the new primary's yet"
                     );
                     logged = Some(Instant::now());
@@ -123,36 +141,37 @@ impl Litefs {
         self: &Arc<Self>,
         holder: &Holder,
         last: Option<u64>,
-    ) -> Result<Positions, String> {
+    ) -> Result<Positions, CompareError> {
         let ours = self.current_status(COMPARE_TIMEOUT).await;
         if ours.primary || ours.attached_to.is_some() {
-            return Err("LiteFS is still attached to the previous primary".to_owned());
+            return Err(CompareError::StillAttached);
         }
         if ours.positions.is_empty() {
             return Ok(Positions::new());
         }
         let compare = Request::Compare(ours.positions.clone());
-        let compared: BTreeMap<String, Stand> =
+        let compared: BTreeMap<String, Comparison> =
             self.ask(holder.node, &compare, COMPARE_TIMEOUT).await?;
         let primary = self.name_of(holder.node);
         // If LiteFS was attached to this primary before, nobody else has written since.
         let same = last == Some(holder.tenure);
         // LiteFS does not touch a database that the primary does not have.
-        let overwritten =
-            |name: &String| matches!(compared.get(name), Some(Stand::Diverged | Stand::Unknown));
+        let overwritten = |name: &String| {
+            matches!(compared.get(name), Some(Comparison::Diverged | Comparison::Unknown))
+        };
         let mut stale = ours.positions.clone();
         stale.retain(|name, _| overwritten(name));
         let kept = ours.positions.into_iter().filter_map(|(name, at)| {
             let why = match compared.get(&name) {
-                Some(Stand::Follows) => return None,
-                Some(Stand::Unknown) if same => return None,
-                Some(Stand::Unknown) => {
+                Some(Comparison::Follows) => return None,
+                Some(Comparison::Unknown) if same => return None,
+                Some(Comparison::Unknown) => {
                     format!("{primary} became primary, and no longer knows its checksum at {at}")
                 }
-                Some(Stand::Diverged) => {
+                Some(Comparison::Diverged) => {
                     format!("{primary} became primary, and has other transactions up to {at}")
                 }
-                Some(Stand::Lacking) | None => format!("{primary} became primary without it"),
+                Some(Comparison::Lacking) | None => format!("{primary} became primary without it"),
             };
             Some((name, at, why))
         });
@@ -162,12 +181,12 @@ impl Litefs {
         }
         let (folder, aside) = (self.settings.folder.clone(), self.settings.aside.clone());
         let set_aside = tokio::task::spawn_blocking(move || set_all_aside(&folder, &aside, kept));
-        let set_aside = set_aside.await.map_err(|error| error.to_string())??;
+        let set_aside = set_aside.await??;
         self.attachment.set_aside.fetch_add(set_aside, Ordering::Relaxed);
         // The copies are good only if LiteFS was attached to nobody in the meantime.
         let now = self.current_status(COMPARE_TIMEOUT).await;
         if now.primary || now.attached_to.is_some() {
-            return Err("LiteFS has changed its databases while they were copied".to_owned());
+            return Err(CompareError::ChangedDuringCopy);
         }
         Ok(stale)
     }
@@ -176,12 +195,16 @@ impl Litefs {
 /// A database, its position, and why it is set aside.
 type Diverged = (String, Position, String);
 
-fn set_all_aside(folder: &Path, aside: &Path, diverged: Vec<Diverged>) -> Result<u64, String> {
+fn set_all_aside(
+    folder: &Path,
+    aside: &Path,
+    diverged: Vec<Diverged>,
+) -> Result<u64, SetAsideError> {
     let mut number = 0;
     for (name, at, why) in diverged {
-        let database = DatabaseName::new(name.clone()).map_err(|error| error.to_string())?;
+        let database = DatabaseName::new(name.clone())?;
         let copied = set_litefs_aside(folder, &database, at, aside, &why, unix_seconds());
-        let copied = copied.map_err(|error| format!("cannot set {name} aside: {error}"))?;
+        let copied = copied.map_err(|source| SetAsideError::Io { name: name.clone(), source })?;
         if let Some(place) = copied {
             tracing::error!(database = name, kept = %place.display(), why, "a database was set aside");
             number += 1;

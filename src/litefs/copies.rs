@@ -9,6 +9,7 @@ use http_body_util::BodyExt;
 use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
 
+use super::client::ClientError;
 use super::messages::Request;
 use super::node::Litefs;
 use super::positions::{LitefsStatus, Positions};
@@ -20,6 +21,17 @@ use crate::store::{SqliteFile, SqliteFileError};
 
 /// How long LiteFS may take to begin an export.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Why a database was not exported to a temporary file.
+#[derive(Debug, thiserror::Error)]
+enum ExportError {
+    #[error(transparent)]
+    File(#[from] std::io::Error),
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    #[error(transparent)]
+    Body(#[from] hyper::Error),
+}
 
 /// A temporary file. Dropping this removes it.
 pub struct Spooled {
@@ -44,12 +56,13 @@ impl Litefs {
         node: NodeId,
         within: Duration,
     ) -> Result<Positions, Unavailable> {
-        let status: Result<LitefsStatus, String> = if node == self.me {
-            self.client.status(within).await.map_err(|error| error.to_string())
+        let status: LitefsStatus = if node == self.me {
+            self.client.status(within).await.map_err(|error| Unavailable(error.to_string()))?
         } else {
-            self.ask(node, &Request::Standing, within).await
+            let answer = self.ask(node, &Request::Standing, within).await;
+            answer.map_err(|error| Unavailable(error.to_string()))?
         };
-        status.map(|status| status.positions).map_err(Unavailable)
+        Ok(status.positions)
     }
 
     /// Lets every node read and check its copy of a database.
@@ -64,7 +77,8 @@ impl Litefs {
             } else {
                 let within_ms = u64::try_from(within.as_millis() / 2).unwrap_or(u64::MAX);
                 let request = Request::Check { database: database.to_owned(), within_ms };
-                self.ask(*node, &request, within).await.unwrap_or_else(|why| Copy::Unread { why })
+                let answer = self.ask(*node, &request, within).await;
+                answer.unwrap_or_else(|error| Copy::Unread { why: error.to_string() })
             };
             (*node, copy)
         });
@@ -92,7 +106,7 @@ impl Litefs {
             };
             let after = self.client.status(left).await.ok();
             if after.and_then(|status| status.positions.get(database).copied()) != Some(position) {
-                "applications write to it all the time".clone_into(&mut why);
+                "the database changed during every attempt to read it".clone_into(&mut why);
                 continue;
             }
             let summed = tokio::task::spawn_blocking(move || {
@@ -124,24 +138,22 @@ impl Litefs {
     /// LiteFS does not export it, or the disk is full.
     pub async fn spool(&self, database: &str) -> Result<(Spooled, u64), TransferError> {
         let spooled = self.export_to_file(database).await;
-        spooled.map_err(TransferError::Unavailable)
+        spooled.map_err(|error| TransferError::Unavailable(error.to_string()))
     }
 
-    async fn export_to_file(&self, database: &str) -> Result<(Spooled, u64), String> {
+    async fn export_to_file(&self, database: &str) -> Result<(Spooled, u64), ExportError> {
         let name = format!("export-{:016x}", rand::random::<u64>());
         let spooled = Spooled { path: self.settings.own.join(name) };
-        let mut file =
-            tokio::fs::File::create_new(&spooled.path).await.map_err(|e| e.to_string())?;
-        let mut body =
-            self.client.export(database, EXPORT_TIMEOUT).await.map_err(|e| e.to_string())?;
+        let mut file = tokio::fs::File::create_new(&spooled.path).await?;
+        let mut body = self.client.export(database, EXPORT_TIMEOUT).await?;
         let mut bytes = 0;
         while let Some(frame) = body.frame().await {
-            if let Ok(data) = frame.map_err(|error| error.to_string())?.into_data() {
-                file.write_all(&data).await.map_err(|error| error.to_string())?;
+            if let Ok(data) = frame?.into_data() {
+                file.write_all(&data).await?;
                 bytes += data.len() as u64;
             }
         }
-        file.flush().await.map_err(|error| error.to_string())?;
+        file.flush().await?;
         Ok((spooled, bytes))
     }
 }

@@ -1,8 +1,7 @@
 //! Imports a database through LiteFS on the primary. Any node can do this.
 //!
 //! LiteFS's import overwrites a database of the same name, so the primary is asked first whether
-//! the name is free. An application could still create such a database at the same moment. LiteFS
-//! has no means against that.
+//! the name is free. An application could still create such a database at the same moment. LiteFS cannot prevent that.
 //!
 //! When the import returns, the primary and this node have the database, and so do all nodes that
 //! are not far behind. It fails if another node became primary in the meantime, because that one
@@ -15,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use super::client::{Client, ClientError, Pieces};
 use super::node::Litefs;
-use super::positions::{LitefsStatus, Positions, takes_the_name};
+use super::positions::{LitefsStatus, Positions, is_existing};
 use crate::cluster::Holder;
 use crate::core::transfer::{Imported, TransferError};
 use crate::core::{DatabaseName, Incarnation, JournalMode, Position};
@@ -29,11 +28,11 @@ const IMPORT_TIMEOUT: Duration = Duration::from_secs(15);
 const BYTES_PER_SECOND_MIN: u64 = 8 << 20;
 /// How long to wait until the other nodes have the database.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
-/// Between two checks whether the database has arrived.
+/// The interval between checks whether the database has arrived.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Bytes that are sent at once.
+/// How many bytes are sent at once.
 const PIECE_BYTES: usize = 1 << 20;
-/// Pieces that are read ahead.
+/// How many pieces are read ahead.
 const PIECES_AHEAD: usize = 4;
 
 impl Litefs {
@@ -149,7 +148,7 @@ fn patch(first: &mut [u8], pages: u32, is_wal: bool) {
 }
 
 fn check_free(name: &DatabaseName, positions: &Positions) -> Result<(), TransferError> {
-    if positions.get(name.as_str()).is_some_and(takes_the_name) {
+    if positions.get(name.as_str()).is_some_and(is_existing) {
         return Err(TransferError::Exists(format!(
             "{name} exists already, and nothing was changed; choose another name, or remove it first"
         )));
@@ -175,7 +174,7 @@ mod tests {
     use crate::core::{Checksum, Txid};
 
     #[test]
-    fn a_name_is_free_that_nobody_has_or_whose_database_was_deleted() {
+    fn unused_and_deleted_names_are_free() {
         let name = DatabaseName::new("a.db").unwrap();
         let at = |checksum| {
             let position = Position { txid: Txid(4), checksum: Checksum(checksum) };
@@ -191,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn the_header_says_size_and_mode() {
+    fn size_and_journal_mode_are_set_in_the_header() {
         let mut first = vec![1; 100];
         patch(&mut first, 0x0102_0304, true);
         assert_eq!((&first[18..20], &first[28..32]), (&[2, 2][..], &[1, 2, 3, 4][..]));

@@ -9,6 +9,7 @@ use tokio::time::sleep;
 
 use super::attachment::keep_attached;
 use super::consul::server::ConsulServer;
+use super::error::HandoverError;
 use super::lease::holding::keep_lease;
 use super::lease::leader::watch_lease;
 use super::node::Litefs;
@@ -17,13 +18,13 @@ use super::tunnel::incoming_tunnels;
 use crate::mesh::StreamHandler;
 use crate::store::durable;
 
-/// How often a stopping primary checks whether a majority is left.
+/// How often a stopping primary checks whether a quorum is still reachable.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Why LiteFS could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum LitefsError {
-    #[error("cannot make the folder {}: {source}", path.display())]
+    #[error("cannot create the directory {}: {source}", path.display())]
     Folder { path: PathBuf, source: io::Error },
     #[error("cannot open a port on 127.0.0.1, through which LiteFS gets its lease: {0}")]
     Port(io::Error),
@@ -77,17 +78,18 @@ impl Litefs {
         }
         // If all nodes stop at the same time, there is soon nobody to hand over to.
         let alone = async {
-            while !self.is_alone() {
+            while !self.lacks_quorum() {
                 sleep(POLL_INTERVAL).await;
             }
         };
         let handed_over = tokio::select! {
             result = self.hand_over(None, None, within) => result,
-            () = alone => Err("no majority is left".to_owned()),
+            () = alone => Err(HandoverError::NoQuorum),
         };
         match handed_over {
             Ok(to) => tracing::info!("handed over to {}", self.name_of(to)),
-            Err(why) => {
+            Err(error) => {
+                let why = error.to_string();
                 tracing::warn!(why, "cannot hand over; the other nodes will elect a primary");
             }
         }

@@ -17,21 +17,27 @@ pub const METHOD: u8 = 90;
 /// A request. `answers` says what each of them returns.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Request {
-    /// Does the node support leases?
+    /// Checks whether the node supports leases.
     Hello,
-    /// To the leader: change the lease.
+    /// Asks the leader to change the lease.
     Change(LeaseChange),
-    /// To the leader: confirm a session.
+    /// Asks the leader to confirm a session.
     Renew { session: String },
-    /// The status of the node's LiteFS.
+    /// Asks for the status of the node's LiteFS.
     Standing,
-    /// To the primary: compare these positions with its own.
+    /// Asks the primary to compare these positions with its own.
     Compare(Positions),
-    /// Read the node's copy of a database, and check it.
+    /// Asks the node to read and check its copy of a database.
     Check { database: String, within_ms: u64 },
-    /// To the primary: hand the lease over. `asked`: who asked for it.
+    /// Asks the primary to hand the lease over. `asked` says who requested the switchover.
     HandOver { to: Option<NodeId>, asked: String, within_ms: u64 },
 }
+
+/// The error in the answer to [`Request::HandOver`]. It is sent as plain text.
+#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
+#[serde(transparent)]
+#[error("{0}")]
+pub struct RemoteError(pub String);
 
 impl Litefs {
     /// Sends a request to another node.
@@ -39,16 +45,6 @@ impl Litefs {
     /// # Errors
     /// The node cannot be reached, did not answer in time, or refused.
     pub(super) async fn ask<T: DeserializeOwned>(
-        &self,
-        node: NodeId,
-        request: &Request,
-        within: Duration,
-    ) -> Result<T, String> {
-        self.try_ask(node, request, within).await.map_err(|error| error.to_string())
-    }
-
-    /// Like [`Self::ask`], for callers that tell errors apart.
-    pub(super) async fn try_ask<T: DeserializeOwned>(
         &self,
         node: NodeId,
         request: &Request,

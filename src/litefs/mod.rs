@@ -20,9 +20,9 @@
 //! | [`lease`] | decides which node is primary |
 //! | [`consul`] | answers LiteFS's requests for the lease |
 //! | [`attachment`] | compares databases before LiteFS attaches to a new primary |
-//! | [`switchover`], [`import`], [`copies`] | what users ask for |
-//! | [`messages`], [`answers`] | between the nodes |
-//! | [`data`] | LiteFS's data folder |
+//! | [`switchover`], [`import`], [`copies`] | the operations that users request |
+//! | [`messages`], [`answers`] | requests between the nodes |
+//! | [`data`] | LiteFS's data directory |
 //! | [`yml`] | converts a `litefs.yml` |
 //!
 //! Promises:
@@ -31,7 +31,7 @@
 //!   node gets it only when the old primary has certainly stopped writing ([`timing`]). A daemon
 //!   without a quorum stops its LiteFS ([`lease::holding`]). A paused daemon's LiteFS is killed
 //!   ([`process::guard`]).
-//! - caught-up: the leader chooses the next primary after a majority has reported its positions
+//! - caught-up: the leader chooses the next primary after a quorum has reported its positions
 //!   ([`lease::election`]).
 //! - nothing-discarded: databases that LiteFS would overwrite are copied aside first
 //!   ([`attachment`]).
@@ -39,9 +39,9 @@
 //!   live, with the safe answer if there is no better one ([`consul`]).
 //! - authenticated-access: everything listens on 127.0.0.1. Between nodes, LiteFS's traffic goes through
 //!   the mesh ([`tunnel`]).
-//! - converges: whatever ends is started again.
+//! - converges: LiteFS is restarted whenever it exits.
 //!
-//! May know: `raft`, `mesh`, `cluster`; and for LiteFS's data folder `store`, `ltx` and `sqlite`.
+//! May know: `raft`, `mesh`, `cluster`; and for LiteFS's data directory `store`, `ltx` and `sqlite`.
 
 mod answers;
 mod attachment;
@@ -49,6 +49,7 @@ mod client;
 mod consul;
 mod copies;
 mod data;
+mod error;
 mod import;
 mod lease;
 mod lifecycle;

@@ -75,9 +75,9 @@ pub struct ProcessState {
 /// This node's part in the lease.
 #[derive(Default)]
 pub struct LeaseState {
-    /// For the leader: when the holder's session was last renewed.
+    /// On the leader: when the holder's session was last renewed.
     pub renewals: Mutex<Renewals>,
-    /// For the holder: how recently a quorum has confirmed the lease.
+    /// On the holder: how recently a quorum has confirmed the lease.
     pub confirmation: Mutex<Confirmation>,
     /// Sessions for which the lease was requested. The log may have granted it although LiteFS was
     /// told otherwise.
@@ -155,7 +155,7 @@ impl Litefs {
     }
 
     /// Whether so few voters can be reached that nothing can be committed.
-    pub(super) fn is_alone(&self) -> bool {
+    pub(super) fn lacks_quorum(&self) -> bool {
         let voters = self.raft.membership().borrow().voters.clone();
         !self.mesh.reaches_majority(&voters)
     }
@@ -173,7 +173,7 @@ impl Litefs {
     }
 
     async fn status_from_files(&self) -> LitefsStatus {
-        // If the process has ended, its positions are all that is left in here.
+        // If the process has ended, this status has nothing but its positions.
         let known = self.seen();
         let folder = self.settings.folder.clone();
         let read = tokio::task::spawn_blocking(move || {

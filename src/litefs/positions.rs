@@ -37,7 +37,7 @@ pub fn position(txid: &str, checksum: &str) -> Option<Position> {
 
 /// Whether a database with this position exists. LiteFS still lists a deleted one, with an empty
 /// checksum.
-pub fn takes_the_name(position: &Position) -> bool {
+pub fn is_existing(position: &Position) -> bool {
     position.checksum != Checksum(Checksum::FLAG)
 }
 
@@ -53,7 +53,7 @@ pub fn total(positions: &Positions) -> u128 {
 
 /// How a database of a replica compares with that of the primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Stand {
+pub enum Comparison {
     /// The primary has the same transactions, and perhaps later ones.
     Follows,
     /// The replica has transactions that the primary does not have. LiteFS would overwrite them.
@@ -66,15 +66,15 @@ pub enum Stand {
 
 /// Compares a database of a replica (`ours`) with that of the primary (`theirs`). `then`: the
 /// primary's checksum after the replica's last transaction, if it still knows it.
-pub fn compare(ours: Position, theirs: Option<Position>, then: Option<Checksum>) -> Stand {
-    let Some(theirs) = theirs else { return Stand::Lacking };
-    let same = |same: bool| if same { Stand::Follows } else { Stand::Diverged };
+pub fn compare(ours: Position, theirs: Option<Position>, then: Option<Checksum>) -> Comparison {
+    let Some(theirs) = theirs else { return Comparison::Lacking };
+    let same = |same: bool| if same { Comparison::Follows } else { Comparison::Diverged };
     match ours.txid.cmp(&theirs.txid) {
-        std::cmp::Ordering::Greater => Stand::Diverged,
+        std::cmp::Ordering::Greater => Comparison::Diverged,
         std::cmp::Ordering::Equal => same(ours.checksum == theirs.checksum),
         std::cmp::Ordering::Less => match then {
             Some(checksum) => same(ours.checksum == checksum),
-            None => Stand::Unknown,
+            None => Comparison::Unknown,
         },
     }
 }
@@ -93,21 +93,21 @@ mod tests {
         assert_eq!(position("", "8000000000000007"), None);
     }
 
-    /// nothing-discarded: what would be overwritten is seen, and what goes on is left alone.
+    /// nothing-discarded: a database that would be overwritten is told apart from one that is only behind.
     #[test]
     fn a_replica_is_compared_with_its_primary() {
         let then = |checksum| Some(Checksum(Checksum::FLAG | checksum));
-        assert_eq!(compare(at(5, 1), Some(at(5, 1)), None), Stand::Follows);
-        assert_eq!(compare(at(5, 1), Some(at(5, 2)), None), Stand::Diverged);
-        assert_eq!(compare(at(6, 1), Some(at(5, 1)), then(1)), Stand::Diverged);
-        assert_eq!(compare(at(4, 1), Some(at(5, 1)), then(1)), Stand::Follows);
-        assert_eq!(compare(at(4, 1), Some(at(5, 1)), then(2)), Stand::Diverged);
-        assert_eq!(compare(at(4, 1), Some(at(5, 1)), None), Stand::Unknown);
-        assert_eq!(compare(at(4, 1), None, None), Stand::Lacking);
+        assert_eq!(compare(at(5, 1), Some(at(5, 1)), None), Comparison::Follows);
+        assert_eq!(compare(at(5, 1), Some(at(5, 2)), None), Comparison::Diverged);
+        assert_eq!(compare(at(6, 1), Some(at(5, 1)), then(1)), Comparison::Diverged);
+        assert_eq!(compare(at(4, 1), Some(at(5, 1)), then(1)), Comparison::Follows);
+        assert_eq!(compare(at(4, 1), Some(at(5, 1)), then(2)), Comparison::Diverged);
+        assert_eq!(compare(at(4, 1), Some(at(5, 1)), None), Comparison::Unknown);
+        assert_eq!(compare(at(4, 1), None, None), Comparison::Lacking);
     }
 
     #[test]
-    fn one_holds_all_of_another_or_not() {
+    fn holds_all_of_compares_every_database() {
         let of = |list: &[(&str, u64)]| {
             list.iter().map(|(name, txid)| ((*name).to_owned(), at(*txid, 0))).collect()
         };

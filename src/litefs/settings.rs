@@ -13,11 +13,11 @@ use crate::core::config::{Config, LogLevel, show_duration};
 #[allow(clippy::struct_excessive_bools)] // as LiteFS's own configuration has them
 pub struct Settings {
     pub binary: Option<PathBuf>,
-    /// LiteFS's data folder.
+    /// LiteFS's data directory.
     pub folder: PathBuf,
-    /// The folder for databases that are set aside.
+    /// The directory for databases that are set aside.
     pub aside: PathBuf,
-    /// The daemon's folder for LiteFS's configuration file and notes about it.
+    /// The daemon's directory for LiteFS's configuration file and notes about it.
     pub own: PathBuf,
     pub mount: PathBuf,
     pub allow_other: bool,
@@ -37,7 +37,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// `own`, `aside`: folders in the node's data folder.
+    /// `own`, `aside`: directories in the node's data directory.
     #[must_use]
     pub fn new(config: &Config, own: PathBuf, aside: PathBuf) -> Self {
         let litefs = config.litefs.clone();
@@ -118,7 +118,7 @@ mod tests {
     use crate::core::config::example;
 
     #[test]
-    fn the_configuration_says_what_ours_says() {
+    fn the_configuration_for_litefs_has_the_settings_of_the_node() {
         let mut config = example();
         config.mount.path = "/a b/\"$HOME\"".into();
         config.litefs.snapshot_timeout = Duration::from_secs(90);

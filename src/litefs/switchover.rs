@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use super::messages::Request;
+use super::error::HandoverError;
+use super::messages::{RemoteError, Request};
 use super::node::Litefs;
 use super::positions::{LitefsStatus, Positions, holds_all_of};
 use crate::cluster::LeaseChange;
@@ -29,8 +30,8 @@ const HALT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long any other request to LiteFS may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the target may take to acquire the lease.
-const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Between two checks.
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The interval between checks whether the target has caught up, or has acquired the lease.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Litefs {
@@ -49,12 +50,14 @@ impl Litefs {
         let holder = self.raft.state().lease().holder().ok_or_else(no_primary)?.node;
         if holder == self.me {
             let done = self.hand_over(to, Some(asked), within).await;
-            return done.map_err(SwitchoverError::Unavailable);
+            return done.map_err(|error| SwitchoverError::Unavailable(error.to_string()));
         }
         let within_ms = u64::try_from(within.as_millis()).unwrap_or(u64::MAX);
         let request = Request::HandOver { to, asked, within_ms };
-        let done = self.ask::<Result<NodeId, String>>(holder, &request, within + REQUEST_TIMEOUT);
-        done.await.flatten().map_err(SwitchoverError::Unavailable)
+        let answer = self.ask(holder, &request, within + REQUEST_TIMEOUT).await;
+        let done: Result<NodeId, RemoteError> =
+            answer.map_err(|error| SwitchoverError::Unavailable(error.to_string()))?;
+        done.map_err(|RemoteError(why)| SwitchoverError::Unavailable(why))
     }
 
     /// Hands the lease over. This node must be primary.
@@ -63,21 +66,22 @@ impl Litefs {
         to: Option<NodeId>,
         asked: Option<String>,
         within: Duration,
-    ) -> Result<NodeId, String> {
+    ) -> Result<NodeId, HandoverError> {
         let _guard = self.switchover.lock().await;
-        let ours = self.client.status(REQUEST_TIMEOUT).await.map_err(|error| error.to_string())?;
+        let ours = self.client.status(REQUEST_TIMEOUT).await?;
         if !ours.primary {
-            return Err("this node is not primary".to_owned());
+            return Err(HandoverError::NotPrimary);
         }
         let (target, seen) = self.target(to, &ours.positions).await?;
         // From now on only the target can acquire the lease, once it is handed over.
         let choose = LeaseChange::Choose { node: target, asked: asked.clone() };
-        self.propose(choose, REQUEST_TIMEOUT).await?.map_err(|refused| refused.to_string())?;
+        self.propose(choose, REQUEST_TIMEOUT).await??;
         let lock = i64::from(rand::random::<u32>());
         let mut halted = Vec::new();
         let within = within.min(WRITES_BLOCKED_MAX);
-        let handed = timeout(within, self.halt_and_hand(&seen, target, lock, &mut halted)).await;
-        let handed = handed.unwrap_or_else(|_| Err(format!("not done within {within:?}")));
+        let handed =
+            timeout(within, self.halt_and_hand_over(&seen, target, lock, &mut halted)).await;
+        let handed = handed.unwrap_or(Err(HandoverError::Timeout(within)));
         for name in &halted {
             if let Err(error) = self.client.unhalt(name, lock, REQUEST_TIMEOUT).await {
                 tracing::warn!(database = name, %error, "cannot release a HALT lock; it will expire");
@@ -86,7 +90,8 @@ impl Litefs {
         if handed.is_err() && self.holds_lease() {
             // Otherwise the target could acquire the lease later.
             let back = LeaseChange::Choose { node: self.me, asked: None };
-            if let Err(why) = self.propose(back, REQUEST_TIMEOUT).await {
+            if let Err(error) = self.propose(back, REQUEST_TIMEOUT).await {
+                let why = error.to_string();
                 tracing::warn!(why, "cannot take back the choice of the next primary");
             }
         }
@@ -104,18 +109,18 @@ impl Litefs {
         &self,
         to: Option<NodeId>,
         ours: &Positions,
-    ) -> Result<(NodeId, LitefsStatus), String> {
+    ) -> Result<(NodeId, LitefsStatus), HandoverError> {
         let membership = self.raft.membership().borrow().clone();
         if let Some(to) = to {
             let name = self.name_of(to);
             if !membership.voters.contains(&to) {
-                return Err(format!("{name} does not vote, and so cannot be primary"));
+                return Err(HandoverError::NotVoter(name));
             }
             if to == self.me {
-                return Err(format!("{name} is primary already"));
+                return Err(HandoverError::AlreadyPrimary(name));
             }
             if self.mesh.peer_state(to) != Some(PeerEventKind::Up) {
-                return Err(format!("{name} is not reachable"));
+                return Err(HandoverError::Unreachable(name));
             }
         }
         let answers = self.all_statuses().await;
@@ -136,8 +141,8 @@ impl Litefs {
         let attached = answers.into_iter().filter(fits);
         let best = attached.min_by_key(|(_, seen)| lacks(seen));
         best.ok_or_else(|| match to {
-            Some(to) => format!("{}'s LiteFS is not attached to this one", self.name_of(to)),
-            None => "no other node's LiteFS is attached to this one".to_owned(),
+            Some(to) => HandoverError::NotAttached(self.name_of(to)),
+            None => HandoverError::NoneAttached,
         })
     }
 
@@ -145,27 +150,30 @@ impl Litefs {
     async fn halt_others(
         &self,
         lock: i64,
-        stands: &mut Positions,
+        positions: &mut Positions,
         halted: &mut Vec<String>,
-    ) -> Result<bool, String> {
-        let there =
-            self.client.status(REQUEST_TIMEOUT).await.map_err(|error| error.to_string())?.positions;
+    ) -> Result<bool, HandoverError> {
+        let there = self.client.status(REQUEST_TIMEOUT).await?.positions;
         let mut any = false;
         for name in there.into_keys() {
-            if stands.contains_key(&name) {
+            if positions.contains_key(&name) {
                 continue;
             }
             any = true;
-            // First, because the lock must be released even if LiteFS's answer is lost.
+            // Record the name first, because the lock must be released even if LiteFS's answer is lost.
             halted.push(name.clone());
-            let at = self.client.halt(&name, lock, HALT_TIMEOUT).await;
-            stands.insert(name, at.map_err(|error| error.to_string())?);
+            let at = self.client.halt(&name, lock, HALT_TIMEOUT).await?;
+            positions.insert(name, at);
         }
         Ok(any)
     }
 
     /// Waits until a node has all these transactions.
-    async fn has_everything(&self, target: NodeId, stands: &Positions) -> Result<(), String> {
+    async fn wait_until_caught_up(
+        &self,
+        target: NodeId,
+        positions: &Positions,
+    ) -> Result<(), HandoverError> {
         loop {
             let theirs: LitefsStatus =
                 self.ask(target, &Request::Standing, REQUEST_TIMEOUT).await?;
@@ -173,37 +181,36 @@ impl Litefs {
             let gone =
                 !theirs.running || theirs.attached_to.is_some_and(|to| to != self.settings.name);
             if gone {
-                return Err(format!("{} is no longer attached", self.name_of(target)));
+                return Err(HandoverError::Detached(self.name_of(target)));
             }
-            if holds_all_of(&theirs.positions, stands) {
+            if holds_all_of(&theirs.positions, positions) {
                 return Ok(());
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn halt_and_hand(
+    async fn halt_and_hand_over(
         &self,
         seen: &LitefsStatus,
         target: NodeId,
         lock: i64,
         halted: &mut Vec<String>,
-    ) -> Result<(), String> {
-        let mut stands = Positions::new();
+    ) -> Result<(), HandoverError> {
+        let mut positions = Positions::new();
         // Repeat this, because an application may create a database in the meantime.
-        while self.halt_others(lock, &mut stands, halted).await? {
-            self.has_everything(target, &stands).await?;
+        while self.halt_others(lock, &mut positions, halted).await? {
+            self.wait_until_caught_up(target, &positions).await?;
         }
-        let handed = self.client.hand_over(&seen.litefs_id, REQUEST_TIMEOUT).await;
-        handed.map_err(|error| error.to_string())?;
+        self.client.hand_over(&seen.litefs_id, REQUEST_TIMEOUT).await?;
         let begun = Instant::now();
         loop {
             let state = self.raft.state();
             if state.lease().holder().is_some_and(|holder| holder.node == target) {
                 return Ok(());
             }
-            if begun.elapsed() > TAKEOVER_TIMEOUT {
-                return Err(format!("{} did not take over", self.name_of(target)));
+            if begun.elapsed() > ACQUIRE_TIMEOUT {
+                return Err(HandoverError::NotAcquired(self.name_of(target)));
             }
             sleep(POLL_INTERVAL).await;
         }

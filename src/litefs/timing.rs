@@ -1,4 +1,4 @@
-//! All times of the lease. They follow from its time to live (`litefs.ttl`).
+//! The timeouts of the lease. They are derived from its time to live (`litefs.ttl`).
 //!
 //! Time counts from when the last renewal was requested that a quorum confirmed:
 //!
@@ -6,7 +6,7 @@
 //! - LiteFS may write for [`confirmed`] after the last confirmed renewal,
 //! - LiteFS renews at the daemon every half of [`LITEFS_TTL`], and stops writing at once when the
 //!   daemon refuses,
-//! - if the daemon does not answer, LiteFS stops writing after [`ALONE`] (measured; `tests/litefs`
+//! - if the daemon does not answer, LiteFS stops writing after [`UNANSWERED_WRITE_TIME`] (measured; `tests/litefs`
 //!   checks it),
 //! - if the daemon is paused, LiteFS is killed after [`silent_daemon`],
 //! - after [`lost`], the leader gives the lease to another node.
@@ -16,8 +16,8 @@ use std::time::Duration;
 /// The time to live in LiteFS's own configuration. LiteFS renews its session every half of it.
 pub const LITEFS_TTL: Duration = Duration::from_secs(1);
 
-/// How long LiteFS goes on writing after a renewal that was not answered.
-const ALONE: Duration = Duration::from_secs(1);
+/// How long LiteFS keeps writing after a renewal that was not answered.
+const UNANSWERED_WRITE_TIME: Duration = Duration::from_secs(1);
 
 /// Allows for timers that are late, and for clocks that run at different speeds.
 const MARGIN: Duration = Duration::from_millis(100);
@@ -27,7 +27,7 @@ pub fn answer(ttl: Duration) -> Duration {
     (ttl / 8).clamp(Duration::from_millis(100), Duration::from_millis(500))
 }
 
-/// Between two renewals of the lease by the daemon.
+/// The interval at which the daemon renews the lease.
 pub fn renew_each(ttl: Duration) -> Duration {
     (ttl / 8).min(Duration::from_secs(1))
 }
@@ -41,7 +41,11 @@ pub fn confirmed(ttl: Duration) -> Duration {
 /// After this time without a renewal, the old primary has certainly stopped writing (one-primary).
 /// The leader counts from when it confirmed the last renewal.
 pub fn lost(ttl: Duration) -> Duration {
-    confirmed(ttl) + LITEFS_TTL / 2 + answer(ttl) + ALONE.max(silent_daemon(ttl)) + MARGIN
+    confirmed(ttl)
+        + LITEFS_TTL / 2
+        + answer(ttl)
+        + UNANSWERED_WRITE_TIME.max(silent_daemon(ttl))
+        + MARGIN
 }
 
 /// How long the daemon may be silent before the guard kills LiteFS.
@@ -71,7 +75,10 @@ mod tests {
             // The last time that it was allowed to write, and its next renewal.
             let asks = confirmed(ttl) + LITEFS_TTL / 2;
             assert!(lost(ttl) > asks + answer(ttl), "the daemon refuses");
-            assert!(lost(ttl) > asks + answer(ttl) + ALONE, "the daemon does not answer");
+            assert!(
+                lost(ttl) > asks + answer(ttl) + UNANSWERED_WRITE_TIME,
+                "the daemon does not answer"
+            );
             assert!(lost(ttl) > asks + silent_daemon(ttl), "the daemon is paused just before");
             assert!(answer(ttl) * 2 <= LITEFS_TTL, "far below the time to live");
             assert!(renew_each(ttl) + answer(ttl) <= confirmed(ttl), "one may fail");

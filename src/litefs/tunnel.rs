@@ -5,7 +5,7 @@
 //!
 //! LiteFS reads its replication stream without a time limit. So the tunnel closes a connection when
 //!
-//! - the other node is silent: it sends empty frames as signs of life,
+//! - the other node is silent: it sends empty frames as heartbeats,
 //! - the other LiteFS is silent: it sends something every second,
 //! - another node becomes primary. Nothing from the previous one may arrive after that.
 
@@ -25,7 +25,7 @@ use tokio::time::{Instant, interval, timeout};
 use crate::core::NodeId;
 use crate::mesh::{Connection, FrameReceiver, FrameSender, Mesh, Purpose, StreamHandler};
 
-/// Between two empty frames.
+/// The interval between empty frames.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the other node may be silent.
 const NODE_SILENCE_MAX: Duration = Duration::from_secs(3);
@@ -35,7 +35,7 @@ const LITEFS_SILENCE_MAX: Duration = Duration::from_secs(5);
 /// How long LiteFS may take to read what arrives. It waits for readers of its databases, so this is
 /// long.
 const WRITE_TIMEOUT: Duration = Duration::from_mins(1);
-/// Bytes that are read at once.
+/// How many bytes are read at once.
 const READ_BUFFER: usize = 64 << 10;
 
 /// The local ports that lead to the LiteFS of other nodes.

@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn grows_to_its_bound_and_starts_anew() {
+    fn the_delay_grows_to_its_limit_and_can_be_reset() {
         let mut backoff = Backoff::new();
         assert!(backoff.wait() <= DELAY_MIN);
         for _ in 0..20 {

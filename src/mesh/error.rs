@@ -12,28 +12,28 @@ pub enum Rejection {
         "it does not know this node as a member; add the member there, or check its name and id"
     )]
     UnknownMember,
-    /// From an earlier version, which does not tell the two apart.
+    /// The other node runs an earlier version, which does not tell unknown nodes from removed ones.
     #[error("it does not know this node as a member, or not any more")]
     UnknownOrRemoved,
     #[error("this node was removed from the cluster")]
     Removed,
-    #[error("it is another node than the one meant; check the addresses and ids")]
+    #[error("it is not the expected node; check the addresses and ids")]
     WrongNode,
     #[error("it uses another version of the protocol; upgrade one of the two")]
     Version,
 }
 
-/// Setting up the mesh, listening and connecting.
+/// Why setting up the mesh, listening or connecting failed.
 #[derive(Debug, thiserror::Error)]
 pub enum MeshError {
-    #[error("the mesh must be made within a tokio runtime")]
+    #[error("the mesh must be created within a tokio runtime")]
     NoRuntime,
     #[error(transparent)]
     Name(#[from] IdentityNameError),
     #[error("node {id} ({name:?}): two members have this id or name")]
     Duplicate { id: NodeId, name: String },
     #[error(
-        "this node's certificate or key cannot be used: {reason}; issue it anew with this cluster's CA"
+        "this node's certificate or key cannot be used: {reason}; reissue it with this cluster's CA"
     )]
     Identity { reason: String },
     #[error(transparent)]
@@ -70,7 +70,7 @@ pub enum CallError {
     #[error("node {node}: no process listens there")]
     Refused { node: NodeId },
     #[error(
-        "node {node} cannot be reached; check that it runs, and that a majority of the nodes does"
+        "node {node} cannot be reached; check that it is running, and that the cluster has a quorum"
     )]
     NotConnected { node: NodeId, waited: Duration },
     #[error("node {node} is still busy with other calls of this node; try again")]

@@ -30,7 +30,7 @@ pub struct Stranger {
     pub index: u64,
 }
 
-/// Follows the hello: the index of the entry with both nodes as members, plus one; 0: there is
+/// Encodes what follows the hello: the index of the entry with both nodes as members, plus one; 0: there is
 /// none.
 pub fn encode_listed(index: Option<u64>) -> [u8; 8] {
     index.map_or(0, |index| index.saturating_add(1)).to_be_bytes()
@@ -46,7 +46,7 @@ pub fn decode_listed(rest: &[u8]) -> Option<Listed> {
     Some(Listed(u64::from_be_bytes(*listed).checked_sub(1)))
 }
 
-/// Follows the verdict: whether the dialer was removed, and the number of this process.
+/// Encodes what follows the verdict: whether the dialer was removed, and the number of this process.
 pub fn encode_answer(removed: bool, process: u64) -> [u8; 9] {
     let mut bytes = [0; 9];
     bytes[0] = u8::from(removed);

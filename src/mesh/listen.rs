@@ -11,11 +11,11 @@ use tokio::task::{JoinHandle, JoinSet};
 
 use super::calls::server;
 use super::connection::handshake::{Admitted, Listener, NotAdmitted, admit};
-use super::joining::door;
+use super::joining::exchange;
 use super::shared::Shared;
 use super::{Handlers, LogThrottle, MeshError, Purpose};
 
-/// Handshakes at the same time. Further connections are refused at once, so that strangers cannot
+/// The most handshakes that run at the same time. Further connections are refused at once, so that strangers cannot
 /// use up memory.
 const HANDSHAKES_MAX: usize = 512;
 /// The pause after a failed accept, for example because no file descriptors are left.
@@ -130,7 +130,9 @@ async fn serve_connection(
     let (from, purpose, connection) = match admitted {
         Ok(Admitted::Member { from, purpose, connection }) => (from, purpose, connection),
         // A new node counts as a handshake until it has been answered.
-        Ok(Admitted::Joiner(connection)) => return door::serve(connection, handlers.joins).await,
+        Ok(Admitted::Joiner(connection)) => {
+            return exchange::serve(connection, handlers.joins).await;
+        }
         Err(NotAdmitted::Itself) => return,
         Err(reason) => {
             if let NotAdmitted::Rejected { stranger: Some(stranger), .. } = &reason {
@@ -140,7 +142,7 @@ async fn serve_connection(
         }
     };
     drop(handshaking);
-    // The peer is up, so the keeper of the connection to it need not wait before its next attempt.
+    // The peer is up, so the task that reconnects to it need not wait before its next attempt.
     let _ = shared.arrivals.send(from);
     let handled = async {
         match purpose {

@@ -20,7 +20,7 @@
 //!    `<node>.<cluster>.litefs.internal`.
 //! 3. The node that connects sends a hello: version, its own id, and the id that it wants to reach.
 //!    The other one answers with its version and a verdict. Later versions append more
-//!    (`connection/greeting.rs`), which earlier ones ignore.
+//!    (`greeting.rs`), which earlier ones ignore.
 //! 4. Frames in both directions: a length (4 bytes, big-endian), then that many bytes.
 //!
 //! The room knows only `core`.
@@ -36,7 +36,7 @@ pub mod greeting;
 mod handler;
 mod identity;
 mod joining;
-mod keeper;
+mod link;
 mod listen;
 mod members;
 mod node;
@@ -59,11 +59,11 @@ pub use identity::ca::{
 };
 pub use identity::names::IdentityNameError;
 pub use identity::token::{JoinToken, TokenError, ca_sha256, secret_sha256};
-pub use joining::door::{JoinError, ask_to_join};
+pub use joining::exchange::{JoinError, ask_to_join};
 pub use joining::messages::{
     Admission, CLOCK_OFF, JoinAnswer, JoinHandler, JoinRequest, Member, NoJoins,
 };
-pub use keeper::{PeerEvent, PeerEventKind};
+pub use link::{PeerEvent, PeerEventKind};
 pub use listen::Listening;
 pub use members::Peer;
 pub use node::{Mesh, MeshConfig};

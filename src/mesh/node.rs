@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout_at};
 use super::calls::caller::Caller;
 use super::connection::handshake::Dialer;
 use super::identity::names;
-use super::keeper::{Link, State};
+use super::link::{Link, State};
 use super::listen::{self, Listening};
 use super::members::Members;
 use super::shared::Shared;
@@ -26,7 +26,7 @@ use crate::mesh::framing::log_throttle::LogThrottle;
 use crate::mesh::greeting::{LogMembers, Stranger};
 use crate::mesh::tls::Tls;
 
-/// The events that are kept for a slow receiver.
+/// How many events are buffered for a slow receiver.
 const EVENTS_MAX: usize = 256;
 
 /// The settings of a mesh.
@@ -177,7 +177,7 @@ impl Mesh {
     }
 
     /// Whether the node that answers at an address in the name of this one is this process; `None`:
-    /// none answers so.
+    /// no node answers in this name.
     pub async fn is_self_at(&self, address: &str) -> Option<bool> {
         let shared = &self.inner.shared;
         let there = Peer { address: address.to_owned(), ..shared.me.clone() };
@@ -259,7 +259,7 @@ impl Mesh {
             if let Some(outcome) = outcome {
                 return outcome;
             }
-            // The connection broke before the call was sent, and the keeper is about to notice.
+            // The connection broke before the call was sent, and the link's task is about to notice.
             match timeout_at(deadline, state.changed()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return Err(CallError::UnknownPeer(to)),
@@ -289,7 +289,7 @@ impl Mesh {
         of.iter().filter(up).count() * 2 > of.len()
     }
 
-    /// Must not be kept during a wait: when a peer is removed, its connection must be closed.
+    /// The caller must not hold the link while it waits: when a peer is removed, its connection must be closed.
     fn link(&self, node: NodeId) -> Option<Arc<Link>> {
         self.inner.links.lock().get(&node).map(Arc::clone)
     }

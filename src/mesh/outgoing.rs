@@ -33,8 +33,8 @@ pub fn certificate_advice(error: &ureq::Error) -> &'static str {
     }
 }
 
-/// The proxy that the environment names for a URL. ureq would send all requests to the first one that it finds, whatever
-/// their scheme (`Proxy::try_from_env`).
+/// The proxy that the environment names for a URL. ureq would send all requests to the first one that it finds,
+/// whatever their scheme (`Proxy::try_from_env`).
 fn proxy_for(url: &str, variable: impl Fn(&str) -> Option<String>) -> Option<String> {
     let uri: Uri = url.parse().ok()?;
     let host = uri.host()?.trim_matches(['[', ']']).to_ascii_lowercase();

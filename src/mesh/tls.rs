@@ -164,11 +164,11 @@ pub fn wrong_clock(error: &std::io::Error) -> Option<&'static str> {
         rustls::Error::InvalidCertificate(
             E::Expired | E::ExpiredContext { .. } | E::NotValidYet | E::NotValidYetContext { .. },
         ) => Some(
-            "by this machine's clock, its certificate has run out or does not hold yet: compare the clocks \
+            "by this machine's clock, its certificate has expired or is not valid yet: compare the clocks \
              (date), and set them (NTP)",
         ),
         rustls::Error::AlertReceived(rustls::AlertDescription::CertificateExpired) => Some(
-            "by the other machine's clock, this node's certificate has run out or does not hold yet: \
+            "by the other machine's clock, this node's certificate has expired or is not valid yet: \
              compare the clocks (date), and set them (NTP)",
         ),
         _ => None,

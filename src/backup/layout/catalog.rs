@@ -1,8 +1,8 @@
 //! The catalog of a target: who writes it, and which lines count.
 //!
 //! It is a series of numbered JSON files, its *revisions*. A writer creates the number after the one that it knows, and
-//! the storage refuses that if the name is taken. So a leader that was paused or cut off changes nothing once another
-//! one has written (Rule 25). Every 32nd revision lists all databases, and the others those that have changed.
+//! the storage refuses that if the name is taken. So a leader that was paused or partitioned changes nothing once
+//! another one has written (Rule 25). Every 32nd revision lists all databases, and the others those that have changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,13 +17,14 @@ use crate::core::date::utc;
 
 pub(super) const FOLDER: &str = ".catalog";
 
-/// The version of all that lies in a target. A target without blocks keeps format 1, which version 0.1.0 can write, too.
+/// The version of everything in a target. A target without blocks keeps format 1, which version 0.1.0 can write,
+/// too.
 const FORMAT: u32 = 2;
 
-/// From one revision with all databases to the next. The simulation sees more of them with a short period.
+/// The distance between two revisions that list all databases. The simulation sees more of them with a short period.
 const FULL_PERIOD: u64 = if cfg!(test) { 2 } else { 32 };
 
-/// In how many folders of a target without a catalog the files of Litestream are looked for.
+/// How many directories of a target without a catalog are searched for files of Litestream.
 const FOLDERS_SEARCHED: usize = 20;
 
 /// What each revision says of the whole backup.
@@ -201,10 +202,10 @@ impl Catalog {
         self.next += 1;
         self.unwritten.clear();
         self.databases.retain(|_, history| *history != History::default());
-        // A reader may still be at the period before this one.
+        // The previous period is kept, because a reader may still need it.
         let old = numbers.into_iter().filter(|number| number + FULL_PERIOD < full);
         if let Err(error) = target.storage.remove(&old.map(path).collect::<Vec<_>>()) {
-            tracing::warn!(%error, "old revisions of the backup's catalog stay");
+            tracing::warn!(%error, "cannot remove old revisions of the backup's catalog");
         }
         Ok(())
     }
@@ -236,11 +237,11 @@ fn read_revision(target: &Target, number: u64) -> Result<Revision, BackupError> 
     })
 }
 
-/// Fails if Litestream has written to the target itself, or to a folder for each database.
+/// Fails if Litestream has written to the target itself, or to a directory for each database.
 fn check_for_litestream(target: &Target) -> Result<(), BackupError> {
     let mut names = target.storage.list("", "")?;
     for folder in names.clone().iter().take(FOLDERS_SEARCHED) {
-        // Somebody else's folder, such as lost+found, need not be readable.
+        // Somebody else's directory, such as lost+found, need not be readable.
         names.extend(target.storage.list(folder, "").unwrap_or_default());
     }
     let version = names.iter().find_map(|name| match name.as_str() {

@@ -9,7 +9,7 @@ use crate::core::{DatabaseName, Incarnation, Position, Txid};
 pub struct LineRecord {
     pub name: String,
     pub incarnation: Incarnation,
-    /// The line counts from this time on, until the next one begins.
+    /// Restores use this line from this time on, until the next one begins.
     pub began_ms: i64,
     /// The transaction at which the database was then.
     pub first: Txid,
@@ -20,7 +20,7 @@ pub struct LineRecord {
     pub position: Position,
     /// Its writer may have added files beyond that.
     pub is_open: bool,
-    /// The database needs a new line even if it does not change: another history may have gone on in this one.
+    /// The database needs a new line even if it does not change: another history may have continued in this one.
     pub is_stale: bool,
     /// A drill could not restore it. The next line takes nothing from it.
     pub is_damaged: bool,
@@ -41,7 +41,7 @@ impl LineRecord {
 pub struct History {
     /// The oldest one comes first.
     pub lines: Vec<LineRecord>,
-    /// Lines that began before this time are given up, and their files may still be there.
+    /// Lines that began before this time have expired, but their files may not be removed yet.
     pub given_up_ms: Option<i64>,
 }
 
@@ -62,7 +62,7 @@ impl History {
         self.spans().next().and_then(|(_, until_ms)| until_ms).is_some_and(|ms| ms <= horizon_ms)
     }
 
-    /// Gives up the lines that have expired.
+    /// Drops the lines that have expired.
     pub fn expire(&mut self, horizon_ms: i64) {
         while self.has_expired(horizon_ms) {
             let line = self.lines.remove(0);

@@ -1,4 +1,4 @@
-//! What lies in a target.
+//! The layout of the files in a target.
 //!
 //! ```text
 //! .catalog/<number>                                which lines count

@@ -2,7 +2,7 @@
 //! positions from one moment, and so brings back a state that the cluster had (Rule 51).
 //!
 //! Moments are JSON files in `.catalog/moments/<hour>/`, named by their time. In a cluster with many databases a moment
-//! lists only what differs from a *base*, which lies in the same folder.
+//! lists only what differs from a *base*, which is in the same directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Cursor;
@@ -20,10 +20,10 @@ pub const HOUR_MS: i64 = 3_600_000;
 /// Ends the name of a moment that lacks the state of some database.
 const PARTIAL: &str = "-partial";
 
-/// A search reads at most so many partial moments, and only complete ones after these.
+/// A search reads at most this many partial moments, and after that only complete ones.
 const PARTIAL_READ_MAX: usize = 30;
 
-/// A moment with up to so many positions needs no base.
+/// A moment with up to this many positions needs no base.
 const WITHOUT_BASE_MAX: usize = 64;
 
 pub type Positions = BTreeMap<DatabaseName, Position>;
@@ -112,7 +112,7 @@ fn read<T: DeserializeOwned>(target: &Target, path: &str) -> Result<T, BackupErr
 }
 
 impl Moment {
-    /// The last one up to `until_ms` that lacks none of the databases that are needed.
+    /// The last moment up to `until_ms` that lacks none of the needed databases.
     pub fn last(
         target: &Target,
         catalog: &Catalog,

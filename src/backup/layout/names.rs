@@ -18,7 +18,7 @@ pub fn new_line_name(began_ms: i64) -> String {
     format!("{time}-{:08x}", rand::random::<u32>())
 }
 
-/// When a line began. `None`: this is no name of a line.
+/// When a line began. `None`: this is not the name of a line.
 pub fn began_ms_of(name: &str) -> Option<i64> {
     let (date, time) = name.split_once("Z-")?.0.split_once('T')?;
     parse_utc(&format!("{date}T{}", time.replace('-', ":")))
@@ -51,7 +51,7 @@ impl FileName {
         Some(Self { last: Txid(number(last)?), first: Txid(number(first)?), level })
     }
 
-    /// Where it lies in the target. `folder`: that of its line.
+    /// The path of the file in the target. `folder` is the directory of its line.
     pub fn path(&self, target: &Target, folder: &str) -> String {
         let level = target.storage.level(self.level);
         format!("{folder}/{level}/{:016x}-{:016x}.ltx", self.first.0, self.last.0)
@@ -76,7 +76,7 @@ pub fn header_of(target: &Target, path: &str) -> Result<Header, BackupError> {
     Ok(*decoder.map_err(|error| BackupError::decoding(target.place(path), &error))?.header())
 }
 
-/// The position that the cluster had after a file. Its checksum stands in the header's node id.
+/// The position that the cluster had after a file. Its checksum is stored in the header's node id.
 pub fn position_after(header: &Header) -> Position {
     Position { txid: header.max_txid, checksum: Checksum(header.node_id) }
 }

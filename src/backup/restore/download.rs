@@ -1,7 +1,7 @@
 //! Applies the files of a plan to a local file, and compares the result with the checksum that the cluster had.
 //!
-//! Now and then it notes beside the file how far it is. After a break it goes on from there. Neither is synced: if the
-//! checksum is wrong at the end, the restore begins again with an empty file.
+//! It periodically writes a bookmark beside the file, and resumes from there after an interruption. Neither is synced:
+//! if the checksum is wrong at the end, the restore begins again with an empty file.
 
 use std::fs;
 use std::io::BufReader;
@@ -19,12 +19,12 @@ use crate::backup::target::{ALL, Reader, Target};
 use crate::ltx::LitestreamDecoder;
 use crate::store::beside;
 
-/// The pages between two bookmarks.
+/// How many bytes of pages are written between two bookmarks.
 const BOOKMARK_PERIOD_BYTES: usize = 8 << 20;
 
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// Where a restore goes on: in this file of the target, after this page, which ends at this offset.
+/// Where a restore resumes: in this file of the target, after this page, which ends at this offset.
 #[derive(Serialize, Deserialize)]
 struct Bookmark {
     file: String,
@@ -41,8 +41,9 @@ struct Download<'a> {
     progress: &'a dyn Fn(u64),
 }
 
-/// Restores into the file at `path`, and does not sync it. `progress` hears how many bytes the file has. Returns how
-/// many were there from an earlier try. After an error the file stays only if another try can go on with it.
+/// Restores into the file at `path`, and does not sync it. `progress` is called with how many bytes the file has.
+/// Returns how many were there from an earlier attempt. After an error, the file is kept only if a retry can resume
+/// with it.
 pub fn download(
     target: &Target,
     plan: &Plan,
@@ -146,7 +147,8 @@ impl Download<'_> {
     }
 }
 
-/// Overwrites the last one in place, so that a kill never leaves an empty file. Spaces cover a longer one's end.
+/// Overwrites the previous bookmark in place, so that a kill never leaves an empty file. Spaces cover a longer one's
+/// end.
 fn write_bookmark(path: &Path, bookmark: &Bookmark) -> std::io::Result<()> {
     let mut options = fs::File::options();
     options.write(true).create(true).truncate(false).custom_flags(libc::O_NOFOLLOW);

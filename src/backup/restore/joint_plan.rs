@@ -8,7 +8,8 @@ use crate::backup::layout::{Catalog, Moment};
 use crate::backup::target::Target;
 use crate::core::DatabaseName;
 
-/// So many moments are passed over whose states the target lacks. A leader that was replaced may have written them.
+/// At most this many moments are skipped because the target lacks their states. A leader that was replaced may have
+/// written them.
 const MOMENTS_TRIED_MAX: usize = 16;
 
 #[derive(Debug, Clone)]
@@ -58,7 +59,8 @@ impl JointPlan {
         Ok(Self { plans, time_ms, index: Some(index), exclude })
     }
 
-    /// Each needed database in its last state before `at_ms`. Together they may never have been like that.
+    /// Each needed database in its last state before `at_ms`. The cluster may never have had these states at the same
+    /// time.
     pub fn one_by_one(
         target: &Target,
         catalog: &Catalog,

@@ -1,4 +1,4 @@
-//! Makes an SQLite file of what a database was: a [`Plan`] names the files, and [`download`] applies them.
+//! Restores a state of a database as an SQLite file: a [`Plan`] names the files, and [`download`] applies them.
 
 mod download;
 mod joint_plan;

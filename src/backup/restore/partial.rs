@@ -27,7 +27,7 @@ pub struct Partial {
 }
 
 impl Partial {
-    /// Opens or makes the file, and keeps other restores out of it.
+    /// Opens or creates the file, and locks it against other restores.
     pub fn open(path: &Path, page_size: u32) -> io::Result<Self> {
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(false).custom_flags(libc::O_NOFOLLOW);
@@ -77,7 +77,8 @@ impl Partial {
             (self.file.try_clone()?, std::mem::replace(&mut self.run, spare), self.run_offset);
         self.writer = Some(thread::Builder::new().spawn(move || {
             file.write_all_at(&run, offset)?;
-            // Linux begins to write these pages now (`generic_fadvise`, mm/fadvise.c), so the last sync has little left.
+            // Linux begins to write these pages now (`generic_fadvise`, mm/fadvise.c), so the last sync has little
+            // left.
             let _ = fadvise(&file, offset, NonZeroU64::new(run.len() as u64), Advice::DontNeed);
             run.clear();
             Ok(run)

@@ -1,4 +1,4 @@
-//! Which files a restore needs: a line's whole copy, then from each level the files that join on, the highest level
+//! Which files a restore needs: a line's whole copy, then from each level the files that continue it, the highest level
 //! first. A missing file is an error, never an older state.
 
 use crate::backup::error::BackupError;
@@ -21,9 +21,9 @@ pub enum Wanted {
 
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// In the target, in the order in which they are applied.
+    /// The paths in the target, in the order in which they are applied.
     pub files: Vec<String>,
-    /// Where they lead.
+    /// The position after the last file.
     pub position: Position,
     /// When that state was backed up: milliseconds since 1970.
     pub time_ms: i64,
@@ -80,13 +80,13 @@ impl Plan {
     ) -> Result<Self, BackupError> {
         let folder = line.folder(database);
         let files = match chain(target, &folder, line, wanted) {
-            // The listing of a folder may skip a file that is added meanwhile, and show the next (readdir(3)).
+            // The listing of a directory may skip a file that is added meanwhile, and show the next (readdir(3)).
             Err(BackupError::Gap { .. }) => chain(target, &folder, line, wanted),
             files => files,
         }?;
         let header = header_of(target, files.last().map_or("", String::as_str))?;
         let position = position_after(&header);
-        // Files without encryption, and those of version 0.1.0, do not say whose they are.
+        // Files without encryption, and those of version 0.1.0, do not say to which database they belong.
         if position.txid == line.position.txid && position != line.position {
             let why = format!("it leads to {position}, and the catalog has {}", line.position);
             return Err(BackupError::Damaged { place: target.place(&folder), why });
@@ -118,7 +118,7 @@ fn chain(
         let files = files_of(target, folder, level, reached)?;
         end = end.max(files.last().map_or(end, |file| file.last));
         let (early, late) = files.split_at(partition_point(&files, is_wanted)?);
-        // An upload that seemed to fail is made again, from the same transaction to a later one.
+        // An upload that seemed to fail is repeated, from the same transaction to a later one.
         let mut begin = reached;
         for file in early.chunk_by(|a, b| a.first == b.first).filter_map(<[_]>::last) {
             if file.follows(reached) {

@@ -82,7 +82,7 @@ mod tests {
             ("s3://b/f?endpiont=https://h", "unknown option \"endpiont=https://h\""),
             ("s3://b/f?endpoint=h:9000", "does not begin with https://"),
             ("s3://b/f?endpoint=https://", "does not begin with https://"),
-            ("s3:///f", "is no target"),
+            ("s3:///f", "is not a valid target"),
         ] {
             assert!(Address::of(url).unwrap_err().to_string().contains(why), "{url}");
         }

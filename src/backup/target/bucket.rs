@@ -28,10 +28,10 @@ use crate::mesh::{agent_for, certificate_advice};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// For the first byte of an answer, and between any two pieces.
+/// The timeout for the first byte of a response, and between any two pieces of it.
 const ANSWER_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// An answer that is no file. A list has a thousand names of 1 KB at most.
+/// The largest response that is not a file. A list has a thousand names of 1 KB at most.
 const ANSWER_BYTES_MAX: u64 = 16 << 20;
 
 /// Larger files are sent and copied in parts of this size. S3 takes 5 GB at once, and 10,000 parts.
@@ -83,7 +83,7 @@ impl Bucket {
         more: &[(&'static str, String)],
         mut content: Payload<'_>,
     ) -> Result<Response<Body>, BackupError> {
-        let failed = |why: String| self.failed("asking for", name, &why);
+        let failed = |why: String| self.failed("requesting", name, &why);
         let key = if name.is_empty() { String::new() } else { self.key(name) };
         let path = format!("{}/{}", self.address.root, escape(&key, '/'));
         let pair =
@@ -151,7 +151,7 @@ impl Bucket {
         }
     }
 
-    /// Takes an answer, or what the service says is wrong.
+    /// Returns the body of a response, or the error that the service reports in it.
     fn text(&self, name: &str, mut answer: Response<Body>) -> Result<String, BackupError> {
         let code = answer.status();
         let text = answer.body_mut().with_config().limit(ANSWER_BYTES_MAX).read_to_string();
@@ -168,10 +168,10 @@ impl Bucket {
             format!("{}: {}{}", part("Code"), message.trim_end_matches('.'), advice(part("Code")))
         });
         let said = said.unwrap_or_default();
-        Err(self.failed("asking for", name, &format!("the storage answered {code} {said}")))
+        Err(self.failed("requesting", name, &format!("the storage answered {code} {said}")))
     }
 
-    /// The names below a prefix; with a delimiter, those of its folder alone.
+    /// The names below a prefix; with a delimiter, only those directly in its directory.
     fn names(
         &self,
         prefix: &str,
@@ -252,7 +252,7 @@ impl Bucket {
         let text = self.text(name, answer)?;
         let xml = Document::parse(&text).ok();
         let value = xml.as_ref().and_then(|xml| find(xml.root(), field));
-        // SeaweedFS 4.09 gives some copied parts an empty ETag, and takes that back.
+        // SeaweedFS 4.09 gives some copied parts an empty ETag, and accepts it when the upload is completed.
         let value = value.map(|node| node.text().unwrap_or_default().to_owned());
         value.ok_or_else(|| self.failed("writing", name, &format!("the answer has no {field}")))
     }
@@ -391,8 +391,8 @@ fn find<'a, 'input>(node: Node<'a, 'input>, name: &str) -> Option<Node<'a, 'inpu
     node.descendants().find(|node| node.tag_name().name() == name)
 }
 
-/// Reads an answer that is no file, so that a connection that breaks within it is retried, too. Returns whether the
-/// answer asks for another try.
+/// Reads a response that is not a file, so that a connection that breaks within it is retried, too. Returns whether the
+/// response calls for a retry.
 fn read_whole(answer: Response<Body>) -> Result<(Response<Body>, bool), ureq::Error> {
     let (head, body) = answer.into_parts();
     let bytes = body.into_with_config().limit(ANSWER_BYTES_MAX).read_to_vec()?;
@@ -400,13 +400,13 @@ fn read_whole(answer: Response<Body>) -> Result<(Response<Body>, bool), ureq::Er
     Ok((Response::from_parts(head, Body::builder().data(bytes)), is_transient))
 }
 
-/// A file as it arrives. When the connection breaks, the rest is asked for again.
+/// A file as it arrives. When the connection breaks, the rest is requested again.
 struct Download {
     bucket: Bucket,
     name: String,
     rest: Range<u64>,
     body: Reader,
-    /// Of the breaks since the last byte arrived.
+    /// The retries since the last byte arrived.
     retries: Option<Retries>,
 }
 
@@ -451,7 +451,7 @@ fn advice(code: &str) -> &'static str {
         "InvalidAccessKeyId" | "SignatureDoesNotMatch" | "ExpiredToken" => {
             "; check the credentials"
         }
-        "AccessDenied" => "; the credentials must allow to list, read, write and delete",
+        "AccessDenied" => "; the credentials must allow listing, reading, writing and deleting",
         "NoSuchBucket" => "; create the bucket first",
         "RequestTimeTooSkewed" => "; set this machine's clock (NTP)",
         "PermanentRedirect" | "AuthorizationHeaderMalformed" => "; check the region in the URL",

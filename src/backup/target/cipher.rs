@@ -3,10 +3,10 @@
 //! A file is `LFPYENC1`, a random salt of 32 bytes, and chunks of 64 KiB that are sealed with ChaCha20-Poly1305 (RFC
 //! 8439). Its key comes by HKDF-SHA256 (RFC 5869) from the key file's text, the salt, and the last part of the file's
 //! name. The nonce is the chunk's number. The last chunk is shorter than the others, and may be empty: so a reader
-//! notices a file that was cut short.
+//! notices a file that was truncated.
 //!
 //! The salt also binds the file to its database. It has 16 random bytes, 8 that mark it as bound, and 8 that depend on
-//! its folder; the last two parts are HMACs. Version 0.1.0 wrote 32 random bytes, and reads both kinds.
+//! its directory; the last two parts are HMACs. Version 0.1.0 wrote 32 random bytes, and reads both kinds.
 
 use std::io::{self, Read, Write};
 use std::ops::Range;
@@ -60,7 +60,7 @@ impl Key {
         hex(&hmac::sign(&key, &[b"name", name.as_bytes()].concat()).as_ref()[..16])
     }
 
-    /// Fails if a file with this salt was written for another folder.
+    /// Fails if a file with this salt was written for another directory.
     fn check_folder(&self, name: &str, salt: &[u8]) -> io::Result<()> {
         let expected = self.salt(name, salt.get(..RANDOM_BYTES).unwrap_or_default());
         if salt != expected
@@ -80,8 +80,8 @@ impl Key {
     }
 }
 
-/// The folder that a file is bound to: that of its line. The storage copies a whole copy and its `sums` from one line to
-/// the next, so these are bound to the database. The catalog has no two files of the same name.
+/// The directory that a file is bound to: that of its line. The storage copies a whole copy and its `sums` from one
+/// line to the next, so these are bound to the database. The catalog has no two files of the same name.
 fn bound_folder(name: &str) -> String {
     let parts: Vec<&str> = name.split('/').collect();
     let folder = match &parts[..] {

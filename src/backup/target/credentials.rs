@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn credentials_as_people_save_them() {
+    fn common_variants_of_the_credentials_file_are_parsed() {
         let text =
             "\u{feff}[other]\r\naws_access_key_id=no\r\n[default]\r\nAWS_ACCESS_KEY_ID = a=b\r\n";
         assert_eq!(in_default_section(text, "aws_access_key_id").as_deref(), Some("a=b"));

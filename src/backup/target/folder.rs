@@ -1,4 +1,4 @@
-//! A folder that receives backups: another disk of this machine, or one that is mounted over the network.
+//! A directory that receives backups: another disk of this machine, or one that is mounted over the network.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -21,7 +21,7 @@ impl Folder {
     /// From a URL, `file:///mnt/backup`.
     ///
     /// # Errors
-    /// It is none.
+    /// The URL is not `file://` with an absolute path.
     pub fn of(url: &str) -> Result<Self, BackupError> {
         let path = url.strip_prefix("file://").filter(|path| path.starts_with('/'));
         path.map(|path| Self(path.into())).ok_or_else(|| BackupError::Url { url: url.to_owned() })
@@ -31,17 +31,17 @@ impl Folder {
         self.0.join(name)
     }
 
-    /// The folder is never made: a disk that is not mounted would be replaced by the one below it.
+    /// The directory is never created: if its disk is not mounted, the backup would go to the disk below it.
     fn check(&self) -> Result<(), BackupError> {
         if self.0.is_dir() { Ok(()) } else { Err(BackupError::NoFolder { path: self.0.clone() }) }
     }
 
-    /// Makes the folder of a file, and returns the file's path.
+    /// Creates the directory of a file, and returns the file's path.
     fn prepare(&self, name: &str) -> Result<PathBuf, BackupError> {
         self.check()?;
         let path = self.path(name);
         if let Some(folder) = path.parent().filter(|folder| !folder.is_dir()) {
-            durable::make_folder(folder).map_err(io_at("making", folder))?;
+            durable::make_folder(folder).map_err(io_at("creating", folder))?;
         }
         Ok(path)
     }
@@ -94,7 +94,7 @@ impl Storage for Folder {
         }
     }
 
-    /// Both names are of one file, which nobody changes. A file system without hard links gets a copy.
+    /// Creates a hard link, which is safe because files never change. A file system without hard links gets a copy.
     fn copy(&self, from: &str, to: &str, time_ms: i64) -> Result<(), BackupError> {
         let (from, path) = (self.path(from), self.prepare(to)?);
         if fs::hard_link(&from, &path).is_ok() {
@@ -130,7 +130,7 @@ impl Storage for Folder {
             _ => {}
         }
         if let Some((parent, _)) = folder.rsplit_once('/') {
-            // As in S3, a folder goes with its last file. This fails while there are others.
+            // As in S3, a directory disappears with its last file. This fails while there are others.
             let _ = fs::remove_dir(self.path(parent));
         }
         Ok(())

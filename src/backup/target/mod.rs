@@ -1,4 +1,4 @@
-//! The place where a backup lies: a folder or a bucket, with or without encryption.
+//! The place where a backup is stored: a directory or a bucket, with or without encryption.
 
 mod address;
 mod bucket;

@@ -33,7 +33,7 @@ impl Target {
         Self { storage, key: None }
     }
 
-    /// The URL of a file or a folder.
+    /// The URL of a file or a directory.
     pub fn place(&self, name: &str) -> String {
         self.storage.place(name)
     }
@@ -47,7 +47,7 @@ impl Target {
         self.key.as_ref().map(|key| key.disguise(name))
     }
 
-    /// Writes into `file` what the storage is to get under this name.
+    /// Wraps `file` in a writer that encrypts, if there is a key, for storing under this name.
     pub(in crate::backup) fn sealer<W: Write>(&self, name: &str, file: W) -> io::Result<Sealer<W>> {
         Sealer::new(file, name, self.key.as_ref())
     }
@@ -91,8 +91,8 @@ impl Target {
     pub(in crate::backup) fn check_key(&self, name: &str) -> Result<(), BackupError> {
         let begin = self.to_end(name, self.read_stored(name, 0..MAGIC.len() as u64)?)?;
         let why = match (begin == MAGIC, self.key.is_some()) {
-            (true, false) => "is encrypted; name its key by key_file, or by --key-file",
-            (false, true) => "is not encrypted; leave the key out, or use a new folder with it",
+            (true, false) => "is encrypted; give its key with key_file or --key-file",
+            (false, true) => "is not encrypted; leave the key out, or use a new directory with it",
             (true, true) if self.read(name, 0..1).is_err_and(|error| error.is_damage()) => {
                 "cannot be decrypted with this key; name the key file that it was written with"
             }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 const FIRST_DELAY: Duration = Duration::from_millis(100);
 const RETRIES_MAX: u32 = 5;
 
-/// No try begins later than this after the first one. A service that does not answer takes a minute for each.
+/// No attempt begins later than this after the first one. A service that does not answer takes a minute for each.
 const RETRY_TIME_MAX: Duration = Duration::from_mins(2);
 
 pub struct Retries {
@@ -19,7 +19,7 @@ impl Retries {
         Self { began: Instant::now(), count: 0 }
     }
 
-    /// Waits before the next try, each time about twice as long. Returns false if there is to be none.
+    /// Waits before the next attempt, each time about twice as long. Returns false if no retry is left.
     pub fn back_off(&mut self) -> bool {
         if self.count >= RETRIES_MAX || self.began.elapsed() > RETRY_TIME_MAX {
             return false;

@@ -77,7 +77,7 @@ mod tests {
 
     /// The examples of the manual: "Signature Calculations for the Authorization Header", Amazon S3 API Reference.
     #[test]
-    fn the_examples_of_the_manual() {
+    fn signatures_match_the_examples_of_aws() {
         let credentials = Credentials {
             key_id: "AKIAIOSFODNN7EXAMPLE".to_owned(),
             secret: "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY".to_owned(),
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_escaped() {
+    fn reserved_characters_are_escaped() {
         assert_eq!(escape("a b/ü~.db", '/'), "a%20b/%C3%BC~.db");
         assert_eq!(escape("a/b", '~'), "a%2Fb");
     }

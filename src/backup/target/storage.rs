@@ -20,10 +20,10 @@ pub trait Storage: Send + Sync {
     /// The URL of a name, as people and Litestream write it.
     fn place(&self, name: &str) -> String;
 
-    /// The folder of a level in a line: Litestream has two ways to name it.
+    /// The directory of a level in a line: Litestream has two ways to name it.
     fn level(&self, level: u8) -> String;
 
-    /// What lies in a folder and comes after a name, sorted. Nothing, if there is no such folder.
+    /// The sorted names in a directory that come after `after`. The list is empty if there is no such directory.
     fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, BackupError>;
 
     /// Writes a file. `time_ms` becomes its time, by which Litestream restores.
@@ -38,9 +38,9 @@ pub trait Storage: Send + Sync {
     /// Reads a range that begins within a file. `None`: there is no such file.
     fn read(&self, name: &str, range: Range<u64>) -> Result<Option<Reader>, BackupError>;
 
-    /// Removes files. One that is gone is no error.
+    /// Removes files. A missing file is not an error.
     fn remove(&self, names: &[String]) -> Result<(), BackupError>;
 
-    /// Removes a folder with all that lies in it.
+    /// Removes a directory with everything in it.
     fn remove_folder(&self, folder: &str) -> Result<(), BackupError>;
 }

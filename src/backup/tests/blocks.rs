@@ -47,7 +47,7 @@ impl States {
         }
     }
 
-    fn live(&self, world: &World, leader: &mut Leader) {
+    fn run_rounds(&self, world: &World, leader: &mut Leader) {
         for days in [0, 0, 4, 0, 4, 0, 4, 0] {
             if leader.node.view.lock().is_replaced {
                 return;
@@ -77,11 +77,11 @@ fn blocks_leave_the_backup_with_the_last_line_that_needs_them() {
     assert!((21..45).contains(&stored), "{stored} of 90 blocks are left");
 }
 
-/// Rules 68 and 69. The leader wakes up when its successor has sent blocks of its own, and has removed others.
+/// Rules 68 and 69. The leader wakes up when the next leader has sent blocks of its own, and has removed others.
 #[test]
 fn each_stored_tree_has_its_blocks_wherever_a_leader_is_paused() {
     let world = World::new();
-    States::default().live(&world, &mut world.leader(View::default()));
+    States::default().run_rounds(&world, &mut world.leader(View::default()));
     let requests = world.storage.state.lock().requests;
     for request in 0..requests {
         let (world, states) = (World::new(), Arc::new(States::default()));
@@ -89,10 +89,10 @@ fn each_stored_tree_has_its_blocks_wherever_a_leader_is_paused() {
         let (same, node, known) = (Arc::clone(&world), paused.node.clone(), Arc::clone(&states));
         let meanwhile = move || {
             known.check(&same);
-            known.live(&same, &mut same.successor(&node));
+            known.run_rounds(&same, &mut same.next_leader(&node));
         };
         world.storage.state.lock().fault = Some((request, Fault::Pause(Box::new(meanwhile))));
-        states.live(&world, &mut paused);
+        states.run_rounds(&world, &mut paused);
         states.check(&world);
     }
 }

@@ -1,5 +1,5 @@
 //! A simulation of the backup: the real claims, tenures, jobs and restores, on a storage in memory, with a cluster and
-//! a clock of its own. A fault can strike at any request to the storage.
+//! a clock of its own. A fault can inject at any request to the storage.
 
 mod blocks;
 mod cluster;

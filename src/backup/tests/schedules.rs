@@ -1,4 +1,4 @@
-//! The schedules that the rules of the backup close.
+//! The sequences of faults against which the rules of the backup protect.
 
 use std::sync::Arc;
 
@@ -11,9 +11,9 @@ use crate::backup::{BackupError, BlockCheck, JointPlan, Plan, Wanted, drill};
 use crate::core::Txid;
 use crate::core::config::BackupSettings;
 
-/// Rounds: the time that passes before each, and the sizes that databases get. They grow, shrink, go and come back;
-/// all levels get files, and lines expire.
-const LIFE: [(i64, &[(&str, u32)]); 8] = [
+/// Rounds: the time that passes before each, and the sizes that databases get. They grow, shrink, and are deleted and
+/// recreated; all levels get files, and lines expire.
+const ROUNDS: [(i64, &[(&str, u32)]); 8] = [
     (0, &[("a", 9)]),
     (0, &[("a", 12), ("b", 3)]),
     (HOUR_MS, &[("a", 7), ("b", 0), ("b", 4), ("b", 4)]),
@@ -37,9 +37,9 @@ fn begin(pages: u32) -> (Arc<World>, Leader) {
 }
 
 /// Ends early if the leader is replaced, or the storage goes away.
-fn live(world: &World, leader: &mut Leader) {
-    for (ms, writes) in LIFE {
-        if leader.node.view.lock().is_replaced || world.storage.state.lock().is_away {
+fn run_rounds(world: &World, leader: &mut Leader) {
+    for (ms, writes) in ROUNDS {
+        if leader.node.view.lock().is_replaced || world.storage.state.lock().is_down {
             return;
         }
         world.pass(ms);
@@ -50,16 +50,16 @@ fn live(world: &World, leader: &mut Leader) {
     }
 }
 
-/// Runs a schedule once for each request that a new leader makes in [`LIFE`].
+/// Runs a schedule once for each request that a new leader makes in [`ROUNDS`].
 fn at_every_request(schedule: impl Fn(&Arc<World>, Leader, usize)) {
     let (world, first) = begin(8);
     let before = requests(&world);
-    live(&world, &mut world.successor(&first.node));
+    run_rounds(&world, &mut world.next_leader(&first.node));
     assert!(requests(&world) > before + 50);
     for request in before..requests(&world) {
         let (world, first) = begin(8);
-        schedule(&world, world.successor(&first.node), request);
-        assert!(world.storage.state.lock().fault.is_none(), "the fault has struck");
+        schedule(&world, world.next_leader(&first.node), request);
+        assert!(world.storage.state.lock().fault.is_none(), "the fault was injected");
     }
 }
 
@@ -75,11 +75,11 @@ fn is_moment(file: &str) -> bool {
     file.starts_with(".catalog/moments/")
 }
 
-fn strike(world: &World, request: usize, fault: Fault) {
+fn inject(world: &World, request: usize, fault: Fault) {
     world.storage.state.lock().fault = Some((request, fault));
 }
 
-/// Rules 25 and 28. It wakes up when its successor has only claimed the catalog, has written a little, or has
+/// Rules 25 and 28. The leader wakes up when the next leader has only claimed the catalog, has written a little, or has
 /// removed all that it knew.
 #[test]
 fn a_leader_is_paused_at_every_request() {
@@ -88,9 +88,9 @@ fn a_leader_is_paused_at_every_request() {
             let next = Arc::new(Mutex::new(None));
             let (same, node, elected) = (Arc::clone(world), paused.node.clone(), Arc::clone(&next));
             let meanwhile = move || {
-                let mut next = same.successor(&node);
+                let mut next = same.next_leader(&node);
                 if is_long {
-                    live(&same, &mut next);
+                    run_rounds(&same, &mut next);
                 }
                 if writes {
                     same.write(&next, "a", 8);
@@ -100,8 +100,8 @@ fn a_leader_is_paused_at_every_request() {
                 same.claim(&mut next).unwrap();
                 *elected.lock() = Some(next);
             };
-            strike(world, request, Fault::Pause(Box::new(meanwhile)));
-            live(world, &mut paused);
+            inject(world, request, Fault::Pause(Box::new(meanwhile)));
+            run_rounds(world, &mut paused);
             for _ in 0..2 {
                 let _ = world.round(&mut paused);
             }
@@ -109,7 +109,7 @@ fn a_leader_is_paused_at_every_request() {
             let (written, found) = (&next.tenure.as_ref().unwrap().catalog, world.backup().1);
             assert_eq!(found.summary.claim, written.summary.claim);
             world.write(&next, "a", 8);
-            assert!(world.round(&mut next).unwrap(), "the catalog is still the successor's");
+            assert!(world.round(&mut next).unwrap(), "the catalog is still the next leader's");
             world.settle(&mut next);
         });
     }
@@ -120,10 +120,10 @@ fn a_leader_is_paused_at_every_request() {
 fn an_outage_begins_at_every_request() {
     for dies in [false, true] {
         at_every_request(|world, mut leader, request| {
-            strike(world, request, Fault::Outage);
-            live(world, &mut leader);
-            world.storage.state.lock().is_away = false;
-            let mut leader = if dies { world.successor(&leader.node) } else { leader };
+            inject(world, request, Fault::Outage);
+            run_rounds(world, &mut leader);
+            world.storage.state.lock().is_down = false;
+            let mut leader = if dies { world.next_leader(&leader.node) } else { leader };
             world.write(&leader, "a", 8);
             world.settle(&mut leader);
         });
@@ -134,17 +134,17 @@ fn an_outage_begins_at_every_request() {
 fn every_request_loses_its_answer_or_arrives_late() {
     for fault in [|| Fault::LostAnswer, || Fault::Late] {
         at_every_request(|world, mut leader, request| {
-            strike(world, request, fault());
-            live(world, &mut leader);
+            inject(world, request, fault());
+            run_rounds(world, &mut leader);
             world.storage.deliver();
             world.settle(&mut leader);
         });
     }
 }
 
-/// Rule 23: Litestream would join the files of both lives, and a position would name two states of one line.
+/// Rule 23: Litestream would join the files of both incarnations, and a position would name two states of one line.
 #[test]
-fn a_new_life_of_a_name_gets_a_new_line() {
+fn a_recreated_database_gets_a_new_line() {
     let (world, mut leader) = begin(8);
     for pages in [0, 3, 3] {
         world.write(&leader, "a", pages);
@@ -153,7 +153,7 @@ fn a_new_life_of_a_name_gets_a_new_line() {
     assert_eq!(world.backup().1.databases()[&name("a")].lines.len(), 2);
 }
 
-/// Rule 26. It has the same name, and is further.
+/// Rule 26. The other cluster has the same name, and more transactions.
 #[test]
 fn another_cluster_is_refused_until_it_takes_over() {
     let (world, mut first) = begin(8);
@@ -161,7 +161,7 @@ fn another_cluster_is_refused_until_it_takes_over() {
     (0..9).for_each(|_| world.write(&other, "a", 8));
     assert!(matches!(world.round(&mut other), Err(BackupError::OtherCluster { .. })));
     assert_eq!(files(&world), before);
-    other.rights.takes_over = true;
+    other.context.takes_over = true;
     world.settle(&mut other);
     world.write(&first, "a", 8);
     assert!(matches!(world.round(&mut first), Err(BackupError::Displaced { .. })));
@@ -169,7 +169,7 @@ fn another_cluster_is_refused_until_it_takes_over() {
     world.settle(&mut other);
 }
 
-/// Rule 26: a clone, or disks that were set back. After `recover` the backup goes on.
+/// Rule 26: a clone, or disks that were rolled back. After `recover` the backup goes on.
 #[test]
 fn a_cluster_that_lacks_what_the_backup_has_is_refused() {
     let (world, mut original) = begin(8);
@@ -177,22 +177,22 @@ fn a_cluster_that_lacks_what_the_backup_has_is_refused() {
     world.write(&original, "a", 8);
     world.settle(&mut original);
     let before = files(&world);
-    // It passes the backup, and elects other leaders.
+    // The clone overtakes the backup, and elects other leaders.
     for _ in 0..5 {
         assert!(matches!(world.round(&mut clone), Err(BackupError::Fork { .. })));
-        clone = world.successor(&clone.node);
+        clone = world.next_leader(&clone.node);
         world.write(&clone, "a", 8);
     }
     assert_eq!(files(&world), before);
     clone.node.view.lock().claims.abandon_all();
     world.settle(&mut clone);
-    // The lost majority is not dead.
+    // The quorum that `recover` gave up is still running.
     world.write(&original, "idle", 2);
     assert!(world.round(&mut original).is_err() && world.round(&mut original).is_err());
     world.settle(&mut clone);
 }
 
-/// Rule 26: nothing tells this clone from a successor, until the original writes again.
+/// Rule 26: nothing tells this clone from a later leader, until the original writes again.
 #[test]
 fn the_original_takes_the_backup_back_from_a_clone() {
     let (world, mut original) = begin(8);
@@ -210,7 +210,7 @@ fn the_original_takes_the_backup_back_from_a_clone() {
 #[test]
 fn a_cluster_still_knows_its_backup_after_hours_of_failed_claims() {
     let (world, first) = begin(8);
-    let mut leader = world.successor(&first.node);
+    let mut leader = world.next_leader(&first.node);
     world.storage.state.lock().is_full = true;
     assert!((0..300).all(|_| world.claim(&mut leader).is_err()));
     world.storage.state.lock().is_full = false;
@@ -222,7 +222,7 @@ fn a_cluster_still_knows_its_backup_after_hours_of_failed_claims() {
 fn times_are_those_of_the_majority() {
     let (world, mut leader) = begin(8);
     for skew_ms in [60_000, 365 * DAY_MS, -HOUR_MS, 0] {
-        leader = world.successor(&leader.node);
+        leader = world.next_leader(&leader.node);
         leader.node.view.lock().skews_ms = [skew_ms, 0, 0];
         world.write(&leader, "a", 8);
         world.settle(&mut leader);
@@ -244,16 +244,16 @@ fn an_outage_of_hours_and_a_new_leader_cost_no_whole_copy() {
     for (is_replaced, new_files_max) in [(false, 3), (true, 5)] {
         let stored_ms = |leader: &Leader| leader.tenure.as_ref().unwrap().catalog.summary.stored_ms;
         let (before, before_ms) = (files(&world), stored_ms(&leader));
-        world.storage.state.lock().is_away = true;
+        world.storage.state.lock().is_down = true;
         for _ in 0..5 {
             world.pass(HOUR_MS);
             world.write(&leader, "a", 1000);
             assert!(world.round(&mut leader).is_err());
         }
         assert_eq!(stored_ms(&leader), before_ms);
-        world.storage.state.lock().is_away = false;
+        world.storage.state.lock().is_down = false;
         if is_replaced {
-            leader = world.successor(&leader.node);
+            leader = world.next_leader(&leader.node);
         }
         world.storage.state.lock().sent_bytes = 0;
         world.settle(&mut leader);
@@ -288,9 +288,9 @@ fn idle_databases_cost_no_request() {
 }
 
 #[test]
-fn what_has_expired_is_removed_and_the_newest_state_stays() {
+fn expired_files_are_removed_and_the_newest_state_stays() {
     let (world, mut leader) = begin(8);
-    live(&world, &mut leader);
+    run_rounds(&world, &mut leader);
     world.write(&leader, "b", 0);
     for _ in 0..3 {
         world.settle(&mut leader);
@@ -330,7 +330,7 @@ fn a_restore_needs_few_files_and_never_skips_a_missing_one() {
 }
 
 #[test]
-fn what_a_drill_cannot_restore_is_sent_anew() {
+fn a_database_that_fails_a_drill_is_uploaded_again() {
     let (world, mut leader) = begin(8);
     let findings = || {
         let (target, catalog) = world.backup();
@@ -349,7 +349,7 @@ fn what_a_drill_cannot_restore_is_sent_anew() {
     leader.tenure.as_mut().unwrap().note_drill("n2".into(), 0, findings());
     assert!(world.round(&mut leader).unwrap());
     assert_eq!(findings().damaged, []);
-    // These pages have the right checksums, and are no database.
+    // These pages have the right checksums, but are not a valid database.
     assert!(findings().failure.unwrap().starts_with("SQLite finds a damaged"));
 }
 

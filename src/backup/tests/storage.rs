@@ -20,7 +20,7 @@ pub enum Fault {
     Late,
     /// This request and all after it fail.
     Outage,
-    /// Whoever asks is paused while this happens.
+    /// The caller is paused while this function runs.
     Pause(Box<dyn FnOnce() + Send>),
 }
 
@@ -29,7 +29,7 @@ pub struct State {
     pub files: Files,
     pub requests: usize,
     pub sent_bytes: usize,
-    pub is_away: bool,
+    pub is_down: bool,
     /// No revision of the catalog can be created.
     pub is_full: bool,
     /// With the number of the request that it strikes.
@@ -69,9 +69,9 @@ impl Memory {
         let number = state.requests;
         state.requests += 1;
         match state.fault.take_if(|(at, _)| *at == number).map(|(_, fault)| fault) {
-            None if state.is_away => {}
+            None if state.is_down => {}
             None => return Ok(act(&mut state.files)),
-            Some(Fault::Outage) => state.is_away = true,
+            Some(Fault::Outage) => state.is_down = true,
             Some(Fault::LostAnswer) => _ = act(&mut state.files),
             Some(Fault::Late) => state.late.push(Box::new(|files| _ = act(files))),
             Some(Fault::Pause(meanwhile)) => {

@@ -1,4 +1,4 @@
-//! Runs leaders, remembers what they have promised, and holds the backup to it.
+//! Runs leaders, remembers what they have promised, and checks the backup against it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use super::cluster::{Node, View};
 use super::storage::Memory;
-use crate::backup::upload::claim::Rights;
+use crate::backup::upload::claim::ClaimContext;
 use crate::backup::upload::job::Route;
 use crate::backup::upload::tenure::Tenure;
 use crate::backup::{BackupError, Catalog, Cluster, JointPlan, Plan, Target, Wanted, download};
@@ -28,7 +28,7 @@ pub fn name(text: &str) -> DatabaseName {
 
 pub struct Leader {
     pub node: Node,
-    pub rights: Rights,
+    pub context: ClaimContext,
     pub tenure: Option<Tenure>,
 }
 
@@ -75,7 +75,7 @@ impl World {
             clock_ms: Arc::clone(&self.clock_ms),
             storage: Arc::clone(&self.storage),
         };
-        Leader { node, rights: Rights::default(), tenure: None }
+        Leader { node, context: ClaimContext::default(), tenure: None }
     }
 
     /// A cluster that is made of copies of this one's disks.
@@ -83,7 +83,7 @@ impl World {
         self.leader(node.view.lock().clone())
     }
 
-    pub fn successor(&self, node: &Node) -> Leader {
+    pub fn next_leader(&self, node: &Node) -> Leader {
         let next = self.clone_of(node);
         node.view.lock().is_replaced = true;
         next.node.view.lock().index += 1;
@@ -128,7 +128,7 @@ impl World {
             target: Target::of(self.storage.clone()),
         };
         if leader.tenure.is_none() {
-            leader.tenure = Some(Tenure::begin(route, &mut leader.rights)?);
+            leader.tenure = Some(Tenure::begin(route, &mut leader.context)?);
         }
         Ok(())
     }

@@ -1,7 +1,8 @@
-//! What a new line can take over from the one before: its whole copy.
+//! Reuses the whole copy of the previous line for a new line.
 //!
-//! The storage copies that itself. Beside it lie the checksums of its pages, 8 bytes each. By them the next leader knows
-//! which pages differ from its own, and sends those alone, whatever has happened in between (Rule 30).
+//! The storage copies that file itself. The checksums of its pages are stored beside it, 8 bytes each. From them the
+//! next leader knows which pages differ from its own, and sends those alone, whatever has happened in between
+//! (Rule 30).
 
 use std::io::Cursor;
 

@@ -59,7 +59,7 @@ pub fn send_missing(
     send_blocks(route, &published.filter(is_needed).collect::<Vec<_>>())
 }
 
-/// Gives a new line of the tree all that it needs of blocks.
+/// Uploads the blocks that a new line of the tree needs, and their list.
 pub fn begin_line(
     route: &Route,
     line: &LineRecord,

@@ -1,7 +1,7 @@
 //! A leader claims the catalog of a target, or finds that it must leave it alone (Rule 26).
 //!
-//! It reads the catalog, then asks a majority whether it still leads, then writes the next revision. In this order, a
-//! leader that is paused at any point never takes the catalog from its successor (Rule 25).
+//! It reads the catalog, then asks a quorum whether it still leads, then writes the next revision. In this order, a
+//! leader that is paused at any point never takes the catalog from a later leader (Rule 25).
 //!
 //! A clone of the cluster knows the same claims. It is refused if the backup has anything that the clone lacks. If not,
 //! the original finds itself displaced while it still leads, and takes the catalog back for good.
@@ -19,23 +19,24 @@ use crate::core::DatabaseName;
 use crate::core::date::utc;
 use crate::ltx::Header;
 
-/// A thread looks at so many lines at least, and there are so many threads at most.
+/// The fewest lines that one thread checks, and the most threads that run.
 const LINES_PER_THREAD_MIN: usize = 16;
 const THREADS_MAX: usize = 16;
 
-/// What a leader brings to its next try to claim a catalog.
+/// What a leader remembers between its attempts to claim a catalog.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Rights {
+pub struct ClaimContext {
     /// An operator allows it to take the catalog from another cluster.
     pub takes_over: bool,
     /// This leader had the catalog of this lineage earlier in its term.
     pub lineage: Option<u64>,
-    /// The claim of a try that failed. With a new one for each, the nodes would soon forget that of the catalog.
+    /// The claim of a failed attempt, which is reused. With a new claim for each attempt, the nodes would soon forget
+    /// the one in the catalog.
     pub unused: Option<Claim>,
 }
 
 /// Changes nothing in the target unless the claim is allowed.
-pub fn claim(route: &Route, rights: &mut Rights) -> Result<Catalog, BackupError> {
+pub fn claim(route: &Route, context: &mut ClaimContext) -> Result<Catalog, BackupError> {
     let Route { cluster, target, .. } = route;
     let (mut catalog, is_new) = match Catalog::read(target) {
         Err(BackupError::NoCatalog { .. }) => (Catalog::default(), true),
@@ -44,8 +45,8 @@ pub fn claim(route: &Route, rights: &mut Rights) -> Result<Catalog, BackupError>
     let claims = cluster.confirm()?;
     let found = catalog.summary.clone();
     let is_own = claims.knows(found.claim);
-    let takes_back = !is_own && rights.lineage == Some(found.lineage);
-    let by_force = is_new || takes_back || rights.takes_over || claims.is_abandoned(found.claim);
+    let takes_back = !is_own && context.lineage == Some(found.lineage);
+    let by_force = is_new || takes_back || context.takes_over || claims.is_abandoned(found.claim);
     if !by_force && !is_own {
         return Err(BackupError::OtherCluster { place: target.place(""), name: found.cluster });
     }
@@ -73,11 +74,11 @@ pub fn claim(route: &Route, rights: &mut Rights) -> Result<Catalog, BackupError>
         }
     }
     catalog.summary.cluster = cluster.name();
-    catalog.summary.claim = rights.unused.map_or_else(|| cluster.new_claim(), Ok)?;
-    rights.unused = Some(catalog.summary.claim);
+    catalog.summary.claim = context.unused.map_or_else(|| cluster.new_claim(), Ok)?;
+    context.unused = Some(catalog.summary.claim);
     catalog.summary.index = committed.index;
     catalog.write(target)?;
-    *rights = Rights { lineage: Some(catalog.summary.lineage), ..Rights::default() };
+    *context = ClaimContext { lineage: Some(catalog.summary.lineage), ..ClaimContext::default() };
     if takes_back {
         tracing::error!(
             url = target.place(""),
@@ -87,11 +88,11 @@ pub fn claim(route: &Route, rights: &mut Rights) -> Result<Catalog, BackupError>
     Ok(catalog)
 }
 
-/// The time of the majority, unless it is earlier than what the backup has (Rule 27).
+/// The time of the quorum, unless it is earlier than what the backup has (Rule 27).
 pub fn check_clock(route: &Route, catalog: &Catalog) -> Result<i64, BackupError> {
     route.cluster.compare_clocks()?;
     let (now_ms, written_ms) = (route.cluster.now_ms(), catalog.summary.time_ms);
-    // The last leader may have been ahead of the majority by as much as this one is behind.
+    // The last leader may have been ahead of the quorum by as much as this one is behind.
     if now_ms + 2 * SKEW_MAX_MS < written_ms {
         let place = route.target.place("");
         return Err(BackupError::ClockBehind { place, written: utc(written_ms), now: utc(now_ms) });
@@ -99,7 +100,8 @@ pub fn check_clock(route: &Route, catalog: &Catalog) -> Result<i64, BackupError>
     Ok(now_ms)
 }
 
-/// A cluster that was made from a backup goes on with it by itself only if the original shows no sign of life.
+/// A cluster that was restored from a backup continues that backup automatically only if the original shows no sign of
+/// life.
 fn check_original_is_gone(
     route: &Route,
     catalog: &Catalog,
@@ -121,14 +123,16 @@ fn check_original_is_gone(
 fn is_ahead(catalog: &Catalog, committed: &Committed) -> bool {
     let is_line_ahead = |(name, line): (_, &LineRecord)| {
         committed.databases.get(name).is_some_and(|own| {
-            let is_same_life = !line.is_stale && own.incarnation == line.incarnation;
-            is_same_life && own.position.txid <= line.position.txid && own.position != line.position
+            let is_same_incarnation = !line.is_stale && own.incarnation == line.incarnation;
+            is_same_incarnation
+                && own.position.txid <= line.position.txid
+                && own.position != line.position
         })
     };
     catalog.summary.index > committed.index || catalog.live().any(is_line_ahead)
 }
 
-/// Notes how far the lines of the last leader reach.
+/// Records how far the lines of the last leader reach.
 fn close_lines(target: &Target, catalog: &mut Catalog) -> Result<(), BackupError> {
     let open: Vec<_> = catalog.live().filter(|(_, line)| line.is_open).collect();
     let look = |lines: &[(&DatabaseName, &LineRecord)]| -> Result<Vec<_>, BackupError> {

@@ -1,4 +1,4 @@
-//! Makes an LTX file of a database's pages, on the local disk. The read transaction ends before the file is sent, so
+//! Creates an LTX file of a database's pages, on the local disk. The read transaction ends before the file is sent, so
 //! that a slow target holds back no checkpoint and no writer (Rule 29).
 
 use std::fs::File;

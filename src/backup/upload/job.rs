@@ -1,4 +1,4 @@
-//! The work on one database that takes time. Jobs run beside each other, and none touches the catalog.
+//! The slow work on one database. Jobs run concurrently, and none touches the catalog.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +29,7 @@ pub enum Job {
 pub struct Upload {
     pub database: DatabaseName,
     pub wanted: Version,
-    /// The line that goes on; afterwards, the one that has the database.
+    /// The line to extend. After the job, it is the line that has the database.
     pub line: Option<Line>,
     /// For a new line: see [`Line::begin`].
     pub before: Option<LineRecord>,

@@ -17,7 +17,7 @@ use crate::core::clock::since_boot;
 use crate::core::{DatabaseName, Txid};
 use crate::store::PageSet;
 
-/// Between two files of each level. Those of level 0 are made whenever there is something new.
+/// The interval between the files of each level. Those of level 0 are created whenever there is something new.
 const PERIODS_MS: [i64; LEVELS as usize] = [1, 30_000, 5 * 60_000, 3_600_000];
 
 /// What goes into the next file of a level.
@@ -113,12 +113,12 @@ impl Line {
             None => put_sums(target, &folder, &sums, time_ms).inspect_err(discard)?,
             Some((_, base)) => {
                 if let Err(error) = base.copy_to(target, &folder).inspect_err(discard) {
-                    tracing::warn!(%database, %error, "the target does not copy; the database is sent whole");
+                    tracing::warn!(%database, %error, "the target does not copy files; uploading the whole database");
                     return Self::begin(route, database, wanted, None, time_ms, &BTreeSet::new());
                 }
             }
         }
-        // The higher levels join on to the whole copy.
+        // The higher levels continue from the whole copy.
         let changed = base.map(|(changed, _)| changed).unwrap_or_default();
         let mut levels = vec![Level { after: whole, changed, made_ms: time_ms }; PERIODS_MS.len()];
         levels[0] = Level::new(txid, time_ms);
@@ -138,7 +138,7 @@ impl Line {
         ))
     }
 
-    /// Sends what is new. Returns false if the database needs a new line, since it is another one now (Rule 23).
+    /// Sends what is new. Returns false if the database needs a new line, because it was replaced (Rule 23).
     pub fn extend(&mut self, route: &Route, pause: Option<Pause>) -> Result<bool, BackupError> {
         let (mut changed, read_at) = (PageSet::default(), since_boot());
         let image = self.watch.read(&mut changed, None);

@@ -10,7 +10,7 @@ use crate::core::{DatabaseName, Position};
 /// A moment that waits for this long is written without the slow databases, for restores that need only the others.
 const PARTIAL_AFTER_MS: i64 = 2000;
 
-/// So many moments wait at most. The oldest one always stays, because the longest upload has its state.
+/// At most this many moments wait. The oldest one always stays, because the longest upload has its state.
 const WAITING_MAX: usize = 16;
 
 struct Waiting {

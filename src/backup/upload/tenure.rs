@@ -1,13 +1,13 @@
 //! The time in which one leader has one catalog. It decides what is sent, and what the catalog says of it.
 //!
 //! A round is [`Tenure::plan`], [`Tenure::take_moment`], jobs from [`Tenure::next_job`] to [`Tenure::finish`], and
-//! [`Tenure::commit`]. A long job runs through many rounds, and keeps no other database waiting. There is no thread here:
-//! the simulation takes the same steps.
+//! [`Tenure::commit`]. A long job runs through many rounds, and keeps no other database waiting. There is no thread
+//! here: the simulation takes the same steps.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
 
-use super::claim::{Rights, check_clock, claim};
+use super::claim::{ClaimContext, check_clock, claim};
 use super::file::Route;
 use super::job::{Job, Upload};
 use super::line::Line;
@@ -26,7 +26,7 @@ const WHOLE_PERIOD_MS: i64 = 24 * 3_600_000;
 /// How often the catalog is told how far the lines reach, while they grow.
 const REVISION_PERIOD_MS: i64 = 60_000;
 
-/// Between two tries of an upload, at most; and of a removal.
+/// The longest delay before an upload is retried, and the delay before a removal is.
 const UPLOAD_DELAY_MAX_MS: i64 = 30_000;
 const REMOVAL_DELAY_MS: i64 = 10 * 60_000;
 
@@ -69,7 +69,7 @@ pub struct Tenure {
     moment_removal_ms: Option<i64>,
     pending: BTreeMap<DatabaseName, Pending>,
     queue: VecDeque<DatabaseName>,
-    /// What the written catalog has given up, and when the next removal may begin. One runs at a time.
+    /// The expired lines that the written catalog has dropped, and when the next removal may begin. One runs at a time.
     removals: Vec<(DatabaseName, i64)>,
     removal_ms: Option<i64>,
     /// The blocks that a drill could not read. The next line of the tree sends them again.
@@ -82,8 +82,8 @@ pub struct Tenure {
 }
 
 impl Tenure {
-    pub fn begin(route: Route, rights: &mut Rights) -> Result<Self, BackupError> {
-        let catalog = claim(&route, rights)?;
+    pub fn begin(route: Route, context: &mut ClaimContext) -> Result<Self, BackupError> {
+        let catalog = claim(&route, context)?;
         Ok(Self {
             lines: BTreeMap::new(),
             wanted: Committed::default(),
@@ -277,14 +277,14 @@ impl Tenure {
             (Job::Upload(upload), outcome) => self.finish_upload(*upload, outcome, now_ms),
             (Job::MomentRemoval { .. }, Ok(())) => {}
             (Job::MomentRemoval { .. }, Err(error)) => {
-                tracing::warn!(%error, "old moments of the backup stay for another hour");
+                tracing::warn!(%error, "cannot remove old moments from the backup; retrying in an hour");
             }
             (Job::Removal { database, before_ms, .. }, Ok(())) => {
                 self.catalog.change(&database).given_up_ms.take_if(|ms| *ms == before_ms);
                 self.removal_ms = Some(0);
             }
             (Job::Removal { database, before_ms, .. }, Err(error)) => {
-                tracing::warn!(%database, %error, "old lines of the backup stay for now");
+                tracing::warn!(%database, %error, "cannot remove old lines from the backup; retrying later");
                 self.removals.insert(0, (database, before_ms));
                 self.removal_ms = Some(now_ms + REMOVAL_DELAY_MS);
             }
@@ -344,7 +344,7 @@ impl Tenure {
             self.catalog.summary.index = self.wanted.index.max(self.catalog.summary.index);
             self.catalog.write(&self.route.target)?;
             self.written_ms = now_ms;
-            // Rule 28: files go only after the catalog has given them up.
+            // Rule 28: files are removed only after the catalog has dropped them.
             self.removals = given_up(&self.catalog);
         } else if self.must_check {
             self.catalog.check_claim(&self.route.target)?;
@@ -367,7 +367,7 @@ impl Tenure {
         reported.next().map(|failure| &failure.error)
     }
 
-    /// Records a drill. The databases that it could not restore are sent anew.
+    /// Records a drill. The databases that it could not restore are uploaded again.
     pub fn note_drill(&mut self, node: String, index: u64, findings: Findings) {
         let ended_ms = self.route.cluster.now_ms();
         for name in &findings.damaged {

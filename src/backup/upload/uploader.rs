@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-use super::claim::Rights;
+use super::claim::ClaimContext;
 use super::job::{Job, Route};
 use super::tenure::Tenure;
 use crate::backup::claims::Claim;
@@ -26,16 +26,17 @@ use crate::core::config::{BackupSettings, BackupTarget};
 const JOBS_MAX: usize = 8;
 const EXTENDING_JOBS_MAX: usize = 128;
 
-/// A round waits so long for the jobs of the last one, since a database that is being sent misses the next moment.
+/// A round waits at most this long for the jobs of the last one, since a database that is being sent misses the next
+/// moment.
 const ROUND_DELAY_MAX: Duration = Duration::from_secs(3);
 
-/// Between two tries to reach the target, at most.
+/// The longest delay between two attempts to reach the target.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 
-/// Between two rounds while nothing changes. They find the lines that have expired.
+/// The interval between rounds while nothing changes. They find the lines that have expired.
 const IDLE_PERIOD: Duration = Duration::from_mins(1);
 
-/// Between two rounds while somebody waits for the backup.
+/// The interval between rounds while somebody waits for the backup.
 const HURRY_PERIOD: Duration = Duration::from_millis(100);
 
 /// How often a failure that lasts is logged.
@@ -79,7 +80,7 @@ pub struct Uploader {
 }
 
 impl Uploader {
-    /// `scratch`: a folder for files on their way.
+    /// `scratch`: a directory for temporary files.
     pub fn start(
         cluster: Arc<dyn Cluster>,
         target: BackupTarget,
@@ -98,7 +99,7 @@ impl Uploader {
             events: events.clone(),
             report: report.clone(),
             tenure: None,
-            rights: Rights::default(),
+            context: ClaimContext::default(),
             jobs: 0,
             began: now,
             due: now,
@@ -156,8 +157,8 @@ struct Worker {
     events: Sender<Event>,
     report: watch::Sender<Progress>,
     tenure: Option<Tenure>,
-    rights: Rights,
-    /// How many run.
+    context: ClaimContext,
+    /// How many jobs are running.
     jobs: usize,
     /// When the last round began, and when the next one does.
     began: Instant,
@@ -210,7 +211,7 @@ impl Worker {
             && self.tenure.as_ref().is_none_or(|tenure| !tenure.is_sending(self.awaited_index))
     }
 
-    /// Returns false when the thread is to end.
+    /// Returns false when the thread must end.
     fn handle(&mut self, event: Event) -> bool {
         match event {
             Event::Stop => return false,
@@ -225,7 +226,7 @@ impl Worker {
             }
             Event::Settings(settings) => self.settings = settings,
             Event::Hurry { takes_over } => {
-                self.rights.takes_over = takes_over;
+                self.context.takes_over = takes_over;
                 self.awaited_index = self.cluster.index();
                 self.tenure.iter_mut().for_each(Tenure::hurry);
             }
@@ -269,7 +270,7 @@ impl Worker {
         let (cluster, scratch) = (Arc::clone(&self.cluster), self.scratch.clone());
         Tenure::begin(
             Route { cluster, scratch, target: Target::open(&self.target)? },
-            &mut self.rights,
+            &mut self.context,
         )
     }
 
@@ -297,7 +298,7 @@ impl Worker {
     fn commit(&mut self, is_settled: bool) -> Result<(), BackupError> {
         let Some(tenure) = &mut self.tenure else { return Ok(()) };
         let (index, behind_since) = tenure.commit()?;
-        (self.failing_since, self.rights.takes_over) = (None, false);
+        (self.failing_since, self.context.takes_over) = (None, false);
         let (summary, last) = (&tenure.catalog.summary, self.report.borrow().clone());
         let progress = Progress {
             index,
@@ -331,7 +332,7 @@ impl Worker {
                 return;
             }
         }
-        self.rights.takes_over = false;
+        self.context.takes_over = false;
         let why = error.to_string();
         self.log(Some(&why));
         self.report.send_modify(|progress| {

@@ -1,5 +1,5 @@
 //! Tells the other machines of the network that an address is here now, so that they update their caches, and lets
-//! connections end in order when it has gone.
+//! connections close cleanly after it has moved away.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV6};
@@ -75,8 +75,8 @@ fn broadcast_arp(socket: &OwnedFd, interface: u32, packet: &[u8]) -> io::Result<
     if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Sets `IP_TRANSPARENT`, which accepted connections inherit. With it, the kernel sends from an address that the machine does
-/// not have (`inet_sk_flowi_flags`, `include/net/inet_sock.h`).
+/// Sets `IP_TRANSPARENT`, which accepted connections inherit. With it, the kernel sends from an address that the
+/// machine does not have (`inet_sk_flowi_flags`, `include/net/inet_sock.h`).
 #[expect(unsafe_code, reason = "neither std nor rustix has this option")]
 pub fn allow_any_source(socket: BorrowedFd<'_>) -> io::Result<()> {
     let (descriptor, on): (_, libc::c_int) = (socket.as_raw_fd(), 1);

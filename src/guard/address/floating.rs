@@ -98,8 +98,8 @@ impl FloatingAddress {
         GuardError::Address { address: self.ip(), source }
     }
 
-    /// Lets the connections of this listener send after the address has gone. Otherwise a client that waits for an answer
-    /// would get neither that nor the end of its connection.
+    /// Lets the connections of this listener send after the address has gone. Otherwise a client that waits for an
+    /// answer would get neither that nor the end of its connection.
     pub fn keep_answering(&self, listener: impl AsFd) -> Result<(), GuardError> {
         allow_any_source(listener.as_fd()).map_err(|error| self.failed(error))
     }
@@ -118,8 +118,8 @@ impl FloatingAddress {
         self.address.is_reachable_neighbour().map_err(|error| self.failed(error))
     }
 
-    /// Keeps the address on this machine for at most `time`. It is added anew each time, because systemd-networkd removes
-    /// addresses that it does not know.
+    /// Keeps the address on this machine for at most `time`. It is added again each time, because systemd-networkd
+    /// removes addresses that it does not know.
     pub fn hold(&self, time: Duration) -> Result<(), GuardError> {
         // The kernel looks at lifetimes only once a second (`check_lifetime`, net/ipv4/devinet.c), so this rounds down.
         let seconds = u32::try_from(time.as_secs()).unwrap_or(u32::MAX - 1);

@@ -1,4 +1,5 @@
-//! The few requests to the kernel that a floating address needs (`netlink(7)`, `rtnetlink(7)`). They block only briefly.
+//! The few requests to the kernel that a floating address needs (`netlink(7)`, `rtnetlink(7)`). They block only
+//! briefly.
 
 use std::io;
 use std::net::IpAddr;
@@ -135,7 +136,7 @@ impl Address {
             .concat()
     }
 
-    /// Adds the address, or sets its lifetime anew. Its preferred lifetime is 0, so IPv6 never picks it as a source (RFC
+    /// Adds the address, or renews its lifetime. Its preferred lifetime is 0, so IPv6 never picks it as a source (RFC
     /// 6724, 5, rule 3). IPv4 takes the source from the route, which names the interface's own address.
     pub fn add(&self, valid_seconds: u32, adds_route: bool) -> io::Result<()> {
         let lifetimes = [0, valid_seconds, 0, 0].map(u32::to_ne_bytes).concat();

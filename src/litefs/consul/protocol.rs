@@ -8,11 +8,11 @@ use serde_json::json;
 /// A request of LiteFS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Request {
-    /// Registers its node. Nothing here needs that.
+    /// LiteFS registers its node. The daemon ignores that.
     Register,
     ClusterId,
     SetClusterId(String),
-    /// Who is primary?
+    /// LiteFS asks which node is primary.
     Primary,
     CreateSession,
     Acquire {
@@ -27,7 +27,7 @@ pub enum Request {
     Destroy {
         session: String,
     },
-    /// Not a request that LiteFS is known to send.
+    /// LiteFS is not known to send this request.
     Unknown,
 }
 
@@ -45,9 +45,9 @@ pub enum Reply {
     Renewed(bool),
     /// The token is wrong.
     Forbidden,
-    /// An unknown request.
+    /// The request is unknown.
     NotFound,
-    /// Not possible at the moment. LiteFS tries again, and stops being primary by itself when its
+    /// The request cannot be served now. LiteFS retries, and stops being primary by itself when its
     /// lease expires.
     Unavailable(String),
 }
@@ -128,7 +128,7 @@ pub fn primary(hostname: &str, port: u16) -> String {
     json!({"hostname": hostname, "advertise-url": url}).to_string()
 }
 
-/// RFC 4648, 4.
+/// Encodes bytes as in RFC 4648, section 4.
 fn base64(bytes: &[u8]) -> String {
     const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let mut text = String::with_capacity(bytes.len().div_ceil(3) * 4);
@@ -150,12 +150,11 @@ mod tests {
 
     use super::*;
 
-    /// A run of LiteFS 0.5.14 over a lease's life, as it came to the facade: method, path, query,
-    /// body, and what it is taken for.
+    /// The requests of LiteFS 0.5.14 during one lease: method, path, query, body, and the expected result.
     const RECORDED: &str = include_str!("testdata/exchanges.txt");
 
     #[test]
-    fn what_litefs_was_recorded_to_ask_is_understood() {
+    fn recorded_requests_of_litefs_are_parsed() {
         let mut asked = 0;
         for line in RECORDED.lines().filter(|line| !line.starts_with('#') && !line.is_empty()) {
             let (request, meant) = line.split_once(" => ").unwrap();
@@ -188,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn base64_is_rfc_4648s() {
+    fn base64_matches_rfc_4648() {
         for (plain, text) in
             [("", ""), ("f", "Zg=="), ("fo", "Zm8="), ("foo", "Zm9v"), ("foobar", "Zm9vYmFy")]
         {
@@ -197,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_unknown() {
+    fn malformed_requests_are_unknown() {
         for (method, path, query, body) in [
             ("GET", "/", "", ""),
             ("PUT", "/v1/kv/a/primary", "", ""),
@@ -219,7 +218,7 @@ mod tests {
     proptest! {
         /// No request can put long or unprintable text into the log.
         #[test]
-        fn any_request_is_read(
+        fn text_from_any_request_is_bounded(
             method in "[A-Z]{0,7}", path in "(/v1/(kv|session/(renew|destroy))/)?.{0,90}",
             query in "(acquire=|release=)?.{0,90}",
             body in prop::collection::vec(any::<u8>(), 0..90),

@@ -1,4 +1,4 @@
-//! The server that LiteFS takes for Consul. It listens on 127.0.0.1, for the LiteFS of this node
+//! The server that stands in for Consul. It listens on 127.0.0.1, for the LiteFS of this node
 //! only.
 //!
 //! LiteFS's requests have no time limit of their own. A request that hangs would leave a primary
@@ -7,7 +7,7 @@
 //! lease is granted only if that is certain, and a session that was not confirmed for too long has
 //! ended.
 //!
-//! The server draws a new token at each start, which only LiteFS's configuration file has
+//! The server generates a new token at each start, which only LiteFS's configuration file has
 //! (authenticated-access).
 
 use std::convert::Infallible;
@@ -36,9 +36,9 @@ use crate::litefs::timing;
 const BODY_MAX: usize = 16 << 10;
 /// How long the head of a request may take to arrive.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
-/// Open connections.
+/// The most connections that may be open at a time.
 const CONNECTIONS_MAX: usize = 64;
-/// After a connection could not be accepted.
+/// The delay after a connection could not be accepted.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The open port and its token.
@@ -138,7 +138,7 @@ impl Litefs {
                 match self.propose(LeaseChange::Identify { cluster_id }, within).await {
                     Ok(Ok(())) => Reply::Done,
                     Ok(Err(refused)) => Reply::Unavailable(refused.to_string()),
-                    Err(why) => Reply::Unavailable(why),
+                    Err(error) => Reply::Unavailable(error.to_string()),
                 }
             }
             Request::Primary => self.primary_reply().await,
@@ -155,7 +155,7 @@ impl Litefs {
         }
     }
 
-    /// Who is primary. Until the databases were compared with the primary's, the answer is: nobody
+    /// Answers which node is primary. Until the databases were compared with the primary's, it answers that none is
     /// (nothing-discarded).
     async fn primary_reply(&self) -> Reply {
         let state = self.raft.state();
@@ -198,8 +198,9 @@ impl Litefs {
                 self.lease.requested.lock().remove(&requested);
                 Reply::Granted(false)
             }
-            Err(why) => {
-                tracing::debug!(why, "the outcome of a lease request is not known: it is refused");
+            Err(error) => {
+                let why = error.to_string();
+                tracing::debug!(why, "refusing a lease request whose outcome is unknown");
                 Reply::Granted(false)
             }
         }

@@ -1,4 +1,4 @@
-//! A database in the data folder of a LiteFS that was stopped.
+//! A database in the data directory of a LiteFS that was stopped.
 //!
 //! A LiteFS that was killed may leave a database that differs from its last LTX file. LiteFS
 //! repairs that when it starts again. Until then such a database is refused here.
@@ -12,10 +12,10 @@ use crate::core::{DatabaseName, Position};
 use crate::ltx::WalSpan;
 use crate::store::{SqliteFile, SqliteFileError};
 
-/// One database in the folder `dbs`.
+/// One database in the directory `dbs`.
 pub struct LitefsDatabase {
     pub name: DatabaseName,
-    /// From its last LTX file.
+    /// The position in its last LTX file.
     pub position: Position,
     /// The part of the WAL that the last LTX file was made from.
     pub(super) wal: WalSpan,
@@ -26,7 +26,7 @@ impl LitefsDatabase {
     /// Lists the databases that are not empty, sorted by name.
     ///
     /// # Errors
-    /// `folder` is not a data folder of LiteFS, or it cannot be read.
+    /// `folder` is not a data directory of LiteFS, or it cannot be read.
     pub fn list(folder: &Path) -> Result<Vec<Self>, SqliteFileError> {
         let dbs = folder.join("dbs");
         let listing = match fs::read_dir(&dbs) {
@@ -45,7 +45,7 @@ impl LitefsDatabase {
         Ok(found)
     }
 
-    /// The database in this folder. `None`: it was deleted, or nothing was ever committed to it.
+    /// The database in this directory. `None`: it was deleted, or nothing was ever committed to it.
     pub(super) fn in_folder(folder: PathBuf) -> Result<Option<Self>, SqliteFileError> {
         let damaged = |why: String| SqliteFileError::Damaged { path: folder.clone(), why };
         let name = folder.file_name().unwrap_or_default().to_string_lossy();
@@ -53,7 +53,7 @@ impl LitefsDatabase {
         let Some(ends) = last_ltx(&folder.join("ltx"))? else {
             let database = folder.join("database");
             let empty = fs::metadata(&database).map_or(true, |found| found.len() == 0);
-            let why = "it has no LTX file to compare it with: it is not LiteFS's, or damaged";
+            let why = "it has no LTX file, so it is damaged or was not written by LiteFS";
             return if empty { Ok(None) } else { Err(damaged(why.to_owned())) };
         };
         if ends.commit == 0 {
@@ -102,10 +102,10 @@ mod tests {
     use super::*;
     use crate::ltx::Header;
 
-    /// A LiteFS stopped beneath an application: a transaction stands in the WAL that no LTX file
-    /// has. It does not count, as LiteFS itself cuts it away; and that is said.
+    /// If LiteFS is stopped under a running application, the WAL can hold a transaction that has no LTX file. LiteFS
+    /// discards it, so it is left out here too, and `is_cut` reports that.
     #[test]
-    fn a_wal_counts_as_far_as_the_last_ltx_file_says() {
+    fn wal_frames_after_the_last_ltx_file_are_ignored() {
         let place = tempfile::tempdir().unwrap();
         let folder = place.path().join("dbs/a.db");
         fs::create_dir_all(folder.join("ltx")).unwrap();
@@ -137,7 +137,7 @@ mod tests {
         let open = || LitefsDatabase::list(place.path()).unwrap().remove(0).open();
         let opened = open().unwrap();
         assert!(opened.is_cut() && opened.checksum().unwrap() == sum);
-        // Of another life of the WAL nothing counts; then what is left is not what it has to be.
+        // With another salt, no frame of the WAL counts, and then the checksum is wrong.
         ltx[64] ^= 1;
         fs::write(&file, &ltx).unwrap();
         assert!(matches!(open(), Err(SqliteFileError::Damaged { .. })));

@@ -1,4 +1,4 @@
-//! Answers questions about the databases in LiteFS's data folder while LiteFS runs.
+//! Answers questions about the databases in LiteFS's data directory while LiteFS runs.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -14,7 +14,7 @@ use crate::store::SqliteFileError;
 /// out.
 ///
 /// # Errors
-/// The folder cannot be listed.
+/// The directory cannot be listed.
 pub fn litefs_positions(folder: &Path) -> Result<BTreeMap<String, Position>, SqliteFileError> {
     let dbs = folder.join("dbs");
     let listing = match fs::read_dir(&dbs) {
@@ -35,7 +35,7 @@ pub fn litefs_positions(folder: &Path) -> Result<BTreeMap<String, Position>, Sql
 /// Size and journal mode of a database of LiteFS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LitefsShape {
-    /// Bytes.
+    /// In bytes.
     pub page_size: u32,
     pub pages: u32,
     pub is_wal: bool,
@@ -84,7 +84,7 @@ mod tests {
     use crate::litefs::data::{LitefsDatabase, fixture};
 
     #[test]
-    fn positions_and_shapes_are_read_beside_a_litefs() {
+    fn positions_and_shapes_are_read_from_the_data_directory() {
         let folder = fixture();
         let positions = litefs_positions(&folder).unwrap();
         let listed = LitefsDatabase::list(&folder).unwrap();

@@ -1,7 +1,7 @@
-//! The LTX files of one database in LiteFS's data folder.
+//! The LTX files of one database in LiteFS's data directory.
 //!
 //! Their names hold the first and the last transaction as 16 hexadecimal digits each. Only the
-//! header and the trailer of a file are read here, because they hold everything that is asked.
+//! header and the trailer of a file are read here, because they hold everything that is needed.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -68,9 +68,9 @@ mod tests {
     use super::*;
     use crate::litefs::data::{LitefsDatabase, fixture};
 
-    /// What a transaction was made on is said by its own file, also when the one before it is gone.
+    /// Each file has the checksum before its transaction, so that is known even if the previous file is gone.
     #[test]
-    fn the_checksum_before_a_file_is_the_one_after_the_file_before() {
+    fn the_checksums_of_consecutive_files_form_a_chain() {
         let folder = fixture();
         for database in LitefsDatabase::list(&folder).unwrap() {
             let name = database.name.as_str();

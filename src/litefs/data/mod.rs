@@ -1,4 +1,4 @@
-//! LiteFS's data folder: reading it, finishing what a killed LiteFS left, and writing one.
+//! LiteFS's data directory: reading it, finishing what a killed LiteFS left, and writing one.
 //!
 //! ```text
 //! clusterid
@@ -23,7 +23,7 @@ pub use set_aside::set_litefs_aside;
 pub use unfinished_commits::finish_litefs_commits;
 pub use writer::make_for_litefs;
 
-/// A data folder that LiteFS 0.5 wrote.
+/// A data directory that LiteFS 0.5 wrote.
 #[cfg(test)]
 fn fixture() -> std::path::PathBuf {
     std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/litefs-data")

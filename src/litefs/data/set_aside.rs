@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use crate::core::{DatabaseName, Position};
 use crate::store::{ForeignDatabase, durable, play_back};
 
-/// Copies a database that LiteFS does not write to at the moment into the folder `aside`, durably.
+/// Copies a database that LiteFS does not write to at the moment into the directory `aside`, durably.
 /// There it is listed and exported like every other database that was set aside. Returns the new
-/// folder. `None`: a copy of this position exists already.
+/// directory. `None`: a copy of this position exists already.
 ///
 /// # Errors
 /// A file could not be copied.
@@ -26,7 +26,7 @@ pub fn set_litefs_aside(
     foreign.set_aside(aside, |to| {
         copy(&from.join("database"), &to.join("database"))?;
         copy(&from.join("wal"), &to.join("database-wal"))?;
-        // An open transaction may be half written into the database. The journal takes it back.
+        // An open transaction may be half written into the database. The journal rolls it back.
         copy(&from.join("journal"), &to.join("database-journal"))?;
         if let Err(error) = play_back(&to.join("database")) {
             tracing::warn!(%database, %error, "cannot play back the journal; it is kept beside the copy");
@@ -56,10 +56,9 @@ mod tests {
     use crate::litefs::data::{LitefsDatabase, fixture};
     use crate::store::{SqliteFile, Store};
 
-    /// nothing-discarded: it is listed with why, it opens as the database that it was, and the same
-    /// twice is kept once.
+    /// nothing-discarded: the copy is listed with its reason and has the same content. A position is copied only once.
     #[test]
-    fn what_is_set_aside_is_listed_and_opens() {
+    fn a_database_that_was_set_aside_is_listed_and_opens() {
         let place = tempfile::tempdir().unwrap();
         let (store, _) = Store::open(place.path(), std::time::SystemTime::now()).unwrap();
         let aside = place.path().join("aside");
@@ -71,7 +70,7 @@ mod tests {
         assert!(kept.ends_with(format!("{name}-0-1764300000")), "{}", kept.display());
         assert_eq!(set(position).unwrap(), None);
         let later = Position { txid: Txid(position.txid.0 + 1), ..position };
-        assert!(set(later).unwrap().is_some(), "another position is another");
+        assert!(set(later).unwrap().is_some(), "another position gets its own copy");
         let listed = store.kept().unwrap();
         assert_eq!(listed.len(), 2);
         assert_eq!((listed[0].why.as_str(), listed[0].since), ("n2", 1_764_300_000));
@@ -83,10 +82,9 @@ mod tests {
         assert_eq!(outside.checksum().unwrap(), database.open().unwrap().checksum().unwrap());
     }
 
-    /// nothing-discarded: a writer was in the middle of a transaction; what is kept is what was
-    /// before it.
+    /// nothing-discarded: if a writer was in the middle of a transaction, the copy has the state before it.
     #[test]
-    fn a_half_transaction_is_played_back_in_what_is_set_aside() {
+    fn an_open_transaction_is_rolled_back_in_the_copy() {
         let place = tempfile::tempdir().unwrap();
         let folder = place.path().join("dbs/a.db");
         fs::create_dir_all(folder.join("ltx")).unwrap();

@@ -51,8 +51,8 @@ fn finish(folder: &Path) -> Result<Option<(DatabaseName, Position)>, SqliteFileE
     let known = database.wal;
     let end = known.offset.saturating_add(known.size);
     let [main, wal, journal] = database.parts();
-    // Usually the WAL ends there, or goes on with frames from before it was last restarted.
-    if known.size == 0 || !goes_on(&wal, end, known)? {
+    // Usually the WAL ends there, or continues with frames from before it was last restarted.
+    if known.size == 0 || !wal_continues(&wal, end, known)? {
         return Ok(None);
     }
     let before = SqliteFile::open_until(&main, &wal, &journal, Some(known))?;
@@ -95,7 +95,7 @@ fn finish(folder: &Path) -> Result<Option<(DatabaseName, Position)>, SqliteFileE
 }
 
 /// Whether the WAL has a frame at this offset that was written since it was last restarted.
-fn goes_on(wal: &Path, offset: u64, known: WalSpan) -> Result<bool, SqliteFileError> {
+fn wal_continues(wal: &Path, offset: u64, known: WalSpan) -> Result<bool, SqliteFileError> {
     let file = match fs::File::open(wal) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
         file => file.map_err(SqliteFileError::io("open", wal))?,
@@ -137,14 +137,14 @@ mod tests {
     use super::*;
     use crate::litefs::data::litefs_positions;
 
-    /// A LiteFS's data folder, and SQLite on the same database with SQLite's own names.
-    struct Place {
+    /// A data directory of LiteFS, and an SQLite connection to a plain copy of the same database.
+    struct Fixture {
         dir: tempfile::TempDir,
         sqlite: Connection,
     }
 
-    impl Place {
-        /// With one LTX file that ends where the WAL does now.
+    impl Fixture {
+        /// Creates a database with one LTX file, which ends where the WAL does.
         fn new() -> Self {
             let dir = tempfile::tempdir().unwrap();
             fs::create_dir_all(dir.path().join("data/dbs/a.db/ltx")).unwrap();
@@ -212,7 +212,7 @@ mod tests {
             finish_litefs_commits(&self.dir.path().join("data"))
         }
 
-        /// Where it is, by the last LTX file; its bytes with all of the WAL add up to that.
+        /// The position in the last LTX file. Asserts that the database with its whole WAL has that checksum.
         fn position(&self) -> Position {
             let position = litefs_positions(&self.dir.path().join("data")).unwrap()["a.db"];
             assert_eq!(self.opened().checksum().unwrap(), position.checksum);
@@ -220,10 +220,10 @@ mod tests {
         }
     }
 
-    /// nothing-discarded: whatever the commit did to the database's size.
+    /// nothing-discarded: this holds whether the commit grows or shrinks the database.
     #[test]
-    fn what_was_answered_is_finished() {
-        let place = Place::new();
+    fn an_acknowledged_commit_gets_its_ltx_file() {
+        let place = Fixture::new();
         assert_eq!(place.finish(), [], "there is nothing to finish");
         let commits = [
             "INSERT INTO t VALUES (1)",
@@ -245,8 +245,8 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_committed_is_left_alone() {
-        let place = Place::new();
+    fn an_uncommitted_transaction_gets_no_ltx_file() {
+        let place = Fixture::new();
         place.run("PRAGMA cache_size = 1; BEGIN; INSERT INTO t VALUES (zeroblob(300000))");
         place.copy();
         assert!(place.folder().join("wal").metadata().unwrap().len() > 300_000, "it was spilled");
@@ -261,13 +261,13 @@ mod tests {
 
     /// A damaged database is not declared sound.
     #[test]
-    fn what_does_not_add_up_is_left_alone() {
-        let place = Place::new();
+    fn a_restarted_wal_or_a_wrong_checksum_gets_no_ltx_file() {
+        let place = Fixture::new();
         place.run("PRAGMA wal_checkpoint; INSERT INTO t VALUES (1)");
-        // The WAL goes on from its beginning: it is another life of it.
+        // The WAL has restarted from its beginning, with new salts.
         place.copy();
         assert_eq!(place.finish(), []);
-        let place = Place::new();
+        let place = Fixture::new();
         place.run("INSERT INTO t VALUES (1)");
         place.copy();
         let path = place.folder().join("ltx/0000000000000001-0000000000000001.ltx");

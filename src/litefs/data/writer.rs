@@ -1,4 +1,4 @@
-//! Writes a database into LiteFS's data folder (`litefs-py convert`).
+//! Writes a database into LiteFS's data directory (`litefs-py convert`).
 
 use std::fs::{self, File};
 use std::io::BufWriter;
@@ -12,7 +12,7 @@ use crate::store::{SqliteFile, SqliteFileError, durable};
 /// Bytes that are written at once.
 const WRITE_BUFFER: usize = 1 << 20;
 
-/// Fills a database's folder: the database file, and one LTX file that holds all of it and leads to
+/// Fills a database's directory: the database file, and one LTX file that holds all of it and leads to
 /// its position. Returns the checksum of the file that was written.
 ///
 /// # Errors
@@ -25,7 +25,7 @@ pub fn make_for_litefs(
     check: bool,
 ) -> Result<Checksum, SqliteFileError> {
     let ltx = folder.join("ltx");
-    fs::create_dir_all(&ltx).map_err(SqliteFileError::io("make", &ltx))?;
+    fs::create_dir_all(&ltx).map_err(SqliteFileError::io("create", &ltx))?;
     let checksum = database.copy_to(&folder.join("database"), position.checksum, check)?;
     let path = ltx.join(ltx_name(Txid(1), position.txid));
     let failed = |source| SqliteFileError::Ltx { path: path.clone(), source };
@@ -39,7 +39,7 @@ pub fn make_for_litefs(
         node_id: 0,
         wal: WalSpan::default(),
     };
-    let file = File::create_new(&path).map_err(SqliteFileError::io("make", &path))?;
+    let file = File::create_new(&path).map_err(SqliteFileError::io("create", &path))?;
     let mut snapshot =
         EncoderV1::new(BufWriter::with_capacity(WRITE_BUFFER, file), header).map_err(failed)?;
     database.each_page(|pgno, page| snapshot.page(pgno, page).map_err(failed))?;

@@ -12,11 +12,12 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::cluster::{Change, End, LeaseChange, Refused};
 use crate::core::NodeId;
 use crate::core::clock::unix_ms;
+use crate::litefs::error::LeaseError;
 use crate::litefs::messages::Request;
 use crate::litefs::node::Litefs;
 use crate::mesh::{CallError, PeerEventKind};
 
-/// Between two attempts.
+/// The delay before a request to the leader is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long a node may take to say that it supports leases.
 const HELLO_TIMEOUT: Duration = Duration::from_millis(500);
@@ -29,7 +30,7 @@ impl Litefs {
         (leadership.me_leading && leadership.first_entry_applied).then_some(leadership.term)
     }
 
-    /// Changes the lease through the leader. Tries again until `within` is over.
+    /// Changes the lease through the leader. Retries until `within` has passed.
     ///
     /// # Errors
     /// The outcome is not known. The change may still be committed.
@@ -37,38 +38,38 @@ impl Litefs {
         &self,
         change: LeaseChange,
         within: Duration,
-    ) -> Result<Result<(), Refused>, String> {
+    ) -> Result<Result<(), Refused>, LeaseError> {
         let request = Request::Change(change.clone());
         let here = |left| {
             let change = change.clone();
             async move {
                 let proposed = timeout(left, self.propose_here(change)).await;
-                proposed.unwrap_or_else(|_| Err(format!("not done within {within:?}")))
+                proposed.unwrap_or(Err(LeaseError::Timeout(within)))
             }
             .boxed()
         };
         self.ask_leader(&request, within, here).await
     }
 
-    /// Asks the leader, which may be this node: then `here` answers. Tries again until `within` is over.
+    /// Asks the leader, or calls `here` if this node is the leader. Retries until `within` has passed.
     async fn ask_leader<'a, T: DeserializeOwned>(
         &self,
         request: &Request,
         within: Duration,
-        here: impl Fn(Duration) -> BoxFuture<'a, Result<T, String>>,
-    ) -> Result<T, String> {
+        here: impl Fn(Duration) -> BoxFuture<'a, Result<T, LeaseError>>,
+    ) -> Result<T, LeaseError> {
         let deadline = Instant::now() + within;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let leader = self.raft.leadership().borrow().leader;
             let outcome = match leader {
-                None => Err("no leader is known".to_owned()),
+                None => Err(LeaseError::NoLeader),
                 Some(leader) if leader == self.me => here(left).await,
-                Some(leader) => self.ask(leader, request, left).await,
+                Some(leader) => self.ask(leader, request, left).await.map_err(LeaseError::Call),
             };
             match outcome {
                 Ok(answer) => return Ok(answer),
-                Err(why) if Instant::now() + RETRY_DELAY >= deadline => return Err(why),
+                Err(error) if Instant::now() + RETRY_DELAY >= deadline => return Err(error),
                 Err(_) => sleep(RETRY_DELAY).await,
             }
         }
@@ -78,15 +79,14 @@ impl Litefs {
     pub(in crate::litefs) async fn propose_here(
         &self,
         change: LeaseChange,
-    ) -> Result<Result<(), Refused>, String> {
+    ) -> Result<Result<(), Refused>, LeaseError> {
         self.check_members().await?;
-        let changed = self.raft.change_registry(Change::Lease(change)).await;
-        changed.map_err(|error| error.to_string())
+        Ok(self.raft.change_registry(Change::Lease(change)).await?)
     }
 
     /// Checks that all reachable members support leases. An older version could not read a log with
     /// a lease in it, and a node with the other engine has no use for one.
-    async fn check_members(&self) -> Result<(), String> {
+    async fn check_members(&self) -> Result<(), LeaseError> {
         let members = self.raft.membership().borrow().members.clone();
         let up = |node: &NodeId| self.mesh.peer_state(*node) == Some(PeerEventKind::Up);
         let up: BTreeSet<NodeId> =
@@ -97,17 +97,14 @@ impl Litefs {
             up.difference(&known).copied().collect()
         };
         for node in unknown {
-            match self.try_ask::<()>(node, &Request::Hello, HELLO_TIMEOUT).await {
+            match self.ask::<()>(node, &Request::Hello, HELLO_TIMEOUT).await {
                 Ok(()) => _ = self.lease.supporters.lock().insert(node),
                 Err(CallError::UnknownMethod { .. }) => {
-                    let name =
+                    let member =
                         members.get(&node).map_or_else(|| node.to_string(), |m| m.name.clone());
-                    let why = format!(
-                        "{name} does not run `engine: litefs`, or has an older version: all members must \
-                         be alike"
-                    );
-                    *self.lease.failure.lock() = Some(why.clone());
-                    return Err(why);
+                    let error = LeaseError::Unsupported { member };
+                    *self.lease.failure.lock() = Some(error.to_string());
+                    return Err(error);
                 }
                 // It has just become unreachable.
                 Err(_) => {}
@@ -124,7 +121,7 @@ impl Litefs {
         &self,
         session: &str,
         within: Duration,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, LeaseError> {
         let request = Request::Renew { session: session.to_owned() };
         self.ask_leader(&request, within, |left| self.renew_here(session, left).boxed()).await
     }
@@ -135,20 +132,19 @@ impl Litefs {
         &self,
         session: &str,
         within: Duration,
-    ) -> Result<bool, String> {
-        let not_leading = || "this node does not lead".to_owned();
-        let term = self.leading().ok_or_else(not_leading)?;
-        let read = self.raft.read_index(within).await.map_err(|error| error.to_string())?;
+    ) -> Result<bool, LeaseError> {
+        let term = self.leading().ok_or(LeaseError::NotLeader)?;
+        let read = self.raft.read_index(within).await?;
         let mut applied = self.raft.applied();
         let caught_up = applied.wait_for(|at| at.is_some_and(|at| at.index >= read.index));
         match timeout(within, caught_up).await {
             Ok(Ok(_)) => {}
-            _ => return Err("this leader has not applied its log yet".to_owned()),
+            _ => return Err(LeaseError::LogNotApplied),
         }
         let state = self.raft.state();
         let holds = state.lease().holder().is_some_and(|holder| holder.session == session);
         if self.leading() != Some(term) {
-            return Err(not_leading());
+            return Err(LeaseError::NotLeader);
         }
         Ok(holds && self.lease.renewals.lock().renew(term, session, Instant::now()))
     }
@@ -163,12 +159,12 @@ impl Litefs {
         let Some(holder) = state.lease().holder().filter(|holder| holder.node == self.me) else {
             return true;
         };
-        let within = if self.is_retiring() && self.is_alone() { RETRY_DELAY } else { within };
+        let within = if self.is_retiring() && self.lacks_quorum() { RETRY_DELAY } else { within };
         let (node, session) = (self.me, holder.session.clone());
         let change = LeaseChange::End { node, session, end, now_ms: unix_ms() };
         let done = self.propose(change, within).await;
-        if let Err(why) = &done {
-            tracing::warn!(why, "cannot release the lease; it will expire");
+        if let Err(error) = &done {
+            tracing::warn!(why = error.to_string(), "cannot release the lease; it will expire");
         }
         done.is_ok()
     }

@@ -1,14 +1,14 @@
 //! Chooses the node that becomes primary. Pure.
 //!
-//! A majority of the voters must have reported their positions, and no node that answered may have
+//! A quorum of the voters must have reported their positions, and no node that answered may have
 //! a later position of any database than the chosen one (caught-up). LiteFS replicates each
 //! database separately, so it can happen that no node has the latest position of all of them. Then
 //! the node with the most transactions is chosen, but only after the others had time to come back.
 //! Transactions that only another node has are set aside there (nothing-discarded).
 //!
-//! The number of transactions alone does not decide. A primary that was cut off goes on counting,
-//! and may come back with more transactions than its successor. So a node that has followed the
-//! later primary counts as further ahead.
+//! The number of transactions alone does not decide. A primary on the minority side of a network partition keeps
+//! committing, and may come back with more transactions than the new primary. So a node that has followed the later
+//! primary counts as further ahead.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ use crate::core::NodeId;
 use crate::litefs::positions::{LitefsStatus, holds_all_of, total};
 
 /// What the leader knows when it chooses.
-pub struct Asked<'a> {
+pub struct Election<'a> {
     pub voters: &'a BTreeSet<NodeId>,
     /// The nodes that answered, including learners.
     pub answers: &'a BTreeMap<NodeId, LitefsStatus>,
@@ -32,28 +32,28 @@ pub enum Choice {
     Node(NodeId),
     /// Too few voters answered.
     NoMajority,
-    /// No node can be chosen. Or none has all transactions, and it is too early to go on without
-    /// them.
+    /// No node can be chosen; or none has all transactions, and it is too early to continue without them.
     Nobody,
 }
 
-/// Chooses a node. `wished` is preferred if it can be chosen.
-pub fn choose(asked: &Asked<'_>, wished: Option<NodeId>) -> Choice {
+/// Chooses a node. `preferred` is preferred if it can be chosen.
+pub fn choose(asked: &Election<'_>, preferred: Option<NodeId>) -> Choice {
     let answered = asked.voters.iter().filter(|voter| asked.answers.contains_key(voter)).count();
     if answered * 2 <= asked.voters.len() {
         return Choice::NoMajority;
     }
     let fits = |id: &&NodeId| {
         asked.voters.contains(id)
-            && asked.answers.get(id).is_some_and(|seen| seen.running && belongs(asked, seen))
+            && asked.answers.get(id).is_some_and(|seen| seen.running && has_cluster_id(asked, seen))
     };
     let able: Vec<&NodeId> = asked.answers.keys().filter(fits).collect();
     let of = |id: &NodeId| asked.answers.get(id);
     let furthest = |id: &&&NodeId| {
-        of(id).is_some_and(|ours| asked.answers.values().all(|other| is_as_far(ours, other)))
+        of(id)
+            .is_some_and(|ours| asked.answers.values().all(|other| is_caught_up_with(ours, other)))
     };
     let furthest: Vec<NodeId> = able.iter().filter(furthest).map(|id| **id).collect();
-    if let Some(id) = wished.filter(|id| furthest.contains(id)).or(furthest.first().copied()) {
+    if let Some(id) = preferred.filter(|id| furthest.contains(id)).or(furthest.first().copied()) {
         return Choice::Node(id);
     }
     if !asked.waited {
@@ -64,7 +64,7 @@ pub fn choose(asked: &Asked<'_>, wished: Option<NodeId>) -> Choice {
     most.map_or(Choice::Nobody, |id| Choice::Node(*id))
 }
 
-fn is_as_far(one: &LitefsStatus, other: &LitefsStatus) -> bool {
+fn is_caught_up_with(one: &LitefsStatus, other: &LitefsStatus) -> bool {
     match one.tenure.cmp(&other.tenure) {
         std::cmp::Ordering::Greater => true,
         std::cmp::Ordering::Less => false,
@@ -74,7 +74,7 @@ fn is_as_far(one: &LitefsStatus, other: &LitefsStatus) -> bool {
 
 /// LiteFS does not become primary with another cluster's id, or without one if the cluster has an
 /// id.
-fn belongs(asked: &Asked<'_>, seen: &LitefsStatus) -> bool {
+fn has_cluster_id(asked: &Election<'_>, seen: &LitefsStatus) -> bool {
     asked.cluster_id.is_none_or(|id| id == seen.cluster_id)
 }
 
@@ -95,31 +95,35 @@ mod tests {
         }
     }
 
-    fn ask(answers: &[(u64, LitefsStatus)], waited: bool, wished: Option<u64>) -> Choice {
+    fn ask(answers: &[(u64, LitefsStatus)], waited: bool, preferred: Option<u64>) -> Choice {
         let voters = (1..=3).map(NodeId).collect();
         let answers = answers.iter().map(|(id, seen)| (NodeId(*id), seen.clone())).collect();
-        let asked = Asked { voters: &voters, answers: &answers, cluster_id: Some("c"), waited };
-        choose(&asked, wished.map(NodeId))
+        let asked = Election { voters: &voters, answers: &answers, cluster_id: Some("c"), waited };
+        choose(&asked, preferred.map(NodeId))
     }
 
     /// caught-up.
     #[test]
-    fn the_furthest_of_a_majority_is_chosen() {
+    fn the_most_advanced_voter_of_a_quorum_is_chosen() {
         let (behind, ahead) = (seen(&[("a", 4)]), seen(&[("a", 5), ("b", 1)]));
         assert_eq!(ask(&[(2, ahead.clone())], true, None), Choice::NoMajority);
         let two = [(1, behind.clone()), (2, ahead.clone())];
         assert_eq!(ask(&two, false, None), Choice::Node(NodeId(2)));
-        assert_eq!(ask(&two, false, Some(1)), Choice::Node(NodeId(2)), "whoever is wished for");
+        assert_eq!(
+            ask(&two, false, Some(1)),
+            Choice::Node(NodeId(2)),
+            "even if another node is preferred"
+        );
         let same = [(1, ahead.clone()), (3, ahead.clone())];
         assert_eq!(ask(&same, false, Some(3)), Choice::Node(NodeId(3)));
-        // A learner is never chosen; but what it has counts.
+        // A learner is never chosen, but its positions count.
         let learner = [(1, behind.clone()), (2, behind.clone()), (9, ahead.clone())];
         assert_eq!(ask(&learner, false, None), Choice::Nobody);
         assert!(matches!(ask(&learner, true, None), Choice::Node(NodeId(1 | 2))));
     }
 
     #[test]
-    fn who_does_not_run_or_is_foreign_or_empty_is_not_chosen() {
+    fn a_stopped_foreign_or_empty_node_is_not_chosen() {
         let mut stopped = seen(&[("a", 5)]);
         stopped.running = false;
         let behind = seen(&[("a", 4)]);
@@ -133,17 +137,17 @@ mod tests {
         assert_eq!(ask(&[(1, foreign), (2, empty)], true, None), Choice::Nobody);
     }
 
-    /// caught-up: a primary that was cut off wrote more than its successor; the successor's history
+    /// caught-up: a partitioned primary wrote more than the new primary. The new primary's history
     /// counts.
     #[test]
-    fn who_followed_the_later_primary_is_further() {
+    fn a_later_tenure_wins_over_more_transactions() {
         let of = |tenure, txid| LitefsStatus { tenure: Some(tenure), ..seen(&[("a", txid)]) };
-        let (cut_off, successor, behind) = (of(1, 9), of(2, 5), of(2, 4));
-        let two = [(1, cut_off.clone()), (2, successor.clone())];
+        let (cut_off, new_primary, behind) = (of(1, 9), of(2, 5), of(2, 4));
+        let two = [(1, cut_off.clone()), (2, new_primary.clone())];
         assert_eq!(ask(&two, false, Some(1)), Choice::Node(NodeId(2)));
         let other = [(1, cut_off.clone()), (3, behind.clone())];
         assert_eq!(ask(&other, false, Some(1)), Choice::Node(NodeId(3)));
-        let mut stopped = successor;
+        let mut stopped = new_primary;
         stopped.running = false;
         let all = [(1, cut_off), (2, stopped), (3, behind)];
         assert_eq!(ask(&all, false, None), Choice::Nobody, "it may come back");
@@ -151,18 +155,18 @@ mod tests {
     }
 
     #[test]
-    fn where_nobody_holds_all_it_takes_time() {
+    fn the_election_waits_if_no_node_has_all_transactions() {
         let split = [(1, seen(&[("a", 5), ("b", 1)])), (2, seen(&[("a", 3), ("b", 2)]))];
         assert_eq!(ask(&split, false, None), Choice::Nobody);
         assert_eq!(ask(&split, true, None), Choice::Node(NodeId(1)));
     }
 
     proptest! {
-        /// caught-up: nobody who answered is ahead of the chosen one, unless time was given.
+        /// caught-up: before the wait is over, no node that answered is ahead of the chosen one.
         #[test]
-        fn nobody_is_ahead_of_the_chosen(
+        fn no_node_is_ahead_of_the_chosen_one(
             txids in prop::collection::vec(prop::option::of((0..4_u64, 0..4_u64, any::<bool>())), 3),
-            wished in prop::option::of(1..4_u64),
+            preferred in prop::option::of(1..4_u64),
         ) {
             let answers: Vec<(u64, LitefsStatus)> = (1..)
                 .zip(txids)
@@ -171,7 +175,7 @@ mod tests {
                     Some((id, LitefsStatus { running, ..seen(&[("a", a), ("b", b)]) }))
                 })
                 .collect();
-            match ask(&answers, false, wished) {
+            match ask(&answers, false, preferred) {
                 Choice::Node(NodeId(chosen)) => {
                     let ours = &answers.iter().find(|(id, _)| *id == chosen).unwrap().1;
                     prop_assert!(ours.running && answers.len() >= 2);

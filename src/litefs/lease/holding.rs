@@ -1,11 +1,10 @@
 //! Renews the lease while this node's LiteFS is primary, and tells LiteFS to stop when no quorum
 //! confirms it.
 //!
-//! LiteFS renews its session at the node's Consul server every half of [`timing::LITEFS_TTL`]. It
-//! may go on as long as the last renewal that a quorum confirmed was requested less than
-//! [`timing::confirmed`] ago (one-primary). After that it is told that its session has ended, and
-//! stops writing within milliseconds. By its own timeouts alone it would write for seconds longer,
-//! and all of that would be lost.
+//! LiteFS renews its session at the node's Consul server every half of [`timing::LITEFS_TTL`]. It may keep writing as
+//! long as the last renewal that a quorum confirmed was requested less than [`timing::confirmed`] ago (one-primary).
+//! After that it is told that its session has ended, and stops writing within milliseconds. By its own timeouts alone
+//! it would write for seconds longer, and all of that would be lost.
 //!
 //! While the Raft group elects a new leader, nothing changes for LiteFS, because that takes less
 //! time.
@@ -17,6 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::{End, Holder};
 use crate::litefs::consul::protocol::Reply;
+use crate::litefs::error::LeaseError;
 use crate::litefs::node::Litefs;
 use crate::litefs::timing;
 
@@ -25,8 +25,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long releasing the lease may take.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long LiteFS may take to become primary after it was granted the lease.
-const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Between two attempts to release the lease.
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The delay before releasing the lease is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 impl Litefs {
@@ -41,7 +41,7 @@ impl Litefs {
                 // It has lost the lease, and must stop writing now, not only when its own timeout
                 // is over.
                 Err(_) if self.seen().primary => Reply::Renewed(false),
-                Err(why) => Reply::Unavailable(why),
+                Err(error) => Reply::Unavailable(error.to_string()),
             };
         }
         if self.lease.confirmation.lock().has_ended(session) {
@@ -53,8 +53,8 @@ impl Litefs {
         match self.renew_and_note(session, within).await {
             Ok(true) => return Reply::Renewed(true),
             Ok(false) => tracing::warn!("the lease has ended: LiteFS must stop being primary"),
-            Err(why) => tracing::warn!(
-                why,
+            Err(error) => tracing::warn!(
+                why = error.to_string(),
                 "no quorum has confirmed the lease for {fresh:?}: LiteFS must stop being primary"
             ),
         }
@@ -67,7 +67,7 @@ impl Litefs {
         Reply::Renewed(false)
     }
 
-    async fn renew_and_note(&self, session: &str, within: Duration) -> Result<bool, String> {
+    async fn renew_and_note(&self, session: &str, within: Duration) -> Result<bool, LeaseError> {
         let asked = Instant::now();
         let renewed = self.renew(session, within).await?;
         if renewed {
@@ -111,13 +111,15 @@ impl Litefs {
         // LiteFS becomes primary a moment after it was granted the lease. After a handover it is
         // not primary, and the lease expires if nobody takes it.
         let granted = self.lease.confirmation.lock().granted;
-        let may_become_primary = Instant::now().duration_since(granted) < TAKEOVER_TIMEOUT;
+        let may_become_primary = Instant::now().duration_since(granted) < ACQUIRE_TIMEOUT;
         let status = self.seen();
         if status.running && (status.primary || may_become_primary) {
             match self.renew_and_note(session, timing::answer(self.settings.ttl)).await {
                 Ok(true) => {}
                 Ok(false) => self.lease.confirmation.lock().end(session),
-                Err(why) => tracing::debug!(why, "cannot renew the lease yet"),
+                Err(error) => {
+                    tracing::debug!(why = error.to_string(), "cannot renew the lease yet")
+                }
             }
         }
         timing::renew_each(self.settings.ttl)

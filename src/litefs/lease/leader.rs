@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::election::{Asked, Choice, choose};
+use super::election::{Choice, Election, choose};
 use crate::cluster::{End, LeaseChange};
 use crate::core::NodeId;
 use crate::core::clock::unix_ms;
@@ -17,9 +17,9 @@ use crate::litefs::positions::LitefsStatus;
 use crate::litefs::timing;
 use crate::mesh::PeerEventKind;
 
-/// Between two checks, if no log entry arrives.
+/// The interval between checks while no log entry arrives.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The same during the first seconds without a primary.
+/// The shorter interval during the first seconds without a primary.
 const VACANCY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const VACANCY_POLL_DURATION: Duration = Duration::from_secs(5);
 /// If a check comes this long after the previous one, the process was paused.
@@ -29,8 +29,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a change of the lease may take.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the chosen node may take to acquire the lease before another election.
-const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long to wait for a node that has more transactions, before the others go on without them.
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for a node that has more transactions, before the others continue without them.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What the leader remembers between two checks.
@@ -76,7 +76,7 @@ impl Litefs {
         let Some(holder) = state.lease().holder() else {
             vacancy.since.get_or_insert_with(Instant::now);
             let chosen = state.lease().chosen().is_some();
-            if !chosen || vacancy.chosen_at.is_none_or(|at| at.elapsed() > TAKEOVER_TIMEOUT) {
+            if !chosen || vacancy.chosen_at.is_none_or(|at| at.elapsed() > ACQUIRE_TIMEOUT) {
                 self.choose(vacancy).await;
             }
             return;
@@ -94,8 +94,8 @@ impl Litefs {
             tracing::warn!("{name} has not renewed its lease for {lost:?}; the lease ends");
             let (node, session) = (holder.node, holder.session.clone());
             let change = LeaseChange::End { node, session, end: End::Expired, now_ms: unix_ms() };
-            if let Err(why) = self.propose(change, COMMIT_TIMEOUT).await {
-                tracing::warn!(why, "cannot end the lease yet");
+            if let Err(error) = self.propose(change, COMMIT_TIMEOUT).await {
+                tracing::warn!(why = error.to_string(), "cannot end the lease yet");
             }
         }
     }
@@ -111,7 +111,7 @@ impl Litefs {
         if lease.tenures() == 0 && !all && !waited {
             return;
         }
-        let asked = Asked {
+        let asked = Election {
             voters: &membership.voters,
             answers: &answers,
             cluster_id: lease.cluster_id(),
@@ -133,10 +133,10 @@ impl Litefs {
                         return;
                     }
                     Ok(Err(refused)) => refused.to_string(),
-                    Err(why) => why,
+                    Err(error) => error.to_string(),
                 }
             }
-            Choice::NoMajority => "no majority of the voters has reported its positions".to_owned(),
+            Choice::NoMajority => "no quorum of the voters has reported its positions".to_owned(),
             Choice::Nobody if waited => {
                 let running = answers.values().filter(|status| status.running).count();
                 format!("none of {} nodes can be primary; LiteFS runs on {running}", answers.len())

@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use super::exit::code_of;
 use crate::litefs::node::Litefs;
 
-/// Between two checks whether the node is ready.
+/// The interval between checks whether the node is ready.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the application may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -68,7 +68,7 @@ impl Application {
             Ok(Err(error)) => tracing::warn!(%error, "cannot wait for the application"),
             Err(_) => {
                 tracing::warn!(
-                    "the application has not stopped within {STOP_TIMEOUT:?}, and is killed"
+                    "the application has not stopped within {STOP_TIMEOUT:?}; killing it"
                 );
                 if let Err(error) = child.kill().await {
                     tracing::warn!(%error, "cannot kill the application");

@@ -5,7 +5,7 @@ use std::process::ExitStatus;
 
 use super::guard::SILENT;
 
-/// The exit code; or 128 plus the number of the signal that ended the process, as shells have it.
+/// The exit code; or 128 plus the number of the signal that ended the process, as in a shell.
 pub fn code_of(status: ExitStatus) -> i32 {
     status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1)
 }
@@ -14,11 +14,11 @@ pub fn code_of(status: ExitStatus) -> i32 {
 pub fn explain(code: i32) -> String {
     match code {
         0 => "it stopped normally".to_owned(),
-        1 => "it met an error; its last log lines say which".to_owned(),
+        1 => "it failed; see its last log lines for the error".to_owned(),
         2 => "it rejects its configuration; its last log lines say why".to_owned(),
         99 => {
             "a transaction that SQLite had committed could not be applied, so LiteFS gave up; its \
-               databases are compared with the primary's before it goes on"
+               databases are compared with the primary's before it continues"
                 .to_owned()
         }
         SILENT => "its guard ended it, because this daemon was paused or hung".to_owned(),

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 
-/// Between two bytes that the daemon sends.
+/// The interval at which the daemon sends a byte.
 pub const BEAT: Duration = Duration::from_millis(100);
 
 /// The daemon is alive.
@@ -102,7 +102,7 @@ fn watch(child: &mut Child, pid_file: &Path, silence: Duration) -> io::Result<bo
     }
 }
 
-/// Identifies a process by its id and its start time (proc(5), `stat`), because ids are used again.
+/// Identifies a process by its id and its start time (proc(5), `stat`), because ids are reused.
 pub fn identity(pid: u32) -> Option<String> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let (_, fields) = stat.rsplit_once(") ")?;
@@ -142,17 +142,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leftover_is_ended_and_only_that_one() {
+    fn a_leftover_is_killed_but_not_a_process_that_reuses_its_id() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("pid");
-        let patience = Duration::from_secs(5);
-        end_leftover(&file, patience).unwrap();
+        let timeout = Duration::from_secs(5);
+        end_leftover(&file, timeout).unwrap();
         let mut other = Command::new("sleep").arg("60").spawn().unwrap();
         std::fs::write(&file, format!("{} 1", other.id())).unwrap();
-        end_leftover(&file, patience).unwrap();
+        end_leftover(&file, timeout).unwrap();
         assert_eq!(other.try_wait().unwrap(), None, "another process has this id now");
         std::fs::write(&file, identity(other.id()).unwrap()).unwrap();
-        end_leftover(&file, patience).unwrap();
+        end_leftover(&file, timeout).unwrap();
         assert_eq!(other.wait().unwrap().signal(), Some(9));
     }
 }

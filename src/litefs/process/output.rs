@@ -48,7 +48,7 @@ fn log_line(line: &str) {
     if line.is_empty() {
         return;
     }
-    // LiteFS overwrites data, or cannot go on.
+    // These lines mean that LiteFS overwrites data, or cannot continue.
     let serious =
         ["removing other ltx files", "exceeds primary", "checksum is mismatched", "ERROR"];
     // LiteFS repeats these lines while there is no primary.
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_keeps_litefs_from_starting_is_read() {
+    fn the_name_of_an_unopenable_database_is_parsed() {
         let said = "ERROR: cannot open store: open databases: open database(\"a b.db\"): recover ltx: \
                     database checksum 8 on TXID 6 does not match LTX post-apply checksum 9";
         assert_eq!(cannot_open(said).as_deref(), Some("a b.db"));

@@ -7,13 +7,12 @@ use std::process::{Command, Stdio};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProgramError {
     #[error(
-        "there is no LiteFS: set litefs.binary, or put `litefs` beside this program or on PATH; {0} is \
-         not there"
+        "there is no LiteFS at {0}; set litefs.binary, or put `litefs` beside this program or on PATH"
     )]
     Missing(String),
     #[error("{program} cannot be run: {why}")]
     Broken { program: String, why: String },
-    #[error("{program} is {found:?}, and this program knows LiteFS 0.5")]
+    #[error("{program} reports the version {found:?}, but only LiteFS 0.5 is supported")]
     Version { program: String, found: String },
 }
 
@@ -63,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_are_known_or_refused() {
+    fn only_version_0_5_and_development_builds_are_accepted() {
         let check = |said: &str| check_version(Path::new("/litefs"), said);
         assert!(check("LiteFS v0.5.14, commit=abc\n").is_ok());
         assert!(check("LiteFS 0.5.8, commit=abc").is_ok());

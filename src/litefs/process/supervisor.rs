@@ -1,4 +1,4 @@
-//! Starts LiteFS, watches it, starts it again when it ends, and stops it with the node.
+//! Starts LiteFS, watches it, restarts it when it exits, and stops it with the node.
 //!
 //! Before each start the databases are put in order: commits that LiteFS left unfinished are
 //! finished, and a database that LiteFS cannot open is set aside.
@@ -13,28 +13,29 @@ use std::time::Duration;
 
 use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, ChildStdin, Command};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinError, JoinHandle};
 use tokio::time::{Instant, interval, sleep, timeout};
 
 use super::exit::{code_of, explain};
 use super::guard::{ALIVE, BEAT, KILL, TERMINATE, end_leftover};
 use super::output::log_output;
-use super::program::{find, version};
+use super::program::{ProgramError, find, version};
 use crate::cluster::End;
 use crate::core::clock::unix_seconds;
 use crate::core::{DatabaseName, Position};
 use crate::litefs::data::{finish_litefs_commits, litefs_positions, set_litefs_aside};
+use crate::litefs::error::SetAsideError;
 use crate::litefs::node::Litefs;
 use crate::litefs::positions::LitefsStatus;
 use crate::litefs::timing;
 use crate::store::durable;
 
-/// Between two requests for LiteFS's status.
+/// The interval between requests for LiteFS's status.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The same for a while after the log has changed: soon LiteFS shows the effect.
+/// The shorter interval for a while after the log has changed, because LiteFS soon shows the effect.
 const CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const CHANGE_POLL_DURATION: Duration = Duration::from_secs(1);
-/// How long LiteFS may take to tell its status. Longer than any harmless pause of the machine.
+/// How long LiteFS may take to report its status. This is longer than any harmless pause of the machine.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The first and the longest delay before LiteFS is started again.
 const RESTART_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
@@ -63,7 +64,29 @@ const NOT_INHERITED: [&str; 6] = [
 ];
 const NOT_INHERITED_PREFIXES: [&str; 2] = ["CONSUL_", "FLY_"];
 
-/// How to start a process under the guard: by this program.
+/// Why LiteFS was not started, or did not end.
+#[derive(Debug, thiserror::Error)]
+enum RunError {
+    #[error("it was killed but has not ended yet; its lease will expire")]
+    StillRunning,
+    #[error("{}: {source}", path.display())]
+    Config { path: PathBuf, source: io::Error },
+    #[error("cannot unmount: {0}")]
+    Unmount(io::Error),
+    #[error("cannot create the mount point: {0}")]
+    MountPoint(io::Error),
+    /// Starting a process, or waiting for one, has failed.
+    #[error(transparent)]
+    Process(io::Error),
+    #[error(transparent)]
+    Program(#[from] ProgramError),
+    #[error(transparent)]
+    SetAside(#[from] SetAsideError),
+    #[error(transparent)]
+    Task(#[from] JoinError),
+}
+
+/// The path of this program, which also runs the guard.
 #[derive(Debug, Clone)]
 pub struct Launcher {
     pub program: PathBuf,
@@ -87,7 +110,8 @@ pub async fn supervise(litefs: &Arc<Litefs>, launcher: &Launcher, consul_url: &s
                 tracing::warn!(code, "LiteFS has ended: {}", explain(code));
                 format!("LiteFS ended: {}", explain(code))
             }
-            Err(why) => {
+            Err(error) => {
+                let why = error.to_string();
                 tracing::error!(why, "LiteFS cannot run");
                 why
             }
@@ -120,10 +144,9 @@ impl Litefs {
         launcher: &Launcher,
         consul_url: &str,
         is_first: bool,
-    ) -> Result<i32, String> {
+    ) -> Result<i32, RunError> {
         let program = self.prepare(consul_url, is_first).await?;
-        let mut guarded =
-            self.start_process(launcher, &program).map_err(|error| error.to_string())?;
+        let mut guarded = self.start_process(launcher, &program).map_err(RunError::Process)?;
         let end = self.watch_process(&mut guarded).await;
         // Closing the guard's input makes it kill LiteFS, if it still runs.
         drop(guarded.orders);
@@ -138,12 +161,10 @@ impl Litefs {
         // The outputs are closed only when both the guard and LiteFS are gone.
         let code = match (status, outputs_closed) {
             (Ok(Ok(status)), Ok(_)) => code_of(status),
-            (Ok(Err(error)), _) => return Err(error.to_string()),
-            _ => {
-                return Err("it was killed but has not ended yet; its lease will expire".to_owned());
-            }
+            (Ok(Err(error)), _) => return Err(RunError::Process(error)),
+            _ => return Err(RunError::StillRunning),
         };
-        // Before another node can be chosen. Then this node counts with all commits that it has
+        // This comes before another node can be chosen, so that this node counts with all commits that it has
         // acknowledged.
         self.finish_commits().await;
         self.end_session(end, RELEASE_TIMEOUT).await;
@@ -156,31 +177,29 @@ impl Litefs {
         self: &Arc<Self>,
         consul_url: &str,
         is_first: bool,
-    ) -> Result<PathBuf, String> {
+    ) -> Result<PathBuf, RunError> {
         let settings = self.settings.clone();
         let config = settings.render(consul_url);
         let unmount = Arc::clone(&self.unmount);
         let program = tokio::task::spawn_blocking(move || {
-            end_leftover(&settings.own.join("pid"), KILL_TIMEOUT)
-                .map_err(|error| error.to_string())?;
-            let program = find(settings.binary.as_deref()).map_err(|error| error.to_string())?;
+            end_leftover(&settings.own.join("pid"), KILL_TIMEOUT).map_err(RunError::Process)?;
+            let program = find(settings.binary.as_deref())?;
             if is_first {
-                let version = version(&program).map_err(|error| error.to_string())?;
+                let version = version(&program).map_err(RunError::Process)?;
                 tracing::info!(program = %program.display(), version, "found LiteFS");
             }
             let file = settings.own.join("litefs.yml");
             // The file has the token of the Consul server.
             write_private(&file, &config)
-                .map_err(|error| format!("{}: {error}", file.display()))?;
+                .map_err(|source| RunError::Config { path: file.clone(), source })?;
             if is_mounted(&settings.mount) {
                 tracing::warn!(path = %settings.mount.display(), "removing a mount that LiteFS left behind");
-                unmount(&settings.mount).map_err(|error| format!("cannot unmount: {error}"))?;
+                unmount(&settings.mount).map_err(RunError::Unmount)?;
             }
-            std::fs::create_dir_all(&settings.mount)
-                .map_err(|error| format!("cannot make the mount point: {error}"))?;
-            Ok::<_, String>(program)
+            std::fs::create_dir_all(&settings.mount).map_err(RunError::MountPoint)?;
+            Ok::<_, RunError>(program)
         });
-        let program = program.await.map_err(|error| error.to_string())??;
+        let program = program.await??;
         // If the daemon ended together with LiteFS, nobody has done this yet.
         self.finish_commits().await;
         self.end_session(End::Died, RELEASE_TIMEOUT).await;
@@ -199,7 +218,7 @@ impl Litefs {
 
     /// Sets a database aside that LiteFS cannot open, if the primary has it, too (converges,
     /// nothing-discarded). Otherwise LiteFS would never start again.
-    async fn set_unopenable_aside(self: &Arc<Self>) -> Result<(), String> {
+    async fn set_unopenable_aside(self: &Arc<Self>) -> Result<(), RunError> {
         let Some(name) = self.process.unopenable.lock().take() else { return Ok(()) };
         let state = self.raft.state();
         let holder = state.lease().holder().filter(|holder| holder.node != self.me);
@@ -220,8 +239,8 @@ impl Litefs {
         }
         let (folder, aside) = (self.settings.folder.clone(), self.settings.aside.clone());
         let set_aside = tokio::task::spawn_blocking(move || {
-            let database = DatabaseName::new(name.clone()).map_err(|error| error.to_string())?;
-            let failed = |error: io::Error| format!("cannot set {name} aside: {error}");
+            let database = DatabaseName::new(name.clone())?;
+            let failed = |source| SetAsideError::Io { name: name.clone(), source };
             let known = litefs_positions(&folder).unwrap_or_default();
             let position = known.get(&name).copied().unwrap_or(Position::EMPTY);
             let why = "LiteFS could not open it, and fetched it again from the primary";
@@ -231,9 +250,9 @@ impl Litefs {
             if let Some(place) = &kept {
                 tracing::error!(database = name, kept = %place.display(), why, "a database was set aside");
             }
-            Ok::<_, String>(kept.is_some())
+            Ok::<_, SetAsideError>(kept.is_some())
         });
-        if set_aside.await.map_err(|error| error.to_string())?? {
+        if set_aside.await?? {
             self.attachment.set_aside.fetch_add(1, Ordering::Relaxed);
         }
         Ok(())
@@ -295,7 +314,7 @@ impl Litefs {
                         return End::Died;
                     }
                     if stop_sent.is_some_and(|at| at.elapsed() > STOP_TIMEOUT) {
-                        tracing::warn!("LiteFS does not stop, and is killed");
+                        tracing::warn!("LiteFS has not stopped in time; killing it");
                         drop(guarded.orders.write_all(&[KILL]).await);
                         return End::Died;
                     }
@@ -305,7 +324,7 @@ impl Litefs {
                     drop(guarded.orders.write_all(&[TERMINATE]).await);
                 }
                 why = &mut health, if stop_sent.is_none() => {
-                    tracing::error!(why, "LiteFS is killed");
+                    tracing::error!(why, "killing LiteFS");
                     drop(guarded.orders.write_all(&[KILL]).await);
                     return End::Hung;
                 }
@@ -314,7 +333,7 @@ impl Litefs {
     }
 }
 
-/// Asks LiteFS for its status again and again. Returns the reason when LiteFS has to be killed.
+/// Polls the status of LiteFS. Returns the reason when LiteFS has to be killed.
 async fn watch_health(litefs: Arc<Litefs>) -> String {
     let mut last_answer: Option<Instant> = None;
     let mut first_answer: Option<Instant> = None;

@@ -84,7 +84,7 @@ mod tests {
     const LONG: Duration = Duration::from_secs(3);
     const BIT: Duration = Duration::from_millis(1);
 
-    /// one-primary: what was renewed is not ended, and what is being ended is not renewed.
+    /// one-primary: a renewed session is not ended, and one that is being ended is not renewed.
     #[test]
     fn a_session_is_renewed_or_ended_but_never_both() {
         let (mut renewals, begun) = (Renewals::default(), Instant::now());
@@ -96,12 +96,12 @@ mod tests {
         assert!(!renewals.end_if_overdue(1, "s", LONG, late), "the machine may have been paused");
         assert!(renewals.end_if_overdue(1, "s", LONG, late));
         assert!(!renewals.renew(1, "s", renewed + LONG + BIT));
-        assert!(renewals.renew(1, "t", renewed + LONG + BIT), "another is another");
+        assert!(renewals.renew(1, "t", renewed + LONG + BIT), "another session can be renewed");
     }
 
     /// one-primary: a new leader counts from when it began, and so does one that was paused.
     #[test]
-    fn another_term_counts_anew() {
+    fn a_new_term_restarts_the_timeout() {
         let (mut renewals, begun) = (Renewals::default(), Instant::now());
         assert!(renewals.renew(1, "s", begun));
         assert!(!renewals.end_if_overdue(2, "s", LONG, begun + LONG * 2));

@@ -3,7 +3,7 @@
 
 use serde::Deserialize;
 
-/// A duration in Go's spelling, or nanoseconds.
+/// A duration in Go's syntax, or nanoseconds.
 #[derive(Debug, Deserialize)]
 #[serde(untagged)]
 pub enum GoDuration {
@@ -68,7 +68,7 @@ pub struct Http {
     pub snapshot_timeout: Option<GoDuration>,
 }
 
-/// None of it has a counterpart: only whether it is used is told.
+/// These settings have no counterpart. The conversion only reports that they are used.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Proxy {

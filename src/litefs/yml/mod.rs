@@ -72,7 +72,7 @@ pub fn import_config(
     Ok(ImportedConfig { config, notes: conversion.notes })
 }
 
-/// What was found so far.
+/// The notes and the errors that the conversion has collected.
 struct Conversion {
     notes: Vec<(String, String)>,
     problems: Vec<Problem>,
@@ -99,7 +99,7 @@ impl Conversion {
             GoDuration::Text(text) => text::duration(text),
         };
         if read.is_none() {
-            self.wrong(key, "it is no duration such as 10s");
+            self.wrong(key, "this is not a duration, such as 10s");
         }
         read
     }
@@ -114,7 +114,7 @@ impl Conversion {
             name != hostname,
             "lease.hostname",
             &format!(
-                "{hostname:?} is {name:?} here: names have lower-case letters, digits and hyphens"
+                "{hostname:?} becomes {name:?}, because node names have only lower-case letters, digits and hyphens"
             ),
         );
         let url = lease.and_then(|lease| lease.advertise_url.as_deref()).unwrap_or_default();
@@ -122,8 +122,8 @@ impl Conversion {
         let address = format!("{}:{MESH_PORT}", host.clone().unwrap_or_else(|| name.clone()));
         self.note(
             "members",
-            "only this node is in the list: add the others, the same list on every node, with the \
-             certificates that litefs-py init and join make",
+            "the list has only this node; add the others, use the same list on every node, and create the \
+             certificates with litefs-py init and join",
         );
         self.note_if(
             host.is_some(),
@@ -137,7 +137,7 @@ impl Conversion {
     }
 
     fn data(&mut self, file: &File, config: &mut Config) {
-        // Where it is when the file says nothing (LiteFS: `DefaultDataDir`).
+        // The default is that of LiteFS (`DefaultDataDir`).
         let data = file.data.as_ref();
         let dir = data.and_then(|data| data.dir.clone()).filter(|dir| !dir.is_empty());
         config.litefs.data_dir = Some(dir.unwrap_or_else(|| "/var/lib/litefs".to_owned()).into());
@@ -168,7 +168,7 @@ impl Conversion {
         config.mount.path = dir.unwrap_or_else(|| "/litefs".to_owned()).into();
         config.mount.allow_other = fuse.and_then(|fuse| fuse.allow_other).unwrap_or_default();
         let debug = fuse.and_then(|fuse| fuse.debug).unwrap_or_default();
-        self.note_if(debug, "fuse.debug", "LiteFS's log of every FUSE call cannot be had here");
+        self.note_if(debug, "fuse.debug", "LiteFS's log of FUSE calls is not available");
         let Some(http) = &file.http else { return };
         if let Some(time) = self.duration("http.snapshot-timeout", http.snapshot_timeout.as_ref()) {
             config.litefs.snapshot_timeout = time;
@@ -184,8 +184,8 @@ impl Conversion {
         self.note_if(
             !matches!(host, "localhost" | "127.0.0.1" | "[::1]"),
             "http.addr",
-            "LiteFS listens on 127.0.0.1 alone: it knows no authentication; what asked it from elsewhere \
-             asks the node's own API (api.listen)",
+            "LiteFS listens only on 127.0.0.1, because it has no authentication; remote clients must use the \
+             node's API (api.listen)",
         );
     }
 
@@ -197,7 +197,7 @@ impl Conversion {
             }
             "static" => self.note(
                 "lease.type",
-                "the daemons elect the primary; there is no fixed one, and a lost one is replaced",
+                "the daemons elect the primary; it is not fixed, and is replaced when it fails",
             ),
             other => self.wrong("lease.type", &format!("{other:?} is neither consul nor static")),
         }
@@ -205,18 +205,18 @@ impl Conversion {
         self.note_if(
             lease.candidate == Some(false) && !is_static,
             "lease.candidate",
-            "every voter may become primary: once the node has joined, litefs-py member demote makes it \
-             one that only replicates",
+            "every voter may become primary; to make this node a learner that only replicates, run litefs-py \
+             member demote after it has joined",
         );
         self.note_if(
             lease.promote == Some(true),
             "lease.promote",
-            "no node takes over by itself: litefs-py switchover --to moves the primary, and loses nothing",
+            "no node promotes itself; litefs-py switchover --to moves the primary without losing writes",
         );
         self.note_if(
             lease.databases.as_ref().is_some_and(|databases| !databases.is_empty()),
             "lease.databases",
-            "a node has all databases of its cluster",
+            "every node replicates all databases of its cluster",
         );
         if let Some(time) = self.duration("lease.reconnect-delay", lease.reconnect_delay.as_ref()) {
             config.litefs.reconnect_delay = time;
@@ -224,7 +224,7 @@ impl Conversion {
         self.note_if(
             lease.demote_delay.is_some(),
             "lease.demote-delay",
-            "who becomes primary after a switchover is chosen, not waited for",
+            "a switchover chooses the next primary, so no delay is needed",
         );
         let Some(consul) = &lease.consul else { return };
         if let Some(ttl) = self.duration("lease.consul.ttl", consul.ttl.as_ref()) {
@@ -232,24 +232,23 @@ impl Conversion {
             self.note_if(
                 ttl != config.litefs.ttl,
                 "lease.consul.ttl",
-                "litefs.ttl is from 1s to 1m; the nearest is taken",
+                "litefs.ttl must be between 1s and 1m, so the nearest allowed value is used",
             );
             self.note_if(
                 ttl > Duration::from_secs(3),
                 "lease.consul.ttl",
-                "Consul wants 10s at least, this does not: with 3s a lost primary is replaced sooner",
+                "Consul requires at least 10s, but litefs-py does not; with 3s, failover is faster",
             );
         }
         self.note_if(
             consul.lock_delay.is_some(),
             "lease.consul.lock-delay",
-            "the lease goes on only when its holder must have given up; nothing has to be added",
+            "the lease moves only after its holder has certainly stopped writing, so no delay is needed",
         );
         self.note_if(
             consul.url.is_some() || consul.key.is_some(),
             "lease.consul",
-            "its url and key are of no use: the key of another cluster on the same Consul is another \
-             `cluster` here",
+            "url and key are ignored; give clusters that shared one Consul different `cluster` names",
         );
     }
 
@@ -263,7 +262,7 @@ impl Conversion {
                 self.note_if(
                     commands.iter().any(|command| command.if_candidate),
                     "exec.if-candidate",
-                    "every node runs it: a command that is for the primary has to ask GET /primary first",
+                    "every node runs the command; one that is only for the primary must check GET /primary first",
                 );
                 commands.iter().map(|command| command.cmd.as_str()).collect()
             }
@@ -277,7 +276,7 @@ impl Conversion {
             _ => {
                 self.note(
                     "exec",
-                    "several commands are one of /bin/sh, which ends where one fails",
+                    "the commands run in one /bin/sh script, which stops at the first failure",
                 );
                 by_shell(&commands)
             }
@@ -294,8 +293,7 @@ impl Conversion {
         self.note_if(
             file.exit_on_error == Some(false),
             "exit-on-error",
-            "LiteFS is started again whenever it ends; a database that it cannot open is set aside, where \
-             another node has it",
+            "LiteFS is restarted whenever it exits; a database that it cannot open is set aside if the primary has it",
         );
         let proxied = file.proxy.as_ref().is_some_and(|proxy| proxy.addr.is_some());
         self.note_if(
@@ -327,7 +325,7 @@ impl Conversion {
             self.note_if(
                 log.timestamp.is_some(),
                 "log.timestamp",
-                "the daemon's lines have their time",
+                "the daemon adds the timestamps to the log",
             );
         }
         let Some(tracing) = &file.tracing else { return };
@@ -338,7 +336,7 @@ impl Conversion {
         self.note_if(
             tracing.max_size.is_some() || tracing.max_count.is_some() || tracing.compress.is_some(),
             "tracing",
-            "size, number and compression of the trace's files are LiteFS's defaults",
+            "the size, number and compression of the trace files use LiteFS's defaults",
         );
     }
 }

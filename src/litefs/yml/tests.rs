@@ -43,7 +43,7 @@ tracing: {path: /var/log/trace.log, max-size: 1}
 "#;
 
 #[test]
-fn everything_is_taken_over_or_told() {
+fn every_setting_is_converted_or_reported() {
     let made = read(FULL);
     let config = &made.config;
     assert_eq!(config.engine, EngineKind::Litefs);
@@ -82,14 +82,14 @@ fn everything_is_taken_over_or_told() {
         "tracing",
         "members",
     ] {
-        assert!(keys(&made).contains(&key), "{key} is not told: {:?}", keys(&made));
+        assert!(keys(&made).contains(&key), "{key} is not reported: {:?}", keys(&made));
     }
-    // What is printed is a configuration, and the same one.
+    // The printed text parses to the same configuration.
     assert_eq!(parse(&show_changed(config).unwrap()).unwrap(), *config);
 }
 
 #[test]
-fn what_is_not_said_is_litefs_place_and_our_pace() {
+fn an_empty_file_gets_the_paths_of_litefs_and_our_timeouts() {
     let made = read("");
     let config = made.config;
     assert_eq!(config.mount.path.to_str(), Some("/litefs"));
@@ -111,7 +111,7 @@ fn commands_that_need_a_shell_get_one() {
 }
 
 #[test]
-fn what_is_none_of_litefs_is_refused() {
+fn unknown_keys_and_invalid_values_are_refused() {
     let unknown = refused("fuse: {dirr: /x}");
     assert!(unknown.contains("did you mean \"dir\"?") && unknown.contains("line 1"), "{unknown}");
     for (text, word) in [
@@ -127,7 +127,7 @@ fn what_is_none_of_litefs_is_refused() {
 }
 
 #[test]
-fn the_environment_is_told_where_it_lacks_something() {
+fn unset_environment_variables_are_reported() {
     let made = read("lease: {type: static, hostname: a$NOWHERE}");
     assert_eq!(made.config.node.name, "a");
     assert!(keys(&made).contains(&"$NOWHERE"));

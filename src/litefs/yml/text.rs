@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn the_environment_is_put_in_as_litefs_does_it() {
+    fn environment_variables_are_expanded_as_in_litefs() {
         for (text, expanded) in [
             ("a $REGION-b ${REGION}c", "a fra-b frac"),
             ("${REGION == 'fra'} ${REGION != \"fra\"} ${ REGION==PRIMARY }", "true false true"),
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_gos() {
+    fn durations_are_parsed_as_in_go() {
         for (text, milliseconds) in
             [("10s", 10_000), ("1h30m", 5_400_000), ("1.5s", 1500), ("2000000", 2), ("500us", 0)]
         {

@@ -14,13 +14,13 @@ use super::socket::{self, Resolved};
 use crate::core::NodeId;
 use crate::mesh::greeting::{self, LogMembers, Stranger};
 use crate::mesh::identity::names;
-use crate::mesh::joining::door;
+use crate::mesh::joining::exchange;
 use crate::mesh::purpose::JOIN_ALPN;
 use crate::mesh::shared::Shared;
 use crate::mesh::tls::{self, Tls};
 use crate::mesh::{Connection, FrameError, MeshError, Peer, Purpose, Rejection};
 
-/// For TLS and the hello together. A node that takes longer is frozen, or its connection is
+/// The timeout for TLS and the hello together. A node that takes longer is frozen, or its connection is
 /// half-open.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The version of the hello and its answer.
@@ -131,9 +131,9 @@ impl<'a> Dialer<'a> {
         let failed =
             |source| MeshError::Handshake { node: peer.id, address: peer.address.clone(), source };
         let (mut connection, answer) =
-            timeout(HANDSHAKE_TIMEOUT, self.greet(stream, peer, purpose)).await.map_err(
-                |_| failed(io::Error::new(io::ErrorKind::TimedOut, "it took too long")),
-            )??;
+            timeout(HANDSHAKE_TIMEOUT, self.greet(stream, peer, purpose))
+                .await
+                .map_err(|_| failed(io::Error::new(io::ErrorKind::TimedOut, "it timed out")))??;
         let verdict = verdict_of(&answer)
             .ok_or_else(|| failed(invalid("the answer to the hello cannot be read")))?;
         connection.admit(peer.id, purpose.max_frame());
@@ -150,9 +150,9 @@ impl<'a> Dialer<'a> {
         let failed =
             |source| MeshError::Handshake { node: peer.id, address: peer.address.clone(), source };
         let (_connection, answer) =
-            timeout(HANDSHAKE_TIMEOUT, self.greet(stream, peer, Purpose::Rpc)).await.map_err(
-                |_| failed(io::Error::new(io::ErrorKind::TimedOut, "it took too long")),
-            )??;
+            timeout(HANDSHAKE_TIMEOUT, self.greet(stream, peer, Purpose::Rpc))
+                .await
+                .map_err(|_| failed(io::Error::new(io::ErrorKind::TimedOut, "it timed out")))??;
         let more = answer.get(2..).and_then(greeting::decode_answer);
         Ok(Answering {
             is_admitted: verdict_of(&answer) == Some(Ok(())),
@@ -190,9 +190,9 @@ impl<'a> Dialer<'a> {
 
 /// A connection that was accepted.
 pub enum Admitted {
-    /// From a member.
+    /// A member has connected.
     Member { from: NodeId, purpose: Purpose, connection: Connection },
-    /// From a new node that wants to join. Nothing is known about it yet.
+    /// A new node wants to join. Nothing is known about it yet.
     Joiner(Connection),
 }
 
@@ -246,7 +246,10 @@ async fn check<M: Fn(&str) -> Option<NodeId>>(
     let stream = begun.into_stream(settings).await.map_err(NotAdmitted::Tls)?;
     let (socket, session) = stream.get_ref();
     if session.alpn_protocol() == Some(JOIN_ALPN) {
-        return Ok(Admitted::Joiner(Connection::new(TlsStream::Server(stream), door::MESSAGE_MAX)));
+        return Ok(Admitted::Joiner(Connection::new(
+            TlsStream::Server(stream),
+            exchange::MESSAGE_MAX,
+        )));
     }
     let purpose = session
         .alpn_protocol()
@@ -259,7 +262,7 @@ async fn check<M: Fn(&str) -> Option<NodeId>>(
 
     let mut connection = Connection::new(TlsStream::Server(stream), HELLO_MAX);
     let hello = one_frame(&mut connection).await.map_err(NotAdmitted::Tls)?;
-    let mut verdict = judge(&hello, known, me);
+    let mut verdict = check_hello(&hello, known, me);
     let listed = hello.get(HELLO_LEN..).and_then(greeting::decode_listed);
     let (mut stranger, mut from_itself) = (None, false);
     if verdict == Err(Rejection::UnknownMember)
@@ -300,7 +303,7 @@ async fn check<M: Fn(&str) -> Option<NodeId>>(
 }
 
 /// `known`: the member that the certificate is for.
-fn judge(hello: &[u8], known: Option<NodeId>, me: NodeId) -> Result<NodeId, Rejection> {
+fn check_hello(hello: &[u8], known: Option<NodeId>, me: NodeId) -> Result<NodeId, Rejection> {
     let hello = match Hello::decode(hello) {
         Some(hello) if hello.version == VERSION => hello,
         _ => return Err(Rejection::Version),
@@ -314,18 +317,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn verdicts() {
+    fn a_hello_is_checked_and_the_verdict_is_decoded() {
         let me = NodeId(2);
         let from = NodeId(1);
         let hello = |version, from, to| Hello { version, from, to }.encode();
-        assert_eq!(judge(&hello(1, from, me), Some(from), me), Ok(from));
-        assert_eq!(judge(&hello(2, from, me), Some(from), me), Err(Rejection::Version));
-        assert_eq!(judge(&hello(1, from, me), None, me), Err(Rejection::UnknownMember));
+        assert_eq!(check_hello(&hello(1, from, me), Some(from), me), Ok(from));
+        assert_eq!(check_hello(&hello(2, from, me), Some(from), me), Err(Rejection::Version));
+        assert_eq!(check_hello(&hello(1, from, me), None, me), Err(Rejection::UnknownMember));
         // The certificate decides, not the hello.
-        assert_eq!(judge(&hello(1, from, me), Some(NodeId(3)), me), Err(Rejection::UnknownMember));
-        assert_eq!(judge(&hello(1, from, NodeId(9)), Some(from), me), Err(Rejection::WrongNode));
-        assert_eq!(judge(&hello(1, from, me)[..16], Some(from), me), Err(Rejection::Version));
-        assert_eq!(judge(&[], Some(from), me), Err(Rejection::Version));
+        assert_eq!(
+            check_hello(&hello(1, from, me), Some(NodeId(3)), me),
+            Err(Rejection::UnknownMember)
+        );
+        assert_eq!(
+            check_hello(&hello(1, from, NodeId(9)), Some(from), me),
+            Err(Rejection::WrongNode)
+        );
+        assert_eq!(check_hello(&hello(1, from, me)[..16], Some(from), me), Err(Rejection::Version));
+        assert_eq!(check_hello(&[], Some(from), me), Err(Rejection::Version));
         for verdict in [Ok(()), Err(Rejection::WrongNode), Err(Rejection::Version)] {
             assert_eq!(verdict_of(&[VERSION, verdict_code(verdict)]), Some(verdict));
         }

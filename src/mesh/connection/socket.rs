@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use crate::mesh::{MeshError, Peer, Purpose};
 
-/// For resolving the name, and again for connecting to each address.
+/// The timeout for resolving the name, and again for connecting to each address.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The last known addresses of a peer. They are used while the name service does not answer, so

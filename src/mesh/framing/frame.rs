@@ -24,7 +24,7 @@ const WRITE_BUFFER_BYTES: usize = 16 << 10;
 /// The other side may take this long for a frame, plus a second for each MiB.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The time for a frame of so many bytes.
+/// The timeout for a frame of this size.
 fn limit(frame_timeout: Duration, bytes: usize) -> Duration {
     frame_timeout + Duration::from_secs((bytes >> 20) as u64)
 }
@@ -157,7 +157,7 @@ impl FrameSender {
         Ok(())
     }
 
-    /// Ends the stream in order: the other side receives `None`.
+    /// Closes the stream cleanly: the other side receives `None`.
     pub async fn close(mut self) -> Result<(), FrameError> {
         self.flush().await?;
         let limit = limit(self.frame_timeout, WRITE_BUFFER_BYTES);
@@ -180,7 +180,7 @@ pub struct FrameReceiver {
     io: ReadHalf<TlsStream<TcpStream>>,
     decoder: Decoder,
     pub(in crate::mesh) frame_timeout: Duration,
-    /// The connection is given up after this time without a byte, if the other side is known to
+    /// Receiving fails after this time without a byte, if the other side is known to
     /// send regularly.
     pub(in crate::mesh) silence: Option<Duration>,
     /// The member at the other end, once it is known.
@@ -196,7 +196,7 @@ impl FrameReceiver {
         self.silence = Some(silence);
     }
 
-    /// The next frame; `None`: the other side ended the stream in order. No frame is lost if the
+    /// The next frame; `None`: the other side closed the stream cleanly. No frame is lost if the
     /// future is dropped. Waits without limit for a frame to begin. Then it must be complete in
     /// time (10 s, plus 1 s for each MiB).
     ///
@@ -239,7 +239,7 @@ impl FrameReceiver {
         if let Some(from) = self.from
             && let Some(others) = TOO_LONG.may_log()
         {
-            tracing::warn!(%from, %error, others, "ended a node's connection");
+            tracing::warn!(%from, %error, others, "ended a node's connection, because it sent an oversized frame");
         }
     }
 }
@@ -337,7 +337,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_survived(bytes in proptest::collection::vec(any::<u8>(), 0..2000)) {
+        fn arbitrary_bytes_do_not_panic_the_decoder(bytes in proptest::collection::vec(any::<u8>(), 0..2000)) {
             let mut decoder = Decoder::new(1 << 16);
             decoder.room().extend_from_slice(&bytes);
             let mut out = 0;
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_giant_is_refused_from_its_header_and_stays_refused() {
+    fn an_oversized_frame_is_refused_by_its_header_every_time() {
         let mut decoder = Decoder::new(1000);
         decoder.room().extend_from_slice(&1001u32.to_be_bytes());
         let capacity = decoder.buffer.capacity();
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_follows_what_arrived_and_is_given_back() {
+    fn the_buffer_grows_only_with_received_bytes_and_is_freed() {
         let max = 16 << 20;
         let mut decoder = Decoder::new(max);
         decoder.room().extend_from_slice(&u32::try_from(max).expect("fits").to_be_bytes());

@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_line_in_a_while() {
+    fn one_line_is_allowed_in_each_interval() {
         let throttle = LogThrottle::default();
         let start = Instant::now();
         assert_eq!(throttle.may_log_at(start), Some(0));

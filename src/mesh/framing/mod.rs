@@ -1,4 +1,4 @@
-//! Frames: what travels on a connection, and how much of what is wrong with them gets into the log.
+//! The frames on a connection, and a rate limit for log lines about invalid ones.
 
 pub mod frame;
 pub mod log_throttle;

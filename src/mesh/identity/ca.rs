@@ -12,7 +12,7 @@ use rcgen::{
     date_time_ymd,
 };
 use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::pem::{self, PemObject};
 use sha2::{Digest, Sha256};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
@@ -40,7 +40,7 @@ const NODE_KEY: &str = "node.key";
 pub enum CaError {
     #[error(transparent)]
     Name(#[from] IdentityNameError),
-    #[error("cannot make a certificate for {name:?}: {source}")]
+    #[error("cannot create a certificate for {name:?}: {source}")]
     Make { name: String, source: rcgen::Error },
     #[error("cannot {what} {}: {source}", path.display())]
     File { what: &'static str, path: PathBuf, source: std::io::Error },
@@ -130,7 +130,7 @@ impl Ca {
         self.issuer.key().serialize_pem()
     }
 
-    /// Writes `ca.crt` and `ca.key` (mode 0600) into a folder, durably.
+    /// Writes `ca.crt` and `ca.key` (mode 0600) into a directory, durably.
     pub fn write(&self, folder: &Path) -> Result<(), CaError> {
         write(folder, CA_KEY, 0o600, &self.issuer.key().serialize_pem())?;
         write(folder, CA_CERTIFICATE, 0o644, &self.certificate_pem)
@@ -160,7 +160,8 @@ impl Ca {
         let unreadable =
             |what: &str, reason: String| CaError::Unreadable { what: what.to_owned(), reason };
         let key = KeyPair::from_pem(key_pem).map_err(|e| unreadable(key_place, e.to_string()))?;
-        let der = first_certificate(&certificate_pem).map_err(|why| unreadable(place, why))?;
+        let der =
+            first_certificate(&certificate_pem).map_err(|e| unreadable(place, e.to_string()))?;
         let (_, parsed) =
             X509Certificate::from_der(&der).map_err(|e| unreadable(place, e.to_string()))?;
         if parsed.public_key().raw != key.subject_public_key_info() {
@@ -168,7 +169,7 @@ impl Ca {
         }
         let cluster = names::of_certificate(&parsed)
             .and_then(names::cluster_of)
-            .ok_or_else(|| unreadable(place, "it has no name of a cluster".to_owned()))?
+            .ok_or_else(|| unreadable(place, "it does not contain a cluster name".to_owned()))?
             .to_owned();
         let issuer =
             Issuer::from_ca_cert_der(&der, key).map_err(|e| unreadable(place, e.to_string()))?;
@@ -190,7 +191,7 @@ impl fmt::Debug for Identity {
 }
 
 impl Identity {
-    /// Writes `node.crt` and `node.key` (mode 0600) into a folder, durably.
+    /// Writes `node.crt` and `node.key` (mode 0600) into a directory, durably.
     pub fn write(&self, folder: &Path) -> Result<(), CaError> {
         write(folder, NODE_KEY, 0o600, &self.key_pem)?;
         write(folder, NODE_CERTIFICATE, 0o644, &self.chain_pem)
@@ -229,7 +230,7 @@ pub fn certificate_expires(pem: &str) -> Result<SystemTime, CaError> {
 /// From when to when the first certificate in a PEM text is valid.
 pub fn certificate_dates(pem: &str) -> Result<Range<SystemTime>, CaError> {
     let unreadable = |reason| CaError::Unreadable { what: "the certificate".into(), reason };
-    let der = first_certificate(pem).map_err(unreadable)?;
+    let der = first_certificate(pem).map_err(|error| unreadable(error.to_string()))?;
     let parsed = X509Certificate::from_der(&der);
     let (_, parsed) = parsed.map_err(|error| unreadable(error.to_string()))?;
     let at = |seconds: i64| UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
@@ -245,7 +246,7 @@ pub fn read_ca_certificate(folder: &Path) -> Result<String, CaError> {
 /// Durably writes a PEM file that only its owner may read.
 ///
 /// # Errors
-/// Those of the file system.
+/// The file cannot be written.
 pub fn write_private(path: &Path, pem: &str) -> std::io::Result<()> {
     write_at(path, 0o600, pem)
 }
@@ -253,7 +254,7 @@ pub fn write_private(path: &Path, pem: &str) -> std::io::Result<()> {
 /// Durably writes a PEM file that everybody may read.
 ///
 /// # Errors
-/// Those of the file system.
+/// The file cannot be written.
 pub fn write_public(path: &Path, pem: &str) -> std::io::Result<()> {
     write_at(path, 0o644, pem)
 }
@@ -289,8 +290,8 @@ fn params(name: &str, validity: Duration) -> Result<CertificateParams, rcgen::Er
     Ok(params)
 }
 
-fn first_certificate(pem: &str) -> Result<CertificateDer<'static>, String> {
-    CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|e| e.to_string())
+fn first_certificate(pem: &str) -> Result<CertificateDer<'static>, pem::Error> {
+    CertificateDer::from_pem_slice(pem.as_bytes())
 }
 
 fn write(folder: &Path, name: &str, mode: u32, pem: &str) -> Result<(), CaError> {
@@ -316,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn certificates_hold_from_yesterday_for_their_years() {
+    fn certificates_are_valid_from_yesterday_for_their_lifetime() {
         let ca = Ca::create("test").expect("a CA");
         let identity = ca.issue("node1").expect("an identity");
         let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock").as_secs();
@@ -333,14 +334,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_and_keys_are_private() {
+    fn written_files_are_read_back_and_keys_are_private() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path();
         let ca = Ca::create("Test-1").expect("a CA");
         ca.write(path).expect("written");
         let identity = ca.issue("node1").expect("an identity");
         identity.write(path).expect("written");
-        // Again, over what is there, and over the remains of a crash with an open mode.
+        // Write again, over the existing files and over a temporary file with loose permissions that a crash left.
         fs::write(path.join(".ca.key.tmp"), "half").expect("written");
         ca.write(path).expect("written");
 

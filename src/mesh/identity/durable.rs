@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// Writes `folder/name` to a temporary file, syncs it, renames it and syncs the folder. The
+/// Writes `folder/name` to a temporary file, syncs it, renames it and syncs the directory. The
 /// temporary file has the permissions `mode` from the beginning, so that a private key is never
 /// readable by others.
 pub fn write(folder: &Path, name: &str, mode: u32, bytes: &[u8]) -> io::Result<()> {

@@ -1,4 +1,4 @@
-//! Who a node is: certificates of the cluster's CA, the names in them, and the tokens that new
+//! The identity of a node: certificates of the cluster's CA, the names in them, and the tokens that new
 //! nodes join with.
 
 pub mod ca;

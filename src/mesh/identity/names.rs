@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_goes_in_and_comes_out() {
+    fn node_and_cluster_are_parsed_from_a_dns_name() {
         let name = node("Node-1", "prod").expect("a good name");
         assert_eq!(name, "node-1.prod.litefs.internal");
         assert_eq!(node_of(&name, "PROD").as_deref(), Some("node-1"));

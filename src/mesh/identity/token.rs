@@ -107,7 +107,7 @@ impl fmt::Display for JoinToken {
     }
 }
 
-/// Without the secret.
+/// Leaves the secret out.
 impl fmt::Debug for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "JoinToken({})", self.id)
@@ -139,7 +139,7 @@ mod tests {
     use crate::mesh::Ca;
 
     #[test]
-    fn a_token_is_read_back_and_a_cut_one_is_told() {
+    fn a_token_is_read_back_and_a_truncated_one_is_refused() {
         let ca = Ca::create("test").unwrap();
         let token = JoinToken::create(ca.certificate_pem()).unwrap();
         let text = token.to_string();

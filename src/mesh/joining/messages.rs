@@ -1,4 +1,4 @@
-//! What a new node asks, and what it is answered.
+//! The request of a new node to join, and the answers to it.
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -15,7 +15,7 @@ pub trait JoinHandler: Send + Sync + 'static {
     fn join(&self, request: JoinRequest) -> BoxFuture<'_, JoinAnswer>;
 }
 
-/// For nodes where nobody can join.
+/// The handler of a node that does not accept joins.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoJoins;
 
@@ -27,7 +27,7 @@ impl JoinHandler for NoJoins {
     }
 }
 
-/// The question of a new node.
+/// The request of a new node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
     pub token_id: String,
@@ -41,15 +41,16 @@ pub struct JoinRequest {
     pub unix_ms: u64,
 }
 
-/// The answer.
+/// The answer to a [`JoinRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinAnswer {
     Admitted(Box<Admission>),
     /// The token, the name or the address is not accepted.
     Refused(String),
-    /// Nobody can decide now, because there is no leader or no majority.
+    /// The cluster has no leader or no quorum, so the new node should retry.
     Later(String),
-    /// Into a cluster with `mount.files`. An earlier version can read neither this answer nor the log.
+    /// The node is admitted to a cluster with `mount.files`. An earlier version can read neither this answer nor the
+    /// log.
     AdmittedWithFiles(Box<Admission>),
 }
 

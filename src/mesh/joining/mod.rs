@@ -1,9 +1,9 @@
-//! Joining: one question and one answer, over a TLS connection in which only the listener shows a
+//! Joining: one request and one answer, over a TLS connection in which only the listener shows a
 //! certificate.
 //!
 //! The new node knows the hash of the CA from its token, and checks the listener by it before it
-//! sends anything. The listener lets in whoever has the secret of a valid token (authenticated-access). The
+//! sends anything. The listener admits any node that has the secret of a valid token (authenticated-access). The
 //! new node sends a certificate request, so that its private key never leaves it.
 
-pub mod door;
+pub mod exchange;
 pub mod messages;

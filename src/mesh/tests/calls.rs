@@ -1,11 +1,11 @@
-//! Calls: answers, their order, their errors.
+//! The answers to calls, their order, and their errors.
 
 use super::*;
 
 const TWO: NodeId = NodeId(2);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn both_call_each_other() {
+async fn two_nodes_call_each_other() {
     let (one, two) = two().await;
     let who = |mesh: Mesh, to| async move { mesh.call(to, WHO, Bytes::new(), TIMEOUT).await };
     assert_eq!(who(one.mesh.clone(), TWO).await.as_deref(), Ok(&1u64.to_be_bytes()[..]));
@@ -27,7 +27,7 @@ async fn an_answer_does_not_wait_for_an_earlier_call() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn thousands_at_once() {
+async fn thousands_of_concurrent_calls_get_their_own_answers() {
     let (one, _two) = two().await;
     let calls = (0..5000u32).map(|n| {
         let mesh = one.mesh.clone();
@@ -67,7 +67,7 @@ async fn errors_are_told_apart() {
     let myself = one.mesh.call(NodeId(1), ECHO, Bytes::new(), TIMEOUT).await;
     assert_eq!(myself, Err(CallError::UnknownPeer(NodeId(1))));
 
-    // The connection outlived all of that, and the longest call there can be.
+    // The connection has survived these errors, and carries the longest possible call.
     two.gate.add_permits(1);
     let longest = Bytes::from(vec![1; max - 10]);
     assert_eq!(call(ECHO, longest.clone(), TIMEOUT).await, Ok(longest));
@@ -91,7 +91,7 @@ async fn a_call_under_way_ends_when_the_peer_dies() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn too_much_in_hand_is_refused_and_forgotten() {
+async fn calls_beyond_the_memory_limit_are_busy_until_others_end() {
     let (one, two) = two().await;
     let big = Bytes::from(vec![0; Purpose::Rpc.max_frame() - 10]);
     let calls: Vec<_> = (0..6)
@@ -118,7 +118,8 @@ async fn too_much_in_hand_is_refused_and_forgotten() {
     assert_eq!(one.mesh.call(TWO, ECHO, big.clone(), TIMEOUT).await, Ok(big));
 }
 
-/// Not a test of speed: prints what a warm call costs. `cargo test -- --ignored --nocapture`
+/// Prints the latency of a call on an open connection, and asserts nothing about it: `cargo test -- --ignored
+/// --nocapture`
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "prints a figure"]
 async fn cost_of_a_warm_call() {

@@ -1,4 +1,4 @@
-//! authenticated-access: who is not let in, from either side.
+//! authenticated-access: which connections are refused, by the listener and by the dialer.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -10,13 +10,13 @@ fn ca() -> Ca {
     Ca::create("test").expect("a CA")
 }
 
-/// Node 2, alone, that knows a node 1.
+/// Starts only node 2, with node 1 as its configured peer.
 async fn node_two(ca: &Ca) -> Node {
     Node::start(config(ca, 2, vec![peer(1, "127.0.0.1:1")])).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_good_client_of_these_tests_is_let_in() {
+async fn a_valid_client_is_admitted() {
     let ca = ca();
     let mut node = node_two(&ca).await;
     let (_stream, verdict) = good(&ca, Purpose::Raft).hello(&node.address()).await.expect("hello");
@@ -76,7 +76,7 @@ async fn the_dialer_refuses_a_foreign_ca_and_a_wrong_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_dialer_is_told_why() {
+async fn the_dialer_learns_why_it_was_rejected() {
     let ca = ca();
     let two = node_two(&ca).await;
     let rejection = |config: MeshConfig| async {
@@ -97,7 +97,7 @@ async fn the_dialer_is_told_why() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removed_member_is_out_at_once() {
+async fn a_removed_member_is_disconnected_at_once() {
     let (one, mut two) = two().await;
     let mut stream = one.mesh.connect(NodeId(2), Purpose::Raft).await.expect("a member");
     let kept = soon("the stream", two.raft.recv()).await.expect("a stream");
@@ -118,9 +118,9 @@ async fn a_removed_member_is_out_at_once() {
     assert!(matches!(refused, CallError::NotConnected { .. }), "{refused}");
 }
 
-/// one-primary: what the logs of two nodes say of each other is told where they meet.
+/// one-primary: in the handshake, two nodes tell each other what their logs say about their membership.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removed_node_is_told_and_a_more_current_one_is_heard() {
+async fn the_handshake_reports_removals_and_unknown_members() {
     let ca = ca();
     let two = node_two(&ca).await;
     let mut strangers = two.mesh.strangers();
@@ -142,7 +142,7 @@ async fn a_removed_node_is_told_and_a_more_current_one_is_heard() {
 
 /// one-primary: a copy of a machine has its certificates, too.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_of_a_node_is_told_from_the_node() {
+async fn a_copy_of_a_node_is_detected() {
     let ca = ca();
     let two = node_two(&ca).await;
     assert!(!two.mesh.is_another_at(&two.address()).await, "it is the node itself");
@@ -151,7 +151,7 @@ async fn a_copy_of_a_node_is_told_from_the_node() {
     assert!(copy.is_another_at(&two.address()).await);
 }
 
-/// Where the log has a node it is not any more, and the configuration says where it is.
+/// A node has left the address in the log, and the configuration has its new one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_is_looked_for_where_the_configuration_has_it() {
     let ca = ca();
@@ -169,7 +169,7 @@ async fn a_client_without_tls_is_cut_off() {
     let mut stream = TcpStream::connect(node.address()).await.expect("a port");
     stream.write_all(b"GET /primary HTTP/1.1\r\nHost: x\r\n\r\n").await.expect("sent");
     let mut answer = Vec::new();
-    // An alert, perhaps; then the end.
+    // The server may send a TLS alert before it closes the connection.
     let _ = soon("the end", stream.read_to_end(&mut answer)).await;
     assert!(answer.len() < 20, "{answer:?}");
 }
@@ -189,16 +189,16 @@ async fn half_open_clients_are_cut_off_and_keep_nobody_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_says_nothing_is_given_up() {
+async fn the_handshake_with_a_silent_server_times_out() {
     let ca = ca();
-    // Accepts in the kernel alone, as a frozen process does.
+    // Only the kernel accepts the connection, as with a frozen process.
     let frozen = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = frozen.local_addr().expect("an address").to_string();
     let mesh = Mesh::new(config(&ca, 1, vec![peer(2, &address)])).expect("a mesh");
     let given_up = soon("giving up", mesh.connect(NodeId(2), Purpose::Rpc)).await;
     let given_up = given_up.expect_err("frozen");
     assert!(matches!(given_up, MeshError::Handshake { .. }), "{given_up}");
-    until("the keeper", || mesh.peer_state(NodeId(2)) == Some(PeerEventKind::Broken)).await;
+    until("the link is broken", || mesh.peer_state(NodeId(2)) == Some(PeerEventKind::Broken)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

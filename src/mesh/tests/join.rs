@@ -1,14 +1,14 @@
-//! The door for those who are no members yet.
+//! Requests of new nodes to join.
 
 use std::sync::Mutex;
 
 use super::*;
 
-/// Keeps what came in, and answers with a refusal.
+/// Records each request, and refuses it.
 #[derive(Default)]
-struct Asked(Mutex<Vec<JoinRequest>>);
+struct Recorder(Mutex<Vec<JoinRequest>>);
 
-impl JoinHandler for Asked {
+impl JoinHandler for Recorder {
     fn join(&self, request: JoinRequest) -> BoxFuture<'_, JoinAnswer> {
         let why = format!("not today, {}", request.name);
         self.0.lock().expect("a lock").push(request);
@@ -16,14 +16,14 @@ impl JoinHandler for Asked {
     }
 }
 
-struct Door {
-    asked: Arc<Asked>,
+struct JoinServer {
+    asked: Arc<Recorder>,
     listening: Listening,
     mesh: Mesh,
 }
 
-async fn door(ca: &Ca) -> Door {
-    let asked = Arc::new(Asked::default());
+async fn join_server(ca: &Ca) -> JoinServer {
+    let asked = Arc::new(Recorder::default());
     let handlers = Handlers {
         application: Arc::new(crate::mesh::NoStreams),
         rpc: Arc::new(TestRpc { gate: Arc::new(Semaphore::new(0)), held: Arc::default() }),
@@ -35,7 +35,7 @@ async fn door(ca: &Ca) -> Door {
     };
     let mesh = Mesh::new(config(ca, 1, Vec::new())).expect("a mesh");
     let listening = mesh.listen_on("127.0.0.1:0", handlers).await.expect("a port");
-    Door { asked, listening, mesh }
+    JoinServer { asked, listening, mesh }
 }
 
 fn request(token: &JoinToken) -> JoinRequest {
@@ -53,28 +53,28 @@ fn request(token: &JoinToken) -> JoinRequest {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_knows_the_ca_gets_an_answer() {
     let ca = Ca::create("test").expect("a CA");
-    let door = door(&ca).await;
+    let server = join_server(&ca).await;
     let token = JoinToken::create(ca.certificate_pem()).expect("a token");
-    let wish = request(&token);
-    let address = door.listening.local_addr().to_string();
-    let answer = soon("an answer", ask_to_join(&address, &token, &wish)).await.expect("answered");
+    let sent = request(&token);
+    let address = server.listening.local_addr().to_string();
+    let answer = soon("an answer", ask_to_join(&address, &token, &sent)).await.expect("answered");
     assert_eq!(answer, JoinAnswer::Refused("not today, n9".into()));
-    assert_eq!(*door.asked.0.lock().expect("a lock"), [wish]);
+    assert_eq!(*server.asked.0.lock().expect("a lock"), [sent]);
 }
 
-/// authenticated-access, from the other side: a secret is told to nobody but the token's cluster.
+/// authenticated-access: a new node sends its secret only to the cluster of the token.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stranger_hears_nothing() {
+async fn the_secret_is_not_sent_to_another_cluster() {
     let (ca, other) = (Ca::create("test").expect("a CA"), Ca::create("test").expect("a CA"));
-    let door = door(&ca).await;
+    let server = join_server(&ca).await;
     let token = JoinToken::create(other.certificate_pem()).expect("a token");
-    let address = door.listening.local_addr().to_string();
+    let address = server.listening.local_addr().to_string();
     let asked = soon("an error", ask_to_join(&address, &token, &request(&token))).await;
     assert!(matches!(asked, Err(JoinError::Stranger { .. })), "{asked:?}");
-    assert!(door.asked.0.lock().expect("a lock").is_empty());
+    assert!(server.asked.0.lock().expect("a lock").is_empty());
 }
 
-/// While a CA is rotated both are trusted, and after a change new connections show what is new.
+/// While a CA is rotated, both CAs are trusted. New connections use the new certificate.
 #[tokio::test(flavor = "multi_thread")]
 async fn identities_are_changed_while_the_mesh_runs() {
     let (old, new) = (Ca::create("test").expect("a CA"), Ca::create("test").expect("a CA"));
@@ -93,9 +93,9 @@ async fn identities_are_changed_while_the_mesh_runs() {
     two.mesh.set_identity(&fresh("node2"), new.certificate_pem()).expect("good");
     one.mesh.connect(NodeId(2), Purpose::Bulk).await.expect("as here");
     let token = JoinToken::create(new.certificate_pem()).expect("a token");
-    let door = door(&new).await;
-    door.mesh.set_identity(&fresh("node1"), &both).expect("good");
-    let address = door.listening.local_addr().to_string();
+    let server = join_server(&new).await;
+    server.mesh.set_identity(&fresh("node1"), &both).expect("good");
+    let address = server.listening.local_addr().to_string();
     let joined = ask_to_join(&address, &token, &request(&token)).await;
     assert!(matches!(joined, Ok(JoinAnswer::Refused(_))), "{joined:?}");
 }

@@ -1,4 +1,4 @@
-//! News of peers: their death is seen at once, their return too.
+//! Peer events: both the death of a peer and its return are noticed at once.
 
 use tokio::sync::broadcast::{self, Receiver};
 
@@ -45,7 +45,7 @@ async fn a_death_is_seen_as_broken_then_refused_and_a_return_as_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broken_connection_alone_is_no_death() {
+async fn a_broken_connection_to_a_running_peer_is_not_reported_as_refused() {
     let (one, two) = two().await;
     let id = NodeId(2);
     until("up", || one.mesh.peer_state(id) == Some(PeerEventKind::Up)).await;
@@ -57,7 +57,7 @@ async fn a_broken_connection_alone_is_no_death() {
     one.mesh.call(id, ECHO, Bytes::new(), TIMEOUT).await.expect("an answer");
 }
 
-/// A node 2 that lets node 1 in, and does nothing more: the connection.
+/// Acts as a node 2 that admits node 1 and then does nothing. Returns the connection.
 async fn frozen(ca: &Ca, listener: &tokio::net::TcpListener) -> Connection {
     let identity = ca.issue("node2").expect("an identity");
     let name = "node2.test.litefs.internal";
@@ -92,7 +92,7 @@ async fn a_frozen_peer_is_noticed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_idle_connection_stays() {
+async fn an_idle_connection_stays_open() {
     let (one, two) = two().await;
     until("up", || one.mesh.peer_state(NodeId(2)) == Some(PeerEventKind::Up)).await;
     let mut events = one.mesh.peer_events();
@@ -103,12 +103,12 @@ async fn an_idle_connection_stays() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_that_is_given_up_leaves_nothing_behind() {
+async fn a_call_that_times_out_leaves_no_waiter_behind() {
     let ca = Ca::create("test").expect("a CA");
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address").to_string();
     let mesh = Mesh::new(config(&ca, 1, vec![peer(2, &address)])).expect("a mesh");
-    let _kept = soon("the keeper's hello", frozen(&ca, &listener)).await;
+    let _link = soon("the link's hello", frozen(&ca, &listener)).await;
     let (ours, _theirs) =
         tokio::join!(mesh.connect(NodeId(2), Purpose::Rpc), frozen(&ca, &listener));
     let (caller, driver) =
@@ -149,7 +149,7 @@ async fn a_peer_that_moves_is_found_and_names_are_resolved() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_last_clone_takes_its_connections_along() {
+async fn dropping_the_last_clone_closes_the_connections() {
     let (one, two) = two().await;
     until("up", || two.mesh.peer_state(NodeId(1)) == Some(PeerEventKind::Up)).await;
     let Node { mesh, listening, .. } = one;
@@ -161,5 +161,5 @@ async fn the_last_clone_takes_its_connections_along() {
     clone.call(NodeId(2), ECHO, Bytes::new(), TIMEOUT).await.expect("the clone still works");
     drop(clone);
     let closed = async { while events.recv().await != Err(broadcast::error::RecvError::Closed) {} };
-    soon("the keepers end", closed).await;
+    soon("the links end", closed).await;
 }

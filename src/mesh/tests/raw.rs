@@ -1,4 +1,4 @@
-//! A client that does as the test likes, below the mesh.
+//! A TLS client without the mesh, whose handshake the tests control.
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -11,7 +11,7 @@ use tokio_rustls::client::TlsStream;
 use super::*;
 
 pub(super) struct Raw<'a> {
-    /// Trusted for the server.
+    /// The CA by which the server is verified.
     pub(super) ca: &'a Ca,
     pub(super) identity: Option<Identity>,
     pub(super) alpn: &'a [u8],
@@ -19,7 +19,7 @@ pub(super) struct Raw<'a> {
 }
 
 impl Raw<'_> {
-    /// TLS to node 2; the client may think it is through before the server has judged.
+    /// Connects to node 2. The handshake may succeed here before the server has checked the client's certificate.
     pub(super) async fn connect(&self, address: &str) -> std::io::Result<TlsStream<TcpStream>> {
         let mut roots = RootCertStore::empty();
         let ca = CertificateDer::from_pem_slice(self.ca.certificate_pem().as_bytes());
@@ -46,7 +46,7 @@ impl Raw<'_> {
         TlsConnector::from(Arc::new(config)).connect(name.expect("a name"), stream).await
     }
 
-    /// As far as the hello's answer: its verdict, or why there is none.
+    /// Connects and sends the hello. Returns the verdict in the answer.
     pub(super) async fn hello(&self, address: &str) -> std::io::Result<(TlsStream<TcpStream>, u8)> {
         let mut stream = self.connect(address).await?;
         let mut hello = vec![0, 0, 0, 17, 1];
@@ -60,7 +60,7 @@ impl Raw<'_> {
     }
 }
 
-/// A good client: node 1.
+/// A valid client with the certificate of node 1.
 pub(super) fn good(ca: &Ca, purpose: Purpose) -> Raw<'_> {
     Raw {
         ca,

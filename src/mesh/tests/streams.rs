@@ -37,7 +37,7 @@ async fn frames_go_both_ways_in_order() {
         }
         assert!(receiver.recv().await.expect("the end in order").is_none());
     };
-    // Split over tasks, both ways at once.
+    // Separate tasks send in both directions at once.
     let tasks = [
         tokio::spawn(send(ours.sender)),
         tokio::spawn(send(theirs.sender)),
@@ -50,7 +50,7 @@ async fn frames_go_both_ways_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_break_is_told_from_an_end() {
+async fn a_dropped_connection_is_an_error_and_not_a_normal_end() {
     let (ours, mut theirs, _nodes) = stream(Purpose::Bulk).await;
     drop(ours);
     let broken = soon("the break", theirs.receiver.recv()).await;
@@ -58,7 +58,7 @@ async fn a_break_is_told_from_an_end() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn too_long_a_frame_is_not_sent_and_does_no_harm() {
+async fn an_oversized_frame_is_not_sent_and_the_connection_stays_usable() {
     let (mut ours, mut theirs, _nodes) = stream(Purpose::Bulk).await;
     let max = Purpose::Bulk.max_frame();
     let long = ours.sender.send(vec![0; max + 1].into()).await;
@@ -70,7 +70,7 @@ async fn too_long_a_frame_is_not_sent_and_does_no_harm() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn receiving_may_be_dropped_and_taken_up_again() {
+async fn cancelling_a_receive_loses_no_frame() {
     let (mut ours, mut theirs, _nodes) = stream(Purpose::Raft).await;
     let sending = tokio::spawn(async move {
         for n in 0..200u32 {
@@ -80,7 +80,7 @@ async fn receiving_may_be_dropped_and_taken_up_again() {
     });
     for n in 0..200u32 {
         let frame = loop {
-            // Given up again and again, within frames too.
+            // The receive is cancelled repeatedly, even in the middle of a frame.
             let asked = timeout(Duration::from_micros(50), theirs.receiver.recv());
             if let Ok(frame) = asked.await {
                 break frame;
@@ -111,21 +111,21 @@ async fn a_giant_frame_header_ends_the_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_frame_that_stands_still_ends_the_wait() {
+async fn a_stalled_frame_times_out() {
     let ca = Ca::create("test").expect("a CA");
     let mut node = Node::start(config(&ca, 2, vec![peer(1, "127.0.0.1:1")])).await;
-    // Within the header, and within the body.
+    // The frame stalls first in its header, and then in its body.
     for part in [&[0u8, 0][..], &[0, 0, 0, 100, 1, 2, 3]] {
         let (mut raw, _) = good(&ca, Purpose::Raft).hello(&node.address()).await.expect("let in");
         let (_, mut stream) = soon("the stream", node.raft.recv()).await.expect("a stream");
         stream.receiver.frame_timeout = Duration::from_millis(100);
         raw.write_all(part).await.expect("sent");
-        // A drip does not renew the wait, nor does asking again.
+        // Neither a trickle of bytes nor another call of `recv` restarts the timeout.
         let dripping = tokio::spawn(async move {
             while part.len() > 4 && raw.write_all(&[0]).await.is_ok() && raw.flush().await.is_ok() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
-            // Kept open, so that it is no break.
+            // The connection stays open, so that it does not count as broken.
             std::future::pending::<()>().await;
         });
         let stalled = soon("the end", async {
@@ -143,7 +143,7 @@ async fn a_frame_that_stands_still_ends_the_wait() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_receiver_that_does_not_read_ends_the_sending() {
+async fn sending_times_out_if_the_receiver_does_not_read() {
     let (mut ours, _theirs, _nodes) = stream(Purpose::Bulk).await;
     ours.sender.frame_timeout = Duration::from_millis(100);
     let chunk = Bytes::from(vec![0; 500_000]);

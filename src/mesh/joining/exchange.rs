@@ -1,4 +1,4 @@
-//! Both sides of a join: the question of the new node, and the listener that answers it.
+//! Both sides of a join: the request of the new node, and the listener that answers it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,9 +20,9 @@ use crate::mesh::identity::token::{JoinToken, der_sha256};
 use crate::mesh::purpose::JOIN_ALPN;
 use crate::mesh::tls;
 
-/// The longest question and answer, in bytes.
+/// The longest request and answer, in bytes.
 pub const MESSAGE_MAX: usize = 256 << 10;
-/// For the question to arrive, and again for its answer.
+/// Each side waits this long for the request and its answer together.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -55,7 +55,7 @@ pub async fn ask_to_join(
         .map_err(|_| unreachable("no answer".into()))?
         .map_err(|error| unreachable(error.to_string()))?;
     let stranger = |why: String| JoinError::Stranger { address: address.into(), why };
-    let settings = client(token.ca_sha256).map_err(stranger)?;
+    let settings = client(token.ca_sha256).map_err(|error| stranger(error.to_string()))?;
     // The name of the other node is not known yet. `VerifyByHash` takes it from the certificate.
     let name = ServerName::try_from("joining.litefs.internal")
         .map_err(|error| stranger(error.to_string()))?;
@@ -64,20 +64,20 @@ pub async fn ask_to_join(
         .map_err(|_| stranger("the handshake took too long".into()))?
         .map_err(|error| match tls::wrong_clock(&error) {
             Some(why) => unreachable(why.to_owned()),
-            None => stranger(words_of(&error)),
+            None => stranger(message_of(&error)),
         })?;
     if stream.get_ref().1.alpn_protocol() != Some(JOIN_ALPN) {
         return Err(stranger("it does not know this protocol".into()));
     }
     let broken = |why: String| JoinError::Broken { address: address.into(), why };
-    let exchange = async {
+    let answer = async {
         let mut connection = Connection::new(TlsStream::Client(stream), MESSAGE_MAX);
         connection.sender.send(encode(request)).await.map_err(|e| broken(e.to_string()))?;
         let answer = connection.receiver.recv().await.map_err(|e| broken(e.to_string()))?;
         let answer = answer.ok_or_else(|| broken("it closed the connection".into()))?;
         decode(&answer).ok_or_else(|| broken("its answer cannot be read".into()))
     };
-    timeout(ANSWER_TIMEOUT, exchange).await.map_err(|_| broken("no answer in time".into()))?
+    timeout(ANSWER_TIMEOUT, answer).await.map_err(|_| broken("no answer in time".into()))?
 }
 
 /// Answers a new node, after the handshake.
@@ -98,12 +98,11 @@ pub async fn serve(mut connection: Connection, handler: Arc<dyn JoinHandler>) {
     }
 }
 
-fn client(ca_sha256: [u8; 32]) -> Result<Arc<ClientConfig>, String> {
+fn client(ca_sha256: [u8; 32]) -> Result<Arc<ClientConfig>, rustls::Error> {
     let provider = tls::crypto_provider();
     let verifier = VerifyByHash { ca_sha256, provider: Arc::clone(&provider) };
     let mut client = ClientConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|error| error.to_string())?
+        .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
@@ -111,8 +110,8 @@ fn client(ca_sha256: [u8; 32]) -> Result<Arc<ClientConfig>, String> {
     Ok(Arc::new(client))
 }
 
-/// [`NotTheCluster`]'s own words; rustls would put "unexpected error" before them.
-fn words_of(error: &std::io::Error) -> String {
+/// The message of a [`NotTheCluster`], without the "unexpected error" that rustls would put before it.
+fn message_of(error: &std::io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(rustls::Error::General(why)) => why.clone(),
         _ => error.to_string(),
@@ -150,7 +149,7 @@ impl VerifyByHash {
     ) -> Result<(), NotTheCluster> {
         let root = others.iter().find(|other| der_sha256(other) == self.ca_sha256);
         let root = root.ok_or(
-            "it does not show the CA of the token (if the CA was rotated since, create a new token; \
+            "it does not present the CA of the token (if the CA was rotated since, create a new token; \
              otherwise it is another cluster)",
         )?;
         let mut roots = RootCertStore::empty();

@@ -89,19 +89,19 @@ impl Link {
     ) -> Link {
         let (state, receiver) = watch::channel(State::New);
         let resolved = Arc::new(Resolved::default());
-        let keeper = Keeper {
+        let reconnector = Reconnector {
             shared: Arc::clone(shared),
             peer: peer.clone(),
             resolved: Arc::clone(&resolved),
             state,
             events,
         };
-        let task = runtime.spawn(keeper.run()).abort_handle();
+        let task = runtime.spawn(reconnector.run()).abort_handle();
         Link { peer, resolved, state: receiver, task }
     }
 }
 
-struct Keeper {
+struct Reconnector {
     shared: Arc<Shared>,
     peer: Peer,
     resolved: Arc<Resolved>,
@@ -109,11 +109,11 @@ struct Keeper {
     events: broadcast::Sender<PeerEvent>,
 }
 
-impl Keeper {
+impl Reconnector {
     async fn run(self) {
         let mut backoff = Backoff::new();
         loop {
-            // Before the attempt: the peer may start while it fails.
+            // Subscribe before the attempt, because the peer may start while it fails.
             let mut arrivals = self.shared.arrivals.subscribe();
             match Dialer::new(&self.shared).dial(&self.peer, &self.resolved, Purpose::Rpc).await {
                 Ok(connection) => {
@@ -146,20 +146,20 @@ impl Keeper {
                     }
                 }
             }
-            if self.is_elsewhere().await {
+            if self.is_at_other_address().await {
                 continue;
             }
             tokio::select! {
                 () = sleep(backoff.wait()) => {}
-                // It lives, but may not listen yet.
+                // The peer is running, but may not listen yet.
                 () = arrival(&mut arrivals, self.peer.id) => backoff.reset(),
             }
         }
     }
 
     /// Looks for the peer at the address that it announced or that the configuration has. If all
-    /// nodes have moved, there is no majority that could write the new addresses to the log.
-    async fn is_elsewhere(&self) -> bool {
+    /// nodes have moved, there is no quorum that could write the new addresses to the log.
+    async fn is_at_other_address(&self) -> bool {
         let elsewhere = self.shared.first_contacts.borrow().get(&self.peer.id).cloned();
         let Some(address) = elsewhere.filter(|address| *address != self.peer.address) else {
             return false;
@@ -176,13 +176,13 @@ impl Keeper {
     /// Returns whether the reported state has changed.
     fn change(&self, new: State) -> bool {
         let kind = new.kind();
-        let news = self.state.borrow().kind() != kind;
+        let has_changed = self.state.borrow().kind() != kind;
         self.state.send_replace(new);
-        if let (true, Some(kind)) = (news, kind) {
+        if let (true, Some(kind)) = (has_changed, kind) {
             // Fails if nobody listens for events.
             let _ = self.events.send(PeerEvent { node: self.peer.id, kind });
         }
-        news
+        has_changed
     }
 }
 
