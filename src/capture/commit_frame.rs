@@ -6,11 +6,11 @@ use crate::sqlite::wal::{
     FRAME_HEADER_SIZE, FrameHeader, HEADER_SIZE, WalTip, frame_offset, frame_size,
 };
 
-/// The frame that a transaction was committed by.
+/// The commit frame of a transaction.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct CommitFrame {
     pub header: FrameHeader,
-    /// The transaction's first frame, if it spilled: from there on headers may be rewritten.
+    /// The transaction's first frame, if it spilled. SQLite may rewrite the frame headers from there on.
     pub spilled_from: Option<u32>,
 }
 

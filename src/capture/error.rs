@@ -9,7 +9,7 @@ use crate::sqlite::wal::WalError;
 pub enum CaptureError {
     #[error("reading back from the WAL: {0}")]
     Read(#[from] io::Error),
-    #[error("the write at {offset} of the WAL ends beyond the largest WAL there can be")]
+    #[error("the write at {offset} of the WAL ends beyond the maximum size of a WAL")]
     TooFar { offset: u64 },
     #[error("the header written to the WAL cannot be used: {0}")]
     Header(#[from] WalError),

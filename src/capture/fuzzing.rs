@@ -1,4 +1,4 @@
-//! Any operations on a database's files.
+//! Fuzzing of the captures: runs any operations on a database's files.
 
 #![allow(clippy::missing_panics_doc)] // a panic is what is looked for
 
@@ -9,7 +9,7 @@ use crate::sqlite::{FrameHeader, Salts, WalHeader, WalTip, lock_page};
 /// The longest file that is written to.
 const MAX: usize = 1 << 17;
 
-/// What SQLite's recovery would take for committed: the last frame, and the tip there.
+/// The end of the last transaction that SQLite's recovery would consider committed.
 fn committed(wal: &[u8]) -> Option<WalTip> {
     let header = WalHeader::parse(wal).ok()?;
     let (mut tip, mut last) = (header.tip(), header.tip());
@@ -26,7 +26,7 @@ fn committed(wal: &[u8]) -> Option<WalTip> {
     Some(last)
 }
 
-/// Whether a frame waits for its salts and checksum: committed for SQLite, and for no recovery.
+/// Whether a frame still lacks its salts and checksum. Its writer may consider it committed, but recovery would not.
 fn is_spilled(wal: &[u8], frame: u32) -> bool {
     let at = frame_offset(512, frame) as usize;
     let head = wal.get(at..).and_then(<[u8]>::first_chunk).map(FrameHeader::parse);
@@ -46,7 +46,7 @@ fn write(file: &mut Vec<u8>, offset: u64, data: &[u8]) {
     }
 }
 
-/// The bytes as operations, each with its arguments before its data.
+/// Parses the bytes as operations, each with its arguments before its data.
 struct Operations<'a>(&'a [u8]);
 
 impl<'a> Iterator for Operations<'a> {
@@ -61,8 +61,8 @@ impl<'a> Iterator for Operations<'a> {
     }
 }
 
-/// Writes to a WAL, those of SQLite among them. invisible-until-committed: no write that is passed
-/// on makes anything committed, and the one that is withheld makes what it was said to.
+/// Runs writes to a WAL, some of them like SQLite's. Checks invisible-until-committed: no write that is passed on
+/// commits anything, and a withheld write commits exactly the reported transaction.
 pub fn wal(bytes: &[u8]) {
     let mut file: Vec<u8> = Vec::new();
     let mut capture = WalCapture::begin(None);
@@ -71,10 +71,10 @@ pub fn wal(bytes: &[u8]) {
     let mut headers = 0;
     for (kind, small, offset, data) in Operations(bytes).take(300) {
         let (offset, data): (u64, Vec<u8>) = match kind % 6 {
-            // Not into the header: frames that it hid would be there again.
+            // Leave the header alone, because changing it could make old frames valid again.
             0 => (offset + HEADER_SIZE as u64, data.to_vec()),
             1 => {
-                // Salts never come again.
+                // Salts are never reused.
                 headers += 1;
                 let [high, low] = u16::to_be_bytes(headers);
                 let salts = Salts([small, 2, 3, 4, 5, 6, high, low]);
@@ -99,7 +99,7 @@ pub fn wal(bytes: &[u8]) {
                 }
                 (at, frame.get(part..).unwrap_or_default().to_vec())
             }
-            // The write lock is let go, and taken again.
+            // The write lock is released and taken again.
             _ => {
                 let tip = committed(&file);
                 capture = WalCapture::begin(tip);

@@ -1,8 +1,8 @@
-//! Transactions out of the writes to a database and its rollback journal.
+//! Extracts transactions from the writes to a database and its rollback journal.
 //!
-//! The commit point is the operation that ends the journal: its removal (DELETE), its truncation
-//! (TRUNCATE), or zeros over its header (PERSIST). Writes to the database go to an overlay that is
-//! held elsewhere; here is kept which bytes they touched.
+//! The commit point is the operation that ends the journal: its removal (DELETE), its truncation (TRUNCATE), or zeros
+//! over its header (PERSIST). The store keeps the writes to the database in an overlay. This module only tracks which
+//! bytes they touched.
 
 use super::ranges::Ranges;
 use super::super_journal::SuperJournalScan;
@@ -12,25 +12,25 @@ use crate::sqlite::{JournalHeader, is_page_size, lock_page};
 /// The committed database when the write lock was taken.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DatabaseShape {
-    /// Bytes; `None` while the database is empty.
+    /// In bytes, or `None` while the database is empty.
     pub page_size: Option<u32>,
     /// Size in pages.
     pub pages: u32,
 }
 
-/// Why an operation is answered EIO.
+/// Why an operation fails with EIO.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     #[error(
         "a transaction over several databases (super-journal {name:?}) is committed by the removal \
-         of one file, which other nodes would not see; change one database a transaction, or use \
-         WAL mode"
+         of one file, which other nodes would not see; change only one database in each \
+         transaction, or use WAL mode"
     )]
     SuperJournal { name: String },
     #[error(
-        "the database is written without a rollback journal in this folder (journal_mode MEMORY or OFF, \
+        "the database is written without a rollback journal in this directory (journal_mode MEMORY or OFF, \
          or the file alone is bound into a container): such a transaction has no commit point; use WAL, \
-         DELETE, TRUNCATE or PERSIST, and bind the folder, not the file"
+         DELETE, TRUNCATE or PERSIST, and bind the directory, not the file"
     )]
     NoJournal,
     #[error("page size {0} is not one that SQLite knows: not a database, or an encrypted one")]
@@ -39,30 +39,31 @@ pub enum Refusal {
         "a second transaction begins within one hold of the write lock (locking_mode EXCLUSIVE)"
     )]
     SecondTransaction,
-    #[error("the write ends beyond the largest database there can be")]
+    #[error("the write ends beyond the maximum size of a database")]
     TooFar,
 }
 
 /// What an operation on the database or its journal means.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JournalEvent {
-    /// Nobody will see it yet: do it, answer it.
+    /// The operation makes nothing visible, so it can be carried out.
     Pass,
-    /// Withhold it: it makes the transaction final. Or a rollback of one: compare the pages.
+    /// The operation must be withheld, because it ends the transaction. Comparing the pages tells a commit from a
+    /// rollback.
     CommitPoint(JournalCommit),
-    /// The journal ends and nothing was written to the database: no transaction (Rule 8).
+    /// The journal ends without any write to the database, so there is no transaction (Rule 8).
     Empty,
-    /// Do not do it, answer EIO.
+    /// The operation must fail with EIO.
     Refuse(Refusal),
 }
 
 /// What was written to the database when its journal ended.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct JournalCommit {
-    /// Bytes.
+    /// In bytes.
     pub page_size: u32,
-    /// Pages that were written, ascending. Some may hold what they held before, all of them
-    /// after a rollback; some may lie beyond the new size.
+    /// The written pages in ascending order. Some may be unchanged, as all are after a rollback. Some may lie beyond
+    /// the new size.
     pub dirty: Vec<u32>,
     /// The first page that a truncation took away, if there was one.
     pub truncated_from: Option<u32>,
@@ -71,10 +72,10 @@ pub struct JournalCommit {
 }
 
 impl JournalCommit {
-    /// The pages that may differ from those committed before, ascending, in a database that now
-    /// has `pages` (as its header says, and no more than its file holds): the written ones, the
-    /// grown ones (SQLite need not write a page that it put on the free list: it reads as zeros),
-    /// and those truncated and grown again. Never the lock page.
+    /// The pages that may differ from the committed ones, in ascending order. `pages` is the new size according to the
+    /// header, limited to the size of the file. The result has the written pages, those that were truncated and added
+    /// again, and the new ones. SQLite need not write a new page that it put on the free list, and such a page reads as
+    /// zeros. The lock page is never included.
     pub fn changed(&self, pages: u32) -> impl Iterator<Item = u32> {
         let grown = self.pages_before.saturating_add(1);
         let from = self.truncated_from.map_or(grown, |page| page.min(grown));
@@ -93,18 +94,18 @@ pub struct JournalCapture {
     head: [u8; HEADER_SIZE],
     scan: SuperJournalScan,
     dirty: Ranges,
-    /// The shortest the database was truncated to, bytes.
+    /// The smallest size in bytes to which the database was truncated.
     truncated_to: Option<u64>,
     /// Bytes 16 and 17 of the database as written in this hold: its page size.
     size_bytes: [Option<u8>; 2],
-    /// As the journal's header says it.
+    /// The page size in the journal's header.
     journal_page_size: Option<u32>,
     committed: bool,
 }
 
 impl JournalCapture {
-    /// At the moment when RESERVED was taken, or EXCLUSIVE to play a hot journal back.
-    /// `journal`: the first bytes of the journal file that is there (28 suffice; empty if none).
+    /// Begins a capture when RESERVED is taken, or EXCLUSIVE to play back a hot journal. `journal` has the first bytes
+    /// of the existing journal, of which 28 suffice. It is empty if there is no journal.
     pub fn begin(shape: DatabaseShape, journal: &[u8]) -> Self {
         let mut head = [0; HEADER_SIZE];
         for (to, from) in head.iter_mut().zip(journal) {
@@ -122,8 +123,8 @@ impl JournalCapture {
         }
     }
 
-    /// The writes of a transaction that failed are still in the overlay. Its journal does not undo all of them: SQLite
-    /// keeps no copy of a page that it took from the free list.
+    /// Takes over the writes of a failed transaction, which are still in the overlay. Its journal does not undo all of
+    /// them, because SQLite keeps no copy of a page that it took from the free list.
     pub fn take_writes_of(&mut self, failed: &mut Self) {
         self.dirty = std::mem::take(&mut failed.dirty);
         self.truncated_to = failed.truncated_to;
@@ -164,8 +165,8 @@ impl JournalCapture {
         JournalEvent::Pass
     }
 
-    /// The database is about to be truncated. After the commit point (VACUUM) it is no
-    /// transaction: the committed size is the header's.
+    /// The database is about to be truncated. A truncation after the commit point, as in VACUUM, is not a transaction,
+    /// because the header already has the committed size.
     pub fn db_truncate(&mut self, len: u64) -> JournalEvent {
         if self.is_live() && !self.committed {
             self.truncated_to = Some(self.truncated_to.map_or(len, |to| to.min(len)));
@@ -173,8 +174,8 @@ impl JournalCapture {
         JournalEvent::Pass
     }
 
-    /// A write to the journal is about to be done. Also written in pieces, the commit point is
-    /// the first that makes the header invalid, a super-journal is refused at the last.
+    /// A write to the journal is about to be done. If it comes in pieces, the commit point is the first piece that
+    /// invalidates the header, and a super-journal record is refused at its last piece.
     pub fn journal_write(&mut self, offset: u64, data: &[u8]) -> JournalEvent {
         if let Some(record) = self.scan.write(offset, data) {
             let name = String::from_utf8_lossy(&record.name).into_owned();
@@ -235,7 +236,7 @@ impl JournalCapture {
             let first = dirty.last().map_or(first, |before: &u32| first.max(before + 1));
             dirty.extend(first..=last);
         }
-        // A page of another size has another number: all of them are new.
+        // A new page size renumbers the pages, so all of them count as new.
         let is_resized = before.is_some_and(|before| before != page_size);
         let truncated_from =
             if is_resized { Some(1) } else { self.truncated_to.and_then(|len| page_of(len).ok()) };

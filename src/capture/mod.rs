@@ -1,12 +1,12 @@
-//! File operations of one database in, transactions out.
+//! Turns the file operations on one database into transactions.
 //!
-//! Keeps its part of *invisible-until-committed*: it names the commit point, the one operation
-//! that is withheld until the transaction is committed; and Rules 8 (a journal finalised with no
-//! page changed is no transaction) and 20 (at most one transaction per hold of the write lock).
+//! For *invisible-until-committed*, this room identifies the commit point, which is the one operation that is withheld
+//! until the transaction is committed. It also enforces Rule 8 (a journal that ends without a changed page is not a
+//! transaction) and Rule 20 (at most one transaction for each hold of the write lock).
 //!
-//! Knows of `sqlite` and `core`. Pure: bytes written earlier are read through [`ReadAt`]. One
-//! capture lives as long as one hold of the write lock; after an error or a refusal the operation
-//! is answered EIO, and the hold is doomed (Rule 1): nothing more of it is passed on.
+//! It depends only on `sqlite` and `core`, and does no I/O except reading earlier writes through [`ReadAt`]. A capture
+//! lasts for one hold of the write lock. After an error or a refusal, the operation fails with EIO and the hold is
+//! doomed (Rule 1), so none of its later operations is carried out.
 
 mod commit_frame;
 mod error;

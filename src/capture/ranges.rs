@@ -17,7 +17,7 @@ impl Ranges {
         if start >= end {
             return;
         }
-        // Those that begin at or before the new end, from the last; until one ends before it.
+        // Merge the ranges that begin at or before the new end, going backwards until one ends before the new start.
         while let Some((&from, &to)) = self.0.range(..=end).next_back() {
             if to < start {
                 break;

@@ -1,4 +1,4 @@
-//! Follows a writer that was followed by the daemon before this one.
+//! Resumes the capture of a writer that was inherited from the previous daemon.
 
 use super::commit_frame::CommitFrame;
 use super::error::CaptureError;
@@ -9,9 +9,9 @@ use crate::sqlite::wal::{FRAME_HEADER_SIZE, FrameHeader, HEADER_SIZE, WalHeader,
 use crate::sqlite::{Salts, WalTip};
 
 impl WalCapture {
-    /// The writer has had the lock for a while, and may have written frames that are not committed. `tip` is the live
-    /// wal-index's. `old`: the salts of the last committed frame; if the wal-index has no frame, they are of a WAL that
-    /// has ended.
+    /// Resumes for a writer that holds the lock and may have written uncommitted frames. `tip` comes from the
+    /// wal-index. `old` has the salts of the last committed frame. If the wal-index has no frame, these salts belong to
+    /// a WAL that has ended.
     ///
     /// # Errors
     /// The WAL cannot be read.
@@ -23,7 +23,7 @@ impl WalCapture {
         let mut capture = Self::begin(tip);
         let view = View::new(wal, 0, &[]).ok_or(CaptureError::TooFar { offset: 0 })?;
         if capture.base.is_none() {
-            // It may have begun the WAL anew, with salts that only this header has (`walFrames`, wal.c).
+            // The writer may have restarted the WAL, with salts that only the WAL header has (`walFrames`, wal.c).
             let mut header = [0; HEADER_SIZE];
             let whole = view.fill(0, &mut header)?;
             let header = WalHeader::parse(if whole { &header } else { &[] });
@@ -31,7 +31,7 @@ impl WalCapture {
         }
         let Some(base) = capture.base else { return Ok(capture) };
         let mut end = base;
-        // A commit frame may be there that nobody was told of. The write that completes it comes again.
+        // Stop before a commit frame that was never acknowledged. The kernel repeats the write that completes it.
         while let Some((header, next)) = capture.follow(&view, &end)?
             && header.commit == 0
         {
@@ -47,8 +47,8 @@ impl WalCapture {
         Ok(capture)
     }
 
-    /// The writer's transaction is committed, up to `tip`, and it still has the lock. `first`: the first frame of the
-    /// transaction.
+    /// Resumes for a writer that still holds the lock after its transaction was committed. The transaction reaches from
+    /// the frame `first` to `tip`.
     ///
     /// # Errors
     /// The WAL cannot be read.

@@ -1,14 +1,13 @@
 //! The commit of a transaction that outgrew SQLite's cache.
 //!
-//! From the first page on that is spilled a second time, SQLite writes frame headers whose salts and
-//! checksum are zero, and gives them their values when it commits: it writes the commit frame, zeros
-//! as well, and then rewrites the 24-byte headers from the first respilled frame on. Before 3.54 it
-//! forgets some of them where a savepoint was rolled back meanwhile (`iReCksum` stays as it was), or
-//! all: the commit frame may never get its salts. For SQLite the transaction is committed all the same,
-//! by the wal-index.
+//! Once a page is spilled a second time, SQLite writes frame headers whose salts and checksum are zero. At the commit
+//! it writes the commit frame, also with zeros, and then rewrites the 24-byte headers from the first respilled frame
+//! on. Before 3.54 it skips some or all of them if a savepoint was rolled back in between (`iReCksum` is not updated),
+//! so the commit frame may never get its salts. SQLite still considers the transaction committed, because the wal-index
+//! says so.
 //!
-//! So the commit point is the write that completes the commit frame, zeros or not: everything of the
-//! transaction is in the WAL then. What comes after it are headers that say the same.
+//! So the commit point is the write that completes the commit frame, with or without zeros. The whole transaction is in
+//! the WAL by then, and the headers that are rewritten later do not change its content.
 
 use super::commit_frame::CommitFrame;
 use super::error::CaptureError;
@@ -24,8 +23,8 @@ pub(super) fn has_no_salts(header: &FrameHeader) -> bool {
 }
 
 impl WalCapture {
-    /// Whether the write completes a commit frame whose salts and checksum are zero. SQLite writes a
-    /// frame in order, so that the last byte of it is the last to come.
+    /// Returns the transaction if the write completes a commit frame whose salts and checksum are zero. SQLite writes a
+    /// frame in order, so its last byte comes last.
     pub(super) fn spilled_commit(
         &mut self,
         view: &View,
@@ -55,8 +54,8 @@ impl WalCapture {
                 });
                 pages.push(written.ok_or(CaptureError::Gap { frame })?.page);
             }
-            // The checksum that the next frame continues is SQLite's to say, in the wal-index (Rule 4);
-            // should its writer die first, any will do.
+            // SQLite stores the checksum for the next frame in the wal-index (Rule 4). If the writer dies before that,
+            // any value will do.
             let checksum = self.end_of_chain(base).checksum;
             self.forget_chain();
             let tip = WalTip { frame: number, checksum, pages: header.commit, ..base };

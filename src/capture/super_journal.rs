@@ -16,11 +16,11 @@ pub(super) struct SuperJournalScan {
 }
 
 impl SuperJournalScan {
-    /// Takes a write; whether a record ends where it ends. A record is the last thing in a
-    /// journal, so no place within the write needs to be looked at.
+    /// Handles a write, and returns the record if one ends exactly where the write ends. A record is the last thing in
+    /// a journal, so no other offset needs to be checked.
     ///
-    /// The page number before the name is the lock page's: one that a database can have, so that
-    /// a page which holds a copy of such a record is not taken for one.
+    /// The name must be preceded by the number of a possible lock page. That keeps a page which holds a copy of such a
+    /// record from being mistaken for one.
     pub fn write(&mut self, offset: u64, data: &[u8]) -> Option<SuperJournal> {
         let start = self.end.saturating_sub(self.bytes.len() as u64);
         if (start..=self.end).contains(&offset) {

@@ -4,7 +4,7 @@ use std::io;
 
 /// Bytes of a file that were written earlier.
 pub trait ReadAt {
-    /// Reads at `offset` into `buf`; how many bytes, 0 only at the end of the file.
+    /// Reads at `offset` into `buf`. Returns the number of bytes, which is 0 only at the end of the file.
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize>;
 }
 
@@ -41,7 +41,7 @@ pub(super) struct View<'a> {
 }
 
 impl<'a> View<'a> {
-    /// `None`: the write ends beyond the largest file there can be.
+    /// Returns `None` if the write ends beyond the largest possible file.
     pub fn new(file: &'a dyn ReadAt, offset: u64, data: &'a [u8]) -> Option<Self> {
         offset.checked_add(data.len() as u64).filter(|end| i64::try_from(*end).is_ok())?;
         Some(Self { file, offset, data })
@@ -57,7 +57,7 @@ impl<'a> View<'a> {
         self.offset + self.data.len() as u64
     }
 
-    /// Fills `buf` from `at`. False: the file ends before, and `buf` means nothing.
+    /// Fills `buf` from `at`. Returns false if the file ends too early, and `buf` is then undefined.
     pub fn fill(&self, at: u64, buf: &mut [u8]) -> io::Result<bool> {
         let end = at.saturating_add(buf.len() as u64);
         if at < self.offset || end > self.end() {

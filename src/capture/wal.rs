@@ -1,12 +1,12 @@
-//! Transactions out of the writes to a WAL.
+//! Extracts transactions from the writes to a WAL.
 //!
-//! The commit point is the write after which the salt-and-checksum chain from the last committed
-//! frame reaches a frame with a commit size: what SQLite's recovery would take for committed
-//! (file format 4.1 and 4.4). Usually that is the last page's body. After a cache spill SQLite writes
-//! frames with salts and checksum zero; what is done then, [`super::spilled`] says.
+//! The commit point is the write after which the chain of salts and checksums reaches from the last committed frame to
+//! a frame with a commit size. SQLite's recovery would consider that committed (file format 4.1 and 4.4). Usually it is
+//! the write of the last page's body. After a cache spill, SQLite writes frames whose salts and checksum are zero,
+//! which [`super::spilled`] handles.
 //!
-//! The chain is followed once: what was followed is kept as 12 bytes a frame, and a write into it
-//! only cuts it where the first byte changes. Page bodies are not kept.
+//! Each frame of the chain is checked once, and remembered in 12 bytes without its page. A write into the chain cuts it
+//! off at the first byte that changes.
 
 use std::io;
 
@@ -22,19 +22,19 @@ use crate::sqlite::{is_page_size, lock_page};
 /// What a write to the WAL means.
 #[derive(Debug, PartialEq, Eq)]
 pub enum WalEvent {
-    /// Nobody will see it yet: do it, answer it.
+    /// The write makes nothing visible, so it can be carried out.
     Pass,
-    /// Withhold it: it makes this transaction visible to a recovery.
+    /// The write must be withheld, because recovery would find this transaction committed after it.
     CommitPoint(WalTransaction),
-    /// It repeats what was committed in this hold: padding to a sector (without power-safe
-    /// overwrite), or the same bytes again. Do it, answer it.
+    /// The write repeats what was committed in this hold, so it can be carried out. It is padding to a sector (without
+    /// power-safe overwrite), or the same bytes again.
     Repeat,
 }
 
 /// A committed transaction, as frames of the WAL. The last of them is not in the file yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WalTransaction {
-    /// Bytes.
+    /// In bytes.
     pub page_size: u32,
     /// The size of the database after it, in pages.
     pub pages: u32,
@@ -68,15 +68,15 @@ pub struct WalCapture {
     pub(super) begun: u32,
     /// See [`Self::writer_is_alone`].
     pub(super) is_alone: bool,
-    /// Of the WAL as it was at the beginning.
+    /// The page size that the WAL had when the capture began.
     page_size: Option<u32>,
-    /// For one page.
+    /// A buffer for one page.
     body: Vec<u8>,
 }
 
 impl WalCapture {
-    /// At the moment when byte 120 was taken. `tip`: where the live wal-index says that the WAL
-    /// ends (Rule 4); `None`, or frame 0: whoever writes begins with a new header.
+    /// Begins a capture when byte 120 is taken. `tip` is the end of the WAL according to the wal-index (Rule 4). If it
+    /// is `None` or frame 0, the writer begins with a new header.
     pub fn begin(tip: Option<WalTip>) -> Self {
         Self {
             page_size: tip.map(|tip| tip.page_size).filter(|size| *size != 0),
@@ -89,31 +89,27 @@ impl WalCapture {
         }
     }
 
-    /// The writer has the database to itself. No lock announces its transactions, and only its own memory has the
-    /// checksum that they continue. So each commit frame that it completes counts, whatever its checksum is.
+    /// Declares that the writer has exclusive use of the database. No lock announces its transactions, and only its own
+    /// memory has the checksum that they continue. So every commit frame that it completes counts, whatever its
+    /// checksum is.
     pub fn writer_is_alone(&mut self) {
         self.is_alone = true;
     }
 
-    /// Where the WAL ends, committed frames and their padding only. `None`: nowhere yet.
+    /// The end of the committed frames and their padding, or `None` if the WAL has no valid header yet.
     pub fn tip(&self) -> Option<WalTip> {
         self.base
     }
 
-    /// Whether a wal-index that says that the WAL ends at `live` has more than was seen committed: a
-    /// transaction got by, and its writer believes it committed.
+    /// Whether the wal-index, which says that the WAL ends at `live`, has frames that this capture did not see
+    /// committed. Then a transaction was missed, and its writer believes that it is committed.
     pub fn missed(&self, live: Option<WalTip>) -> bool {
         let Some(live) = live else { return false };
         let known = self.base.filter(|base| base.salts == live.salts);
         live.frame > known.map_or(0, |base| base.frame)
     }
 
-    /// Whether this hold has had its transaction (Rule 20).
-    pub fn has_committed(&self) -> bool {
-        self.committed.is_some()
-    }
-
-    /// Takes a write that is about to be done. `wal` holds what was written before it.
+    /// Handles a write that is about to be done. `wal` holds what was written before it.
     pub fn write(
         &mut self,
         wal: &dyn ReadAt,
@@ -159,7 +155,7 @@ impl WalCapture {
         Ok(WalEvent::CommitPoint(transaction))
     }
 
-    /// A write into the header begins the WAL anew, unless it is the header that is there.
+    /// A write to the header restarts the WAL, unless it repeats the existing header.
     fn write_header(&mut self, view: &View) -> Result<(), CaptureError> {
         let change = view.first_change(0, HEADER_SIZE as u64)?;
         let mut bytes = [0; HEADER_SIZE];
@@ -183,7 +179,7 @@ impl WalCapture {
                 self.base = Some(header.tip());
                 Ok(())
             }
-            // Written in pieces: the next will tell.
+            // The header is being written in pieces, so wait for the next one.
             Err(_) if view.end() < HEADER_SIZE as u64 => Ok(()),
             Err(error) => Err(error.into()),
         }
@@ -244,7 +240,7 @@ impl WalCapture {
         Ok(whole.and_then(|(header, _)| Some((header, tip.follow(&header, &self.body)?))))
     }
 
-    /// The frame after `tip`, if it is whole and of the same life of the WAL.
+    /// The frame after `tip`, if it is complete and has the salts of the current WAL.
     fn whole_frame(
         &mut self,
         view: &View,
@@ -257,7 +253,7 @@ impl WalCapture {
             return Ok(None);
         }
         let header = FrameHeader::parse(&bytes);
-        // Spilled frames have no salts yet, old ones others: their bodies need not be read.
+        // Spilled frames have no salts yet, and old frames have different ones. Their pages need not be read.
         if header.salts != tip.salts || header.page == 0 {
             return Ok(None);
         }
@@ -268,7 +264,7 @@ impl WalCapture {
         Ok(Some((header, WalTip { frame: number, checksum: header.checksum, ..*tip })))
     }
 
-    /// `pages`: those of the frames from `base` to `tip`.
+    /// `pages` has the page number of each frame from `base` to `tip`.
     pub(super) fn commit(
         &mut self,
         base: WalTip,
@@ -307,7 +303,7 @@ impl WalCapture {
             let offset = end_of(&tip);
             let is_unchecked = self.is_alone || committed.spilled_from.is_some();
             if is_unchecked && view.end() < offset + frame_size(tip.page_size) {
-                // The rest of the frame is still that of an older one.
+                // The rest of this frame still holds the bytes of an older one.
                 return Ok(WalEvent::Pass);
             }
             let followed =

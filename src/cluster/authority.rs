@@ -1,12 +1,11 @@
-//! The certificate authority of the cluster, held by the cluster itself.
+//! The cluster's certificate authority (CA), which is part of the replicated state.
 //!
-//! Every node has it, so that whichever leads can let nodes in and renew certificates. A rotation goes in
-//! steps, each an entry of the log, so that it goes on whoever leads, and at every moment each node
-//! trusts what every other shows:
+//! Every node has it, so that any leader can admit nodes and renew certificates. Each step of a rotation is an entry of
+//! the log, so a rotation continues after a failover. At every step, each node trusts the certificates of all others:
 //!
-//! 1. the new one is trusted beside the old, which still signs ([`Rotation::Spreading`]);
-//! 2. once every member trusts it, it signs ([`Rotation::Renewing`]);
-//! 3. once every member shows a certificate of it, the old one is trusted no more.
+//! 1. The new CA is trusted beside the old one, which still signs ([`Rotation::Spreading`]).
+//! 2. Once every member trusts the new CA, it signs ([`Rotation::Renewing`]).
+//! 3. Once every member has a certificate from the new CA, the old one is no longer trusted.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +16,7 @@ pub struct Root {
     pub key_pem: String,
 }
 
-/// Keys are not logged.
+/// Omits the key, so that it is never logged.
 impl std::fmt::Debug for Root {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Root")
@@ -29,13 +28,13 @@ impl std::fmt::Debug for Root {
 /// A rotation that is under way.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Rotation {
-    /// This one is to sign as soon as every member trusts it.
+    /// `next` will sign as soon as every member trusts it.
     Spreading { next: Root },
-    /// The certificate of the one before, still trusted.
+    /// The new CA signs, and the certificate of the previous CA is still trusted.
     Renewing { old_pem: String },
 }
 
-/// What signs, and what is trusted.
+/// The CA that signs, and any other CA that is trusted during a rotation.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Authority {
     pub signs: Root,
@@ -43,7 +42,7 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// The certificates to trust, PEM, one after the other; what signs comes first.
+    /// The certificates to trust, as concatenated PEM. The signing CA comes first.
     #[must_use]
     pub fn trusted_pem(&self) -> String {
         let also = match &self.rotation {

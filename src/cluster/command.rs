@@ -1,33 +1,33 @@
-//! What a Raft entry can say, and what the state machine answers.
+//! The commands in Raft entries, and the answers of the state machine.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::core::{DatabaseName, Incarnation, Position, TransactionId};
 
-/// The changed pages of a transaction, an LTX file: in the entry, or beside it.
+/// The LTX file with the changed pages of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Payload {
-    /// Small ones travel inside the entry.
+    /// A small file is stored inside the entry.
     Inline(Bytes),
-    /// Large ones are staged on every voter as a file named by its SHA-256 (Rule 19).
+    /// A large file is staged on every voter, and named by its SHA-256 (Rule 19).
     Staged { sha256: [u8; 32], len: u64 },
 }
 
-/// One transaction, asking to become the next of its database.
+/// A transaction that is proposed as the next one of its database.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Commit {
     pub id: TransactionId,
     pub database: DatabaseName,
-    /// The life of the name that it was made in; `None`: it creates the database.
+    /// The incarnation in which it was made, or `None` if it creates the database.
     pub incarnation: Option<Incarnation>,
-    /// The position it was made on. Another position now, and it is refused (one-history).
+    /// The position on which it was made. It is refused if the database is at another position (one-history).
     pub base: Position,
     /// The position it leads to.
     pub new: Position,
-    /// Bytes a page.
+    /// In bytes.
     pub page_size: u32,
-    /// Pages of the database after it.
+    /// The size of the database afterwards, in pages.
     pub pages: u32,
     pub payload: Payload,
 }
@@ -42,8 +42,8 @@ pub enum Command {
         database: DatabaseName,
         incarnation: Incarnation,
     },
-    /// Settles a transaction whose proposer gave up waiting: if it is not in the log before this
-    /// entry, it is refused from here on (Rule 6).
+    /// Settles a transaction whose proposer has timed out. Unless the transaction is in the log before this entry, it
+    /// is refused from here on (Rule 6).
     Abandon {
         id: TransactionId,
     },
@@ -57,7 +57,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// Whose verdict it is about.
+    /// The transaction that this command decides.
     #[must_use]
     pub fn id(&self) -> TransactionId {
         match self {
@@ -79,33 +79,35 @@ impl Command {
     }
 }
 
-/// What became of a transaction. Kept for the last ones of every node, in snapshots too (Rule 5).
+/// The outcome of a transaction. The state holds the latest verdicts of every node, also in snapshots (Rule 5).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Verdict {
-    /// It is part of the database's history, in this incarnation, by the entry of this index.
+    /// The entry at `index` made the transaction part of this incarnation's history.
     Accepted { incarnation: Incarnation, index: u64 },
-    /// It is not, and will never be.
+    /// The transaction is not part of the history, and never will be.
     Refused(Refusal),
 }
 
 /// Why a transaction was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    #[error("the database stands at another position than the transaction was made on")]
+    #[error("the database has changed since the transaction began")]
     Base,
-    #[error("the database was deleted or made anew since the transaction began")]
+    #[error("the database was deleted or recreated since the transaction began")]
     Incarnation,
     #[error("the database exists already")]
     Exists,
-    #[error("its proposer gave it up before it was in the log")]
+    #[error("its proposer abandoned it before it reached the log")]
     Abandoned,
-    #[error("it is older than every verdict that is still kept of its node")]
+    #[error(
+        "it is too old: the cluster no longer remembers the outcome of its node's transactions from that time"
+    )]
     Forgotten,
     #[error("its page size differs from the database's")]
     PageSize,
     #[error(
         "it contradicts itself: its TXID does not follow its base, or its page size or its number \
-         of pages is none that a SQLite database can have"
+         of pages is impossible for an SQLite database"
     )]
     Invalid,
     #[error("its directory belongs to an application that this node does not run now")]
@@ -115,11 +117,13 @@ pub enum Refusal {
 /// Why a change of the registry was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
 pub enum Refused {
-    #[error("there is a token of this id already")]
+    #[error("a token with this id already exists")]
     TokenExists,
-    #[error("there are too many tokens; revoked and used ones go a week after their end")]
+    #[error(
+        "there are too many tokens; revoked and used ones are removed a week after they expire"
+    )]
     TooManyTokens,
-    #[error("the token is not known here, or was forgotten long after its end; make a new one")]
+    #[error("the token is not known here, or expired long ago; make a new one")]
     TokenUnknown,
     #[error("the token was used already; make a new one")]
     TokenUsed,
@@ -141,7 +145,7 @@ pub enum Refused {
     OtherCluster,
     #[error("the database has changed since")]
     DatabaseChanged,
-    #[error("a text is too long to be kept")]
+    #[error("a name or an id is too long")]
     TooLong,
     #[error("the application has changed since")]
     ApplicationChanged,

@@ -1,14 +1,14 @@
-//! The state as bytes, for snapshots and for the file beside the log.
+//! Encodes the state for snapshots and for the file beside the log.
 //!
-//! Eight bytes of magic, then big-endian the version (4 bytes) and the CRC-32C of what follows
-//! (4 bytes); then the state as postcard. A version is never changed after a release: another
-//! shape of the state is another version, with a function that makes the present one of it.
+//! The format is eight bytes of magic, the version (4 bytes, big-endian), the CRC-32C of the rest (4 bytes,
+//! big-endian), and the state as postcard. A released version never changes. A new shape of the state gets a new
+//! version, and the old ones are converted when they are read.
 //!
-//! - 1: databases, verdicts, the applied entry.
-//! - 2: the same, then the registry. Written only once there is something in it, so that a node of the
-//!   version before reads what a cluster without tokens and changed members writes.
-//! - 3: the same, then the lease of LiteFS; written only where there is one.
-//! - 4: the same, then the applications. It is written only if there are any.
+//! - Version 1 has the databases, the verdicts and the applied entry.
+//! - Version 2 adds the registry. It is written only if the registry is not empty, so that older nodes can read the
+//!   state of a cluster without tokens or membership changes.
+//! - Version 3 adds the lease of LiteFS. It is written only if there is one.
+//! - Version 4 adds the applications. It is written only if there are any.
 
 use std::sync::Arc;
 
@@ -23,26 +23,27 @@ const WITHOUT_LEASE: u32 = 2;
 const WITHOUT_REGISTRY: u32 = 1;
 const HEADER: usize = 16;
 
-/// Why bytes are no state.
+/// Why bytes cannot be decoded as a state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     #[error("not a cluster state: {0} bytes are too few")]
     Short(usize),
-    #[error("not a cluster state: it begins with other bytes than one does")]
+    #[error("not a cluster state: its magic number is wrong")]
     Magic,
     #[error(
         "the cluster state is of version {0}, and this program knows version {VERSION}; \
          use the version of litefs-py that wrote it, or a later one"
     )]
     Version(u32),
-    #[error("the cluster state is damaged: its checksum is {found:08x}, {expected:08x} was noted")]
+    #[error(
+        "the cluster state is damaged: its checksum is {found:08x}, but should be {expected:08x}"
+    )]
     Checksum { expected: u32, found: u32 },
     #[error("the cluster state cannot be read, though its checksum is right: {0}")]
     Content(String),
 }
 
 impl State {
-    /// This state as bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let version = if *self.applications != Applications::default() {
@@ -57,8 +58,8 @@ impl State {
         let mut bytes = Vec::from(MAGIC);
         bytes.extend(version.to_be_bytes());
         bytes.extend([0; 4]);
-        // Into memory, and every map knows its length: there is no error that this could give. If
-        // there were, the empty bytes would be refused by `decode`.
+        // Encoding into memory cannot fail, because every map knows its length. If it did, `decode` would refuse the
+        // empty result.
         let parts = (&self.databases, &self.verdicts, &self.applied);
         let mut bytes = postcard::to_extend(&parts, bytes).unwrap_or_default();
         if version >= WITHOUT_LEASE {
@@ -77,10 +78,10 @@ impl State {
         bytes
     }
 
-    /// The state that [`Self::encode`] made these bytes of.
+    /// Decodes the result of [`Self::encode`].
     ///
     /// # Errors
-    /// The bytes are none, are of another version, or are damaged.
+    /// The bytes are not a state, have an unknown version, or are damaged.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let short = || DecodeError::Short(bytes.len());
         let (magic, rest) = bytes.split_first_chunk::<8>().ok_or_else(short)?;
@@ -159,7 +160,7 @@ mod tests {
         state
     }
 
-    /// With a right checksum over whatever the content is.
+    /// Prepends a header with the correct checksum to any content.
     fn sealed(body: &[u8]) -> Vec<u8> {
         sealed_as(WITHOUT_REGISTRY, body)
     }
@@ -172,10 +173,10 @@ mod tests {
         bytes
     }
 
-    /// Bytes that a release wrote must be read by every later one. If this fails, the shape of
-    /// the state changed: raise VERSION, and keep the reader of this one.
+    /// Every release must read the bytes of all earlier ones. If this fails, the shape of the state has changed: raise
+    /// VERSION, and keep the reader of this one.
     #[test]
-    fn version_1_is_what_it_was() {
+    fn the_format_of_version_1_is_unchanged() {
         assert_eq!(State::decode(&VERSION_1), Ok(state()));
         assert_eq!(state().encode(), VERSION_1);
     }
@@ -188,7 +189,7 @@ mod tests {
     ];
 
     #[test]
-    fn version_2_is_what_it_was() {
+    fn the_format_of_version_2_is_unchanged() {
         let mut state = state();
         let token = Change::CreateToken {
             id: "ab".into(),
@@ -213,7 +214,7 @@ mod tests {
         state.change(EntryId { term: 4, index: 304 }, &Change::Certify(authority)).unwrap();
         assert_eq!(state.encode(), VERSION_2);
         assert_eq!(State::decode(&VERSION_2), Ok(state.clone()));
-        // Whatever is cut off or left over is noticed beneath a right checksum, too.
+        // Missing or extra bytes are noticed even if the checksum is correct.
         let body = &VERSION_2[HEADER..];
         for len in 0..body.len() {
             let cut = sealed_as(WITHOUT_LEASE, &body[..len]);
@@ -235,7 +236,7 @@ mod tests {
     ];
 
     #[test]
-    fn version_3_is_what_it_was() {
+    fn the_format_of_version_3_is_unchanged() {
         let mut state = state();
         let session = || "s".to_owned();
         let changes = [
@@ -298,7 +299,7 @@ mod tests {
         let mut body = good[HEADER..].to_vec();
         body.push(0);
         assert!(matches!(State::decode(&sealed(&body)), Err(DecodeError::Content(_))));
-        // A map of 2^63 entries, of which none is there.
+        // A map that claims 2^63 entries and has none.
         let huge = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f];
         assert!(matches!(State::decode(&sealed(&huge)), Err(DecodeError::Content(_))));
         // The database's last entry lies beyond the last that was applied.
@@ -323,7 +324,7 @@ mod tests {
     }
 
     proptest! {
-        /// No content makes it panic, and what it takes is encoded back to what means the same.
+        /// No content causes a panic, and any accepted state survives a round trip.
         #[test]
         fn any_content_is_an_error_or_a_state(
             body in prop::collection::vec(any::<u8>(), 0..200),

@@ -1,4 +1,4 @@
-//! Any bytes as the state that the nodes agree on.
+//! Fuzzing of [`State`]: decodes any bytes.
 
 #![allow(clippy::missing_panics_doc)] // a panic is what is looked for
 
@@ -9,11 +9,11 @@ use crate::core::{
     Boot, Checksum, DatabaseName, EntryId, Incarnation, NodeId, Position, TransactionId, Txid,
 };
 
-/// As it is, and as the content of a state whose checksum is right.
+/// Decodes the bytes as they are, and as the content of a state with a correct checksum.
 pub fn state(bytes: &[u8]) {
     check(bytes);
     check(&sealed(bytes));
-    // The same, as one with a registry, and as one with a lease.
+    // Also try the versions with a registry and with a lease.
     for later in [2, 3] {
         let mut bytes = sealed(bytes);
         if let Some(version) = bytes.get_mut(11) {
@@ -26,7 +26,7 @@ pub fn state(bytes: &[u8]) {
 fn check(bytes: &[u8]) {
     if let Ok(mut state) = State::decode(bytes) {
         assert_eq!(State::decode(&state.encode()), Ok(state.clone()));
-        // Whatever it says, it goes on.
+        // Any decoded state must be able to apply further commands.
         let after = state.applied().index.saturating_add(1);
         for (number, command) in commands().iter().enumerate() {
             let index = after.saturating_add(number as u64);
@@ -36,7 +36,7 @@ fn check(bytes: &[u8]) {
     }
 }
 
-/// The bytes behind the head that a state of such a content has.
+/// Prepends a valid header to the content.
 pub fn sealed(content: &[u8]) -> Vec<u8> {
     let mut bytes = State::default().encode();
     bytes.truncate(12);
@@ -62,7 +62,7 @@ fn commands() -> Vec<Command> {
     vec![create, Command::Abandon { id: id(2) }, delete]
 }
 
-/// Contents of states.
+/// Seeds for the fuzzer, which are encoded states without their headers.
 pub fn states() -> Vec<Vec<u8>> {
     let mut state = State::default();
     let mut seeds = Vec::new();
@@ -77,7 +77,7 @@ pub fn states() -> Vec<Vec<u8>> {
         part: Part::Learner,
         now: 1,
     };
-    // Refused or not: it is a seed.
+    // The state is a useful seed even if the change is refused.
     let _ = state.change(EntryId { term: 1, index: 70 }, &change);
     seeds.push(state.encode().split_off(16));
     let node = NodeId(2);

@@ -1,14 +1,14 @@
-//! The lease of the other engine, LiteFS: which node may be its primary, who is, and its cluster's id.
+//! The lease for the LiteFS engine: which node is primary, which may become primary, and the id of LiteFS's cluster.
 //!
-//! What LiteFS would ask of Consul. A session is known here from when it holds the lease, and under the
-//! name that the node gave it; before that nobody but its own node has to know it.
+//! This replaces what LiteFS would store in Consul. A session is recorded only once it holds the lease, under the name
+//! that its node gave it. Before that, only its own node needs to know it.
 //!
-//! one-primary: the lease is held by one session at a time, and given only to the node that was chosen
-//! for it, or to whom its holder handed the session over. caught-up: the leader chooses, after it has
-//! asked a majority how far they are; here it is only written down.
+//! one-primary: one session holds the lease at a time. The lease goes only to the chosen node, or to the node to which
+//! the holder handed its session. caught-up: the leader chooses after it has asked a quorum for their positions. This
+//! module only records the choice.
 //!
-//! No clock is read here: who proposes says what time it is, and it is for people. How long a session
-//! lives is counted by the leader, which proposes its end.
+//! This module reads no clock. The proposer supplies times, which are only displayed. The leader tracks when a session
+//! expires, and proposes its end.
 
 use std::collections::VecDeque;
 
@@ -18,23 +18,23 @@ use super::Refused;
 use crate::core::NodeId;
 use crate::core::history::Cause;
 
-/// Tenures that are remembered.
+/// The number of tenures that are remembered.
 const HISTORY: usize = 100;
-/// The longest id of a cluster, session, or name of who asked for something, in bytes.
+/// The maximum length in bytes of a cluster id, a session id, or a requester's name.
 const TEXT_MAX: usize = 256;
 
 /// A change of the lease: an entry of the log.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum LeaseChange {
-    /// LiteFS's name for the cluster. The first one stays: another would split it.
+    /// Sets LiteFS's id for the cluster. The first id stays, because a second one would split the cluster.
     Identify { cluster_id: String },
-    /// This node alone may take the lease: when it is free, or when its holder hands it over.
+    /// Only this node may take the lease, when it is free or when its holder hands it over.
     Choose {
         node: NodeId,
-        /// Whoever asked for it by name.
+        /// The name of whoever requested this node, if anybody did.
         asked: Option<String>,
     },
-    /// The chosen node takes it, or the node that the holder gave its session to.
+    /// Takes the lease for the chosen node, or for the node to which the holder gave its session.
     Acquire {
         node: NodeId,
         session: String,
@@ -42,21 +42,21 @@ pub enum LeaseChange {
         /// Milliseconds since 1970, at the proposer.
         now_ms: u64,
     },
-    /// The session is over, and with it the lease. It then has to be chosen anew.
-    /// Named with the node that held it: after a handover another holds the same session.
+    /// Ends the session and frees the lease, after which a node has to be chosen again. It names the holder, because
+    /// after a handover another node holds the same session.
     End { node: NodeId, session: String, end: End, now_ms: u64 },
 }
 
 /// Why a session ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum End {
-    /// Its process is dead, as the node says that was its parent.
+    /// The node reports that its LiteFS process has died.
     Died,
     /// It was not renewed in time.
     Expired,
-    /// It gave the lease back itself.
+    /// LiteFS released the lease itself.
     Released,
-    /// It did not answer its own node, which killed it.
+    /// LiteFS did not answer its own node, which killed it.
     Hung,
 }
 
@@ -66,7 +66,7 @@ pub struct Holder {
     pub node: NodeId,
     pub session: String,
     pub ttl_ms: u64,
-    /// Which time it is that somebody took it; each has a number of its own.
+    /// The number of this tenure, which increases each time that a node takes the lease.
     pub tenure: u64,
 }
 
@@ -92,7 +92,7 @@ pub struct Tenure {
     pub node: NodeId,
     pub since_ms: u64,
     pub before: Option<NodeId>,
-    /// How the one before ended; `None` where it handed over, or there was none.
+    /// How the previous tenure ended. It is `None` after a handover, and for the first tenure.
     pub end: Option<End>,
     pub asked: Option<String>,
     /// How long the lease was free.
@@ -100,7 +100,7 @@ pub struct Tenure {
 }
 
 impl Tenure {
-    /// Why it began, in the words of the history.
+    /// Why the tenure began, as the history reports it.
     #[must_use]
     pub fn cause(&self) -> Cause {
         match (self.before, self.end) {
@@ -114,7 +114,7 @@ impl Tenure {
     }
 }
 
-/// See the module.
+/// The replicated state of the lease.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Lease {
     cluster_id: Option<String>,
@@ -141,19 +141,19 @@ impl Lease {
         self.holder.as_ref()
     }
 
-    /// The oldest first; only so many.
+    /// The latest tenures, oldest first.
     #[must_use]
     pub fn history(&self) -> &VecDeque<Tenure> {
         &self.history
     }
 
-    /// How often somebody took it.
+    /// How often a node has taken the lease.
     #[must_use]
     pub fn tenures(&self) -> u64 {
         self.tenures
     }
 
-    /// Whether the session may become, or stay, the holder's.
+    /// Whether this node may take or keep the lease with this session.
     #[must_use]
     pub fn is_free_for(&self, node: NodeId, session: &str) -> bool {
         match &self.holder {
@@ -162,7 +162,7 @@ impl Lease {
         }
     }
 
-    /// Total and deterministic, as [`super::State::apply`] is; a refused change changes nothing.
+    /// Applies a change. Like [`super::State::apply`], this is total and deterministic. A refused change has no effect.
     pub(super) fn change(&mut self, change: &LeaseChange) -> Result<(), Refused> {
         match change {
             LeaseChange::Identify { cluster_id } => {
@@ -209,7 +209,7 @@ impl Lease {
         }
         let before = self.holder.as_ref().map(|holder| holder.node);
         if before == Some(node) {
-            // LiteFS writes the key again; it is what it was.
+            // LiteFS has written the same key again, which changes nothing.
             return Ok(());
         }
         self.tenures = self.tenures.saturating_add(1);
@@ -234,7 +234,7 @@ impl Lease {
         Ok(())
     }
 
-    /// Whether [`Self::change`] could have made this; what was read from a disk may not be so.
+    /// Whether [`Self::change`] could have produced this value. Used to validate what was read from disk.
     pub(super) fn is_consistent(&self) -> bool {
         let numbers = self.history.iter().map(|tenure| tenure.number);
         self.history.len() <= HISTORY
@@ -245,7 +245,7 @@ impl Lease {
     }
 }
 
-/// Bounds what a node can have written into the state.
+/// Limits the length of text that a node can put into the state.
 fn check(text: &str) -> Result<(), Refused> {
     if text.len() <= TEXT_MAX { Ok(()) } else { Err(Refused::TooLong) }
 }

@@ -1,21 +1,20 @@
 //! What the nodes agree on: the state machine that every node drives by the entries of the log,
 //! and the leader's table of cluster-wide write locks.
 //!
-//! - [`State`]: the databases with their positions, and what became of the last transactions.
-//!   [`State::apply`] is total and deterministic: the same entries make the same state on every
-//!   node, and no input makes it panic.
-//! - [`Registry`]: who should be a member, the tokens that let nodes in, and the cluster's CA.
-//! - [`Lease`]: who is primary under the other engine, and who may become it.
+//! - [`State`]: the databases with their positions, and the verdicts on the latest transactions. [`State::apply`] is
+//!   total and deterministic: the same entries produce the same state on every node, and no input causes a panic.
+//! - [`Registry`]: the intended members, the join tokens, and the cluster's CA.
+//! - [`Lease`]: which node is primary under the LiteFS engine, and which may become primary.
 //! - [`applications`]: which node runs each application, and so may write its directory.
-//! - [`WriteLocks`]: who may write to which database. It lives on the leader alone and is made
-//!   anew by every leader; nothing of it is in the log.
-//! - [`invariants`]: the promises of the above, each as a check that a simulation can run.
+//! - [`WriteLocks`]: which node may write to which database. Only the leader has this table. Each new leader rebuilds
+//!   it, and none of it is in the log.
+//! - [`invariants`]: checks of these promises that a simulation can run.
 //!
-//! Keeps: one-history (a transaction is accepted on its base alone), Rule 5 (identity,
-//! verdicts), Rule 14 and the cluster's half of Rule 15 (when a write lock is granted and
-//! recalled). no-lost-ack rests on a verdict never changing once it was given.
+//! This room enforces one-history (a transaction is accepted only on its base), Rule 5 (identity and verdicts),
+//! Rule 14, and the cluster's half of Rule 15 (when a write lock is granted and recalled). The promise no-lost-ack
+//! depends on a verdict never changing.
 //!
-//! Knows of `core`. Pure: no I/O, no clock, no tokio.
+//! It depends only on `core`, and uses no I/O, no clock and no tokio.
 
 pub mod applications;
 mod authority;

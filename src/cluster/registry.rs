@@ -1,11 +1,11 @@
-//! What the cluster knows of its members beside Raft's own membership: which numbers were given out and
-//! for whom, the tokens that let new nodes in, and the certificate authority that vouches for them.
+//! What the cluster knows about its members beyond Raft's membership: the node numbers that were assigned, the join
+//! tokens, and the certificate authority.
 //!
-//! Raft's membership says who replicates and who votes; this says who *should*. The leader brings the
-//! one to the other, a step at a time.
+//! Raft's membership says who replicates and who votes. The registry says who *should*. The leader changes the
+//! membership step by step until it matches the registry.
 //!
-//! Tokens are single-use and end by themselves, as k3s and Consul have them: what is kept of a secret is
-//! its SHA-256. No clock is read here: who proposes says what time it is.
+//! As in k3s and Consul, a token works once and expires, and only the SHA-256 of its secret is stored. This module
+//! reads no clock, so the proposer supplies the time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,12 +15,12 @@ use super::applications::ApplicationChange;
 use super::{Authority, LeaseChange, Refused};
 use crate::core::{DatabaseName, Incarnation, NodeId, Position};
 
-/// How long a token is remembered after its end, in seconds: so that who comes late is told why.
+/// How many seconds a token is remembered after it expires, so that a late node can be told why it is refused.
 const REMEMBERED: u64 = 7 * 24 * 3600;
-/// Tokens at once, used and ended ones included.
+/// The maximum number of tokens, including used and expired ones.
 const TOKENS_MAX: usize = 1000;
 
-/// What a node is meant to be.
+/// The role that a node should have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Part {
@@ -28,11 +28,11 @@ pub enum Part {
     Voter,
     /// Replicates only; its mount is read-only.
     Learner,
-    /// Was a member, and is none any more. Its number is never given out again.
+    /// The node is no longer a member. Its number is never assigned again.
     Removed,
 }
 
-/// A node that was let in, or whose part was changed.
+/// A node that has joined, or whose role was changed.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Node {
     pub name: String,
@@ -41,13 +41,13 @@ pub struct Node {
     pub part: Part,
 }
 
-/// A token that lets one node in.
+/// A join token, which admits one node.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Token {
     pub secret_sha256: [u8; 32],
     /// Seconds since 1970.
     pub expires: u64,
-    /// What the node is to be.
+    /// The role that the new node gets.
     pub part: Part,
     pub state: TokenState,
 }
@@ -56,7 +56,7 @@ pub struct Token {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum TokenState {
     Unused,
-    /// By this node, which showed the public key with this SHA-256.
+    /// This node used the token, and presented the public key with this SHA-256.
     Used {
         node: NodeId,
         key_sha256: [u8; 32],
@@ -79,28 +79,29 @@ pub enum Change {
     RevokeToken {
         id: String,
     },
-    /// Lets a node in by a token, once.
+    /// Admits a node, and uses up its token.
     Admit {
         token: String,
         key_sha256: [u8; 32],
-        /// The number that the proposer picked: beyond all that were ever given out.
+        /// The number that the proposer picked, which is higher than all that were ever assigned.
         node: NodeId,
         name: String,
         address: String,
         now: u64,
     },
-    /// Makes or changes what is known of a node, and its part.
+    /// Creates or replaces the record of a node, including its role.
     Register {
         node: NodeId,
         record: Node,
     },
-    /// The certificate authority, as it is from now on.
+    /// Replaces the certificate authority.
     Certify(Authority),
-    /// Of LiteFS's lease. Never before every member knows it.
+    /// Changes LiteFS's lease. It must not be proposed until every member supports it.
     Lease(LeaseChange),
-    /// The next transaction of a database brings all of its pages, in another size. Never before every member knows it.
+    /// Announces that the next transaction of a database has all of its pages in a new size. It must not be proposed
+    /// until every member supports it.
     Resize(Resize),
-    /// Never before every member knows about applications.
+    /// Changes an application. It must not be proposed until every member supports applications.
     Application(ApplicationChange),
 }
 
@@ -110,11 +111,11 @@ pub struct Resize {
     pub database: DatabaseName,
     pub incarnation: Incarnation,
     pub base: Position,
-    /// Bytes.
+    /// In bytes.
     pub page_size: u32,
 }
 
-/// See the module.
+/// The intended members, the join tokens and the certificate authority.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Registry {
     nodes: BTreeMap<NodeId, Node>,
@@ -123,7 +124,7 @@ pub struct Registry {
 }
 
 impl Registry {
-    /// Those that were let in or changed, the removed ones included.
+    /// The nodes that have joined or were changed, including removed ones.
     #[must_use]
     pub fn nodes(&self) -> &BTreeMap<NodeId, Node> {
         &self.nodes
@@ -139,20 +140,20 @@ impl Registry {
         self.authority.as_ref()
     }
 
-    /// What a node is meant to be, if anybody ever said.
+    /// The role that a node should have, if one was ever recorded.
     #[must_use]
     pub fn part(&self, node: NodeId) -> Option<Part> {
         self.nodes.get(&node).map(|node| node.part)
     }
 
-    /// A number that was never given out, `present` being those that Raft knows of.
+    /// A node number that was never assigned. `present` has the nodes that Raft knows.
     #[must_use]
     pub fn next_number(&self, present: &BTreeSet<NodeId>) -> NodeId {
         let highest = self.nodes.keys().chain(present).max().map_or(0, |id| id.0);
         NodeId(highest.saturating_add(1))
     }
 
-    /// Total and deterministic, as [`super::State::apply`] is; a refused change changes nothing.
+    /// Applies a change. Like [`super::State::apply`], this is total and deterministic. A refused change has no effect.
     pub(super) fn change(&mut self, change: &Change) -> Result<(), Refused> {
         match change {
             Change::CreateToken { id, secret_sha256, expires, part, now } => {
@@ -199,7 +200,7 @@ impl Registry {
                 self.authority = Some(authority.clone());
                 Ok(())
             }
-            // The state gives it to the lease.
+            // `State::change` handles these itself.
             Change::Lease(_) | Change::Resize(_) | Change::Application(_) => Ok(()),
         }
     }
@@ -233,8 +234,7 @@ impl Registry {
         Ok(())
     }
 
-    /// Whether another node goes by this name. Names are compared without regard to case, as in
-    /// certificates.
+    /// Whether another node has this name. The comparison ignores case, as certificates do.
     fn is_taken(&self, node: NodeId, name: &str) -> bool {
         self.nodes.iter().any(|(id, other)| {
             *id != node && other.part != Part::Removed && other.name.eq_ignore_ascii_case(name)

@@ -1,4 +1,4 @@
-//! The state machine: what the log says so far.
+//! The replicated state machine.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,11 +13,9 @@ use crate::core::{DatabaseName, EntryId, Incarnation, NodeId, Position, Transact
 /// A database, as the cluster knows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct DatabaseState {
-    /// This life of the name.
     pub incarnation: Incarnation,
-    /// Where its history stands.
     pub position: Position,
-    /// Bytes a page.
+    /// In bytes.
     pub page_size: u32,
     /// Its size, in pages.
     pub pages: u32,
@@ -31,18 +29,18 @@ pub enum Effect {
     /// The database changed: a `Commit` is its newest transaction (the first, if the entry's
     /// index is the incarnation's number), or a `Delete` ended this incarnation.
     Accepted { incarnation: Incarnation, index: u64 },
-    /// No database changed, and this transaction never will change one.
+    /// No database changed, and this transaction will never change one.
     ///
-    /// One exception in what it means: [`Refusal::Forgotten`] says that *this* entry did nothing;
-    /// what an earlier entry of the same transaction did is no longer known.
+    /// [`Refusal::Forgotten`] is an exception. It says only that *this* entry did nothing, because the effect of an
+    /// earlier entry of the same transaction is no longer known.
     Refused(Refusal),
-    /// An earlier entry decided about this transaction. It stands; this entry changed nothing, so
-    /// nothing is to be applied, whatever the verdict says.
+    /// An earlier entry has decided this transaction. This entry changed nothing, so nothing must be applied, whatever
+    /// the verdict is.
     Duplicate(Verdict),
 }
 
 impl Effect {
-    /// What is to be told to the one who proposed it.
+    /// The answer for the proposer.
     #[must_use]
     pub fn verdict(self) -> Verdict {
         match self {
@@ -53,8 +51,8 @@ impl Effect {
     }
 }
 
-/// All that the entries of the log so far have made: the databases, the last verdicts, the registry,
-/// LiteFS's lease, and the applications.
+/// The result of applying the log so far: the databases, the latest verdicts, the registry, LiteFS's lease, and the
+/// applications.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct State {
     pub(super) databases: BTreeMap<DatabaseName, DatabaseState>,
@@ -66,8 +64,8 @@ pub struct State {
 }
 
 impl State {
-    /// That of a group whose databases were there before its log (`litefs-py convert`), as of the entry
-    /// that it begins after. `None`: no log could have made it.
+    /// The initial state of a cluster whose databases are older than its log (`litefs-py convert`). The log begins
+    /// after `applied`. Returns `None` if the state would be inconsistent.
     #[must_use]
     pub fn founded(
         applied: EntryId,
@@ -77,7 +75,7 @@ impl State {
         state.is_consistent().then_some(state)
     }
 
-    /// The entry that this state is as of.
+    /// The last entry that was applied.
     #[must_use]
     pub fn applied(&self) -> EntryId {
         self.applied
@@ -88,13 +86,13 @@ impl State {
         self.databases.get(name)
     }
 
-    /// In the order of their names.
+    /// The databases, sorted by name.
     pub fn databases(&self) -> impl ExactSizeIterator<Item = (&DatabaseName, &DatabaseState)> {
         self.databases.iter()
     }
 
-    /// The verdict on a transaction, as an entry that names it would be told now; `None`: no
-    /// entry so far decided about it (Rule 6: its origin asks here, and nowhere else).
+    /// The verdict that an entry for this transaction would get now, or `None` if no entry has decided it yet. The
+    /// proposing node learns the outcome only from here (Rule 6).
     #[must_use]
     pub fn verdict(&self, id: TransactionId) -> Option<Verdict> {
         self.verdicts.get(&id.node).and_then(|verdicts| verdicts.get(id))
@@ -124,11 +122,11 @@ impl State {
         Some(TransactionId { node, boot, sequence })
     }
 
-    /// Applies an entry that changes no database's content. Total and deterministic
-    /// (one-history); a refused change changes nothing but what is applied.
+    /// Applies an entry that changes no database's content. This is total and deterministic (one-history). A refused
+    /// change only advances the applied entry.
     ///
     /// # Errors
-    /// Why it was refused.
+    /// The change was refused.
     pub fn change(&mut self, entry: EntryId, change: &Change) -> Result<(), Refused> {
         self.applied = entry;
         match change {
@@ -149,15 +147,15 @@ impl State {
         Ok(())
     }
 
-    /// Takes note of an entry without a command: a blank one, or a change of members.
+    /// Advances past an entry without a command, which is a blank entry or a membership change.
     pub fn pass(&mut self, entry: EntryId) {
         self.applied = entry;
     }
 
     /// Applies the next entry of the log. Total and deterministic (one-history).
     ///
-    /// Rule 5: a transaction is known by its id. The same id again gets the same verdict, and one
-    /// too old to be known is refused: nothing is ever applied twice.
+    /// Rule 5: a transaction is identified by its id. A repeated id gets the same verdict, and an id whose verdict is
+    /// forgotten is refused. So nothing is ever applied twice.
     pub fn apply(&mut self, entry: EntryId, command: &Command) -> Effect {
         self.applied = entry;
         let id = command.id();
@@ -173,7 +171,7 @@ impl State {
         let judged = match command {
             _ if command.database().is_some_and(is_fenced) => Err(Refusal::Grant),
             Command::Commit(commit) => self.commit(entry.index, commit),
-            // Rule 36: the copy that takes its place lacks a transaction.
+            // Rule 36: the copy that would replace the database lacks a transaction.
             Command::DeleteAt { database, base, .. }
                 if self.database(database).is_some_and(|now| now.position != *base) =>
             {
@@ -193,7 +191,7 @@ impl State {
         effect
     }
 
-    /// Judges a transaction and, if it is the next of its database, takes it in.
+    /// Accepts a transaction if it is the next one of its database.
     fn commit(&mut self, index: u64, commit: &Commit) -> Result<Incarnation, Refusal> {
         let present = self.databases.get(&commit.database);
         let (incarnation, position) = match (commit.incarnation, present) {
@@ -204,7 +202,7 @@ impl State {
             }
             (Some(_), _) => return Err(Refusal::Incarnation),
         };
-        // one-history: it was made on the bytes that are there now, or it is not taken.
+        // one-history: the transaction must have been made on the current content.
         if commit.base != position {
             return Err(Refusal::Base);
         }
@@ -241,7 +239,7 @@ impl State {
         }
     }
 
-    /// Whether [`Self::apply`] could have made this; what was read from a disk may not be so.
+    /// Whether [`Self::apply`] could have produced this state. Used to validate what was read from disk.
     pub(super) fn is_consistent(&self) -> bool {
         self.lease.is_consistent()
             && self.verdicts.values().all(NodeVerdicts::is_consistent)
@@ -251,9 +249,9 @@ impl State {
     }
 }
 
-/// Whether the TXID is the base's next (Rule 5: it never goes back), and the size one that a
-/// SQLite database can have: pages of a power of two from 512 to 65536 bytes (SQLite file format
-/// 1.3.2), at least one of them (LTX spec: a commit size of 0 is a deletion).
+/// Whether the TXID follows that of the base (Rule 5), and the size is possible for an SQLite database. The page size
+/// must be a power of two from 512 to 65536 (SQLite file format 1.3.2). There must be at least one page, because a
+/// commit size of 0 is a deletion (LTX spec).
 fn could_be_sqlites(commit: &Commit) -> bool {
     commit.base.txid.0.checked_add(1).map(Txid) == Some(commit.new.txid)
         && commit.page_size.is_power_of_two()

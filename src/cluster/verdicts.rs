@@ -1,4 +1,4 @@
-//! What became of the last transactions of one node (Rule 5).
+//! The verdicts on the latest transactions of one node (Rule 5).
 
 use std::collections::BTreeMap;
 
@@ -7,29 +7,27 @@ use serde::{Deserialize, Serialize};
 use super::{Refusal, Verdict};
 use crate::core::{Boot, TransactionId};
 
-/// How many verdicts are kept of each node. A node asks for a verdict again only about proposals
-/// it still waits for; it has one of them a database at most (Rule 20), so this is far above what
-/// it can need. Part of what the nodes agree on: nodes with different numbers here would judge
-/// differently, so a change needs a command of its own that all of them apply.
+/// How many verdicts are kept for each node. A node asks again only about proposals that it still waits for, and it has
+/// at most one for each database (Rule 20), so this is far more than it needs. All nodes must use the same value, or
+/// they would decide differently. Changing it therefore needs a new command that all nodes apply.
 pub const KEPT_VERDICTS: usize = 1024;
 
-/// A transaction among those of its node: in which boot, and which of its proposals. In the order
-/// in which the node made them.
+/// Identifies a transaction of one node by its boot and sequence number. It sorts in the order in which the node made
+/// them.
 type Number = (Boot, u64);
 
 /// The verdicts on the transactions of one node, the last [`KEPT_VERDICTS`] of them.
 ///
-/// Once that many are kept there are always that many, and the lowest kept number only rises. So
-/// everything below it is forgotten, for good: it was decided and dropped, or came far too late,
-/// and is never judged (again). Otherwise a transaction whose verdict was dropped could be
-/// accepted a second time (one-history).
+/// Once the limit is reached, the count stays there and the lowest kept number only rises. Every lower transaction is
+/// permanently forgotten, whether it was decided or came far too late, and is never decided again. Otherwise a
+/// transaction whose verdict was dropped could be accepted a second time (one-history).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) struct NodeVerdicts {
     kept: BTreeMap<Number, Verdict>,
 }
 
 impl NodeVerdicts {
-    /// The verdict that stands on a transaction of this node; `None`: it is yet to be judged.
+    /// The verdict on a transaction of this node, or `None` if it is not decided yet.
     pub(super) fn get(&self, id: TransactionId) -> Option<Verdict> {
         let number = (id.boot, id.sequence);
         self.kept
@@ -47,7 +45,7 @@ impl NodeVerdicts {
             && self.kept.first_key_value().is_some_and(|(lowest, _)| number < *lowest)
     }
 
-    /// Keeps a verdict on a transaction that [`Self::get`] had none on. The oldest makes room.
+    /// Stores the verdict on a transaction for which [`Self::get`] returned `None`. Drops the oldest one if necessary.
     pub(super) fn keep(&mut self, id: TransactionId, verdict: Verdict) {
         self.kept.insert((id.boot, id.sequence), verdict);
         while self.kept.len() > KEPT_VERDICTS {
@@ -55,7 +53,7 @@ impl NodeVerdicts {
         }
     }
 
-    /// Whether this could have been made by [`Self::keep`]; what was read from a disk may not.
+    /// Whether [`Self::keep`] could have produced this value. Used to validate what was read from disk.
     pub(super) fn is_consistent(&self) -> bool {
         self.kept.len() <= KEPT_VERDICTS
     }
@@ -77,7 +75,7 @@ mod tests {
     const FORGOTTEN: Option<Verdict> = Some(Verdict::Refused(Refusal::Forgotten));
 
     #[test]
-    fn the_last_ones_are_kept_across_boots_and_the_older_ones_stay_forgotten() {
+    fn the_latest_verdicts_are_kept_across_boots_and_older_ones_stay_forgotten() {
         let mut verdicts = NodeVerdicts::default();
         let kept = KEPT_VERDICTS as u64;
         for sequence in 10..10 + kept {
@@ -95,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_one_is_judged_while_there_is_room_and_refused_for_good_when_there_is_none() {
+    fn a_late_transaction_is_decided_only_until_the_verdicts_are_full() {
         let mut verdicts = NodeVerdicts::default();
         verdicts.keep(id(1, 100), accepted(1));
         assert_eq!(verdicts.get(id(1, 99)), None);
@@ -108,7 +106,7 @@ mod tests {
         assert_eq!(verdicts.get(id(1, 100)), FORGOTTEN);
     }
     #[test]
-    fn more_than_are_ever_kept_are_not_believed() {
+    fn too_many_verdicts_are_inconsistent() {
         let kept = (0..KEPT_VERDICTS as u64).map(|n| ((Boot(1), n), accepted(n))).collect();
         let mut verdicts = NodeVerdicts { kept };
         assert!(verdicts.is_consistent());

@@ -1,31 +1,29 @@
 //! The leader's table of cluster-wide write locks: which node may write to which database.
 //!
-//! A lock belongs to a node, not to an application: a node keeps it after its application's
-//! unlock, so that the next transaction costs no call, until another node wants it and the leader
-//! recalls it. Nodes wait in the order in which they asked; the leader's own node is a node like
-//! any other (Rule 15).
+//! A lock belongs to a node, not to an application. The node keeps it after the application has unlocked, so that the
+//! next transaction needs no request. The leader recalls it when another node wants it. Nodes are served in the order
+//! of their requests, and the leader's own node gets no priority (Rule 15).
 //!
 //! # What the nodes do
-//! - Every request has a [`Ticket`] of its own, higher than any before from that node. A node acts
-//!   upon a grant only if it still waits with that very ticket; else it releases it.
-//! - A node that asks with a new ticket has thereby given up whatever its older ones gave it.
-//! - A recalled node lets its application finish, then releases the ticket; at once, if it does
-//!   not hold by that ticket (any more).
-//! - The actions for one node are delivered in their order. Requests and releases may come late,
-//!   twice, or in another order: the tickets tell the stale ones.
+//! - Every request has a [`Ticket`] that is higher than all earlier ones of its node. A node uses a grant only if it is
+//!   still waiting with that ticket, and otherwise releases it.
+//! - A request with a new ticket gives up everything that the node's older tickets gave it.
+//! - A recalled node lets its application finish, and then releases the ticket. It releases immediately if it does not
+//!   hold the lock by that ticket.
+//! - The actions for one node are delivered in order. Requests and releases may be delayed, duplicated or reordered,
+//!   and their tickets identify the stale ones.
 //!
 //! # What the table promises
-//! - At most one holder a database, at any time.
-//! - Rule 14: nothing is granted before this leader applied its own term's first entry, and every
-//!   other node has said what it holds, or is lost, or the deadline passed; nor while a proposal
-//!   of that database is in flight.
-//! - Rule 15: a node that had to wait for its lock keeps it for [`RESERVATION`], unless it wrote or
-//!   releases it: its application was told EAGAIN and may ask again only some 100 ms later
-//!   (SQLite's busy handler); were the lock recalled at once, two busy nodes would pass it to and
-//!   fro and neither would write.
+//! - Each database has at most one holder at any time.
+//! - Rule 14: nothing is granted until this leader has applied the first entry of its term, and every other node has
+//!   reported its locks, is lost, or has missed the deadline. A lock is not granted while a proposal for its database
+//!   is in flight.
+//! - Rule 15: a node that had to wait for its lock keeps it for [`RESERVATION`], unless it writes or releases the lock
+//!   earlier. Its application got EAGAIN, and SQLite's busy handler may retry only about 100 ms later. If the lock were
+//!   recalled immediately, two busy nodes would pass it back and forth and neither would write.
 //!
-//! That a node which was lost, but lives, believes in its lock is no danger to the data: what it
-//! proposes is judged by its base (one-history), and it dooms its local hold (Rule 1).
+//! A node that is considered lost but is still running may believe that it holds a lock. That does not endanger the
+//! data, because its proposals are checked against their base (one-history), and it dooms its local hold (Rule 1).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -34,18 +32,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::core::{Boot, DatabaseName, NodeId};
 
-/// How long a node that had to wait for a lock cannot be asked to give it back (Rule 15):
-/// SQLite's busy handler sleeps up to 100 ms between two attempts, twice that and some.
+/// How long a lock is not recalled from a node that had to wait for it (Rule 15). This is a little more than twice the
+/// 100 ms that SQLite's busy handler sleeps at most between two attempts.
 pub const RESERVATION: Duration = Duration::from_millis(250);
 
-/// How long a lock stays with a node whose process has made way for the next one, which goes on with the application that
-/// writes (its connections outlive the process).
+/// How long a node keeps its locks during a planned restart of its daemon. The application's connections outlive the
+/// daemon, and the next daemon resumes its transaction.
 pub const RETURN_TIME: Duration = Duration::from_secs(1);
 
-/// The same after a crash. With the election, writers on other nodes wait for less than half a second.
+/// How long a node keeps its locks after a crash of its daemon. Including the election, writers on other nodes wait for
+/// less than half a second.
 pub const CRASH_RETURN_TIME: Duration = Duration::from_millis(400);
 
-/// One request of one node. Rises with every request, also across restarts of the node.
+/// Identifies one request of a node. It increases with every request, also across restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Ticket {
     pub boot: Boot,
@@ -53,47 +52,48 @@ pub struct Ticket {
 }
 
 impl Ticket {
-    /// Of a lock that the leader of before may have granted to itself: only that node knows the ticket.
+    /// Stands for the ticket of a lock that the previous leader may have granted to itself. Only that node knows the
+    /// real one.
     const UNKNOWN: Self = Self { boot: Boot(0), number: 0 };
 }
 
 /// What the leader has to tell a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// The lock is the node's, by this request.
+    /// The node now holds the lock for the request with this ticket.
     Grant { database: DatabaseName, node: NodeId, ticket: Ticket },
-    /// Somebody waits: give it back. Said once for each hold.
+    /// The node must release the lock, because another one is waiting. This is sent once for each hold.
     Recall { database: DatabaseName, node: NodeId, ticket: Ticket },
 }
 
-/// The answer to a node that said what it holds.
+/// The answer to a node that has reported its locks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Reclaimed {
-    /// What it does not hold any more: it dooms these (Rule 1) and asks anew.
+    /// The locks that the node no longer holds. It dooms these holds (Rule 1), and requests the locks again.
     pub lost: Vec<DatabaseName>,
     pub actions: Vec<Action>,
 }
 
-/// One database's lock, for people to look at.
+/// The state of one database's lock, for display.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockStatus {
     pub database: DatabaseName,
     pub holder: Option<NodeId>,
     /// The holder was asked to give it back.
     pub recalled: bool,
-    /// In the order in which they will get it.
+    /// The waiting nodes, in the order in which they will get the lock.
     pub waiting: Vec<NodeId>,
     /// Transactions proposed and not yet decided.
     pub proposals: usize,
 }
 
-/// The whole table, for people to look at.
+/// The state of the whole table, for display.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteLocksStatus {
     pub term: u64,
     /// Whether the leader has applied its own term's first entry.
     pub first_entry_applied: bool,
-    /// Nodes that have not said yet what they hold.
+    /// The nodes that have not reported their locks yet.
     pub unheard: Vec<NodeId>,
     pub databases: Vec<LockStatus>,
 }
@@ -103,10 +103,10 @@ pub struct WriteLocksStatus {
 struct Hold {
     node: NodeId,
     ticket: Ticket,
-    /// Not before this is it recalled.
+    /// The lock is not recalled before this time.
     reserved_until: Duration,
     recalled: bool,
-    /// The node's process has ended. If no other claims the lock by then, it is free.
+    /// Set while the node's daemon restarts. The lock is freed at this time unless the next daemon claims it.
     free_at: Option<Duration>,
 }
 
@@ -116,7 +116,7 @@ impl Hold {
     }
 }
 
-/// A place in a queue. `waited`: some call has already left it waiting.
+/// A place in the queue. `waited` is set once a call has ended without granting the lock to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Waiter {
     node: NodeId,
@@ -133,14 +133,13 @@ struct Lock {
 }
 
 impl Lock {
-    /// Ends the hold and the place in the queue of this node, as far as `which` says.
+    /// Removes this node's hold and its place in the queue if `which` accepts their tickets.
     fn end(&mut self, node: NodeId, which: impl Fn(Ticket) -> bool) {
         self.holder.take_if(|hold| hold.node == node && which(hold.ticket));
         self.queue.retain(|waiter| !(waiter.node == node && which(waiter.ticket)));
     }
 
-    /// Grants and recalls what is due, if the table is `open`. Returns whether this lock is in
-    /// use still.
+    /// Performs the grants and recalls that are due, if the table is `open`. Returns whether the lock is still in use.
     fn settle(
         &mut self,
         now: Duration,
@@ -160,7 +159,7 @@ impl Lock {
     }
 
     fn grant(&mut self, now: Duration, database: &DatabaseName, actions: &mut Vec<Action>) {
-        // Rule 14: what is in flight may still move the position that comes with the grant.
+        // Rule 14: a proposal in flight may still change the position that is sent with the grant.
         if self.holder.is_some() || self.proposals > 0 {
             return;
         }
@@ -182,13 +181,14 @@ impl Lock {
         }
     }
 
-    /// When the holder is to be asked to give the lock back: somebody waits, and it was not.
+    /// When the lock should be recalled. It is `None` if nobody waits, the lock was already recalled, or its node
+    /// restarts.
     fn due(&self) -> Option<Duration> {
         let hold = self.holder.filter(|hold| !hold.recalled && !self.queue.is_empty())?;
         hold.free_at.is_none().then_some(hold.reserved_until)
     }
 
-    /// When time alone changes something.
+    /// The next time at which a timer of this lock expires.
     fn next_tick(&self) -> Option<Duration> {
         self.holder.and_then(|hold| hold.free_at).or_else(|| self.due())
     }
@@ -198,21 +198,21 @@ fn is_free_or_unknown(holder: Option<Hold>) -> bool {
     holder.is_none_or(|hold| hold.ticket == Ticket::UNKNOWN)
 }
 
-/// The table of one leader in one term. Dropped when it is leader no more.
+/// The lock table of one leader in one term. It is dropped when the node stops being the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct WriteLocks {
     term: u64,
     first_entry_applied: bool,
     unheard: BTreeSet<NodeId>,
     hear_until: Duration,
-    /// Nodes whose process ended before it could say what it holds, and until when the next one can.
+    /// The nodes whose daemon ended before it reported its locks, with the deadline for the next daemon's report.
     returning: BTreeMap<NodeId, Duration>,
     locks: BTreeMap<DatabaseName, Lock>,
 }
 
 impl WriteLocks {
-    /// The table of a new leader. `nodes_to_hear`: those that may hold locks granted by an earlier
-    /// one, its own node among them if that may; at `hear_until` those not heard have lost theirs.
+    /// Creates the table of a new leader. `nodes_to_hear` are the nodes that may hold locks from an earlier leader,
+    /// possibly including this one. Those that have not reported by `hear_until` lose their locks.
     #[must_use]
     pub fn new(term: u64, nodes_to_hear: BTreeSet<NodeId>, hear_until: Duration) -> Self {
         Self {
@@ -255,10 +255,10 @@ impl WriteLocks {
         self.settle_all(now)
     }
 
-    /// A node says what it holds, each by the ticket it was granted to. Every node does so when it
-    /// meets a new leader, and again if it is not sure that the answer to it arrived.
+    /// Handles a node's report of the locks that it holds, each with its ticket. Every node reports to a new leader,
+    /// and repeats the report if it is not sure that it was answered.
     ///
-    /// The first to claim a lock gets it; once the hearing is over none is given out this way.
+    /// The first node that claims a lock gets it. Once the reporting period is over, claims no longer win locks.
     pub fn reclaim(
         &mut self,
         now: Duration,
@@ -269,8 +269,8 @@ impl WriteLocks {
         let mut lost = Vec::new();
         for (database, ticket) in claims {
             let lock = self.locks.entry(database.clone()).or_default();
-            // A request that came late and is older than what the node holds; a newer one says
-            // that it gave up what it claims here.
+            // Drop a delayed request that is older than the claim. A newer request means that the node has given up the
+            // lock that it claims here.
             lock.queue.retain(|waiter| waiter.node != node || waiter.ticket > *ticket);
             let asks_anew = lock.queue.iter().any(|waiter| waiter.node == node);
             match lock.holder {
@@ -285,8 +285,8 @@ impl WriteLocks {
         Reclaimed { lost, actions: self.settle_all(now) }
     }
 
-    /// A node wants the lock. It is granted now or by a later call; asking again with the same
-    /// ticket keeps the place in the queue, and repeats the grant if it was given.
+    /// Handles a request for the lock, which is granted now or by a later call. Repeating a request with the same
+    /// ticket keeps its place in the queue, and repeats the grant if there was one.
     pub fn request(
         &mut self,
         now: Duration,
@@ -314,7 +314,7 @@ impl WriteLocks {
         self.settle(now, database)
     }
 
-    /// A node gives up what this ticket gave it: the lock, or its place in the queue.
+    /// Releases the lock or the place in the queue that belongs to this ticket.
     pub fn release(
         &mut self,
         now: Duration,
@@ -328,8 +328,8 @@ impl WriteLocks {
         self.settle(now, database)
     }
 
-    /// A node died or cannot be reached: it loses its locks and its places in the queues, and is
-    /// not waited for. If it lives, it asks anew.
+    /// Handles a node that has died or is unreachable. It loses its locks and its places in the queues, and the leader
+    /// stops waiting for its report. If it is still running, it requests the locks again.
     pub fn node_lost(&mut self, now: Duration, node: NodeId) -> Vec<Action> {
         self.unheard.remove(&node);
         self.returning.remove(&node);
@@ -339,8 +339,8 @@ impl WriteLocks {
         self.settle_all(now)
     }
 
-    /// A node's process has ended, and another may follow soon, by [`Self::node_returned`]. Until then its locks stay;
-    /// what it had asked for, it asks anew.
+    /// Handles a node whose daemon has ended and may restart soon ([`Self::node_returned`]). The node keeps its locks
+    /// for `wait`, but has to repeat the requests that were waiting.
     pub fn node_left(&mut self, now: Duration, node: NodeId, wait: Duration) -> Vec<Action> {
         let until = now.saturating_add(wait);
         if self.unheard.remove(&node) {
@@ -355,8 +355,8 @@ impl WriteLocks {
         self.settle_all(now)
     }
 
-    /// Some node waited for this lock when the leader of before died. If nobody who lives holds it, an application of
-    /// that leader's node may: the lock stays with it as with any node whose process has ended.
+    /// Records that some node was waiting for this lock when the previous leader died. If no running node holds it, an
+    /// application on that leader's node may. So the lock stays with that node, as during any restart.
     pub fn was_waited_for(&mut self, now: Duration, database: &DatabaseName, leader: NodeId) {
         let until = self.returning.get(&leader).copied().filter(|until| *until > now);
         if let Some(until) = until {
@@ -368,7 +368,7 @@ impl WriteLocks {
         }
     }
 
-    /// Whether this node's next process is to be asked what it holds.
+    /// Whether this node's next daemon should be asked for its locks.
     #[must_use]
     pub fn awaits(&self, node: NodeId) -> bool {
         let mut holders = self.locks.values().filter_map(|lock| lock.holder);
@@ -376,7 +376,8 @@ impl WriteLocks {
             || holders.any(|hold| hold.node == node && hold.free_at.is_some())
     }
 
-    /// The next process of a node says what the last one's applications go on with. Its other locks are free.
+    /// Handles the next daemon's report of the locks that its inherited applications hold. The node's other locks are
+    /// freed.
     pub fn node_returned(
         &mut self,
         now: Duration,
@@ -398,7 +399,7 @@ impl WriteLocks {
                 hold.node == node && hold.free_at.is_some() && !is_claimed(hold.ticket)
             });
             if let Some(hold) = lock.holder.as_mut().filter(|hold| hold.node == node) {
-                // Nobody may have heard of a recall.
+                // An earlier recall may have been lost in the restart.
                 (hold.free_at, hold.recalled) = (None, false);
             }
         }
@@ -410,25 +411,25 @@ impl WriteLocks {
         Reclaimed { lost: lost.collect(), actions: self.settle_all(now) }
     }
 
-    /// A node did not say what it holds, and is not waited for any longer. What it asked for, and
-    /// was given, from this leader stays: it was heard of then.
+    /// Stops waiting for a node's report of its locks. The node keeps its requests to this leader and the grants for
+    /// them.
     pub fn not_heard(&mut self, now: Duration, node: NodeId) -> Vec<Action> {
         self.unheard.remove(&node);
         self.settle_all(now)
     }
 
-    /// A transaction of this database goes into the log. Until it is decided the lock passes to
-    /// nobody (Rule 14), even if its holder is lost.
+    /// Records that a transaction of this database is being proposed. Until it is decided, the lock is not passed on
+    /// (Rule 14), even if its holder is lost.
     pub fn proposal_started(&mut self, database: &DatabaseName) {
         let lock = self.locks.entry(database.clone()).or_default();
         lock.proposals = lock.proposals.saturating_add(1);
     }
 
-    /// This leader applied that entry. Once for each start.
+    /// Records that this leader has applied the proposal. Call it once for each [`Self::proposal_started`].
     pub fn proposal_finished(&mut self, now: Duration, database: &DatabaseName) -> Vec<Action> {
         if let Some(lock) = self.locks.get_mut(database) {
             lock.proposals = lock.proposals.saturating_sub(1);
-            // Its holder wrote: that is what the lock was reserved for (Rule 15).
+            // The holder has written, which is what the lock was reserved for (Rule 15).
             if let Some(hold) = &mut lock.holder {
                 hold.reserved_until = hold.reserved_until.min(now);
             }
@@ -436,7 +437,7 @@ impl WriteLocks {
         self.settle(now, database)
     }
 
-    /// Time passed: to be called at [`Self::next_tick`] or soon after.
+    /// Handles expired timers. Call it at [`Self::next_tick`] or soon after.
     pub fn tick(&mut self, now: Duration) -> Vec<Action> {
         if now >= self.hear_until {
             self.unheard.clear();

@@ -1,16 +1,17 @@
-//! A read lock that stays with a program between its transactions. `native/read_locks.c` is the program's side.
+//! A read lock that a program keeps between its transactions. `native/read_locks.c` implements the program's side.
 //!
-//! Rule 38: the lock is in the daemon's table all the while, so whoever looks there sees every reader. One word of shared
-//! memory says whether the program uses it. Program and daemon race for an idle lock with one atomic step each.
+//! Rule 38: the lock stays in the daemon's table the whole time, so the table shows every reader. One word of shared
+//! memory says whether the program is using the lock. The program and the daemon compete for an idle lock with one
+//! atomic operation each.
 
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::SeqCst;
 
-/// The table alone counts: the program makes requests.
+/// The lock is not cached, so the program must send a request to the daemon.
 const ABSENT: u32 = 0;
 const HELD: u32 = 1;
 const IDLE: u32 = 2;
-/// The daemon has taken the idle lock, and the table may still have it. A next daemon finds that, too.
+/// The daemon has taken the idle lock, which may still be in the table. This state survives a restart of the daemon.
 const TAKEN: u32 = 3;
 
 #[derive(Clone, Copy)]
@@ -21,7 +22,7 @@ impl CachedLock<'_> {
         self.0.compare_exchange(from, to, SeqCst, SeqCst).is_ok()
     }
 
-    /// The program's side. False: it has to make the request.
+    /// Takes the idle lock for the program. Returns false if the program has to send a request.
     pub fn lock(self) -> bool {
         self.turn(IDLE, HELD)
     }
@@ -30,13 +31,13 @@ impl CachedLock<'_> {
         self.turn(HELD, IDLE)
     }
 
-    /// The table has the lock, and the program is about to hear so.
+    /// Marks the lock as held. Call this when it is in the table, before the program gets the answer.
     pub fn grant(self) {
         self.0.store(HELD, SeqCst);
     }
 
-    /// Ends the caching. True: the program does not use the lock, so the caller removes it from the table and then calls
-    /// [`Self::clear`].
+    /// Ends the caching. Returns true if the program is not using the lock. The caller then removes it from the table
+    /// and calls [`Self::clear`].
     pub fn recall(self) -> bool {
         let next = |word| match word {
             HELD => Some(ABSENT),
@@ -50,7 +51,7 @@ impl CachedLock<'_> {
         self.0.store(ABSENT, SeqCst);
     }
 
-    /// Keeps the program from an idle lock until [`Self::resume`]. False: it is not idle.
+    /// Keeps the program from taking an idle lock until [`Self::resume`]. Returns false if the lock is not idle.
     pub fn suspend(self) -> bool {
         self.turn(IDLE, TAKEN)
     }

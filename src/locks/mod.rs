@@ -1,13 +1,13 @@
 //! The byte-range locks of one file, as fcntl(2) has them, for requests that the kernel hands to the
 //! daemon.
 //!
-//! An owner is whatever the caller says: a process, an open file description (`F_OFD_*`), or a part of
-//! the daemon itself. `F_SETLK` and `F_GETLK` are exact: by `F_GETLK` on the DMS byte SQLite's first
-//! opener decides whether it may truncate the wal-index (`unixLockSharedMemory`, `os_unix.c`).
+//! The caller defines what an owner is: a process, an open file description (`F_OFD_*`), or a part of the daemon.
+//! `F_SETLK` and `F_GETLK` must be exact, because SQLite uses `F_GETLK` on the DMS byte to decide whether it is the
+//! first connection and may truncate the wal-index (`unixLockSharedMemory`, `os_unix.c`).
 //!
-//! Nobody waits in here: `commit`'s gate has the one queue.
+//! Nothing blocks here. The gate in `commit` has the only queue of waiting requests.
 //!
-//! Knows of `core`. Pure: no I/O, no clock, no tokio.
+//! This room depends only on `core`, and uses no I/O, no clock and no tokio.
 
 mod cached;
 mod range;

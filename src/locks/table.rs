@@ -19,7 +19,7 @@ pub struct Lock<O> {
 /// A lock was refused because of another owner's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "bytes {} to {} are locked by process {} ({:?}); ask again when it has released them",
+    "bytes {} to {} are locked by process {} ({:?}); retry when it has released them",
     with.range.start, with.range.end, with.pid, with.kind
 )]
 pub struct Conflict<O> {
@@ -28,12 +28,12 @@ pub struct Conflict<O> {
 
 /// The locks of one file.
 ///
-/// A range whose start lies beyond its end holds no byte: locking it does nothing.
+/// A range whose start lies beyond its end is empty, and locking it does nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LockTable<O> {
-    /// Those of one owner never overlap, and if they touch they differ in kind. In the order of
-    /// (start, owner), so that the first that is found is the first in the file. A file has a few
-    /// dozen at most (one a reader), so walking through them is the fastest there is.
+    /// The locks of one owner never overlap, and differ in kind if they are adjacent. They are sorted by start and
+    /// owner, so a search finds the first one in the file. A file has at most a few dozen, one for each reader, so a
+    /// linear search is fastest.
     held: Vec<Lock<O>>,
 }
 
@@ -49,12 +49,12 @@ impl<O: Copy + Eq + Ord> LockTable<O> {
         Self::default()
     }
 
-    /// `F_SETLK`: takes, changes or releases the owner's lock on exactly these bytes, or leaves
-    /// all as it was. What the owner held elsewhere stays: ranges are split and merged. A release is
-    /// never refused.
+    /// Implements `F_SETLK`: takes, changes or releases the owner's lock on exactly these bytes. The owner's other
+    /// locks stay, and are split or merged as needed. A refused request changes nothing, and a release is never
+    /// refused.
     ///
     /// # Errors
-    /// Another owner's lock stands in the way.
+    /// Another owner holds a conflicting lock.
     pub fn try_lock(
         &mut self,
         owner: O,
@@ -72,14 +72,14 @@ impl<O: Copy + Eq + Ord> LockTable<O> {
         Ok(())
     }
 
-    /// `F_GETLK`: the lock that would refuse this one, if any: of several the first in the file.
-    /// Its range is all that its owner holds there by one kind.
+    /// Implements `F_GETLK`: returns the first lock in the file that conflicts with this one. Its range is the whole
+    /// run that its owner holds with that kind.
     #[must_use]
     pub fn get_lock(&self, owner: O, range: ByteRange, kind: LockKind) -> Option<Lock<O>> {
         self.in_range(range).find(|held| held.owner != owner && conflict(held.kind, kind)).copied()
     }
 
-    /// Releases the owner's locks on these bytes. Returns what was held of them.
+    /// Releases the owner's locks on these bytes, and returns the parts that were released.
     pub fn unlock(&mut self, owner: O, range: ByteRange) -> Vec<Lock<O>> {
         let mut released = Vec::new();
         let mut rests = Vec::new();
@@ -95,7 +95,7 @@ impl<O: Copy + Eq + Ord> LockTable<O> {
         released
     }
 
-    /// Releases all that the owner holds: a process closed the file, or died. Returns what it held.
+    /// Releases and returns all locks of the owner, for example when a process has closed the file or died.
     pub fn unlock_all(&mut self, owner: O) -> Vec<Lock<O>> {
         self.unlock(owner, ByteRange { start: 0, end: u64::MAX })
     }
@@ -115,20 +115,20 @@ impl<O: Copy + Eq + Ord> LockTable<O> {
             .copied()
     }
 
-    /// All that is held, in the order of the bytes.
+    /// All locks, sorted by their first byte.
     pub fn locks(&self) -> impl ExactSizeIterator<Item = &Lock<O>> {
         self.held.iter()
     }
 
-    /// All that is held of these bytes, in their order.
+    /// The locks that overlap this range, sorted by their first byte.
     fn in_range(&self, range: ByteRange) -> impl Iterator<Item = &Lock<O>> {
         self.held.iter().filter(move |held| overlap(held.range, range))
     }
 
-    /// Adds a lock on bytes of which its owner holds none; it swallows its neighbours of the same
-    /// kind, and their processes with them: the last that locked stands for all.
+    /// Adds a lock on bytes of which its owner holds none. Adjacent locks of the same owner and kind are merged into
+    /// it, and get its process id.
     fn insert(&mut self, mut lock: Lock<O>) {
-        // A neighbour on each side at most, and a merged one touches no further of that kind.
+        // There is at most one neighbour on each side, and it touches no further lock of that kind.
         self.held.retain(|held| {
             let merges =
                 held.owner == lock.owner && held.kind == lock.kind && touch(held.range, lock.range);

@@ -43,7 +43,7 @@ impl<R: Read> Decoder<R> {
     /// Reads the header and checks it.
     ///
     /// # Errors
-    /// It is no LTX file that can be read here, it is cut short, or reading failed.
+    /// The input is not a supported LTX file, it is truncated, or reading failed.
     pub fn new(mut reader: R) -> Result<Self, LtxError> {
         let mut bytes = [0; Header::SIZE];
         read_exact(&mut reader, &mut bytes, 0, "the header")?;

@@ -58,8 +58,8 @@ impl<W: Write> Encoder<W> {
     /// Writes one page. Page numbers must rise. A snapshot needs all pages except the lock page.
     ///
     /// # Errors
-    /// The page is out of order or has a wrong length: the encoder can still be used. Or writing
-    /// failed: it cannot.
+    /// The page is out of order or has a wrong length, after which the encoder can still be used. Or writing failed,
+    /// after which it cannot.
     pub fn page(&mut self, pgno: u32, page: &[u8]) -> Result<(), LtxError> {
         let page_size = self.header.page_size;
         if page.len() != page_size as usize {

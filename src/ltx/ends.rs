@@ -26,7 +26,7 @@ impl Ends {
     /// Parses the first [`Header::SIZE`] and the last [`Trailer::SIZE`] bytes of a file.
     ///
     /// # Errors
-    /// It is no LTX file.
+    /// The bytes are not those of an LTX file.
     pub fn parse(head: &[u8; Header::SIZE], tail: &[u8; Trailer::SIZE]) -> Result<Self, LtxError> {
         let [m0, m1, m2, m3, ..] = *head;
         if [m0, m1, m2, m3] != MAGIC {
@@ -58,7 +58,7 @@ mod tests {
     use crate::ltx::{Encoder, page_checksum};
 
     #[test]
-    fn the_ends_say_what_the_whole_says() {
+    fn the_ends_match_the_decoded_header_and_trailer() {
         let wal = WalSpan { offset: 32, size: 536, salt1: 0xfeed_0001, salt2: 7 };
         let header = Header {
             page_size: 512,

@@ -58,14 +58,14 @@ pub enum LtxError {
     PageFlags { pgno: u32, offset: u64, flags: u16 },
     #[error(
         "page {pgno} at byte {offset} is an LZ4 frame, as the Go module wrote up to 0.5.1; write \
-         the file anew with a later one"
+         the file again with a later version"
     )]
     PageFrame { pgno: u32, offset: u64 },
     #[error(
         "page {pgno} at byte {offset} claims {size} compressed bytes; at most {max} are possible"
     )]
     BlockSize { pgno: u32, offset: u64, size: u32, max: u32 },
-    #[error("page {pgno} at byte {offset} is no valid LZ4 block: {reason}")]
+    #[error("page {pgno} at byte {offset} is not a valid LZ4 block: {reason}")]
     Block { pgno: u32, offset: u64, reason: String },
 
     #[error("the page index at byte {offset} does not match the pages before it")]

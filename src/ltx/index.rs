@@ -43,7 +43,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_counts_its_zero() {
+    fn the_index_length_includes_the_terminating_zero() {
         assert_eq!(end(0x1ff), [0, 0, 0, 0, 0, 0, 0, 2, 0]);
     }
 }

@@ -1,8 +1,8 @@
 //! Files for Litestream: LTX version 3 without checksums of the database, and with each page as an LZ4 frame.
 //!
-//! Every Litestream 0.5 reads them. It restores from files without checksums only, and reads LZ4 blocks, as
-//! [`super::Encoder`] writes them, from 0.5.16 on. The checksum of the database after the file stands in the header's
-//! node id, which Litestream neither sets nor reads (LTX spec: `Header`).
+//! Every Litestream 0.5 reads these files. It restores only from files without checksums, and reads the LZ4 blocks of
+//! [`super::Encoder`] only since 0.5.16. The checksum of the database after the file is stored in the header's node id,
+//! which Litestream neither sets nor reads (LTX spec: `Header`).
 
 use std::io::{self, Read, Write};
 
@@ -114,7 +114,7 @@ impl<R: Read> LitestreamDecoder<R> {
     /// Reads the header and checks it.
     ///
     /// # Errors
-    /// It is no such file, it is cut short, or reading failed.
+    /// The input is not such a file, it is truncated, or reading failed.
     pub fn new(mut reader: R) -> Result<Self, LtxError> {
         let mut bytes = [0; Header::SIZE];
         read_exact(&mut reader, &mut bytes, 0, "the header")?;
@@ -124,8 +124,8 @@ impl<R: Read> LitestreamDecoder<R> {
         Ok(Self { file, is_resumed: false, ..Self::resume(reader, header, Header::SIZE as u64, 0) })
     }
 
-    /// Goes on after the page `pgno`, at the [`LitestreamDecoder::offset`] that another decoder had reached. Then only
-    /// the pages are checked, not the file as a whole.
+    /// Continues after the page `pgno`, at the [`LitestreamDecoder::offset`] that another decoder had reached. Only the
+    /// pages are checked then, not the file as a whole.
     pub fn resume(reader: R, header: Header, offset: u64, pgno: u32) -> Self {
         Self {
             frames: FrameDecoder::new(Counted { reader, offset, has_failed: false }),
@@ -190,7 +190,7 @@ impl<R: Read> LitestreamDecoder<R> {
     /// # Errors
     /// The file is damaged or cut short, or reading failed.
     pub fn finish(mut self) -> Result<(), LtxError> {
-        // The last 8 bytes are the checksum of all that stands before them.
+        // The last 8 bytes are the checksum of everything before them.
         let (mut last, mut chunk) = (Vec::new(), vec![0; 1 << 16]);
         loop {
             let (what, offset) = ("the trailer", self.offset());

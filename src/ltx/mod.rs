@@ -28,7 +28,7 @@
 //! An empty database has the checksum 0 in [`Header`] and [`Trailer`], as everywhere in this
 //! program. In the file it is the flag alone, or 0 before a snapshot.
 //!
-//! May know: `core`. Pure: no files and no clock. Encoder and decoder need constant memory, except
+//! This room depends only on `core`, and uses no files and no clock. Encoder and decoder need constant memory, except
 //! for the encoder's page index (about 10 bytes a page).
 
 mod checksum;
@@ -55,6 +55,6 @@ pub use ends::Ends;
 pub use error::LtxError;
 pub use header::{Header, Trailer};
 pub use litestream::{LitestreamDecoder, LitestreamEncoder};
-pub use pages::{pack, unpack};
+pub use pages::{UnpackError, pack, unpack};
 pub use version_one::EncoderV1;
 pub use wal_span::WalSpan;

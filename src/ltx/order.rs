@@ -23,7 +23,7 @@ impl PageOrder {
         }
     }
 
-    /// For a file of which the pages up to this one were read before.
+    /// Continues the check in a file that was already read up to the page `previous`.
     pub(super) fn after(header: &Header, previous: u32) -> Self {
         Self { previous, ..Self::new(header) }
     }
@@ -42,8 +42,8 @@ impl PageOrder {
         if pgno <= self.previous {
             return Err(LtxError::PageOrder { pgno, previous: self.previous });
         }
-        if self.snapshot && u64::from(pgno) != self.successor() {
-            return Err(LtxError::SnapshotGap { found: pgno, expected: self.successor() });
+        if self.snapshot && u64::from(pgno) != self.expected_page() {
+            return Err(LtxError::SnapshotGap { found: pgno, expected: self.expected_page() });
         }
         self.previous = pgno;
         Ok(())
@@ -51,7 +51,7 @@ impl PageOrder {
 
     /// Whether the file may end here.
     pub(super) fn end(&self) -> Result<(), LtxError> {
-        let expected = self.successor();
+        let expected = self.expected_page();
         if self.snapshot && expected <= u64::from(self.commit) {
             return Err(LtxError::SnapshotShort { expected, commit: self.commit });
         }
@@ -59,7 +59,7 @@ impl PageOrder {
     }
 
     /// The next page in a file that skips none.
-    fn successor(&self) -> u64 {
+    fn expected_page(&self) -> u64 {
         let next = u64::from(self.previous) + 1;
         if next == u64::from(self.lock_page) { next + 1 } else { next }
     }
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn other_files_leave_out_what_they_like() {
+    fn a_file_that_is_not_a_snapshot_may_skip_any_page() {
         let mut pages = order(false, u32::MAX, 3);
         assert!(matches!(pages.next(0), Err(LtxError::PageZero)));
         pages.next(2).unwrap();

@@ -1,5 +1,14 @@
 //! Compresses pages that are sent between nodes without an LTX file.
 
+/// Why a block of pages cannot be decompressed.
+#[derive(Debug, thiserror::Error)]
+pub enum UnpackError {
+    #[error(transparent)]
+    Damaged(#[from] lz4_flex::block::DecompressError),
+    #[error("{found} bytes instead of {expected}")]
+    Length { found: usize, expected: usize },
+}
+
 /// Compresses several pages into one LZ4 block.
 pub fn pack(pages: &[u8]) -> Vec<u8> {
     lz4_flex::block::compress(pages)
@@ -10,12 +19,12 @@ pub fn pack(pages: &[u8]) -> Vec<u8> {
 ///
 /// # Errors
 /// The block is damaged or has another length.
-pub fn unpack(block: &[u8], len: usize) -> Result<Vec<u8>, String> {
-    let bytes = lz4_flex::block::decompress(block, len).map_err(|error| error.to_string())?;
+pub fn unpack(block: &[u8], len: usize) -> Result<Vec<u8>, UnpackError> {
+    let bytes = lz4_flex::block::decompress(block, len)?;
     if bytes.len() == len {
         Ok(bytes)
     } else {
-        Err(format!("{} bytes instead of {len}", bytes.len()))
+        Err(UnpackError::Length { found: bytes.len(), expected: len })
     }
 }
 
@@ -24,10 +33,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_packed_comes_out_in_its_length_alone() {
+    fn a_block_unpacks_only_with_its_exact_length() {
         let pages = vec![7; 3 * 4096];
         let block = pack(&pages);
-        assert_eq!(unpack(&block, pages.len()), Ok(pages));
+        assert_eq!(unpack(&block, pages.len()).unwrap(), pages);
         assert!(unpack(&block, 4096).is_err());
         assert!(unpack(&block, 4 * 4096).is_err());
         assert!(unpack(&block[1..], 3 * 4096).is_err());

@@ -62,7 +62,7 @@ fn sum(pages: &[(u32, Vec<u8>)]) -> Checksum {
     pages.iter().fold(Checksum(0), |sum, (pgno, page)| sum.toggle(page_checksum(*pgno, page)))
 }
 
-/// As Go's own tests of its encoder fill pages.
+/// A page that is filled as in the Go encoder's own tests.
 fn go_page(pgno: u32) -> (u32, Vec<u8>) {
     (pgno, (0..512_u32).map(|i| (pgno + i % 7) as u8).collect())
 }

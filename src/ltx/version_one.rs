@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn it_lies_as_version_one_has_it() {
+    fn the_bytes_have_the_layout_of_version_1() {
         let (bytes, trailer) = pages().finish(sum()).unwrap();
         assert_eq!(bytes.len(), 100 + 2 * (4 + 512) + 4 + 16);
         assert_eq!(bytes[100..105], [0, 0, 0, 1, 1]);
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_whole_database_is_refused() {
+    fn an_incomplete_snapshot_is_refused() {
         let wrong = Checksum(sum().0 ^ 1);
         assert!(matches!(pages().finish(wrong), Err(LtxError::SnapshotChecksum { .. })));
         let mut short = EncoderV1::new(Vec::new(), header(1)).unwrap();

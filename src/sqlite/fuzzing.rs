@@ -1,4 +1,4 @@
-//! Any bytes as SQLite's files.
+//! Fuzzing of the parsers for SQLite's files.
 
 #![allow(clippy::missing_panics_doc)] // a panic is what is looked for
 
@@ -12,7 +12,7 @@ use super::{
     WalHeader, WalTip, header as database_header,
 };
 
-/// A WAL: as it is, and with a header and checksums that fit what it says.
+/// Parses the bytes as a WAL, both as they are and with a valid header and checksums.
 pub fn wal(bytes: &[u8]) {
     if let Ok(header) = WalHeader::parse(bytes) {
         assert_eq!(Some(&header.encode()[..]), bytes.get(..HEADER_SIZE));
@@ -53,7 +53,7 @@ fn follow(mut tip: WalTip, mut frames: &[u8]) {
     }
 }
 
-/// Salts and flags, then frames.
+/// Seeds for the fuzzer, each with salts and flags followed by frames.
 pub fn wals() -> Vec<Vec<u8>> {
     let salts = Salts([1, 2, 3, 4, 5, 6, 7, 8]);
     let header = WalHeader { big_endian: false, page_size: 512, sequence: 7, salts };
@@ -164,7 +164,7 @@ impl IndexMemory for Memory {
     fn barrier(&self) {}
 }
 
-/// A wal-index: its first bytes as they are, then places and what stands there.
+/// Builds a wal-index from the bytes. They give its beginning, and then offsets with the values to store there.
 pub fn index(bytes: &[u8]) {
     let mut memory = vec![0; REGIONS * REGION_SIZE];
     let (head, mut rest) = bytes.split_at(bytes.len().min(136));

@@ -11,7 +11,7 @@ pub const MAGIC: [u8; 16] = *b"SQLite format 3\0";
 /// Offsets 21 to 23: fixed values, which SQLite checks as if they were magic (file format 1.3.5).
 const PAYLOAD_FRACTIONS: [u8; 3] = [64, 32, 32];
 
-/// Why bytes are no database header.
+/// Why bytes are not a database header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum HeaderError {
     #[error("a database header has {SIZE} bytes, only {0} are there")]
@@ -24,7 +24,7 @@ pub enum HeaderError {
     Format { write: u8, read: u8 },
 }
 
-/// What a database says of itself.
+/// The fields of the database header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DatabaseHeader {
     /// Bytes, offset 16. Stored as 1 for 65536.
@@ -37,8 +37,8 @@ pub struct DatabaseHeader {
     pub reserved: u8,
     /// Raised by each transaction outside WAL mode, offset 24.
     pub change_counter: u32,
-    /// Size in pages, offset 28; `None` when it is not to be trusted: 0, or written by an SQLite
-    /// before 3.7.0 that left offset 92 behind (file format 1.3.8).
+    /// The size in pages, offset 28. It is `None` if it is 0, or if an SQLite before 3.7.0 wrote the file without
+    /// updating offset 92 (file format 1.3.8).
     pub pages: Option<u32>,
     /// Offset 56: 1 UTF-8, 2 UTF-16le, 3 UTF-16be; 0 before the first table.
     pub encoding: u32,
@@ -92,8 +92,8 @@ impl DatabaseHeader {
     }
 }
 
-/// Whether a file that begins so is an SQLite database. An empty file, which SQLite takes for an
-/// empty database, is not one yet.
+/// Whether a file that begins with these bytes is an SQLite database. An empty file does not count, although SQLite
+/// treats it as an empty database.
 pub fn is_database(bytes: &[u8]) -> bool {
     DatabaseHeader::parse(bytes).is_ok()
 }

@@ -1,5 +1,5 @@
-//! The header of the wal-index: two copies of what the WAL holds, then what checkpoints and
-//! readers note (WAL-mode file format, sections 2.1 to 2.2).
+//! The header of the wal-index. It has two copies of the WAL's state, followed by the state of checkpoints and readers
+//! (WAL-mode file format, sections 2.1 to 2.2).
 
 use super::locks::READERS;
 use super::wal::{Checksum, Salts, WalTip, checksum};
@@ -11,16 +11,16 @@ const HEADER_WORDS: usize = 12;
 /// Words that the header's checksum covers.
 const CHECKED_WORDS: usize = 10;
 
-/// Where `nBackfill` stands, in words; the read marks follow it.
+/// The offset of `nBackfill` in words. The read marks follow it.
 const BACKFILL: usize = 24;
 
-/// Where `nBackfillAttempted` stands, in words: after the lock bytes.
+/// The offset of `nBackfillAttempted` in words. It follows the lock bytes.
 const BACKFILL_ATTEMPTED: usize = 32;
 
 /// The only version of the wal-index there is.
 const VERSION: u32 = 3_007_000;
 
-/// A version that there will never be.
+/// A version that SQLite will never use, which marks a closed wal-index.
 const CLOSED: u32 = u32::MAX;
 
 /// A read mark that no reader uses.
@@ -29,7 +29,7 @@ pub const READ_MARK_NOT_USED: u32 = u32::MAX;
 /// One copy of the header.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct IndexHeader {
-    /// Raised by every transaction (`iChange`): readers see by it that their cache is stale.
+    /// Every transaction increments this (`iChange`), which tells readers that their cache is stale.
     pub change: u32,
     /// Whether checksums in the WAL read 32-bit words big-endian.
     pub big_endian: bool,
@@ -39,7 +39,7 @@ pub struct IndexHeader {
     pub max_frame: u32,
     /// The size of the database, in pages.
     pub pages: u32,
-    /// Of the last committed frame. Means nothing while `max_frame` is 0.
+    /// The checksum of the last committed frame. It is meaningless while `max_frame` is 0.
     pub frame_checksum: Checksum,
     pub salts: Salts,
 }
@@ -52,7 +52,7 @@ pub enum HeaderCopy {
 }
 
 impl IndexHeader {
-    /// Of an index whose WAL ends at `tip`.
+    /// The header of a wal-index whose WAL ends at `tip`.
     pub fn of_tip(tip: &WalTip, change: u32) -> Self {
         Self {
             change,
@@ -65,8 +65,8 @@ impl IndexHeader {
         }
     }
 
-    /// Where the WAL ends (Rule 4: this, read under byte 120, is the append position). `None`
-    /// when it holds no committed frame: whoever writes next begins it with a new header.
+    /// The end of the WAL. It is the append position if it was read under byte 120 (Rule 4). It is `None` if the WAL
+    /// has no committed frame, and the next writer then begins with a new header.
     pub fn tip(&self) -> Option<WalTip> {
         (self.max_frame != 0).then_some(WalTip {
             page_size: self.page_size,
@@ -131,9 +131,9 @@ impl IndexHeader {
     }
 }
 
-/// Both copies of a header that closes a wal-index for good: whole, and of a version that no SQLite
-/// knows. Whoever still has it mapped is told `SQLITE_CANTOPEN` when it next begins to read
-/// (`walIndexReadHdr`), without asking for a lock.
+/// Both copies of a header that closes a wal-index permanently. Its checksum is valid, but no SQLite knows its version.
+/// A connection that still has it mapped gets `SQLITE_CANTOPEN` at its next read, without asking for a lock
+/// (`walIndexReadHdr`).
 #[must_use]
 pub fn closed() -> Vec<u8> {
     let mut words = IndexHeader::default().encode();
@@ -171,8 +171,8 @@ fn store(mem: &impl IndexMemory, copy: HeaderCopy, words: &[u32; HEADER_WORDS]) 
     }
 }
 
-/// Reads the header: both copies have to be equal and their checksum right, as readers of SQLite
-/// want it (`walIndexTryHdr`). While a writer is between the two copies this fails for a moment.
+/// Reads the header. Like SQLite's readers (`walIndexTryHdr`), it requires that both copies are equal and have a
+/// correct checksum. So it fails for a moment while a writer is between the two copies.
 pub fn read_header(mem: &impl IndexMemory) -> Result<IndexHeader, IndexError> {
     need_region_0(mem)?;
     let first = words(mem, HeaderCopy::First);
@@ -197,12 +197,11 @@ pub fn write_header(mem: &impl IndexMemory, header: &IndexHeader) -> Result<(), 
     Ok(())
 }
 
-/// Makes the two copies equal after their writer died between them (Rule 3): the second is
-/// written first, so it wins if it is whole; else the first stands. Returns which copy was taken,
-/// `None` when they were equal. The caller holds byte 120.
+/// Makes the two copies equal after their writer died between them (Rule 3). The second copy is written first, so it
+/// wins if it is complete. Returns the copy that was used, or `None` if they were equal. The caller holds byte 120.
 ///
 /// # Errors
-/// When neither copy is whole: the index has to be built anew.
+/// Neither copy is complete, so the wal-index has to be rebuilt.
 pub fn repair_header(mem: &impl IndexMemory) -> Result<Option<HeaderCopy>, IndexError> {
     need_region_0(mem)?;
     let first = words(mem, HeaderCopy::First);
@@ -221,20 +220,19 @@ pub fn repair_header(mem: &impl IndexMemory) -> Result<Option<HeaderCopy>, Index
     Ok(Some(HeaderCopy::First))
 }
 
-/// What checkpoints and readers note, behind the two copies of the header.
+/// The state of checkpoints and readers, which follows the two copies of the header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CheckpointInfo {
     /// Frames that are in the database file (`nBackfill`).
     pub backfill: u32,
     /// Frames that may be in it, if a checkpoint ended midway (`nBackfillAttempted`).
     pub backfill_attempted: u32,
-    /// Up to which frame a reader of each read lock looks; [`READ_MARK_NOT_USED`]: no reader.
-    /// The first is always 0.
+    /// The last frame that the readers of each read lock use, or [`READ_MARK_NOT_USED`]. The first mark is always 0.
     pub read_marks: [u32; READERS],
 }
 
 impl CheckpointInfo {
-    /// As recovery leaves it (`walIndexRecover`).
+    /// The state that recovery leaves (`walIndexRecover`).
     pub fn recovered(max_frame: u32) -> Self {
         let mut read_marks = [READ_MARK_NOT_USED; READERS];
         read_marks[0] = 0;
@@ -245,8 +243,7 @@ impl CheckpointInfo {
     }
 }
 
-/// Reads what checkpoints and readers noted. Each number is whole, but they need not be of one
-/// moment.
+/// Reads the state of checkpoints and readers. Each number is read atomically, but they may be from different moments.
 pub fn checkpoint_info(mem: &impl IndexMemory) -> Result<CheckpointInfo, IndexError> {
     need_region_0(mem)?;
     Ok(CheckpointInfo {
@@ -271,7 +268,7 @@ pub fn set_backfill_attempted(mem: &impl IndexMemory, frames: u32) -> Result<(),
     Ok(())
 }
 
-/// Sets a read mark. The caller holds that reader's byte alone.
+/// Sets a read mark. The caller holds that reader's byte exclusively.
 pub fn set_read_mark(mem: &impl IndexMemory, reader: usize, frame: u32) -> Result<(), IndexError> {
     need_region_0(mem)?;
     if reader >= READERS {
@@ -281,9 +278,9 @@ pub fn set_read_mark(mem: &impl IndexMemory, reader: usize, frame: u32) -> Resul
     Ok(())
 }
 
-/// Initialises an index (Rule 3), as recovery ends (`walIndexRecover`): notes for checkpoints and
-/// readers, then the header. Frames up to `header.max_frame` were entered before, by
-/// [`append`](super::wal_index::append). No application may have the index open.
+/// Initialises a wal-index as the end of recovery does (`walIndexRecover`, Rule 3). It writes the state of checkpoints
+/// and readers, and then the header. The frames up to `header.max_frame` must have been added by
+/// [`append`](super::wal_index::append). No application may have the wal-index open.
 pub fn initialise(mem: &impl IndexMemory, header: &IndexHeader) -> Result<(), IndexError> {
     need_region_0(mem)?;
     let info = CheckpointInfo::recovered(header.max_frame);

@@ -9,8 +9,8 @@ pub const MAGIC: [u8; 8] = [0xd9, 0xd5, 0x05, 0xf9, 0x20, 0xa1, 0x63, 0xd7];
 /// journal by writing zeros over these at offset 0.
 pub const HEADER_SIZE: usize = 28;
 
-/// The longest name of a super-journal that is believed, bytes. SQLite's own limit is the
-/// longest path of its VFS: 512 by default, 4096 at most on Linux.
+/// The longest accepted name of a super-journal, in bytes. SQLite's own limit is the longest path of its VFS, which is
+/// 512 by default and at most 4096 on Linux.
 const MAX_SUPER_NAME: u32 = 4096;
 
 /// Bytes of a super-journal record besides the name and the page number before it: length,
@@ -20,15 +20,15 @@ pub const SUPER_TAIL_SIZE: usize = 16;
 /// The header of a journal, or of a segment of one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct JournalHeader {
-    /// Records that follow; `None` (-1 on disk): as many as the file holds.
+    /// The number of records that follow. `None` (-1 on disk) means as many as the file holds.
     pub records: Option<u32>,
     /// Where the checksums of records start from.
     pub nonce: u32,
     /// The database's size before the transaction, in pages.
     pub original_pages: u32,
-    /// Bytes: headers begin at multiples of it.
+    /// In bytes. Headers begin at multiples of it.
     pub sector_size: u32,
-    /// Bytes.
+    /// In bytes.
     pub page_size: u32,
 }
 
@@ -106,15 +106,15 @@ pub struct SuperJournal {
 }
 
 impl SuperJournal {
-    /// How many bytes of name stand before the [`SUPER_TAIL_SIZE`] bytes at the end of a
-    /// journal, if those can be the end of such a record.
+    /// The length of the name that precedes the last [`SUPER_TAIL_SIZE`] bytes of a journal, if they can be the end of
+    /// such a record.
     pub fn name_len(tail: &[u8; SUPER_TAIL_SIZE]) -> Option<usize> {
         let len = be32(tail, 0);
         (tail[8..] == MAGIC && (1..=MAX_SUPER_NAME).contains(&len)).then_some(len as usize)
     }
 
-    /// Reads the record at the end of `bytes`, which end where the journal does. `None`: no such
-    /// record, or one that SQLite would not believe.
+    /// Reads the record at the end of `bytes`, which end where the journal does. Returns `None` if there is no record
+    /// that SQLite would accept.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let tail = bytes.last_chunk::<SUPER_TAIL_SIZE>()?;
         let name_end = bytes.len() - SUPER_TAIL_SIZE;
@@ -122,7 +122,7 @@ impl SuperJournal {
         (be32(tail, 4) == Self::checksum(name)).then(|| Self { name: name.to_vec() })
     }
 
-    /// The record's bytes; `lock_page` is the page number that stands at its start.
+    /// Encodes the record, which begins with the page number `lock_page`.
     pub fn encode(&self, lock_page: u32) -> Vec<u8> {
         let mut bytes = lock_page.to_be_bytes().to_vec();
         bytes.extend_from_slice(&self.name);

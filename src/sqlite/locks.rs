@@ -20,10 +20,10 @@ pub const SHARED_SIZE: u64 = 510;
 /// On the shm: the write lock of a WAL.
 pub const WRITE: u64 = 120;
 
-/// On the shm: held by the one who checkpoints.
+/// On the shm: held during a checkpoint.
 pub const CKPT: u64 = 121;
 
-/// On the shm: held by the one who recovers the wal-index.
+/// On the shm: held during recovery of the wal-index.
 pub const RECOVER: u64 = 122;
 
 /// On the shm: the first of [`READERS`] read locks.

@@ -1,13 +1,11 @@
 //! The file formats of SQLite: WAL, wal-index, rollback journal, database header, and the bytes
 //! its connections lock.
 //!
-//! Promises nothing by itself; `capture` and `store` keep theirs by it: Rule 3 (the daemon
-//! initialises and repairs wal-indexes) and Rule 4 (the append position is read from the live
-//! wal-index) are worked by [`wal_index`].
+//! This room makes no promises of its own. `capture` and `store` use [`wal_index`] to follow Rule 3 (the daemon
+//! initialises and repairs wal-indexes) and Rule 4 (the append position is read from the live wal-index).
 //!
-//! Knows of `core` only. Pure: the live wal-index is reached through [`IndexMemory`]. Sources: the
-//! "Database File Format" and "WAL-mode File Format" documents of SQLite, and its `wal.c` and
-//! `pager.c`.
+//! It depends only on `core`, and does no I/O. It reaches the live wal-index through [`IndexMemory`]. The sources are
+//! SQLite's documents "Database File Format" and "WAL-mode File Format", and its `wal.c` and `pager.c`.
 
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;

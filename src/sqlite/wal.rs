@@ -16,7 +16,7 @@ const MAGIC: u32 = 0x377f_0682;
 /// The only version of the WAL format there is.
 const VERSION: u32 = 3_007_000;
 
-/// Why bytes are no WAL header.
+/// Why bytes are not a WAL header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WalError {
     #[error("a WAL header has {HEADER_SIZE} bytes, only {0} are there")]
@@ -27,20 +27,20 @@ pub enum WalError {
     Version(u32),
     #[error("the WAL header has page size {0}, which SQLite does not know")]
     PageSize(u32),
-    #[error("the WAL header's checksum is wrong: it was written in part, or damaged")]
+    #[error("the WAL header's checksum is wrong: it is incomplete or damaged")]
     Checksum,
 }
 
-/// The two numbers that tell the frames of one life of a WAL from those left by an earlier one.
-/// Kept as the eight bytes of the WAL header: the wal-index holds them so, in whatever byte order.
+/// The two numbers that distinguish the current frames of a WAL from those left before its last restart. They are
+/// stored as the eight bytes of the WAL header, because the wal-index holds them that way on any byte order.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Salts(pub [u8; 8]);
 
 /// A running checksum of a WAL: two sums that feed each other.
 pub type Checksum = (u32, u32);
 
-/// Carries a WAL checksum on over `bytes` (file format 4.2), whose length is a multiple of eight;
-/// what is over is left out.
+/// Continues a WAL checksum over `bytes` (file format 4.2). The length should be a multiple of eight, and any remainder
+/// is ignored.
 ///
 /// ```
 /// use litefs_py::sqlite::wal::checksum;
@@ -58,8 +58,7 @@ pub fn checksum(bytes: &[u8], seed: Checksum, big_endian: bool) -> Checksum {
     })
 }
 
-/// Where frame `frame` (the first is 1) begins, in bytes from the start of the WAL.
-/// Frame 0 is none; it gives the offset of the first.
+/// The offset of a frame in the WAL, in bytes. Frames are numbered from 1, and 0 gives the offset of the first.
 pub fn frame_offset(page_size: u32, frame: u32) -> u64 {
     let size = frame_size(page_size);
     HEADER_SIZE as u64 + u64::from(frame.saturating_sub(1)) * size
@@ -75,9 +74,9 @@ pub fn frame_size(page_size: u32) -> u64 {
 pub struct WalHeader {
     /// Whether checksums read 32-bit words big-endian.
     pub big_endian: bool,
-    /// Bytes.
+    /// In bytes.
     pub page_size: u32,
-    /// How many times this WAL was begun again from its start.
+    /// How often this WAL was restarted.
     pub sequence: u32,
     pub salts: Salts,
 }
@@ -150,12 +149,12 @@ pub struct FrameHeader {
     /// In a commit frame the size of the database after it, in pages; else 0.
     pub commit: u32,
     pub salts: Salts,
-    /// Of everything in the WAL up to the end of this frame.
+    /// The checksum of the WAL up to the end of this frame.
     pub checksum: Checksum,
 }
 
 impl FrameHeader {
-    /// Reads a frame header. Whether it is valid only the chain can tell ([`WalTip::follow`]).
+    /// Parses a frame header. Only the checksum chain can tell whether it is valid ([`WalTip::follow`]).
     pub fn parse(bytes: &[u8; FRAME_HEADER_SIZE]) -> Self {
         let mut salts = Salts::default();
         salts.0.copy_from_slice(&bytes[8..16]);
@@ -181,11 +180,11 @@ impl FrameHeader {
 /// Where a WAL ends: its last frame, and what the next one is chained to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WalTip {
-    /// Bytes.
+    /// In bytes.
     pub page_size: u32,
-    /// The last frame (`mxFrame`); 0: none, only the header.
+    /// The last frame (`mxFrame`), or 0 if the WAL has only its header.
     pub frame: u32,
-    /// Of the WAL up to the end of that frame (`aFrameCksum`).
+    /// The checksum of the WAL up to the end of that frame (`aFrameCksum`).
     pub checksum: Checksum,
     pub salts: Salts,
     /// Whether checksums read 32-bit words big-endian.

@@ -1,9 +1,9 @@
 //! The wal-index (the `-shm` file): which frame of the WAL holds which page (WAL-mode file
 //! format, section 2).
 //!
-//! The file is regions of 32 KiB. Each holds an array of page numbers, one a frame, and a hash
-//! table from page numbers to entries of that array. In the first region the header takes the
-//! place of the first 34 page numbers.
+//! The file consists of regions of 32 KiB. Each holds an array with the page number of each frame, and a hash table
+//! from page numbers to entries of that array. In the first region, the header takes the place of the first 34 page
+//! numbers.
 
 pub use super::index_header::{
     checkpoint_info, closed, initialise, read_header, repair_header, set_backfill,
@@ -40,11 +40,11 @@ pub enum IndexError {
     NotInitialised,
     #[error("the two headers of the wal-index differ: a writer is between them, or died there")]
     HeaderCopiesDiffer,
-    #[error("the checksum of the wal-index header is wrong: it has to be built anew")]
+    #[error("the checksum of the wal-index header is wrong, so the wal-index has to be rebuilt")]
     HeaderChecksum,
     #[error("the wal-index has format version {0}, which is not known")]
     Version(u32),
-    #[error("a hash table of the wal-index (region {0}) is full of foreign entries: damaged")]
+    #[error("a hash table of the wal-index (region {0}) is damaged: it is full of invalid entries")]
     HashFull(usize),
     #[error("there is no reader {0}: read marks are 0 to 4")]
     Reader(usize),
@@ -54,9 +54,9 @@ pub enum IndexError {
 
 /// The bytes of a wal-index: a live one, shared with SQLite in other processes, or a test's.
 ///
-/// All numbers are in the machine's byte order. Loads and stores are single, whole (not torn) and
-/// not moved across [`barrier`](Self::barrier). Beyond the regions there are, loads give 0 and
-/// stores do nothing; the functions of this room ask [`regions`](Self::regions) first.
+/// All numbers are in the machine's byte order. Loads and stores are atomic, and are not reordered across
+/// [`barrier`](Self::barrier). Outside the existing regions, loads return 0 and stores do nothing, so the functions of
+/// this room check [`regions`](Self::regions) first.
 pub trait IndexMemory {
     /// How many regions of [`REGION_SIZE`] bytes are mapped.
     fn regions(&self) -> usize;
@@ -77,7 +77,7 @@ pub trait IndexMemory {
     fn barrier(&self);
 }
 
-/// Where a slot of a region's hash table stands, in bytes from the region's start.
+/// The offset of a hash table slot in its region, in bytes.
 pub fn slot_offset(slot: usize) -> usize {
     HASH_WORD * 4 + slot * 2
 }
@@ -143,8 +143,8 @@ impl Region {
         (HASH_WORD - self.first_word) as u32
     }
 
-    /// Removes every entry beyond the first `keep` (`walCleanupHash`): what a writer left who
-    /// died, or was refused, in the middle of a transaction. Readers never look at those.
+    /// Removes every entry after the first `keep` (`walCleanupHash`). They were left by a writer that died or was
+    /// refused in the middle of a transaction, and readers never look at them.
     fn keep_only(&self, mem: &impl IndexMemory, keep: u32) {
         for slot in 0..SLOTS {
             if u32::from(mem.load_u16(self.number, slot)) > keep {
@@ -158,9 +158,9 @@ impl Region {
 
     fn enter(&self, mem: &impl IndexMemory, frame: u32, page: u32) -> Result<(), IndexError> {
         let entry = frame - self.before;
-        // SQLite removes only what lies beyond the last *commit* when it finds an entry in its
-        // way. Here the entries of this very call stay: a writer killed within its own removal
-        // leaves gaps, and the second find must not take what was entered after the first.
+        // When SQLite finds an entry in its way, it removes everything after the last *commit*. Here the entries of the
+        // current call stay. A writer that was killed during its own cleanup leaves gaps, so a second stale entry can
+        // turn up, and removing it must not remove the new entries.
         if entry == 1 || self.page(mem, entry) != 0 {
             self.keep_only(mem, entry - 1);
         }
@@ -211,14 +211,14 @@ fn next(slot: usize) -> usize {
     (slot + 1) & (SLOTS - 1)
 }
 
-/// Enters frames, the first of which is `first_frame`, for these pages (`walIndexAppend`). What
-/// lies beyond in the way is removed. Readers do not see it before [`write_header`]. The caller
-/// holds byte 120, and the regions are there ([`regions_for`]).
+/// Adds entries for frames with these pages, starting at `first_frame` (`walIndexAppend`). Stale entries in their way
+/// are removed. Readers do not see them before [`write_header`]. The caller holds byte 120, and the regions must exist
+/// ([`regions_for`]).
 pub fn append(mem: &impl IndexMemory, first_frame: u32, pages: &[u32]) -> Result<(), IndexError> {
     let count = u32::try_from(pages.len()).map_err(|_| IndexError::Frame)?;
     let Some(last) = count.checked_sub(1) else { return Ok(()) };
     let last_frame = first_frame.checked_add(last).ok_or(IndexError::Frame)?;
-    // Nothing is entered if something is missing.
+    // Check first that all regions exist, so that a failure adds nothing.
     Region::of_frame(mem, first_frame)?;
     Region::of_frame(mem, last_frame)?;
     for (frame, page) in (first_frame..=last_frame).zip(pages) {
@@ -248,7 +248,7 @@ pub fn lookup(
     Ok(None)
 }
 
-/// The page that a frame holds (`walFramePgno`); 0: nothing was entered for it.
+/// The page that a frame holds (`walFramePgno`), or 0 if the frame has no entry.
 pub fn frame_page(mem: &impl IndexMemory, frame: u32) -> Result<u32, IndexError> {
     let region = Region::of_frame(mem, frame)?;
     Ok(region.page(mem, frame - region.before))

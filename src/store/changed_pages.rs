@@ -1,4 +1,4 @@
-//! Notes which pages of a database change, for whoever copies it piece by piece.
+//! Tracks which pages of a database change, so that it can be copied incrementally.
 
 use std::sync::{Arc, Weak};
 
@@ -29,7 +29,7 @@ impl PageSet {
         self.0.iter_mut().zip(&other.0).for_each(|(word, more)| *word |= more);
     }
 
-    /// Ascending.
+    /// The page numbers in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u32> {
         let words = (0_u32..).zip(&self.0).filter(|(_, word)| **word != 0);
         words.flat_map(|(at, word)| {
@@ -47,17 +47,17 @@ impl PageWatch {
         self.0.lock().0.get((pgno / 64) as usize).is_some_and(|word| word >> (pgno % 64) & 1 == 1)
     }
 
-    /// The pages since the last call.
+    /// Returns the pages that have changed since the last call.
     pub(super) fn take(&self) -> PageSet {
         std::mem::take(&mut self.0.lock())
     }
 }
 
-/// Those who watch one database.
+/// The watches and readers of one database.
 #[derive(Default)]
 pub struct PageWatches {
     sets: Vec<Weak<Mutex<PageSet>>>,
-    /// Those who read the file without a lock at the moment.
+    /// The readers that are reading the file without a lock.
     readers: Vec<Weak<OldPages>>,
 }
 

@@ -96,7 +96,7 @@ pub struct Preview {
     pub base: Position,
     /// The position after it.
     pub position: Position,
-    /// Bytes.
+    /// In bytes.
     pub page_size: u32,
     /// Size of the database after it.
     pub pages: u32,
@@ -112,13 +112,13 @@ impl Preview {
 }
 
 impl ChecksumTable {
-    /// Of pages whose checksums are known.
+    /// Makes a table from page checksums that are already known.
     pub(super) fn of(page_size: u32, sums: Vec<u64>) -> Self {
         let total = sums.iter().fold(Checksum(0), |total, sum| total.toggle(Checksum(*sum)));
         Self { page_size, sums, total }
     }
 
-    /// Bytes; 0 while the database is empty.
+    /// The page size in bytes, or 0 while the database is empty.
     pub fn page_size(&self) -> u32 {
         self.page_size
     }
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lock_page_counts_for_nothing() {
+    fn the_lock_page_is_left_out_of_the_checksum() {
         // No database has this page size. It gives the lock page a small number.
         let page_size = 0x1000_0000;
         assert_eq!(lock_page(page_size), 5);
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_that_cannot_be_are_refused() {
+    fn invalid_pages_are_refused() {
         let mut changes = Changes::new(512, 3);
         changes.page(2, &[0; 512]).unwrap();
         assert_eq!(changes.page(2, &[0; 512]), Err(ChangeError::Order(2)));

@@ -1,7 +1,7 @@
-//! When a database was last committed to. Programs see that as its modification time.
+//! The time of a database's last commit, which programs see as its modification time.
 //!
-//! The file `commit-time` in the database's folder has it for the transactions that the log does not replay. It is not
-//! synced: if it is lost, the node asks the others.
+//! The file `commit-time` in the database's directory stores it for transactions that the log does not replay. The file
+//! is not synced. If it is lost, the node asks the other nodes.
 
 use std::fs;
 
@@ -14,12 +14,12 @@ const FILE: &str = "commit-time";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommitTime {
-    /// The entry of the log, and the number of the transaction in it.
+    /// The index of the log entry. `txid` is the number of the transaction in that entry.
     pub index: u64,
     pub txid: u64,
-    /// By the clock of the node that made the transaction.
+    /// The time by the clock of the node that made the transaction.
     pub unix_ms: i64,
-    /// The transaction only made a database of an ordinary file. No program has written to it.
+    /// The transaction only converted an ordinary file into a database. No program has written to it.
     pub is_copy: bool,
 }
 

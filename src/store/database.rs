@@ -13,16 +13,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::changed_pages::PageWatches;
+use super::checksum_file::{self, ChecksumFile};
 use super::checksums::{ChangeError, Changes, ChecksumTable, Preview};
 use super::error::{StoreError, io_at};
 use super::files::bytes::{file_len, read_full, remove_if_there, reserve_space};
 use super::files::left_wal;
-use super::files::live_file::Inherited;
 use super::files::open_files::{self, Closed, Files};
 use super::files::overlay::Overlay;
+use super::files::restart_file::Inherited;
 use super::files::shm::View;
-use super::kept_sums::{self, KeptSums};
-use super::points::Points;
+use super::progress::AppliedState;
 use super::record::Record;
 use super::state::{HistoryPoint, State};
 use crate::core::ports::{
@@ -71,7 +71,7 @@ pub struct Database {
     mark: RwLock<Arc<dyn CommittedMark>>,
     /// Held during a checkpoint and while the record is written.
     pub(super) checkpointing: Mutex<()>,
-    /// What a daemon that has ended left to this one.
+    /// The state that the previous daemon left for this one.
     pub(super) inherited: Mutex<Option<Inherited>>,
     /// Programs of this node use a rollback journal, though the file says WAL.
     pub(super) wal_left: AtomicBool,
@@ -111,13 +111,13 @@ impl Database {
         Self::open_at(id, folder, generation, record, None)
     }
 
-    /// Like [`Self::open`]. `applied`: how far the file is beyond the record.
+    /// Like [`Self::open`]. `applied` is set if the file is ahead of the record, and says how far.
     pub(super) fn open_at(
         id: u64,
         folder: &Path,
         generation: u64,
         record: Record,
-        applied: Option<Points>,
+        applied: Option<AppliedState>,
     ) -> Result<Self, StoreError> {
         let recorded = HistoryPoint {
             entry: record.applied,
@@ -126,7 +126,7 @@ impl Database {
             tip: None,
         };
         let (incarnation, page_size, head) = match applied {
-            Some(points) => (points.incarnation, points.page_size, points.head),
+            Some(progress) => (progress.incarnation, progress.page_size, progress.head),
             None => (record.incarnation, record.page_size, recorded),
         };
         let at = folder.join("database");
@@ -136,17 +136,18 @@ impl Database {
         if file_len(&main, &at)? > len {
             main.set_len(len).map_err(io_at("truncating", &at))?;
         }
-        let kept = kept_sums::load(folder, page_size, head.pages);
-        let sums_were_kept = kept.is_some();
+        let loaded = checksum_file::load(folder, page_size, head.pages);
+        let checksums_from_file = loaded.is_some();
         let scan = || ChecksumTable::scan(&main, page_size, head.pages);
-        let table = kept.map_or_else(scan, Ok).map_err(io_at("computing the checksums of", &at))?;
+        let table =
+            loaded.map_or_else(scan, Ok).map_err(io_at("computing the checksums of", &at))?;
         let mode = open_files::journal_mode(&main).map_err(io_at("reading", &at))?;
         let closed = Closed { mode, len: file_len(&main, &at)? };
-        let sums = if sums_were_kept { KeptSums::Closed } else { KeptSums::Missing };
+        let sums = if checksums_from_file { ChecksumFile::Closed } else { ChecksumFile::Missing };
         let state = State {
             table,
             sums,
-            sums_were_kept,
+            checksums_from_file,
             incarnation,
             head,
             visible: head,
@@ -207,7 +208,7 @@ impl Database {
         &self.name
     }
 
-    /// The folder of its files.
+    /// The directory of its files.
     pub fn folder(&self) -> PathBuf {
         self.folder.lock().clone()
     }
@@ -235,7 +236,7 @@ impl Database {
         self.state().head.entry
     }
 
-    /// Bytes; 0 while the database is empty.
+    /// The page size in bytes, or 0 while the database is empty.
     pub fn page_size(&self) -> u32 {
         self.state().table.page_size()
     }
@@ -349,7 +350,7 @@ impl Database {
             pages: preview.pages,
             tip: Some(tip),
         };
-        self.keep_points(&state);
+        self.save_progress(&state);
         Ok(())
     }
 
@@ -397,9 +398,9 @@ impl Database {
         Ok(Sizes { database: self.len()?, wal, frames, backfilled })
     }
 
-    /// Whether the checksums were read from their file at the start, and not computed of the pages.
-    pub fn has_kept_sums(&self) -> bool {
-        self.state().sums_were_kept
+    /// Whether the checksums were loaded from the checksum file at the start, instead of being computed from the pages.
+    pub fn has_checksums_from_file(&self) -> bool {
+        self.state().checksums_from_file
     }
 
     /// Ends recovery after the log was replayed: compares the checksum of the bytes with the
@@ -410,20 +411,20 @@ impl Database {
     pub fn finish_recovery(&self) -> Result<Position, StoreError> {
         let mut state = self.state();
         let expected = state.head.position;
-        if state.sums_were_kept && state.table.total() != expected.checksum {
-            // The power failed while they were written.
-            tracing::info!(database = %self.name, "the kept checksums are not whole; reading all pages");
+        if state.checksums_from_file && state.table.total() != expected.checksum {
+            // The power failed while the checksum file was being written.
+            tracing::info!(database = %self.name, "the checksum file is incomplete; reading all pages");
             let (page_size, pages) = (state.table.page_size(), state.table.pages());
             state.table = ChecksumTable::scan(&self.files()?.main, page_size, pages)
                 .map_err(|e| self.io("computing the checksums", "database", e))?;
-            (state.sums, state.sums_were_kept) = (KeptSums::Missing, false);
+            (state.sums, state.checksums_from_file) = (ChecksumFile::Missing, false);
         }
         let found = Position { checksum: state.table.total(), ..expected };
         if found != expected || state.table.pages() != state.head.pages {
             return Err(self.diverged("the checksum of its file", expected, found));
         }
         if self.is_open() {
-            // The log may have changed it since they were opened.
+            // Replaying the log may have changed the size since the files were opened.
             self.tell_size(&self.view()?, state.table.page_size(), state.head.pages)?;
         }
         state.recovering = false;

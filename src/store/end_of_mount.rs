@@ -1,9 +1,9 @@
-//! Parts a database from the applications of a mount that has ended.
+//! Disconnects a database from the applications of a mount that has ended.
 //!
-//! They still map the wal-index, and the kernel still has the pages that they read. One whose read lock could not be
-//! released any more begins its next transaction without a request (`unixShmLock`). After a checkpoint it would take
-//! old pages for new ones, because the cache of an ended mount cannot be dropped (Rule 16). So their wal-index is closed,
-//! and the daemon goes on with a copy.
+//! These applications still map the wal-index, and the kernel still caches the pages that they read. An application
+//! that could not release its read lock begins its next transaction without a request to the daemon (`unixShmLock`).
+//! After a checkpoint it would mistake old pages for new ones, because the cache of an ended mount cannot be dropped
+//! (Rule 16). So the daemon closes their wal-index, and continues with a copy.
 
 use std::sync::Arc;
 
@@ -12,10 +12,11 @@ use super::error::{StoreError, io_at};
 use super::files::open_files::OpenFiles;
 
 impl Database {
-    /// `stop_writes` returns a guard that keeps the daemon from writing, or nothing if it writes now.
+    /// Replaces the wal-index by a copy. `stop_writes` returns a guard that keeps the daemon from writing, or `None` if
+    /// the daemon is writing now.
     ///
     /// # Errors
-    /// `Busy`: the daemon writes; try again. Otherwise the disk's, and the wal-index stays.
+    /// `Busy` means that the daemon is writing, so try again. After an I/O error the old wal-index stays in use.
     pub fn replace_index<Guard>(
         &self,
         stop_writes: impl FnOnce() -> Option<Guard>,
@@ -30,7 +31,7 @@ impl Database {
         old.shm.move_to(&new.shm).map_err(io_at("copying the wal-index to", new.shm.path()))?;
         files.open = Some(Arc::new(new));
         drop(files);
-        self.keep_points(&self.state());
+        self.save_progress(&self.state());
         old.remove_index()
     }
 }

@@ -21,29 +21,29 @@ pub enum StoreError {
     #[error("{what} failed on {}: {source}", path.display())]
     Io { what: &'static str, path: PathBuf, source: io::Error },
 
-    #[error("the record {} cannot be used: {reason}; set the folder aside and fetch the database anew", path.display())]
+    #[error("the record {} cannot be used: {reason}; set the directory aside and fetch the database again", path.display())]
     Record { path: PathBuf, reason: String },
 
     #[error("{name}: the transaction's LTX file cannot be applied: {source}")]
     Ltx { name: DatabaseName, source: LtxError },
 
-    #[error("{name}: the wal-index cannot be used: {source}; a restart of the node builds it anew")]
+    #[error("{name}: the wal-index cannot be used: {source}; restart the node to rebuild it")]
     Index { name: DatabaseName, source: IndexError },
 
-    #[error("{name}: the database file has no header of SQLite: {source}")]
+    #[error("{name}: the database file has no valid SQLite header: {source}")]
     Header { name: DatabaseName, source: HeaderError },
 
     /// The transaction belongs to another history (one-history). Nothing of it is visible.
     #[error(
         "{name}: diverged: {what} is {found}, and must be {expected}; set the database aside and \
-         fetch it anew"
+         fetch it again"
     )]
     Diverged { name: DatabaseName, what: &'static str, expected: Position, found: Position },
 
     /// A committed transaction is not visible yet, because neither its writer nor
     /// `publish_if_needed` has published it.
     #[error(
-        "{name}: the transaction of entry {} is not visible yet; ask again once its writer \
+        "{name}: the transaction of entry {} is not visible yet; retry once its writer has \
          released the write lock", entry.index
     )]
     Unpublished { name: DatabaseName, entry: EntryId },

@@ -6,18 +6,18 @@
 
 use std::sync::Arc;
 
+use super::checksum_file::ChecksumFile;
 use super::database::Database;
 use super::error::{StoreError, io_at};
 use super::files::bytes::file_len;
 use super::files::open_files::{Closed, OpenFiles, journal_mode};
-use super::kept_sums::KeptSums;
-use super::points::keep_applied;
+use super::progress::save_applied;
 
 impl Database {
     /// The open files. Opens them if they are closed.
     ///
     /// # Errors
-    /// The disk's, or too many files are open.
+    /// The file system reports an error, or too many files are open.
     pub fn files(&self) -> Result<Arc<OpenFiles>, StoreError> {
         let mut files = self.files.lock();
         if let Some(open) = &files.open {
@@ -59,7 +59,7 @@ impl Database {
     /// ([`OpenFiles::remove_index`]), which can take the disk a while.
     ///
     /// # Errors
-    /// The disk's; the files stay open.
+    /// The file system reports an error. The files then stay open.
     pub fn close_files(&self) -> Result<Option<OpenFiles>, StoreError> {
         if self.has_overlay() || self.journal(false)?.is_some() {
             return Ok(None);
@@ -84,9 +84,9 @@ impl Database {
         files.closed = Closed { mode, len: file_len(&open.main, &path)? };
         // The database file holds every transaction.
         (state.head.tip, state.visible.tip) = (None, None);
-        keep_applied(&self.folder(), &state)?;
-        if matches!(state.sums, KeptSums::Open(_)) {
-            state.sums = KeptSums::Closed;
+        save_applied(&self.folder(), &state)?;
+        if matches!(state.sums, ChecksumFile::Open(_)) {
+            state.sums = ChecksumFile::Closed;
         }
         Ok(files.open.take().and_then(Arc::into_inner))
     }

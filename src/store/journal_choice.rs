@@ -1,8 +1,8 @@
 //! The journal mode in which the programs of this node use a database.
 //!
-//! Bytes 18 and 19 of a database file say whether it is in WAL mode (SQLite file format, 1.3.3). All nodes have the
-//! same there. A program that leaves WAL mode does so on its own node alone: this node remembers that, and shows
-//! programs another header than the file has, with a change counter of its own (Rule 22).
+//! Bytes 18 and 19 of a database file say whether it is in WAL mode (SQLite file format, 1.3.3). They are the same on
+//! all nodes. A program that leaves WAL mode does so only on its own node. That node remembers the choice, and shows
+//! programs a modified header with a change counter of its own (Rule 22).
 
 use std::sync::atomic::Ordering;
 
@@ -18,7 +18,7 @@ const VERSIONS: u64 = 18;
 const CHANGE_COUNTER: u64 = 24;
 const VALID_FOR: u64 = 92;
 
-/// Multiples of it lie far apart: 2^32 divided by the golden ratio.
+/// 2^32 divided by the golden ratio. Its multiples lie far apart.
 const SCATTER: u32 = 0x9e37_79b9;
 
 impl Database {
@@ -27,13 +27,13 @@ impl Database {
         self.wal_left.load(Ordering::Acquire)
     }
 
-    /// Programs of this node leave WAL mode, or come back to it. [`Self::keep_journal_choice`] remembers it.
+    /// Sets whether programs of this node have left WAL mode. [`Self::keep_journal_choice`] saves that to disk.
     pub fn leave_wal(&self, left: bool) {
         self.wal_left.store(left, Ordering::Release);
     }
 
-    /// An application reads the file without the WAL, which is empty: it ended the WAL, or turned the database to WAL,
-    /// and has not let go of the database since.
+    /// Sets whether an application reads the file without the WAL, which is empty. That happens when it has ended the
+    /// WAL or switched the database to WAL mode, and has not released the database since.
     pub fn rest_wal(&self, rests: bool) {
         self.wal_rests.store(rests, Ordering::Release);
     }
@@ -43,10 +43,10 @@ impl Database {
         self.is_wal_left() || self.wal_rests.load(Ordering::Acquire)
     }
 
-    /// Keeps the choice for the next start.
+    /// Saves the choice for the next start.
     ///
     /// # Errors
-    /// The disk's.
+    /// The file system reports an error.
     pub fn keep_journal_choice(&self) -> Result<(), StoreError> {
         left_wal::keep(&self.folder(), self.is_wal_left())
     }
@@ -59,7 +59,7 @@ impl Database {
         self.mode_in_file()
     }
 
-    /// The journal mode that the file says, on all nodes.
+    /// The journal mode in the file's header, which is the same on all nodes.
     ///
     /// # Errors
     /// The file cannot be read.
@@ -72,12 +72,12 @@ impl Database {
         }
     }
 
-    /// Changes bytes that were read from the file to what programs see that have left WAL mode.
+    /// Patches the header in bytes that were read from the file, for programs that have left WAL mode.
     ///
-    /// They keep their page cache as long as the change counter stays the same (`sqlite3PagerSharedLock`). In the file
-    /// it moves only with transactions that write the first page, and those of other nodes need not. So they see the
-    /// number of transactions instead. That count begins far from the counter of the file, which the program remembers
-    /// that left WAL mode.
+    /// These programs keep their page cache as long as the change counter stays the same (`sqlite3PagerSharedLock`).
+    /// The counter in the file moves only when a transaction writes the first page, which transactions of other nodes
+    /// need not do. So the programs see a count of transactions instead. That count starts far from the file's counter,
+    /// because the program that left WAL mode still remembers the latter.
     ///
     /// # Errors
     /// The file cannot be read.
@@ -107,8 +107,8 @@ impl Database {
         Ok(())
     }
 
-    /// Moves the change counter for a transaction with a rollback journal. With `locking_mode=EXCLUSIVE` SQLite does it
-    /// once for all transactions of a hold, and programs on other nodes would keep old pages.
+    /// Increments the change counter for a transaction with a rollback journal. With `locking_mode=EXCLUSIVE`, SQLite
+    /// increments it only once while it holds the lock, so programs on other nodes would keep stale pages.
     ///
     /// # Errors
     /// The overlay cannot be read or written.
@@ -120,8 +120,8 @@ impl Database {
         self.overlay_write(VALID_FOR, &next)
     }
 
-    /// A transaction with a rollback journal is about to be committed that writes the first page of a database in WAL
-    /// mode. It does not change the mode of other nodes. Returns whether this node leaves WAL mode, or stays without.
+    /// Keeps the file in WAL mode when a transaction with a rollback journal is about to commit the first page, so that
+    /// the mode of other nodes does not change. Returns whether this node leaves WAL mode, or stays out of it.
     ///
     /// # Errors
     /// The overlay cannot be read or written.

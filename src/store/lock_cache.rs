@@ -1,6 +1,6 @@
 //! The memory that the daemon shares with one program that uses the native library.
 //!
-//! It is a file in the database's folder, so the next daemon finds it. No other program ever gets the same one.
+//! It is a file in the database's directory, so that the next daemon finds it. No two programs ever share one.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -13,10 +13,10 @@ use super::files::shm::{LOCK_CACHE, Shm, View};
 use crate::sqlite::IndexMemory;
 use crate::sqlite::locks::READERS;
 
-/// `struct lock_cache` of the library: a word for each read lock, and one that says that the cache has ended.
+/// The library's `struct lock_cache`. It has a word for each read lock, and one that marks the cache as closed.
 #[derive(Clone)]
 pub struct LockCache {
-    /// The program's open wal-index, and its lock owner.
+    /// The handle of the program's open wal-index. `owner` is its lock owner.
     pub handle: u64,
     pub owner: u64,
     view: View,
@@ -33,7 +33,7 @@ impl Database {
         self.folder().join(format!("{LOCK_CACHE}{handle}-{owner}"))
     }
 
-    /// Also returns the file, for the kernel.
+    /// Creates a lock cache. Also returns its file, which the caller passes to the kernel.
     pub fn create_lock_cache(
         &self,
         handle: u64,
@@ -46,7 +46,7 @@ impl Database {
         Shm::create(&path).and_then(open).map_err(io_at("making", &path))
     }
 
-    /// Those that the last daemon left.
+    /// Opens the lock caches that the previous daemon left.
     pub fn lock_caches(&self) -> Result<Vec<LockCache>, StoreError> {
         let (folder, mut caches) = (self.folder(), Vec::new());
         let parse = |name: &str| {

@@ -4,12 +4,12 @@
 //! other nodes while applications read, keeps the checksum of every page, runs checkpoints,
 //! recovers after a crash, and reads whole databases for other nodes.
 //!
-//! | folder | what it has |
+//! | module | what it has |
 //! |---|---|
 //! | [`folder`] | [`Store`]: all databases of a node, and those that were set aside |
 //! | `database`, `state`, `record` | [`Database`]: one database, its state in memory and on disk |
-//! | `checksums`, `kept_sums` | the checksum of every page |
-//! | `live` | databases that stay open while one daemon follows another |
+//! | `checksums`, `checksum_file` | the checksum of every page |
+//! | `restart`, `progress` | databases that stay open while the daemon restarts |
 //! | [`apply`] | transactions and snapshots on their way in |
 //! | [`checkpoint`] | from the WAL into the database file, and onto the disk |
 //! | [`read`] | whole databases on their way out, and corrupted pages |
@@ -36,14 +36,15 @@
 //!   database that made way for an incomplete snapshot is taken back ([`Store::take_back`]).
 //! - no-lost-ack: [`Database::make_durable`] syncs before the log is purged (Rules 10 to 12).
 //!
-//! Rules 2, 3, 4, 8, 9, 11, 12, 13, 16 and 18 are kept here. The caller keeps Rule 1: who may hold
+//! This room enforces Rules 2, 3, 4, 8, 9, 11, 12, 13, 16 and 18. The caller enforces Rule 1, which says who may hold
 //! byte 120 or the database exclusively.
 //!
-//! All methods block for as long as the disk does. May know: `sqlite`, `ltx`, `core`.
+//! All methods block for as long as the disk does. This room depends only on `sqlite`, `ltx` and `core`.
 
 mod apply;
 mod changed_pages;
 mod checkpoint;
+mod checksum_file;
 mod checksums;
 mod commit_time;
 mod database;
@@ -56,14 +57,13 @@ mod folder;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 mod journal_choice;
-mod kept_sums;
-mod live;
 mod lock_cache;
 mod old_pages;
 mod own;
-mod points;
+mod progress;
 mod read;
 mod record;
+mod restart;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -83,13 +83,13 @@ pub use external::sqlite_check::{
 pub use external::sqlite_file::{Encoded, SqliteFile};
 pub use files::bytes::read_or_zeros;
 pub use files::durable;
-pub use files::live_file::Inherited;
 pub use files::open_files::OpenFiles;
 pub use files::page_file::PageFile;
 pub use files::periodic_sync::PeriodicSync;
+pub use files::restart_file::Inherited;
 pub use folder::{
-    Aside, ForeignDatabase, Kept, KeptDatabase, PagesAside, Recovered, Start, StoppedDatabase,
-    Store, make_slot, move_into_slot,
+    Aside, AsideDatabase, AsideGroup, ForeignDatabase, PagesAside, Recovered, Start,
+    StoppedDatabase, Store, make_slot, move_into_slot,
 };
 pub use lock_cache::LockCache;
 pub use own::{OwnConnection, OwnTransaction};

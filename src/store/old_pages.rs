@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 
 use parking_lot::Mutex;
 
-/// If more than this is overwritten during one read, the reader finds a wrong checksum and begins again.
+/// The most bytes to save for one reader. If more are overwritten, it finds a wrong checksum and starts again.
 const BYTES_MAX: u64 = 64 << 20;
 
 pub struct OldPages {
@@ -21,7 +21,7 @@ impl OldPages {
         Self { page_size: page_size.max(1).into(), pages: pages.into(), kept: Mutex::default() }
     }
 
-    /// Call this before so many bytes from `offset` on are changed or cut off.
+    /// Saves the pages in this range. Call it before `len` bytes at `offset` are overwritten or truncated.
     pub fn keep(&self, file: &File, offset: u64, len: u64) {
         let mut kept = self.kept.lock();
         let end = offset.saturating_add(len).div_ceil(self.page_size).min(self.pages);
@@ -31,7 +31,7 @@ impl OldPages {
             }
             kept.entry(pgno).or_insert_with(|| {
                 let mut page = vec![0; self.page_size as usize];
-                // A commit must not fail for this. The reader finds a wrong checksum.
+                // A failed read must not fail the commit. The reader will find a wrong checksum.
                 let _ = file.read_exact_at(&mut page, (pgno - 1) * self.page_size);
                 page
             });

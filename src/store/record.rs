@@ -28,13 +28,30 @@ pub struct Record {
     pub applied: EntryId,
     /// The position after this transaction.
     pub position: Position,
-    /// Bytes; 0 while the database is empty.
+    /// The page size in bytes, or 0 while the database is empty.
     pub page_size: u32,
     /// Size of the database after this transaction.
     pub pages: u32,
     /// The log index in the name of the pinned file, which has pages that are missing in the
     /// database file.
     pub pinned: Option<u64>,
+}
+
+/// Why the bytes of a record file cannot be used.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum DecodeError {
+    #[error("it is cut short")]
+    Truncated,
+    #[error("it is not a record file")]
+    Magic,
+    #[error("its version is {0}; this program knows {VERSION}")]
+    Version(u32),
+    #[error("its checksum is wrong: it is damaged")]
+    Checksum,
+    #[error(transparent)]
+    Encoding(#[from] postcard::Error),
+    #[error("it says {pages} pages of {page_size} bytes")]
+    Size { pages: u32, page_size: u32 },
 }
 
 impl Record {
@@ -61,26 +78,25 @@ impl Record {
         Ok(bytes)
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, String> {
-        let (head, body) =
-            bytes.split_first_chunk::<HEAD>().ok_or_else(|| "it is cut short".to_owned())?;
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        let (head, body) = bytes.split_first_chunk::<HEAD>().ok_or(DecodeError::Truncated)?;
         let [m @ .., v0, v1, v2, v3, c0, c1, c2, c3] = *head;
         if m != MAGIC {
-            return Err("it is no record".into());
+            return Err(DecodeError::Magic);
         }
         let version = u32::from_be_bytes([v0, v1, v2, v3]);
         if version != VERSION {
-            return Err(format!("its version is {version}; this program knows {VERSION}"));
+            return Err(DecodeError::Version(version));
         }
         if u32::from_be_bytes([c0, c1, c2, c3]) != crc(body) {
-            return Err("its checksum is wrong: it is damaged".into());
+            return Err(DecodeError::Checksum);
         }
-        let record: Self = postcard::from_bytes(body).map_err(|e| e.to_string())?;
+        let record: Self = postcard::from_bytes(body)?;
         let (page_size, pages) = (record.page_size, record.pages);
         if (page_size == 0) != (pages == 0)
             || (page_size != 0 && !crate::sqlite::is_page_size(page_size))
         {
-            return Err(format!("it says {pages} pages of {page_size} bytes"));
+            return Err(DecodeError::Size { pages, page_size });
         }
         Ok(record)
     }
@@ -102,7 +118,7 @@ impl Record {
         };
         Self::decode(&bytes)
             .map(Some)
-            .map_err(|reason| StoreError::Record { path: path.to_owned(), reason })
+            .map_err(|e| StoreError::Record { path: path.to_owned(), reason: e.to_string() })
     }
 }
 

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use super::changed_pages::PageWatches;
+use super::checksum_file::ChecksumFile;
 use super::checksums::{ChecksumTable, Preview};
-use super::kept_sums::KeptSums;
 use super::record::Record;
 use crate::core::{EntryId, Incarnation, Position};
 use crate::sqlite::WalTip;
@@ -27,10 +27,10 @@ pub struct HistoryPoint {
 pub struct State {
     /// The checksum of every page as of `head`.
     pub table: ChecksumTable,
-    /// The same on disk.
-    pub sums: KeptSums,
-    /// The table came from there at the start, so that the pages were not read.
-    pub sums_were_kept: bool,
+    /// The copy of the table on disk.
+    pub sums: ChecksumFile,
+    /// The table was loaded from the checksum file at the start, so the pages were not read.
+    pub checksums_from_file: bool,
     pub incarnation: Option<Incarnation>,
     /// The last committed transaction.
     pub head: HistoryPoint,
@@ -49,7 +49,7 @@ impl State {
         self.head.entry == self.visible.entry
     }
 
-    /// Takes the checksums of a transaction over. `folder`: where large databases keep them.
+    /// Applies a transaction to the checksums. `folder` returns the directory of the checksum file.
     pub fn adopt_sums(&mut self, folder: &dyn Fn() -> PathBuf, preview: &Preview) {
         let is_resized = self.table.page_size() != preview.page_size;
         self.table.adopt(preview);
@@ -57,7 +57,7 @@ impl State {
         if let Err(error) = self.sums.adopt(folder, &self.table, preview, is_resized) {
             tracing::warn!(
                 database = %self.record.name, %error,
-                "the checksums of its pages are not kept; the next start reads all of it"
+                "could not write the checksum file; the next start reads the whole database"
             );
         }
     }

@@ -1,4 +1,4 @@
-//! The rollback-journal capture: each way to end a journal, in pieces too; what is refused.
+//! Tests of the rollback-journal capture: each way to end a journal, also in pieces, and each refusal.
 
 use std::collections::BTreeSet;
 
@@ -55,7 +55,7 @@ fn each_end_of_a_journal_is_the_commit_point() {
             (commit.dirty, commit.page_size, commit.pages_before),
             (vec![2, 3, 9], 1024, 10)
         );
-        // VACUUM truncates afterwards; the size limit of a journal applies afterwards.
+        // VACUUM truncates the database after the commit point, and the journal's size limit is applied after it too.
         assert_eq!(capture.db_truncate(2048), JournalEvent::Pass);
         assert_eq!(capture.journal_truncate(100), JournalEvent::Pass);
         // Rule 20.
@@ -70,7 +70,7 @@ fn each_end_of_a_journal_is_the_commit_point() {
 }
 
 #[test]
-fn what_does_not_end_a_journal_passes() {
+fn operations_that_do_not_end_a_journal_pass() {
     let mut capture = begin();
     // As SQLite begins a journal: the magic number comes with the sync.
     let mut unsynced = head();
@@ -95,7 +95,7 @@ fn a_hot_journal_is_known_from_the_start() {
     assert_eq!(capture.db_truncate(10 * 1024), JournalEvent::Pass);
     let commit = dirty(capture.journal_unlink());
     assert_eq!(commit.changed(10).collect::<Vec<_>>(), [5]);
-    // Zeroed, with stale records behind: not live.
+    // A zeroed header is not a valid journal, even if stale records follow it.
     let mut capture = JournalCapture::begin(SHAPE, &[0; 28]);
     assert_eq!(capture.db_write(4096, &[1]), JournalEvent::Refuse(Refusal::NoJournal));
     assert_eq!(capture.journal_write(0, &[0; 28]), JournalEvent::Pass);
@@ -139,13 +139,13 @@ fn a_page_size_changes() {
     assert_eq!(capture.db_write(0, &page([4, 0])), JournalEvent::Pass);
     let refused = JournalEvent::Refuse(Refusal::UnknownPageSize(0));
     assert_eq!(capture.db_write(0, &page([0, 0])), refused);
-    // What was refused is not there. In pieces.
+    // The refused write has left no trace. The next one comes in pieces.
     assert_eq!(capture.db_write(0, &page([8, 0])[..17]), JournalEvent::Pass);
     assert_eq!(capture.db_write(17, &[0; 1007]), JournalEvent::Pass);
     let commit = dirty(capture.journal_unlink());
     assert_eq!(commit.page_size, 2048);
     assert_eq!(commit.changed(4).collect::<Vec<_>>(), [1, 2, 3, 4], "each has another number");
-    // A new database has none yet.
+    // A new database has no page size yet.
     let mut capture = JournalCapture::begin(DatabaseShape::default(), &head());
     assert_eq!(capture.db_write(0, &page([16, 0])), JournalEvent::Pass);
     assert_eq!(dirty(capture.journal_unlink()).page_size, 4096);
@@ -155,7 +155,7 @@ fn a_page_size_changes() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
-    /// ENGINE.md, "Super-journal outside the mount": refused at the write that completes it.
+    /// A super-journal may lie outside the mount, so its record is refused at the write that completes it.
     #[test]
     fn a_super_journal_is_refused_at_its_last_byte(
         name in "[a-z/]{1,80}-mj[0-9A-F]{9}",
@@ -187,7 +187,7 @@ proptest! {
         }
     }
 
-    /// The record in a page of the application's data is not one.
+    /// A copy of the record in a page of the application's data is not refused.
     #[test]
     fn a_page_that_looks_like_a_super_journal_passes(name in "[a-z]{1,40}", page in 1_u32..4000) {
         let mut capture = live();
@@ -202,7 +202,7 @@ proptest! {
         let mut capture = live();
         let mut expected = BTreeSet::new();
         for (at, len) in writes {
-            // Bytes 16 and 17 are the page size's.
+            // Skip bytes 16 and 17, which hold the page size.
             let at = at + 18;
             prop_assert_eq!(capture.db_write(at, &vec![1; len]), JournalEvent::Pass);
             expected.extend((at..at + len as u64).map(|byte| (byte / 1024 + 1) as u32));

@@ -1,5 +1,5 @@
-//! The captures against models, and the cases that no recording has. Recorded operations of SQLite
-//! are replayed by `tests/capture_recorded.rs`.
+//! Tests of the captures against models, and of cases that no recording covers. `tests/capture_recorded.rs` replays
+//! recorded operations of SQLite.
 
 mod journal_cases;
 mod wal_cases;

@@ -1,4 +1,4 @@
-//! What follows a commit point, what is refused, and how much is read.
+//! Tests of the WAL capture: writes after a commit point, refusals, and how much is read back.
 
 use std::cell::Cell;
 use std::io;
@@ -9,7 +9,7 @@ use crate::sqlite::{Salts, lock_page};
 
 const PAGE: u32 = 512;
 
-/// A WAL that counts what is read of it.
+/// A WAL that counts the bytes that are read from it.
 struct File {
     bytes: Vec<u8>,
     read: Cell<usize>,
@@ -28,7 +28,7 @@ impl ReadAt for File {
 struct Hold {
     file: File,
     capture: WalCapture,
-    /// Of the writer.
+    /// The end of the WAL as the writer sees it.
     tip: WalTip,
 }
 
@@ -37,7 +37,7 @@ fn header(salt: u8) -> WalHeader {
 }
 
 impl Hold {
-    /// In a WAL that is begun.
+    /// Starts a hold in a WAL that has only its header.
     fn new() -> Self {
         let file = File { bytes: Vec::new(), read: Cell::new(0) };
         let mut hold = Self { file, capture: WalCapture::begin(None), tip: header(1).tip() };
@@ -45,7 +45,7 @@ impl Hold {
         hold
     }
 
-    /// Another hold of the write lock, from here on.
+    /// Starts the next hold of the write lock.
     fn again(mut self) -> Self {
         self.capture = WalCapture::begin(Some(self.tip));
         self
@@ -161,7 +161,7 @@ fn committed_frames_are_not_written_over() {
     assert!(matches!(error, CaptureError::Committed { offset: 62 }), "{error}");
 }
 
-/// An index that says "empty", above a WAL whose header is written again as it was.
+/// The wal-index says that the WAL is empty, and the writer writes the existing WAL header again.
 #[test]
 fn the_same_header_begins_an_empty_wal() {
     let mut hold = Hold::new();
@@ -172,7 +172,7 @@ fn the_same_header_begins_an_empty_wal() {
     assert_eq!(hold.commit(2, 5).latest, [(2, 1)]);
 }
 
-/// Nothing of the chain before a new header counts behind it.
+/// A new header discards all frames that were written before it.
 #[test]
 fn a_new_header_ends_the_chain() {
     let mut hold = Hold::new();
@@ -181,7 +181,7 @@ fn a_new_header_ends_the_chain() {
     hold.tip.salts = header(2).salts;
     assert_eq!(hold.frame(5, 5, 1).unwrap(), WalEvent::Pass);
 
-    // Also if only its number is another.
+    // That also holds if only the sequence number differs.
     let mut hold = Hold::new();
     let next = WalHeader { sequence: 1, ..header(1) };
     hold.write(0, &next.encode()).unwrap();
@@ -205,7 +205,7 @@ fn a_gap_is_zeros() {
 }
 
 #[test]
-fn what_cannot_be_followed_is_named() {
+fn invalid_writes_are_refused_with_the_reason() {
     let mut hold = Hold::new();
     hold.capture = WalCapture::begin(None);
     assert!(matches!(hold.frame(1, 1, 1), Err(CaptureError::NoHeader)));
@@ -228,13 +228,13 @@ fn what_cannot_be_followed_is_named() {
     assert!(matches!(error, CaptureError::TooFar { .. }), "{error}");
 }
 
-/// What is read back grows with what is written, not with its square.
+/// The amount that is read back is linear in the amount written, not quadratic.
 #[test]
 fn a_large_transaction_is_read_once() {
     const FRAMES: u32 = 4000;
     let mut hold = Hold::new();
     let size = |frames: u32| frame_offset(PAGE, frames + 1) as usize;
-    // As appended, over an old WAL that is as long.
+    // Append frames over an old WAL of the same length.
     hold.file.bytes.resize(size(2 * FRAMES), 7);
     for page in 1..FRAMES {
         hold.frame(page, 0, 1).unwrap();
@@ -246,7 +246,7 @@ fn a_large_transaction_is_read_once() {
             hold.write(at, &vec![fill; PAGE as usize]).unwrap();
         }
     }
-    // Late headers, the last a commit.
+    // Rewrite the headers afterwards, the last one as a commit.
     let mut tip = header(1).tip();
     for page in 1..FRAMES {
         let commit = if page + 1 == FRAMES { FRAMES } else { 0 };
@@ -293,7 +293,7 @@ fn a_commit_frame_without_salts_is_the_commit_point() {
     assert_eq!((transaction.first_frame, transaction.last_frame, transaction.pages), (2, 5, 8));
     assert_eq!(hold.capture.tip().map(|tip| (tip.frame, tip.pages)), Some((5, 8)));
 
-    // The headers that SQLite remembers to rewrite say the same; nothing else may change.
+    // SQLite may rewrite headers with the same page number and commit size, but nothing else may change.
     let header = |hold: &mut Hold, number, page, commit| {
         hold.write(frame_offset(PAGE, number), &rewritten_header(page, commit, 1))
     };
@@ -302,23 +302,23 @@ fn a_commit_frame_without_salts_is_the_commit_point() {
     for (number, page, commit) in [(4, 5, 0), (4, 4, 1), (5, 2, 9), (6, 2, 8), (1, 1, 9)] {
         let result = header(&mut hold, number, page, commit);
         let refused = matches!(result, Err(CaptureError::SecondTransaction { .. }));
-        // Frame 6 is beyond the commit frame: padding, which is not whole yet. Frame 1 is older.
+        // Frame 6 follows the commit frame, so it is incomplete padding. Frame 1 belongs to an earlier transaction.
         assert!(refused || (number, result.is_ok()) == (6, true), "{number} {result:?}");
     }
     let body = frame_offset(PAGE, 5) + FRAME_HEADER_SIZE as u64;
     assert!(hold.write(body, &[9]).is_err());
 }
 
-/// What is left of a writer that was killed is none of the next one's.
+/// Frames that a killed writer left do not belong to the next writer's transaction.
 #[test]
-fn frames_that_others_left_are_no_commit() {
+fn frames_of_a_killed_writer_are_not_a_commit() {
     let mut hold = Hold::new();
     hold.commit(1, 9);
     let mut hold = hold.again();
     zero_frame(&mut hold, 2, 5, 0);
     zero_frame(&mut hold, 3, 6, 0);
     let mut hold = hold.again();
-    // Only frame 3 is written by this one: SQLite never does that, and there is no knowing frame 2.
+    // This writer writes only frame 3. SQLite never does that, and frame 2 would be unknown.
     assert_eq!(zero_frame(&mut hold, 3, 2, 8), WalEvent::Pass);
     // A page that is spilled again, into a frame that is no commit.
     assert_eq!(zero_frame(&mut hold, 2, 3, 0), WalEvent::Pass);
@@ -328,7 +328,7 @@ fn frames_that_others_left_are_no_commit() {
 
 /// Without power-safe overwrite the commit frame comes again, with its salts.
 #[test]
-fn padding_of_a_spilled_commit_is_told_by_its_content() {
+fn padding_of_a_spilled_commit_is_recognised_by_its_content() {
     for (page, commit, fill, good) in [(2, 2, 2, true), (2, 2, 3, false), (3, 2, 2, false)] {
         let mut hold = Hold::new();
         zero_frame(&mut hold, 1, 1, 0);

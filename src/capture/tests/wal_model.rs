@@ -12,7 +12,7 @@ use crate::sqlite::wal::{
 const PAGE: usize = 512;
 const FRAME: usize = PAGE + FRAME_HEADER_SIZE;
 
-/// What a writer does; numbers are reduced to what there is.
+/// An action of a writer. Frame numbers are reduced to the frames that exist.
 #[derive(Debug, Clone)]
 enum Step {
     /// Frames in one go, as SQLite appends them; the last perhaps a commit.
@@ -27,9 +27,9 @@ enum Step {
     Back { frame: usize },
     /// A new header.
     Restart(u8),
-    /// Anything, anywhere behind the committed frames.
+    /// Random bytes anywhere after the committed frames.
     Noise { at: usize, bytes: Vec<u8> },
-    /// What is there already.
+    /// Writes bytes again that are already there.
     Again { at: usize, len: usize },
 }
 
@@ -119,7 +119,7 @@ impl Writer {
                     big_endian: salt % 2 == 0,
                     page_size: PAGE as u32,
                     sequence: 1,
-                    // Fresh: not those of before.
+                    // The salts must differ from the previous ones.
                     salts: Salts([salt ^ self.base.salts.0[0]; 8]),
                 };
                 self.base = header.tip();
@@ -149,7 +149,7 @@ fn is_spilled_commit(frame: u32, file: &[u8]) -> bool {
     header.is_some_and(|header| header.salts == Salts::default() && header.commit != 0)
 }
 
-/// What the file holds behind `base`: the first commit that the chain reaches.
+/// The first commit after `base` that the checksum chain reaches.
 fn scan(file: &[u8], base: WalTip) -> Option<(WalTip, Vec<(u32, u32)>)> {
     let (mut tip, mut pages) = (base, Vec::new());
     loop {
@@ -229,7 +229,8 @@ proptest! {
                     }
                     let event = event.unwrap();
                     match base.and_then(|base| scan(&writer.file, base)) {
-                        // Noise made a commit of a spilled frame: no chain reaches it, and it is one (`spilled`).
+                        // Noise turned a spilled frame into a commit frame. No chain reaches it, but it counts (see
+                        // `spilled`).
                         None => match event {
                             WalEvent::CommitPoint(found) => {
                                 prop_assert!(is_spilled_commit(found.last_frame, &writer.file));

@@ -34,7 +34,7 @@ const BACKOFF_UNIT: Duration = Duration::from_millis(250);
 /// Rule 54: a node's statement that it has fenced all handles in the application's directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Fenced {
-    /// The state of the application in which it did so.
+    /// The application's `index` at the time when the node fenced them.
     pub index: u64,
     /// No transaction from this one on was made through these handles.
     pub first: TransactionId,
@@ -56,7 +56,7 @@ pub struct Report {
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Decision {
-    /// Commit this, and ask again.
+    /// Commit this change, and then ask again.
     Change(ApplicationChange),
     /// The node has to fence its handles, and report again.
     Fence,
@@ -69,7 +69,7 @@ pub enum Decision {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Heard {
     at: Duration,
-    /// Since when the guard could have taken the application, without a break.
+    /// The time since which the guard has been able to take the application without interruption.
     available_since: Option<Duration>,
 }
 
@@ -113,7 +113,7 @@ impl Scheduler {
         }
     }
 
-    /// The leader has no quorum, so the silence of the guards means nothing.
+    /// Call this while the leader has no quorum, because the silence of the guards means nothing then.
     pub fn restart_timers(&mut self, now: Duration) {
         self.began = now;
     }
@@ -273,7 +273,7 @@ impl Scheduler {
             .then_some(Step::Move(Move { to, is_requested: false }))
     }
 
-    /// The step that moves an application for an operator. `None`: it is there already.
+    /// The step that moves an application at an operator's request. Returns `None` if it already runs there.
     pub fn plan_move(
         &self,
         now: Duration,
@@ -330,7 +330,7 @@ impl Scheduler {
         now.saturating_sub(heard.unwrap_or_default().max(self.began))
     }
 
-    /// A new leader gives each guard the time to report.
+    /// A new leader treats each guard as available until it has had time to report.
     fn is_available(&self, now: Duration, name: &str, node: NodeId) -> bool {
         let heard = self.heard.get(&(name.to_owned(), node));
         self.silence(now, name, node) <= REPORT_AGE_MAX

@@ -35,7 +35,8 @@ pub struct Grant {
     /// The index of the entry that made it.
     pub epoch: u64,
     pub is_ready: bool,
-    /// It does not return to the preferred node, because an operator chose this one or because it failed there.
+    /// The application does not return to the preferred node, because an operator chose this one or because it failed
+    /// there.
     pub is_pinned: bool,
 }
 
@@ -52,7 +53,7 @@ pub struct Application {
     pub goal: Goal,
     pub guards: BTreeMap<NodeId, Guard>,
     pub grant: Option<Grant>,
-    /// It lasts until the next grant.
+    /// The move stays planned until the next grant.
     pub planned_move: Option<Move>,
     /// How often it has failed on each node since it last ran well, and the last failure.
     pub failures: BTreeMap<NodeId, u32>,
@@ -102,7 +103,7 @@ pub enum ApplicationChange {
     Drain { node: NodeId, is_drained: bool },
 }
 
-/// Why a guard or an operator is refused. The caller says what was asked for.
+/// Why a guard or an operator is refused. The caller adds what was requested.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Conflict {
     #[error(
@@ -254,7 +255,7 @@ impl Applications {
         self.by_name.get(name)
     }
 
-    /// In the order of their names.
+    /// The applications, sorted by name.
     pub fn all(&self) -> impl Iterator<Item = (&String, &Application)> {
         self.by_name.iter()
     }

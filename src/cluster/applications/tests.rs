@@ -275,7 +275,7 @@ fn an_older_version_does_not_follow_a_newer_one() {
 }
 
 #[test]
-fn it_returns_to_the_preferred_node_unless_an_operator_moved_it() {
+fn an_application_returns_to_the_preferred_node_unless_an_operator_moved_it() {
     let preferred = |last| Report {
         guard: Guard { version: None, is_preferred: true },
         ..ended(2, last, None)
@@ -332,7 +332,7 @@ fn guards_that_disagree_and_directories_that_overlap_are_refused() {
 
 /// If this fails, the shape of the state has changed: give it a new version, and keep the reader of this one.
 #[test]
-fn version_4_of_the_state_is_what_it_was() {
+fn the_format_of_version_4_is_unchanged() {
     let mut leader = Leader::new();
     let epoch = leader.hear(idle(1)).unwrap();
     leader.hear(idle(2));

@@ -2,7 +2,7 @@
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Part {
-    /// It comes before the end, so `2.0-rc1` is older than `2.0`.
+    /// A word sorts before the end, so `2.0-rc1` is older than `2.0`.
     Word(String),
     End,
     Number(u128),
@@ -30,7 +30,7 @@ mod tests {
     use super::is_older;
 
     #[test]
-    fn versions_are_ordered_as_their_makers_mean_them() {
+    fn versions_are_ordered_by_their_numbers_and_suffixes() {
         let rising = ["1.9", "1.9.1", "v1.10-beta2", "1.10-rc1", "1.10", "1.10.1", "2026.1"];
         for (at, version) in rising.iter().enumerate() {
             for (other_at, other) in rising.iter().enumerate() {

@@ -1,8 +1,7 @@
-//! The promises of the state machine, each as a check: one file a property.
+//! Checks of the state machine's invariants, with one file for each.
 //!
-//! A simulation shows every [`Step`] of every node to each of them; each remembers what it needs
-//! and says which step broke it. They look at what `State` does from outside and share no code
-//! with it.
+//! A simulation passes every [`Step`] of every node to each check, which reports the step that violates it. The checks
+//! observe `State` from outside and share no code with it.
 
 mod one_history;
 mod txid_monotonic;
@@ -28,10 +27,10 @@ pub struct Step<'a> {
 
 /// A property that holds for all steps of all nodes.
 pub trait Invariant {
-    /// Takes note of a step.
+    /// Checks a step against the earlier ones, and remembers it.
     ///
     /// # Errors
-    /// The step, with what was seen before, breaks the property.
+    /// The step violates the property.
     fn observe(&mut self, step: &Step) -> Result<(), Violation>;
 }
 

@@ -1,15 +1,14 @@
-//! one-history (DESIGN, Promises).
+//! All nodes have the same history (one-history).
 //!
 //! > All nodes apply the same transactions in the same order, and each is made on the position
 //! > that the one before it led to.
 //!
-//! That is: at one index every node sees the same command and the same effect; and within an
-//! incarnation the accepted transactions form one chain, from the empty position on.
+//! So every node sees the same command and the same effect at each index. Within an incarnation, the accepted
+//! transactions form one chain that starts at the empty position.
 //!
-//! Not stricter: a node may skip indexes (a snapshot took it past them) and may see an index
-//! again (it restarted and replays its log), so the chain is checked over the indexes that all
-//! nodes together have seen, by the first that reaches each. It follows that some node must be
-//! shown every index; the checks of a run in which every node skipped one would be false alarms.
+//! A node may skip indexes by installing a snapshot, and may see an index again when it replays its log after a
+//! restart. So the chain is checked at each index by the first node that reaches it. Some node must therefore be shown
+//! every index, or the check reports a false violation.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +16,10 @@ use super::{Invariant, Step, Violation};
 use crate::cluster::{Command, Effect};
 use crate::core::{DatabaseName, Incarnation, Position};
 
-/// See the module.
+/// Checks that all nodes apply one chain of transactions.
 #[derive(Debug, Default)]
 pub struct OneHistory {
-    /// What each index said and did, by the first node that applied it.
+    /// The command and the effect at each index, as seen by the first node that applied it.
     entries: BTreeMap<u64, (Command, Effect)>,
     chains: BTreeMap<(DatabaseName, Incarnation), Position>,
 }

@@ -1,5 +1,5 @@
-//! Each check sees a history that breaks it. That none of them cries wolf is shown by the state
-//! machine's own tests.
+//! Tests that each check detects a history that violates it. The state machine's own tests show that the checks accept
+//! correct histories.
 
 use bytes::Bytes;
 

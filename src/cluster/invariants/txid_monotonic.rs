@@ -3,16 +3,16 @@
 //! > Within an incarnation a database's TXID grows by one with each accepted transaction, and by
 //! > nothing else. No incarnation comes again once its name has a later one.
 //!
-//! Not stricter: a new incarnation begins at TXID 1 again, and a node that restarts replays its
-//! log, so a step at or below the highest index that its node was seen at says nothing new. A
-//! node that skipped indexes by a snapshot may show a TXID that is ahead by more than one.
+//! A new incarnation begins at TXID 1 again. A node that restarts replays its log, so steps up to the highest index
+//! seen on that node are ignored. A node that skipped indexes by installing a snapshot may advance by more than one
+//! TXID.
 
 use std::collections::BTreeMap;
 
 use super::{Invariant, Step, Violation};
 use crate::core::{DatabaseName, Incarnation, NodeId, Txid};
 
-/// See the module.
+/// Checks that TXIDs only advance, one transaction at a time.
 #[derive(Debug, Default)]
 pub struct TxidMonotonic {
     nodes: BTreeMap<NodeId, Seen>,
@@ -21,7 +21,7 @@ pub struct TxidMonotonic {
 #[derive(Debug, Default)]
 struct Seen {
     index: u64,
-    /// Of deleted databases too: the incarnation must not come back.
+    /// This includes deleted databases, because their incarnations must not come back.
     databases: BTreeMap<DatabaseName, (Incarnation, Txid)>,
 }
 

@@ -1,10 +1,10 @@
-//! A verdict never changes (Rules 5 and 6; no-lost-ack rests on it).
+//! A verdict never changes (Rules 5 and 6). The promise no-lost-ack depends on this.
 //!
 //! > At most one index decides about a transaction. Every later entry that names it is a duplicate
 //! > with the same verdict.
 //!
-//! Not stricter: once the verdict is forgotten the answer is "forgotten", for ever; such an entry
-//! decides nothing. And a node that restarts decides again, at the same index.
+//! Once a verdict is forgotten, the answer stays "forgotten", and such an entry decides nothing. A node that restarts
+//! decides again at the same index.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,11 +12,11 @@ use super::{Invariant, Step, Violation};
 use crate::cluster::{Effect, Refusal, Verdict};
 use crate::core::TransactionId;
 
-/// See the module.
+/// Checks that each transaction is decided at most once.
 #[derive(Debug, Default)]
 pub struct VerdictStable {
     decided: BTreeMap<TransactionId, (u64, Verdict)>,
-    /// Since which index.
+    /// The forgotten transactions, with each index at which they were answered so.
     forgotten: BTreeSet<(TransactionId, u64)>,
 }
 

@@ -1,4 +1,4 @@
-//! The lease, driven through everything that nodes can propose.
+//! Tests of every change of the lease that nodes can propose.
 
 use proptest::prelude::*;
 
@@ -25,14 +25,14 @@ fn done(lease: &mut Lease, change: &LeaseChange) {
 
 /// one-primary, caught-up.
 #[test]
-fn only_the_chosen_node_takes_it_and_only_when_it_is_free() {
+fn only_the_chosen_node_takes_a_free_lease() {
     let mut lease = Lease::default();
     assert_eq!(lease.change(&acquire(A, "s", 1)), Err(Refused::NotChosen));
     done(&mut lease, &choose(A));
     assert_eq!(lease.change(&acquire(B, "t", 1)), Err(Refused::NotChosen));
     done(&mut lease, &acquire(A, "s", 1));
     assert_eq!(lease.holder().unwrap().tenure, 1);
-    // Its own word again changes nothing; another session of the same node is another one.
+    // Repeating the request changes nothing, but a different session of the same node is refused.
     done(&mut lease, &acquire(A, "s", 2));
     assert_eq!(lease.tenures(), 1);
     assert_eq!(lease.change(&acquire(A, "u", 3)), Err(Refused::LeaseHeld));
@@ -40,7 +40,7 @@ fn only_the_chosen_node_takes_it_and_only_when_it_is_free() {
     assert_eq!(lease.change(&acquire(B, "t", 3)), Err(Refused::LeaseHeld));
     assert_eq!(lease.change(&end(A, "t", End::Died, 4)), Err(Refused::SessionUnknown));
     done(&mut lease, &end(A, "s", End::Died, 5));
-    // Who lost it does not get it back before somebody is chosen.
+    // After the lease has ended, nobody gets it until a node is chosen.
     assert_eq!(lease.change(&acquire(A, "u", 6)), Err(Refused::NotChosen));
     assert_eq!(lease.change(&acquire(B, "t", 6)), Err(Refused::NotChosen));
     done(&mut lease, &choose(B));
@@ -61,7 +61,7 @@ fn a_session_is_handed_over() {
     let last = lease.history().back().unwrap();
     assert_eq!((last.cause(), last.asked.as_deref()), (Cause::Switchover, Some("n1")));
     assert_eq!((last.before, last.vacant_ms), (Some(A), 0));
-    // The one before is out, also when it says the same again; and its end is not the other's.
+    // The previous holder no longer counts, and ending its session does not affect the new holder.
     assert!(!lease.is_free_for(A, "t"));
     assert_eq!(lease.change(&end(A, "s", End::Died, 3)), Err(Refused::SessionUnknown));
     assert_eq!(lease.holder().unwrap().node, B);
@@ -99,10 +99,10 @@ fn changes() -> impl Strategy<Value = LeaseChange> {
 }
 
 proptest! {
-    /// one-primary: whatever is proposed in whatever order, the lease passes only from its holder, or
-    /// through a choice; and a tenure has one holder.
+    /// one-primary: for any order of changes, the lease passes on only by a handover or by a choice, and each tenure
+    /// has one holder.
     #[test]
-    fn it_never_passes_by_itself(changes in prop::collection::vec(changes(), 0..60)) {
+    fn the_lease_passes_on_only_by_a_handover_or_a_choice(changes in prop::collection::vec(changes(), 0..60)) {
         let mut lease = Lease::default();
         for change in changes {
             let before = lease.clone();

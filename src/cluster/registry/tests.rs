@@ -67,11 +67,11 @@ fn names_and_numbers_are_given_once() {
     registry.change(&admit("a", 4, "n4", 1000)).unwrap();
     assert_eq!(registry.change(&admit("b", 5, "N4", 1000)), Err(Refused::NameTaken));
     assert_eq!(registry.change(&admit("b", 4, "n5", 1000)), Err(Refused::NumberTaken));
-    // A token whose use was refused is unused.
+    // A token stays unused if the join was refused.
     registry.change(&admit("b", 5, "n5", 1000)).unwrap();
     registry.change(&register(5, "n5", Part::Removed)).unwrap();
     assert_eq!(registry.change(&register(5, "n5", Part::Voter)), Err(Refused::NumberTaken));
-    // The name is free again, the number never.
+    // The name can be used again, but the number cannot.
     registry.change(&admit("c", 6, "n5", 1000)).unwrap();
     assert_eq!(registry.change(&admit("d", 5, "n9", 1000)), Err(Refused::NumberTaken));
     assert_eq!(registry.next_number(&BTreeSet::from([NodeId(2)])), NodeId(7));
@@ -79,7 +79,7 @@ fn names_and_numbers_are_given_once() {
 }
 
 #[test]
-fn tokens_are_forgotten_some_time_after_their_end_and_bounded() {
+fn expired_tokens_are_forgotten_and_the_number_of_tokens_is_limited() {
     let mut registry = Registry::default();
     registry.change(&token("old", 1100)).unwrap();
     for number in 1..TOKENS_MAX {
@@ -95,7 +95,7 @@ fn tokens_are_forgotten_some_time_after_their_end_and_bounded() {
 }
 
 #[test]
-fn what_is_trusted_covers_both_sides_of_a_rotation() {
+fn both_authorities_are_trusted_during_a_rotation() {
     use crate::cluster::Rotation;
     let root = |name: &str| Root { certificate_pem: format!("{name}\n"), key_pem: "secret".into() };
     let mut authority = Authority { signs: root("one"), rotation: None };

@@ -1,4 +1,4 @@
-//! The rules one by one; then random logs, on two replicas and against the invariants.
+//! Tests of each rule, followed by random logs that run on two replicas and are checked against the invariants.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -91,7 +91,7 @@ fn a_database_is_created_grows_and_is_deleted() {
 
 /// Rule 36.
 #[test]
-fn a_database_that_has_moved_on_is_not_deleted_for_its_copy() {
+fn a_conditional_delete_is_refused_if_the_database_has_changed() {
     let mut state = with_a_database();
     state.apply(entry(6), &Command::Commit(transaction(2, Some(5), 1)));
     let at = |txid| Command::DeleteAt {
@@ -133,7 +133,7 @@ fn a_transaction_made_on_anything_else_is_refused() {
     assert_eq!(first(|c| c.incarnation = Some(Incarnation(0))), Refusal::Incarnation);
 }
 
-/// For the transaction that comes next on the same base, and for no other.
+/// The new page size holds only for the next transaction on the same base.
 #[test]
 fn a_page_size_changes_before_its_transaction() {
     let mut state = with_a_database();
@@ -159,10 +159,10 @@ fn the_last_possible_txid_has_no_next() {
     assert_eq!(refused(state, commit), Refusal::Invalid);
 }
 
-/// Rule 5: same statement, same bytes, same positions, but another id: another transaction. And
-/// the same id is the same transaction, whatever else it says.
+/// Rule 5: a different id is a different transaction, even with the same bytes and positions. The same id is the same
+/// transaction, whatever its content.
 #[test]
-fn the_id_is_the_identity() {
+fn a_transaction_is_identified_only_by_its_id() {
     let mut state = with_a_database();
     let before = state.databases.clone();
     let verdict = Verdict::Accepted { incarnation: Incarnation(5), index: 5 };
@@ -180,7 +180,7 @@ fn the_id_is_the_identity() {
     );
 }
 
-/// Rule 6: what was given up cannot be accepted later; what was accepted cannot be given up.
+/// Rule 6: an abandoned transaction cannot be accepted later, and an accepted one cannot be abandoned.
 #[test]
 fn abandoning_settles_a_transaction() {
     let mut state = with_a_database();
@@ -215,14 +215,14 @@ fn a_forgotten_transaction_is_not_applied_again() {
     assert!(state.verdict(id(2, 1)).is_some(), "other nodes' verdicts are not pushed out");
 }
 
-/// A command that often fits the state: what is random is mostly whether it does.
+/// A random command that has a good chance of being valid in the current state.
 #[derive(Debug, Clone)]
 struct Draft {
     node: u64,
     sequence: u64,
     database: u8,
     kind: u8,
-    /// In how far it is what would be accepted.
+    /// Whether the command is made to match the state.
     fits: bool,
     txid: u64,
     bytes: u64,
@@ -276,7 +276,7 @@ impl Draft {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
 
-    /// Two replicas apply the same log, one of them carried through its encoding at every entry.
+    /// Two replicas apply the same log. One of them is encoded and decoded at every entry.
     #[test]
     fn replicas_agree_and_the_invariants_hold(drafts in prop::collection::vec(draft(), 1..150)) {
         let (mut one, mut other) = (State::default(), State::default());

@@ -1,17 +1,17 @@
-//! Random schedules: nodes that keep to the protocol, a leader with the table, and a network that
-//! delays, reorders and repeats what the nodes send.
+//! Runs random schedules of nodes that follow the protocol, a leader with the lock table, and a network that delays,
+//! reorders and duplicates the nodes' messages.
 //!
 //! Checked at every step:
 //! - at most one living node believes that it holds a database, and the table agrees with it;
-//! - nothing is granted before the hearing is over, nor while a proposal is in flight (Rule 14);
+//! - nothing is granted until all nodes have reported their locks, or while a proposal is in flight (Rule 14);
 //! - nodes are served in the order of the queue;
-//! - a recall is for the holder, once, while somebody waits, past its reservation (Rule 15);
+//! - a recall goes to the holder, only once, only while somebody waits, and only after its reservation (Rule 15);
 //! - a free lock is not withheld, and whenever time alone can help, `next_tick` says so.
 //!
-//! And at the end: once messages arrive and recalled nodes release, everyone who asked was served.
+//! At the end, all messages arrive and recalled nodes release. Every node that asked must then have been served.
 //!
-//! A node that was not heard in time may go on believing in its old lock until it is told. That is
-//! no violation: the table cannot know, and one-history does not depend on it.
+//! A node that did not report in time may believe in its old lock until it is told otherwise. That is not a violation,
+//! because the table cannot know it and one-history does not depend on it.
 
 use std::collections::BTreeSet;
 
@@ -54,7 +54,7 @@ struct Node {
     number: u64,
     local: [Local; DATABASES],
     inbox: VecDeque<ToNode>,
-    /// What it said at the hearing counts, or it was born after it.
+    /// The node's report to the new leader was accepted, or the node started after the reports.
     heard: bool,
 }
 
@@ -68,7 +68,7 @@ enum Move {
     Receive(usize),
     Finish(usize, usize),
     Die(usize),
-    /// Its process ends, and the next one goes on with what its applications hold, if it comes in time.
+    /// The node's daemon restarts. If the next daemon comes in time, it resumes the locks of its applications.
     Restart {
         node: usize,
         ms: u64,
@@ -119,7 +119,7 @@ struct World {
     /// For each grant: whether the node had waited, and when it was granted.
     grants: BTreeMap<(usize, NodeId, Ticket), (bool, Duration)>,
     recalls: BTreeSet<(usize, NodeId, Ticket)>,
-    /// By which grant, or claim, each lock is held.
+    /// The grant or claim by which each lock is held.
     held: BTreeMap<usize, (NodeId, Ticket)>,
 }
 
@@ -236,7 +236,7 @@ impl World {
         }
         self.call(None, |locks, now| locks.node_left(now, id(node), crate::cluster::RETURN_TIME));
         if !was_heard {
-            // Somebody had waited for a lock that this node, the leader of before, had given to itself.
+            // Somebody was waiting for a lock that this node, the previous leader, had granted to itself.
             self.locks.was_waited_for(self.now, &name(0), id(node));
         }
         // While it is away, time passes for the others.
@@ -244,7 +244,7 @@ impl World {
         let claims = self.claims(node);
         let kept = std::mem::take(&mut self.nodes[node].local);
         self.step(&Move::Wait(back.saturating_sub(self.now).as_millis() as u64));
-        // Each hold may be recalled anew.
+        // After a restart, each lock may be recalled again.
         self.recalls.retain(|(_, of, _)| *of != id(node));
         let mut lost = Vec::new();
         self.call(None, |locks, now| {
@@ -340,7 +340,7 @@ impl World {
         }
     }
 
-    /// Calls the table and checks what it answers against what it looked like before.
+    /// Calls the table, and checks its answer against its previous state.
     fn call(
         &mut self,
         requester: Option<NodeId>,
@@ -355,7 +355,7 @@ impl World {
             let order: Vec<NodeId> =
                 before[database].waiting.iter().copied().chain(requester).collect();
             let (old, new) = (&before[database], &after[database]);
-            // A claim gives a lock past the queue; a grant does not.
+            // A claim bypasses the queue, but a grant does not.
             let claimed = new.holder.is_some_and(|node| {
                 !actions.iter().any(|action| is_grant(action, &name(database), node))
             });
@@ -387,7 +387,7 @@ impl World {
             if self.held.insert(database, (node, ticket)) != Some((node, ticket)) {
                 let waited = before[database].waiting.contains(&node);
                 assert_eq!(self.proposals[database], 0, "granted with a proposal in flight");
-                // The same ticket can be granted anew, if its request came twice.
+                // The same ticket can be granted again if its request was duplicated.
                 self.grants.insert(key, (waited, self.now));
                 self.recalls.remove(&key);
             }
@@ -472,7 +472,7 @@ fn is_grant(action: &Action, name: &DatabaseName, to: NodeId) -> bool {
     matches!(action, Action::Grant { database, node, .. } if database == name && *node == to)
 }
 
-/// What a node says to a new leader.
+/// The report of its locks that a node sends to a new leader.
 fn claim(nodes: &[Node], node: usize) -> ToLeader {
     let held = (0..DATABASES)
         .filter_map(|database| match nodes[node].local[database] {

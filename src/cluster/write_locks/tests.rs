@@ -1,4 +1,4 @@
-//! Each rule of the table by itself, by the schedule that asks for it.
+//! Tests of each rule of the lock table, with a schedule that needs that rule.
 
 use super::*;
 
@@ -24,7 +24,7 @@ fn recall(node: u64, number: u64) -> Action {
     Action::Recall { database: db(0), node: NodeId(node), ticket: ticket(number) }
 }
 
-/// A table that grants, without a past.
+/// An empty table that is ready to grant.
 fn open() -> WriteLocks {
     let mut locks = WriteLocks::new(2, BTreeSet::new(), OPEN);
     assert_eq!(locks.first_entry_applied(ms(0)), []);
@@ -55,7 +55,7 @@ fn a_free_lock_is_granted_and_recalled_for_the_next_in_order() {
     assert_eq!(status.databases[0].waiting, [NodeId(1)]);
 }
 
-/// Rule 15: ENGINE.md, "Lock liveness".
+/// Rule 15.
 #[test]
 fn a_node_that_waited_keeps_its_lock_for_the_reservation() {
     let mut locks = open();
@@ -88,7 +88,7 @@ fn nothing_is_granted_before_all_were_heard_and_the_first_entry_was_applied() {
 }
 
 #[test]
-fn those_that_say_nothing_lose_theirs_at_the_deadline() {
+fn nodes_that_do_not_report_lose_their_locks_at_the_deadline() {
     let mut locks = WriteLocks::new(2, BTreeSet::from([NodeId(2)]), ms(500));
     locks.first_entry_applied(ms(0));
     ask(&mut locks, 0, 1, 1);
@@ -100,7 +100,7 @@ fn those_that_say_nothing_lose_theirs_at_the_deadline() {
 }
 
 #[test]
-fn a_lock_that_two_nodes_claim_is_the_first_ones() {
+fn the_first_of_two_claims_gets_the_lock() {
     let mut locks = WriteLocks::new(2, BTreeSet::from([NodeId(1), NodeId(2)]), ms(500));
     let held = [(db(0), ticket(1))];
     assert_eq!(locks.reclaim(ms(0), NodeId(1), &held).lost, []);
@@ -109,7 +109,7 @@ fn a_lock_that_two_nodes_claim_is_the_first_ones() {
     assert_eq!(locks.holder(&db(0)), Some(NodeId(1)));
 }
 
-/// What a node holds counts, whatever late copy of its requests came before; unless it asked anew.
+/// A claim is valid despite a late copy of an older request, but not after a newer request of the same node.
 #[test]
 fn a_claim_is_compared_with_what_its_node_asked_for() {
     let mut locks = WriteLocks::new(2, BTreeSet::from([NodeId(1), NodeId(2)]), ms(500));
@@ -125,7 +125,7 @@ fn a_claim_is_compared_with_what_its_node_asked_for() {
     assert_eq!(locks.node_lost(ms(1), NodeId(2)), [grant(1, 6)]);
 }
 
-/// Rule 14: a node that started while this leader asked it in vain has asked, and been given, since.
+/// Rule 14: a node starts while the leader asks it in vain for its locks, and then requests and gets a lock.
 #[test]
 fn a_node_that_was_not_heard_keeps_what_it_was_given_since() {
     let mut locks = WriteLocks::new(2, BTreeSet::from([NodeId(1)]), OPEN);
@@ -166,16 +166,16 @@ fn stale_messages_change_nothing() {
     assert_eq!(locks.next_tick(), Some(ms(251)));
 }
 
-/// Rule 14: who asks anew has given up what an older ticket brings, also a grant that is on its way to
-/// it; the lock is the next one's.
+/// Rule 14: a new request gives up the node's older ticket, even if a grant for it is on its way. The lock goes to the
+/// next node.
 #[test]
-fn a_grant_that_its_asker_has_overtaken_is_nobodys() {
+fn a_newer_request_cancels_the_grant_for_an_older_ticket() {
     let mut locks = open();
     assert_eq!(ask(&mut locks, 0, 3, 1), [grant(3, 1)]);
     assert_eq!(ask(&mut locks, 0, 1, 1), [recall(3, 1)]);
     assert_eq!(release(&mut locks, 1, 3, 1), [grant(1, 1)]);
     assert_eq!(ask(&mut locks, 2, 3, 2), []);
-    // The database was deleted and made anew there before the grant arrived.
+    // The database was deleted and recreated on that node before the grant arrived.
     assert_eq!(ask(&mut locks, 3, 1, 2), [grant(3, 2)]);
     assert_eq!(locks.holder(&db(0)), Some(NodeId(3)));
     assert_eq!(release(&mut locks, 4, 1, 1), []);
@@ -184,7 +184,7 @@ fn a_grant_that_its_asker_has_overtaken_is_nobodys() {
 
 /// A node that starts again counts from 1, with a higher boot.
 #[test]
-fn another_boot_is_later_than_any_number() {
+fn a_ticket_of_a_later_boot_is_always_newer() {
     let mut locks = open();
     ask(&mut locks, 0, 1, 1000);
     let anew = Ticket { boot: Boot(2), number: 1 };
@@ -207,7 +207,7 @@ fn held(number: u64) -> [(DatabaseName, Ticket); 1] {
 }
 
 #[test]
-fn a_lock_stays_for_the_next_process_of_its_node() {
+fn a_lock_survives_a_restart_of_its_node() {
     let mut locks = open();
     ask(&mut locks, 0, 1, 1);
     assert_eq!(locks.node_left(ms(1), NodeId(1), crate::cluster::RETURN_TIME), []);
@@ -220,7 +220,7 @@ fn a_lock_stays_for_the_next_process_of_its_node() {
 }
 
 #[test]
-fn what_the_next_process_does_not_claim_is_free() {
+fn locks_that_the_next_daemon_does_not_claim_are_freed() {
     let mut locks = open();
     ask(&mut locks, 0, 1, 1);
     locks.node_left(ms(1), NodeId(1), crate::cluster::RETURN_TIME);
@@ -229,7 +229,7 @@ fn what_the_next_process_does_not_claim_is_free() {
 }
 
 #[test]
-fn a_lock_does_not_wait_for_ever_for_a_process() {
+fn a_lock_is_freed_if_no_next_daemon_comes() {
     let mut locks = open();
     ask(&mut locks, 0, 1, 1);
     locks.node_left(ms(0), NodeId(1), crate::cluster::RETURN_TIME);
@@ -241,7 +241,7 @@ fn a_lock_does_not_wait_for_ever_for_a_process() {
     assert_eq!(locks.node_returned(ms(1001), NodeId(1), &held(1)).lost, [db(0)]);
 }
 
-/// A new leader's table, in which the leader of before (node 1) can still say what it holds.
+/// A new leader's table, in which the previous leader (node 1) can still report its locks.
 fn after_the_death_of_the_leader() -> WriteLocks {
     let mut locks = WriteLocks::new(2, BTreeSet::from([NodeId(1), NodeId(2)]), ms(150));
     locks.node_left(ms(0), NodeId(1), crate::cluster::RETURN_TIME);
@@ -251,9 +251,9 @@ fn after_the_death_of_the_leader() -> WriteLocks {
     locks
 }
 
-/// It had granted the lock to itself, and its application still writes.
+/// The previous leader had granted the lock to itself, and its application is still writing.
 #[test]
-fn a_lock_of_the_last_leader_stays_for_its_next_process() {
+fn a_lock_of_the_previous_leader_survives_its_restart() {
     let mut locks = after_the_death_of_the_leader();
     locks.was_waited_for(ms(2), &db(0), NodeId(1));
     assert_eq!(ask(&mut locks, 3, 2, 1), []);
@@ -272,7 +272,7 @@ fn a_lock_of_the_last_leader_does_not_stay_for_ever() {
     assert_eq!(locks.node_returned(ms(1001), NodeId(1), &held(7)).lost, [db(0)]);
 }
 
-/// Writes go on at once after the leader's death, unless they had waited for one of its applications.
+/// Writes continue immediately after the leader's death, unless they were waiting for one of its applications.
 #[test]
 fn a_lock_that_nobody_waited_for_is_free_after_the_death_of_the_leader() {
     let mut locks = after_the_death_of_the_leader();
@@ -283,7 +283,7 @@ fn a_lock_that_nobody_waited_for_is_free_after_the_death_of_the_leader() {
 }
 
 #[test]
-fn the_holder_that_lives_comes_before_the_last_leader() {
+fn the_claim_of_a_running_node_wins_over_the_previous_leader() {
     let mut locks = WriteLocks::new(2, BTreeSet::from([NodeId(1), NodeId(2)]), ms(150));
     locks.node_left(ms(0), NodeId(1), crate::cluster::RETURN_TIME);
     locks.was_waited_for(ms(1), &db(0), NodeId(1));
@@ -291,7 +291,8 @@ fn the_holder_that_lives_comes_before_the_last_leader() {
     assert_eq!(locks.holder(&db(0)), Some(NodeId(2)));
 }
 
-/// Writers on other nodes wait for less than half a second after a crash, and not at all if no daemon can follow.
+/// After a crash, writers on other nodes wait for less than half a second. They do not wait if no next daemon can
+/// start.
 #[test]
 fn a_lock_waits_only_as_long_as_its_node_has_asked_for() {
     let mut locks = open();

@@ -1,7 +1,6 @@
-//! The table against a model that keeps, for every byte and owner, what is held.
+//! Tests the table against a model that stores the lock of every owner on every byte.
 //!
-//! Bytes are few: eight at the beginning, eight at the end of all that can be addressed, and all
-//! between as if it were one.
+//! The model has the first eight bytes, the last eight bytes, and one cell for all bytes in between.
 
 use proptest::prelude::*;
 
@@ -110,7 +109,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 500, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_table_is_what_every_byte_says(steps in prop::collection::vec(step(), 1..200)) {
+    fn the_table_matches_a_model_of_every_byte(steps in prop::collection::vec(step(), 1..200)) {
         let mut model = Model::default();
         let mut table = LockTable::new();
         for step in steps {
@@ -127,7 +126,7 @@ proptest! {
                     let range = bytes_of(first, last);
                     let conflict = model.get_lock(owner, first, last, kind);
                     prop_assert_eq!(table.get_lock(owner, range, kind), conflict);
-                    // To an owner that holds nothing, what refuses a shared lock is exclusive.
+                    // Only an exclusive lock refuses a shared lock to an owner that holds nothing.
                     let exclusive = model.get_lock(OWNERS, first, last, Shared);
                     prop_assert_eq!(table.is_locked_exclusively(range), exclusive.is_some());
                     let any = model.get_lock(OWNERS, first, last, Exclusive);

@@ -1,4 +1,4 @@
-//! What SQLite and fcntl(2) do with a lock table, one by one.
+//! Tests of each behaviour that SQLite and fcntl(2) require of a lock table.
 
 use super::*;
 use LockKind::{Exclusive, Shared, Unlock};
@@ -57,7 +57,7 @@ fn a_refused_change_leaves_all_as_it_was() {
 }
 
 #[test]
-fn the_first_conflict_in_the_file_is_told_as_it_is_held() {
+fn the_first_conflicting_lock_is_reported_with_its_whole_range() {
     let mut table = Table::new();
     table.set(3, 20, 30, Exclusive);
     table.set(2, 8, 12, Shared);
@@ -72,7 +72,7 @@ fn the_first_conflict_in_the_file_is_told_as_it_is_held() {
 }
 
 #[test]
-fn the_last_byte_of_all_is_a_byte_like_any_other() {
+fn the_highest_possible_byte_can_be_locked() {
     let mut table = Table::new();
     table.set(1, 0, MAX, Exclusive);
     table.set(1, MAX, MAX, Shared);
@@ -94,7 +94,7 @@ fn a_range_without_bytes_locks_nothing() {
 }
 
 #[test]
-fn what_a_dead_owner_held_is_told() {
+fn unlock_all_returns_the_released_locks() {
     let mut table = Table::new();
     table.set(1, 120, 120, Exclusive);
     table.set(1, 123, 124, Shared);

@@ -1,4 +1,4 @@
-//! Whatever happened to a file on disk or on the way: an error, never a panic, never other content.
+//! Tests that a damaged file gives an error, and never a panic or different content.
 
 use std::io;
 
@@ -19,7 +19,7 @@ fn samples() -> [Vec<u8>; 2] {
     ]
 }
 
-/// The bytes within LZ4 blocks: there another byte may stand for the same page.
+/// Whether this byte lies in an LZ4 block, where a different byte may decode to the same page.
 fn in_block(bytes: &[u8], at: usize) -> bool {
     let mut offset = Header::SIZE;
     while bytes[offset..offset + 4] != [0; 4] {
@@ -75,10 +75,10 @@ fn a_file_lengthened_is_refused() {
     }
 }
 
-/// What the header says can be false though its checksum is right: by another program, or on
-/// purpose. The page's frame of `change` begins at byte 100.
+/// A header can be wrong although the file's checksum is correct, if another program or an attacker wrote it. The first
+/// page of `change` begins at byte 100.
 #[test]
-fn each_false_field_is_named() {
+fn each_invalid_field_has_its_own_error() {
     let [sample, whole] = samples();
     let with = |sample: &[u8], at: usize, field: &[u8]| {
         let mut bytes = sample.to_vec();
@@ -113,7 +113,7 @@ fn each_false_field_is_named() {
     assert!(matches!(with(&whole, 100, &[0, 0, 0, 2]), LtxError::SnapshotGap { .. }));
 }
 
-/// Puts the file checksum right that belongs to the bytes before it.
+/// Corrects the file's checksum to match the bytes before it.
 fn seal(bytes: &mut [u8], pages: &[(u32, Vec<u8>)]) {
     let mut crc = Crc::new();
     let mut offset = Header::SIZE;
@@ -129,9 +129,9 @@ fn seal(bytes: &mut [u8], pages: &[(u32, Vec<u8>)]) {
     bytes[end..].copy_from_slice(&crc.checksum().0.to_be_bytes());
 }
 
-/// Whole by its own checksum, but its index or its trailer is not what the pages say.
+/// The file's checksum is correct, but its index or its trailer does not match the pages.
 #[test]
-fn a_false_end_is_refused_though_sealed() {
+fn a_wrong_index_or_trailer_is_refused_despite_a_valid_checksum() {
     let [sample, _] = samples();
     let content = decode(&sample).unwrap();
     let sealed = |at: usize, change: u8| {
@@ -152,7 +152,7 @@ fn a_false_end_is_refused_though_sealed() {
     let e = sealed(trailer, 0x80).unwrap_err();
     assert!(matches!(e, LtxError::PostApply { commit: 16, .. }), "{e}");
 
-    // A deletion that leads to something.
+    // A deletion claims a checksum for the database after it.
     let header = Header { commit: 0, ..change() };
     let (mut deletion, _) = encode(header, &[], Checksum(0)).unwrap();
     let last = deletion.len() - 9;
@@ -162,7 +162,7 @@ fn a_false_end_is_refused_though_sealed() {
     assert!(matches!(e, LtxError::PostApply { commit: 0, found } if found == flagged(2)), "{e}");
 }
 
-/// A block may well be sound and be of another length than a page.
+/// A valid block can decompress to a length other than the page size.
 #[test]
 fn a_block_must_fill_its_page() {
     let page = noise(1, 512);
@@ -179,9 +179,9 @@ fn a_block_must_fill_its_page() {
     }
 }
 
-/// A decoder that met an error says nothing more.
+/// After an error, a decoder returns no more data.
 #[test]
-fn an_error_is_the_end() {
+fn a_decoder_is_unusable_after_an_error() {
     let [sample, _] = samples();
     let mut decoder = Decoder::new(&sample[..200]).unwrap();
     let mut page = Vec::new();
@@ -190,7 +190,7 @@ fn an_error_is_the_end() {
     assert!(matches!(decoder.finish(), Err(LtxError::Failed)));
 }
 
-/// Gives what it has, then fails.
+/// A reader that returns its bytes and then fails.
 struct Broken<'a>(&'a [u8]);
 
 impl io::Read for Broken<'_> {
@@ -202,9 +202,9 @@ impl io::Read for Broken<'_> {
     }
 }
 
-/// Another thing than a file cut short: reading again may help.
+/// A failed read is distinguished from a truncated file, because a retry may help.
 #[test]
-fn a_failed_read_is_said() {
+fn a_failed_read_is_reported() {
     let [sample, _] = samples();
     for len in 0..=sample.len() {
         let read = || -> Result<Trailer, LtxError> {
@@ -223,7 +223,7 @@ proptest! {
     #[test]
     fn random_bytes_are_refused(bytes in proptest::collection::vec(any::<u8>(), 0..2000)) {
         prop_assert!(decode(&bytes).is_err());
-        // With a sound header the rest is looked at too.
+        // A valid header makes the decoder read the random bytes after it.
         let header = samples()[0][..Header::SIZE].to_vec();
         prop_assert!(decode(&[header, bytes].concat()).is_err());
     }

@@ -10,13 +10,13 @@ const DELETION: &[u8] = include_bytes!("../testdata/deletion.ltx");
 const FRAMES: &[u8] = include_bytes!("../testdata/frames.ltx");
 
 #[test]
-fn page_checksums_are_gos() {
+fn page_checksums_match_the_go_module() {
     let (pgno, page) = go_page(7);
     assert_eq!(page_checksum(pgno, &page), Checksum(0xba2b_95f2_0eff_e803));
 }
 
 #[test]
-fn a_change() {
+fn a_change_from_go_is_decoded() {
     let content = Content {
         header: change(),
         pages: [2, 5, 9, 16].map(go_page).to_vec(),
@@ -26,16 +26,16 @@ fn a_change() {
 }
 
 #[test]
-fn a_snapshot() {
+fn a_snapshot_from_go_is_decoded() {
     let pages: Vec<_> = (1..=6).map(go_page).collect();
     let trailer = Trailer { post_apply: sum(&pages), file: Checksum(0x8433_a627_b12d_0fd4) };
     assert_eq!(trailer.post_apply, Checksum(0x8588_a7d9_e2e3_c1f5));
     assert_eq!(decode(SNAPSHOT).unwrap(), Content { header: snapshot(6), pages, trailer });
 }
 
-/// one-history: whole by the file's own checksum, but not what it says it is.
+/// one-history: the file's checksum is correct, but the pages do not match the database checksum that it claims.
 #[test]
-fn a_snapshot_with_the_checksum_of_another() {
+fn a_snapshot_with_a_wrong_database_checksum_is_refused() {
     let refused = decode(SNAPSHOT_FALSE).unwrap_err();
     assert!(
         matches!(refused, LtxError::SnapshotChecksum { said, computed }
@@ -44,9 +44,9 @@ fn a_snapshot_with_the_checksum_of_another() {
     );
 }
 
-/// Without pages no compressor has a say: the bytes are the same.
+/// A file without pages does not depend on the compressor, so the bytes equal Go's.
 #[test]
-fn a_deletion() {
+fn a_deletion_matches_the_go_module() {
     let header = Header { commit: 0, min_txid: Txid(5), max_txid: Txid(5), ..change() };
     let trailer = Trailer { post_apply: Checksum(0), file: Checksum(0x9684_67ac_259c_afb0) };
     assert!(header.is_deletion());
@@ -57,7 +57,7 @@ fn a_deletion() {
 }
 
 #[test]
-fn frames_of_older_go_are_named() {
+fn lz4_frames_of_older_go_versions_are_refused() {
     let refused = decode(FRAMES).unwrap_err();
     assert!(matches!(refused, LtxError::PageFrame { pgno: 2, offset: 100 }), "{refused}");
 }

@@ -1,4 +1,4 @@
-//! What is written is read; what cannot be read is not written.
+//! Tests that every written file can be read back, and that invalid files are not written.
 
 use std::io;
 
@@ -76,9 +76,9 @@ proptest! {
     }
 }
 
-/// An empty database is 0 here; Go wants the flag alone, but 0 before a snapshot.
+/// The checksum of an empty database is 0 in this program. Go expects the flag alone, or 0 before a snapshot.
 #[test]
-fn an_empty_database_before_a_file() {
+fn the_checksum_of_an_empty_base_is_converted() {
     for pre_apply in [Checksum(0), flagged(0)] {
         let header = Header { pre_apply, ..change() };
         let (bytes, _) = encode(header, &[], flagged(2)).unwrap();
@@ -149,7 +149,7 @@ fn the_lock_page_is_not_written() {
 }
 
 #[test]
-fn a_file_ends_as_it_says() {
+fn finish_checks_the_pages_and_the_database_checksum() {
     let pages = [go_page(1), go_page(2)];
     let e = encode(snapshot(3), &pages, sum(&pages)).unwrap_err();
     assert!(matches!(e, LtxError::SnapshotShort { expected: 3, commit: 3 }), "{e}");
@@ -163,7 +163,7 @@ fn a_file_ends_as_it_says() {
     assert!(matches!(e, LtxError::PostApply { commit: 0, .. }), "{e}");
 }
 
-/// Takes so many bytes, then fails.
+/// A writer that accepts this many bytes and then fails.
 struct Full(usize);
 
 impl io::Write for Full {
@@ -179,7 +179,7 @@ impl io::Write for Full {
 }
 
 #[test]
-fn a_failed_write_is_said_and_is_the_end() {
+fn an_encoder_reports_a_failed_write_and_is_then_unusable() {
     let (pgno, page) = go_page(2);
     let size = encode(change(), &[(pgno, page.clone())], flagged(2)).unwrap().0.len();
     for room in 0..size {
@@ -202,7 +202,7 @@ fn a_failed_write_is_said_and_is_the_end() {
 }
 
 #[test]
-fn files_in_one_stream() {
+fn several_files_are_read_from_one_stream() {
     let (first, a) = encode(change(), &[go_page(2)], flagged(2)).unwrap();
     let (second, b) = encode(Header { commit: 0, ..change() }, &[], Checksum(0)).unwrap();
     let stream = [first, second].concat();

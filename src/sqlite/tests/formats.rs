@@ -86,7 +86,7 @@ proptest! {
 }
 
 #[test]
-fn a_header_of_another_page_size_or_version_is_named() {
+fn an_unknown_page_size_or_version_has_its_own_error() {
     let header =
         WalHeader { big_endian: false, page_size: 4096, sequence: 0, salts: Salts::default() };
     let with = |at: usize, value: u32| {

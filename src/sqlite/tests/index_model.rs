@@ -1,5 +1,5 @@
-//! The wal-index against a list of pages: whatever is appended, dropped and appended again, every
-//! lookup finds what a search of the list from its end finds.
+//! Tests the wal-index against a list of pages. After any appends and rollbacks, a lookup must find the same frame as a
+//! backward search of the list.
 
 use proptest::prelude::*;
 
@@ -49,7 +49,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
 
     #[test]
-    fn finds_what_a_list_finds(steps in proptest::collection::vec(step(), 1..25)) {
+    fn lookups_match_a_search_of_a_list(steps in proptest::collection::vec(step(), 1..25)) {
         let mem = VecMemory::new(40);
         initialise(&mem, &header(0, 0)).unwrap();
         let mut model: Vec<u32> = Vec::new();
@@ -110,7 +110,7 @@ fn region_boundaries_are_those_of_sqlite() {
     assert_eq!(append(&mem, u32::MAX, &[1, 2]), Err(IndexError::Frame));
 }
 
-/// A table of nothing but foreign entries must not hold a reader for ever.
+/// A hash table that is full of invalid entries must not make a lookup loop for ever.
 #[test]
 fn a_full_hash_table_is_an_error() {
     let mem = VecMemory::new(1);
@@ -121,9 +121,9 @@ fn a_full_hash_table_is_an_error() {
     assert_eq!(append(&mem, 5, &[5]), Err(IndexError::HashFull(0)));
 }
 
-/// A writer killed within its own removal of leftovers leaves a gap in the page numbers.
+/// A writer that is killed while it removes stale entries leaves a gap in the page numbers.
 #[test]
-fn a_removal_cut_short_does_not_take_new_entries() {
+fn new_entries_survive_the_cleanup_after_an_interrupted_removal() {
     let mem = VecMemory::new(1);
     append(&mem, 1, &[10, 11, 12, 13, 14, 15]).unwrap();
     // Frames 3 to 6 are left over; the removal reached frame 4.
@@ -135,7 +135,7 @@ fn a_removal_cut_short_does_not_take_new_entries() {
     }
 }
 
-/// ENGINE.md, "Writer dies between the two header copies". Rule 3.
+/// Rule 3: a writer dies between the two copies of the header.
 #[test]
 fn a_header_cut_in_two_is_repaired() {
     let (old, new) = (header(5, 1), header(9, 2));

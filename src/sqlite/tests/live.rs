@@ -1,4 +1,4 @@
-//! Frames and index entries written by these functions into files that SQLite has open.
+//! Tests that write frames and wal-index entries into files that SQLite has open.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -54,12 +54,12 @@ impl Source {
     }
 }
 
-/// What `store` does on another node: frames, entries, header.
+/// Writes frames, wal-index entries and the header, as `store` does on another node.
 struct Applier {
     wal: File,
     index: LiveMemory,
-    /// Holds byte 120 meanwhile: a reader that finds the two headers different, and that byte
-    /// free, takes the writer for dead and builds the index anew.
+    /// This connection holds byte 120 during a write. If a reader found the two headers different and that byte free,
+    /// it would assume that the writer died and rebuild the wal-index.
     lock: Connection,
 }
 
@@ -119,7 +119,7 @@ fn sqlite_reads_and_continues_what_was_appended() {
     let (pages, size) = source.transaction("CREATE TABLE t(i INTEGER PRIMARY KEY, x, y)");
     applier.apply(&pages, size);
     assert_eq!(db.query_row("SELECT count(*) FROM t", [], |r| r.get::<_, i64>(0)).unwrap(), 0);
-    // Beyond the first region, and the second.
+    // Write enough frames to go beyond the second region.
     let mut frames = 0;
     for round in 1..=3_i64 {
         let (pages, size) = source.transaction(
@@ -145,7 +145,7 @@ fn sqlite_reads_and_continues_what_was_appended() {
     let copy = open(&copy);
     assert_eq!(sum(&copy), expected);
     check(&copy);
-    // And a checkpoint by SQLite of what these functions entered.
+    // SQLite can also checkpoint the appended frames.
     db.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)").unwrap();
     assert_eq!(sum(&db), expected);
     check(&db);
@@ -202,9 +202,9 @@ fn readers_see_whole_transactions() {
     });
 }
 
-/// Rule 3: an index that the daemon built from the WAL is taken by SQLite as it is.
+/// Rule 3: SQLite accepts a wal-index that the daemon built from the WAL.
 #[test]
-fn an_initialised_index_is_taken() {
+fn sqlite_accepts_an_initialised_index() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("live.db");
     let db = open(&path);

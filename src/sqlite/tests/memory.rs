@@ -63,7 +63,7 @@ impl LiveMemory {
         }
     }
 
-    /// Where `bytes` bytes stand, which the file has.
+    /// A pointer to a value at this offset, which must be within the file.
     fn at<T>(&self, region: usize, byte: usize) -> *mut T {
         assert!(region < self.regions() && byte + size_of::<T>() <= REGION_SIZE);
         self.map.as_mut_ptr().wrapping_add(region * REGION_SIZE + byte).cast()

@@ -40,7 +40,7 @@ impl Database {
         self.append_as(decoder, entry, None, may_restart)
     }
 
-    /// Appends a transaction. `snapshot_of`: it is a snapshot of this incarnation.
+    /// Appends a transaction. `snapshot_of` is set if the transaction is a snapshot, and names its incarnation.
     pub(super) fn append_as(
         &self,
         mut source: impl PageSource,
@@ -103,7 +103,11 @@ impl Database {
         };
         let expected = Position { txid: header.max_txid, checksum };
         if preview.position != expected {
-            return Err(self.diverged("what a transaction leads to", expected, preview.position));
+            return Err(self.diverged(
+                "the position after a transaction",
+                expected,
+                preview.position,
+            ));
         }
         let (tip, first, frames) =
             writer.finish().map_err(|e| self.io("appending frames", "wal", e))?;
@@ -126,7 +130,7 @@ impl Database {
         state.head =
             HistoryPoint { entry, position: expected, pages: header.commit, tip: Some(tip) };
         state.visible = state.head;
-        self.keep_points(&state);
+        self.save_progress(&state);
         Ok(expected)
     }
 

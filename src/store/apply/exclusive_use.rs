@@ -1,7 +1,7 @@
-//! A WAL that one application has to itself (`locking_mode=EXCLUSIVE`, or the last connection).
+//! Supports an application that has exclusive use of a WAL (`locking_mode=EXCLUSIVE`, or the last connection).
 //!
-//! With the mode set before its first access, SQLite neither opens the wal-index nor looks at it again: it reads the
-//! WAL file once, and keeps an index in memory. The daemon keeps the shared one for it.
+//! If that mode is set before the first access, SQLite never uses the wal-index. It reads the WAL file once, and keeps
+//! an index in memory. The daemon maintains the shared wal-index on its behalf.
 
 use std::os::unix::fs::FileExt;
 
@@ -12,24 +12,25 @@ use crate::store::database::Database;
 use crate::store::error::StoreError;
 
 impl Database {
-    /// The application will read the WAL file to its end. It finds what the wal-index has, no more and no less.
+    /// Makes the WAL file hold exactly the frames that the wal-index has, because the application will read it to its
+    /// end.
     ///
     /// # Errors
-    /// The disk's.
+    /// The file system reports an error.
     pub fn match_wal_to_index(&self) -> Result<(), StoreError> {
         let tip = self.wal_tip()?;
         if let Some(tip) = tip {
-            self.mend_checksums(tip)?;
+            self.repair_checksums(tip)?;
         }
         let end = tip.map_or(0, |tip| frame_offset(tip.page_size, tip.frame + 1));
         self.files()?.wal.set_len(end).map_err(|e| self.io("truncating", "wal", e))
     }
 
-    /// SQLite stops at the first frame with a wrong checksum. A writer that outgrew its cache leaves committed frames
-    /// without one, if it is killed or of an older version.
-    fn mend_checksums(&self, last: WalTip) -> Result<(), StoreError> {
+    /// Repairs frame checksums, because SQLite stops at the first wrong one. A writer that outgrew its cache leaves
+    /// committed frames without a checksum if it is killed or uses an older SQLite.
+    fn repair_checksums(&self, last: WalTip) -> Result<(), StoreError> {
         let wal = &self.files()?.wal;
-        let failed = |e| self.io("mending checksums", "wal", e);
+        let failed = |e| self.io("repairing frame checksums", "wal", e);
         let mut start = [0; HEADER_SIZE];
         wal.read_exact_at(&mut start, 0).map_err(failed)?;
         let mut tip = WalHeader::parse(&start).map_err(|e| self.invalid(e.to_string()))?.tip();
@@ -50,7 +51,8 @@ impl Database {
         wal_index::write_header(&view, &live).map_err(|e| self.index(e))
     }
 
-    /// The application has committed up to `tip`, or begun the WAL anew there: it does not tell the wal-index.
+    /// Updates the wal-index after the application has committed up to `tip` or restarted the WAL there. The
+    /// application does not do that itself.
     ///
     /// # Errors
     /// The wal-index cannot be written.
@@ -64,7 +66,7 @@ impl Database {
         self.publish_if_needed()
     }
 
-    /// The application has copied all of the WAL into the database file.
+    /// Records in the wal-index that the application has copied all of the WAL into the database file.
     ///
     /// # Errors
     /// The wal-index cannot be written.
@@ -74,7 +76,8 @@ impl Database {
         wal_index::set_backfill(&view, live.max_frame).map_err(|e| self.index(e))
     }
 
-    /// The application has copied all of the WAL into the database file, and will cut it.
+    /// Empties the wal-index, because the application has copied all of the WAL into the database file and will
+    /// truncate it.
     ///
     /// # Errors
     /// The wal-index cannot be written.

@@ -42,8 +42,7 @@ impl Database {
         self.check_header(&header, false)?;
         self.empty_wal()?;
 
-        // First beside the file, so that nobody sees anything of a transaction that turns out to be
-        // wrong.
+        // Write to an overlay first, so that nobody sees anything of a transaction that turns out to be wrong.
         let files = self.files()?;
         let main = &files.main;
         let mut overlay = Overlay::new(self.len()?);
@@ -71,10 +70,14 @@ impl Database {
         };
         let expected = Position { txid: header.max_txid, checksum: trailer.post_apply };
         if preview.position != expected {
-            return Err(self.diverged("what a transaction leads to", expected, preview.position));
+            return Err(self.diverged(
+                "the position after a transaction",
+                expected,
+                preview.position,
+            ));
         }
         self.write_down(&overlay)?;
-        // Rule 16: before anyone can take the locks that make it reachable.
+        // Rule 16: tell the kernel before anyone can take the locks that make the new pages readable.
         self.tell_end()?;
         self.invalidate(&overlay);
         self.adopt_in_place(&preview, entry, None)?;
@@ -82,10 +85,10 @@ impl Database {
         Ok(expected)
     }
 
-    /// Writes a committed transaction into the database file. Rule 10: the log's mark is durable before.
+    /// Writes a committed transaction into the database file. Syncs the log's committed mark first (Rule 10).
     pub(in crate::store) fn write_down(&self, overlay: &Overlay) -> Result<(), StoreError> {
         self.sync_mark()?;
-        self.keep_that_file_changes();
+        self.save_pending_file_write();
         let files = self.files()?;
         let readers = self.state().watches.readers();
         for reader in readers {
@@ -96,7 +99,8 @@ impl Database {
         overlay.write_down(&files.main).map_err(|e| self.io("writing", "database", e))
     }
 
-    /// The header that programs see has changed, whether the transaction wrote the first page or not.
+    /// Drops the header from the kernel's cache if this node has left WAL mode. Programs then see a change counter that
+    /// moves with every transaction, whether it wrote the first page or not.
     pub(in crate::store) fn show_counter(&self) {
         if self.is_wal_left() {
             self.cache().invalidate(0, 1);
@@ -122,7 +126,7 @@ impl Database {
         state.head =
             HistoryPoint { entry, position: preview.position, pages: preview.pages, tip: None };
         state.visible = state.head;
-        self.keep_points(&state);
+        self.save_progress(&state);
         Ok(())
     }
 
@@ -153,9 +157,8 @@ impl Database {
         }
     }
 
-    /// Writes a replayed transaction straight into the file, because nobody reads it yet. The log's
-    /// committed mark covers the entry before (Rule 10): the next start replays the log only up to
-    /// that mark.
+    /// Writes a replayed transaction straight into the file, because nobody reads it yet. The log's committed mark must
+    /// cover the entry first (Rule 10), because the next start replays the log only up to that mark.
     fn replay(&self, ltx: impl Read, entry: EntryId) -> Result<Position, StoreError> {
         let mut decoder = Decoder::new(ltx).map_err(|e| self.ltx(e))?;
         let header = *decoder.header();

@@ -1,4 +1,4 @@
-//! A snapshot that lies beside the files of an older state of the database.
+//! A received snapshot that is stored beside the files of an older state of the database.
 //!
 //! The pages of a snapshot come from log entries that this node never had. If a crash left only
 //! some of them in the database file, the node could not complete it from its own log (Rule 9). So
@@ -77,7 +77,7 @@ impl Database {
     ) -> Result<IncomingSnapshot, StoreError> {
         let path = self.pinned_path(entry.index);
         let kept = durable::write_with(&path, |file| io::copy(&mut ltx, file).map(|_| ()));
-        kept.map_err(io_at("keeping a snapshot", &path))?;
+        kept.map_err(io_at("storing a snapshot", &path))?;
         Ok(IncomingSnapshot::Ltx(path))
     }
 
@@ -88,8 +88,8 @@ impl Database {
         entry: EntryId,
     ) -> Result<IncomingSnapshot, StoreError> {
         let path = self.pinned_pages_path(entry.index);
-        // It comes from the folder of the Raft log, which may be on another disk.
-        durable::take(&pages.path, &path).map_err(io_at("keeping a snapshot", &path))?;
+        // It comes from the directory of the Raft log, which may be on another disk.
+        durable::take(&pages.path, &path).map_err(io_at("storing a snapshot", &path))?;
         Ok(IncomingSnapshot::Pages(PageFile { path, ..*pages }))
     }
 

@@ -113,7 +113,7 @@ impl Database {
         let preview = self.state().table.preview(&changes, header.base(), header.max_txid);
         let expected = Position { txid: header.max_txid, checksum };
         if preview.position != expected {
-            return Err(self.diverged("what a snapshot leads to", expected, preview.position));
+            return Err(self.diverged("the position after a snapshot", expected, preview.position));
         }
         // Rule 7: once the record names the snapshot, nothing may fail.
         let (have, end) = (self.len()?, u64::from(header.commit) * u64::from(header.page_size));
@@ -122,7 +122,7 @@ impl Database {
         self.sync_mark()?;
         let _recording = self.record_snapshot(&preview, entry, incarnation)?;
         self.write_changed_pages(snapshot, &changes)?;
-        // Rule 16: before anyone can take the locks that make it reachable.
+        // Rule 16: tell the kernel before anyone can take the locks that make the new pages readable.
         self.tell_end()?;
         self.cache().invalidate(0, 0);
         self.adopt_in_place(&preview, entry, Some(incarnation))?;

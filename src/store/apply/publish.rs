@@ -42,17 +42,18 @@ impl Database {
         }
         let mut state = self.state();
         state.visible = state.head;
-        self.keep_points(&state);
+        self.save_progress(&state);
         Ok(())
     }
 
-    /// An application makes its transaction visible itself, and need not tell: it does so in the wal-index.
+    /// Notices that an application has made its transaction visible. It does that in the wal-index, without telling the
+    /// daemon.
     pub(in crate::store) fn see_published(&self, state: &mut State) {
         let Some(tip) = state.head.tip.filter(|_| !state.is_published()) else { return };
         let live = self.view().and_then(|view| self.live_header(&view));
         if live.is_ok_and(|live| live.salts == tip.salts && live.max_frame >= tip.frame) {
             state.visible = state.head;
-            self.keep_points(state);
+            self.save_progress(state);
         }
     }
 

@@ -19,7 +19,8 @@ impl Database {
 
     /// Cuts the database file to its committed size, for an application's checkpoint.
     pub fn truncate_checkpointed(&self, len: u64) -> Result<(), StoreError> {
-        // With exclusive use it begins the WAL anew next, without a lock. The wal-index no longer shows its commit then.
+        // An application with exclusive use restarts the WAL next, without a lock. After that, the wal-index no longer
+        // shows its commit.
         self.see_published(&mut self.state());
         self.files()?
             .main

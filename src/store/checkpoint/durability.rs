@@ -81,10 +81,9 @@ impl Database {
         }
     }
 
-    /// Makes all transactions of entries up to `up_to` durable in this database, so that the log
-    /// can be purged up to there (Rule 11). It runs a checkpoint, syncs the file and its folder,
-    /// and then writes the record. Often that covers later entries, too; [`Database::record`]
-    /// tells.
+    /// Makes all transactions of entries up to `up_to` durable in this database, so that the log can be purged up to
+    /// there (Rule 11). It runs a checkpoint, syncs the file and its directory, and then writes the record. Often that
+    /// covers later entries, too; [`Database::record`] tells.
     ///
     /// A reader can keep frames from being copied into the database file. Their pages are then
     /// written to a separate "pinned" file that the record names, if they are at most `pinned_cap`
@@ -148,7 +147,7 @@ impl Database {
         let sums = self.state().sums.to_sync();
         let synced = sums.and_then(|sums| sums.map_or(Ok(()), |sums| sums.sync_data()));
         synced.map_err(io_at("syncing the checksums in", &folder))?;
-        durable::sync_folder(&folder).map_err(io_at("syncing the folder", &folder))?;
+        durable::sync_folder(&folder).map_err(io_at("syncing the directory", &folder))?;
         self.replace_record(record)
     }
 

@@ -1,4 +1,4 @@
-//! Ends the WAL of a database that one application has to itself.
+//! Ends the WAL of a database of which one application has exclusive use.
 
 use std::os::unix::fs::FileExt;
 
@@ -9,11 +9,11 @@ use crate::store::files::shm::View;
 use crate::store::read::reader::PageLocations;
 
 impl Database {
-    /// The application removes the WAL. What it has not copied into the database file, this does. Returns whether that
-    /// was something.
+    /// Handles the removal of the WAL by the application. Copies the frames that it has not copied into the database
+    /// file, and returns whether there were any.
     ///
     /// # Errors
-    /// The disk's. The WAL goes on.
+    /// The file system reports an error. The WAL then stays in use.
     pub fn end_wal(&self) -> Result<bool, StoreError> {
         self.publish_if_needed()?;
         let view = self.view()?;

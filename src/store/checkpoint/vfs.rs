@@ -63,11 +63,11 @@ struct Target {
     /// The connection's owner in the daemon's lock table.
     owner: u64,
     since: Instant,
-    progress: Mutex<Progress>,
+    progress: Mutex<CheckpointProgress>,
 }
 
 #[derive(Default)]
-struct Progress {
+struct CheckpointProgress {
     /// Keeps the wal-index mapped, because SQLite has pointers into it until the connection is
     /// closed.
     view: Option<View>,
@@ -92,7 +92,7 @@ fn targets() -> MutexGuard<'static, HashMap<String, Arc<Target>>> {
 /// How much a checkpoint does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CheckpointMode {
-    /// Copies what readers allow. A writer can go on.
+    /// Copies as much as readers allow, and does not block a writer.
     Passive,
     /// SQLite takes byte 120, copies all of the WAL and waits until no reader uses it, so that the
     /// next writer restarts the WAL.
@@ -460,7 +460,7 @@ unsafe extern "C" fn truncate(file: *mut ffi::sqlite3_file, size: ffi::sqlite3_i
         return ffi::SQLITE_IOERR_TRUNCATE;
     }
     if kind == Kind::Database {
-        // Rule 16: before nBackfill tells readers to use the file.
+        // Rule 16: drop these pages from the cache before `nBackfill` tells readers to use the file.
         target.database.cache().invalidate(size, 0);
     }
     ffi::SQLITE_OK

@@ -27,7 +27,7 @@ const GONE: &[u8] =
     b"This file lay in the bare mount point of litefs-py, held nothing, and was taken away \
                       when the databases were mounted: open the database anew.\n";
 
-/// What is in the folder.
+/// What is in the directory.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Bare {
     /// Paths of empty databases.
@@ -36,10 +36,10 @@ pub struct Bare {
     pub rest: Vec<String>,
 }
 
-/// Lists the folder. Changes nothing.
+/// Lists the directory. Changes nothing.
 ///
 /// # Errors
-/// The folder cannot be read.
+/// The directory cannot be read.
 pub fn look(folder: &Path) -> io::Result<Bare> {
     let mut bare = Bare::default();
     for entry in std::fs::read_dir(folder)? {
@@ -59,10 +59,10 @@ pub fn look(folder: &Path) -> io::Result<Bare> {
     Ok(bare)
 }
 
-/// Removes empty databases, if the folder has nothing else. Otherwise removes nothing.
+/// Removes empty databases, if the directory has nothing else. Otherwise removes nothing.
 ///
 /// # Errors
-/// The folder cannot be read or changed.
+/// The directory cannot be read or changed.
 pub fn clear(folder: &Path) -> io::Result<Left> {
     let Bare { nothing, rest } = look(folder)?;
     if !rest.is_empty() {
@@ -80,7 +80,7 @@ pub fn clear(folder: &Path) -> io::Result<Left> {
     Ok(Left::Nothing)
 }
 
-/// What [`clear`] has left in the folder.
+/// What [`clear`] has left in the directory.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Left {
     Nothing,
@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_holds_nothing_is_taken_away_and_who_has_it_open_is_told() {
+    fn empty_databases_are_removed_and_open_connections_get_an_error() {
         let folder = tempfile::tempdir().unwrap();
         let at = |name: &str| folder.path().join(name);
         assert_eq!(clear(folder.path()).unwrap(), Left::Nothing);
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn what_holds_anything_stays_with_all_beside_it() {
+    fn nothing_is_removed_if_any_file_has_content() {
         for (name, statement) in [
             ("table.db", "CREATE TABLE t(x)"),
             ("version.db", "PRAGMA user_version = 1"),

@@ -1,4 +1,4 @@
-//! What can go wrong with an SQLite database outside the store.
+//! The errors for SQLite databases outside the store.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use crate::sqlite::HeaderError;
 /// Why the database cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum SqliteFileError {
-    #[error("the content of {} cannot be replaced, and stays: {why}", path.display())]
+    #[error("the content of {} cannot be replaced, and is unchanged: {why}", path.display())]
     Replace { path: PathBuf, why: String },
     #[error("cannot {what} {}: {source}", path.display())]
     Io { what: &'static str, path: PathBuf, source: io::Error },

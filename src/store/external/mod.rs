@@ -1,5 +1,4 @@
-//! SQLite databases that no node serves: files to import, folders of stopped nodes, leftovers in
-//! the mount point.
+//! SQLite databases that no node serves: files to import, directories of stopped nodes, leftovers in the mount point.
 
 pub mod bare;
 pub mod committed_frames;

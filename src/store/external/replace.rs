@@ -1,4 +1,4 @@
-//! Puts the content of an SQLite file in the place of a database that programs may have open.
+//! Replaces the content of a database that programs may have open with that of an SQLite file.
 
 use std::path::Path;
 use std::thread::sleep;
@@ -10,21 +10,21 @@ use rusqlite::{Connection, OpenFlags};
 use super::error::SqliteFileError;
 use super::sqlite_check::read_schema;
 
-/// Between two tries while others use the database.
+/// The pause between two attempts while other connections use the database.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Does it in one transaction, as any program would. `into` is made if it is missing. `before` runs when the transaction
-/// has the write lock; if it fails, nothing is replaced.
+/// Replaces the content in one transaction, as any program would. Creates `into` if it is missing. `before` runs when
+/// the transaction has the write lock. If it fails, nothing is replaced.
 ///
 /// # Errors
-/// Others use the database past `patience`, or SQLite fails.
+/// Other connections use the database for longer than `timeout`, or SQLite fails.
 pub fn replace<T, E>(
     from: &Path,
     into: &Path,
-    patience: Duration,
+    timeout: Duration,
     before: impl Fn() -> Result<T, E>,
 ) -> Result<Result<T, E>, SqliteFileError> {
-    try_replace(from, into, patience, before)
+    try_replace(from, into, timeout, before)
         .map_err(|error| SqliteFileError::Replace { path: into.to_owned(), why: error.to_string() })
 }
 
@@ -41,12 +41,12 @@ pub fn opens_as_database(path: &Path) -> bool {
 fn try_replace<T, E>(
     from: &Path,
     into: &Path,
-    patience: Duration,
+    timeout: Duration,
     before: impl Fn() -> Result<T, E>,
 ) -> rusqlite::Result<Result<T, E>> {
     let source = Connection::open(from)?;
     let mut database = Connection::open(into)?;
-    database.busy_timeout(patience)?;
+    database.busy_timeout(timeout)?;
     let text = |of: &Connection, pragma: &str| {
         of.pragma_query_value(None, pragma, |row| row.get::<_, rusqlite::types::Value>(0))
     };
@@ -56,7 +56,7 @@ fn try_replace<T, E>(
     if leaves_wal {
         database.pragma_update(None, "journal_mode", "delete")?;
     }
-    let copied = copy(&source, &mut database, patience, before);
+    let copied = copy(&source, &mut database, timeout, before);
     if leaves_wal {
         database.pragma_update(None, "journal_mode", "wal")?;
     }
@@ -66,21 +66,21 @@ fn try_replace<T, E>(
 fn copy<T, E>(
     source: &Connection,
     into: &mut Connection,
-    patience: Duration,
+    timeout: Duration,
     before: impl Fn() -> Result<T, E>,
 ) -> rusqlite::Result<Result<T, E>> {
     let copy = Backup::new(source, into)?;
     // A step of no pages takes the write lock, and keeps it (`sqlite3_backup_step`).
-    step(&copy, 0, patience)?;
+    step(&copy, 0, timeout)?;
     let outcome = before();
     if outcome.is_ok() {
-        step(&copy, -1, patience)?;
+        step(&copy, -1, timeout)?;
     }
     Ok(outcome)
 }
 
-fn step(copy: &Backup<'_, '_>, pages: i32, patience: Duration) -> rusqlite::Result<()> {
-    let deadline = Instant::now() + patience;
+fn step(copy: &Backup<'_, '_>, pages: i32, timeout: Duration) -> rusqlite::Result<()> {
+    let deadline = Instant::now() + timeout;
     loop {
         match copy.step(pages)? {
             StepResult::Done | StepResult::More => return Ok(()),

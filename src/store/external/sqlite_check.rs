@@ -18,15 +18,15 @@ const CHECK_CACHE_KIB: u32 = 16 << 10;
 /// journal beside it, and writes nothing.
 ///
 /// # Errors
-/// What SQLite found.
+/// SQLite found the file damaged.
 pub fn quick_check(path: &Path) -> Result<(), SqliteFileError> {
     let damaged = |why: String| SqliteFileError::Damaged { path: path.to_owned(), why };
     let found = run_quick_check(path).map_err(|error| damaged(error.to_string()))?;
     found.map(damaged).map_or(Ok(()), Err)
 }
 
-/// What [`quick_check`] finds. SQLite cannot check a database that needs a collation or a function of its application,
-/// and says `SQLITE_ERROR` then: that is no corruption.
+/// Returns the corruption that [`quick_check`] finds. SQLite cannot check a database that needs a collation or a
+/// function of its application. It then reports `SQLITE_ERROR`, which does not count as corruption.
 pub fn find_corruption(path: &Path) -> Option<String> {
     run_quick_check(path).unwrap_or_else(|error| {
         let is_unchecked = matches!(error.sqlite_error_code(), None | Some(ErrorCode::Unknown));
@@ -68,7 +68,7 @@ fn run_quick_check(path: &Path) -> rusqlite::Result<Option<String>> {
 /// the names that SQLite expects.
 ///
 /// # Errors
-/// What SQLite found.
+/// SQLite cannot open the database or roll the transaction back.
 pub fn play_back(path: &Path) -> Result<(), SqliteFileError> {
     if !is_hot(&beside(path, "-journal"))? {
         return Ok(());

@@ -31,7 +31,7 @@ pub struct SqliteFile {
     wal: PathBuf,
     journal: PathBuf,
     main: File,
-    /// Of the file and its WAL when they were opened.
+    /// The stamps of the file and its WAL when they were opened.
     stamps: [Stamp; 2],
     frames: Option<CommittedFrames>,
     header: DatabaseHeader,
@@ -51,7 +51,7 @@ impl SqliteFile {
     /// Opens a database with the WAL and the journal that SQLite would find beside it.
     ///
     /// # Errors
-    /// It is no database, cannot be read, or has an unfinished transaction.
+    /// The file is not a database, cannot be read, or has an unfinished transaction.
     pub fn open(path: &Path) -> Result<Self, SqliteFileError> {
         Self::open_parts(path, &beside(path, "-wal"), &beside(path, "-journal"))
     }
@@ -69,12 +69,12 @@ impl SqliteFile {
         journal: &Path,
         until: Option<WalSpan>,
     ) -> Result<Self, SqliteFileError> {
-        // First, so that `is_unchanged` notices every write from here on.
+        // Take the stamps first, so that `is_unchanged` notices every write from here on.
         let stamps = [stamp(path)?, stamp(wal)?];
         let main = File::open(path).map_err(SqliteFileError::io("open", path))?;
         let info = main.metadata().map_err(SqliteFileError::io("read", path))?;
         if !info.is_file() {
-            let source = io::Error::new(io::ErrorKind::InvalidInput, "it is no file");
+            let source = io::Error::new(io::ErrorKind::InvalidInput, "it is not a regular file");
             return Err(SqliteFileError::io("read", path)(source));
         }
         if is_hot(journal)? {
@@ -173,7 +173,7 @@ impl SqliteFile {
         Reader { database: self, offset: 0 }
     }
 
-    /// Bytes of a page.
+    /// The page size in bytes.
     pub fn page_size(&self) -> u32 {
         self.header.page_size
     }
@@ -196,7 +196,7 @@ impl SqliteFile {
     /// The checksum of the database, as LTX and LiteFS define it.
     ///
     /// # Errors
-    /// It cannot be read.
+    /// The database cannot be read.
     pub fn checksum(&self) -> Result<Checksum, SqliteFileError> {
         let mut sum = Checksum(Checksum::FLAG);
         self.each_page(|pgno, page| {

@@ -9,7 +9,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::store::error::{StoreError, io_at};
 
-/// Bytes from which on a removed file is freed by a thread of its own.
+/// A removed file of at least this many bytes is freed by a separate thread.
 const LARGE: u64 = 64 << 20;
 
 /// Reads from `offset` until the buffer is full or the file ends. Returns the number of bytes read.
@@ -52,8 +52,8 @@ pub fn remove_if_there(path: &Path) -> io::Result<()> {
     }
 }
 
-/// A file that is so large that its file system takes long to free it: half a second for a GB. It does so when the
-/// last descriptor is closed.
+/// Opens the file if it is so large that freeing it takes long, about half a second for each GB. The file system frees
+/// it when the last descriptor is closed.
 fn large_content(path: &Path) -> Option<File> {
     let is_large =
         fs::symlink_metadata(path).is_ok_and(|meta| meta.is_file() && meta.len() >= LARGE);

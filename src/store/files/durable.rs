@@ -1,4 +1,4 @@
-//! Durable changes to files and folders: they survive a power loss once the call has returned.
+//! Durable changes to files and directories: they survive a power loss once the call has returned.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -36,13 +36,13 @@ pub fn take(from: &Path, to: &Path) -> io::Result<()> {
             fs::remove_file(from)
         }
         Err(error) => Err(error),
-        // A power loss may undo the whole move until both folders are synced.
+        // A power loss may undo the whole move until both directories are synced.
         Ok(()) => sync_parent(to).and_then(|()| sync_parent(from)),
     }
 }
 
-/// Makes a folder and its parents, if they do not exist. Also syncs a folder that exists, because
-/// the process that made it may have crashed before the sync.
+/// Makes a directory and its parents, if they do not exist. Also syncs a directory that exists, because the process
+/// that made it may have crashed before the sync.
 pub fn make_folder(path: &Path) -> io::Result<()> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     let there = path.is_dir();
@@ -54,13 +54,13 @@ pub fn make_folder(path: &Path) -> io::Result<()> {
         }
     }
     match sync_parent(path) {
-        // The user may not be allowed to open the parent of a folder that exists.
+        // The user may not be allowed to open the parent of a directory that exists.
         Err(error) if there && error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         synced => synced,
     }
 }
 
-/// Tells btrfs to overwrite new files in this folder in place (`chattr +C`).
+/// Tells btrfs to overwrite new files in this directory in place (`chattr +C`).
 ///
 /// Otherwise btrfs writes every change to a new place. On a full disk that fails even where space
 /// was reserved, and a process that writes to a memory mapping gets a SIGBUS (Rule 7). btrfs then
@@ -75,12 +75,12 @@ pub fn overwrite_in_place(folder: &Path) {
     }
 }
 
-/// Makes the folder's entries durable.
+/// Makes the directory's entries durable.
 pub fn sync_folder(folder: &Path) -> io::Result<()> {
     File::open(folder)?.sync_all()
 }
 
-/// Makes the entry of `path` in its folder durable.
+/// Makes the entry of `path` in its directory durable.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     sync_folder(parent.unwrap_or(Path::new(".")))

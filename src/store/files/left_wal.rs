@@ -6,14 +6,14 @@ use std::path::Path;
 use super::bytes::remove_if_there;
 use crate::store::error::{StoreError, io_at};
 
-/// Its presence in a database's folder says so.
+/// This file exists in a database's directory if programs have left WAL mode.
 const FILE: &str = "rollback";
 
 pub fn was_left(folder: &Path) -> bool {
     folder.join(FILE).exists()
 }
 
-/// If it gets lost, the programs find the database in WAL mode again.
+/// Creates or removes the marker. It is not synced: if it is lost, programs find the database in WAL mode again.
 pub fn keep(folder: &Path, left: bool) -> Result<(), StoreError> {
     let path = folder.join(FILE);
     if left {

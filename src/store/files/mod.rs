@@ -6,10 +6,10 @@
 pub mod bytes;
 pub mod durable;
 pub mod left_wal;
-pub mod live_file;
 pub mod open_files;
 pub mod overlay;
 pub mod page_file;
 pub mod periodic_sync;
+pub mod restart_file;
 pub mod shm;
 pub mod wal_writer;

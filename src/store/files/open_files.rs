@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::bytes::{file_len, read_full, remove_if_there};
-use super::live_file::LiveFile;
+use super::restart_file::RestartFile;
 use super::shm::{Shm, View};
 use crate::core::JournalMode;
 use crate::sqlite::wal_index::{self, REGION_SIZE};
@@ -21,8 +21,8 @@ pub struct OpenFiles {
     pub(in crate::store) main: File,
     pub(in crate::store) wal: File,
     pub(in crate::store) shm: Shm,
-    /// What the next daemon needs to go on with these files.
-    pub(in crate::store) live: LiveFile,
+    /// The state that the next daemon needs to resume with these files.
+    pub(in crate::store) restart: RestartFile,
 }
 
 /// What is remembered of files that are closed. Their WAL is empty.
@@ -36,7 +36,7 @@ pub struct Closed {
 /// Whether the files of a database are open.
 pub struct Files {
     pub open: Option<Arc<OpenFiles>>,
-    /// As of when they were last closed.
+    /// The state of the files when they were last closed.
     pub closed: Closed,
     /// The number in the name of the next wal-index. No number is used twice (Rule 3).
     pub generation: u64,
@@ -54,32 +54,32 @@ impl OpenFiles {
         let making = |e| io_at("making the wal-index", &path)(e);
         let shm = Shm::create(&path).map_err(making)?;
         init(&shm.view().map_err(making)?, page_size(&main), len).map_err(making)?;
-        let path = live_path(folder, generation);
-        let live = LiveFile::create(&path).map_err(io_at("making", &path))?;
-        Ok(Self { main, wal, shm, live })
+        let path = restart_file_path(folder, generation);
+        let restart = RestartFile::create(&path).map_err(io_at("making", &path))?;
+        Ok(Self { main, wal, shm, restart })
     }
 
-    /// Opens the files as a daemon has left them that has ended. Applications have them open.
+    /// Opens the files that the previous daemon left. Applications still have them open.
     pub(in crate::store) fn reopen(folder: &Path, generation: u64) -> Result<Self, StoreError> {
         let (main, wal) = (open(&folder.join("database"))?, open(&folder.join("wal"))?);
         let path = folder.join(format!("shm-{generation}"));
         let shm = Shm::reopen(&path).map_err(io_at("opening the wal-index", &path))?;
-        let path = live_path(folder, generation);
-        let live = LiveFile::reopen(&path).map_err(io_at("opening", &path))?;
-        Ok(Self { main, wal, shm, live })
+        let path = restart_file_path(folder, generation);
+        let restart = RestartFile::reopen(&path).map_err(io_at("opening", &path))?;
+        Ok(Self { main, wal, shm, restart })
     }
 
-    /// Removes what belongs to these open files alone, after they were closed: the next ones get a new wal-index.
+    /// Removes the restart file and the wal-index after the files were closed. The next open creates new ones.
     ///
     /// # Errors
-    /// The disk's.
+    /// The file system reports an error.
     pub fn remove_index(&self) -> Result<(), StoreError> {
-        // In this order: the next daemon would go on with both.
-        let both = [self.live.path(), self.shm.path()];
+        // The restart file goes first, because the next daemon would resume from it and need the wal-index.
+        let both = [self.restart.path(), self.shm.path()];
         both.into_iter().try_for_each(|path| remove_if_there(path).map_err(io_at("removing", path)))
     }
 
-    /// Applications that still have the database open get `SQLITE_CANTOPEN` from now on.
+    /// Invalidates the wal-index. Applications that still have the database open get `SQLITE_CANTOPEN` from now on.
     pub fn close_index(&self) -> std::io::Result<()> {
         self.shm.view().map(|view| view.close())
     }
@@ -96,11 +96,11 @@ impl OpenFiles {
     }
 }
 
-/// The name of a [`LiveFile`] begins with this. The generation of its wal-index follows.
-pub const LIVE: &str = "live-";
+/// The name of a [`RestartFile`] begins with this. The generation of its wal-index follows.
+pub const RESTART_FILE_PREFIX: &str = "live-";
 
-fn live_path(folder: &Path, generation: u64) -> PathBuf {
-    folder.join(format!("{LIVE}{generation}"))
+fn restart_file_path(folder: &Path, generation: u64) -> PathBuf {
+    folder.join(format!("{RESTART_FILE_PREFIX}{generation}"))
 }
 
 /// Opens a file for reading and writing, and creates it if necessary.
@@ -126,9 +126,9 @@ pub fn journal_mode(main: &File) -> std::io::Result<JournalMode> {
     Ok(if bytes == [2, 2] { JournalMode::Wal } else { JournalMode::Rollback })
 }
 
-/// Writes the wal-index of an empty WAL. Only the daemon does this, before anybody else has it open
-/// (Rule 3). `len`: of the database file, in bytes. Without the number of pages, SQLite would ask for the size of the
-/// file in each transaction (`pagerPagecount`).
+/// Writes the wal-index of an empty WAL. Only the daemon does this, before anybody else has it open (Rule 3). `len` is
+/// the size of the database file in bytes. Without the number of pages, SQLite would ask for the size of the file in
+/// each transaction (`pagerPagecount`).
 fn init(view: &View, page_size: u32, len: u64) -> Result<(), std::io::Error> {
     let header = IndexHeader {
         change: rand::random(),

@@ -33,19 +33,19 @@ pub struct Overlay {
     blocks: BTreeMap<u64, u32>,
     /// The next free index. Indexes of truncated blocks are not used again.
     next: u32,
-    kept: Kept,
+    storage: Storage,
 }
 
-enum Kept {
+enum Storage {
     Memory(Vec<u8>),
     Spilled(File),
 }
 
 impl Overlay {
-    /// For a file of `base` bytes.
+    /// Creates an empty overlay for a file of `base` bytes.
     pub fn new(base: u64) -> Self {
-        let (blocks, kept) = (BTreeMap::new(), Kept::Memory(Vec::new()));
-        Self { size: base, base, original: base, blocks, next: 0, kept }
+        let (blocks, storage) = (BTreeMap::new(), Storage::Memory(Vec::new()));
+        Self { size: base, base, original: base, blocks, next: 0, storage }
     }
 
     /// Size of the file with these writes, in bytes.
@@ -152,8 +152,9 @@ impl Overlay {
         below.set_len(self.size)
     }
 
-    /// Where the file is cut before the blocks are written. What they overwrite anyway stays: a program that finds the
-    /// file empty for a moment removes the WAL (`pagerOpenWalIfPresent`, pager.c).
+    /// The size to which the file is truncated before the blocks are written. Bytes that the blocks overwrite anyway
+    /// are not cut off, because a program that finds the file empty for a moment removes the WAL
+    /// (`pagerOpenWalIfPresent`, pager.c).
     fn cut(&self) -> u64 {
         let mut cut = self.base;
         while self.blocks.contains_key(&(cut / BLOCK as u64)) {
@@ -182,14 +183,14 @@ impl Overlay {
     fn read_block(&self, below: &File, number: u64, block: &mut [u8; BLOCK]) -> io::Result<()> {
         if let Some(&place) = self.blocks.get(&number) {
             let at = place as usize * BLOCK;
-            return match &self.kept {
-                Kept::Memory(bytes) => {
+            return match &self.storage {
+                Storage::Memory(bytes) => {
                     if let Some(from) = bytes.get(at..at + BLOCK) {
                         block.copy_from_slice(from);
                     }
                     Ok(())
                 }
-                Kept::Spilled(file) => file.read_exact_at(block, at as u64),
+                Storage::Spilled(file) => file.read_exact_at(block, at as u64),
             };
         }
         let offset = number * BLOCK as u64;
@@ -201,9 +202,9 @@ impl Overlay {
     fn keep(&mut self, folder: &Path, number: u64, block: &[u8; BLOCK]) -> io::Result<()> {
         let place = self.blocks.get(&number).copied().unwrap_or(self.next);
         let at = place as usize * BLOCK;
-        match &mut self.kept {
-            Kept::Spilled(file) => file.write_all_at(block, at as u64)?,
-            Kept::Memory(bytes) => {
+        match &mut self.storage {
+            Storage::Spilled(file) => file.write_all_at(block, at as u64)?,
+            Storage::Memory(bytes) => {
                 if bytes.len() < at + BLOCK {
                     bytes.resize(at + BLOCK, 0);
                 }
@@ -216,12 +217,12 @@ impl Overlay {
             self.blocks.insert(number, place);
             self.next += 1;
         }
-        if let Kept::Memory(bytes) = &self.kept
+        if let Storage::Memory(bytes) = &self.storage
             && bytes.len() > MEMORY_MAX
         {
             let file = temporary_file(folder)?;
             file.write_all_at(bytes, 0)?;
-            self.kept = Kept::Spilled(file);
+            self.storage = Storage::Spilled(file);
         }
         Ok(())
     }
@@ -318,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_written_anew_is_never_empty() {
+    fn a_rewritten_file_is_never_empty() {
         let (dir, below) = (tempfile::tempdir().unwrap(), file_of(&[1; 3 * BLOCK]));
         let mut overlay = Overlay::new(3 * BLOCK as u64);
         overlay.truncate(&below, dir.path(), 0).unwrap();
@@ -335,7 +336,7 @@ mod tests {
         for (at, part) in data.chunks(100_000).enumerate() {
             overlay.write(&below, dir.path(), at as u64 * 100_000, part).unwrap();
         }
-        assert!(matches!(overlay.kept, Kept::Spilled(_)));
+        assert!(matches!(overlay.storage, Storage::Spilled(_)));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
         let mut read = vec![0; data.len()];
         assert_eq!(overlay.read(&below, 0, &mut read).unwrap(), data.len());

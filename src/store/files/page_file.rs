@@ -15,7 +15,7 @@ const READ_AHEAD: usize = 1 << 20;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageFile {
     pub path: PathBuf,
-    /// Bytes.
+    /// In bytes.
     pub page_size: u32,
     pub pages: u32,
     pub position: Position,

@@ -23,7 +23,7 @@ impl<'a> PeriodicSync<'a> {
     /// Call this after each write, with the number of bytes written.
     ///
     /// # Errors
-    /// The disk's.
+    /// The file system reports an error.
     pub fn wrote(&mut self, bytes: usize) -> io::Result<()> {
         self.unsynced += bytes;
         if self.unsynced >= Self::INTERVAL_BYTES {

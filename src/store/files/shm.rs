@@ -23,7 +23,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 use crate::sqlite::IndexMemory;
 use crate::sqlite::wal_index::{self, REGION_SIZE, SLOTS, slot_offset};
 
-/// The name of a lock cache begins with this. It is such a file, too.
+/// The prefix of a lock cache's file name. A lock cache is an [`Shm`] file, too.
 pub const LOCK_CACHE: &str = "locks-";
 
 /// 32-bit words of a region.
@@ -84,7 +84,7 @@ impl Shm {
         Self::create_for(path, rustix::param::page_size())
     }
 
-    /// `page_size`: bytes of a page of memory.
+    /// `page_size` is the size of a memory page in bytes.
     fn create_for(path: &Path, page_size: usize) -> io::Result<Self> {
         let file = File::options().read(true).write(true).create_new(true).open(path)?;
         let backing = file.try_clone()?;
@@ -101,7 +101,7 @@ impl Shm {
         }
     }
 
-    /// Opens the file of a daemon that has ended. Applications go on using it.
+    /// Opens the file that the previous daemon left. Applications are still using it.
     pub fn reopen(path: &Path) -> io::Result<Self> {
         let file = File::options().read(true).write(true).open(path)?;
         let backing = file.try_clone()?;
@@ -209,9 +209,9 @@ impl Drop for Mapped {
     }
 }
 
-/// Invalidates the wal-index of a daemon that has ended, which applications may still have mapped.
-/// Their mount is dead. Without this, a connection that was reading at that time would see the old
-/// state for ever, and its writes would fail with "database is busy" (readers-go-on).
+/// Invalidates the wal-index of a previous daemon, which applications may still have mapped although their mount is
+/// dead. Otherwise a connection that was reading at that time would see the old state for ever, and its writes would
+/// fail with "database is busy" (readers-go-on).
 pub fn close(path: &Path) -> io::Result<()> {
     let file = File::options().write(true).open(path)?;
     // The file is mapped, so its size must not change.

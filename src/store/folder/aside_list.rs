@@ -15,13 +15,13 @@ use crate::store::record::Record;
 /// The longest reason that is read, in bytes.
 const WHY_BYTES_MAX: u64 = 4096;
 
-/// Numbers from here on in a folder's name are times, in seconds since 1970.
+/// Numbers from here on in a directory's name are times, in seconds since 1970.
 const EARLIEST_TIME: u64 = 1_000_000_000;
 
 /// A database that was set aside.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Aside {
-    /// Its folder. SQLite can open the file `database` in it.
+    /// Its directory. SQLite can open the file `database` in it.
     pub folder: PathBuf,
     /// `None`: its record is missing or damaged.
     pub record: Option<Record>,
@@ -29,35 +29,35 @@ pub struct Aside {
     pub bytes: u64,
 }
 
-/// Everything that was set aside together: one database, or all databases of a data folder.
+/// Everything that was set aside together: one database, or all databases of a data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Kept {
-    /// The name of its folder, by which users refer to it.
+pub struct AsideGroup {
+    /// The name of its directory, by which users refer to it.
     pub id: String,
     /// Seconds since 1970.
     pub since: u64,
     pub why: String,
     /// Size of all files, in bytes.
     pub bytes: u64,
-    pub databases: Vec<KeptDatabase>,
+    pub databases: Vec<AsideDatabase>,
 }
 
-/// One of these databases.
+/// A database in an [`AsideGroup`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KeptDatabase {
+pub struct AsideDatabase {
     /// `None`: its record is missing or damaged.
     pub record: Option<Record>,
     pub bytes: u64,
     folder: PathBuf,
 }
 
-/// Everything in `aside`, sorted by folder name.
-pub fn list(aside: &Path) -> Result<Vec<Kept>, StoreError> {
+/// Everything in `aside`, sorted by directory name.
+pub fn list(aside: &Path) -> Result<Vec<AsideGroup>, StoreError> {
     let found = folders(aside)?;
-    found.iter().filter(|folder| !is_incomplete(folder)).map(|folder| kept_in(folder)).collect()
+    found.iter().filter(|folder| !is_incomplete(folder)).map(|folder| group_in(folder)).collect()
 }
 
-/// Removes folders that a crash left incomplete.
+/// Removes directories that a crash left incomplete.
 pub fn remove_incomplete(aside: &Path) -> Result<(), StoreError> {
     for folder in folders(aside)?.iter().filter(|folder| is_incomplete(folder)) {
         fs::remove_dir_all(folder).map_err(io_at("removing", folder))?;
@@ -65,24 +65,23 @@ pub fn remove_incomplete(aside: &Path) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Removes a folder. If a crash interrupts that, the next start removes the rest.
-pub fn remove(aside: &Path, kept: &Kept) -> Result<(), StoreError> {
-    let folder = aside.join(&kept.id);
-    let gone = aside.join(format!("{INCOMPLETE}{}", kept.id));
+/// Removes a directory. If a crash interrupts that, the next start removes the rest.
+pub fn remove(aside: &Path, group: &AsideGroup) -> Result<(), StoreError> {
+    let folder = aside.join(&group.id);
+    let gone = aside.join(format!("{INCOMPLETE}{}", group.id));
     fs::rename(&folder, &gone).map_err(io_at("removing", &folder))?;
-    durable::sync_folder(aside).map_err(io_at("syncing the folder", aside))?;
+    durable::sync_folder(aside).map_err(io_at("syncing the directory", aside))?;
     fs::remove_dir_all(&gone).map_err(io_at("removing", &gone))
 }
 
-impl KeptDatabase {
-    /// The size of the database, and a reader for it. If it is no valid database, the file is read
-    /// as it is.
+impl AsideDatabase {
+    /// The size of the database, and a reader for it. If it is not a valid database, the file is read as it is.
     ///
     /// # Errors
-    /// They cannot be read.
+    /// The files cannot be read.
     pub fn open(&self) -> Result<(u64, Box<dyn Read + Send>), SqliteFileError> {
         let path = self.folder.join("database");
-        // In a data folder, the WAL still has the name that the daemon uses.
+        // In a data directory, the WAL still has the name that the daemon uses.
         let names = ["database-wal", "wal"].map(|name| self.folder.join(name));
         let wal = names.iter().find(|wal| wal.exists()).unwrap_or(&names[0]);
         // A journal never belongs to the database (Rule 8).
@@ -100,7 +99,7 @@ impl KeptDatabase {
     }
 }
 
-fn kept_in(folder: &Path) -> Result<Kept, StoreError> {
+fn group_in(folder: &Path) -> Result<AsideGroup, StoreError> {
     let id = folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let dbs = folder.join("dbs");
     let mut databases = Vec::new();
@@ -119,15 +118,15 @@ fn kept_in(folder: &Path) -> Result<Kept, StoreError> {
             .and_then(|file| file.take(WHY_BYTES_MAX).read_to_string(&mut why));
         if read.is_ok() { why } else { "not known".to_owned() }
     };
-    Ok(Kept { since: since(&id, folder), id, why, bytes: bytes_below(folder)?, databases })
+    Ok(AsideGroup { since: since(&id, folder), id, why, bytes: bytes_below(folder)?, databases })
 }
 
-fn database_in(folder: &Path) -> Result<KeptDatabase, StoreError> {
+fn database_in(folder: &Path) -> Result<AsideDatabase, StoreError> {
     let record = Record::read(&folder.join("record")).ok().flatten();
-    Ok(KeptDatabase { record, bytes: bytes_below(folder)?, folder: folder.to_owned() })
+    Ok(AsideDatabase { record, bytes: bytes_below(folder)?, folder: folder.to_owned() })
 }
 
-/// When it was set aside: the time in the folder's name, or else that of its last change.
+/// When it was set aside: the time in the directory's name, or else that of its last change.
 fn since(id: &str, folder: &Path) -> u64 {
     let numbers = id.rsplit('-').map_while(|part| part.parse::<u64>().ok());
     numbers.into_iter().find(|seconds| *seconds >= EARLIEST_TIME).unwrap_or_else(|| {
@@ -152,7 +151,7 @@ fn is_incomplete(folder: &Path) -> bool {
     folder.file_name().is_some_and(|name| name.to_string_lossy().starts_with(INCOMPLETE))
 }
 
-/// Reads the record and the size of a folder in `aside`.
+/// Reads the record and the size of a directory in `aside`.
 pub fn aside_in(folder: &Path) -> Result<Aside, StoreError> {
     let listing = |e| io_at("listing", folder)(e);
     let mut bytes = 0;
@@ -177,9 +176,9 @@ mod tests {
         assert!(at("strange") > EARLIEST_TIME, "its folder's");
     }
 
-    /// nothing-discarded: what is no database comes out as the bytes that lie there.
+    /// nothing-discarded: a file that is not a database is exported byte for byte.
     #[test]
-    fn what_does_not_open_comes_out_as_it_is() {
+    fn a_file_that_is_not_a_database_is_exported_unchanged() {
         let aside = tempfile::tempdir().unwrap();
         let folder = aside.path().join("app.db-1-1764300000");
         fs::create_dir(&folder).unwrap();

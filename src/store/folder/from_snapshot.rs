@@ -17,7 +17,7 @@ impl Store {
     /// checksum is compared with its position.
     ///
     /// # Errors
-    /// The disk's. `Diverged`: the checksum is wrong, and the file was removed.
+    /// The file system reports an error. `Diverged` means that the checksum is wrong, and the file was removed.
     pub fn create_from(
         &self,
         name: &DatabaseName,
@@ -54,7 +54,7 @@ impl Store {
     /// the meantime. The file goes back to `to`.
     ///
     /// # Errors
-    /// The disk's.
+    /// The file system reports an error.
     pub fn give_back(&self, database: &Database, to: &Path) -> Result<(), StoreError> {
         let file = database.folder().join("database");
         durable::take(&file, to).map_err(io_at("taking a snapshot back", &file))?;

@@ -1,11 +1,11 @@
-//! The folders on disk: the databases that a node serves, and those that were set aside.
+//! The directories on disk: the databases that a node serves, and those that were set aside.
 //!
 //! ```text
 //! dbs/<slot>/           database, wal, shm-<generation>, journal, record, pinned-<index>.ltx or .pages
 //! aside/<name>-<incarnation>-<seconds since 1970>/
 //!                       database, database-wal, record, why: SQLite can open it
 //! aside/<cluster>-<node>-<seconds since 1970>/
-//!                       a whole data folder: identity, raft, staged, dbs/<slot>/…
+//!                       a whole data directory: identity, raft, staged, dbs/<slot>/…
 //! ```
 
 mod aside_list;
@@ -19,7 +19,7 @@ mod slot_writer;
 mod stopped;
 mod store;
 
-pub use aside_list::{Aside, Kept, KeptDatabase};
+pub use aside_list::{Aside, AsideDatabase, AsideGroup};
 pub use recovery::Start;
 pub use set_aside_copy::ForeignDatabase;
 pub use set_aside_pages::PagesAside;

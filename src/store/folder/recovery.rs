@@ -11,9 +11,9 @@ use super::names::{GAVE_WAY, WHY, number};
 use crate::store::database::Database;
 use crate::store::error::{StoreError, io_at};
 use crate::store::files::bytes::remove_if_there;
-use crate::store::files::open_files::LIVE;
+use crate::store::files::open_files::RESTART_FILE_PREFIX;
 use crate::store::files::{durable, shm};
-use crate::store::points::{Points, forget_applied};
+use crate::store::progress::{AppliedState, forget_applied};
 use crate::store::record::Record;
 
 /// The largest number of threads that read databases.
@@ -27,11 +27,12 @@ const DATABASES_PER_THREAD: usize = 32;
 pub enum Start {
     /// No application has a database open.
     Afresh,
-    /// Applications may have had databases open since before, on a mount that has outlived its daemon.
-    GoesOn,
+    /// The daemon restarts under a mount that has outlived the previous daemon, so applications may have databases
+    /// open.
+    Resume,
 }
 
-/// The folder of one database, and its number.
+/// The directory of one database, and its number.
 pub struct Slot {
     pub id: u64,
     pub folder: PathBuf,
@@ -57,13 +58,13 @@ pub fn recover_all(slots: &[Slot], start: Start) -> Vec<Result<Option<Database>,
 }
 
 fn open_slot(slot: &Slot, start: Start) -> Result<Option<Database>, StoreError> {
-    if start == Start::GoesOn
-        && let Some(live) = Database::go_on(slot.id, &slot.folder)?
+    if start == Start::Resume
+        && let Some(resumed) = Database::resume(slot.id, &slot.folder)?
     {
-        return Ok(Some(live));
+        return Ok(Some(resumed));
     }
     let applied = match start {
-        Start::GoesOn => Points::of_closed(&slot.folder),
+        Start::Resume => AppliedState::of_closed(&slot.folder),
         Start::Afresh => None,
     };
     recover_at(slot.id, &slot.folder, applied)
@@ -77,7 +78,7 @@ pub fn recover(id: u64, folder: &Path) -> Result<Option<Database>, StoreError> {
 fn recover_at(
     id: u64,
     folder: &Path,
-    applied: Option<Points>,
+    applied: Option<AppliedState>,
 ) -> Result<Option<Database>, StoreError> {
     if applied.is_none() {
         forget_applied(folder)?;
@@ -89,15 +90,15 @@ fn recover_at(
         let reason = "it is missing, and the database is not empty".to_owned();
         return if empty { Ok(None) } else { Err(StoreError::Record { path, reason }) };
     };
-    let applied = applied.filter(|points| points.is_not_before(&record));
-    let incarnation = applied.as_ref().map_or(record.incarnation, |points| points.incarnation);
+    let applied = applied.filter(|progress| progress.is_not_before(&record));
+    let incarnation = applied.as_ref().map_or(record.incarnation, |progress| progress.incarnation);
     if incarnation.is_none() {
         return Ok(None);
     }
     remove_unnamed(folder, record.pinned)?;
     let is_ahead = applied.is_some();
     let database = Database::open_at(id, folder, generation, record, applied)?;
-    // Otherwise the file has later versions of the pinned pages.
+    // A file that is ahead of the record has later versions of the pinned pages.
     if !is_ahead {
         database.apply_pinned()?;
     }
@@ -120,8 +121,8 @@ fn remove_unnamed(folder: &Path, named: Option<u64>) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Removes files that must not survive a restart (Rule 9). Returns the highest generation of the
-/// shm files that were there, or 0.
+/// Removes the files that must not survive a fresh start (Rule 9). Returns the highest generation of the shm files that
+/// were there, or 0.
 fn discard(folder: &Path) -> Result<u64, StoreError> {
     durable::overwrite_in_place(folder);
     let mut generation = 0;
@@ -134,14 +135,17 @@ fn discard(folder: &Path) -> Result<u64, StoreError> {
         if shm.is_some() {
             shm::close(&path).map_err(io_at("closing", &path))?;
         }
-        // The files from `database-wal` on exist if the database was being set aside, or was taken
-        // back.
+        // `database-wal` and the two markers exist if the database was being set aside, or was taken back.
         let local = matches!(name, "wal" | "journal" | "overlay" | "record.new" | "database-wal")
             || [WHY, GAVE_WAY].contains(&name);
-        if shm.is_some() || local || name.starts_with(LIVE) || name.starts_with(shm::LOCK_CACHE) {
+        if shm.is_some()
+            || local
+            || name.starts_with(RESTART_FILE_PREFIX)
+            || name.starts_with(shm::LOCK_CACHE)
+        {
             remove_if_there(&path).map_err(io_at("discarding", &path))?;
         }
     }
-    durable::sync_folder(folder).map_err(io_at("syncing the folder", folder))?;
+    durable::sync_folder(folder).map_err(io_at("syncing the directory", folder))?;
     Ok(generation)
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::aside_list::{self, Aside, Kept, aside_in};
+use super::aside_list::{self, Aside, AsideGroup, aside_in};
 use super::names::{GAVE_WAY, WHY, folders};
 use super::recovery::recover;
 use super::store::Store;
@@ -16,13 +16,12 @@ use crate::store::error::{StoreError, io_at};
 use crate::store::files::durable;
 use crate::store::record::Record;
 
-/// The largest part of a database's name, in bytes, that goes into the name of its folder in
-/// `aside`.
+/// The largest part of a database's name, in bytes, that goes into the name of its directory in `aside`.
 const NAME_BYTES_MAX: usize = 180;
 
 impl Store {
-    /// Moves all files of a database into a new folder in `aside` (nothing-discarded). SQLite can
-    /// open the database there, with the transactions in its WAL. `why` is shown to users.
+    /// Moves all files of a database into a new directory in `aside` (nothing-discarded). SQLite can open the database
+    /// there, with the transactions in its WAL. `why` is shown to users.
     pub fn set_aside(
         &self,
         database: &Database,
@@ -72,7 +71,7 @@ impl Store {
         let folder = self.dbs.join(id.to_string());
         fs::rename(&aside, &folder).map_err(io_at("taking back", &aside))?;
         for changed in [&self.aside, &self.dbs] {
-            durable::sync_folder(changed).map_err(io_at("syncing the folder", changed))?;
+            durable::sync_folder(changed).map_err(io_at("syncing the directory", changed))?;
         }
         let database = recover(id, &folder)?.map(Arc::new);
         if let Some(database) = &database {
@@ -81,19 +80,19 @@ impl Store {
         Ok(database)
     }
 
-    /// All folders in `aside`, sorted by name.
+    /// All directories in `aside`, sorted by name.
     pub fn asides(&self) -> Result<Vec<Aside>, StoreError> {
         folders(&self.aside)?.iter().map(|folder| aside_in(folder)).collect()
     }
 
     /// Everything that was set aside, with the reason. It can be exported or removed.
-    pub fn kept(&self) -> Result<Vec<Kept>, StoreError> {
+    pub fn aside_groups(&self) -> Result<Vec<AsideGroup>, StoreError> {
         aside_list::list(&self.aside)
     }
 
-    /// Removes something that was set aside.
-    pub fn drop_kept(&self, kept: &Kept) -> Result<(), StoreError> {
-        aside_list::remove(&self.aside, kept)
+    /// Permanently removes a group that was set aside.
+    pub fn drop_aside_group(&self, group: &AsideGroup) -> Result<(), StoreError> {
+        aside_list::remove(&self.aside, group)
     }
 
     pub(super) fn move_aside(
@@ -127,12 +126,12 @@ impl Store {
         let target = self.free_name(&base)?;
         fs::rename(folder, &target).map_err(io_at("setting aside", folder))?;
         for changed in [&target, &self.aside, &self.dbs] {
-            durable::sync_folder(changed).map_err(io_at("syncing the folder", changed))?;
+            durable::sync_folder(changed).map_err(io_at("syncing the directory", changed))?;
         }
         aside_in(&target)
     }
 
-    /// Makes an empty folder with an unused name. A rename can replace it.
+    /// Makes an empty directory with an unused name. A rename can replace it.
     fn free_name(&self, base: &str) -> Result<PathBuf, StoreError> {
         let mut target = self.aside.join(base);
         let mut more = 1_u64;

@@ -20,11 +20,11 @@ pub struct ForeignDatabase<'a> {
 }
 
 impl ForeignDatabase<'_> {
-    /// Makes a folder in `aside` and lets `copy_files` fill it. Returns the folder. `None`: a copy
-    /// of this position exists already.
+    /// Makes a directory in `aside` and lets `copy_files` fill it. Returns the directory. `None`: a copy of this
+    /// position exists already.
     ///
     /// # Errors
-    /// The file system's.
+    /// The file system reports an error.
     pub fn set_aside(
         &self,
         aside: &Path,
@@ -46,8 +46,8 @@ impl ForeignDatabase<'_> {
                 aside.join(format!("{prefix}{seconds}{more}"))
             })
             .find(|place| !place.exists())
-            .ok_or_else(|| io::Error::other("there is no free name left"))?;
-        // Listings skip this name until the folder is complete.
+            .ok_or_else(|| io::Error::other("there is no unused name left"))?;
+        // Listings skip this name until the directory is complete.
         let incomplete = aside.join(format!("{INCOMPLETE}{name}-{seconds}"));
         if incomplete.exists() {
             fs::remove_dir_all(&incomplete)?;

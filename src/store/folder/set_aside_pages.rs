@@ -17,7 +17,7 @@ pub struct PagesAside {
 }
 
 impl PagesAside {
-    /// Bytes of a page.
+    /// The page size in bytes.
     pub fn page_size(&self) -> u32 {
         self.page_size
     }
@@ -26,7 +26,7 @@ impl PagesAside {
     /// compare its checksum.
     ///
     /// # Errors
-    /// None so far.
+    /// This function does not fail at present.
     pub fn read(&self, pgno: u32, page: &mut Vec<u8>) -> io::Result<bool> {
         if pgno == 0 || pgno > self.pages {
             return Ok(false);
@@ -42,7 +42,7 @@ impl Store {
     /// damaged.
     ///
     /// # Errors
-    /// The folder cannot be read.
+    /// The directory cannot be read.
     pub fn pages_aside(&self, name: &DatabaseName) -> Result<Option<PagesAside>, StoreError> {
         let mut last = None;
         for aside in self.asides()? {

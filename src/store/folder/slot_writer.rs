@@ -1,4 +1,4 @@
-//! Writes a database into the data folder of a node that does not run (`litefs-py convert`, `init --restore`).
+//! Writes a database into the data directory of a node that does not run (`litefs-py convert`, `init --restore`).
 
 use std::fs;
 use std::io;
@@ -10,11 +10,10 @@ use crate::store::external::sqlite_file::SqliteFile;
 use crate::store::files::durable;
 use crate::store::record::Record;
 
-/// Fills the folder of a slot with a copy of the database and its record. Returns the checksum of
-/// the copy.
+/// Fills the directory of a slot with a copy of the database and its record. Returns the checksum of the copy.
 ///
 /// # Errors
-/// The disk's; or, if `check` is set, SQLite found the database damaged.
+/// The file system reports an error, or `check` is set and SQLite found the database damaged.
 pub fn make_slot(
     database: &SqliteFile,
     folder: &Path,
@@ -27,10 +26,10 @@ pub fn make_slot(
     Ok(sum)
 }
 
-/// Makes the folder of a slot, and moves into it a file that is at the record's position.
+/// Makes the directory of a slot, and moves into it a file that is at the record's position.
 ///
 /// # Errors
-/// The disk's.
+/// The file system reports an error.
 pub fn move_into_slot(file: &Path, folder: &Path, record: &Record) -> io::Result<()> {
     durable::make_folder(folder)?;
     durable::take(file, &folder.join("database"))?;

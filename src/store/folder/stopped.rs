@@ -1,4 +1,4 @@
-//! The databases in the data folder of a node that does not run. Nothing is changed there.
+//! The databases in the data directory of a node that does not run. Nothing is changed there.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use crate::store::external::error::SqliteFileError;
 use crate::store::external::sqlite_file::SqliteFile;
 use crate::store::record::Record;
 
-/// A database in this folder.
+/// A database in this directory.
 pub struct StoppedDatabase {
     pub record: Record,
     folder: PathBuf,
@@ -19,7 +19,7 @@ impl StoppedDatabase {
     /// All databases that had a commit, sorted by name.
     ///
     /// # Errors
-    /// The folder `dbs` or a record in it cannot be read.
+    /// The directory `dbs` or a record in it cannot be read.
     pub fn list(dbs: &Path) -> Result<Vec<Self>, StoreError> {
         let mut found = Vec::new();
         for folder in folders(dbs)? {

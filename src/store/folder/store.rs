@@ -18,14 +18,14 @@ use crate::store::error::{StoreError, io_at};
 use crate::store::files::durable;
 use crate::store::record::Record;
 
-/// Of the largest number there is.
+/// The number of digits in the largest possible slot number.
 const SLOT_DIGITS: usize = 20;
 
 /// All databases of this node.
 pub struct Store {
-    /// The folder `dbs`.
+    /// The directory `dbs`.
     pub(super) dbs: PathBuf,
-    /// The folder `aside`.
+    /// The directory `aside`.
     pub(super) aside: PathBuf,
     pub(super) slots: Mutex<Slots>,
 }
@@ -46,8 +46,8 @@ impl Slots {
     }
 }
 
-/// The file `last-slot` in the data folder: the highest number that was given. The mount may outlive the daemon, and the database
-/// that had the number.
+/// The file `last-slot` in the data directory, which holds the highest slot number so far. It is needed because the
+/// mount can outlive both the daemon and the database that had this number.
 struct LastSlot(File);
 
 impl LastSlot {
@@ -58,7 +58,7 @@ impl LastSlot {
         options.map(Self).map_err(io_at("opening", &path))
     }
 
-    /// 0 if none was given.
+    /// Returns 0 if no slot number was assigned yet.
     fn read(&self) -> u64 {
         let mut text = [0; SLOT_DIGITS];
         let read =
@@ -66,11 +66,11 @@ impl LastSlot {
         read.and_then(|text| text.parse().ok()).unwrap_or(0)
     }
 
-    /// One write of always the same length: a process that is killed leaves all of it, or none.
+    /// Uses a single write of constant length, so that a killed process leaves either all of it or none.
     fn write(&self, slot: u64) {
         let text = format!("{slot:0SLOT_DIGITS$}");
         if let Err(error) = self.0.write_all_at(text.as_bytes(), 0) {
-            tracing::warn!(%error, slot, "the number of the last slot was not written");
+            tracing::warn!(%error, slot, "could not save the highest slot number");
         }
     }
 }
@@ -85,19 +85,18 @@ pub struct Recovered {
 }
 
 impl Store {
-    /// Opens the data folder `dir`, or creates it, and reads all databases ([`super::recovery`]).
+    /// Opens the data directory `dir`, or creates it, and reads all databases ([`super::recovery`]).
     ///
     /// # Errors
-    /// The folder itself cannot be used, or the disk is full. A damaged database is no error, but
-    /// is set aside.
+    /// The directory itself cannot be used, or the disk is full. A damaged database is not an error, and is set aside.
     pub fn open(dir: &Path, now: SystemTime) -> Result<(Store, Recovered), StoreError> {
         Self::start(dir, now, Start::Afresh)
     }
 
-    /// Like [`Store::open`]. With [`Start::GoesOn`], databases that applications have open stay as they are.
+    /// Like [`Store::open`]. With [`Start::Resume`], databases that applications have open stay as they are.
     ///
     /// # Errors
-    /// As [`Store::open`]. Also if such a database cannot be gone on with: then the mount has to end, and the node
+    /// As for [`Store::open`], or an open database cannot be resumed. In that case the mount has to end, and the node
     /// can start afresh.
     pub fn start(
         dir: &Path,
@@ -106,17 +105,16 @@ impl Store {
     ) -> Result<(Store, Recovered), StoreError> {
         let (dbs, aside) = (dir.join("dbs"), dir.join("aside"));
         for folder in [&dbs, &aside] {
-            fs::create_dir_all(folder).map_err(io_at("making the folder", folder))?;
+            fs::create_dir_all(folder).map_err(io_at("creating the directory", folder))?;
         }
         durable::overwrite_in_place(&dbs);
         // The previous process may have ended before it synced its last changes.
         for folder in [dir, &dbs, &aside] {
-            durable::sync_folder(folder).map_err(io_at("syncing the folder", folder))?;
+            durable::sync_folder(folder).map_err(io_at("syncing the directory", folder))?;
         }
         aside_list::remove_incomplete(&aside)?;
         for folder in folders(&aside)? {
-            // A crash can leave an empty folder that was made for a database. This fails if it is
-            // not empty.
+            // A crash can leave an empty directory that was made for a database. This fails if it is not empty.
             let _ = fs::remove_dir(folder);
         }
         let last = LastSlot::open(dir)?;
@@ -142,8 +140,8 @@ impl Store {
                     slots.databases.insert(id, Arc::new(database));
                 }
                 Ok(None) => store.remove_slot(id, &folder)?,
-                // It was not set aside, and nothing in it was changed.
-                Err(why) if start == Start::GoesOn => return Err(why),
+                // The database was not set aside, and nothing in it was changed.
+                Err(why) if start == Start::Resume => return Err(why),
                 Err(why) if why.is_damage() => {
                     set_aside.push((store.move_aside(&folder, now, &why.to_string())?, why));
                 }
@@ -160,28 +158,28 @@ impl Store {
         let mut slots = self.slots.lock();
         let id = slots.next_id();
         let folder = self.dbs.join(id.to_string());
-        fs::create_dir(&folder).map_err(io_at("making the folder", &folder))?;
+        fs::create_dir(&folder).map_err(io_at("creating the directory", &folder))?;
         let record = Record::empty(name.clone());
         record.write(&folder.join("record"))?;
-        durable::sync_folder(&self.dbs).map_err(io_at("syncing the folder", &self.dbs))?;
+        durable::sync_folder(&self.dbs).map_err(io_at("syncing the directory", &self.dbs))?;
         let database = Arc::new(Database::open(id, &folder, 1, record)?);
         slots.databases.insert(id, database.clone());
         Ok(database)
     }
 
-    /// Creates a database from the files that `fill` puts into its folder. After a crash it exists
-    /// completely, or not at all.
+    /// Creates a database from the files that `fill` puts into its directory. After a crash it exists completely, or
+    /// not at all.
     pub(super) fn open_new(
         &self,
         fill: impl FnOnce(&Path) -> Result<Record, StoreError>,
     ) -> Result<Arc<Database>, StoreError> {
         let id = self.slots.lock().next_id();
         let unfinished = self.dbs.join(format!("{NEW}{id}"));
-        fs::create_dir(&unfinished).map_err(io_at("making the folder", &unfinished))?;
+        fs::create_dir(&unfinished).map_err(io_at("creating the directory", &unfinished))?;
         let record = fill(&unfinished)?;
         let folder = self.dbs.join(id.to_string());
-        fs::rename(&unfinished, &folder).map_err(io_at("making the folder", &folder))?;
-        durable::sync_folder(&self.dbs).map_err(io_at("syncing the folder", &self.dbs))?;
+        fs::rename(&unfinished, &folder).map_err(io_at("creating the directory", &folder))?;
+        durable::sync_folder(&self.dbs).map_err(io_at("syncing the directory", &self.dbs))?;
         let database = Arc::new(Database::open(id, &folder, 1, record)?);
         self.slots.lock().databases.insert(id, Arc::clone(&database));
         Ok(database)
@@ -206,12 +204,12 @@ impl Store {
         remove_folder(&self.mark_deleted(id, folder)?)
     }
 
-    /// Renames a slot's folder before its files are removed. If a crash interrupts that, the next
-    /// start removes the rest, and does not mistake it for a damaged database.
+    /// Renames a slot's directory before its files are removed. If a crash interrupts that, the next start removes the
+    /// rest, and does not mistake it for a damaged database.
     fn mark_deleted(&self, id: u64, folder: &Path) -> Result<PathBuf, StoreError> {
         let gone = self.dbs.join(format!("{DELETED}{id}"));
         fs::rename(folder, &gone).map_err(io_at("deleting", folder))?;
-        durable::sync_folder(&self.dbs).map_err(io_at("syncing the folder", &self.dbs))?;
+        durable::sync_folder(&self.dbs).map_err(io_at("syncing the directory", &self.dbs))?;
         Ok(gone)
     }
 }

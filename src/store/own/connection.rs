@@ -1,4 +1,4 @@
-//! A connection of the daemon's own, and the transactions that it makes.
+//! An SQLite connection inside the daemon, and the transactions that it makes.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -22,7 +22,7 @@ pub struct OwnConnection {
 }
 
 pub struct OwnTransaction {
-    /// `None`: it begins the database.
+    /// `None` if the transaction creates the database.
     pub incarnation: Option<Incarnation>,
     pub base: Position,
     pub new: Position,
@@ -38,7 +38,7 @@ impl OwnConnection {
         Ok(Self { sql: connect(&view)?, view, cached: None })
     }
 
-    /// Until [`Self::end`], SQLite sees the database as it is now. Without one it sees an empty file.
+    /// Shows SQLite the database as it is now, until [`Self::end`]. Without a database, SQLite sees an empty file.
     pub fn begin(&mut self, database: Option<&Arc<Database>>) -> Result<(), StoreError> {
         let point = database.map(|database| database.begin_read()).transpose()?;
         let (position, pages) =
@@ -54,7 +54,8 @@ impl OwnConnection {
         !self.view.lock().written.is_empty()
     }
 
-    /// Takes what SQLite has committed. `None`: the database has moved on, so the log would refuse it.
+    /// Takes the transaction that SQLite has committed. Returns `None` if the database has changed in the meantime,
+    /// because the log would refuse the transaction.
     pub fn take_transaction(&mut self) -> Option<OwnTransaction> {
         let mut view = self.view.lock();
         let (mut written, pages) = (std::mem::take(&mut view.written), view.pages);
@@ -86,7 +87,7 @@ impl OwnConnection {
         Some(OwnTransaction { incarnation, base, new, pages, grows: pages > base_pages, written })
     }
 
-    /// Releases the database. Returns a page that the disk has changed, if SQLite came upon one.
+    /// Releases the database. Returns the number of a corrupt page if SQLite has read one.
     pub fn end(&mut self) -> Option<u32> {
         let mut view = self.view.lock();
         if !std::mem::take(&mut view.written).is_empty() {

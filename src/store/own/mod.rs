@@ -1,7 +1,7 @@
-//! The daemon's own SQL on a replicated database.
+//! Lets the daemon itself run SQL on a replicated database.
 //!
-//! SQLite sees one position of the database as a file ([`view`], [`vfs`]). What it writes stays in memory, and becomes a
-//! transaction for the log ([`connection`]). It reaches the files as another node's transaction does.
+//! SQLite sees one position of the database as a file ([`view`], [`vfs`]). Its writes stay in memory, and become a
+//! transaction for the log ([`connection`]). That transaction is then applied like one from another node.
 
 mod connection;
 mod vfs;

@@ -43,7 +43,8 @@ pub fn connect(view: &Arc<Mutex<View>>) -> rusqlite::Result<Connection> {
 }
 
 fn register() {
-    // SAFETY: the default VFS lives for ever, and its other functions use nothing of it. SQLite keeps the leaked pointer.
+    // SAFETY: the default VFS is never freed, and its other functions do not use its fields. SQLite keeps the leaked
+    // pointer.
     unsafe {
         let Some(default) = ffi::sqlite3_vfs_find(ptr::null()).as_ref() else { return };
         let vfs = sqlite3_vfs {
@@ -84,7 +85,7 @@ static METHODS: ffi::sqlite3_io_methods = ffi::sqlite3_io_methods {
 /// # Safety
 /// [`open`] has opened the file, and it stays open while the guard lives.
 unsafe fn view_of<'a>(file: *mut sqlite3_file) -> MutexGuard<'a, View> {
-    // SAFETY: by the contract.
+    // SAFETY: the caller guarantees that `file` is an open `ViewFile`.
     unsafe { &*file.cast::<ViewFile>() }.view.lock()
 }
 

@@ -15,18 +15,19 @@ pub struct View {
     pub base: Option<(Arc<Database>, ReadPoint)>,
     pub written: BTreeMap<u32, Vec<u8>>,
     pub pages: u32,
-    /// The change counter that SQLite sees. It keeps its cache while that stays (`sqlite3PagerSharedLock`, pager.c).
+    /// The change counter that SQLite sees. SQLite keeps its cache until this changes (`sqlite3PagerSharedLock`,
+    /// pager.c).
     pub counter: u32,
-    /// A page that the disk has changed.
+    /// The number of a corrupt page that was read.
     pub corrupt: Option<u32>,
 }
 
 impl View {
-    /// `None`: it cannot be read.
+    /// Returns `None` if the page cannot be read.
     pub fn read(&mut self, pgno: u32) -> Option<Vec<u8>> {
         let mut page = self.written.get(&pgno).cloned().or_else(|| self.read_base(pgno))?;
         if pgno == 1 {
-            // File format 1.3: a rollback journal, and the counter with its twin.
+            // File format 1.3: show rollback-journal mode, and set the change counter and the version-valid-for number.
             page[18..20].fill(1);
             page[24..28].copy_from_slice(&self.counter.to_be_bytes());
             page[92..96].copy_from_slice(&self.counter.to_be_bytes());
@@ -43,7 +44,7 @@ impl View {
         database.read_page(&point.locations, pgno, &mut page).ok()?;
         let found = page_checksum(pgno, &page);
         if database.state().table.get(pgno) != found {
-            // Rule 13. Otherwise a later transaction has changed it, or it was mended just now.
+            // Rule 13. If the page is not corrupt, a later transaction has changed it, or it was just repaired.
             if database.is_rotten(pgno).unwrap_or(false) {
                 self.corrupt = Some(pgno);
                 return None;
@@ -56,7 +57,7 @@ impl View {
     pub fn write(&mut self, pgno: u32, mut page: Vec<u8>) {
         if pgno == 1 {
             self.counter = u32::from_be_bytes([page[24], page[25], page[26], page[27]]);
-            // The nodes keep it in WAL mode, so that readers never wait.
+            // The stored database is in WAL mode, so that readers never wait.
             page[18..20].fill(2);
         }
         self.written.insert(pgno, page);

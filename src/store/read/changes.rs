@@ -1,9 +1,9 @@
-//! Copies a database piece by piece: a whole one first, then the pages that have changed since.
+//! Copies a database incrementally: first all of it, then the pages that have changed since.
 //!
-//! In WAL mode that is an ordinary read transaction. With a rollback journal, one would keep writers waiting, and could
-//! never begin beside a program that has the database to itself. So the file is read without a lock. It holds committed
-//! pages only (Rule 8), transactions leave the reader what they overwrite (`OldPages`), and each page is compared
-//! with the checksum that it had at the beginning.
+//! In WAL mode this uses an ordinary read transaction. With a rollback journal, a read transaction would block writers,
+//! and could never begin while a program has exclusive use of the database. So the file is read without a lock. That is
+//! safe because the file holds only committed pages (Rule 8), transactions save the pages that they overwrite
+//! (`OldPages`), and each page is compared with the checksum that it had at the beginning.
 
 use super::reader::{ATTEMPTS, ReadPoint};
 use crate::core::{Incarnation, JournalMode, Position};
@@ -17,21 +17,21 @@ pub struct Reading<'a> {
     database: &'a Database,
     watch: &'a PageWatch,
     point: ReadPoint,
-    /// Without a lock: the checksum of each page.
+    /// The checksum of each page, if the file is read without a lock.
     unlocked: Option<Vec<u64>>,
 }
 
 impl Database {
-    /// Notes from now on which pages change.
+    /// Starts to track which pages change.
     pub fn watch_pages(&self) -> PageWatch {
         self.state().watches.begin()
     }
 
-    /// Begins to read what is committed, and adds to `changed` the pages that have changed up to there since the last
-    /// call with this watch. `sums`: takes the checksum of each page, if they are wanted.
+    /// Begins to read the last committed state. Adds to `changed` the pages that have changed since the last call with
+    /// this watch. If `sums` is given, it receives the checksum of each page.
     ///
     /// # Errors
-    /// `Busy` or `Unpublished`: try again in a moment. What was added stays right.
+    /// After `Busy` or `Unpublished`, try again in a moment. The pages that were added to `changed` remain valid.
     pub fn read_changed<'a>(
         &'a self,
         watch: &'a PageWatch,
@@ -79,11 +79,11 @@ impl Reading<'_> {
         self.point.locations.page_size
     }
 
-    /// Reads a page. Returns false if it does not have its checksum: the disk has changed it, or, without a lock, a
-    /// transaction. [`Database::is_rotten`] tells them apart.
+    /// Reads a page. Returns false if its checksum is wrong. Then the page is corrupt, or a transaction has changed it
+    /// during a read without a lock. [`Database::is_rotten`] tells the two apart.
     ///
     /// # Errors
-    /// The disk's.
+    /// The file system reports an error.
     pub fn page(&self, pgno: u32, page: &mut Vec<u8>) -> Result<bool, StoreError> {
         self.database.read_page(&self.point.locations, pgno, page)?;
         if let Some(sums) = &self.unlocked {
@@ -91,7 +91,7 @@ impl Reading<'_> {
         }
         let found = page_checksum(pgno, page);
         let state = self.database.state();
-        // A page that a transaction has changed since cannot be judged.
+        // A page that a transaction has changed since cannot be verified.
         Ok(state.table.get(pgno) == found || pgno > state.table.pages() || self.watch.has(pgno))
     }
 }

@@ -30,7 +30,7 @@ pub struct Image {
     given: usize,
     page: Vec<u8>,
     failed: bool,
-    /// Last, so that the locks are released after everything above is dropped.
+    /// This field is last, so that the locks are released after the other fields are dropped.
     _locks: Vec<HeldLock>,
 }
 

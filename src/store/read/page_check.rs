@@ -50,7 +50,7 @@ impl Database {
     /// Whether a page is corrupted. Reads it several times to be sure.
     ///
     /// # Errors
-    /// `Busy` or `Unpublished`: a writer is active, so try again. Others: the disk's.
+    /// `Busy` and `Unpublished` mean that a writer is active, so try again. All others are I/O errors.
     pub fn is_rotten(self: &Arc<Self>, pgno: u32) -> Result<bool, StoreError> {
         Ok(!self.still_rotten(vec![pgno])?.is_empty())
     }

@@ -63,7 +63,7 @@ pub struct ReadPoint {
     pub incarnation: Option<Incarnation>,
     /// Size of the database, in pages.
     pub pages: u32,
-    /// Last, so that the locks are released after everything above is dropped.
+    /// This field is last, so that the locks are released after the other fields are dropped.
     pub locks: Vec<HeldLock>,
 }
 
@@ -181,7 +181,7 @@ impl Database {
         &self,
     ) -> Result<(ReadPoint, Vec<u64>), StoreError> {
         let files = self.files()?;
-        // No COMMIT of this node is half written.
+        // This lock ensures that no local COMMIT is half written.
         let _overlay = self.overlay.lock();
         let mut state = self.state();
         let (head, page_size) = (state.head, state.table.page_size());

@@ -36,7 +36,7 @@ impl Database {
     /// scheduled scrub leaves time for others on the disk.
     ///
     /// # Errors
-    /// `Busy` or `Unpublished`: try again in a moment. Others: the disk's.
+    /// After `Busy` or `Unpublished`, try again in a moment. All others are I/O errors.
     pub fn scrub(self: &Arc<Self>, pause: &dyn Fn()) -> Result<Scrubbed, StoreError> {
         let mut snapshot = self.snapshot(0, 0)?;
         let (position, pages) = (snapshot.position, snapshot.pages);
@@ -92,7 +92,7 @@ impl Database {
     /// meantime.
     ///
     /// # Errors
-    /// `Busy`: a checkpoint or a writer is active. Others: the disk's.
+    /// `Busy` means that a checkpoint or a writer is active. All others are I/O errors.
     pub fn mend(self: &Arc<Self>, pgno: u32, bytes: &[u8]) -> Result<bool, StoreError> {
         // A checkpoint could write a newer page to the file, which the repair would overwrite. With
         // a rollback journal, the snapshot's own lock keeps writers out of the file.

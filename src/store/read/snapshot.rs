@@ -30,7 +30,7 @@ pub struct Snapshot {
     ready: Vec<u8>,
     given: usize,
     pub(super) page: Vec<u8>,
-    /// Last, so that the locks are released after everything above is dropped.
+    /// This field is last, so that the locks are released after the other fields are dropped.
     _locks: Vec<HeldLock>,
 }
 
@@ -104,7 +104,7 @@ impl Database {
     /// Like [`Database::snapshot`], and returns the checksum of each page with it.
     ///
     /// # Errors
-    /// The same.
+    /// As for [`Database::snapshot`].
     pub fn snapshot_with_sums(self: &Arc<Self>) -> Result<(Snapshot, Vec<u64>), StoreError> {
         for _ in 0..ATTEMPTS {
             let snapshot = self.snapshot(0, 0)?;
@@ -121,7 +121,7 @@ impl Database {
     /// `locking_mode=EXCLUSIVE` would never grant. The caller has to compare each page with its checksum.
     ///
     /// # Errors
-    /// The same.
+    /// As for [`Database::snapshot`].
     pub fn snapshot_beside_writers(self: &Arc<Self>) -> Result<(Snapshot, Vec<u64>), StoreError> {
         if self.journal_mode()? == JournalMode::Wal {
             return self.snapshot_with_sums();
@@ -132,7 +132,7 @@ impl Database {
 }
 
 impl Snapshot {
-    /// Bytes of a page.
+    /// The page size in bytes.
     pub fn page_size(&self) -> u32 {
         self.locations.page_size
     }
@@ -140,12 +140,12 @@ impl Snapshot {
     /// Reads one page.
     ///
     /// # Errors
-    /// The disk's.
+    /// The file system reports an error.
     pub fn page(&self, pgno: u32, page: &mut Vec<u8>) -> Result<(), StoreError> {
         self.database.read_page(&self.locations, pgno, page)
     }
 
-    /// Encodes the next bytes into `ready`. They stay empty at the end of the snapshot.
+    /// Encodes the next bytes into `ready`, which stays empty at the end of the snapshot.
     fn fill(&mut self) -> io::Result<()> {
         self.ready.clear();
         self.given = 0;

@@ -1,4 +1,4 @@
-//! Transactions of other nodes beneath stock readers.
+//! Tests of applying transactions from other nodes while unmodified SQLite reads.
 
 use super::*;
 use crate::sqlite::wal_index;
@@ -67,7 +67,7 @@ print(c.execute('PRAGMA integrity_check').fetchall()[0][0])
     println!("{highest} frames, {restarts} restarts");
 }
 
-/// Pages of every size, from 65536 that a header writes as 1, grow, shrink and read back.
+/// Databases grow, shrink and read back at every page size, including 65536, which a header stores as 1.
 #[test]
 fn page_sizes() {
     for page_size in [512, 1024, 4096, 65536] {
@@ -83,7 +83,7 @@ fn page_sizes() {
             "VACUUM",
             "INSERT INTO t SELECT value, randomblob(2000) FROM generate_series(1000, 1100)",
         ] {
-            // The bundled SQLite has no series.
+            // The bundled SQLite has no `generate_series`.
             let step = step.replace("FROM generate_series(1, 300)", &series(1, 300));
             let step = step.replace("FROM generate_series(1000, 1100)", &series(1000, 1100));
             let transaction = origin.run(&step);
@@ -111,9 +111,9 @@ fn series(from: u32, to: u32) -> String {
     )
 }
 
-/// one-history: on another base, or to another checksum, nothing is applied and nothing is seen.
+/// one-history: a transaction with the wrong base or the wrong resulting checksum is neither applied nor visible.
 #[test]
-fn what_does_not_fit_is_refused() {
+fn a_transaction_with_a_wrong_base_or_checksum_is_refused() {
     let mut origin = Origin::new(4096, true);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     let mut client = node.client();
@@ -123,14 +123,14 @@ fn what_does_not_fit_is_refused() {
     node.append(&one).unwrap();
     let tip = node.database.wal_tip().unwrap();
 
-    // A page that is not the origin's, in a file that is whole and says otherwise.
+    // The LTX file is well-formed, but one of its pages differs from the origin's.
     let page = vec![9; 4096];
     let pages = (origin.image.len() / 4096) as u32;
     origin.position = one.position;
     let wrong = origin.encode(pages, &[(2, &page)], other(two.position));
     let wrong = Transaction { ltx: wrong, ..two.clone() };
     assert!(matches!(node.append(&wrong), Err(StoreError::Diverged { .. })));
-    // Cut short.
+    // The LTX file is truncated.
     let cut = Transaction { ltx: two.ltx[..two.ltx.len() - 9].to_vec(), ..wrong };
     assert!(matches!(node.append(&cut), Err(StoreError::Ltx { .. })));
     assert_eq!(node.database.wal_tip().unwrap(), tip);
@@ -161,7 +161,7 @@ fn pages_left_out_are_zeros() {
     node.append(&origin.transaction(fresh(3, 2))).unwrap();
     let mut grown = fresh(4, 9);
     grown[512 * 2..512 * 8].fill(0);
-    // The origin's file says only what is not zero.
+    // The LTX file holds only the pages that are not zero.
     let pages: Vec<_> = [1, 2, 9].map(|p: u32| (p, &grown[(p as usize - 1) * 512..][..512])).into();
     let mut changes = Changes::new(512, 9);
     for (pgno, page) in &pages {
@@ -174,10 +174,10 @@ fn pages_left_out_are_zeros() {
     node.check_file(&grown);
 }
 
-/// Rule 4: a WAL that is backfilled begins anew; a stock writer then goes on where we stopped, and
-/// we where it stopped.
+/// Rule 4: a backfilled WAL restarts. SQLite's writer then continues where the store stopped, and the store continues
+/// where SQLite stopped.
 #[test]
-fn a_stock_writer_and_we_take_turns() {
+fn sqlite_and_the_store_append_to_the_same_wal_in_turns() {
     let mut origin = Origin::new(4096, true);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     let mut client = node.client();
@@ -190,7 +190,7 @@ fn a_stock_writer_and_we_take_turns() {
         assert_eq!(client.run("COMMIT"), "");
         let after = node.database.wal_tip().unwrap().unwrap();
         assert!(after.frame > before.frame || after.salts != before.salts);
-        // Its commit as the write path would have captured it.
+        // Describe SQLite's commit as the write path would have captured it.
         let view = node.database.view().unwrap();
         let live = wal_index::read_header(&view).unwrap();
         let mut changes = Changes::new(4096, live.pages);
@@ -212,7 +212,7 @@ fn a_stock_writer_and_we_take_turns() {
         node.database.adopt(&preview, entry(node.index), after).unwrap();
         node.database.publish_if_needed().unwrap();
         assert_eq!(node.database.position(), preview.position);
-        // And the origin goes on from there.
+        // The origin continues from there.
         origin.transaction(pages.concat());
         assert_eq!(origin.position, preview.position);
         let mut plain = pages.concat();

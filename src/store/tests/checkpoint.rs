@@ -1,4 +1,4 @@
-//! Checkpoints beside readers, and the kernel's cache.
+//! Tests of checkpoints with concurrent readers, and of the kernel's cache.
 
 use std::sync::{Mutex, Weak};
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::core::ports::{CommittedMark, KernelCache};
 use crate::sqlite::wal_index;
 
-/// readers-go-on: a reader's pages are not overwritten; once it left, the WAL begins anew.
+/// readers-go-on: a reader's pages are not overwritten. The WAL restarts after the reader has finished.
 #[test]
 fn a_reader_holds_its_snapshot_through_checkpoints() {
     let mut origin = Origin::new(4096, true);
@@ -16,7 +16,7 @@ fn a_reader_holds_its_snapshot_through_checkpoints() {
     reader.run("BEGIN");
     assert_eq!(reader.run("SELECT sum(v) FROM t"), "1");
     let pinned = node.database.wal_tip().unwrap().unwrap().frame;
-    // All is backfilled, and yet the WAL does not begin anew beneath the reader.
+    // Everything is backfilled, but the WAL does not restart while the reader uses it.
     assert_eq!(node.database.checkpoint(CheckpointMode::Passive).unwrap().backfilled, pinned);
     for v in 2..10 {
         node.append(&origin.run(&format!("INSERT INTO t VALUES({v})"))).unwrap();
@@ -37,7 +37,7 @@ fn a_reader_holds_its_snapshot_through_checkpoints() {
     assert_eq!(reader.run("SELECT sum(v) FROM t"), "55");
 }
 
-/// One who reads the file alone keeps the WAL from being checkpointed, not from growing.
+/// A reader that uses only the database file blocks checkpoints, but the WAL can still grow.
 #[test]
 fn a_reader_of_the_file_stops_the_checkpoint() {
     let mut origin = Origin::new(4096, true);
@@ -53,10 +53,9 @@ fn a_reader_of_the_file_stops_the_checkpoint() {
     assert_eq!(reader.run("SELECT count(*) FROM t"), "1");
 }
 
-/// bounded-answer: an application's thread has a read mark's lock to itself, to set it, and cannot
-/// give it back before the checkpoint is answered that another of its threads asked for; or it is
-/// frozen. SQLite alone would try for ten seconds, and then fail. The entries are made durable all
-/// the same.
+/// bounded-answer: a thread of an application holds a read mark's lock exclusively. It cannot release the lock, because
+/// it is frozen or because another of its threads waits for this checkpoint. SQLite alone would retry for ten seconds
+/// and then fail. The entries still become durable.
 #[test]
 fn a_checkpoint_that_cannot_begin_gives_up_soon() {
     let mut origin = Origin::new(4096, true);
@@ -75,9 +74,9 @@ fn a_checkpoint_that_cannot_begin_gives_up_soon() {
     node.check_file(&origin.image);
 }
 
-/// An operator, and `is_full` of the room commit, look for one wording of a full disk.
+/// Operators, and `is_full` in `commit`, rely on a full disk always being reported in the same words.
 #[test]
-fn a_full_disk_at_a_checkpoint_is_said_as_at_every_write() {
+fn a_checkpoint_reports_a_full_disk_like_any_other_write() {
     let mut origin = Origin::new(4096, true);
     let node = Node::from(&origin.run("CREATE TABLE t(v)"));
     let of = |code| rusqlite::Error::SqliteFailure(rusqlite::ffi::Error::new(code), None);
@@ -91,7 +90,7 @@ fn a_full_disk_at_a_checkpoint_is_said_as_at_every_write() {
 struct Watch {
     database: Weak<Database>,
     calls: Mutex<Vec<(u64, u64, u32)>>,
-    /// Each end that the kernel was told of, and how many ranges were invalidated before.
+    /// Each end of the file that the kernel was told, with the number of ranges that were invalidated before it.
     ends: Mutex<Vec<(u64, usize)>>,
 }
 
@@ -141,7 +140,7 @@ fn pages_are_invalidated_before_they_are_reachable() {
     watch.calls.lock().unwrap().clear();
     watch.ends.lock().unwrap().clear();
     node.database.checkpoint(CheckpointMode::Passive).unwrap();
-    // It grew: the kernel knew before it was told that anything changed.
+    // The file grew. The kernel learned the new size before any page was invalidated.
     assert_eq!(*watch.ends.lock().unwrap(), [(origin.image.len() as u64, 0)]);
     node.append(&origin.run("DELETE FROM t; ")).unwrap();
     node.append(&origin.run("VACUUM")).unwrap();
@@ -156,7 +155,7 @@ fn pages_are_invalidated_before_they_are_reachable() {
 /// Rule 16: an application opens the database for the first time while a checkpoint runs, and reads page 1 before that
 /// is written.
 #[test]
-fn who_opens_the_database_during_a_checkpoint_reads_no_old_pages() {
+fn an_application_that_opens_during_a_checkpoint_reads_no_stale_pages() {
     struct FirstOpen(Weak<Database>, Arc<KernelLocks>, Arc<Watch>);
     impl CommittedMark for FirstOpen {
         fn sync(&self) -> std::io::Result<()> {
@@ -178,8 +177,8 @@ fn who_opens_the_database_during_a_checkpoint_reads_no_old_pages() {
     assert!(calls.iter().any(|(offset, len, _)| *offset == 0 && *len >= 4096), "{calls:?}");
 }
 
-/// Rule 10: the log's mark is synced when it is settled what a checkpoint copies, and before the
-/// first page of it is in the file; if it cannot be, none is.
+/// Rule 10: the log's mark is synced after a checkpoint has chosen its frames, and before it writes the first page. If
+/// the sync fails, no page is written.
 #[test]
 fn the_mark_is_durable_before_the_file_changes() {
     struct Log(Mutex<Vec<Vec<u8>>>, Weak<Database>, bool);
@@ -211,7 +210,7 @@ fn the_mark_is_durable_before_the_file_changes() {
     node.check_file(&origin.image);
 }
 
-/// Space is secured for the frames and the index of a transaction (Rule 7).
+/// Space is reserved for the frames and the wal-index entries of a transaction (Rule 7).
 #[test]
 fn space_is_reserved() {
     let mut origin = Origin::new(4096, true);
@@ -225,7 +224,7 @@ fn space_is_reserved() {
     assert_eq!(node.database.sizes().unwrap().wal, 0);
 }
 
-/// An application that has the database to itself removes the WAL, and had copied nothing.
+/// An application with exclusive use removes the WAL without having copied any of it.
 #[test]
 fn the_end_of_a_wal_leaves_the_database_whole() {
     let mut origin = Origin::new(4096, true);

@@ -1,7 +1,7 @@
-//! The daemon's locks as locks of the kernel, each owner an open file description of its own, so
-//! that stock SQLite on the same files sees them.
+//! Implements the daemon's locks as kernel locks, so that unmodified SQLite sees them on the same files. Each owner has
+//! its own open file description.
 //!
-//! `unsafe`: the kernel's call has no safe form in the crates at hand.
+//! `unsafe`: no dependency offers a safe wrapper for this system call.
 #![allow(unsafe_code)]
 
 use std::collections::HashMap;

@@ -1,5 +1,5 @@
-//! The room against stock SQLite: in other processes (Python's), on the plain files, with locks
-//! of the kernel's in place of the mount's.
+//! Tests of the store against unmodified SQLite, which runs in Python processes on the plain files. Kernel locks
+//! replace those of the mount.
 
 mod apply;
 mod checkpoint;
@@ -8,11 +8,11 @@ mod open_files;
 mod publish;
 mod read_marks;
 mod recovery;
+mod restart;
 mod rollback;
 mod snapshot;
 mod space;
 mod sqlite_file;
-mod succession;
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -32,13 +32,13 @@ use crate::core::{Checksum, DatabaseName, EntryId, Position, Txid};
 use crate::ltx::{Encoder, Header, WalSpan, lock_page};
 use crate::sqlite::locks;
 
-/// Past this something hangs.
+/// A test that waits for longer than this is hanging.
 const DEADLINE: Duration = Duration::from_mins(1);
 
-/// The daemon's slot in which a test holds byte 120, or the database.
+/// The lock owner under which a test holds byte 120 or the database.
 const WRITER: u64 = 2;
 
-/// The log's disk has failed.
+/// A committed mark whose sync always fails.
 struct FailingMark;
 
 impl CommittedMark for FailingMark {
@@ -63,13 +63,13 @@ struct Transaction {
     position: Position,
 }
 
-/// Where transactions come from: SQLite on a plain file elsewhere.
+/// The source of transactions, which is SQLite on a separate plain file.
 struct Origin {
     _dir: tempfile::TempDir,
     path: PathBuf,
     connection: rusqlite::Connection,
     page_size: u32,
-    /// Whether the databases made of it are in WAL mode.
+    /// Whether its transactions put a database into WAL mode.
     wal: bool,
     image: Arc<Vec<u8>>,
     table: ChecksumTable,
@@ -103,12 +103,12 @@ impl Origin {
         connection
     }
 
-    /// After the file was changed otherwise.
+    /// Reconnects after the file was changed without this connection.
     fn reopen(&mut self) {
         self.connection = Self::connect(&self.path, self.page_size);
     }
 
-    /// Runs SQL as one transaction, which changes something.
+    /// Runs SQL as one transaction, which must change something.
     fn run(&mut self, sql: &str) -> Transaction {
         self.try_run(sql).expect("a change")
     }
@@ -163,7 +163,7 @@ impl Origin {
     }
 }
 
-/// A database of a node, at files as stock SQLite finds them.
+/// A node's database, with its files linked to the names that SQLite expects.
 struct Node {
     dir: tempfile::TempDir,
     store: Store,
@@ -181,7 +181,7 @@ impl Node {
         Self::with(dir, store, database)
     }
 
-    /// With what the first transaction of an origin makes of it.
+    /// Creates a node that has applied an origin's first transaction.
     fn from(first: &Transaction) -> Self {
         let mut node = Self::new();
         node.in_place(first).unwrap();
@@ -196,11 +196,11 @@ impl Node {
             .map(|entry| entry.unwrap().path())
             .find(|path| path.file_name().unwrap().to_str().unwrap().starts_with("shm-"))
             .unwrap();
-        // Not symbolic links: SQLite does not follow one to the shm.
+        // Use hard links, because SQLite does not follow a symbolic link to the shm.
         fs::hard_link(folder.join("wal"), folder.join("database-wal")).unwrap();
         fs::hard_link(&shm, folder.join("database-shm")).unwrap();
         let locks = Arc::new(KernelLocks::new(&folder.join("database"), &shm));
-        // As the daemon does always, so that no application is the first, or the last.
+        // Hold these locks as the daemon does, so that no application is ever the first or the last connection.
         let shared = |file, start, len| {
             let range = ByteRange { start, end: start + len - 1 };
             assert!(locks.lock(0, file, range, LockKind::Shared));
@@ -254,7 +254,7 @@ impl Node {
         Client::open(&self.path())
     }
 
-    /// Rule 13: the table is what a fresh scan of the file gives. (Everything is backfilled.)
+    /// Rule 13: the table equals a fresh scan of the file. Everything must be backfilled.
     fn check_table(&self) {
         let database = &self.database;
         let main = &database.files().unwrap().main;
@@ -267,7 +267,7 @@ impl Node {
     fn check_file(&self, image: &[u8]) {
         let mut file = vec![0; self.database.len().unwrap() as usize];
         self.database.read_database(0, &mut file).unwrap();
-        // SQLite's checkpoints take a moment's lock page for zeros; these images have none.
+        // These images are too small to have a lock page, which a checkpoint of SQLite treats as zeros.
         assert!(image.len() as u64 <= u64::from(lock_page(512)) * 512);
         assert!(file == image, "the file differs from the origin's");
         self.check_table();
@@ -283,7 +283,7 @@ fn wait(mut done: impl FnMut() -> bool) {
     }
 }
 
-/// SQLite in another process: one connection, told what to run line by line.
+/// One SQLite connection in another process, which runs the SQL that it is sent line by line.
 struct Client {
     child: Child,
     input: ChildStdin,
@@ -331,7 +331,7 @@ impl Drop for Client {
     }
 }
 
-/// No checksum, for tests that damage one.
+/// The same position with a wrong checksum.
 fn other(position: Position) -> Position {
     Position { checksum: Checksum(position.checksum.0 ^ 1), ..position }
 }

@@ -1,4 +1,4 @@
-//! Files are open for as long as somebody needs them.
+//! Tests that files are open only as long as somebody needs them.
 
 use super::recovery::{copy, restart};
 use super::*;
@@ -55,14 +55,14 @@ fn a_deleted_database_has_no_file_open() {
     let mut reader = database.snapshot(1, 0).unwrap();
     store.delete(&database).unwrap();
     database.let_go_of_files();
-    // Who reads it comes to its end.
+    // A reader that had already started can read to the end.
     std::io::copy(&mut reader, &mut std::io::sink()).unwrap();
     drop(reader);
     assert_eq!(open_in(dir.path()), 0);
     assert!(matches!(database.files(), Err(StoreError::Invalid { .. })));
 }
 
-/// SQLite asks for the size of the file in each transaction otherwise.
+/// Otherwise SQLite asks for the size of the file in each transaction.
 #[test]
 fn the_wal_index_has_the_size_of_the_database() {
     let mut origin = Origin::new(4096, true);

@@ -1,10 +1,10 @@
-//! Rule 2 and Rule 3: writers that died.
+//! Tests of Rules 2 and 3, which cover writers that die.
 
 use super::*;
 use crate::sqlite::wal_index::REGION_SIZE;
 use crate::sqlite::{IndexMemory, WalTip};
 
-/// The words of the first region, to put a wal-index back to what it was.
+/// The words of the first region, from which a test can restore the wal-index.
 fn words(node: &Node) -> Vec<u32> {
     let view = node.database.view().unwrap();
     (0..REGION_SIZE / 4).map(|word| view.load(0, word)).collect()
@@ -15,7 +15,7 @@ fn put_back(node: &Node, words: &[u32], range: std::ops::Range<usize>) {
     range.for_each(|word| view.store(0, word, words[word]));
 }
 
-/// A stock writer commits; what the write path adopts of it.
+/// Lets SQLite commit, and adopts the transaction as the write path would.
 fn commit(node: &mut Node, sql: &str) -> (WalTip, Position) {
     let mut client = node.client();
     assert_eq!(client.run(sql), "");
@@ -44,7 +44,7 @@ fn node() -> (Node, Origin) {
     (node, origin)
 }
 
-/// Killed after its commit frame, before the wal-index.
+/// The writer is killed after its commit frame, before it updates the wal-index.
 #[test]
 fn a_killed_writers_commit_is_published() {
     let (mut node, _) = node();
@@ -52,7 +52,7 @@ fn a_killed_writers_commit_is_published() {
     for round in 2..50 {
         let before = words(&node);
         let (tip, position) = commit(&mut node, &format!("INSERT INTO t VALUES({round})"));
-        // All of the index is as it was; or only its header, the entries being there.
+        // Restore either the whole wal-index, or only its header so that the entries remain.
         let range = if round % 2 == 0 { 0..before.len() } else { 0..24 };
         put_back(&node, &before, range);
         assert_ne!(node.database.wal_tip().unwrap(), Some(tip));
@@ -69,9 +69,9 @@ fn a_killed_writers_commit_is_published() {
     node.check_table();
 }
 
-/// The same with the first commit of a WAL that its writer began anew.
+/// The writer is killed at the same point, in the first commit after it has restarted the WAL.
 #[test]
-fn a_killed_writer_had_begun_the_wal_anew() {
+fn a_killed_writers_first_commit_after_a_wal_restart_is_published() {
     let (mut node, _) = node();
     for value in 2..6 {
         assert!(!node.database.checkpoint(CheckpointMode::Truncate).unwrap().busy);
@@ -85,7 +85,7 @@ fn a_killed_writer_had_begun_the_wal_anew() {
     }
 }
 
-/// Killed between the two copies of the header.
+/// The writer is killed between the two copies of the header.
 #[test]
 fn a_half_written_header_is_repaired() {
     let (mut node, _) = node();
@@ -99,9 +99,9 @@ fn a_half_written_header_is_repaired() {
     assert_eq!(node.client().run("SELECT count(*) FROM t"), "2");
 }
 
-/// Killed within the restart of a WAL, when the header said so and `nBackfill` did not yet.
+/// The writer is killed while it restarts the WAL, after it wrote the header and before it reset `nBackfill`.
 #[test]
-fn a_half_done_restart_is_finished() {
+fn an_interrupted_wal_restart_is_finished() {
     let (mut node, mut origin) = node();
     let one = node.database.checkpoint(CheckpointMode::Passive).unwrap();
     assert_eq!(one.frames, one.backfilled);
@@ -116,9 +116,9 @@ fn a_half_done_restart_is_finished() {
     assert_eq!(node.client().run("SELECT count(*) FROM t"), "2");
 }
 
-/// Nothing is appended, and no snapshot begins, over a commit that is not visible.
+/// While a commit is not visible, nothing is appended and no snapshot begins.
 #[test]
-fn nothing_passes_an_unpublished_commit() {
+fn an_unpublished_commit_blocks_appends_and_snapshots() {
     let (mut node, mut origin) = node();
     let before = words(&node);
     commit(&mut node, "INSERT INTO t VALUES(2)");

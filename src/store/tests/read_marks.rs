@@ -1,4 +1,4 @@
-//! Marks that the daemon sets for readers to come.
+//! Tests of the read marks that the daemon sets in advance.
 
 use super::*;
 use crate::sqlite::locks::READERS;
@@ -38,7 +38,7 @@ fn a_mark_that_is_used_stays() {
     node.database.offer_read_mark(|mark| mark == 3).unwrap();
     let end = node.database.wal_tip().unwrap().unwrap().frame;
     assert_eq!(marks(&node)[3], end);
-    // Named already, by a mark or by the file that has all frames: nothing to do.
+    // Nothing changes if a mark is already at the end of the WAL, or if the file has all frames.
     let named = marks(&node);
     node.database.offer_read_mark(|_| true).unwrap();
     assert_eq!(marks(&node), named);

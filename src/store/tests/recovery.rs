@@ -1,10 +1,10 @@
-//! Starts after a stop that nobody announced: copies of the folder, as SIGKILL leaves it.
+//! Tests of recovery after a crash. They start from copies of the directory as SIGKILL would leave it.
 
 use proptest::prelude::*;
 
 use super::*;
 
-/// What a crash of the process leaves: every file as it is.
+/// Copies every file as it is, which is what a crash of the process leaves.
 pub(super) fn copy(node: &Node) -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     let to = dir.path().join("dbs/1");
@@ -33,7 +33,7 @@ pub(super) fn restart(dir: tempfile::TempDir, log: &[Transaction]) -> Node {
         database.apply_in_place(&transaction.ltx[..], entry(index)).unwrap();
     }
     assert_eq!(database.finish_recovery().unwrap(), log.last().unwrap().position);
-    // Rule 9: nothing local outlives a start.
+    // Rule 9: the local WAL and journal do not survive a start.
     assert_eq!(database.sizes().unwrap().wal, 0);
     assert!(!database.folder().join("journal").exists());
     let node = Node::with(dir, store, database);
@@ -161,7 +161,7 @@ proptest! {
     }
 }
 
-/// Rule 10 while the log is replayed: the mark first, then the pages.
+/// Rule 10 while the log is replayed: the mark is synced before the pages are written.
 #[test]
 fn the_mark_is_durable_before_an_entry_is_replayed() {
     let mut origin = Origin::new(4096, true);
@@ -178,7 +178,7 @@ fn the_mark_is_durable_before_an_entry_is_replayed() {
     assert_eq!(fs::read(database.folder().join("database")).unwrap(), before);
 }
 
-/// Checkpoints pinned by a reader: the pages go into a file of their own, up to a cap.
+/// If a reader blocks checkpoints, the pages go into a pinned file, up to a size limit.
 #[test]
 fn a_pinned_wal_becomes_durable_beside_the_file() {
     let mut origin = Origin::new(4096, true);
@@ -201,7 +201,7 @@ fn a_pinned_wal_becomes_durable_beside_the_file() {
     let pinned = node.database.folder().join(format!("pinned-{}.ltx", last.index));
     assert!(pinned.exists());
 
-    // The log is purged up to there: a restart has the file, and what was pinned.
+    // The log is purged up to there, so recovery has only the database file and the pinned file.
     let crashed = restart(copy(&node), &log);
     assert_eq!(crashed.client().run("SELECT count(*) FROM t"), "5");
 
@@ -214,8 +214,8 @@ fn a_pinned_wal_becomes_durable_beside_the_file() {
     restart(copy(&node), &log);
 }
 
-/// Rule 13, nothing-discarded: a file that is not what its position says is set aside, whole, and
-/// a second one does not take its place.
+/// Rule 13, nothing-discarded: a file that does not match its position is set aside completely, and a second one does
+/// not overwrite it.
 #[test]
 fn a_damaged_file_is_found_and_set_aside() {
     let mut origin = Origin::new(4096, true);
@@ -250,7 +250,7 @@ fn a_damaged_file_is_found_and_set_aside() {
     assert!(again.slot() > database.slot());
 }
 
-/// What was appended and not backfilled goes along, and stock SQLite reads it there.
+/// Frames that were not backfilled are set aside too, and unmodified SQLite reads them there.
 #[test]
 fn what_is_set_aside_opens_with_its_wal() {
     let mut origin = Origin::new(4096, true);
@@ -263,7 +263,7 @@ fn what_is_set_aside_opens_with_its_wal() {
     assert_eq!(client.run("SELECT v FROM t"), "kept");
 }
 
-/// A record that cannot be read costs nobody else their start.
+/// An unreadable record does not keep the other databases from starting.
 #[test]
 fn a_damaged_record_sets_one_database_aside() {
     let dir = tempfile::tempdir().unwrap();
@@ -290,14 +290,14 @@ fn a_damaged_record_sets_one_database_aside() {
     assert_eq!(recovered.databases.len(), 1);
     assert_eq!(recovered.databases[0].name().as_str(), "b");
     recovered.databases[0].finish_recovery().unwrap();
-    // Rule 3: a new file at each start.
+    // Rule 3: each start creates a new wal-index.
     assert!(!shm.exists());
     recovered.databases[0].files().unwrap();
     assert!(shm.with_file_name("shm-2").exists());
     assert_eq!(recovered.set_aside.len(), 1);
     assert!(matches!(recovered.set_aside[0].1, StoreError::Record { .. }));
     assert_eq!(fs::read_dir(dir.path().join("dbs")).unwrap().count(), 1);
-    // Slots are not used again while anything of theirs may be known.
+    // A slot number is not reused while anything may still refer to it.
     assert!(store.create_slot(&name()).unwrap().slot() > recovered.databases[0].slot());
 }
 
@@ -306,7 +306,7 @@ fn a_deleted_database_is_gone() {
     let mut origin = Origin::new(4096, true);
     let node = Node::from(&origin.run("CREATE TABLE t(v)"));
     node.database.make_durable(entry(1), 0).unwrap();
-    // A deletion that a crash cut short.
+    // A crash interrupted this deletion.
     let half = node.dir.path().join("dbs/deleted-77");
     fs::create_dir(&half).unwrap();
     node.store.delete(&node.database).unwrap();
@@ -315,8 +315,8 @@ fn a_deleted_database_is_gone() {
     assert!(recovered.databases.is_empty() && !half.exists());
 }
 
-/// nothing-discarded: the process ends within a snapshot, for which a database had given way. What
-/// was set aside because it was damaged stays there.
+/// nothing-discarded: the process ends while it receives a snapshot for which a database was set aside. That database
+/// is taken back, but one that was set aside as damaged is not.
 #[test]
 fn a_database_that_gave_way_is_taken_back() {
     let mut origin = Origin::new(4096, true);

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Rule 8, the origin's side: what is written lies beside the file until it is committed.
+/// Rule 8 on the writer's node: writes stay in the overlay until they are committed.
 #[test]
 fn an_overlay_is_committed_or_dropped() {
     let mut origin = Origin::new(4096, false);
@@ -36,7 +36,7 @@ fn an_overlay_is_committed_or_dropped() {
         }
         assert!(!node.database.has_overlay());
     }
-    // VACUUM cuts the file to the size it has by then.
+    // VACUUM truncates the file to the size that it already has.
     node.database.overlay_truncate(next.image.len() as u64).unwrap();
     assert!(!node.database.has_overlay());
     node.index = 2;
@@ -45,8 +45,8 @@ fn an_overlay_is_committed_or_dropped() {
     node.check_file(&origin.image);
 }
 
-/// Rule 10: the log's mark is durable before a page is changed in place, a local writer's or
-/// another node's; if it cannot be, none is.
+/// Rule 10: the log's mark is durable before a local or a remote transaction changes a page in place. If the sync
+/// fails, no page is changed.
 #[test]
 fn the_mark_is_durable_before_pages_change_in_place() {
     let mut origin = Origin::new(4096, false);
@@ -67,9 +67,9 @@ fn the_mark_is_durable_before_pages_change_in_place() {
     node.check_file(&before);
 }
 
-/// A transaction that does not fit leaves the file as it was; a WAL that is in use is not passed.
+/// A transaction that does not match leaves the file unchanged, and so does one that finds the WAL in use.
 #[test]
-fn in_place_refuses_what_does_not_fit() {
+fn a_refused_transaction_leaves_the_file_unchanged() {
     let mut origin = Origin::new(4096, false);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     let (before, at) = (origin.image.clone(), origin.position);
@@ -85,9 +85,9 @@ fn in_place_refuses_what_does_not_fit() {
     node.check_file(&origin.image);
 }
 
-/// From a journal to WAL, and a page size that changes: both as ordinary transactions.
+/// A switch to WAL mode and a change of the page size are both ordinary transactions.
 #[test]
-fn the_kind_of_a_database_changes() {
+fn the_journal_mode_and_the_page_size_can_change() {
     let mut origin = Origin::new(1024, false);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     assert_eq!(node.database.journal_mode().unwrap(), JournalMode::Rollback);
@@ -96,7 +96,7 @@ fn the_kind_of_a_database_changes() {
     origin.connection.execute_batch("PRAGMA page_size=4096").unwrap();
     let at = origin.position;
     let grown = origin.run("VACUUM");
-    // Pages of another size are all changed: made again on the same base.
+    // A new page size changes every page, so make the transaction again on the same base.
     origin.image = Arc::default();
     origin.position = at;
     let grown = origin.transaction(grown.image.to_vec());
@@ -108,7 +108,7 @@ fn the_kind_of_a_database_changes() {
     assert_eq!(node.database.journal_mode().unwrap(), JournalMode::Wal);
     node.append(&origin.run("INSERT INTO t VALUES(2)")).unwrap();
     assert_eq!(node.client().run("SELECT count(*) FROM t"), "3");
-    // Frames that are not in the file would show instead.
+    // Frames that are not in the file yet would hide the new pages.
     let next = origin.run("INSERT INTO t VALUES(3)");
     assert!(matches!(node.in_place(&next), Err(StoreError::Busy { .. })));
     node.database.checkpoint(CheckpointMode::Passive).unwrap();
@@ -119,7 +119,7 @@ fn the_kind_of_a_database_changes() {
 }
 
 #[test]
-fn a_journal_comes_and_goes() {
+fn a_journal_is_created_and_removed() {
     let node = Node::new();
     assert!(node.database.journal(false).unwrap().is_none());
     let journal = node.database.journal(true).unwrap().unwrap();

@@ -1,4 +1,4 @@
-//! Whole databases as streams.
+//! Tests of reading and installing snapshots.
 
 use std::io::Read;
 
@@ -19,7 +19,7 @@ fn image_of(ltx: &[u8]) -> (Vec<u8>, Position) {
     (image, Position { txid: header.max_txid, checksum })
 }
 
-/// While it is read, transactions are appended and checkpoints run.
+/// Transactions are appended and checkpoints run while the snapshot is read.
 #[test]
 fn a_snapshot_is_of_one_position() {
     for (page_size, checkpoint_first) in [(512, false), (4096, true), (65536, false)] {
@@ -47,14 +47,14 @@ fn a_snapshot_is_of_one_position() {
         let (image, position) = image_of(&stream);
         assert!(image == *expected, "page size {page_size}");
         assert_eq!(position, at);
-        // Its place is free again.
+        // The snapshot has released its read mark.
         let done = node.database.checkpoint(CheckpointMode::Passive).unwrap();
         assert_eq!(done.backfilled, done.frames);
         node.check_file(&origin.image);
     }
 }
 
-/// With a rollback journal a writer waits meanwhile, and a snapshot does not begin beside one.
+/// With a rollback journal, a snapshot and a writer exclude each other.
 #[test]
 fn a_snapshot_holds_a_rollback_database_shared() {
     let mut origin = Origin::new(4096, false);
@@ -74,8 +74,8 @@ fn a_snapshot_holds_a_rollback_database_shared() {
     assert!(node.database.snapshot(1, 0).is_ok());
 }
 
-/// A snapshot goes into a database that readers have open, whatever that held: they keep theirs,
-/// and see the other next.
+/// A snapshot replaces a database that readers have open. They keep their view, and see the snapshot in their next
+/// transaction.
 #[test]
 fn a_snapshot_is_installed_beneath_readers() {
     let mut theirs = Origin::new(4096, true);
@@ -105,18 +105,18 @@ fn a_snapshot_is_installed_beneath_readers() {
     node.check_file(&theirs.image);
     node.append(&theirs.run("INSERT INTO t VALUES(2)")).unwrap();
 
-    // And into an empty one.
+    // It can also be installed into an empty database.
     let empty = Node::new();
     empty.database.install_in_place(&ltx[..], entry(50), Incarnation(40)).unwrap();
     assert_eq!(empty.database.position(), at);
     assert_eq!(empty.client().run("SELECT count(*) FROM t"), "5");
-    // A transaction that is not the whole is no snapshot.
+    // A transaction that lacks pages is not a snapshot.
     let part = theirs.run("INSERT INTO t VALUES(3)");
     let refused = empty.database.install_in_place(&part.ltx[..], entry(51), Incarnation(40));
     assert!(matches!(refused, Err(StoreError::Invalid { .. })));
 }
 
-/// As a file of pages, which goes: only what differs is written.
+/// The snapshot comes as a file of pages, which is consumed. Only the pages that differ are written.
 #[test]
 fn a_file_of_pages_is_installed_beneath_readers() {
     for wal in [true, false] {
@@ -138,7 +138,7 @@ fn a_file_of_pages_is_installed_beneath_readers() {
             let (path, pages) = (came.clone(), (theirs.image.len() / 4096) as u32);
             PageFile { path, page_size: 4096, pages, position: theirs.position }
         };
-        // Another page than the position says is not let in, and does no harm.
+        // Pages that do not match the position are refused, and change nothing.
         let mut rotten = file();
         rotten.position.checksum.0 ^= 1;
         let before = node.database.position();
@@ -168,8 +168,8 @@ fn a_file_of_pages_is_installed_beneath_readers() {
     }
 }
 
-/// Where there was none, the file that came is the database's own; one that is not what it says
-/// leaves nothing.
+/// If the database does not exist, the received file becomes its database file. A file with the wrong checksum leaves
+/// nothing behind.
 #[test]
 fn a_file_of_pages_becomes_a_database() {
     let mut theirs = Origin::new(4096, true);
@@ -192,14 +192,14 @@ fn a_file_of_pages_becomes_a_database() {
     assert_eq!((made.position(), made.applied()), (theirs.position, entry(50)));
     assert!(!came.exists());
     assert_eq!(made.record().position, theirs.position);
-    // Somebody has the name: the file is where it was.
+    // If the name is taken in the meantime, the file is moved back.
     node.store.give_back(&made, &came).unwrap();
     assert!(std::fs::read(&came).unwrap() == *theirs.image);
     assert_eq!(node.store.databases().len(), slots);
 }
 
-/// Rules 9 and 13: the log of the node that installs a snapshot does not reach as far. However much
-/// of it is in the file when the process ends, the next start has the one or the other, whole.
+/// Rules 9 and 13: the node's log does not reach the snapshot. However much of the snapshot is in the file when the
+/// process ends, the next start has either the old or the new state completely.
 #[test]
 fn a_snapshot_that_is_cut_short_is_whole_at_the_next_start() {
     for (wal, as_pages) in [(true, false), (false, false), (true, true), (false, true)] {
@@ -231,7 +231,7 @@ fn a_snapshot_that_is_cut_short_is_whole_at_the_next_start() {
         } else {
             node.database.install_in_place(&ltx[..], at, life).unwrap();
         }
-        // Of what is not synced the page that a power loss takes.
+        // Simulate a power loss that drops the unsynced pages.
         node.database.files().unwrap().main.set_len(4096).unwrap();
         let Node { dir, store, database, locks, .. } = node;
         drop((store, database, locks));
@@ -240,7 +240,7 @@ fn a_snapshot_that_is_cut_short_is_whole_at_the_next_start() {
         assert_eq!(database.finish_recovery().unwrap(), theirs.position);
         assert_eq!(database.applied(), entry(50));
         database.make_durable(entry(50), 0).unwrap();
-        // Nothing of it stays beside the file.
+        // The pinned file is gone.
         assert_eq!(database.record().pinned, None);
         assert!(!database.folder().join("pinned-50.ltx").exists());
         let mut file = fs::read(database.folder().join("database")).unwrap();

@@ -1,16 +1,15 @@
-//! Rule 7 where the file system writes elsewhere what is overwritten.
+//! Tests of Rule 7 on a copy-on-write file system.
 
 use std::os::unix::fs::FileExt;
 
 use super::*;
 use crate::sqlite::IndexMemory;
 
-/// A small btrfs of its own.
+/// A small btrfs file system for one test.
 struct Btrfs(tempfile::TempDir);
 
 impl Btrfs {
-    /// What is missing for it, if it cannot be made.
-    fn new() -> Result<Self, String> {
+    fn new() -> std::io::Result<Self> {
         let dir = tempfile::tempdir().unwrap();
         let (image, mounted) = (dir.path().join("image"), dir.path().join("mounted"));
         fs::File::create(&image).unwrap().set_len(200 << 20).unwrap();
@@ -24,7 +23,7 @@ impl Btrfs {
         self.0.path().join("mounted")
     }
 
-    /// Leaves nothing of its space.
+    /// Uses up all free space.
     fn fill(&self) {
         let file = fs::File::create(self.path().join("rest")).unwrap();
         let mut offset = 0;
@@ -44,16 +43,18 @@ impl Drop for Btrfs {
     }
 }
 
-fn run(command: &mut Command) -> Result<(), String> {
-    let done = command.output().map_err(|e| format!("{command:?}: {e}"))?;
-    let said = String::from_utf8_lossy(&done.stderr);
-    if done.status.success() { Ok(()) } else { Err(format!("{command:?}: {said}")) }
+fn run(command: &mut Command) -> std::io::Result<()> {
+    let done = command.output().map_err(|e| std::io::Error::other(format!("{command:?}: {e}")))?;
+    if done.status.success() {
+        return Ok(());
+    }
+    let stderr = String::from_utf8_lossy(&done.stderr);
+    Err(std::io::Error::other(format!("{command:?}: {stderr}")))
 }
 
-/// What was secured can be written, on a full disk, too: frames into a WAL that begins anew, and
-/// the wal-index.
+/// Reserved space can be written even on a full disk, both by frames of a restarted WAL and by the wal-index.
 #[test]
-fn rule_7_what_was_secured_can_be_overwritten_on_btrfs() {
+fn rule_7_reserved_space_can_be_overwritten_on_btrfs() {
     let disk = Btrfs::new().expect("this test needs root, btrfs-progs and a kernel with btrfs");
     let (store, _) = Store::open(&disk.path(), SystemTime::UNIX_EPOCH).unwrap();
     let database = store.create_slot(&name()).unwrap();
@@ -63,7 +64,7 @@ fn rule_7_what_was_secured_can_be_overwritten_on_btrfs() {
     database.append(&origin.run(many).ltx[..], entry(2), true).unwrap();
     for index in 3..20 {
         if index == 6 {
-            // Both files have their space.
+            // The space of both files is now allocated.
             database.make_durable(entry(5), 0).unwrap();
             database.files().unwrap().wal().sync_all().unwrap();
             disk.fill();

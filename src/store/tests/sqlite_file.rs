@@ -1,4 +1,4 @@
-//! Databases that no node serves, beside what SQLite says of them.
+//! Tests that compare `SqliteFile` with what SQLite reads.
 
 use std::fs;
 use std::io::Read;
@@ -28,10 +28,10 @@ fn rows(path: &Path) -> String {
     Connection::open(path).unwrap().query_row(sql, [], |row| row.get(0)).unwrap()
 }
 
-/// What is read is what SQLite shows: with frames in the WAL, with some of them backfilled, after
-/// pages were cut off, and beyond an end that was never committed.
+/// The content equals what SQLite shows: with frames in the WAL, with some of them backfilled, after a truncation, and
+/// with uncommitted frames at the end.
 #[test]
-fn a_database_and_its_wal_are_one() {
+fn a_database_is_read_together_with_its_wal() {
     for page_size in [512, 4096, 65_536] {
         let (dir, path, connection) = new(page_size, true);
         let steps = [
@@ -59,7 +59,7 @@ fn a_database_and_its_wal_are_one() {
 }
 
 #[test]
-fn a_write_meanwhile_is_seen() {
+fn a_write_after_opening_is_detected() {
     for wal in [false, true] {
         let (_dir, path, connection) = new(4096, wal);
         let outside = SqliteFile::open(&path).unwrap();
@@ -81,7 +81,7 @@ fn a_transaction_that_was_not_ended_is_refused() {
 }
 
 #[test]
-fn what_is_no_database_says_why() {
+fn a_file_that_is_not_a_database_is_refused_with_the_reason() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("x");
     let opened = |bytes: &[u8]| {
@@ -111,9 +111,9 @@ fn sqlite_finds_what_is_damaged() {
     assert!(matches!(quick_check(&path), Err(SqliteFileError::Damaged { .. })));
 }
 
-/// The first transaction: page size and content stay; the mode is what is asked for.
+/// Encoding keeps the page size and the content, and sets the requested journal mode.
 #[test]
-fn it_is_written_as_a_first_transaction() {
+fn a_database_is_encoded_as_a_first_transaction() {
     for (wal, as_wal) in [(false, false), (false, true), (true, false)] {
         let (_dir, path, connection) = new(1024, wal);
         connection.execute_batch("INSERT INTO t VALUES ('last')").unwrap();

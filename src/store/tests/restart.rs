@@ -1,5 +1,5 @@
-//! Starts with what the last daemon left beside the log: the checksums of a large database, and the databases that
-//! applications still have open.
+//! Tests of starts that use what the previous daemon left: the checksum file of a large database, and the databases
+//! that applications still have open.
 
 use std::os::unix::fs::FileExt;
 
@@ -7,10 +7,10 @@ use tempfile::TempDir;
 
 use super::recovery::{copy, open, restart};
 use super::*;
+use crate::store::checksum_file::PAGES_MIN;
 use crate::store::folder::Start;
-use crate::store::kept_sums::PAGES_MIN;
 
-/// Two transactions of a database whose checksums are kept, and a node that has applied them.
+/// Two transactions of a database that is large enough for a checksum file, and a node that has applied them.
 fn large() -> (Vec<Transaction>, Node) {
     let mut origin = Origin::new(1024, true);
     let bytes = 1024 * u64::from(PAGES_MIN) + 100_000;
@@ -35,17 +35,17 @@ fn change_a_byte(path: &Path, offset: u64) {
 fn a_start_does_not_read_a_large_database() {
     let (log, node) = large();
     let node = restart(copy(&node), &log);
-    assert!(node.database.has_kept_sums());
+    assert!(node.database.has_checksums_from_file());
 }
 
 /// Rule 13.
 #[test]
-fn checksums_that_do_not_match_are_computed_anew() {
+fn checksums_that_do_not_match_are_recomputed() {
     let (log, node) = large();
     let dir = copy(&node);
     change_a_byte(&dir.path().join("dbs/1/sums"), 4000);
     let node = restart(dir, &log);
-    assert!(!node.database.has_kept_sums());
+    assert!(!node.database.has_checksums_from_file());
 }
 
 /// Rule 13.
@@ -59,23 +59,23 @@ fn a_page_that_was_damaged_meanwhile_is_found() {
     let (_store, mut recovered) = open(dir.path());
     let database = recovered.databases.pop().unwrap();
     database.finish_recovery().unwrap();
-    assert!(database.has_kept_sums());
+    assert!(database.has_checksums_from_file());
     assert_eq!(database.scrub(&|| ()).unwrap().rotten, [4001]);
 }
 
-/// Nothing is replayed: what the applications see in the WAL stays where it is.
+/// Nothing is replayed, and the frames that applications see stay in the WAL.
 #[test]
-fn a_database_that_is_open_goes_on_as_it_is() {
+fn an_open_database_is_resumed_unchanged() {
     let mut origin = Origin::new(4096, true);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     node.database.begin_use().unwrap();
-    node.database.keep_users(b"one reader");
+    node.database.save_users(b"one reader");
     for number in 0..5 {
         node.append(&origin.run(&format!("INSERT INTO t VALUES ({number})"))).unwrap();
     }
-    node.database.keep_proposal(b"the sixth");
+    node.database.save_proposal(b"the sixth");
     let dir = copy(&node);
-    let goes_on = Store::start(dir.path(), SystemTime::UNIX_EPOCH, Start::GoesOn);
+    let goes_on = Store::start(dir.path(), SystemTime::UNIX_EPOCH, Start::Resume);
     let (_store, mut recovered) = goes_on.unwrap();
     let database = recovered.databases.pop().unwrap();
     assert_eq!(database.position(), origin.position);
@@ -86,7 +86,7 @@ fn a_database_that_is_open_goes_on_as_it_is() {
     assert_eq!(left.proposal.as_deref(), Some(&b"the sixth"[..]));
 }
 
-/// The database in a copy of the node's folder, at a start after a crash of the daemon alone.
+/// The database in a copy of the node's directory, at a start after a crash of the daemon alone.
 fn next_start(dir: &TempDir, start: Start) -> Arc<Database> {
     let (_store, mut recovered) = Store::start(dir.path(), SystemTime::UNIX_EPOCH, start).unwrap();
     recovered.databases.pop().unwrap()
@@ -106,7 +106,7 @@ fn unused() -> (Origin, Node) {
 #[test]
 fn the_log_is_not_replayed_into_a_database_that_nobody_has_open() {
     let (origin, node) = unused();
-    let database = next_start(&copy(&node), Start::GoesOn);
+    let database = next_start(&copy(&node), Start::Resume);
     assert_eq!((database.position(), database.applied()), (origin.position, entry(3)));
     assert!(database.take_inherited().unwrap().users.is_empty());
 }
@@ -118,48 +118,49 @@ fn the_log_is_not_replayed_into_a_database_whose_files_are_closed() {
     node.database.close_files().unwrap().unwrap().remove_index().unwrap();
     let dir = copy(&node);
     for _ in 0..2 {
-        let database = next_start(&dir, Start::GoesOn);
+        let database = next_start(&dir, Start::Resume);
         assert_eq!((database.position(), database.applied()), (origin.position, entry(3)));
         assert_eq!(database.finish_recovery().unwrap(), origin.position);
         assert_eq!(database.record().applied, entry(1), "it is not durable");
     }
 }
 
-/// Rule 13. All pages are in the WAL, but nobody would look for it: the database would seem empty.
+/// Rule 13. All pages are in the WAL, but SQLite would not look for the WAL, so the database would seem empty.
 #[test]
 fn a_database_file_that_was_emptied_is_found() {
     let (mut origin, mut node) = unused();
     node.append(&origin.run("CREATE TABLE u(v); INSERT INTO t VALUES (3)")).unwrap();
     let dir = copy(&node);
     fs::write(dir.path().join("dbs/1/database"), []).unwrap();
-    let database = next_start(&dir, Start::GoesOn);
+    let database = next_start(&dir, Start::Resume);
     assert_eq!(database.applied(), entry(1), "the log is replayed, and tells");
     assert!(database.finish_recovery().is_err());
 }
 
-/// Rule 9. After a power loss the files may be older than what is noted beside them.
+/// Rule 9. After a power loss the files may be older than the saved progress.
 #[test]
-fn after_a_power_loss_the_record_counts() {
+fn a_fresh_start_ignores_the_saved_progress() {
     let (_, node) = unused();
     assert_eq!(next_start(&copy(&node), Start::Afresh).applied(), entry(1));
     node.database.checkpoint(CheckpointMode::Truncate).unwrap();
     node.database.close_files().unwrap().unwrap().remove_index().unwrap();
     let dir = copy(&node);
     assert_eq!(next_start(&dir, Start::Afresh).applied(), entry(1));
-    assert_eq!(next_start(&dir, Start::GoesOn).applied(), entry(1), "nothing is left of it");
+    assert_eq!(next_start(&dir, Start::Resume).applied(), entry(1), "nothing is left of it");
 }
 
-/// The daemon was killed while it wrote a transaction into the database file of applications that go on. The log has it.
+/// The daemon was killed while it wrote a transaction into a database file that applications have open. The log has the
+/// transaction.
 #[test]
-fn a_transaction_that_is_in_the_file_in_part_comes_from_the_log() {
+fn a_partly_written_transaction_is_completed_from_the_log() {
     let mut origin = Origin::new(4096, false);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     node.database.begin_use().unwrap();
-    node.database.keep_users(b"one reader");
+    node.database.save_users(b"one reader");
     let changes = ["INSERT INTO t VALUES (randomblob(30000))", "DELETE FROM t", "VACUUM"];
     for sql in changes {
         let next = origin.run(sql);
-        node.database.keep_that_file_changes();
+        node.database.save_pending_file_write();
         let pages = next.image.len() / 4096;
         for written in [0, pages / 2, pages] {
             let dir = copy(&node);
@@ -169,7 +170,7 @@ fn a_transaction_that_is_in_the_file_in_part_comes_from_the_log() {
             if written == pages {
                 file.set_len(next.image.len() as u64).unwrap();
             }
-            let database = next_start(&dir, Start::GoesOn);
+            let database = next_start(&dir, Start::Resume);
             assert_eq!(database.position(), node.database.position());
             let entry = entry(node.index + 1);
             assert_eq!(database.apply_in_place(&next.ltx[..], entry).unwrap(), next.position);
@@ -177,11 +178,11 @@ fn a_transaction_that_is_in_the_file_in_part_comes_from_the_log() {
             assert_eq!(database.take_inherited().unwrap().users, b"one reader");
         }
         node.in_place(&next).unwrap();
-        let database = next_start(&copy(&node), Start::GoesOn);
+        let database = next_start(&copy(&node), Start::Resume);
         assert_eq!(database.position(), next.position);
     }
     change_a_byte(&node.database.folder().join("database"), 100);
     let dir = copy(&node);
-    let broken = Store::start(dir.path(), SystemTime::UNIX_EPOCH, Start::GoesOn);
+    let broken = Store::start(dir.path(), SystemTime::UNIX_EPOCH, Start::Resume);
     assert!(broken.is_err(), "a page changed that no transaction was writing");
 }

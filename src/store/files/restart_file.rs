@@ -1,8 +1,8 @@
-//! What has to outlive the daemon while applications have a database open: values in shared memory.
+//! The state that must survive a restart of the daemon while applications have a database open.
 //!
-//! The file is mapped, so that a value is kept by storing it, also if the process is killed at the next instruction.
-//! It means nothing after a power loss. Each value has two places, which are written in turns, so that one of them is
-//! always whole.
+//! The file is mapped into memory, so a stored value survives even if the process is killed at the next instruction.
+//! The file is meaningless after a power loss. Each value has two places, which are written alternately, so that one of
+//! them is always complete.
 
 use std::io;
 use std::path::Path;
@@ -17,40 +17,40 @@ use crate::sqlite::wal_index::REGION_SIZE;
 /// 32-bit words of a region.
 const WORDS: usize = REGION_SIZE / 4;
 
-/// Before a value stand its number, its length in bytes, and the checksum of both and of its bytes.
+/// The words that precede a value: its sequence number, its length in bytes, and a checksum over both and the value.
 const HEAD: usize = 3;
 
 /// A value in the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LiveValue {
-    /// How far the database is.
-    Points,
+pub enum RestartValue {
+    /// The last transaction that was applied to the database.
+    Progress,
     /// The transaction that was last proposed.
     Proposal,
-    /// Open files and locks. Has no longest length.
+    /// The open files and locks of applications. This value has no maximum length.
     Users,
 }
 
-/// What the daemon before this one knew of the applications that have the database open, as that one wrote it.
+/// What the previous daemon saved about the applications that have the database open, still encoded.
 #[derive(Debug)]
 pub struct Inherited {
     pub users: Vec<u8>,
-    /// The transaction that it had proposed last.
+    /// The last transaction that the previous daemon proposed.
     pub proposal: Option<Vec<u8>>,
 }
 
-impl LiveValue {
-    /// The word at which its first place begins, and the words of each of the two.
+impl RestartValue {
+    /// The word at which the value's first place begins, and the length of each of its two places in words.
     fn place(self) -> (usize, usize) {
         match self {
-            Self::Points => (0, 256),
+            Self::Progress => (0, 256),
             Self::Proposal => (512, 64),
             Self::Users => (640, (WORDS - 640) / 2),
         }
     }
 
-    /// Where a word of a place stands: region, and word in it. What is longer than a place goes on in regions of its
-    /// own, which the two places take in turns.
+    /// The region and the word in it that hold a word of a place. A value that is longer than its place continues in
+    /// further regions, which alternate between the two places.
     fn word(self, place: usize, word: usize) -> (usize, usize) {
         let (start, len) = self.place();
         match word.checked_sub(len) {
@@ -60,31 +60,31 @@ impl LiveValue {
     }
 }
 
-pub struct LiveFile {
+pub struct RestartFile {
     shm: Shm,
     written: Mutex<Written>,
 }
 
 struct Written {
     view: View,
-    /// The number of the last value that was written.
+    /// The sequence number of the last value that was written.
     last: u32,
 }
 
-impl LiveFile {
+impl RestartFile {
     /// Makes the file, which must not exist.
     pub fn create(path: &Path) -> io::Result<Self> {
         Self::of(Shm::create(path)?)
     }
 
-    /// Opens that of a daemon that has ended.
+    /// Opens the file that the previous daemon left.
     pub fn reopen(path: &Path) -> io::Result<Self> {
         Self::of(Shm::reopen(path)?)
     }
 
     fn of(shm: Shm) -> io::Result<Self> {
         let view = shm.view()?;
-        let all = [LiveValue::Points, LiveValue::Proposal, LiveValue::Users];
+        let all = [RestartValue::Progress, RestartValue::Proposal, RestartValue::Users];
         let numbers = all.iter().flat_map(|value| [0, 1].map(|place| number(&view, *value, place)));
         let last = numbers.max().unwrap_or(0);
         Ok(Self { shm, written: Mutex::new(Written { view, last }) })
@@ -95,8 +95,8 @@ impl LiveFile {
     }
 
     /// # Errors
-    /// The disk is full. The value from before stays.
-    pub fn write(&self, value: LiveValue, bytes: &[u8]) -> io::Result<()> {
+    /// The disk is full. The previous value then stays.
+    pub fn write(&self, value: RestartValue, bytes: &[u8]) -> io::Result<()> {
         let mut written = self.written.lock();
         let (region, _) = value.word(1, HEAD + bytes.len().div_ceil(4));
         if region >= written.view.regions() {
@@ -124,8 +124,8 @@ impl LiveFile {
         Ok(())
     }
 
-    /// The last whole value.
-    pub fn read(&self, value: LiveValue) -> Option<Vec<u8>> {
+    /// Reads the last value that was written completely.
+    pub fn read(&self, value: RestartValue) -> Option<Vec<u8>> {
         let view = &self.written.lock().view;
         let whole = [0, 1].into_iter().filter_map(|place| {
             let load = |at: usize| {
@@ -145,7 +145,7 @@ impl LiveFile {
     }
 }
 
-fn number(view: &View, value: LiveValue, place: usize) -> u32 {
+fn number(view: &View, value: RestartValue, place: usize) -> u32 {
     let (region, word) = value.word(place, 0);
     view.load(region, word)
 }
@@ -163,32 +163,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_there_after_the_process_whatever_its_length() {
+    fn values_of_any_length_are_read_after_a_reopen() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("live");
-        let file = LiveFile::create(&path).unwrap();
-        assert_eq!(file.read(LiveValue::Users), None);
+        let file = RestartFile::create(&path).unwrap();
+        assert_eq!(file.read(RestartValue::Users), None);
         for len in [0, 5, 15_000, 16_000, 200_000, 3] {
             let bytes: Vec<u8> = (0..len).map(|at: u32| at as u8 ^ len as u8).collect();
-            file.write(LiveValue::Users, &bytes).unwrap();
-            file.write(LiveValue::Points, &len.to_ne_bytes()).unwrap();
-            let other = LiveFile::reopen(&path).unwrap();
-            assert_eq!(other.read(LiveValue::Users), Some(bytes), "{len}");
-            assert_eq!(other.read(LiveValue::Points), Some(len.to_ne_bytes().to_vec()));
-            assert_eq!(other.read(LiveValue::Proposal), None);
+            file.write(RestartValue::Users, &bytes).unwrap();
+            file.write(RestartValue::Progress, &len.to_ne_bytes()).unwrap();
+            let other = RestartFile::reopen(&path).unwrap();
+            assert_eq!(other.read(RestartValue::Users), Some(bytes), "{len}");
+            assert_eq!(other.read(RestartValue::Progress), Some(len.to_ne_bytes().to_vec()));
+            assert_eq!(other.read(RestartValue::Proposal), None);
         }
     }
 
     #[test]
-    fn a_value_that_was_written_in_part_does_not_count() {
+    fn a_partly_written_value_is_ignored() {
         let folder = tempfile::tempdir().unwrap();
-        let file = LiveFile::create(&folder.path().join("live")).unwrap();
+        let file = RestartFile::create(&folder.path().join("live")).unwrap();
         for bytes in [b"first", b"other"] {
-            file.write(LiveValue::Users, bytes).unwrap();
+            file.write(RestartValue::Users, bytes).unwrap();
         }
-        // The process is killed after it has written the next one's first word, in the place of the first.
-        let (region, word) = LiveValue::Users.word(0, HEAD);
+        // The process is killed after it has written one word of a third value over the first value.
+        let (region, word) = RestartValue::Users.word(0, HEAD);
         file.written.lock().view.store(region, word, 7);
-        assert_eq!(file.read(LiveValue::Users).as_deref(), Some(&b"other"[..]));
+        assert_eq!(file.read(RestartValue::Users).as_deref(), Some(&b"other"[..]));
     }
 }

@@ -1,9 +1,9 @@
 //! The checksums of a large database's pages, kept in a file, so that a start need not read all pages.
 //!
-//! Each transaction changes the file `sums` as it changes the table in memory. The file is synced before the record, like
-//! the database itself. So after a crash or a power loss it has the right checksum of every page that was changed up to
-//! the record, and the log brings the later ones. If it has not, the total shows it at the end of the recovery, and all
-//! pages are read ([`finish_recovery`]).
+//! Each transaction updates the file `sums` together with the table in memory. The file is synced before the record,
+//! like the database itself. So after a crash or a power loss it has the right checksum of every page as of the record,
+//! and replaying the log supplies the later ones. Otherwise the total is wrong at the end of recovery, and all pages
+//! are read ([`finish_recovery`]).
 //!
 //! [`finish_recovery`]: super::Database::finish_recovery
 //!
@@ -17,7 +17,8 @@ use std::path::{Path, PathBuf};
 use super::checksums::{ChecksumTable, Preview};
 use super::files::bytes::remove_if_there;
 
-/// From so many pages on: 32 MB of the usual size. To read fewer takes some milliseconds.
+/// Only databases with at least this many pages have a checksum file. That is 32 MB at the usual page size. Reading
+/// fewer pages takes only milliseconds.
 pub const PAGES_MIN: u32 = 8192;
 
 const MAGIC: [u8; 8] = *b"lfpy-sum";
@@ -27,9 +28,9 @@ const VERSION: u32 = 1;
 
 const NAME: &str = "sums";
 
-/// The file, if it is as the table in memory.
+/// The state of the checksum file. Unless it is `Missing`, it equals the table in memory.
 #[derive(Debug, Default)]
-pub enum KeptSums {
+pub enum ChecksumFile {
     #[default]
     Missing,
     /// Nobody uses the database.
@@ -41,7 +42,7 @@ fn header(page_size: u32) -> Vec<u8> {
     [&MAGIC[..], &VERSION.to_le_bytes(), &page_size.to_le_bytes()].concat()
 }
 
-/// Reads the checksums of so many pages. `None`: they were not kept.
+/// Reads the checksums of the first `pages` pages. Returns `None` if there is no usable file.
 pub fn load(folder: &Path, page_size: u32, pages: u32) -> Option<ChecksumTable> {
     if pages < PAGES_MIN {
         return None;
@@ -50,7 +51,7 @@ pub fn load(folder: &Path, page_size: u32, pages: u32) -> Option<ChecksumTable> 
     let sums = bytes.strip_prefix(header(page_size).as_slice())?;
     let (sums, _) = sums.as_chunks::<8>();
     let mut sums: Vec<u64> = sums.iter().map(|sum| u64::from_le_bytes(*sum)).collect();
-    // Those of pages that are missing come with the log.
+    // Replaying the log supplies the checksums that are missing.
     sums.resize(pages as usize, 0);
     Some(ChecksumTable::of(page_size, sums))
 }
@@ -63,7 +64,7 @@ fn write_all(path: &Path, table: &ChecksumTable) -> io::Result<File> {
     Ok(file)
 }
 
-/// Writes what a transaction changed, pages in a row together.
+/// Writes the checksums that a transaction changed, with one write for each run of adjacent pages.
 fn write_changed(file: &File, preview: &Preview) -> io::Result<()> {
     let at = |pgno: u32| HEADER as u64 + u64::from(pgno - 1) * 8;
     for run in preview.sums().chunk_by(|(a, _), (b, _)| a + 1 == *b) {
@@ -76,11 +77,11 @@ fn write_changed(file: &File, preview: &Preview) -> io::Result<()> {
     if file.metadata()?.len() == len { Ok(()) } else { file.set_len(len) }
 }
 
-impl KeptSums {
-    /// Writes what a transaction changed in `table`, which has it already.
+impl ChecksumFile {
+    /// Writes the checksums that a transaction changed. `table` already includes the transaction.
     ///
     /// # Errors
-    /// The disk's. The checksums are not kept then.
+    /// The file system reports an error. The file is then removed.
     pub fn adopt(
         &mut self,
         folder: &dyn Fn() -> PathBuf,
@@ -107,7 +108,7 @@ impl KeptSums {
         Ok(())
     }
 
-    /// What has to be synced before the record says that the database is durable.
+    /// The file that must be synced before the record says that the database is durable.
     pub fn to_sync(&self) -> io::Result<Option<File>> {
         match self {
             Self::Open(file) => file.try_clone().map(Some),

@@ -1,4 +1,4 @@
-//! How far a database is, as one daemon tells the next ([`super::live`]).
+//! How far the log has been applied to a database. The next daemon reads this after a restart ([`super::restart`]).
 
 use std::fs;
 use std::path::Path;
@@ -11,20 +11,20 @@ use super::record::Record;
 use super::state::{HistoryPoint, State};
 use crate::core::Incarnation;
 
-/// The file that says how far a database is whose files are closed. It means nothing after the machine has restarted,
-/// nor once there is a [`LiveFile`](super::files::live_file::LiveFile) that says so.
+/// The file that holds the progress of a database whose files are closed. It is meaningless after a reboot, and once a
+/// [`RestartFile`](super::files::restart_file::RestartFile) holds the progress.
 const APPLIED: &str = "applied";
 
-/// How far a database is.
+/// The last committed and the last visible transaction of a database.
 #[derive(Serialize, Deserialize)]
-pub struct Points {
+pub struct AppliedState {
     pub incarnation: Option<Incarnation>,
     pub page_size: u32,
     pub head: HistoryPoint,
     pub visible: HistoryPoint,
 }
 
-impl Points {
+impl AppliedState {
     pub fn of(state: &State) -> Self {
         Self {
             incarnation: state.incarnation,
@@ -34,32 +34,33 @@ impl Points {
         }
     }
 
-    /// Whether it has all that the record says. The record is written before a snapshot comes into the database file.
+    /// Whether this includes everything that the record names. It may not, because the record is written before a
+    /// snapshot is copied into the database file.
     pub fn is_not_before(&self, record: &Record) -> bool {
         self.head.entry.index >= record.applied.index
     }
 
-    /// Of a database whose files the last daemon had closed.
+    /// Reads the progress of a database whose files the previous daemon had closed.
     pub fn of_closed(folder: &Path) -> Option<Self> {
         postcard::from_bytes(&fs::read(folder.join(APPLIED)).ok()?).ok()
     }
 }
 
 /// # Errors
-/// The disk's.
+/// The file system reports an error.
 pub fn forget_applied(folder: &Path) -> Result<(), StoreError> {
     let path = folder.join(APPLIED);
     remove_if_there(&path).map_err(io_at("removing", &path))
 }
 
-/// Notes how far a database is whose files are about to be closed.
+/// Saves the progress of a database whose files are about to be closed.
 ///
 /// # Errors
-/// The disk's.
-pub fn keep_applied(folder: &Path, state: &State) -> Result<(), StoreError> {
-    let written = postcard::to_allocvec(&Points::of(state))
+/// The file system reports an error.
+pub fn save_applied(folder: &Path, state: &State) -> Result<(), StoreError> {
+    let written = postcard::to_allocvec(&AppliedState::of(state))
         .map_err(std::io::Error::other)
-        .and_then(|points| fs::write(folder.join(APPLIED), points));
+        .and_then(|bytes| fs::write(folder.join(APPLIED), bytes));
     written.or_else(|error| {
         tracing::debug!(?folder, %error, "the next start replays the log into this database");
         forget_applied(folder)
