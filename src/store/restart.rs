@@ -5,8 +5,8 @@
 //! ([`Database::resume`]), because these applications read the files that Rule 9 discards at other starts.
 //!
 //! The files are exactly as the previous daemon left them, because only a process has ended, not the machine. The
-//! [`RestartFile`] holds what that daemon knew in memory: the database's [`AppliedState`], and the open files and locks of
-//! applications. If the files were closed, the progress is in the file `applied`. So the log is not replayed into a
+//! [`RestartFile`] holds what that daemon knew in memory: the database's [`AppliedState`], and the open files and locks
+//! of applications. If the files were closed, the progress is in the file `applied`. So the log is not replayed into a
 //! database that already has its entries.
 //!
 //! [`RestartFile`]: super::files::restart_file::RestartFile

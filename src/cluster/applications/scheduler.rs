@@ -1,7 +1,7 @@
 //! The leader's decisions about applications: who gets a grant, when it expires, and when it moves.
 //!
-//! Each leader has a scheduler of its own, for one term. Renewals are only in its memory. The caller supplies the time, and
-//! proposes the changes in that term alone.
+//! Each leader has a scheduler of its own, for one term. Renewals are only in its memory. The caller supplies the time,
+//! and proposes the changes in that term alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

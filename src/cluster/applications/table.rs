@@ -60,8 +60,8 @@ pub struct Application {
     pub last_failure: Option<(NodeId, String)>,
     /// The highest version that has had a grant.
     pub version: Option<String>,
-    /// Rule 53: the first transaction of each node that cannot stem from an earlier epoch. It is `None` while the node's
-    /// last instance may still exist.
+    /// Rule 53: the first transaction of each node that cannot stem from an earlier epoch. It is `None` while the
+    /// node's last instance may still exist.
     first_transactions: BTreeMap<NodeId, Option<TransactionId>>,
     pub grants: u64,
     /// The last entry that changed it.
