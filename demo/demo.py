@@ -29,7 +29,7 @@ def say(text=""):
 
 
 def build(path):
-    """A plain SQLite file with all characters that have a name, and an index."""
+    """Builds a plain SQLite file with all characters that have a name, and an index."""
     database = sqlite3.connect(path)
     database.execute("CREATE TABLE characters(code INTEGER PRIMARY KEY, name TEXT, category TEXT)")
     rows = (
@@ -48,7 +48,7 @@ def build(path):
 
 
 def show(cluster):
-    """What each node has. They must agree."""
+    """Shows what each node has. They must agree."""
     cluster.settle(DB)
     for node in cluster.running():
         [[characters, log]] = node.sql(

@@ -1,4 +1,4 @@
-"""What every package is made from: the static program, its version, one time for all files."""
+"""The inputs of every package: the static program, its version, and one timestamp for all files."""
 
 import os
 import re
@@ -7,13 +7,13 @@ from contextlib import contextmanager
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-# Where packages go; tests put theirs, of a program that was built quickly, elsewhere.
+# The output directory. Tests use another one for their packages, which have a quickly built program.
 BUILT = Path(os.environ.get("LITEFS_PY_PACKAGES", ROOT / "target" / "packages"))
 
-# How hard packages are compressed, 1 to 9; tests make theirs quickly.
+# The compression level, from 1 to 9. Tests lower it for speed.
 LEVEL = int(os.environ.get("LITEFS_PY_PACKED", "9"))
 
-# Of Rust's name for a machine: Debian's, and the OCI's.
+# Maps Rust's name of an architecture to that of Debian and the OCI.
 ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
@@ -22,7 +22,7 @@ def architecture():
 
 
 def static_program():
-    """What `make static` builds; LITEFS_PY_STATIC names another one."""
+    """Returns the program that `make static` builds, or the one that LITEFS_PY_STATIC names."""
     built = ROOT / "target" / f"{os.uname().machine}-unknown-linux-musl" / "dist" / "litefs-py"
     program = Path(os.environ.get("LITEFS_PY_STATIC", built))
     if not program.is_file():
@@ -42,7 +42,7 @@ def dynamic_libraries(program):
 
 @contextmanager
 def made_whole(made):
-    """Where to make it: it has its name once it is whole."""
+    """Yields a temporary path, which gets the final name when the file is complete."""
     made.parent.mkdir(parents=True, exist_ok=True)
     part = made.with_name(f"{made.name}.part")
     try:
@@ -53,13 +53,13 @@ def made_whole(made):
 
 
 def newest(kind):
-    """Of what was made: `deb`, `qcow2`; none where there is none."""
+    """Returns the newest package of a kind (`deb`, `qcow2`), or None."""
     made = sorted(BUILT.glob(f"litefs-py_*.{kind}"), key=lambda path: path.stat().st_mtime)
     return made[-1] if made else None
 
 
 def named(made):
-    """As a person at the root of the repository calls it."""
+    """Returns the path relative to the root of the repository."""
     return made.relative_to(ROOT) if made.is_relative_to(ROOT) else made
 
 
@@ -69,8 +69,7 @@ def version():
 
 
 def time_of_the_source():
-    """Seconds since 1970 of the commit, so that the same source makes the same package
-    (reproducible-builds.org)."""
+    """Returns the Unix time of the commit, so that the same source makes the same package (reproducible-builds.org)."""
     if "SOURCE_DATE_EPOCH" in os.environ:
         return int(os.environ["SOURCE_DATE_EPOCH"])
     told = subprocess.run(

@@ -35,7 +35,7 @@ COMPLETIONS = {
     "zsh": "usr/share/zsh/vendor-completions/_litefs-py",
     "fish": "usr/share/fish/vendor_completions.d/litefs-py.fish",
 }
-# Files of the administrator's: an upgrade keeps what was changed in them.
+# The administrator may edit these files, and an upgrade keeps the edits.
 CONFFILES = {"etc/default/litefs-py": HERE / "deb" / "default"}
 
 
@@ -108,7 +108,7 @@ def fill(root, full_version):
 
 
 def settle(root, seconds):
-    """One mode for all folders, one time for everything."""
+    """Gives all directories the same mode, and all files the same time."""
     root.chmod(0o755)
     for path in [*root.rglob("*"), root]:
         if path.is_dir():

@@ -36,7 +36,7 @@ DESCRIBED = json.loads(Path(__file__).with_name("container.json").read_text())
 AUTHORITIES = Path("/usr/share/ca-certificates/mozilla")
 
 MEDIA = "application/vnd.oci.image"
-# What engines call it once it is loaded.
+# The name of the image in a container engine.
 NAME = f"litefs-py:{version()}"
 
 

@@ -22,9 +22,9 @@ from pathlib import Path
 from common import BUILT, ROOT, architecture, made_whole, named, newest, time_of_the_source
 
 FILES = ROOT / "images" / "debian"
-# Programs that a machine of NixOS has, too (images/appliance.nix).
+# NixOS machines have these programs too (images/appliance.nix).
 PROGRAMS = ROOT / "images" / "machine"
-# A Debian is kept, so that another package needs no other download.
+# The Debian base is cached, so that another package needs no new download.
 KEPT = ROOT / "target" / "qcow2"
 SUITE = "trixie"
 INCLUDED = [
@@ -36,7 +36,7 @@ ENABLED = [
     "systemd-networkd.service", "systemd-resolved.service", "nftables.service", "litefs-py-first-boot.service",
     "litefs-py-console.timer",
 ]  # fmt: skip
-# Of a machine, not of an image; each is made at the first boot.
+# These files identify a machine, so the image lacks them. Each is created at the first boot.
 IDENTITY = [
     "etc/ssh/ssh_host_*",
     "etc/hostname",
@@ -54,7 +54,7 @@ LABEL = "litefs-py"
 
 SECTOR = 512
 MIB = 1 << 20
-# The first partition is GRUB's, for BIOS; the second UEFI's; the last grows with the disk.
+# The first partition is GRUB's for BIOS, the second is for UEFI, and the last grows with the disk.
 BIOS, ESP, FILE_SYSTEM, SIZE = 1 * MIB, 2 * MIB, 18 * MIB, 2048 * MIB
 MODULES = [
     "part_gpt",
@@ -68,8 +68,8 @@ MODULES = [
     "echo",
     "test",
 ]
-# First of boot.img: where GRUB itself begins; and the check of the boot drive that grub-install takes out of the
-# image of a hard disk. Last of the first sector of core.img: where the rest of it is.
+# Two offsets in boot.img: the sector at which GRUB begins, and the boot drive check that grub-install removes for a
+# hard disk. The last offset is in the first sector of core.img, and locates the rest of that image.
 KERNEL_SECTOR, DRIVE_CHECK, REST = 0x5C, 0x66, SECTOR - 12
 
 
@@ -78,7 +78,7 @@ def run(*command, **options):
 
 
 def quiet(*command, **options):
-    """What it says only matters if it fails."""
+    """Runs a command, and shows its output only if it fails."""
     done = subprocess.run(
         [str(part) for part in command],
         stdout=subprocess.PIPE,
@@ -92,7 +92,7 @@ def quiet(*command, **options):
 
 
 def debian():
-    """A Debian that has all but the package."""
+    """Creates a Debian with everything except the package."""
     kind = hashlib.sha256(f"{SUITE} {INCLUDED}".encode()).hexdigest()[:12]
     folder = KEPT / f"{SUITE}-{kind}"
     if not folder.exists():
@@ -109,13 +109,13 @@ def debian():
 
 
 def fill(tree, package):
-    """The package, our files, and nothing that only one machine should have."""
+    """Adds the package and our files, and removes everything that identifies one machine."""
     run("cp", "-a", f"{debian()}/.", tree)
     inside = tree / "root" / package.name
     shutil.copyfile(package, inside)
     environment = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "DEBIAN_FRONTEND": "noninteractive"}
     quiet("chroot", tree, "dpkg", "--install", f"/root/{package.name}", env=environment)
-    # The package before an upgrade is kept beside it, for the way back.
+    # A copy of the package is kept, so that an upgrade can be rolled back.
     kept = tree / "var/lib/litefs-py-packages"
     kept.mkdir()
     inside.rename(kept / package.name)
@@ -137,7 +137,7 @@ def fill(tree, package):
     for pattern in IDENTITY + UNUSED:
         for path in tree.glob(pattern):
             shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink()
-    # An empty one: systemd makes it at the first boot, and knows by it that it is the first.
+    # systemd fills it in at the first boot, and recognises the first boot by it.
     (tree / "etc/machine-id").write_text("uninitialized\n")
 
 
@@ -184,13 +184,13 @@ def partitions(disk):
     table = "label: gpt\n"
     table += line(BIOS, ESP, "21686148-6449-6E6F-744E-656564454649")
     table += line(ESP, FILE_SYSTEM, "C12A7328-F81F-11D2-BA4B-00A0C93EC93B")
-    # The last MiB is for the table's copy.
+    # The last MiB is for the backup copy of the partition table.
     table += line(FILE_SYSTEM, SIZE - MIB, "4F68BCE3-E8CD-4DB1-96E7-FBCAF984B709")
     quiet("sfdisk", disk, input=table)
 
 
 def put(source, disk, at):
-    """Its holes stay holes."""
+    """Copies a file into the disk, and keeps its holes."""
     quiet("dd", f"if={source}", f"of={disk}", "bs=1M", f"seek={at // MIB}", "conv=notrunc,sparse")
 
 
@@ -229,7 +229,7 @@ def make(package):
 
 
 def missing():
-    """What is not on this machine and is needed; empty when all is there."""
+    """Returns the required tools that this machine lacks."""
     if architecture() != "amd64":
         return "an x86-64"
     if os.geteuid() != 0:

@@ -3,10 +3,10 @@
 
     scripts/earlier.py              the program of the commit in tests/cluster/EARLIER:
                                     target/earlier/build/release/litefs-py
-    scripts/earlier.py --package    the Debian package of that in tests/packaging/EARLIER, by its own
+    scripts/earlier.py --package    the Debian package of the commit in tests/packaging/EARLIER, by its own
                                     packaging/deb.py: target/earlier/package/litefs-py-earlier.deb
 
-Wants the history of git; the package, what `make deb` does. Standard library only.
+It needs the git history, and for the package also the tools of `make deb`. It uses only the standard library.
 """
 
 import os
@@ -41,12 +41,12 @@ def program():
 
 
 def package():
-    """Older by its revision, whatever its version."""
+    """Its revision makes the package older than the current one, whatever its version is."""
     source = source_of((ROOT / "tests/packaging/EARLIER").read_text().strip(), "package-source")
     built = build(source, "--target", STATIC) / STATIC / "release" / "litefs-py"
     command = [sys.executable, "packaging/deb.py", "--revision", "0"]
     environment = {**os.environ, "LITEFS_PY_STATIC": str(built)}
-    # Those are about the package of today.
+    # These variables apply to the current package only.
     for name in ("LITEFS_PY_PACKAGES", "LITEFS_PY_PACKED"):
         environment.pop(name, None)
     subprocess.run(command, cwd=source, check=True, env=environment)

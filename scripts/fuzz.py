@@ -1,13 +1,13 @@
 #!/usr/bin/env python3
-"""Fuzzes every parser that reads bytes from a disk or from the network, a while each.
+"""Fuzzes every parser that reads bytes from a disk or from the network.
 
-`make torture PART=fuzz` runs all of them, a minute each; `scripts/fuzz.py --seconds 600 ltx config`
-only these, for longer. The targets are those of fuzz/, in the layout of cargo-fuzz; this builds them
-with stable Rust and runs them, so that cargo-fuzz need not be installed.
+`make torture PART=fuzz` runs each target for a minute. `scripts/fuzz.py --seconds 600 ltx config` runs only these
+two, for longer. The targets are in fuzz/, in the layout of cargo-fuzz. This script builds and runs them with stable
+Rust, so that cargo-fuzz need not be installed.
 
-What a run finds besides is kept in target/fuzz/corpus, for the next one. A file that a target fails
-with is put into target/fuzz/artifacts: repair the parser, and put the file into fuzz/corpus/TARGET,
-which every `cargo test` checks. Standard library only.
+New inputs are kept in target/fuzz/corpus for the next run. An input that makes a target fail is saved in
+target/fuzz/artifacts. Repair the parser, and add that file to fuzz/corpus/TARGET, which every `cargo test` checks.
+The script uses only the standard library.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ ROOT = Path(__file__).resolve().parent.parent
 FUZZ = ROOT / "fuzz"
 PLACE = ROOT / "target" / "fuzz"
 
-# As cargo-fuzz has them, without a sanitizer: nothing that is fuzzed is unsafe code.
+# The flags of cargo-fuzz, without a sanitizer, because none of the fuzzed code is unsafe.
 FLAGS = [
     "--cfg=fuzzing",
     "-Cpasses=sancov-module",
@@ -35,7 +35,7 @@ FLAGS = [
     "-Cllvm-args=-sanitizer-coverage-pc-table",
     "-Cllvm-args=-sanitizer-coverage-trace-compares",
 ]
-# The longest input; memory in all, and in one piece, in MB; seconds that one input may take.
+# The longest input, the total memory and the largest allocation in MB, and the seconds for one input.
 LIMITS = ["-max_len=4096", "-rss_limit_mb=1024", "-malloc_limit_mb=64", "-timeout=10"]
 
 
@@ -50,7 +50,7 @@ def host() -> str:
 
 
 def build(names: list[str], triple: str) -> bool:
-    """For a target of its own, so that build scripts and macros are not instrumented."""
+    """Builds with an explicit target, so that build scripts and macros are not instrumented."""
     environment = {
         **os.environ,
         "CARGO_ENCODED_RUSTFLAGS": "\x1f".join(FLAGS),

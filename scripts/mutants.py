@@ -1,17 +1,16 @@
 #!/usr/bin/env python3
-"""Breaks the code on purpose, one patch of tests/mutants after the other, and looks whether the test
-that the patch names sees it.
+"""Applies each patch of tests/mutants, which breaks the code on purpose, and checks that the named test fails.
 
     scripts/mutants.py                 all of them
     scripts/mutants.py no-lost-ack     those of a promise; or "Rule 6" (or only 6), or a patch's name
     scripts/mutants.py --part 1/2      the first half: each stays under 40 minutes
-    scripts/mutants.py --list          what there is, and runs nothing
-    scripts/mutants.py --table         the same as tests/mutants/README.md has it
+    scripts/mutants.py --list          lists the mutants, and runs nothing
+    scripts/mutants.py --table         prints the table of tests/mutants/README.md
 
 Works in a copy of the tree, target/mutants/tree, never in the tree itself. First the named tests run on
 the code as it is, and must pass; then each patch is applied, the code must still compile, and the test
-must fail. What was caught on this very code, by this very patch and test, is kept in
-target/mutants/results.json and not run again. Standard library only.
+must fail. A mutant that was caught is recorded in target/mutants/results.json, and is not run again until
+the code, the patch or the test changes. Standard library only.
 """
 
 from __future__ import annotations
@@ -39,12 +38,12 @@ PATCHES = ROOT / "tests" / "mutants"
 PLACE = ROOT / "target" / "mutants"
 TREE = PLACE / "tree"
 RESULTS = PLACE / "results.json"
-# The longest that one test may take, seconds; hanging counts as failing where a promise is about time.
+# The time limit of one test, in seconds. A hang counts as a failure for a promise that is about time.
 LONG = 300
-# Tests of several nodes may fail on a busy machine alone. One that passes unbroken in one of three runs can
-# judge, and it has caught a mutant when it failed twice.
+# Tests of several nodes may fail just because the machine is busy. Such a test counts if it passes one of three runs
+# on the unchanged code, and it has caught a mutant when it has failed twice.
 OF_SEVERAL_NODES = {"raft_cluster", "write_path", "cluster", "litefs"}
-# Folders of tests in Python, by the first of which they are named; the others they use.
+# For each Python suite, its own directory and then the other directories that it uses.
 PYTHON = {
     "cluster": ["tests/cluster"],
     "files": ["tests/files"],
@@ -94,7 +93,7 @@ When a patch no longer applies, make it anew on the changed code. Every promise 
 
 @dataclass(frozen=True)
 class Mutant:
-    """A patch, and what its first lines say."""
+    """A patch and the fields of its header."""
 
     name: str
     keeps: tuple[str, ...]
@@ -133,7 +132,7 @@ def read(path: Path) -> Mutant:
 
 
 def in_order(mutant: Mutant) -> tuple[int, str, str]:
-    """Those with the same test program one after the other, and the cheap ones first."""
+    """Groups the mutants by test program, with the cheap ones first."""
     first = {"lib": 0, "cluster": 2, "litefs": 3}
     return first.get(mutant.target, 1), mutant.test, mutant.name
 
@@ -143,7 +142,7 @@ def all_mutants() -> list[Mutant]:
 
 
 def applies(mutant: Mutant, tree: Path, *options: str) -> str:
-    """Applies the patch; empty: it could be. Else what patch(1) says."""
+    """Applies the patch. Returns an empty string on success, and the output of patch(1) otherwise."""
     patch = ["patch", "-p1", "-F2", "--force", "--no-backup-if-mismatch", "--reject-file=-"]
     done = subprocess.run(
         [*patch, "--directory", str(tree), "--input", str(mutant.patch), *options],
@@ -173,7 +172,7 @@ def command(test: str) -> list[str]:
     if target == "model":
         return ["cargo", "test", *MODEL, "--", "--show-output", *arguments]
     which = ["--lib"] if target == "lib" else ["--test", target]
-    # A program of its own understands its own options only.
+    # A test program with its own harness understands only its own options.
     shows = [] if any(argument.startswith("-") for argument in arguments) else ["--show-output"]
     return ["cargo", "test", "--locked", *which, "--", *shows, *arguments]
 
@@ -181,7 +180,7 @@ def command(test: str) -> list[str]:
 def build(test: str) -> list[str]:
     target = test.split()[0]
     if target in PYTHON:
-        # The program, with the dependencies as all other tests have them.
+        # Builds the program with the same dependencies as all other tests.
         return ["cargo", "test", "--locked", "--no-run", "--test", "dev"]
     if target == "model":
         return ["cargo", "test", "--no-run", *MODEL]
@@ -190,8 +189,8 @@ def build(test: str) -> list[str]:
 
 
 def run(arguments: list[str], limit: float) -> tuple[bool, str]:
-    """Whether it ended well, and what it wrote. In a mount namespace of its own, where there may be
-    such: what a broken daemon leaves mounted goes with it."""
+    """Returns whether the command succeeded, and its output. It runs in its own mount namespace if possible, so that
+    the mounts of a broken daemon end with it."""
     if os.geteuid() == 0 and shutil.which("unshare"):
         arguments = ["unshare", "--mount", "--propagation", "private", "--", *arguments]
     with tempfile.TemporaryDirectory(prefix="mutants-", ignore_cleanup_errors=True) as temporary:
@@ -223,8 +222,8 @@ def run(arguments: list[str], limit: float) -> tuple[bool, str]:
 
 
 def end(process: subprocess.Popen[str]) -> None:
-    """Nothing of it stays, also when this script is interrupted: first as by Ctrl-C, so that it tidies
-    up, then by force."""
+    """Ends all processes of the test, also when this script is interrupted: first as Ctrl-C does, so that they clean
+    up, and then by force."""
     if process.poll() is None:
         process.send_signal(signal.SIGINT)
         try:
@@ -239,12 +238,12 @@ def end(process: subprocess.Popen[str]) -> None:
 
 
 def ran_something(output: str) -> bool:
-    """A filter that fits no test passes, and proves nothing."""
+    """A filter that matches no test passes, but proves nothing."""
     return bool(re.search(r"\b[1-9]\d* passed", output))
 
 
 def why_skipped(output: str) -> str:
-    """What this machine lacks for the test; empty: nothing."""
+    """Returns what this machine lacks for the test, or an empty string."""
     said = re.search(r"^SKIPPED \S+ (.+)$", output, re.MULTILINE)
     return said[1] if said else ""
 
@@ -253,8 +252,8 @@ def why_skipped(output: str) -> str:
 
 
 def copy_tree() -> None:
-    """The files of the work tree as they are now. One that is as it should be is left alone; another
-    is written as of now, for cargo goes by the time."""
+    """Copies the current files of the work tree. Unchanged files are left alone, and changed ones get the current
+    time, because cargo compares modification times."""
     names = {name for name in git_files() if (ROOT / name).is_file()}
     for name in names:
         source, target = ROOT / name, TREE / name
@@ -270,7 +269,7 @@ def copy_tree() -> None:
 
 
 def copy_dependencies() -> None:
-    """What was built of them already, without this crate's own."""
+    """Copies the dependencies that are already built, without this crate's own artifacts."""
     built, here = ROOT / "target" / "debug", PLACE / "target" / "debug"
     if here.exists() or not built.is_dir():
         return
@@ -306,7 +305,7 @@ def test_files(target: str) -> Iterator[Path]:
 
 
 class Results:
-    """What was seen to pass, or to be caught, by name and by the digest of all that it depends on."""
+    """Records the tests that passed and the mutants that were caught, by name and by a digest of their inputs."""
 
     def __init__(self) -> None:
         self.known: dict[str, dict[str, object]] = {}
@@ -335,7 +334,7 @@ class Results:
 
 
 def passes_unbroken(test: str, key: str, results: Results) -> tuple[str, str]:
-    """Why the test cannot judge mutants (empty: it can), and why it is skipped."""
+    """Returns why the test cannot judge mutants (empty if it can), and why it is skipped."""
     name = f"unbroken: {test}"
     if results.has(name, key):
         return "", ""
@@ -352,7 +351,7 @@ def passes_unbroken(test: str, key: str, results: Results) -> tuple[str, str]:
 
 
 def passes_once(test: str, runs: int) -> tuple[bool, str]:
-    """Whether the test, which is built, passes in one of its runs; and what the last one wrote."""
+    """Returns whether the built test passes in one of its runs, and the output of the last run."""
     good, output = run(command(test), LONG)
     if not good and runs > 1 and test.split()[0] in OF_SEVERAL_NODES:
         return passes_once(test, runs - 1)
@@ -360,7 +359,7 @@ def passes_once(test: str, runs: int) -> tuple[bool, str]:
 
 
 def try_mutant(mutant: Mutant) -> str:
-    """Empty: it was caught. Else why not."""
+    """Returns an empty string if the mutant was caught, and the reason otherwise."""
     files = re.findall(r"^--- a/(\S+)", mutant.patch.read_text(), re.MULTILINE)
     whole = {TREE / name: (TREE / name).read_bytes() for name in files}
     try:
@@ -392,9 +391,9 @@ def chosen(arguments: argparse.Namespace) -> list[Mutant]:
 
 
 def try_all(mutants: list[Mutant], results: Results) -> dict[str, int]:
-    """Those of one test program one after the other; before the first, its tests on the code as it is."""
+    """Tries the mutants of each test program together, after running its tests on the unchanged code."""
     counts = {"caught": 0, "missed": 0, "skipped": 0}
-    # Of what was copied: the work tree may change while this runs.
+    # The keys describe the copy, because the work tree may change during the run.
     keys = {mutant: results.key(mutant.test, mutant.patch) for mutant in mutants}
     unbroken_keys = {mutant.test: results.key(mutant.test) for mutant in mutants}
     for _target, together in itertools.groupby(mutants, key=lambda mutant: mutant.target):
@@ -441,7 +440,7 @@ def main() -> int:
         print("\n".join(mutant.about for mutant in mutants))
         return 0
 
-    # However it is stopped, also from a shell's background: what it started ends, the tree is whole.
+    # However this script is stopped, even as a background job, its children must end and the tree must be restored.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     PLACE.mkdir(parents=True, exist_ok=True)

@@ -1,8 +1,8 @@
-"""The options of the NixOS module, as docs/nix-options.md has them.
+"""Prints docs/nix-options.md, the options of the NixOS module.
 
     LITEFS_PY_TEST_NIXPKGS=/path/to/nixpkgs scripts/nix_options.py > docs/nix-options.md
 
-The `lib` of nixpkgs is enough. A test holds the page against the module.
+The `lib` of nixpkgs is enough. A test compares the page with the module.
 """
 
 import json
@@ -24,8 +24,8 @@ Of `services.litefs-py`, made from the module by `scripts/nix_options.py`. [nix.
 
 
 def evaluate(nixpkgs, module, scratch, cross=False):
-    """What NixOS would be told, by a store of its own that goes with `scratch`; `cross`: another kind of machine
-    builds the system."""
+    """Evaluates the module with a temporary store in `scratch`. With `cross`, another architecture builds the
+    system."""
     stores = {
         name: str(Path(scratch) / name)
         for name in ("NIX_STATE_DIR", "NIX_LOG_DIR", "NIX_LOCALSTATE_DIR")
@@ -52,7 +52,7 @@ def page(options):
         if not option["name"].startswith(OURS):
             continue
         parts.append(f"## `{option['name']}`\n")
-        # Roles are of nixpkgs's manual.
+        # Roles are markup of the nixpkgs manual.
         parts.append(re.sub(r"\{\w+\}(?=`)", "", option["description"].strip()) + "\n")
         facts = [f"- Type: {option['type']}"]
         for what in ("default", "example"):

@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""Runs the unit tests of python/ on every Python, and with every Django: of this machine, and, where it lacks one, of
-a Debian that has it.
+"""Runs the unit tests of python/ with every version of Python and Django. A version of Python that this machine
+lacks comes from a Debian release that has it.
 
     scripts/pythons.py
 
 Each Debian is made by mmdebstrap, once, in target/pythons; python/tools/versions.py runs in it, on a copy of the
-source. Ends with `N passed, N failed, N skipped`; a Python that no Debian has counts as one that was skipped. Wants
-root, mmdebstrap, the packages' uv (scripts/setup.sh uv). Standard library only.
+source. Ends with `N passed, N failed, N skipped`; a Python that no Debian has counts as skipped. It needs
+root, mmdebstrap and uv (scripts/setup.sh uv). Standard library only.
 """
 
 import os
@@ -22,7 +22,7 @@ sys.path.insert(0, str(ROOT / "python" / "tools"))
 import versions  # noqa: E402
 
 SUITES = {"3.13": "trixie", "3.14": "sid"}
-# libstdc++ is greenlet's, the time zones are Django's.
+# greenlet needs libstdc++, and Django needs the time zones.
 INCLUDED = "python3,python3-venv,ca-certificates,sqlite3,libstdc++6,tzdata"
 SOURCE = ["python", "docs", "ruff.toml", "rust-toolchain.toml", "Cargo.toml"]
 # How this machine reaches the package index.
@@ -32,14 +32,14 @@ ENTER = 'mount --bind /proc "$0/proc"; mount --bind /dev "$0/dev"; exec chroot "
 
 
 def debian(suite):
-    """Made anew when it is not whole."""
+    """Creates the Debian again if it is incomplete."""
     folder = KEPT / suite
     if not folder.exists():
         print(f"making a Debian ({suite}) in {folder.relative_to(ROOT)}, once", flush=True)
         new = folder.with_suffix(".new")
         shutil.rmtree(new, ignore_errors=True)
         KEPT.mkdir(parents=True, exist_ok=True)
-        # A mirror may lag behind: what is old serves here.
+        # A mirror may be out of date, which is good enough here.
         command = ["mmdebstrap", "--variant=minbase", f"--include={INCLUDED}"]
         command += ['--aptopt=Acquire::Check-Valid-Until "false"', suite, new]
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
@@ -69,7 +69,7 @@ def put_source(folder):
 
 
 def counted(command):
-    """What versions.py says, and what it counted at its end."""
+    """Returns the output of versions.py, and the counts in its last line."""
     done = subprocess.run(command, capture_output=True, text=True)
     print(done.stdout, end="", flush=True)
     found = re.findall(r"^(\d+) passed, (\d+) failed, (\d+) skipped$", done.stdout, re.MULTILINE)

@@ -12,7 +12,7 @@ from skips import SKIPS_FILE, AllowedSkips
 
 @dataclass
 class Counts:
-    """What a step did. A lint counts as one test."""
+    """The test counts of a step. A lint counts as one test."""
 
     passed: int = 0
     failed: int = 0
@@ -33,7 +33,7 @@ class Result:
 
 
 def count_one(_log: Path) -> Counts:
-    """For a step whose exit code says all."""
+    """For a step whose only result is its exit code."""
     return Counts(passed=1)
 
 

@@ -40,18 +40,18 @@ PROGRAM = str(ROOT / "target" / "debug" / "litefs-py")
 TEST_ENVIRONMENT = {
     "LITEFS_PY": PROGRAM,
     # The tests share the processors, so their deadlines are longer (tests/harness/processes.py).
-    "LITEFS_PY_PATIENCE": str(SLOTS),
+    "LITEFS_PY_TIMEOUT_FACTOR": str(SLOTS),
 }
 STATIC = f"{os.uname().machine}-unknown-linux-musl"
 
-# Django's own tests on a mount: the part about databases; with --all, the whole.
+# Runs Django's own tests on a mount: those about databases, or all of them with --all.
 DJANGO_SUITE = "litefs-django/tests/suite/run.py"
 
 # The test programs of cargo that `make test` runs, and those that `make verify` runs.
 QUICK_TARGETS = ["rooms", "capture_recorded", "raft_cluster", "write_path", "dev"]
 LONG_TARGETS = ["power_loss", "ltx_go"]
 
-# The tests on real clusters that see most of what can break.
+# The tests on real clusters that find the most failures.
 QUICK_CLUSTER_TESTS = [
     f"tests/cluster/test_{name}.py" for name in ("failover", "basics", "write_anywhere")
 ]
@@ -108,7 +108,7 @@ def quick_lint_steps() -> list[Step]:
         [str(VENV / "ruff"), *words, *PYTHON_FOLDERS]
         for words in (["check"], ["format", "--check"])
     ]
-    # python/ has its own settings, its types, and rules about who may import whom.
+    # python/ has its own settings, type checks and import rules.
     python = [["ruff", "check"], ["ruff", "format", "--check"], ["mypy"], ["lint-imports"]]
     python = [[str(PYTHON_TOOLS / program), *words] for program, *words in python]
     return [
@@ -208,7 +208,7 @@ def model_step(name: str, *options: str) -> Step:
 
 
 def package_steps(profile: str, *options: str) -> tuple[Step, Step, Step]:
-    """What is delivered is built, inspected, and run on machines of its own; `options` are those of vm-tests/run."""
+    """Builds and inspects the packages, and runs them in containers. `options` are passed to vm-tests/run."""
     folder = ROOT / "target" / ("packages" if profile == "dist" else f"{profile}-packages")
     environment = TEST_ENVIRONMENT | {
         "LITEFS_PY_STATIC": str(ROOT / "target" / STATIC / profile / "litefs-py"),
@@ -257,7 +257,7 @@ def test_steps() -> list[Step]:
 
 
 def verify_steps() -> list[Step]:
-    """What `make test` leaves out, and `make torture` does not take."""
+    """The steps that are in neither `make test` nor `make torture`."""
     seen = [f"--ignore={path}" for path in QUICK_CLUSTER_TESTS]
     static, packages, machines = package_steps("demo", "--fast")
     sqlite = [[sys.executable, "tests/sqlite_programs/source.py"]]

@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Runs the parts of `make torture`, and joins what they found in one table.
+"""Runs the parts of `make torture`, and prints their results in one table.
 
-`make torture` runs all that has not passed yet on this very source: one that was ended goes on where it
-was. `make torture PART=nemesis-3` runs one part, in any case; PART=django all that begin so. Each takes less than 40 minutes on two
-cores. What a part counted is kept in target/torture/parts, what it wrote in target/test-logs.
-Standard library only: it runs before anything is installed.
+`make torture` runs every part that has not yet passed on this source, so an interrupted run resumes. `make torture
+PART=nemesis-3` always runs that part, and PART=django runs all parts with this prefix. Each part takes less than 40
+minutes on two cores. The counts of each part are kept in target/torture/parts, and its output in target/test-logs.
+The script uses only the standard library, because it runs before anything is installed.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from steps import (
 
 RESULTS = ROOT / "target" / "torture" / "parts"
 BUILD = ["cargo", "build", "--locked", "--release"]
-# So many seeds of the simulation make a part.
+# The number of simulation seeds in one part.
 SEEDS = 1250
 
 
@@ -64,7 +64,7 @@ def power(name: str, *options: str, **environment: str) -> Step:
 
 
 def beside_earlier(step: Step) -> Step:
-    """With the earlier version, which is built from the project's own history."""
+    """Runs the step with the earlier version, which is built from the project's history."""
     step.commands.insert(0, [sys.executable, "scripts/earlier.py"])
     earlier = ROOT / "target" / "earlier" / "build" / "release" / "litefs-py"
     step.environment["LITEFS_PY_EARLIER"] = str(earlier)
@@ -72,7 +72,7 @@ def beside_earlier(step: Step) -> Step:
 
 
 def django(number: int) -> Step:
-    """A fourth of Django's own tests, its databases on a mount."""
+    """Runs a quarter of Django's own tests, with the databases on a mount."""
     step = django_step(f"django-{number}", "--part", f"{number}/4")
     step.commands.insert(0, BUILD)
     step.environment["LITEFS_PY"] = str(ROOT / "target/release/litefs-py")
@@ -80,7 +80,7 @@ def django(number: int) -> Step:
 
 
 def wheels() -> Step:
-    """The wheels as they are shipped, for other machines too, and one that is built of the sdist."""
+    """Tests the released wheels, including those for other architectures, and a wheel that is built from the sdist."""
     dist = ROOT / "python" / "dist"
     build = [str(PYTHON_TOOLS / "python"), "tools/wheels.py"]
     folder = "litefs-py/tests/integration"
@@ -98,7 +98,7 @@ def wheels() -> Step:
 
 
 def pythons() -> Step:
-    """The Python packages' units on every Python and with every Django."""
+    """Runs the unit tests of the Python packages with every version of Python and Django."""
     step = script("pythons", "scripts/pythons.py")
     step.environment["LITEFS_PY"] = str(ROOT / "target/release/litefs-py")
     return step
@@ -106,7 +106,7 @@ def pythons() -> Step:
 
 def simulation(number: int) -> Step:
     seeds = f"{number * SEEDS}..{(number + 1) * SEEDS}"
-    # A seed that held on another source says nothing of this one.
+    # A seed that passed on other source code proves nothing about this one.
     results = ROOT / "target" / "torture" / f"simulation-{source()[:12]}.jsonl"
     arguments = ["--test", "simulation", "--", "--seeds", seeds, "--results", str(results)]
     return cargo(f"simulation-{number + 1}", *arguments, "--minutes", "38")
@@ -118,26 +118,26 @@ def series(name: str, nodes: int, seeds: str, *options: str) -> Step:
 
 
 def litefs(name: str, rounds: int) -> Step:
-    """Its tests, with more rounds of what is repeated under load."""
+    """Runs the LiteFS tests, with more rounds under load."""
     step = pytest(name, "tests/litefs")
     step.environment["LITEFS_PY_ROUNDS"] = str(rounds)
     return step
 
 
 def packages() -> Step:
-    """Of the program as it is shipped."""
+    """Tests the packages with the release build of the program."""
     static, looked, _ = package_steps("dist")
     looked.commands[:0] = static.commands
     return looked
 
 
 def machines(*options: str) -> Step:
-    """On machines, with the package that the part `packages` has made."""
+    """Runs the scenarios with the package that the part `packages` has built."""
     return package_steps("dist", *options)[2]
 
 
 def upgrade_package() -> Step:
-    """From the package of an earlier source, node by node under load, and back."""
+    """Upgrades from the package of an earlier commit, node by node under load, and downgrades again."""
     step = machines("rolling_upgrade")
     earlier = ROOT / "target" / "earlier" / "package" / "litefs-py-earlier.deb"
     step.environment["LITEFS_PY_EARLIER_PACKAGE"] = str(earlier)
@@ -146,7 +146,7 @@ def upgrade_package() -> Step:
 
 
 def qemu() -> Step:
-    """The disk image, made and booted."""
+    """Builds the disk image and boots it."""
     step = machines("appliance")
     asked = [sys.executable, "packaging/qcow2.py", "--missing"]
     lacking = subprocess.run(asked, cwd=ROOT, capture_output=True, text=True).stdout.strip()
@@ -157,7 +157,7 @@ def qemu() -> Step:
 
 
 def site() -> Step:
-    """A Django site of the wheels, on machines."""
+    """Runs a Django site that is installed from the wheels, on several machines."""
     step = machines("django_site")
     step.environment["LITEFS_PY_SITE"] = str(ROOT / "target" / "site")
     step.commands.insert(0, [sys.executable, "scripts/wheels_for_machines.py"])
@@ -206,7 +206,7 @@ PARTS |= {f"django-{n + 1}": lambda n=n: django(n + 1) for n in range(4)}
 
 
 def source() -> str:
-    """What the parts are about: every file of the tree but the prose."""
+    """Identifies the source that the results belong to: every file of the tree except the documentation."""
     digest = hashlib.sha256()
     for name in sorted(git_files()):
         path = ROOT / name
@@ -216,7 +216,7 @@ def source() -> str:
 
 
 def kept(part: str, now: str) -> Result | None:
-    """What a part counted, if it passed on this source."""
+    """Returns the saved counts of a part, if it has passed on this source."""
     try:
         stored = json.loads((RESULTS / f"{part}.json").read_text())
     except (OSError, json.JSONDecodeError):
@@ -240,7 +240,7 @@ def main() -> int:
         found = [part for part in PARTS if part == word or part.startswith(f"{word}-")]
         if not found:
             sys.exit(f"there is no part {word!r}; parts: {', '.join(PARTS)}")
-        # Of `cluster` and a `cluster-1` the one that was named.
+        # An exact name wins over a prefix, so `cluster` does not select `cluster-1`.
         wanted += [word] if word in found else found
     LOGS.mkdir(parents=True, exist_ok=True)
     now = source()

@@ -1,7 +1,6 @@
 #!/usr/bin/env python3
-"""Makes the wheels of litefs-py and litefs-django, and installs them with Django into target/site, for the Python of
-the machines of vm-tests. Standard library only; wants python/.venv and .venv.
-"""
+"""Builds the wheels of litefs-py and litefs-django, and installs them with Django into target/site, for the Python
+of the machines in vm-tests. It needs python/.venv and .venv."""
 
 import os
 import shutil

@@ -371,7 +371,7 @@ fn wal_savepoints() {
 
 /// no-lost-ack: what a recovery would not find is committed all the same, and captured.
 #[test]
-fn wal_savepoints_that_sqlite_forgets() {
+fn wal_savepoints_with_frames_that_lack_salts() {
     let counts = replay("wal_savepoint_forgotten");
     assert!(counts.forgotten >= 2, "{}", counts.forgotten);
     assert_eq!(counts.commits, 1 + 1 + 60 + 6 * 3);
@@ -441,7 +441,7 @@ fn hot_journals() {
 }
 
 #[test]
-fn refused() {
+fn unsupported_transactions_are_refused() {
     for name in ["refused_super_journal_delete", "refused_super_journal_persist"] {
         let Refusal::SuperJournal { name: path } = refusal(name) else { panic!("{name}") };
         assert!(path.contains("-mj"), "{path}");

@@ -187,7 +187,7 @@ fn text(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn it_starts_tells_and_stops() {
+fn dev_starts_reports_and_stops() {
     let dev = Dev::new();
     let mut running = dev.start(&[]);
     let ready = dev.until_ready(&mut running);
@@ -285,7 +285,7 @@ fn a_node_that_dies_while_starting_is_a_failure() {
 }
 
 #[test]
-fn it_does_not_wait_for_ever() {
+fn a_start_that_hangs_times_out() {
     let dev = Dev::new();
     dev.made();
     dev.tell("n2", "lazy");
@@ -339,7 +339,7 @@ fn nodes_die_with_their_supervisor() {
 }
 
 #[test]
-fn the_program_speaks_sysexits() {
+fn exit_codes_follow_sysexits() {
     let run = |line: &[&str]| {
         let mut child = Command::new(PROGRAM)
             .args(line)

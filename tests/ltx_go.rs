@@ -23,7 +23,7 @@ struct File {
 }
 
 #[test]
-fn go_reads_ours_and_we_read_gos() {
+fn go_and_rust_read_the_ltx_files_of_each_other() {
     let go = find_go().expect("this test needs Go; run scripts/setup.sh go");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/ltx_go");
     let dir = tempfile::tempdir().unwrap();

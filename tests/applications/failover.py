@@ -11,7 +11,7 @@ from pathlib import Path
 
 from harness import ROOT, end_process, isolation, run, spawn, wait_for
 from harness.api import request, try_request
-from harness.processes import LONG, PATIENCE, free_port
+from harness.processes import LONG, TIMEOUT_FACTOR, free_port
 
 # What is written is on a majority within so many seconds (written-back).
 WRITTEN_BACK = 5
@@ -73,7 +73,7 @@ class Site:
         wait_for(answers, START, f"an answer at {ready}")
 
     def connection(self):
-        return http.client.HTTPConnection("127.0.0.1", self.port, timeout=LONG * PATIENCE)
+        return http.client.HTTPConnection("127.0.0.1", self.port, timeout=LONG * TIMEOUT_FACTOR)
 
     def ask(self, path, body=None, **headers):
         """Returns the answer to a GET, or to a POST of `body`. The request has to succeed."""
@@ -91,7 +91,7 @@ class Site:
     def lose_machine(self):
         """Lets the promised time pass, and kills the daemon and the application. Then `folder` is that of another
         node, on which the application's lock files are free."""
-        time.sleep(WRITTEN_BACK * PATIENCE)
+        time.sleep(WRITTEN_BACK * TIMEOUT_FACTOR)
         # The daemon goes first. Otherwise the end of the application would close its files, and so publish them.
         self.cluster.kill(self.node)
         self.kill()

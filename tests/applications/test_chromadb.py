@@ -39,7 +39,7 @@ def check(site, collection, batches):
         assert site.ask(f"{collection}/query", asked)["ids"] == [added["ids"][:1]]
 
 
-def test_chromadb_goes_on_on_another_node(site):
+def test_chromadb_fails_over_to_another_node(site):
     """written-back, database-is-a-file: every vector that was added 5 s before the loss can be read and searched."""
     start(site)
     # The search is approximate. With this breadth it looks at all vectors.

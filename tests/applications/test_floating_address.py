@@ -16,7 +16,7 @@ from harness import LONG, PROGRAM, ROOT, run, wait_for
 from harness.api import try_request
 from harness.guards import status_of
 from harness.isolation import installing
-from harness.processes import PATIENCE
+from harness.processes import TIMEOUT_FACTOR
 from harness.programs import POCKETBASE
 from harness.site import ADDRESS, PORT, TO, Site
 
@@ -46,7 +46,7 @@ def ask(site, path, body=None, **headers):
 
     def request():
         connection = http.client.HTTPConnection(
-            ADDRESS, PORT, timeout=LONG * PATIENCE if body else 2
+            ADDRESS, PORT, timeout=LONG * TIMEOUT_FACTOR if body else 2
         )
         headers["Content-Type"] = "application/json"
         return try_request(connection, path, "GET" if body is None else "POST", body, headers)
@@ -73,7 +73,7 @@ def lose_machine(site, health):
     assert status_of(site.leader(), "app")["node"] != holder.name
 
 
-def test_gitea_survives_its_machine(site, local, tmp_path):
+def test_gitea_survives_the_loss_of_its_machine(site, local, tmp_path):
     gitea, account = shutil.copy(program("gitea"), local), pwd.getpwnam("nobody")
     config = GITEA_CONFIG.format(account=account.pw_name, port=TO, address=f"{ADDRESS}:{PORT}")
     (local / "app.ini").write_text(config)
@@ -125,7 +125,7 @@ def test_gitea_survives_its_machine(site, local, tmp_path):
     }
 
 
-def test_pocketbase_survives_its_machine(site, local):
+def test_pocketbase_survives_the_loss_of_its_machine(site, local):
     built = ROOT / "target" / "drivers" / "pocketbase"
     with installing(built):
         run("go", "install", POCKETBASE, env={**os.environ, "GOBIN": str(built)}, deadline=1200)

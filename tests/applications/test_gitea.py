@@ -100,7 +100,7 @@ def test_gitea_refuses_a_push_to_a_protected_branch(gitea):
     assert gitea.ask(f"{REPOSITORY}/branches/proposal")["commit"]["id"] == commit
 
 
-def test_gitea_goes_on_on_another_node(site, gitea, tmp_path):
+def test_gitea_fails_over_to_another_node(site, gitea, tmp_path):
     """written-back: every push and every issue that was acknowledged 5 s before the loss is still there."""
     titles = {f"Before the loss {number}" for number in range(5)}
     commits = [gitea.work(title) for title in sorted(titles)]

@@ -31,7 +31,7 @@ def take_samples(site):
     return samples(site)
 
 
-def test_prometheus_goes_on_on_another_node(site):
+def test_prometheus_fails_over_to_another_node(site):
     """written-back: every sample that a query showed 5 s before the loss is still there. Prometheus writes on until
     its machine is lost."""
     start(site)

@@ -28,13 +28,14 @@ def chromium():
 
 
 def is_fault(said):
-    """Requests may fail: nodes die, and want their token."""
+    """Failed requests are expected, because nodes die and ask for their token."""
     return said.type == "error" and "Failed to load resource" not in said.text
 
 
 @pytest.fixture
 def visit(chromium):
-    """Opens a node's API in a browser. The page must not fail, break its policy, or ask anybody else."""
+    """Opens a node's API in a browser. The page must not fail, violate its content security policy, or contact
+    another host."""
     contexts, wrong = [], []
 
     def visit(node, **options):

@@ -39,7 +39,7 @@ def log_in(page, token=TOKEN):
 
 
 def ask(page, button, **fields):
-    """Opens the question of a button, and says yes."""
+    """Opens the confirmation dialog of a button, and confirms it."""
     if page.locator("#question").is_visible():
         page.locator("#cancel").click()
     page.locator("nav").get_by_role("button", name=button, exact=True).click()
@@ -49,7 +49,7 @@ def ask(page, button, **fields):
     return page.locator("#outcome")
 
 
-def test_it_shows_the_cluster_and_follows_it(cluster, db, visit):
+def test_the_page_shows_the_cluster_and_its_changes(cluster, db, visit):
     cluster.create(db, TABLE)
     leader, (node, writer) = cluster.leader(), cluster.followers()
     page = visit(node)
@@ -73,7 +73,7 @@ def test_it_shows_the_cluster_and_follows_it(cluster, db, visit):
     expect(row(page, "diverged", aside.name)).to_contain_text(writer.name)
 
 
-def test_it_shows_where_an_application_runs(cluster, visit):
+def test_the_page_shows_where_an_application_runs(cluster, visit):
     page, node = visit(cluster.leader()), cluster.followers()[0]
     with running(node, "web") as guard:
         expect(row(page, "applications", "running")).to_have_text(
@@ -84,7 +84,7 @@ def test_it_shows_where_an_application_runs(cluster, visit):
     expect(page.locator("#applications-section")).to_be_hidden()
 
 
-def test_nodes_die_while_it_is_open(cluster, visit):
+def test_the_open_page_shows_nodes_that_die(cluster, visit):
     leader, node = cluster.leader(), cluster.followers()[0]
     page = visit(node)
     verdict = page.locator("#verdict")
@@ -111,7 +111,7 @@ def test_nodes_die_while_it_is_open(cluster, visit):
         cluster.has_restarted(other)
 
 
-def test_a_handover_by_the_keyboard_alone(cluster, visit):
+def test_a_switchover_works_with_the_keyboard_alone(cluster, visit):
     leader = cluster.leader()
     page, term = visit(leader), leader.term()
     expect(page.locator("#verdict")).to_contain_text("3 of 3")
@@ -135,7 +135,7 @@ def test_a_handover_by_the_keyboard_alone(cluster, visit):
     expect(page.locator("#history")).to_contain_text(f"switchover from {leader.name}")
 
 
-def test_back_up_restore_take_that_back_and_check(cluster, visit, tmp_path):
+def test_buttons_back_up_restore_undo_and_check(cluster, visit, tmp_path):
     name, node = "--force 顧客 <b>.db", cluster.followers()[0]
     cluster.create(name, TABLE, ROWS)
     page = visit(node)
@@ -192,7 +192,7 @@ def test_on_a_new_cluster_a_login_restores_a_folder_from_a_phone(make_cluster, v
     assert run("cat", node.mount / "shop/a.txt").stdout == "first\n"
 
 
-def test_the_command_that_it_shows_adds_a_member(cluster, visit, tmp_path):
+def test_the_join_command_on_the_page_adds_a_member(cluster, visit, tmp_path):
     page = visit(cluster.nodes[0])
     with taken_down([Machine(tmp_path, "n4", PROGRAM)]) as (new,):
         place = dict(zip(new.place()[::2], new.place()[1::2], strict=True))
@@ -208,7 +208,7 @@ def test_the_command_that_it_shows_adds_a_member(cluster, visit, tmp_path):
         cluster.command("member", "remove", "n4", "--dir", cluster.folder)
 
 
-def test_off_loopback_it_shows_nothing_without_the_token(make_cluster, settings, visit):
+def test_remote_visitors_see_nothing_without_the_token(make_cluster, settings, visit):
     """authenticated-access."""
     cluster = make_cluster(nodes=1, settings=settings)
     (node,) = cluster.nodes
@@ -236,9 +236,7 @@ for name in sys.argv[1:]:
 """
 
 
-def test_a_thousand_databases_with_names_of_every_script_on_a_phone_in_the_dark(
-    make_cluster, visit
-):
+def test_a_thousand_unicode_names_fit_a_phone_in_dark_mode(make_cluster, visit):
     (node,) = make_cluster(nodes=1).nodes
     names = [*NAMES, *(f"customer-{number:03}.db" for number in range(1000 - len(NAMES)))]
     run(sys.executable, "-c", MAKE, *map(node.db, names), deadline=300)

@@ -4,8 +4,8 @@
     LITEFS_PY=/path/to/litefs-py    another program
     LITEFS_PY_SLOW=1                the slow ones too (make torture)
 
-A cluster serves the tests of one file, which run in their order; after each test everything that it
-killed or paused is brought back. No mount and no process stays, however a test ends.
+The tests of one file share a cluster, and run in order. Nodes that a test has killed or paused are brought back
+after it. No mount or process is left behind, however a test ends.
 """
 
 from harness.fixtures import (  # noqa: F401

@@ -19,15 +19,15 @@ def node(cluster, request):
 
 
 def refused(node, *command, word):
-    """The command fails, and the node's log says why in a line that has this word: now or lately,
-    since a line of one kind is held back for ten seconds."""
+    """Asserts that the command fails, and that the node's log gives the reason in a line with this word. The line
+    may be a recent one, because repeated lines are suppressed for ten seconds."""
     done = run(*command, check=False)
     assert done.returncode != 0, f"{command} was not refused"
     logged(node, word)
 
 
 def logged(node, *words):
-    """A line about a refusal that has all these words."""
+    """Expects a log line about a refusal that has all these words."""
 
     def there():
         lines = [line for line in node.log().splitlines() if "refused" in line]

@@ -6,8 +6,8 @@ import shutil
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from test_corruption import checkpointed, flip
 from test_exclusive_use import KINDS
-from test_rot import checkpointed, flip
 
 from harness import LOG_SCHEMA, run, wait_for
 from harness.backups import (
@@ -41,7 +41,7 @@ def file(tmp_path):
     return tmp_path / "restored.db"
 
 
-def test_changes_arrive_by_themselves_in_every_target(cluster, db, tmp_path, file):
+def test_changes_reach_every_target_automatically(cluster, db, tmp_path, file):
     targets = [Target.in_folder(tmp_path / name) for name in ("one", "two")]
     cluster.create(db, *LOG_SCHEMA)
     cluster.create("cache.db", TABLE)
@@ -57,7 +57,7 @@ def test_changes_arrive_by_themselves_in_every_target(cluster, db, tmp_path, fil
 
 
 @pytest.mark.parametrize("version", LITESTREAMS)
-def test_litestream_restores_it(cluster, db, target, tmp_path, version):
+def test_litestream_restores_the_backup(cluster, db, target, tmp_path, version):
     program = litestream(version)
     compare_with_litestream(program, cluster, target, db, tmp_path)
 
@@ -89,7 +89,7 @@ HABITS = KINDS | {
 
 
 @pytest.mark.parametrize("habit", HABITS)
-def test_whatever_the_program_on_the_leader_does(cluster, db, target, file, habit):
+def test_backup_works_in_every_locking_and_journal_mode(cluster, db, target, file, habit):
     cluster.create(db, "PRAGMA journal_mode = wal", TABLE)
     leader = cluster.leader()
     back_up(leader)
@@ -103,8 +103,8 @@ def test_whatever_the_program_on_the_leader_does(cluster, db, target, file, habi
             assert rows(file) == count
 
 
-def test_a_writer_with_a_journal_overwrites_what_is_being_copied(cluster, db, tmp_path, file):
-    """It never lets go of its lock, and keeps changing the last page of 20 MB."""
+def test_backup_is_consistent_while_a_journal_writer_overwrites_pages(cluster, db, tmp_path, file):
+    """The writer never releases its lock, and keeps changing the last page of 20 MB."""
     large = "INSERT INTO t VALUES (randomblob(20000000))"
     cluster.create(db, TABLE, large, "CREATE TABLE counter AS SELECT 0 AS n")
     leader, target = cluster.leader(), Target.in_folder(tmp_path / "backup")
@@ -125,7 +125,7 @@ def test_a_writer_with_a_journal_overwrites_what_is_being_copied(cluster, db, tm
     assert rows(file) == 1
 
 
-def test_a_page_that_the_disk_changed_is_not_backed_up(cluster, db, tmp_path, file):
+def test_a_corrupt_page_is_not_backed_up(cluster, db, tmp_path, file):
     cluster.create(db, "PRAGMA journal_mode = wal", TABLE, ROWS)
     leader, target = cluster.leader(), Target.in_folder(tmp_path / "backup")
     wait_for(lambda: checkpointed(leader, db), 20, "a checkpoint")
@@ -135,7 +135,7 @@ def test_a_page_that_the_disk_changed_is_not_backed_up(cluster, db, tmp_path, fi
     assert target.restore(db, file)["position"] == leader.position(db)
 
 
-def test_a_restore_in_place_beneath_open_programs_and_back(cluster, db, target):
+def test_a_restore_in_place_works_with_open_programs_and_can_be_undone(cluster, db, target):
     configure(cluster.nodes, interval="1h")
     cluster.create(db, "PRAGMA journal_mode = wal", TABLE, ROWS)
     node, other = cluster.followers()
@@ -164,7 +164,7 @@ def test_a_restore_in_place_beneath_open_programs_and_back(cluster, db, target):
     restore("--in-place", "--at", before)
     cluster.same(db)
     assert other.sql(db, COUNT) == [[40]]
-    # Without a backup of what is replaced, it could not be taken back.
+    # Without a backup of the replaced database, the restore could not be undone.
     configure(cluster.nodes, targets=[])
     node.sql(db, ROWS)
     again = ["--in-place", "--at", before, "--from", target.url]
@@ -174,7 +174,7 @@ def test_a_restore_in_place_beneath_open_programs_and_back(cluster, db, target):
     assert node.sql(db, COUNT) == [[40]]
 
 
-def test_a_follower_drills_and_damage_is_heard_of_and_mended(cluster, db, target, file):
+def test_a_drill_on_a_follower_reports_damage_and_the_backup_is_repaired(cluster, db, target, file):
     cluster.create(db, "PRAGMA journal_mode = wal", TABLE, ROWS)
     leader = cluster.leader()
     back_up(leader)
@@ -194,7 +194,7 @@ def test_a_follower_drills_and_damage_is_heard_of_and_mended(cluster, db, target
     wait_for(lambda: status(leader)["drill_node"] != cluster.leader().name, 30, "a follower's")
 
 
-def test_what_has_changed_is_drilled_sooner(cluster, db, target):
+def test_a_changed_backup_is_drilled_sooner(cluster, db, target):
     names = [f"0-idle-{db}", db]
     for name in names:
         cluster.create(name, "PRAGMA journal_mode = wal", TABLE, ROWS)
@@ -222,7 +222,7 @@ def test_a_restore_in_place_with_another_page_size(cluster, db, target, mode):
     assert other.sql(db, "PRAGMA integrity_check") == [["ok"]]
 
 
-def test_an_encrypted_backup(cluster, db, tmp_path, file):
+def test_an_encrypted_backup_is_restored(cluster, db, tmp_path, file):
     key, other = tmp_path / "key", tmp_path / "other"
     key.write_text("k" * 44 + "\n")
     target = Target.in_folder(tmp_path / "backup", key_file=key)
@@ -244,7 +244,7 @@ def test_an_encrypted_backup(cluster, db, tmp_path, file):
         assert why in refusal(wrong.command("backup", "list", check=False))
 
 
-def test_a_folder_that_goes_away_or_is_emptied(cluster, db, target, tmp_path, file):
+def test_backup_recovers_from_a_missing_or_emptied_directory(cluster, db, target, tmp_path, file):
     cluster.create(db, "PRAGMA journal_mode = wal", TABLE, ROWS)
     leader = cluster.leader()
     back_up(leader)
@@ -277,7 +277,7 @@ def test_a_backup_by_litestream_0_3_is_left_alone(cluster, tmp_path):
     assert not target.files()
 
 
-def test_a_full_disk_on_either_side(cluster, db, tmp_path):
+def test_backup_and_restore_report_a_full_disk(cluster, db, tmp_path):
     small = Target.in_folder(tmp_path / "small")
     cluster.create(db, TABLE, *[ROWS] * 4)
     run("mount", "-t", "tmpfs", "-o", "size=200k", "tmpfs", small.folder)

@@ -1,4 +1,4 @@
-"""Whole clusters and their backup: lost, set back, recovered from one node, or with a wrong clock."""
+"""Backups of clusters that are lost, rolled back, recovered from one node, or have a wrong clock."""
 
 import os
 import shutil
@@ -46,7 +46,7 @@ def restored_rows(target, *options):
     return rows(file)
 
 
-def test_a_new_cluster_from_the_backup_alone(machines, first, target, tmp_path):
+def test_a_new_cluster_is_restored_from_the_backup_alone(machines, first, target, tmp_path):
     _, new, joiner = machines
     first.sql("small.db", "PRAGMA page_size = 512", TABLE, ROWS)
     first.sql(DB, ROWS)
@@ -87,7 +87,7 @@ def test_a_copy_for_tests_leaves_the_backup_of_the_original_alone(machines, firs
     assert restored_rows(target) == 0
 
 
-def test_another_cluster_of_the_same_name(machines, first, target):
+def test_another_cluster_of_the_same_name_cannot_overwrite_the_backup(machines, first, target):
     """Rule 26."""
     other, before = machines[1].init().start(), target.files()
     send_to(target, other)
@@ -101,7 +101,7 @@ def test_another_cluster_of_the_same_name(machines, first, target):
     assert restored_rows(target) == 80
 
 
-def test_a_disk_that_was_set_back(first, target, tmp_path):
+def test_a_node_with_an_outdated_disk_cannot_overwrite_the_backup(first, target, tmp_path):
     """Rule 26."""
     first.process.send_signal(signal.SIGSTOP)
     os.waitpid(first.pid, os.WUNTRACED)
@@ -121,7 +121,7 @@ def test_a_disk_that_was_set_back(first, target, tmp_path):
     assert (restored_rows(target), restored_rows(target, "--at", at)) == (40, 120)
 
 
-def test_a_leader_whose_clock_is_a_month_ahead(machines, first, target, library):  # noqa: F811
+def test_a_leader_with_a_wrong_clock_does_not_harm_the_backup(machines, first, target, library):  # noqa: F811
     """Rule 27."""
     _, second, third = machines
     at = moment()

@@ -1,4 +1,4 @@
-"""Backups to a real S3 server, which is killed, full, slow, overloaded, or says no."""
+"""Backups to a real S3 server that is killed, full, slow or overloaded, or denies access."""
 
 import ssl
 import threading
@@ -43,7 +43,7 @@ def relay(s3):
 
 @pytest.fixture(scope="module")
 def node(make_cluster):
-    """It is alone, so that no election adds requests."""
+    """The cluster has one node, so that no election adds requests."""
     return make_cluster(nodes=1).nodes[0]
 
 
@@ -53,7 +53,7 @@ def recovers(node, target, db, file):
 
 
 @pytest.mark.parametrize("version", LITESTREAMS)
-def test_litestream_restores_it(cluster, db, s3, tmp_path, version):
+def test_litestream_restores_the_backup(cluster, db, s3, tmp_path, version):
     program = litestream(version)
     target = s3.target(f"backups/{db}")
     keys = {"AWS_ACCESS_KEY_ID": "reader", "AWS_SECRET_ACCESS_KEY": SECRET}
@@ -61,7 +61,7 @@ def test_litestream_restores_it(cluster, db, s3, tmp_path, version):
         compare_with_litestream(program, cluster, target, db, tmp_path, **keys)
 
 
-def test_what_the_server_refuses(node, s3):
+def test_s3_refusals_come_with_advice(node, s3):
     for target, advice in [
         (s3.target("backups/refused", secret="wrong"), "check the credentials"),
         (s3.target("backups/refused", key="unknown"), "check the credentials"),
@@ -74,7 +74,7 @@ def test_what_the_server_refuses(node, s3):
     assert "has no backup" in refusal(listed)
 
 
-def test_requests_of_a_change_and_of_none(node, db, s3, relay):
+def test_a_change_takes_few_requests_and_an_idle_database_none(node, db, s3, relay):
     node.sql(db, WAL, TABLE)
     with backing_up([node], s3.target(f"backups/{db}", relay.server_port), interval="100ms"):
         back_up(node)
@@ -83,12 +83,12 @@ def test_requests_of_a_change_and_of_none(node, db, s3, relay):
         wait_for(lambda: any("moments" in path for _, path in relay.requests), 30)
         before = list(relay.requests)
         assert [method for method, _ in before][-4:] == ["PUT", "GET", "GET", "PUT"]
-        # Ten rounds, in which nothing may happen.
+        # This covers ten backup intervals, in which no request may be sent.
         time.sleep(1)
         assert relay.requests == before
 
 
-def test_lists_come_in_pages_and_names_stay_text(node, db, s3, relay, tmp_path):
+def test_listings_are_paginated_and_special_names_survive(node, db, s3, relay, tmp_path):
     for number in range(1001):
         assert s3.put(f"backups/{db}/.catalog/-{number}", b"x")
     name, target = "a b+c&d<é>%41?.db", s3.target(f"backups/{db}", relay.server_port)
@@ -100,7 +100,7 @@ def test_lists_come_in_pages_and_names_stay_text(node, db, s3, relay, tmp_path):
     assert any("continuation-token" in path for _, path in relay.requests)
 
 
-def test_a_slow_upload_holds_nothing_else_back(node, db, s3, relay, tmp_path):
+def test_a_slow_upload_does_not_delay_other_backups(node, db, s3, relay, tmp_path):
     """Rule 29."""
     target, file = s3.target(f"backups/{db}", relay.server_port), tmp_path / "restored.db"
     node.sql(db, WAL, TABLE)
@@ -125,7 +125,7 @@ def test_a_slow_upload_holds_nothing_else_back(node, db, s3, relay, tmp_path):
         recovers(node, target, "held.db", file)
 
 
-def test_a_server_that_answers_503(node, db, s3, relay, tmp_path):
+def test_requests_are_retried_after_a_503(node, db, s3, relay, tmp_path):
     target = s3.target(f"backups/{db}", relay.server_port)
     with backing_up([node], target):
         back_up(node)
@@ -136,7 +136,7 @@ def test_a_server_that_answers_503(node, db, s3, relay, tmp_path):
         recovers(node, target, db, tmp_path / "restored.db")
 
 
-def test_a_restore_outlasts_passing_failures(node, db, s3, relay, tmp_path):
+def test_a_restore_survives_transient_failures(node, db, s3, relay, tmp_path):
     target, file = s3.target(f"backups/{db}", relay.server_port), tmp_path / "restored.db"
     node.sql(db, WAL, TABLE, "INSERT INTO t VALUES (randomblob(1000000))")
     with backing_up([node], target):
@@ -146,7 +146,7 @@ def test_a_restore_outlasts_passing_failures(node, db, s3, relay, tmp_path):
     assert target.restore(db, file)["position"] == node.position(db) and not failures
 
 
-def test_a_bucket_with_object_lock_that_hides_what_is_missing(node, db, s3, relay, tmp_path):
+def test_backup_works_with_object_lock_and_403_for_missing_keys(node, db, s3, relay, tmp_path):
     s3.client("mb", "--with-lock", "s3/locked")
     s3.client("retention", "set", "--default", "compliance", "1d", "s3/locked")
     target, relay.missing = s3.target(f"locked/{db}", relay.server_port), 403
@@ -179,7 +179,7 @@ def test_a_private_ca_and_a_proxy_for_other_hosts(node, db, s3, relay, tmp_path)
         secure.shutdown()
 
 
-def test_a_server_that_is_full_and_then_killed(node, db, s3, tmp_path):
+def test_backup_resumes_after_the_server_was_full_or_killed(node, db, s3, tmp_path):
     target, file = s3.target(f"backups/{db}"), tmp_path / "restored.db"
     node.sql(db, WAL, TABLE, "INSERT INTO t VALUES (randomblob(2000000))")
     with backing_up([node], target):
@@ -199,7 +199,7 @@ def test_a_server_that_is_full_and_then_killed(node, db, s3, tmp_path):
 
 
 @pytest.mark.parametrize("is_encrypted", [False, True])
-def test_a_restore_goes_on_after_a_break(node, db, s3, relay, tmp_path, is_encrypted):
+def test_an_interrupted_restore_resumes(node, db, s3, relay, tmp_path, is_encrypted):
     (tmp_path / "key").write_text("k" * 32)
     key = {"key_file": tmp_path / "key"} if is_encrypted else {}
     target, file = s3.target(f"backups/{db}", relay.server_port, **key), tmp_path / "restored.db"
@@ -210,7 +210,7 @@ def test_a_restore_goes_on_after_a_break(node, db, s3, relay, tmp_path, is_encry
         back_up(node)
     relay.bytes_max = 10_000_000
     relay.requests.clear()
-    # The first request for the whole copy is cut off, and the one for its rest is refused.
+    # The first request for the full copy is cut off, and the request for the rest is refused.
     whole = lambda path: f"/{db}/20" in path and "/0009/" in path  # noqa: E731
     relay.is_refused = lambda path: (
         whole(path) and sum(whole(one) for _, one in relay.requests) > 1 and 400
@@ -227,7 +227,7 @@ def test_a_large_database_is_sent_and_copied_in_parts(node, db, s3, relay, tmp_p
     node.sql(db, WAL, TABLE)
     for _ in range(3):
         node.sql(db, "INSERT INTO t VALUES (randomblob(91000000))")
-    # Each time the leader begins a line. The second one copies from the first.
+    # The leader begins a new line of the backup each time. The second line copies from the first.
     for _ in range(2):
         node.sql(db, ROWS)
         with backing_up([node], target):

@@ -1,4 +1,4 @@
-"""A node that cannot start says so in one clear line, with an exit code, soon."""
+"""A node that cannot start exits soon, with one clear line of output and the right exit code."""
 
 import fcntl
 import json
@@ -21,7 +21,7 @@ from harness.processes import mounts_below, unmount_below
 
 @pytest.fixture(scope="module")
 def made(tmp_path_factory):
-    """The folder of a cluster that does not run."""
+    """The directory of a cluster that is set up but not running."""
     cluster = DevCluster(tmp_path_factory.mktemp("bad") / "dev", program=PROGRAM)
     cluster.set_up()
     try:
@@ -33,7 +33,7 @@ def made(tmp_path_factory):
 
 @pytest.fixture
 def config(made, tmp_path):
-    """Text of a good configuration, with a data folder and a mount point of its own."""
+    """The text of a valid configuration, with its own data directory and mount point."""
     folder = made.folder / "n1"
     text = (folder / "config.yml").read_text()
     return text.replace(f"{folder}/data", f"{tmp_path}/data").replace(
@@ -48,7 +48,7 @@ def start(path, text=None):
 
 
 def said(done, *words):
-    """One line, that has these words."""
+    """Asserts that the output is one line with these words."""
     lines = [line for line in done.stderr.splitlines() if line.startswith("litefs-py:")]
     assert len(lines) == 1, f"not one clear line: {done.stderr}"
     for word in words:
@@ -56,38 +56,38 @@ def said(done, *words):
     assert "panicked" not in done.stderr
 
 
-def test_an_unknown_key(config, tmp_path):
+def test_an_unknown_key_is_reported(config, tmp_path):
     done = start(tmp_path / "config.yml", config + "\nmontage: /x\n")
     assert done.returncode == CONFIG
     said(done, "montage", str(tmp_path / "config.yml"))
 
 
-def test_a_wrong_type(config, tmp_path):
+def test_a_wrong_type_is_reported(config, tmp_path):
     done = start(tmp_path / "config.yml", config.replace("heartbeat: 50ms", "heartbeat: 50"))
     assert done.returncode == CONFIG
     said(done, "50")
 
 
-def test_settings_that_do_not_fit_together(config, tmp_path):
+def test_conflicting_settings_are_reported(config, tmp_path):
     done = start(tmp_path / "config.yml", config.replace("heartbeat: 50ms", "heartbeat: 140ms"))
     assert done.returncode == CONFIG
     said(done, "raft.election_timeout_min")
 
 
-def test_no_yaml_at_all(tmp_path):
+def test_invalid_yaml_is_reported(tmp_path):
     done = start(tmp_path / "config.yml", "\x00{{{{")
     assert done.returncode == CONFIG
     said(done)
 
 
-def test_no_file(tmp_path):
+def test_a_missing_configuration_is_reported(tmp_path):
     done = start(tmp_path / "nowhere.yml")
     assert done.returncode == CONFIG
     said(done, "nowhere.yml")
 
 
 @pytest.mark.parametrize("section", ["mesh", "api"])
-def test_a_port_in_use(config, tmp_path, section):
+def test_a_port_in_use_is_reported(config, tmp_path, section):
     port = int(
         config.split(f"\n{section}:\n  listen: ")[1].split("\n")[0].strip("\"'").rpartition(":")[2]
     )
@@ -97,8 +97,8 @@ def test_a_port_in_use(config, tmp_path, section):
     said(done, str(port), "in use")
 
 
-def test_no_fuse(config, tmp_path):
-    """In a mount namespace of its own, whose /dev is empty."""
+def test_a_missing_fuse_device_is_reported(config, tmp_path):
+    """The node runs in its own mount namespace, in which /dev is empty."""
     (tmp_path / "config.yml").write_text(config)
     script = 'mount -t tmpfs none /dev && exec "$@"'
     done = run(
@@ -109,7 +109,7 @@ def test_no_fuse(config, tmp_path):
     said(done, "/dev/fuse", "modprobe")
 
 
-def test_a_mount_point_that_is_not_empty(config, tmp_path):
+def test_a_mount_point_that_is_not_empty_is_reported(config, tmp_path):
     (tmp_path / "mount").mkdir()
     (tmp_path / "mount" / "precious.db").write_text("x")
     done = start(tmp_path / "config.yml", config)
@@ -119,7 +119,7 @@ def test_a_mount_point_that_is_not_empty(config, tmp_path):
 
 @contextmanager
 def on_a_terminal(*command):
-    """A program that a terminal belongs to; the function that it gives closes that terminal."""
+    """Runs a program on a controlling terminal. Yields functions to wait for a condition and to close the terminal."""
     main, terminal = pty.openpty()
 
     def own():
@@ -134,7 +134,7 @@ def on_a_terminal(*command):
     said = b""
 
     def wait(condition, what):
-        """What is not read would hold it up."""
+        """Output that nobody reads would block the program."""
 
         def look():
             nonlocal said
@@ -156,8 +156,9 @@ def on_a_terminal(*command):
         end_process(process)
 
 
-def test_what_a_program_left_in_the_bare_folder_and_a_closed_terminal(config, tmp_path):
-    """Files that hold nothing are taken away when it starts. It stops in order when its terminal is closed."""
+def test_a_node_clears_empty_leftovers_and_stops_when_its_terminal_closes(config, tmp_path):
+    """Empty files under the mount point are removed at the start. The node stops cleanly when its terminal is
+    closed."""
     (tmp_path / "config.yml").write_text(config)
     mount = tmp_path / "mount"
     mount.mkdir()
@@ -173,8 +174,8 @@ def test_what_a_program_left_in_the_bare_folder_and_a_closed_terminal(config, tm
             subprocess.run(["umount", "-l", mount], check=False, stderr=subprocess.DEVNULL)
 
 
-def test_a_program_that_keeps_a_database_of_the_bare_folder_open(config, tmp_path):
-    """It is named, and the start is tried again (75): what it writes there would be lost."""
+def test_a_database_open_under_the_mount_point_prevents_the_start(config, tmp_path):
+    """The error names the program, and exit code 75 asks for a retry. What the program writes there would be lost."""
     mount = tmp_path / "mount"
     mount.mkdir()
     holder = (
@@ -197,7 +198,7 @@ def test_a_program_that_keeps_a_database_of_the_bare_folder_open(config, tmp_pat
         subprocess.run(["umount", "-l", mount], check=False, stderr=subprocess.DEVNULL)
 
 
-def test_closing_the_terminal_of_dev_leaves_nothing(made):
+def test_closing_the_terminal_of_dev_leaves_nothing_running(made):
     logs = list(made.folder.glob("n*/log"))
     before = [log.stat().st_size for log in logs]
     with on_a_terminal(PROGRAM, "dev", "--dir", made.folder) as (wait, close):
@@ -208,8 +209,8 @@ def test_closing_the_terminal_of_dev_leaves_nothing(made):
         assert " stopping" in log.read_text()[size:], "not in order"
 
 
-def test_a_file_as_windows_saves_it(config, tmp_path):
-    """In UTF-16, and with a byte-order mark; one in another encoding is told with its line."""
+def test_a_configuration_in_a_windows_encoding_is_read(config, tmp_path):
+    """The file may be in UTF-16 or have a byte-order mark. Any other encoding is reported with the line number."""
     path = tmp_path / "config.yml"
     for encoding in ("utf-16", "utf-8-sig"):
         path.write_bytes(config.replace("\n", "\r\n").encode(encoding))
@@ -220,7 +221,7 @@ def test_a_file_as_windows_saves_it(config, tmp_path):
     said(done, str(path), "line 1 is not in UTF-8", "save the file as UTF-8")
 
 
-def test_the_doctor_before_a_node_is_set_up_and_on_a_full_disk(config, tmp_path):
+def test_doctor_reports_a_missing_setup_and_a_full_disk(config, tmp_path):
     def found(path, name):
         checks = json.loads(run(PROGRAM, "doctor", "--json", "--config", path, check=False).stdout)
         return next(check for check in checks if check["name"] == name)
@@ -240,21 +241,21 @@ def test_the_doctor_before_a_node_is_set_up_and_on_a_full_disk(config, tmp_path)
         subprocess.run(["umount", "-l", data], check=True)
 
 
-def test_a_mount_point_that_is_a_file(config, tmp_path):
+def test_a_mount_point_that_is_a_file_is_reported(config, tmp_path):
     (tmp_path / "mount").write_text("x")
     done = start(tmp_path / "config.yml", config)
     assert done.returncode == CONFIG
     said(done, str(tmp_path / "mount"))
 
 
-def test_a_missing_certificate(config, tmp_path):
+def test_a_missing_certificate_is_reported(config, tmp_path):
     done = start(tmp_path / "config.yml", config.replace("tls/node.crt", "tls/gone.crt"))
     assert done.returncode == CONFIG
     said(done, "gone.crt")
 
 
-def test_another_node_in_the_same_data_folder(config, tmp_path):
-    """And the first goes on."""
+def test_a_second_node_cannot_use_the_same_data_directory(config, tmp_path):
+    """The first node keeps running."""
     path = tmp_path / "config.yml"
     path.write_text(config)
     first = spawn(PROGRAM, "node", "--config", path, log=tmp_path / "log")
@@ -274,8 +275,8 @@ def test_another_node_in_the_same_data_folder(config, tmp_path):
     assert first.returncode == 0, (tmp_path / "log").read_text()
 
 
-def test_a_data_folder_of_another_node(config, tmp_path):
-    """caught-up, nothing-discarded: a foreign folder is set aside, not overwritten."""
+def test_the_data_directory_of_another_node_is_set_aside(config, tmp_path):
+    """caught-up, nothing-discarded: the foreign directory is not overwritten."""
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "identity").write_text('{"format": 1, "cluster": "other", "node": 7}')
     (tmp_path / "data" / "dbs").mkdir()
@@ -299,8 +300,8 @@ def test_a_data_folder_of_another_node(config, tmp_path):
             unmount_below(tmp_path)
 
 
-def test_dev_twice_in_one_folder(made):
-    """The second is refused and does the first no harm."""
+def test_dev_cannot_run_twice_in_one_directory(made):
+    """The second one is refused, and does not harm the first."""
     made.spawn()
     try:
         wait_for((made.folder / "ready.json").exists, 60, "the first")

@@ -9,7 +9,7 @@ import pytest
 from harness import Client, run, shell, wait_for
 
 
-def test_what_one_node_writes_all_read(cluster, db):
+def test_all_nodes_read_what_one_node_writes(cluster, db):
     """one-history: after a barrier a reader elsewhere sees it (Rule 18)."""
     cluster.nodes[0].sql(db, "CREATE TABLE t(x)", "INSERT INTO t VALUES ('é'), (NULL), (x'00ff')")
     for node in cluster.nodes:
@@ -18,7 +18,7 @@ def test_what_one_node_writes_all_read(cluster, db):
 
 
 def test_every_node_writes(cluster, db):
-    """Write anywhere; a node always sees its own writes, without a barrier."""
+    """Any node can write, and always sees its own writes without a barrier."""
     cluster.create(db, "CREATE TABLE t(node)")
     for node in cluster.nodes * 3:
         with node.client(db) as client:
@@ -36,8 +36,8 @@ def test_the_shell_writes_too(cluster, db):
     assert shell(cluster.nodes[0].db(db), "SELECT sum(x) FROM t").stdout == "3\n"
 
 
-def test_a_new_database_becomes_wal_by_itself(cluster, db):
-    """readers-go-on needs WAL mode: the daemon turns a database to it when nobody uses it."""
+def test_a_new_database_is_switched_to_wal_mode(cluster, db):
+    """readers-go-on needs WAL mode, so the daemon switches a database to it when nobody uses it."""
     cluster.create(db, "CREATE TABLE t(x)")
     for node in cluster.nodes:
         assert wait_for(
@@ -60,9 +60,9 @@ for path in paths:
 """
 
 
-def test_the_first_second(cluster):
-    """Whatever is done first with a new database waits at most for its busy timeout, and succeeds: by two programs
-    on every node at once; and by one on a follower."""
+def test_the_first_statements_on_a_new_database_succeed(cluster):
+    """The first statement on a new database succeeds within its busy timeout. This is tried with two programs on
+    every node at once, and with one program on a follower."""
     alone, together = [
         [f"{kind}{number}.db" for number in range(30)] for kind in ("alone", "together")
     ]
@@ -82,8 +82,8 @@ def test_the_first_second(cluster):
             assert node.sql(name, "SELECT count(DISTINCT who), count(*) FROM t") == [[6, 6]]
 
 
-def test_back_to_a_journal(cluster, db):
-    """Each node for itself; the database stays the same."""
+def test_each_node_can_switch_to_a_rollback_journal(cluster, db):
+    """The journal mode is a setting of each node, and the content stays the same."""
     cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
     for node in cluster.nodes:
         assert node.sql(db, "PRAGMA journal_mode = delete") == [["delete"]]
@@ -92,8 +92,7 @@ def test_back_to_a_journal(cluster, db):
     assert cluster.nodes[0].sql(db, "PRAGMA journal_mode") == [["delete"]]
 
 
-def test_special_files(cluster, db):
-    """`.primary`, `.lag` and `-pos` as LiteFS has them."""
+def test_primary_lag_and_pos_files_match_litefs(cluster, db):
     cluster.create(db, "CREATE TABLE t(x)")
     leader = cluster.leader()
     position = cluster.settle(db)
@@ -108,8 +107,8 @@ def test_special_files(cluster, db):
     assert run("cat", leader.mount / ".lag").stdout == "0\n"
 
 
-def test_a_position_names_the_bytes(cluster, db):
-    """one-history: the position's checksum, computed anew from what a reader sees on each node."""
+def test_the_checksum_of_a_position_matches_the_pages(cluster, db):
+    """one-history: the checksum is recomputed from what a reader sees on each node."""
     cluster.create(db, "CREATE TABLE t(x)", "INSERT INTO t VALUES (hex(randomblob(3000)))")
     for node in cluster.nodes:
         node.sql(
@@ -123,7 +122,7 @@ def test_a_position_names_the_bytes(cluster, db):
 
 
 def test_txids_go_up_by_one(cluster, db):
-    """Rule 5: TXIDs never go back; one transaction, one TXID; a ROLLBACK has none (Rule 8)."""
+    """Rule 5: TXIDs never decrease, and each transaction gets one. A ROLLBACK gets none (Rule 8)."""
     cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
     before = int(cluster.settle(db).split("/")[0], 16)
     for node in cluster.nodes:
@@ -171,7 +170,7 @@ def large(cluster, db, megabytes, node):
 
 
 def test_a_large_transaction(cluster, db):
-    """60 MB travel beside the log (Rule 19)."""
+    """A transaction of 60 MB is transferred outside the Raft log (Rule 19)."""
     large(cluster, db, 60, cluster.followers()[0])
 
 
@@ -182,7 +181,7 @@ def test_a_very_large_transaction(cluster, db):
 
 @pytest.mark.slow
 def test_the_memory_of_a_large_database(make_cluster, measured):
-    """500 MB at a time into a database of 2 GB: in 200 MB of memory, and 8 bytes a page."""
+    """Transactions of 500 MB into a database of 2 GB need 200 MB of memory, plus 8 bytes for each page."""
     cluster, db = make_cluster(), "large.db"
     node = cluster.leader()
     cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
@@ -235,8 +234,8 @@ def test_vacuum_into_the_mount(cluster, db, tmp_path):
     assert cluster.nodes[0].sql(db, "SELECT count(*) FROM t") == [[50]]
 
 
-def test_restore_over_a_database(cluster, db, tmp_path):
-    """`.restore`: another content in one transaction, on every node."""
+def test_sqlite_restore_replaces_a_database_on_all_nodes(cluster, db, tmp_path):
+    """`.restore` replaces the content in one transaction."""
     cluster.create(db, "CREATE TABLE t(x)", "INSERT INTO t VALUES ('old')")
     plain = tmp_path / "plain.db"
     shell(plain, "CREATE TABLE t(x); INSERT INTO t VALUES ('new'), (zeroblob(100000));")
@@ -246,8 +245,8 @@ def test_restore_over_a_database(cluster, db, tmp_path):
 
 
 def test_savepoints_and_spills(cluster, db):
-    """A cache of five pages: frames are written long before COMMIT, rolled back in parts, and the
-    headers rewritten (invisible-until-committed)."""
+    """invisible-until-committed: with a cache of five pages, SQLite writes frames long before COMMIT, rolls some of
+    them back, and rewrites their headers."""
     cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
     fill = "INSERT INTO t SELECT randomblob(3000) FROM pragma_function_list LIMIT 60"
     for count, node in enumerate((cluster.leader(), cluster.followers()[0]), 1):
@@ -275,7 +274,7 @@ def test_savepoints_and_spills(cluster, db):
 
 
 def test_a_deleted_database_is_gone_and_its_name_free(cluster, db):
-    """An incarnation ends with the deletion; the next has nothing of it (Rule 17)."""
+    """Rule 17: a deletion ends the incarnation, and the next one inherits nothing from it."""
     cluster.create(db, "CREATE TABLE old(x)")
     run("rm", cluster.nodes[1].db(db))
     for node in cluster.nodes:
@@ -300,7 +299,7 @@ def test_a_checkpoint_by_the_application(cluster, db):
 
 
 def test_attached_databases(cluster, db):
-    """WAL mode: atomic per database, as SQLite documents."""
+    """In WAL mode, a transaction is atomic for each database, as SQLite documents."""
     other = f"other-{db}"
     for name in (db, other):
         cluster.create(name, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
@@ -315,7 +314,7 @@ def test_attached_databases(cluster, db):
 
 
 def test_a_name_is_free_as_soon_as_it_is_deleted(cluster):
-    """Whoever deletes a database makes it anew without waiting, also without a busy timeout."""
+    """A program can recreate a deleted database at once, even without a busy timeout."""
     node = cluster.followers()[0]
     path = node.mount / "again.db"
     # Without a busy timeout, the one request for a lock must be granted within this time. On a busy machine the round

@@ -66,7 +66,7 @@ def test_certificates_are_renewed_and_the_ca_is_rotated_under_load(two, tmp_path
 
 
 def renew(machine):
-    """Certificates that it issues hold for half a minute, so that they are renewed after twenty seconds."""
+    """The certificates that this node issues are valid for half a minute, so they are renewed after twenty seconds."""
     text = machine.config.read_text()
     assert "  tls:\n" in text, text
     machine.config.write_text(text.replace("  tls:\n", "  tls:\n    validity: 30s\n", 1))

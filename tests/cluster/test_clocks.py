@@ -1,5 +1,5 @@
-"""A node whose clock is ten minutes off: it is told, and the cluster works on. Nothing rests on clocks but
-the dates of certificates and tokens."""
+"""A node whose clock is ten minutes off gets a warning, and the cluster keeps working. Only the expiry of
+certificates and tokens depends on clocks."""
 
 import re
 import shutil
@@ -13,7 +13,7 @@ from harness.exit_codes import UNAVAILABLE
 
 OFF = 600
 
-# Moves the time of day of a program, and of no other: a namespace of time moves other clocks alone.
+# Shifts the wall clock of one program. A time namespace cannot do that, because it shifts only the other clocks.
 SOURCE = r"""
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -66,7 +66,7 @@ def moved(library, seconds):
 
 @pytest.fixture(params=[OFF, -OFF], ids=["ahead", "behind"])
 def three(request, library, tmp_path):
-    """The third one's clock is off. What its `join` said is kept."""
+    """Three nodes, of which the third has a wrong clock. The output of its `join` is kept."""
     made = [Machine(tmp_path, name, PROGRAM) for name in ("n1", "n2", "n3")]
     with taken_down(made):
         first, second, third = made
@@ -78,12 +78,12 @@ def three(request, library, tmp_path):
 
 
 def warned(node, of):
-    """By how many seconds the node's log says that another one's clock is off; the last of such lines."""
+    """Returns the clock skew in seconds from the node's latest warning about it."""
     lines = [line for line in node.log().splitlines() if f'node="{of}"' in line and "clock" in line]
     return lines and abs(int(re.search(r"off_seconds=(\d+)", lines[-1])[1]) - OFF) < 30
 
 
-def test_it_is_told_and_everything_works(three, library, tmp_path):
+def test_clock_skew_is_reported_and_the_cluster_keeps_working(three, library, tmp_path):
     first, second, third = three
     assert re.search(r"warning: .* clock .* differ by (59\d|60\d) s.*NTP", third.joined.stderr), (
         third.joined
@@ -97,7 +97,7 @@ def test_it_is_told_and_everything_works(three, library, tmp_path):
     first.sql("app.db", *LOG_SCHEMA)
     writers = [Writer(node.db("app.db"), node.name, tmp_path / f"w-{node.name}") for node in three]
     wait_for(lambda: all(len(writer.acknowledged()) > 20 for writer in writers), 30, "rows of all")
-    # It leads, too; for it, the others are off.
+    # The node with the wrong clock can lead too. It then warns about the clocks of the others.
     third.ask_cli("switchover", "--to", "n3")
     wait_for(third.is_primary, 20, "n3 to lead")
     wait_for(lambda: warned(third, "n1") and warned(third, "n2"), 20, "its own warnings")
@@ -110,11 +110,11 @@ def test_it_is_told_and_everything_works(three, library, tmp_path):
     for node in three:
         node.barrier()
         assert node.sql("app.db", "SELECT n FROM counter") == [[rows]]
-    # One that is too far off cannot tell whether it speaks with the cluster: the clock is named.
+    # A node whose clock is too far off cannot verify the cluster, and its error mentions the clock.
     lost = Machine(tmp_path, "lost", PROGRAM)
     lost.environment = moved(library, -200 * 86_400)
     refused = lost.join(token(first), first)
     assert refused.returncode == UNAVAILABLE and "compare the clocks" in refused.stderr, refused
-    # A token that it makes is good elsewhere.
+    # A token from the node with the wrong clock is valid on other nodes.
     fourth = Machine(tmp_path, "n4", PROGRAM)
     assert fourth.join(token(third), first, third).returncode == 0

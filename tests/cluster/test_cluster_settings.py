@@ -50,7 +50,7 @@ def test_one_command_sets_the_backup_of_all_nodes(cluster, db, tmp_path):
     wait_for(lambda: not any(map(differences, cluster.nodes)), 30, "no difference")
 
 
-def test_missing_secrets_are_found(cluster, tmp_path):
+def test_missing_secrets_are_reported(cluster, tmp_path):
     node, secret, file = cluster.nodes[0], tmp_path / "secret", tmp_path / "config.yml"
     plain = node.by_socket("/config")[1]["file"]
     for key, change in [
@@ -124,8 +124,8 @@ def test_a_restart_by_dev_ends_if_the_majority_is_lost_meanwhile(cluster):
 
 
 @pytest.mark.parametrize("is_new", [True, False])
-def test_a_configuration_without_mount_files(tmp_path, is_new):
-    """A new cluster has files. One that was flat stays so, also on a node that has lost its disk."""
+def test_without_mount_files_a_cluster_keeps_its_mode(tmp_path, is_new):
+    """A new cluster has files enabled. A flat cluster stays flat, even on a node that has lost its disk."""
     with taking_down() as clusters:
         cluster = DevCluster(tmp_path / "dev", flat=not is_new)
         clusters.append(cluster)

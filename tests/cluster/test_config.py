@@ -1,4 +1,4 @@
-"""`PATCH /config`, `litefs-py config set` and `config diff`: settings of a node that runs."""
+"""`PATCH /config`, `litefs-py config set` and `config diff` change the settings of a running node."""
 
 import json
 import socket
@@ -10,7 +10,7 @@ from harness import SqlError, wait_for
 
 @pytest.fixture
 def node(cluster):
-    """One that runs by its file; afterwards too."""
+    """A node that uses only the settings in its file, before and after the test."""
     node = cluster.nodes[0]
     yield node
     node.by_socket("/config", "PATCH", dict.fromkeys(("api", "log", "raft", "write")))
@@ -26,8 +26,7 @@ def config(cluster, what, node, *arguments, check=True):
 
 
 def refused_after(cluster, node, db):
-    """How long a request for a lock that another node holds is kept before it is answered "busy":
-    lock_wait."""
+    """Measures lock_wait: how long a request for a lock that another node holds waits before it gets "busy"."""
     elsewhere = next(other for other in cluster.nodes if other is not node)
     with elsewhere.client(db) as holder, node.client(db, timeout=0) as other:
         holder.run("BEGIN IMMEDIATE")
@@ -50,7 +49,7 @@ def test_a_setting_takes_effect_at_once(cluster, node, db):
     wait_for(lambda: refused_after(cluster, node, db) < 0.5, 30, "a quick refusal")
 
 
-def test_the_log_says_more_and_less(cluster, node):
+def test_the_log_level_can_be_changed(cluster, node):
     def says_more(mark):
         return " DEBUG " in node.log()[mark:]
 
@@ -81,7 +80,7 @@ def test_the_raft_log_is_purged_earlier(cluster, node, db):
     wait_for(lambda: log_bytes() < 2e6, 20, "a smaller log")
 
 
-def test_it_is_kept_shown_and_taken_back(cluster, node):
+def test_a_changed_setting_is_stored_shown_and_reverted(cluster, node):
     assert config(cluster, "diff", node).stdout == "the node runs by its file\n"
     shown = config(cluster, "set", node, "write.commit_timeout", "20s").stdout
     assert shown.splitlines()[1].split()[:3] == ["write.commit_timeout", "15s", "20s"]
@@ -96,7 +95,7 @@ def test_it_is_kept_shown_and_taken_back(cluster, node):
             "why": "changed while it runs",
         }
     ]
-    # The file is not written to; what was changed in it counts from the next start on.
+    # The file is not modified. Edits to it take effect at the next start.
     assert (node.config).read_bytes() == before
     (node.config).write_bytes(before.replace(b"heartbeat: 150ms", b"heartbeat: 60ms"))
     assert "restart the node" in config(cluster, "diff", node).stdout
@@ -107,7 +106,7 @@ def test_it_is_kept_shown_and_taken_back(cluster, node):
     assert config(cluster, "diff", node).stdout == "the node runs by its file\n"
 
 
-def test_what_cannot_be_is_refused_and_changes_nothing(cluster, node):
+def test_an_invalid_change_is_rejected_and_changes_nothing(cluster, node):
     _, before = node.by_socket("/config")
     good = {"log": {"level": "warn"}}
     for code, word, patch in [
@@ -126,14 +125,14 @@ def test_what_cannot_be_is_refused_and_changes_nothing(cluster, node):
         said = change(node, patch)
         assert said[0] == code and word in said[1]["error"], said
     assert node.by_socket("/config")[1] == before
-    # Not without the socket or the token: these nodes have none.
+    # A change needs the socket or the token, and these nodes have no token.
     assert node.ask("/config", "PATCH")[0] == 403
     failed = config(cluster, "set", node, "write.lock_wiat", "1s", check=False)
     assert failed.returncode == 65 and "did you mean" in failed.stderr
 
 
-def test_a_body_of_a_gigabyte(cluster, node):
-    """bounded-answer: refused at once, also one that does not say how long it is, and never kept."""
+def test_a_huge_request_body_is_rejected_at_once(cluster, node):
+    """bounded-answer: the body is never stored, even if the request does not state its length."""
     before = node.resident()
     head = "PATCH /config HTTP/1.1\r\nHost: x\r\n"
     for kind in ("Content-Length: 1000000000", "Transfer-Encoding: chunked"):

@@ -1,5 +1,5 @@
-"""A node whose files are not what the log says (Rule 13): what is damaged is set aside and fetched
-from the others by itself, and nobody is shown an empty database meanwhile."""
+"""Rule 13: a node whose files do not match the log sets them aside, and fetches the database from the other nodes.
+No program sees an empty database meanwhile."""
 
 import shutil
 import signal
@@ -13,12 +13,12 @@ FILL = "INSERT INTO t SELECT randomblob(3000) FROM pragma_function_list LIMIT 60
 
 @pytest.fixture(scope="module")
 def settings():
-    """The log is purged soon, so that it cannot bring back what is lost."""
+    """The log is purged early, so that it cannot restore what is lost."""
     return {"log_purge_bytes: 64MiB": "log_purge_bytes: 2MiB"}
 
 
 def slot(node, name):
-    """The folder of a database's files on a node that does not run."""
+    """Returns the directory of a database's files on a stopped node."""
     for folder in (node.data / "dbs").iterdir():
         if bytes([len(name)]) + name.encode() in (folder / "record").read_bytes():
             return folder
@@ -33,7 +33,7 @@ def rotten(path):
 
 
 def flip(path, at=AT):
-    """Some bytes in the middle, as a rotten disk does; the size stays."""
+    """Corrupts some bytes in the middle of the file, and keeps its size."""
     with open(path, "r+b") as file:
         file.seek(at)
         old = file.read(BYTES)
@@ -42,7 +42,7 @@ def flip(path, at=AT):
 
 
 def asides(node, name):
-    """nothing-discarded: what was set aside of a database."""
+    """nothing-discarded: returns the copies of a database that were set aside."""
     return sorted((node.data / "aside").glob(f"{name}-*"))
 
 
@@ -52,8 +52,8 @@ def refuses(node, name):
 
 
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL], ids=["stopped", "killed"])
-def test_rule_13_damaged_databases_are_fetched_while_the_cluster_writes(cluster, db, how):
-    """converges: two at once, one of them written all the time."""
+def test_damaged_databases_are_fetched_while_the_cluster_writes(cluster, db, how):
+    """Rule 13, converges: two databases are damaged at once, and one of them is written all the time."""
     quiet = f"quiet-{db}"
     cluster.create(quiet, "CREATE TABLE t(x)", FILL)
     cluster.create(db, *LOG_SCHEMA, "CREATE TABLE t(x)", FILL)
@@ -84,8 +84,8 @@ def test_rule_13_damaged_databases_are_fetched_while_the_cluster_writes(cluster,
     assert len(asides(node, db)) == 1, "the database that was fetched is sound after a restart"
 
 
-def test_rule_13_closed_until_it_is_fetched(cluster, db):
-    """Alone, a node with a damaged database refuses it, and serves the others."""
+def test_a_damaged_database_stays_closed_until_it_is_fetched(cluster, db):
+    """Rule 13: without the other nodes, a node refuses to open its damaged database, and serves the rest."""
     sound = f"sound-{db}"
     for name in (db, sound):
         cluster.create(name, "CREATE TABLE t(x)", FILL)
@@ -120,8 +120,8 @@ def test_rule_13_closed_until_it_is_fetched(cluster, db):
 
 
 @pytest.mark.parametrize("damage", ["record", "folder", "header"])
-def test_rule_13_what_the_log_no_longer_holds(cluster, db, damage):
-    """The log was purged since the database was made: no replay brings it back."""
+def test_a_database_is_fetched_when_the_log_was_purged(cluster, db, damage):
+    """Rule 13: the log was purged after the database was created, so a replay cannot restore it."""
     cluster.create(db, "CREATE TABLE t(x)", FILL)
     node = cluster.followers()[0]
     for _ in range(12):
@@ -137,7 +137,7 @@ def test_rule_13_what_the_log_no_longer_holds(cluster, db, damage):
         case "header":
             (files / "database").write_bytes(b"")
     cluster.restart(node)
-    # Also where nothing was committed since the log was purged.
+    # This also works if nothing was committed after the purge.
     node.barrier()
     cluster.same(db)
     assert node.sql(db, "SELECT count(*) FROM t") == [[60]]
@@ -145,14 +145,14 @@ def test_rule_13_what_the_log_no_longer_holds(cluster, db, damage):
     cluster.same(db)
 
 
-def test_rule_13_what_came_by_a_snapshot(cluster, db):
-    """Nobody wrote into it since: the others know it as of its last transaction, this node as of the
-    snapshot, which is later."""
+def test_a_database_that_came_by_a_snapshot_is_fetched_again(cluster, db):
+    """Rule 13: nobody has written to the database since the snapshot. The other nodes know it as of its last
+    transaction, and this node as of the snapshot, which is later."""
     node = cluster.followers()[0]
     cluster.kill(node)
     cluster.create(db, "CREATE TABLE t(x)", FILL)
     leader = cluster.leader()
-    # The log is kept for who is away, up to eight times as much.
+    # The leader keeps up to eight times as much log for an absent node.
     leader.sql("filler.db", "CREATE TABLE IF NOT EXISTS t(x)", *[FILL] * 300)
     cluster.restart(node)
     cluster.same(db)
@@ -164,8 +164,8 @@ def test_rule_13_what_came_by_a_snapshot(cluster, db):
     assert len(asides(node, db)) == 1
 
 
-def test_rule_13_a_node_alone_serves_the_rest(make_cluster):
-    """Nobody has what it lost: that one stays closed until it is removed, and can be made anew."""
+def test_a_single_node_serves_its_undamaged_databases(make_cluster):
+    """Rule 13: no node has the lost database, so it stays closed until it is removed. It can then be created again."""
     alone = make_cluster(nodes=1)
     (node,) = alone.nodes
     for name in ("rotten.db", "sound.db"):
@@ -190,9 +190,8 @@ def try_write(node, name):
     return done.returncode == 0
 
 
-def test_rule_13_a_staged_transaction_is_gone(cluster, db):
-    """The log names a file that is no longer there: the database is fetched, from its first
-    transaction on."""
+def test_a_database_is_fetched_when_a_staged_transaction_is_lost(cluster, db):
+    """Rule 13: the log refers to a file that is gone, so the database is fetched, from its first transaction on."""
     big = "INSERT INTO t SELECT randomblob(40000) FROM pragma_function_list LIMIT 60"
     cluster.create(db, "BEGIN", "CREATE TABLE t(x)", big, "COMMIT")
     node = cluster.followers()[0]
@@ -207,9 +206,9 @@ def test_rule_13_a_staged_transaction_is_gone(cluster, db):
     assert "fetched anew" in node.log()
 
 
-def test_a_check_names_the_rotten_copy_while_the_cluster_writes(cluster, db):
-    """`check` reads every byte on every node beside writers; pages that rot beneath a running node are
-    found, on that node."""
+def test_check_names_the_corrupt_copy_while_the_cluster_writes(cluster, db):
+    """`check` reads every byte on every node during writes. It finds pages that were corrupted on a running node,
+    and names that node."""
     cluster.create(db, "CREATE TABLE t(b)", FILL)
     node = cluster.followers()[0]
     checked = ["check", db, "--dir", cluster.folder]

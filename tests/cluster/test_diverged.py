@@ -1,5 +1,4 @@
-"""`litefs-py diverged`: what a node has set aside (nothing-discarded) is listed, comes out as a file, and
-goes by its name only."""
+"""`litefs-py diverged` lists and exports what a node has set aside (nothing-discarded), and drops it only by name."""
 
 import json
 import shutil
@@ -19,7 +18,7 @@ def diverged(cluster, node, *arguments, check=True):
 
 
 def listed(cluster, node, name):
-    """What is listed of a database."""
+    """Returns the listed copies of a database."""
     found = json.loads(diverged(cluster, node, "list", "--json").stdout)
     return [one for one in found if name in {part["name"] for part in one["databases"]}]
 
@@ -37,14 +36,14 @@ def set_aside(cluster, db, damage):
 
 
 def overwrite_last_row(path):
-    """Other bytes, and a sound database all the same."""
+    """Changes the content, but leaves a valid database."""
     connection = sqlite3.connect(path, isolation_level=None)
     connection.execute("UPDATE t SET b = 'mine' WHERE id = 120")
     connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     connection.close()
 
 
-def test_a_sound_one_is_listed_exported_and_dropped(cluster, db, tmp_path):
+def test_an_intact_copy_is_listed_exported_and_dropped(cluster, db, tmp_path):
     node = set_aside(cluster, db, overwrite_last_row)
     (one,) = listed(cluster, node, db)
     assert one["bytes"] > 120 * 3000 and one["set_aside"] > 1_700_000_000
@@ -73,7 +72,7 @@ def test_a_sound_one_is_listed_exported_and_dropped(cluster, db, tmp_path):
     cluster.same(db)
 
 
-def test_one_that_is_rotten_comes_out_as_it_is(cluster, db, tmp_path):
+def test_a_corrupt_copy_is_exported_unchanged(cluster, db, tmp_path):
     damaged = {}
 
     def damage(path):
@@ -92,7 +91,7 @@ def test_one_that_is_rotten_comes_out_as_it_is(cluster, db, tmp_path):
     diverged(cluster, node, "drop", one["id"])
 
 
-def test_one_without_a_header_comes_out_as_raw_bytes(cluster, db, tmp_path):
+def test_a_copy_without_a_header_is_exported_as_raw_bytes(cluster, db, tmp_path):
     def damage(path):
         with open(path, "r+b") as file:
             file.write(b"rotten" * 100)
@@ -106,8 +105,9 @@ def test_one_without_a_header_comes_out_as_raw_bytes(cluster, db, tmp_path):
     diverged(cluster, node, "drop", one["id"])
 
 
-def test_a_whole_data_folder(cluster, db, tmp_path):
-    """Another node's: each of its databases comes out by its name, and it goes as one."""
+def test_a_whole_data_directory_is_exported_and_dropped(cluster, db, tmp_path):
+    """The directory belongs to another node. Each database is exported by name, and the directory is dropped as a
+    whole."""
     names = (db, f"other-{db}")
     for name in names:
         cluster.create(name, "CREATE TABLE t(id INTEGER PRIMARY KEY, b)", FILL)
@@ -137,7 +137,7 @@ def test_a_whole_data_folder(cluster, db, tmp_path):
 
 
 @pytest.mark.parametrize("name", [".dropped-app.db-1-1764300000"])
-def test_a_drop_that_a_crash_cut_short(cluster, name):
+def test_an_interrupted_drop_is_finished_at_the_next_start(cluster, name):
     node = cluster.followers()[0]
     half = node.data / "aside" / name
     half.mkdir()

@@ -1,4 +1,4 @@
-"""`GET /events`: every transaction once and in order, at any node, over restarts and snapshots."""
+"""`GET /events` delivers every transaction once and in order, on any node, across restarts and snapshots."""
 
 import signal
 
@@ -49,7 +49,7 @@ def test_all_nodes_report_the_same_events(cluster, db):
     assert {event["database"] for event in seen[0]} == {name}
 
 
-def test_none_is_lost_when_the_leader_dies_beneath_the_stream(cluster, db):
+def test_no_event_is_lost_when_the_leader_dies(cluster, db):
     cluster.create(db, TABLE)
     leader, writer = cluster.leader(), cluster.followers()[0]
     with Subscriber([leader, writer]) as subscriber:
@@ -68,7 +68,7 @@ def test_none_is_lost_when_the_leader_dies_beneath_the_stream(cluster, db):
         wait_for(lambda: not unreachable(), 30, "that it is back")
 
 
-def test_changes_of_the_members_wait_for_a_client_that_was_away(cluster):
+def test_a_client_that_reconnects_gets_the_missed_member_changes(cluster):
     after, name = last_id(cluster.leader()), cluster.followers()[0].name
     for verb in ("demote", "promote"):
         cluster.command("member", verb, name, "--dir", cluster.folder)
@@ -78,7 +78,7 @@ def test_changes_of_the_members_wait_for_a_client_that_was_away(cluster):
     assert [voters[name] for voters in members] == [False, True]
 
 
-def test_it_begins_after_a_position(cluster, db):
+def test_a_stream_starts_after_a_given_position(cluster, db):
     cluster.create(db, TABLE, ROW)
     node = cluster.followers()[0]
     position = node.position(db)
@@ -89,7 +89,7 @@ def test_it_begins_after_a_position(cluster, db):
 
 
 @pytest.mark.parametrize("after", [10**12, "00000000000000ff/8000000000000001"])
-def test_what_is_from_another_history_gets_the_state(cluster, db, after):
+def test_a_cursor_of_another_history_gets_a_state_event(cluster, db, after):
     cluster.create(db, TABLE)
     node = cluster.followers()[0]
     with Subscriber([node], database=db, after=after, type="position") as subscriber:
@@ -108,7 +108,7 @@ def test_an_event_waits_until_a_reader_sees_its_rows(cluster, db):
         reader.run("SELECT * FROM t")
         after = last_id(leader)
         leader.sql(db, ROW)
-        # A stream of another database gets past that transaction.
+        # A stream for another database is not held up by that transaction.
         leader.sql(f"other-{db}", TABLE)
         Subscriber([node], database=f"other-{db}", after=after, type="position").close()
         assert txids(held) == []

@@ -1,13 +1,13 @@
-"""What README.md and docs/ tell people to type is typed here, as it stands there, on three machines of their own.
+"""Runs the commands of README.md and docs/, unchanged, on three simulated machines.
 
-Each block of code is found; one is run on n1 of a running cluster unless something says otherwise:
+Each code block runs on n1 of a running cluster, with these exceptions:
 
-- a page that begins with `litefs-py init` is followed from nothing, on n1, and on n2 and n3 from `join` on;
+- a page that begins with `litefs-py init` is followed from scratch, on n1, and on n2 and n3 from `join` on;
 - `<!-- on n2 -->` before a block names the machine;
-- what a block needs to be there is in BEFORE;
-- what cannot be run here is in ELSEWHERE, with the reason; SHOWN are pictures, and what programs say.
+- BEFORE has the preparation that a block needs;
+- ELSEWHERE lists the blocks that cannot run here, with the reason, and SHOWN lists diagrams and sample output.
 
-Of commands within the text the program has to know every word and flag.
+For inline commands, the program has to know every subcommand and flag.
 """
 
 import json
@@ -26,7 +26,7 @@ from harness.places import three_places
 sys.path.append(str(ROOT / "tests" / "released"))
 from offer import commands  # noqa: E402
 
-# Pages about python/ and Nix have tests there, and real applications in tests/drivers.
+# The pages about python/ and Nix have their own tests, and tests/drivers runs the real applications.
 OTHERS = {
     "docs/python.md",
     "docs/django.md",
@@ -37,7 +37,7 @@ OTHERS = {
 }
 BLOCKS = [block for page in PAGES if page not in OTHERS for block in blocks(page)]
 
-# By how a block begins.
+# Blocks are identified by how they begin.
 SHOWN = [
     *("Status: ", "INFO the connection", "event: position"),
     *("application (anything", "data_dir/", "/mnt/backup/app/"),
@@ -62,7 +62,7 @@ ELSEWHERE = {
     "backend writes": "wants HAProxy",
     "scrape_configs:": "wants Prometheus",
 }
-# Before a line that begins so.
+# The preparation for a line with this prefix.
 FILE = "/etc/litefs-py/config.yml"
 BEFORE = {
     "target/demo/litefs-py dev": f"mkdir -p target/demo\nln -sf {PROGRAM.resolve()} target/demo/litefs-py",
@@ -74,14 +74,14 @@ BEFORE = {
     "litefs-py convert --to litefs": "sed -i 's|^data_dir:.*|data_dir: /backup/litefs\\nengine: litefs|' "
     + FILE,
 }
-# Where the manual wants the node to be stopped.
+# The manual says to stop the node before these commands.
 STOPPED = ["litefs-py convert", "litefs-py recover"]
-# What only shows something, and asks for more with this exit code.
+# These commands only show what they would do, and ask for confirmation with this exit code.
 ASKS = {"litefs-py recover": 64}
-# What stands for something of the reader's own.
+# The values for the manual's placeholders.
 MEANT = {"ID": "app.db-1-1764300000", "FILE": "out.db"}
 RUNS_ON = re.compile(r"(litefs-py node|systemctl start litefs-py)$|\S*litefs-py dev --dir \S+$")
-# LiteFS's own service, which is not here.
+# This machine does not have LiteFS's own service.
 NOT_HERE = "systemctl stop litefs"
 
 
@@ -97,14 +97,14 @@ def places(tmp_path_factory):
 
 @pytest.fixture
 def cluster(places):
-    """The three of docs/deployment.md, which serve."""
+    """The three running nodes of docs/deployment.md."""
     if any(place.node is None for place in places.values()):
         follow(places, "docs/deployment.md")
     return places
 
 
 def type_in(place, text):
-    """All lines; the next one waits until what runs on serves. Answers what the last ones say."""
+    """Runs all lines, and waits for a server to be ready before the next line. Returns the output of the last ones."""
     dev, lines, said = None, [], ""
     for line in text.splitlines():
         line = line.partition("  #")[0].rstrip()
@@ -135,7 +135,7 @@ def type_in(place, text):
 
 
 def follow(places, page):
-    """From nothing to three nodes, by this page."""
+    """Follows this page from scratch to three nodes."""
     for place in places.values():
         place.renew()
     n1 = places["n1"]
@@ -159,7 +159,7 @@ def votes(place, name):
 
 
 def is_typed(block):
-    """Commands for a machine with a node."""
+    """Whether the block has commands for a machine with a node."""
     known = [*SHOWN, *ELSEWHERE, "make demo"]
     text = block.text.lstrip()
     return block.language in ("", "sh") and not any(text.startswith(key) for key in known)
@@ -173,15 +173,15 @@ FOUNDING = sorted(
 
 
 @pytest.mark.parametrize("page", FOUNDING)
-def test_a_page_leads_from_nothing_to_three_nodes(places, page):
+def test_a_page_sets_up_three_nodes_from_scratch(places, page):
     said = follow(places, page)
     for place in places.values():
         assert place.is_ready()
     assert page != "docs/deployment.md" or said.endswith("\nhello\n")
 
 
-def test_the_page_about_backups_from_top_to_bottom(cluster):
-    """Its last block is for a new machine, when all three are lost."""
+def test_the_backup_page_runs_from_top_to_bottom(cluster):
+    """The last block of the page is for a new machine, after all three are lost."""
     *blocks, last = [one for one in BLOCKS if one.page == BACKUP and is_typed(one)]
     n1 = cluster["n1"]
     shell = "sqlite3 -cmd '.timeout 5000' /litefs/app.db"
@@ -195,7 +195,7 @@ def test_the_page_about_backups_from_top_to_bottom(cluster):
     assert n1.sh(f"{shell} 'select x from orders'").stdout == "7\n"
 
 
-def test_the_page_about_failover(cluster):
+def test_the_failover_page_runs(cluster):
     guard, steering = [one for one in BLOCKS if one.page == FAILOVER and is_typed(one)]
     n1, guards = cluster["n1"], [place.begin(guard.text) for place in cluster.values()]
 
@@ -232,14 +232,14 @@ def test_a_rolling_restart_fails_no_statement(cluster):
     [b for b in BLOCKS if is_typed(b) and b.page not in [*FOUNDING, BACKUP, FAILOVER]],
     ids=str,
 )
-def test_a_block_is_typed(cluster, block):
+def test_a_block_of_commands_runs(cluster, block):
     type_in(cluster[block.machine or "n1"], block.text)
 
 
 @pytest.mark.parametrize(
     "block", [b for b in BLOCKS if b.language == "yaml" and not begins(b, ELSEWHERE)], ids=str
 )
-def test_a_configuration_is_taken(block, tmp_path):
+def test_an_example_configuration_is_valid(block, tmp_path):
     file = tmp_path / "config.yml"
     file.write_text(block.text)
     run(PROGRAM, "config", "check", file)
@@ -257,14 +257,14 @@ def test_yaml_for_another_program_is_well_formed(block):
     assert isinstance(yaml.safe_load(block.text), dict)
 
 
-def test_each_block_is_run_or_named():
+def test_each_block_is_run_or_listed_as_an_exception():
     known = [*SHOWN, *ELSEWHERE]
     for block in BLOCKS:
         named = any(block.text.lstrip().startswith(key) for key in known)
         assert named or block.language in ("", "sh", "yaml"), f"{block}: no test runs this"
 
 
-def test_no_exception_outlives_its_block():
+def test_each_exception_still_matches_a_block():
     texts = [block.text for block in BLOCKS]
     for key in [*SHOWN, *ELSEWHERE]:
         assert any(text.lstrip().startswith(key) for text in texts), key
@@ -282,7 +282,7 @@ def known():
 
 
 def unknown(known, words):
-    """What the program does not know of a command line; none if it knows all."""
+    """Returns the part of a command line that the program does not know, or None."""
     name, arguments = "litefs-py", 0
     takes_value = False
     for word in words:
@@ -306,7 +306,7 @@ def unknown(known, words):
 
 
 def lines_of_ours(page):
-    """Each command line of the program: in the text, and in blocks of all kinds."""
+    """Finds each command line of the program, both inline and in blocks."""
     found = [(line, code) for line, code in inline(page)]
     for block in blocks(page):
         rows = block.text.replace("\\\n", " ").splitlines()
@@ -325,12 +325,12 @@ def test_the_program_knows_each_command_line(known, page):
 
 
 FOLDERS = "bench demo fuzz images nixos packaging python scripts src tests vm-tests".split()
-# By a program that is named there.
+# These paths are generated by a program that the manual names.
 MADE = ["bench/results"]
 
 
 def not_there(code):
-    """What the repository lacks of a command of its own, or a path; none if all is there."""
+    """Returns the part of a command or a path that the repository lacks, or None."""
     words = shlex.split(code.replace("'", '"') if code.count("'") % 2 else code)
     while words and words[0] in (".venv/bin/pytest", "python3", "-q") or words and "=" in words[0]:
         del words[0]
@@ -342,7 +342,7 @@ def not_there(code):
     if words[0].split("/")[0] not in FOLDERS or "/" not in words[0] or words[0] in MADE:
         return None
     path = ROOT / words[0]
-    # VERSION and the like stand for any.
+    # Placeholders such as VERSION match anything.
     names = re.sub(r"\b[A-Z]+\b", "*", words[0].rstrip("/"))
     if not path.exists() and not list(ROOT.glob(names)):
         return f"there is no {words[0]}"
@@ -354,19 +354,19 @@ def not_there(code):
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_what_the_text_names_of_the_repository_is_there(page):
+def test_paths_and_commands_in_the_text_exist(page):
     wrong = [(line, not_there(code)) for line, code in inline(page)]
     assert not [f"{page}:{line}: {why}" for line, why in wrong if why]
 
 
 def parts_named():
-    """`make torture PART=…`, on all pages."""
+    """Finds each `make torture PART=…` in the manual."""
     for page in PAGES:
         for part in re.findall(r"make torture PART=([a-z0-9-]+)", (ROOT / page).read_text()):
             yield page, part
 
 
-def test_each_part_of_torture_is_there():
+def test_each_documented_torture_part_exists():
     sys.path.append(str(ROOT / "scripts"))
     from torture import PARTS
 

@@ -1,4 +1,4 @@
-"""`locking_mode=EXCLUSIVE`, and the journal mode as each node's own affair."""
+"""`locking_mode=EXCLUSIVE`, and journal modes that differ between nodes."""
 
 import os
 import random
@@ -14,7 +14,8 @@ import pytest
 from harness import SqlError, shell, wait_for
 from harness.api import UnixConnection
 
-# EXCLUSIVE set before the first access: SQLite keeps the wal-index in its own memory. Or later: it uses the shared one.
+# If EXCLUSIVE is set before the first access, SQLite keeps the wal-index in its own memory. If it is set later,
+# SQLite uses the shared one.
 KINDS = {
     "own index": ["PRAGMA locking_mode = exclusive", "SELECT count(*) FROM t"],
     "shared index": ["SELECT count(*) FROM t", "PRAGMA locking_mode = exclusive"],
@@ -49,7 +50,7 @@ def run_all(client, *statements):
         wait_for(lambda statement=statement: runs(statement), what=statement)
 
 
-def test_many_transactions_and_checkpoints_in_one_hold(cluster, db, begin):
+def test_many_transactions_and_checkpoints_under_one_lock(cluster, db, begin):
     started(cluster, db)
     node, other = cluster.followers()
     with node.client(db) as client, other.client(db) as reader:
@@ -74,8 +75,8 @@ def test_many_transactions_and_checkpoints_in_one_hold(cluster, db, begin):
     assert node.sql(db, "SELECT count(*), sum(x) FROM t") == [[32, 496]]
 
 
-def test_the_daemon_reads_beside_the_holder(cluster, db, begin, tmp_path):
-    """For an export, or for a node that joins: a program may keep its database for months."""
+def test_the_daemon_reads_while_a_program_holds_the_lock(cluster, db, begin, tmp_path):
+    """The daemon has to read for an export or a joining node, and a program may hold its lock for months."""
     started(cluster, db)
     node = cluster.followers()[0]
     with node.client(db) as client:
@@ -93,8 +94,8 @@ def test_the_daemon_reads_beside_the_holder(cluster, db, begin, tmp_path):
     cluster.same(db)
 
 
-def test_a_node_catches_up_beside_a_holder_with_a_rollback_journal(make_cluster, db):
-    """converges: the leader has to send the database while a program there has it to itself."""
+def test_a_node_catches_up_while_a_journal_writer_holds_the_lock(make_cluster, db):
+    """converges: the leader has to send the database while a local program holds it exclusively."""
     cluster = make_cluster(settings={"log_purge_bytes: 64MiB": "log_purge_bytes: 1MiB"})
     started(cluster, db)
     leader, away = cluster.leader(), cluster.followers()[0]
@@ -116,12 +117,12 @@ def test_a_node_catches_up_beside_a_holder_with_a_rollback_journal(make_cluster,
     cluster.stop()
 
 
-def test_no_checkpoint_beneath_an_export(cluster, db, tmp_path):
-    """Rule 21: the holder asks for no lock that would keep it from overwriting what the daemon reads."""
+def test_a_checkpoint_does_not_overwrite_a_running_export(cluster, db, tmp_path):
+    """Rule 21: the holder requests no lock that would keep it from overwriting what the daemon reads."""
     started(cluster, db)
     node = cluster.followers()[0]
     with node.client(db) as client, closing(UnixConnection(node.socket, 30)) as api:
-        # More than all buffers take: the export lasts until it is read.
+        # This is more than all buffers hold, so the export lasts until it is read.
         run_all(client, *KINDS["own index"], "INSERT INTO t VALUES (zeroblob(6000000))")
         client.run("CREATE TABLE last AS SELECT 1 AS x")
         api.request("GET", f"/databases/{db}/export")
@@ -135,7 +136,7 @@ def test_no_checkpoint_beneath_an_export(cluster, db, tmp_path):
     assert node.sql(db, "SELECT x FROM last") == [[2]]
 
 
-def test_a_killed_holder_leaves_what_it_committed(cluster, db, begin):
+def test_commits_of_a_killed_lock_holder_survive(cluster, db, begin):
     started(cluster, db)
     node, other = cluster.followers()
     client = node.client(db)
@@ -152,7 +153,7 @@ def test_a_killed_holder_leaves_what_it_committed(cluster, db, begin):
     assert node.sql(db, "SELECT sum(x) FROM t") == [[21]]
 
 
-def test_back_to_normal(cluster, db):
+def test_normal_locking_mode_releases_the_lock(cluster, db):
     started(cluster, db)
     node, other = cluster.followers()
     with node.client(db) as client:
@@ -185,7 +186,7 @@ def test_exclusive_with_a_rollback_journal(cluster, db, mode):
     cluster.same(db)
 
 
-def test_the_journal_mode_is_a_nodes_own(cluster, db):
+def test_each_node_has_its_own_journal_mode(cluster, db):
     started(cluster, db)
     node, other = cluster.followers()
     for round in range(3):
@@ -202,7 +203,7 @@ def test_the_journal_mode_is_a_nodes_own(cluster, db):
     assert node.sql(db, "SELECT sum(x) FROM t") == [[24]]
 
 
-def test_two_modes_in_one_cluster(cluster, db):
+def test_nodes_in_different_journal_modes_see_each_other(cluster, db):
     """Open connections with page caches, one in each mode, write the same rows in turns."""
     started(cluster, db)
     node, other = cluster.followers()
@@ -221,8 +222,8 @@ def test_two_modes_in_one_cluster(cluster, db):
     cluster.same(db)
 
 
-def test_a_holder_whose_node_is_cut_off(cluster, db, begin):
-    """Others write meanwhile. Its own transactions fail then, and none of them is anywhere."""
+def test_a_partitioned_lock_holder_cannot_commit(cluster, db, begin):
+    """Other nodes write meanwhile. The holder's transactions fail, and reach no node."""
     started(cluster, db)
     node, other = cluster.followers()
     with node.client(db, timeout=1) as client:
@@ -247,8 +248,8 @@ def tries(node, db, statement):
         return False
 
 
-def test_several_that_set_delete_at_each_start(cluster, db):
-    """The second finds nothing to do, as on a plain file."""
+def test_several_programs_can_set_delete_mode_at_their_start(cluster, db):
+    """For the second program the pragma does nothing, as on a plain file."""
     started(cluster, db)
     node, other = cluster.followers()
     with node.client(db) as one:
@@ -280,7 +281,7 @@ def test_the_file_alone_is_complete_after_the_last_close(cluster, db, tmp_path):
 
 @pytest.mark.parametrize("cache", ["private", "shared"])
 def test_threads_change_the_journal_mode(cluster, db, cache):
-    """The locks of a process are one to the daemon, whichever connection took them."""
+    """The daemon cannot tell which connection of a process has taken a lock."""
     started(cluster, db)
     node = cluster.followers()[0]
     file = f"file:{node.db(db)}?cache={cache}"
@@ -307,7 +308,7 @@ def test_threads_change_the_journal_mode(cluster, db, cache):
     assert node.sql(db, "SELECT sum(x) FROM t") == [[len(wrote)]]
 
 
-def test_transactions_that_outgrow_the_cache(cluster, db, begin):
+def test_transactions_larger_than_the_cache_are_replicated(cluster, db, begin):
     """no-lost-ack: SQLite writes their frames without checksums, and the next transaction follows without a lock."""
     started(cluster, db)
     node, other = cluster.followers()
@@ -321,7 +322,7 @@ def test_transactions_that_outgrow_the_cache(cluster, db, begin):
     cluster.same(db)
 
 
-def test_an_index_of_its_own_has_frames_that_lack_checksums(cluster, db):
+def test_a_private_wal_index_reads_frames_without_checksums(cluster, db):
     """SQLite 3.40 leaves such frames after a savepoint, and each version if it is killed in its COMMIT."""
     started(cluster, db)
     node = cluster.followers()[0]
@@ -336,8 +337,9 @@ def test_an_index_of_its_own_has_frames_that_lack_checksums(cluster, db):
     cluster.same(db)
 
 
-def test_an_old_wal_hides_nothing(cluster, db):
-    """The file has moved on with a rollback journal. Who has an index of its own reads the WAL file to its end."""
+def test_a_stale_wal_does_not_hide_newer_commits(cluster, db):
+    """The database file was changed with a rollback journal. A connection with a private wal-index reads the WAL
+    file to its end."""
     started(cluster, db)
     node = cluster.followers()[0]
     tick = "UPDATE t SET x = x + 1"
@@ -347,8 +349,8 @@ def test_an_old_wal_hides_nothing(cluster, db):
     cluster.same(db)
 
 
-def test_holders_go_on_after_a_commit_that_failed(cluster, db, tmp_path):
-    """Rule 8, Rule 20: the majority is away for a moment. Nothing of the failed transaction stays."""
+def test_lock_holders_continue_after_a_failed_commit(cluster, db, tmp_path):
+    """Rule 8, Rule 20: the quorum is lost for a moment. Nothing of the failed transaction remains."""
     kinds = {f"{at}-{db}": begin for at, begin in enumerate([*KINDS.values(), WITH_JOURNAL])}
     node = cluster.followers()[0]
     where = ["--dir", cluster.folder, "--node", node.name]
@@ -390,7 +392,7 @@ def test_holders_go_on_after_a_commit_that_failed(cluster, db, tmp_path):
     assert "not what was written" not in node.log()
 
 
-def test_who_is_refused_learns_who_has_the_database(cluster, db):
+def test_a_waiting_program_learns_who_holds_the_database(cluster, db):
     started(cluster, db)
     node, other = cluster.followers()
     with node.client(db) as holder:
@@ -410,8 +412,9 @@ def test_who_is_refused_learns_who_has_the_database(cluster, db):
             )
 
 
-def test_the_change_counter_of_an_imported_file_is_not_shown_again(cluster, db, tmp_path):
-    """Rule 22: the connection that left WAL mode remembers it, and it is ahead of the number of transactions."""
+def test_the_change_counter_of_an_imported_file_does_not_repeat(cluster, db, tmp_path):
+    """Rule 22: the connection that left WAL mode remembers the counter, which is ahead of the number of
+    transactions."""
     node, other = cluster.followers()
     tick = "UPDATE t SET x = x + 1;"
     make = "CREATE TABLE t(x); INSERT INTO t VALUES (0);"
@@ -441,7 +444,7 @@ def test_journal_size_limit(cluster, db, begin):
 
 
 def test_temporary_files_work_on_the_mount_and_beside_it(cluster, db):
-    """They are no databases, and nothing of them stays."""
+    """Temporary files are not treated as databases, and leave nothing behind."""
     started(cluster, db)
     node = cluster.followers()[0]
     spills = ["PRAGMA temp.cache_size = 5", "CREATE TEMP TABLE copy AS SELECT * FROM t"]
@@ -454,8 +457,8 @@ def test_temporary_files_work_on_the_mount_and_beside_it(cluster, db):
     cluster.same(db)
 
 
-def test_a_holder_changes_the_journal_mode(cluster, db, begin):
-    """It keeps its lock meanwhile, so SQLite asks for no other one."""
+def test_a_lock_holder_changes_the_journal_mode(cluster, db, begin):
+    """The program keeps its lock meanwhile, so SQLite requests no other lock."""
     started(cluster, db)
     node = cluster.followers()[0]
     with node.client(db) as client:
@@ -467,8 +470,8 @@ def test_a_holder_changes_the_journal_mode(cluster, db, begin):
     assert node.sql(db, "SELECT sum(x) FROM t") == [[3]]
 
 
-def test_holders_with_a_journal_go_on_after_a_crash(cluster, db):
-    """One has rolled back. The other has turned to WAL mode, and not opened the WAL yet."""
+def test_lock_holders_with_a_journal_continue_after_a_crash(cluster, db):
+    """One program has rolled back. The other has switched to WAL mode, but has not opened the WAL yet."""
     node = cluster.followers()[0]
     last = {
         f"1-{db}": ["BEGIN", "DELETE FROM t", "ROLLBACK"],

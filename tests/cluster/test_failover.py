@@ -1,5 +1,5 @@
-"""Nodes and applications are killed and paused under load: nothing acknowledged is lost, and it
-goes on by itself."""
+"""Nodes and applications are killed and paused under load. No acknowledged write is lost, and the cluster recovers
+by itself."""
 
 import os
 import signal
@@ -14,12 +14,12 @@ pytestmark = pytest.mark.production_timers
 
 
 def go_on(writers, moment, rows=20):
-    """Every writer wrote this many rows after that moment."""
+    """Waits until every writer has written this many rows after that moment."""
     wait_for(lambda: all(w.after(moment) >= rows for w in writers), 30, "writes after the fault")
 
 
-def test_the_leader_is_killed(cluster, db, measured):
-    """no-lost-ack; applications elsewhere see a pause, not an error; the node converges."""
+def test_writes_survive_a_killed_leader(cluster, db, measured):
+    """no-lost-ack: applications on other nodes see a pause and no error, and the node converges."""
     cluster.create(db, *LOG_SCHEMA)
     leader, survivors = cluster.leader(), cluster.followers()
     with cluster.writing(db, *survivors) as writers:
@@ -36,8 +36,8 @@ def test_the_leader_is_killed(cluster, db, measured):
     measured(f"pause after SIGKILL of the leader: {gap:.2f} s")
 
 
-def test_the_leader_is_killed_again_and_again(cluster, db):
-    """Rules 5 and 6: equal statements, an ever-changing leader: each counted once or not at all."""
+def test_writes_count_once_while_leaders_are_killed_repeatedly(cluster, db):
+    """Rules 5 and 6: each of many identical statements counts once or not at all."""
     cluster.create(db, *LOG_SCHEMA)
     tick = "UPDATE counter SET n = n + 1"
     writers = []
@@ -56,8 +56,8 @@ def test_the_leader_is_killed_again_and_again(cluster, db):
     assert done <= count <= done + unknown
 
 
-def test_an_application_on_the_killed_leader(cluster, db):
-    """What it was told is true, whatever happened to the node."""
+def test_a_writer_on_the_killed_leader_gets_true_results(cluster, db):
+    """Every result that the writer got is true, whatever happened to its node."""
     cluster.create(db, *LOG_SCHEMA)
     leader = cluster.leader()
     writer = Writer(leader.db(db), "local", cluster.folder / "local")
@@ -70,9 +70,9 @@ def test_an_application_on_the_killed_leader(cluster, db):
     cluster.check_log(db, [writer])
 
 
-def test_the_leader_is_frozen(cluster, db, measured):
-    """SIGSTOP: its lease and its connections live on, and yet another leads; woken, it follows
-    (one-primary, converges)."""
+def test_a_frozen_leader_is_replaced_and_rejoins(cluster, db, measured):
+    """one-primary, converges: after SIGSTOP the leader's lease and connections still exist, but another node takes
+    over. The old leader follows when it wakes up."""
     cluster.create(db, *LOG_SCHEMA)
     leader, survivors = cluster.leader(), cluster.followers()
     with cluster.writing(db, *survivors, timeout=15) as writers:
@@ -89,8 +89,8 @@ def test_the_leader_is_frozen(cluster, db, measured):
     measured(f"pause after SIGSTOP of the leader: {gap:.2f} s")
 
 
-def test_a_follower_is_killed(cluster, db, measured):
-    """A lock that it held is free again; the majority goes on."""
+def test_a_killed_follower_releases_its_lock(cluster, db, measured):
+    """The other two nodes keep writing."""
     cluster.create(db, *LOG_SCHEMA)
     leader, (victim, other) = cluster.leader(), cluster.followers()
     with cluster.writing(db, victim) as [lost], cluster.writing(db, leader, other) as writers:
@@ -104,7 +104,7 @@ def test_a_follower_is_killed(cluster, db, measured):
     measured(f"pause after SIGKILL of a follower: {max(w.gap(moment) for w in writers):.2f} s")
 
 
-def test_all_nodes_are_killed(cluster, db):
+def test_commits_survive_when_all_nodes_are_killed(cluster, db):
     """no-lost-ack, Rules 9 to 13: everything acknowledged is there after the restart, and the
     checksums agree."""
     cluster.create(db, *LOG_SCHEMA)
@@ -122,14 +122,14 @@ def test_all_nodes_are_killed(cluster, db):
 
 
 def restart_all(cluster):
-    """`restart` waits until its node is ready, which needs a second one: both at once."""
+    """Restarts the nodes together, because `restart` waits until its node is ready, and that needs a second node."""
     cluster.stop()
     cluster.start()
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-def test_who_opens_a_database_after_a_start_sees_the_last_commit(make_cluster, nodes):
-    """Also before the node is ready, and though no node knows yet what was committed."""
+def test_the_first_reader_after_a_start_sees_the_last_commit(make_cluster, nodes):
+    """This holds even before the node is ready, when no node knows yet what was committed."""
     made = make_cluster(nodes=nodes)
     node = made.nodes[0]
     node.sql("a.db", "CREATE TABLE t(x)", "INSERT INTO t VALUES (1)")
@@ -142,9 +142,9 @@ def test_who_opens_a_database_after_a_start_sees_the_last_commit(make_cluster, n
     assert made.stop() == 0
 
 
-def test_a_killed_application_holds_nothing(cluster, db):
-    """Killed at any moment, also inside COMMIT: its locks are free, nothing uncommitted shows, what
-    was acknowledged stays (Rule 2)."""
+def test_a_killed_application_releases_its_locks(cluster, db):
+    """Rule 2: the application is killed at any moment, even in COMMIT. Nothing uncommitted is visible, and
+    acknowledged rows stay."""
     cluster.create(db, *LOG_SCHEMA)
     writers = []
     for number in range(24):
@@ -158,8 +158,8 @@ def test_a_killed_application_holds_nothing(cluster, db):
     cluster.check_log(db, writers)
 
 
-def test_an_application_killed_inside_a_transaction(cluster, db):
-    """Begun, spilled, never committed: gone, and the lock is free at once."""
+def test_the_open_transaction_of_a_killed_application_is_discarded(cluster, db):
+    """The transaction has spilled pages. Its lock is released at once."""
     cluster.create(db, *LOG_SCHEMA)
     for node, other in zip(cluster.nodes, cluster.nodes[1:] + cluster.nodes[:1], strict=True):
         client = node.client(db)
@@ -173,8 +173,8 @@ def test_an_application_killed_inside_a_transaction(cluster, db):
     assert cluster.nodes[0].sql(db, "SELECT n FROM counter") == [[6]]
 
 
-def test_a_switchover_under_load(cluster, db, measured):
-    """Planned: no statement fails; the named node leads."""
+def test_a_switchover_under_load_fails_no_statement(cluster, db, measured):
+    """The named node becomes the leader."""
     cluster.create(db, *LOG_SCHEMA)
     with cluster.writing(db, *cluster.nodes) as writers:
         for _ in range(3):
@@ -188,8 +188,8 @@ def test_a_switchover_under_load(cluster, db, measured):
     measured(f"longest pause of a switchover: {max(w.gap(0) for w in writers):.2f} s")
 
 
-def test_a_clean_stop_hands_over(cluster, db, measured):
-    """SIGTERM of the leader: another leads at once, and no statement fails elsewhere."""
+def test_a_clean_stop_hands_over_the_leadership(cluster, db, measured):
+    """After SIGTERM to the leader, another node leads at once, and no statement fails elsewhere."""
     cluster.create(db, *LOG_SCHEMA)
     leader, survivors = cluster.leader(), cluster.followers()
     with cluster.writing(db, *survivors) as writers:
@@ -203,9 +203,9 @@ def test_a_clean_stop_hands_over(cluster, db, measured):
     cluster.check_log(db, writers)
 
 
-def test_a_clean_stop_under_its_own_application(cluster, db):
-    """The node stops while applications write on it: within a bounded time, what was acknowledged is
-    there, and no COMMIT was cut off: each of the others failed before it."""
+def test_a_clean_stop_interrupts_no_local_commit(cluster, db):
+    """The node stops within a bounded time while local applications write. Acknowledged rows stay, and every
+    transaction that failed did so before its COMMIT."""
     cluster.create(db, *LOG_SCHEMA)
     for number in range(6):
         node, names = cluster.leader(), [f"local{number}.{n}" for n in range(2)]
@@ -222,7 +222,7 @@ def test_a_clean_stop_under_its_own_application(cluster, db):
 
 
 def test_a_clean_stop_does_not_wait_for_an_idle_transaction(cluster, db, measured):
-    """A program that keeps its transaction open keeps the node for some seconds, not for ever."""
+    """A program with an open transaction delays the stop by only a few seconds."""
     cluster.create(db, *LOG_SCHEMA)
     node = cluster.leader()
     with node.client(db) as client:
@@ -236,15 +236,15 @@ def test_a_clean_stop_does_not_wait_for_an_idle_transaction(cluster, db, measure
     assert node.sql(db, "SELECT count(*) FROM log") == [[0]]
 
 
-def test_a_stop_while_the_log_is_replayed(cluster, db, tmp_path):
-    """bounded-answer: a node does as it is told also before it serves; the next start goes on."""
+def test_a_node_can_be_stopped_while_it_replays_the_log(cluster, db, tmp_path):
+    """bounded-answer: a node obeys a stop even before it serves, and the next start continues the replay."""
     cluster.create(db, *LOG_SCHEMA)
     node, log = cluster.followers()[0], tmp_path / "log"
     with cluster.writing(db, cluster.leader()) as writers:
         wait_for(lambda: len(writers[0].acknowledged()) > 500, 60, "a log that takes a while")
     node.barrier()
     cluster.kill(node)
-    # Each write into a file takes a tenth of a second: the replay, a minute and more.
+    # Each write to a file is delayed by a tenth of a second, so that the replay takes more than a minute.
     slow = ["strace", "-f", "-q", "-o", tmp_path / "trace", "-e", "trace=pwrite64"]
     slow += ["-e", "inject=pwrite64:delay_enter=100000"]
     command = [*slow, cluster.program, "node", "--config", node.config]

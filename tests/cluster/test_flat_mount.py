@@ -13,7 +13,7 @@ def shared_cluster(make_cluster):
     return make_cluster(flat=True)
 
 
-def test_writers_go_on_when_the_leader_is_killed(cluster, db):
+def test_writers_continue_when_the_leader_is_killed(cluster, db):
     """no-lost-ack, one-history, converges."""
     cluster.create(db, *LOG_SCHEMA)
     leader = cluster.leader()
@@ -59,8 +59,8 @@ def test_temporary_files_stay_outside_the_mount(cluster, node, filled):
     unharmed(cluster, filled)
 
 
-def test_copying_over_a_database(cluster, node, filled, tmp_path):
-    """cp and dd write pages that nobody locked for."""
+def test_a_database_cannot_be_overwritten_by_cp_or_dd(cluster, node, filled, tmp_path):
+    """cp and dd write pages without taking a lock."""
     shell(
         tmp_path / "other.db", "CREATE TABLE other(x); INSERT INTO other VALUES (zeroblob(50000))"
     )
@@ -74,7 +74,7 @@ def test_copying_over_a_database(cluster, node, filled, tmp_path):
     unharmed(cluster, filled)
 
 
-def test_moving(cluster, node, filled, tmp_path):
+def test_a_database_cannot_be_moved_or_linked(cluster, node, filled, tmp_path):
     refused(node, "mv", node.db(filled), node.db("moved.db"), word="rename")
     shell(tmp_path / "in.db", "CREATE TABLE t(x)")
     for command in (
@@ -88,13 +88,13 @@ def test_moving(cluster, node, filled, tmp_path):
     unharmed(cluster, filled)
 
 
-def test_folders_and_links(cluster, node):
+def test_directories_links_and_pipes_cannot_be_created(cluster, node):
     refused(node, "mkdir", node.db("folder"), word="mkdir")
     refused(node, "ln", "-s", "/etc/passwd", node.db("link.db"), word="symlink")
     refused(node, "mkfifo", node.db("pipe"), word="mknod")
 
 
-def test_no_database(cluster, node):
+def test_an_ordinary_file_is_not_replicated(cluster, node):
     """A file that is no SQLite database never reaches the other nodes."""
     name = f"text-{node}.db"
     refused(node, BASH, "-c", f"echo hello > {node.db(name)}", word=name)
@@ -105,7 +105,7 @@ def test_no_database(cluster, node):
     unharmed(cluster, name)
 
 
-def test_a_name_that_is_too_long(cluster, node):
+def test_a_name_has_at_most_247_bytes(cluster, node):
     for name in ("x" * 248, "x" * 255):
         assert run("touch", node.db(name), check=False).returncode != 0
     logged(node, "at most 247")
@@ -114,7 +114,7 @@ def test_a_name_that_is_too_long(cluster, node):
     cluster.same(longest)
 
 
-def test_names_that_belong_to_others(cluster, node):
+def test_names_with_a_leading_dot_are_reserved(cluster, node):
     assert run("touch", node.db(".hidden"), check=False).returncode != 0
     assert run(BASH, "-c", f"echo n1 > {node.db('.primary')}", check=False).returncode != 0
     assert run("ls", node.db(".hidden"), check=False).returncode != 0

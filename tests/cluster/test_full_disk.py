@@ -1,6 +1,5 @@
-"""A disk that is full on one node: the others go on, what cannot be written is refused or the node steps
-out, and it comes back by itself when there is space. What systemd would do is done here: a node that ended
-is started again."""
+"""One node's disk is full. The other nodes continue. That node refuses the writes or exits, and recovers when there
+is space again. The tests restart a node that has exited, as systemd would."""
 
 import signal
 import subprocess
@@ -14,7 +13,7 @@ from harness import LOG_SCHEMA, PROGRAM, Machine, SqlError, Writer, taken_down, 
 from harness.exit_codes import CONFIG, IO, SOFTWARE
 from harness.machine import leader_of
 
-# What an application may be told on the node whose disk is full.
+# The errors that an application may get on the node whose disk is full.
 TOLD = ("FULL", "IOERR", "BUSY", "CANTOPEN", "disk", "full", "locked", "unable to open")
 
 
@@ -47,7 +46,8 @@ def db(request, three):
 
 @pytest.fixture
 def writer(db, tmp_path):
-    """Starts one. None outlives its test: it would take the space that another has freed."""
+    """Starts writers, and stops them with the test. Otherwise they would use up the space that another test has
+    freed."""
     made = []
 
     def start(node, who):
@@ -61,7 +61,7 @@ def writer(db, tmp_path):
 
 @contextmanager
 def full(node):
-    """Not a byte is free, however often the node gives some back."""
+    """Keeps the disk completely full, even when the node frees some space."""
     filler, done = node.data / "filler", threading.Event()
 
     def keep_full():
@@ -69,13 +69,13 @@ def full(node):
             fill(filler)
 
     fill(filler)
-    keeper = threading.Thread(target=keep_full)
-    keeper.start()
+    thread = threading.Thread(target=keep_full)
+    thread.start()
     try:
         yield
     finally:
         done.set()
-        keeper.join()
+        thread.join()
         filler.unlink()
 
 
@@ -89,7 +89,8 @@ def fill(path):
 
 
 def has_ended(node):
-    """For want of space. No other code may come of it: 78 would keep systemd from starting it again."""
+    """Whether the node has exited for lack of space. No other exit code is allowed: 78 would keep systemd from
+    restarting it."""
     code = node.process.poll()
     assert code in (None, IO, SOFTWARE) and code != CONFIG, f"{code}: {node.log()[-2000:]}"
     if code is not None:
@@ -98,7 +99,7 @@ def has_ended(node):
 
 
 def comes_back(node):
-    """Started again whenever it ends, as systemd does."""
+    """Restarts the node whenever it exits, as systemd does, until it is back."""
 
     def ready():
         if node.process.poll() is not None:
@@ -109,7 +110,7 @@ def comes_back(node):
 
 
 def same(nodes, name, writers):
-    """no-lost-ack, converges: all that was acknowledged is on each of them."""
+    """no-lost-ack, converges: every node has all acknowledged rows."""
     acknowledged = {(w.who, k) for w in writers for k in w.acknowledged()}
     contents = set()
     for node in nodes:
@@ -123,7 +124,7 @@ def same(nodes, name, writers):
 
 
 @pytest.mark.parametrize("who", ["leader", "follower"])
-def test_the_others_go_on_and_it_comes_back_by_itself(three, db, who, writer):
+def test_other_nodes_continue_and_the_full_node_recovers(three, db, who, writer):
     leader = leader_of(three)
     node = leader if who == "leader" else next(node for node in three if node is not leader)
     others = [other for other in three if other is not node]
@@ -153,7 +154,7 @@ def test_the_others_go_on_and_it_comes_back_by_itself(three, db, who, writer):
 
 
 def test_a_writer_is_told_that_the_disk_is_full(three, db):
-    """And nothing of it is anywhere. Nobody else writes, so that the node has nothing to step out for."""
+    """The failed transaction reaches no node. Nobody else writes, so the node has no reason to exit."""
     node = next(node for node in three if not node.is_primary())
     node.barrier()
     wait_for(lambda: node.sql(db, "PRAGMA journal_mode") == [["wal"]], 30, "WAL mode")
@@ -171,8 +172,8 @@ def test_a_writer_is_told_that_the_disk_is_full(three, db):
         assert each.sql(db, "SELECT who FROM log") == [["there is space"]]
 
 
-def test_what_it_cannot_take_in_is_lag(three, db):
-    """Heartbeats reach it, and so do small transactions. This one needs a file of its own."""
+def test_a_node_that_cannot_store_a_transaction_reports_lag(three, db):
+    """The node still receives heartbeats and small transactions, but this transaction needs a file of its own."""
     node = next(node for node in three if not node.is_primary())
     other = next(each for each in three if each is not node)
     wait_for(node.is_ready, 30, "it follows")
@@ -192,8 +193,8 @@ def test_what_it_cannot_take_in_is_lag(three, db):
     assert node.content(db) == other.content(db)
 
 
-def test_a_start_on_a_full_disk(three, db, writer):
-    """It starts, or says in one line that there is no space; and it starts once there is."""
+def test_a_node_starts_once_its_disk_has_space(three, db, writer):
+    """With a full disk, the node either starts or says in one line that there is no space."""
     node = next(node for node in three if not node.is_primary())
     other = next(each for each in three if each is not node)
     node.stop(signal.SIGKILL)

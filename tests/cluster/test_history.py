@@ -1,5 +1,5 @@
-"""`/history` and `litefs-py history`: who led when, in which term, and why it changed; the same on every
-node, over restarts."""
+"""`/history` and `litefs-py history` show who led in each term, and why the leader changed. That is the same on
+every node, and survives restarts."""
 
 import json
 import signal
@@ -13,8 +13,8 @@ def told(node):
 
 
 def change_after(cluster, term, *causes):
-    """The first change with that cause after this term, once every node that runs tells the same. On a
-    machine with too much to do another election may follow it."""
+    """Returns the first change with that cause after this term, once all running nodes agree on it. On an overloaded
+    machine another election may follow."""
 
     def alike():
         later = [[x for x in told(node) if x["term"] > term] for node in cluster.running()]
@@ -31,11 +31,11 @@ def change_after(cluster, term, *causes):
 
 
 def test_each_change_has_its_reason(cluster):
-    """One run through all of them; then the nodes are restarted, and know it still."""
+    """The test causes each kind of change, and then checks that the history survives a restart."""
     change = change_after(cluster, 0, "first")
     assert change["before"] is None and change["without_leader_ms"] is None
 
-    # Planned, by the Unix socket of a node that does not lead.
+    # A planned switchover, requested through the Unix socket of a follower.
     leader, (asked, target), term = cluster.leader(), cluster.followers(), cluster.nodes[0].term()
     by = ("--dir", cluster.folder, "--node", asked.name)
     cluster.command("switchover", *by, "--to", target.name)
@@ -43,7 +43,7 @@ def test_each_change_has_its_reason(cluster):
     assert change["asked"] == f"the Unix socket of {asked.name}"
     assert (change["before"], change["leader"]) == (leader.name, target.name)
 
-    # Its process dies.
+    # The leader's process dies.
     leader = cluster.leader()
     term, began = leader.term(), time.monotonic()
     cluster.kill(leader)
@@ -52,7 +52,7 @@ def test_each_change_has_its_reason(cluster):
     assert 0 <= change["without_leader_ms"] <= (time.monotonic() - began) * 1000
     cluster.heal()
 
-    # It is frozen: nothing says so but that it is silent.
+    # The leader is frozen, and the others notice only its silence.
     leader = cluster.leader()
     term = leader.term()
     cluster.pause(leader)
@@ -62,7 +62,7 @@ def test_each_change_has_its_reason(cluster):
     cluster.heal()
     change_after(cluster, term, "silent")
 
-    # It is stopped in order.
+    # The leader is stopped cleanly.
     leader = cluster.leader()
     term = leader.term()
     cluster.kill(leader, signal.SIGTERM)
@@ -74,14 +74,13 @@ def test_each_change_has_its_reason(cluster):
     terms = [change["term"] for change in before]
     assert terms == sorted(set(terms)), "the newest last, one leader a term"
 
-    # Everybody at once: nobody was there to see who led meanwhile, so there was no majority; or the one
-    # that was handed over to last was silent to the others.
+    # All nodes stop at once. The cause is then a lost quorum, or the silence of the last node that took over.
     term = cluster.leader().term()
     cluster.stop()
     for name in ("n1", "n2", "n3"):
         kept = (cluster.folder / name / "data" / "history").read_text().splitlines()
         assert len(kept) >= len(before)
-    # A line that is torn costs that line.
+    # A torn line loses only that entry.
     damaged = cluster.folder / "n1" / "data" / "history"
     damaged.write_bytes(damaged.read_bytes()[:-30])
     cluster.start()

@@ -1,5 +1,5 @@
-"""`litefs-py import` and `export`: databases in and out of a running cluster, and what goes wrong on the
-way. Each makes files of its own; the cluster of the file is shared."""
+"""`litefs-py import` and `export` on a running cluster, and their failures. The tests share one cluster, and each
+creates its own files."""
 
 import hashlib
 import json
@@ -33,7 +33,7 @@ def make(path, *statements, settings=()):
 
 
 def count(path):
-    """Of a file that must be sound."""
+    """Counts the rows of a file, which must be intact."""
     connection = sqlite3.connect(f"file:{path}?immutable=1", uri=True)
     assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
     (rows,) = connection.execute("SELECT count(*) FROM t").fetchone()
@@ -64,7 +64,7 @@ def spooled(node):
 
 
 def api(node, method, path, body=None):
-    """Through the Unix socket, as curl would use it."""
+    """Sends a request through the Unix socket, as curl would."""
     return node.by_socket(path, method, body, timeout=70)
 
 
@@ -75,7 +75,7 @@ def begin(node, name, content):
 
 @contextmanager
 def small_disk(folder, size):
-    """A file system of its own that is soon full."""
+    """A small separate file system."""
     folder.mkdir(parents=True, exist_ok=True)
     subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "none", folder], check=True)
     try:
@@ -85,8 +85,8 @@ def small_disk(folder, size):
 
 
 @pytest.mark.parametrize("where", ["leader", "follower"])
-def test_import_is_one_creation_on_all_nodes(cluster, db, tmp_path, where):
-    """Another page size and encoding, a database above the size that is staged; in WAL mode then."""
+def test_an_import_creates_the_database_on_all_nodes(cluster, db, tmp_path, where):
+    """The database has an unusual page size and encoding, and is large enough to be staged. It ends up in WAL mode."""
     settings = ("PRAGMA page_size=8192", "PRAGMA encoding='UTF-16le'")
     path = make(
         tmp_path / "a.db", *[FILL] * 20, "INSERT INTO t VALUES (5000, 'ü')", settings=settings
@@ -106,20 +106,20 @@ def test_import_is_one_creation_on_all_nodes(cluster, db, tmp_path, where):
     cluster.followers()[1].sql(db, "INSERT INTO t(b) VALUES ('after')")
     cluster.same(db)
     assert not any(spooled(node) for node in cluster.nodes)
-    # What was imported outlives a crash, before anything was checkpointed.
+    # The imported database survives a crash before any checkpoint.
     cluster.kill(node)
     cluster.restart(node)
     cluster.same(db)
 
 
-def test_what_lies_in_the_wal_comes_along(cluster, db, tmp_path):
+def test_an_import_includes_the_wal(cluster, db, tmp_path):
     """The application was killed: its last transactions are in the WAL alone."""
     path = tmp_path / "a.db"
     connection = sqlite3.connect(path, isolation_level=None)
     connection.execute("PRAGMA journal_mode=wal")
     connection.execute("CREATE TABLE t(id INTEGER PRIMARY KEY, b)")
     connection.execute(FILL)
-    # As it lies there while the connection is open: the same as after a SIGKILL.
+    # A copy of the files of an open connection is the same as what a SIGKILL leaves.
     for suffix in ("", "-wal"):
         (tmp_path / f"killed.db{suffix}").write_bytes(Path(f"{path}{suffix}").read_bytes())
     connection.close()
@@ -128,8 +128,8 @@ def test_what_lies_in_the_wal_comes_along(cluster, db, tmp_path):
     cluster.same(db)
 
 
-def test_a_name_that_is_taken(cluster, db, tmp_path):
-    """Refused, at the command and over HTTP; nothing changes, also where it is found out late."""
+def test_an_import_does_not_replace_an_existing_database(cluster, db, tmp_path):
+    """Both the command and the HTTP API refuse it. Nothing changes, even if the conflict is detected late."""
     path = make(tmp_path / "a.db")
     importing(cluster, path, db, cluster.leader())
     position = cluster.settle(db)
@@ -141,8 +141,8 @@ def test_a_name_that_is_taken(cluster, db, tmp_path):
     assert not any(spooled(node) for node in cluster.nodes)
 
 
-def test_two_at_once_and_an_application(cluster, db, tmp_path):
-    """one-history: several bring the same name in, and an application begins it: one of them."""
+def test_only_one_of_several_concurrent_creations_wins(cluster, db, tmp_path):
+    """one-history: several imports and an application create the same name at once."""
     files = [make(tmp_path / f"{n}.db", *[FILL] * (n + 1)) for n in range(3)]
     results = {}
 
@@ -170,7 +170,7 @@ def test_two_at_once_and_an_application(cluster, db, tmp_path):
 
 
 @pytest.mark.parametrize("what", ["text", "empty", "rotten", "short", "journal", "gone"])
-def test_what_is_no_sound_database(cluster, db, tmp_path, what):
+def test_an_invalid_database_is_not_imported(cluster, db, tmp_path, what):
     path = tmp_path / "a.db"
     code, word = DATA, "damaged"
     if what not in ("text", "empty", "gone"):
@@ -200,8 +200,8 @@ def test_what_is_no_sound_database(cluster, db, tmp_path, what):
     assert node.position(db) is None and not spooled(node)
 
 
-def test_a_file_that_is_written_meanwhile(cluster, db, tmp_path):
-    """A copy of it would be half of one transaction and half of another."""
+def test_a_file_that_changes_during_the_import_is_rejected(cluster, db, tmp_path):
+    """The copy would otherwise mix the pages of two transactions."""
     path = make(tmp_path / "a.db", *[FILL] * 60)
     node = cluster.leader()
     cluster.pause(node)
@@ -226,8 +226,8 @@ def has_open(pid, path):
     return False
 
 
-def test_an_upload_goes_on_where_it_was(cluster, db, tmp_path):
-    """After a restart of the node, too; what does not follow is refused, and so are other bytes."""
+def test_an_interrupted_upload_resumes(cluster, db, tmp_path):
+    """The upload also resumes after a restart of the node. A wrong offset and different bytes are refused."""
     path = make(tmp_path / "a.db", *[FILL] * 20)
     content = path.read_bytes()
     node = cluster.followers()[0]
@@ -241,17 +241,17 @@ def test_an_upload_goes_on_where_it_was(cluster, db, tmp_path):
         assert code == 412 and str(first) in body["error"], body
     assert api(node, "POST", upload)[0] == 412, "not all of it is here"
     with pytest.raises(OSError):
-        # Longer than a piece may be: it is not read to its end.
+        # This piece is too long, so the node does not read it to its end.
         api(node, "PUT", f"{upload}?offset={first}", bytes(64 << 20))
     cluster.kill(node)
     cluster.restart(node)
     code, again = begin(node, db, content)
     assert again == {"upload": begun["upload"], "received": first}
-    # The command finds it, too, and sends the rest.
+    # The command finds the upload too, and sends the rest.
     told = json.loads(importing(cluster, path, db, node).stdout)
     assert told["pages"] * told["page_size"] == len(content)
     cluster.same(db)
-    # Sent to its end, and not what was announced.
+    # This upload is complete, but differs from what was announced.
     other = f"x-{db}"
     code, begun = begin(node, other, content)
     upload = f"/databases/{other}/import/{begun['upload']}"
@@ -262,8 +262,8 @@ def test_an_upload_goes_on_where_it_was(cluster, db, tmp_path):
     assert node.position(other) is None and not spooled(node)
 
 
-def test_a_full_disk(cluster, db, tmp_path):
-    """Said before it begins, and when it comes in the middle; with room again it goes on."""
+def test_an_import_reports_a_full_disk_and_resumes(cluster, db, tmp_path):
+    """A full disk is reported both before and during the import."""
     path = make(tmp_path / "a.db", *[FILL] * 20)
     content = path.read_bytes()
     node = cluster.leader()
@@ -288,8 +288,8 @@ def test_a_full_disk(cluster, db, tmp_path):
         cluster.same(db)
 
 
-def test_without_a_majority(cluster, db, tmp_path):
-    """bounded-answer: said in time, nothing is there; and it is finished when the others are back."""
+def test_an_import_without_a_quorum_fails_in_time(cluster, db, tmp_path):
+    """bounded-answer: no database appears, and the import can be finished when the other nodes are back."""
     path = make(tmp_path / "a.db", *[FILL] * 20)
     node = cluster.leader()
     for other in cluster.followers():
@@ -304,9 +304,8 @@ def test_without_a_majority(cluster, db, tmp_path):
 
 
 @pytest.mark.parametrize("who", ["itself", "leader", "follower"])
-def test_a_node_that_leaves_in_the_middle(cluster, db, tmp_path, who):
-    """Killed while the database is brought in. Either it is there whole, or the command says that it is
-    not: given again, it is there."""
+def test_an_import_is_atomic_when_its_node_is_killed(cluster, db, tmp_path, who):
+    """Either the database is complete, or the command reports a failure. A second run then imports it."""
     path = make(tmp_path / "a.db", *[FILL] * 100)
     leader, node, third = cluster.leader(), *cluster.followers()
     victim = {"itself": node, "leader": leader, "follower": third}[who]
@@ -330,7 +329,7 @@ def test_a_node_that_leaves_in_the_middle(cluster, db, tmp_path, who):
     assert node.sql(db, "SELECT count(*) FROM t") == [[6000]]
 
 
-def test_others_commit_while_a_large_one_comes_in(cluster, db, tmp_path, measured):
+def test_a_large_import_does_not_block_other_commits(cluster, db, tmp_path, measured):
     """The log does not wait for the file."""
     busy = f"busy-{db}"
     cluster.create(busy, *LOG_SCHEMA)
@@ -347,8 +346,8 @@ def test_others_commit_while_a_large_one_comes_in(cluster, db, tmp_path, measure
 
 
 @pytest.mark.parametrize("where", ["leader", "follower"])
-def test_an_export_beside_writers(cluster, db, tmp_path, where):
-    """One position, sound; nobody waits for it, and nothing is left behind."""
+def test_an_export_is_consistent_and_blocks_no_writer(cluster, db, tmp_path, where):
+    """The export is an intact database at one position, and leaves nothing behind."""
     cluster.create(db, *LOG_SCHEMA, "CREATE TABLE t(id INTEGER PRIMARY KEY, b)", *[FILL] * 20)
     node = cluster.leader() if where == "leader" else cluster.followers()[0]
     with cluster.writing(db, *cluster.nodes) as writers:
@@ -367,7 +366,7 @@ def test_an_export_beside_writers(cluster, db, tmp_path, where):
             copy.close()
     assert not any(writer.failures() for writer in writers)
     cluster.check_log(db, writers)
-    # At rest its position is the database's, which names its bytes (one-history).
+    # one-history: without writers, the export has the database's position, which identifies its bytes.
     position = cluster.settle(db)
     files = [tmp_path / f"at-rest-{other}.db" for other in cluster.nodes]
     for other, path in zip(cluster.nodes, files, strict=True):
@@ -377,7 +376,7 @@ def test_an_export_beside_writers(cluster, db, tmp_path, where):
 
 
 def test_export_and_import_again(cluster, db, tmp_path):
-    """The same bytes, under another name."""
+    """The copy has the same bytes under another name."""
     cluster.create(db, "CREATE TABLE t(id INTEGER PRIMARY KEY, b)", FILL)
     path = tmp_path / "out.db"
     exporting(cluster, db, path, cluster.followers()[0])
@@ -387,7 +386,7 @@ def test_export_and_import_again(cluster, db, tmp_path):
     assert cluster.leader().content(copy) == cluster.leader().content(db)
 
 
-def test_export_replaces_nothing_unasked(cluster, db, tmp_path):
+def test_an_export_overwrites_no_file_by_default(cluster, db, tmp_path):
     cluster.create(db, "CREATE TABLE t(id INTEGER PRIMARY KEY, b)", FILL)
     node = cluster.leader()
     path = tmp_path / "out.db"
@@ -407,7 +406,7 @@ def test_export_replaces_nothing_unasked(cluster, db, tmp_path):
     assert sorted(path.name for path in tmp_path.iterdir()) == ["out.db"]
 
 
-def test_export_to_a_full_disk(cluster, db, tmp_path):
+def test_an_export_reports_a_full_disk(cluster, db, tmp_path):
     cluster.create(db, "CREATE TABLE t(id INTEGER PRIMARY KEY, b)", *[FILL] * 20)
     with small_disk(tmp_path / "disk", "1m") as disk:
         done = exporting(cluster, db, disk / "out.db", cluster.leader(), check=False)
@@ -415,8 +414,8 @@ def test_export_to_a_full_disk(cluster, db, tmp_path):
         assert not list(disk.iterdir()), "half a file is left"
 
 
-def test_export_that_is_interrupted(cluster, db, tmp_path):
-    """Ctrl-C, and a node that dies: nothing is left under the file's name, nor beside it."""
+def test_an_interrupted_export_leaves_no_file(cluster, db, tmp_path):
+    """This covers Ctrl-C and a node that dies. Neither the file nor a temporary file remains."""
     cluster.create(db, "CREATE TABLE t(id INTEGER PRIMARY KEY, b)", *[FILL] * 300)
     for how in ("ctrl-c", "node"):
         node = cluster.followers()[0]
@@ -443,7 +442,7 @@ def test_export_that_is_interrupted(cluster, db, tmp_path):
         else:
             node.paused = False
         cluster.heal()
-        # It may have been through a moment before.
+        # The export may have finished a moment earlier.
         assert code in (0, UNAVAILABLE, TRY_AGAIN), process.stderr.read()
         left = {path.name for path in tmp_path.iterdir()}
         assert left == (set() if code else {"out.db"}), left
@@ -453,7 +452,7 @@ def test_export_that_is_interrupted(cluster, db, tmp_path):
 
 
 def test_a_name_that_was_imported_again_is_replayed_without_errors(cluster, tmp_path):
-    """A node that was killed replays both: the database that was removed meanwhile, and the one after it."""
+    """A killed node replays both the removed database and the one that replaced it."""
     many = ("INSERT INTO t(b) SELECT randomblob(1000000) FROM pragma_function_list LIMIT 12",)
     path = make(tmp_path / "many", *many)
     node = cluster.followers()[0]

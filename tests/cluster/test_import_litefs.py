@@ -1,7 +1,7 @@
-"""`litefs-py import` of a LiteFS's data folder: all its databases, each held against its last LTX file.
+"""`litefs-py import` of a LiteFS data directory. Each database is verified against its last LTX file.
 
-The folders are made here, as LiteFS lays them out; tests/fixtures/litefs-data is one that a real LiteFS
-left behind."""
+The tests create such directories in LiteFS's layout. tests/fixtures/litefs-data is one from a real LiteFS.
+"""
 
 import json
 import sqlite3
@@ -18,7 +18,7 @@ REAL = ROOT / "tests" / "fixtures" / "litefs-data"
 
 
 def ltx(path, last, checksum, pages):
-    """The ends of an LTX file of version 1; its pages are not looked at."""
+    """Builds the header and the trailer of an LTX file of version 1. The import does not read its pages."""
     head = b"LTX1" + (1).to_bytes(4, "big") + (4096).to_bytes(4, "big") + pages.to_bytes(4, "big")
     head += last.to_bytes(8, "big") * 2
     path.mkdir(parents=True, exist_ok=True)
@@ -28,7 +28,8 @@ def ltx(path, last, checksum, pages):
 
 
 def lay_out(folder, name, wal=True, rows=1):
-    """A database of LiteFS's: `database`, `wal` with what was not checkpointed, two LTX files."""
+    """Creates a database in LiteFS's layout: `database`, a `wal` with the frames since the last checkpoint, and two
+    LTX files."""
     place = folder / "dbs" / name
     place.mkdir(parents=True)
     made = folder / "made.db"
@@ -58,7 +59,7 @@ def bring(cluster, folder, *more, check=True):
     return cluster.command("import", folder, *more, *where, check=check)
 
 
-def test_all_its_databases(cluster, db, tmp_path):
+def test_all_databases_of_litefs_are_imported(cluster, db, tmp_path):
     names = [f"{kind}-{db}" for kind in ("wal", "delete")]
     for name in names:
         lay_out(tmp_path, name, wal=name.startswith("wal"))
@@ -71,13 +72,13 @@ def test_all_its_databases(cluster, db, tmp_path):
         cluster.same(name)
         rows = 61 if name.startswith("wal") else 60
         assert cluster.followers()[0].sql(name, "SELECT count(*) FROM t") == [[rows]]
-    # Again: each is there already, and each is said.
+    # A second import reports each database as existing.
     done = bring(cluster, tmp_path, check=False)
     assert done.returncode == CANNOT_CREATE
     assert all(name in done.stderr for name in names)
 
 
-def test_one_of_them(cluster, db, tmp_path):
+def test_one_database_of_litefs_is_imported(cluster, db, tmp_path):
     for name in (db, f"other-{db}"):
         lay_out(tmp_path, name)
     bring(cluster, tmp_path, "--database", db)
@@ -93,8 +94,8 @@ def test_one_of_them(cluster, db, tmp_path):
 
 
 @pytest.mark.parametrize("damage", ["database", "wal gone", "no ltx", "journal", "name"])
-def test_what_is_not_as_litefs_says(cluster, db, tmp_path, damage):
-    """Nothing is imported, not even the one that is as it should be."""
+def test_a_mismatch_with_the_ltx_file_stops_the_whole_import(cluster, db, tmp_path, damage):
+    """Not even the valid database is imported."""
     lay_out(tmp_path, f"a-{db}")
     place = lay_out(tmp_path, db, wal=damage != "journal")
     word, code = "start LiteFS with this data folder", DATA
@@ -123,7 +124,7 @@ def test_what_is_not_as_litefs_says(cluster, db, tmp_path, damage):
 
 
 @pytest.mark.skipif(not REAL.exists(), reason="no data folder of a real LiteFS was recorded")
-def test_a_real_one(cluster):
+def test_the_directory_of_a_real_litefs_is_imported(cluster):
     """Left by LiteFS 0.5.14 after a SIGKILL: one database with a rollback journal, one in WAL mode whose
     transactions are in its WAL."""
     told = json.loads(bring(cluster, REAL, "--json").stdout)

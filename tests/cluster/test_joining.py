@@ -1,5 +1,5 @@
-"""A node that joins, or was away for long, gets whole databases while others write: shown, resumed after a
-break, and only the pages that it lacks."""
+"""A node that joins, or was down for long, receives whole databases while others write. The transfer shows its
+progress, resumes after an interruption, and has only the pages that the node lacks."""
 
 import re
 import signal
@@ -10,7 +10,7 @@ from harness import LOG_SCHEMA, PROGRAM, Machine, Writer, taken_down, token, wai
 
 DB = "big.db"
 MIB = 1 << 20
-# The log is given up soon, so that a node needs the database itself.
+# The log is purged early, so that a node needs the database itself.
 SHORT_LOG = ["log_purge_bytes: 1MiB"]
 CAME = re.compile(
     r"a database came from another node.* bytes=(\d+) there_before=(\d+)|"
@@ -26,13 +26,13 @@ def grow(machine, mib):
 
 
 def came(machine):
-    """(bytes, those that were there before) each time that the database came."""
+    """Returns (bytes, bytes that the node already had) for each transfer of the database."""
     found = CAME.findall("\n".join(line for line in machine.log().splitlines() if DB in line))
     return [(int(a or c), int(b or d)) for a, b, c, d in found]
 
 
 def coming(machine):
-    """What it says of the database that it receives."""
+    """Returns the node's status of the database that it is receiving."""
     code, status = machine.ask("/cluster")
     found = status["snapshots"] if code == 200 else []
     return next((one for one in found if one["stage"] == "receiving"), None)
@@ -60,8 +60,8 @@ def pair(tmp_path_factory):
         yield first, second
 
 
-def test_a_new_node_gets_its_database_shown_and_resumed(pair, tmp_path):
-    """converges: what came before it was killed is not sent again; nobody waits meanwhile."""
+def test_the_transfer_to_a_new_node_shows_progress_and_resumes(pair, tmp_path):
+    """converges: what arrived before the node was killed is not sent again, and no writer waits meanwhile."""
     first, second = pair
     writer = Writer(first.db(DB), "w", tmp_path / "log")
     assert second.join(token(first), first, raft=SHORT_LOG).returncode == 0
@@ -92,16 +92,16 @@ def test_a_new_node_gets_its_database_shown_and_resumed(pair, tmp_path):
 
 
 def test_a_node_that_was_away_gets_only_the_pages_that_differ(pair):
-    """The log does not reach back any more, and most of the database is here."""
+    """The log no longer reaches back far enough, and the node still has most of the database."""
     first, second = pair
     wait_for(lambda: first.members().get("n2") == "voter", 60, "n2 to vote")
-    # Alone the first goes on.
+    # After the demotion, the first node can continue alone.
     assert first.ask_cli("member", "demote", "n2").returncode == 0
     before = len(came(second))
     second.stop()
     for _ in range(10):
         first.sql(DB, f"UPDATE big SET x = randomblob({MIB}) WHERE rowid IN (5, 6)")
-    # For a node that is away up to eight times that size stays: less than came since.
+    # The leader keeps up to eight times that size for an absent node, which is less than was written since.
     wait_for(lambda: log_bytes(first) < 18 * MIB, 30, "the log to be purged")
     second.start()
     same(first, second)

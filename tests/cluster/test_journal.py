@@ -22,14 +22,14 @@ def mode(request):
 
 
 def client_on(node, db, mode):
-    """The mode is the connection's, except for WAL."""
+    """Every journal mode except WAL has to be set on each connection."""
     client = node.client(db)
     assert client.one(f"PRAGMA journal_mode = {mode}") == mode
     return client
 
 
 def test_every_node_writes(cluster, db, mode):
-    """one-history, with the journal's end as commit point."""
+    """one-history: the commit point is the end of the journal."""
     cluster.create(db, f"PRAGMA journal_mode = {mode}", "CREATE TABLE t(x)")
     for node in cluster.nodes * 2:
         with client_on(node, db, mode) as client:
@@ -75,7 +75,7 @@ def test_savepoints_and_spills(cluster, db, mode):
 
 
 def test_vacuum(cluster, db, mode):
-    """VACUUM cuts the database after the commit point."""
+    """VACUUM truncates the database after the commit point."""
     cluster.create(
         db,
         f"PRAGMA journal_mode = {mode}",
@@ -92,8 +92,8 @@ def test_vacuum(cluster, db, mode):
 
 
 def test_hot_journal(cluster, db, mode):
-    """Schedule "hot journals": pages spilled, the application killed, a transaction elsewhere, and
-    then a reader that finds a journal. No uncommitted byte may show, no committed one go."""
+    """An application spills pages and is killed, another node commits, and then a reader finds the hot journal. No
+    uncommitted byte may be visible, and no committed byte may be lost."""
     cluster.create(db, f"PRAGMA journal_mode = {mode}", "CREATE TABLE t(x)", FILL)
     for node, other in (cluster.followers(), [cluster.leader(), cluster.followers()[0]]):
         rows = node.sql(db, "SELECT count(*) FROM t")[0][0]
@@ -125,8 +125,9 @@ def test_an_open_reader_sees_the_change(cluster, db, mode):
             assert client.one("SELECT x FROM t") == value
 
 
-def test_a_reader_elsewhere_beside_exclusive_use(cluster, db, mode):
-    """SQLite moves the change counter once for all transactions of a hold. Who has pages cached elsewhere sees each."""
+def test_a_remote_reader_sees_each_commit_of_an_exclusive_writer(cluster, db, mode):
+    """SQLite increments the change counter only once while it holds its lock. A reader with cached pages on another
+    node must still see each transaction."""
     cluster.create(
         db, f"PRAGMA journal_mode = {mode}", "CREATE TABLE t(x)", "INSERT INTO t VALUES (0)"
     )
@@ -141,7 +142,7 @@ def test_a_reader_elsewhere_beside_exclusive_use(cluster, db, mode):
 
 
 def test_from_journal_to_wal_and_back(cluster, db):
-    """To WAL all nodes go together; back, each goes for itself."""
+    """All nodes switch to WAL mode together, but each one leaves it separately."""
     cluster.create(db, "PRAGMA journal_mode = delete", "CREATE TABLE t(x)")
     with cluster.nodes[1].client(db) as client:
         assert wait_for(lambda: try_mode(client, "wal") == "wal", what="mode wal")
@@ -155,8 +156,8 @@ def test_from_journal_to_wal_and_back(cluster, db):
     assert cluster.nodes[0].sql(db, "SELECT count(*) FROM t") == [[2]]
 
 
-def test_a_wal_database_goes_on_under_a_new_name(cluster, db, tmp_path):
-    """A copy outside, restored: the mode is that of a new database."""
+def test_a_restored_copy_has_the_journal_mode_of_a_new_database(cluster, db, tmp_path):
+    """The database is copied out of the mount, and restored under a new name."""
     node = cluster.followers()[0]
     cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)", FILL)
     copy, new = tmp_path / "copy.db", f"new-{db}"
@@ -171,7 +172,7 @@ def test_a_wal_database_goes_on_under_a_new_name(cluster, db, tmp_path):
 
 
 def try_mode(client, mode):
-    """The change needs the database alone: others may hold it for a moment."""
+    """The change needs exclusive access, and others may hold the database for a moment."""
     try:
         return client.one(f"PRAGMA journal_mode = {mode}")
     except SqlError as error:
@@ -180,7 +181,8 @@ def try_mode(client, mode):
 
 
 def test_two_databases_in_one_transaction_are_refused(cluster, db):
-    """A super-journal's removal would commit before ours is asked: refused, and neither changes."""
+    """The removal of a super-journal would commit without the cluster. So the transaction is refused, and neither
+    database changes."""
     other = f"other-{db}"
     for name in (db, other):
         cluster.create(name, "PRAGMA journal_mode = delete", "CREATE TABLE t(x)")
@@ -200,8 +202,8 @@ def test_two_databases_in_one_transaction_are_refused(cluster, db):
 
 
 def test_a_super_journal_outside_the_mount_is_refused(cluster, db, tmp_path):
-    """The main database elsewhere, ours attached: its deletion would commit. Ours is not changed
-    without the cluster; the statement fails."""
+    """The main database is outside the mount, and ours is attached. The removal of the super-journal would commit
+    without the cluster, so the statement fails."""
     cluster.create(db, "PRAGMA journal_mode = delete", "CREATE TABLE t(x)")
     plain = tmp_path / "plain.db"
     shell(plain, "CREATE TABLE t(x)")
@@ -219,8 +221,8 @@ def test_a_super_journal_outside_the_mount_is_refused(cluster, db, tmp_path):
 
 
 @pytest.mark.parametrize("unsafe", ["memory", "off"])
-def test_no_journal_no_write(cluster, db, unsafe):
-    """MEMORY and OFF have no commit point: refused, on every node, and nothing is changed."""
+def test_journal_modes_memory_and_off_cannot_write(cluster, db, unsafe):
+    """These modes have no commit point, so every node refuses the write, and nothing changes."""
     cluster.create(db, "PRAGMA journal_mode = delete", "CREATE TABLE t(x)")
     for node in (cluster.leader(), cluster.followers()[0]):
         with node.client(db) as client:
@@ -233,8 +235,8 @@ def test_no_journal_no_write(cluster, db, unsafe):
 
 
 @pytest.mark.parametrize("way", ["VACUUM", "backup"])
-def test_a_page_size_changes(cluster, db, way, tmp_path):
-    """Beneath open connections on the other nodes, in WAL mode."""
+def test_the_page_size_changes_with_open_connections(cluster, db, way, tmp_path):
+    """The other nodes have open connections in WAL mode."""
     cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)", FILL)
     node, other = cluster.followers()
     rows = 60
@@ -268,9 +270,9 @@ def test_a_page_size_changes(cluster, db, way, tmp_path):
     cluster.same(db)
 
 
-def test_a_held_unlink_without_quorum(cluster, db):
-    """It blocks every open in the folder: so it is answered after 2 s (unlink_timeout), with the
-    outcome open, and the folder is free again. It does not wait for commit_timeout."""
+def test_a_journal_commit_without_a_quorum_times_out_early(cluster, db):
+    """A pending unlink blocks every open in the directory. So it is answered after 2 s (unlink_timeout) with an
+    unknown outcome, and does not wait for commit_timeout."""
     cluster.create("other.db", "CREATE TABLE t(x)")
     cluster.create(db, "PRAGMA journal_mode = delete", "CREATE TABLE t(x)")
     leader, others = cluster.leader(), cluster.followers()
@@ -281,7 +283,7 @@ def test_a_held_unlink_without_quorum(cluster, db):
             cluster.kill(node)
         with pytest.raises(SqlError):
             client.run("COMMIT")
-        # invisible-until-committed: whose outcome is open is not read, by the writer itself neither.
+        # invisible-until-committed: not even the writer can read a transaction whose outcome is unknown.
         assert leader.sql(db, "SELECT count(*) FROM t", timeout=3) == [[0]]
         assert client.run("SELECT count(*) FROM t") == [[0]]
         assert leader.sql("other.db", "SELECT count(*) FROM t") == [[0]]
@@ -292,7 +294,7 @@ def test_a_held_unlink_without_quorum(cluster, db):
     cluster.same(db)
 
 
-def test_the_first_wal_of_a_connection_that_keeps_its_lock(cluster, db):
+def test_a_connection_switches_to_wal_while_it_keeps_its_lock(cluster, db):
     """Rule 3: the daemon has the wal-index before SQLite opens it, which would truncate it otherwise."""
     cluster.create(db, "CREATE TABLE t(x)")
     modes = ["locking_mode = exclusive", "journal_mode = wal", "locking_mode = normal"]
@@ -302,7 +304,7 @@ def test_the_first_wal_of_a_connection_that_keeps_its_lock(cluster, db):
 
 
 def test_a_commit_has_its_true_outcome_after_a_crash(cluster, db):
-    """The kernel asks the next daemon again to end the journal, and that one asks the log."""
+    """The kernel resends the request that ends the journal to the next daemon, which finds the outcome in the log."""
     cluster.create(db, *LOG_SCHEMA)
     node = cluster.followers()[0]
     # After this timeout the outcome of a COMMIT is open, and a busy machine can reach the default.

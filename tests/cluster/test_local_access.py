@@ -24,14 +24,14 @@ def ask(node, method, path, **headers):
         return answer.status, answer.read().decode()
 
 
-def test_only_its_owner_enters_the_data_folder(cluster):
+def test_only_the_owner_can_enter_the_data_directory(cluster):
     node = cluster.nodes[0]
     node.data.chmod(0o755)
     cluster.restart(node)
     assert {stat.S_IMODE(one.data.stat().st_mode) for one in cluster.nodes} == {0o700}
 
 
-def test_a_request_for_another_site_gets_only_the_health(cluster):
+def test_a_request_for_another_host_gets_only_health_checks(cluster):
     node = cluster.nodes[0]
     for method, path in [
         ("GET", "/config"),
@@ -65,7 +65,7 @@ def test_a_login_makes_the_buttons_work_and_shows_secrets(cluster):
         assert "SECRET" in json.dumps(node.by_socket("/config")[1])
 
 
-# Asks for a lock cache as the library does, and says who can open it to write.
+# Requests a lock cache as the library does, and prints who can open it for writing.
 LOCK_CACHE = """
 import fcntl, os, struct, sys, threading
 os.chdir(sys.argv[1])
@@ -87,7 +87,7 @@ if kind == fcntl.F_RDLCK:
 """
 
 
-def test_a_lock_cache_is_for_the_writer_that_asked(cluster, db):
+def test_only_the_writer_that_asked_can_open_a_lock_cache(cluster, db):
     node = cluster.leader()
     if "passthrough=false" in node.log():
         pytest.skip("lock caches need FUSE passthrough")
@@ -101,7 +101,7 @@ def test_a_lock_cache_is_for_the_writer_that_asked(cluster, db):
             assert said.split() == ["FileNotFoundError", own]
 
 
-def test_the_native_library_lies_where_no_other_user_can_replace_it():
+def test_other_users_cannot_replace_the_native_library():
     with tempfile.TemporaryDirectory() as home:
         environment = {**os.environ, "XDG_CACHE_HOME": home}
         library = Path(run(PROGRAM, "native", env=environment, umask=0).stdout.strip())

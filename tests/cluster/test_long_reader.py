@@ -5,9 +5,9 @@ import time
 from harness import LOG_SCHEMA, wait_for
 
 
-def test_a_reader_on_a_follower(cluster, db):
-    """readers-go-on, both ways: thousands of writes elsewhere are not held up by it, its snapshot
-    does not move, its node goes on applying, and afterwards it sees the new."""
+def test_a_long_reader_keeps_its_snapshot_and_blocks_no_writer(cluster, db):
+    """readers-go-on: the reader does not delay thousands of writes on other nodes. Its snapshot stays the same, its
+    node keeps applying, and afterwards it sees the new rows."""
     cluster.create(db, "PRAGMA journal_mode = wal", *LOG_SCHEMA, "CREATE TABLE pad(x)")
     leader, node = cluster.leader(), cluster.followers()[0]
     look = "SELECT (SELECT n FROM counter), (SELECT count(*) FROM log), (SELECT sum(length(x)) FROM pad)"
@@ -30,9 +30,8 @@ def test_a_reader_on_a_follower(cluster, db):
 
 
 def test_readers_see_whole_transactions_in_order(cluster, db):
-    """invisible-until-committed, Rule 18: on every node each look sees counter and rows of one
-    moment, and no look sees an older moment than the one before, while WALs fill and are
-    checkpointed."""
+    """invisible-until-committed, Rule 18: on every node, each read sees the counter and the rows of one moment, and
+    never an older moment than the previous read. Meanwhile the WALs fill and are checkpointed."""
     cluster.create(db, "PRAGMA journal_mode = wal", *LOG_SCHEMA, "CREATE TABLE pad(x)")
     cluster.nodes[0].sql(
         db,
@@ -61,9 +60,9 @@ def test_readers_see_whole_transactions_in_order(cluster, db):
     cluster.check_log(db, writers)
 
 
-def test_the_wal_that_a_reader_keeps(make_cluster):
-    """readers-go-on has a price: one line now and then, which names the reader, and a metric; both go
-    with it."""
+def test_a_reader_that_makes_the_wal_grow_is_reported(make_cluster):
+    """readers-go-on lets the WAL grow. A periodic log line names the reader, and a metric shows it. Both end with
+    the reader."""
     cluster = make_cluster(settings={"wal_warn_bytes: 256MiB": "wal_warn_bytes: 2MiB"})
     db, node = "kept.db", cluster.leader()
     cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")

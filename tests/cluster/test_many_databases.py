@@ -1,4 +1,4 @@
-"""Databases by the hundred: what one costs while nobody uses it, and what is left of it."""
+"""Hundreds of databases: the resources of an idle one, and what a deleted one leaves behind."""
 
 import re
 import sys
@@ -8,7 +8,7 @@ from harness import run, wait_for
 
 COUNT = 200
 
-# On a disk that stalls for seconds the outcome of a COMMIT is open: asked again it is there, or it is made.
+# If the disk stalls for seconds, the outcome of a COMMIT is unknown. A retry then finds the result or creates it.
 MAKE = """
 import sqlite3, sys
 for number in range(int(sys.argv[2])):
@@ -41,7 +41,7 @@ def held(node):
     return len(list((process / "fd").iterdir())), len(mapped), threads
 
 
-def test_databases_that_nobody_uses_cost_little_and_deleted_ones_nothing(cluster):
+def test_idle_databases_use_few_resources_and_deleted_ones_none(cluster):
     """The files of a database are closed when nobody uses it, and those of a deleted one are gone."""
     files, mapped, _ = zip(*map(held, cluster.nodes), strict=True)
     resident = []
@@ -73,14 +73,14 @@ def test_databases_that_nobody_uses_cost_little_and_deleted_ones_nothing(cluster
         assert after < before + 30e6, "memory grows with each database that comes and goes"
 
 
-def test_the_file_alone_is_whole_when_nobody_has_it_open(cluster, db, tmp_path):
-    """As where SQLite closes a database last: `cp` of the `.db` file has every row, on each node."""
+def test_the_file_of_a_closed_database_is_complete(cluster, db, tmp_path):
+    """As after SQLite's last close, a `cp` of the `.db` file has every row, on each node."""
     cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
     for rows, writer in enumerate(cluster.nodes, 1):
         writer.sql(db, "INSERT INTO t VALUES (hex(randomblob(5000)))")
         for node in cluster.nodes:
             node.barrier()
-            # An empty one shows as a header without a salt.
+            # An empty WAL has a header without a salt.
             wait_for(
                 lambda node=node: run("stat", "-c", "%s", node.db(f"{db}-wal")).stdout == "16\n",
                 deadline=5,

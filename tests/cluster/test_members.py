@@ -1,4 +1,5 @@
-"""Nodes come and go: by token, removed, demoted, promoted; with wrong tokens, and by two operators."""
+"""Membership changes: joining with tokens, removal, demotion and promotion, also with invalid tokens and concurrent
+operators."""
 
 import json
 import shutil
@@ -21,7 +22,7 @@ from harness.exit_codes import (
 from harness.machine import leader_of
 from harness.processes import free_port
 
-# Some 200 KB a time.
+# Each run adds about 200 KB.
 FILL = "INSERT INTO t SELECT randomblob(3000) FROM pragma_function_list LIMIT 60"
 
 
@@ -70,7 +71,7 @@ def test_a_cluster_is_made_by_tokens_and_survives_its_first_node(three, tmp_path
     first.start()
 
 
-def test_wrong_tokens_are_told_and_change_nothing(three, machines):
+def test_invalid_tokens_are_rejected_and_change_nothing(three, machines):
     first = leader_of(three)
     good = token(first)
     used = token(first)
@@ -116,7 +117,7 @@ def test_wrong_tokens_are_told_and_change_nothing(three, machines):
         taken = Machine(node.folder, "n5", PROGRAM)
         done = taken.join(good, first)
         assert (done.returncode, "has this name" in done.stderr) == (NO_PERMISSION, True)
-        # The refused token is as good as before, and what is there is not overwritten.
+        # The token is still valid after the refusal, and an existing configuration is not overwritten.
         node.config.write_text("precious")
         done = node.join(good, first)
         assert (done.returncode, node.config.read_text()) == (CANNOT_CREATE, "precious")
@@ -130,7 +131,7 @@ def states(machine):
 
 
 def test_a_token_cannot_be_used_twice_at_once(three, machines):
-    """Two machines with one token: one is let in."""
+    """Two machines use one token, and only one of them is admitted."""
     first = leader_of(three)
     one = token(first)
     both = [machines("n6"), machines("n7")]
@@ -168,7 +169,7 @@ def test_a_learner_only_reads_until_it_is_promoted(three, machines):
     assert (again.returncode, "votes already" in again.stderr) == (CANNOT_CREATE, True)
     first.ask_cli("member", "demote", "n8")
     assert first.members()["n8"] == "learner"
-    # Two operators at once: one after the other, and the second is told.
+    # Two operators act at once. The changes are serialised, and the second operator gets an error.
     with ThreadPoolExecutor() as pool:
         both = list(
             pool.map(lambda _: first.ask_cli("member", "promote", "n8", check=False), range(2))
@@ -179,7 +180,7 @@ def test_a_learner_only_reads_until_it_is_promoted(three, machines):
 
 
 def put_back(machine, copy):
-    """The machine as it was when the copy was made, all its files."""
+    """Restores all files of the machine from the copy."""
     for name in ("data", "tls", "config.yml"):
         there = machine.folder / name
         shutil.rmtree(there) if there.is_dir() else there.unlink(missing_ok=True)
@@ -195,8 +196,8 @@ def copied(machine, place):
     return place
 
 
-def test_a_cluster_is_founded_once(machines, tmp_path):
-    """one-primary, one-history: a wiped disk, a machine put back to before, a clone."""
+def test_a_cluster_is_created_only_once(machines, tmp_path):
+    """one-primary, one-history: this covers a wiped disk, a machine that is rolled back, and a clone."""
     first, second = machines("f1").init("once"), machines("f2")
     never_started = copied(first, tmp_path / "never-started")
     first.start().sql("app.db", "CREATE TABLE t(x)", "INSERT INTO t VALUES (1)")
@@ -208,7 +209,7 @@ def test_a_cluster_is_founded_once(machines, tmp_path):
     wait_for(lambda: first.members().get("f2") == "voter", 30, "its vote")
     second.sql("app.db", "INSERT INTO t VALUES (2)")
 
-    # Only its own configuration knows it as the one member.
+    # Only the node's own configuration still lists it as the single member.
     first.stop()
     shutil.rmtree(first.data)
     first.start()
@@ -242,7 +243,7 @@ def test_a_cluster_is_founded_once(machines, tmp_path):
     finally:
         clone.clear()
 
-    # It moves: its own configuration alone says so.
+    # The node moves to an address that only its own configuration has.
     second.stop()
     before, second.mesh = second.mesh, f"127.0.0.1:{free_port()}"
     text = second.config.read_text().replace(before, second.mesh)
@@ -265,8 +266,8 @@ def test_a_cluster_is_founded_once(machines, tmp_path):
     assert addresses()["f2"] == second.mesh
 
 
-def test_a_removed_node_is_out_and_comes_back_as_a_new_one(three, machines):
-    """nothing-discarded: what it held is set aside."""
+def test_a_removed_node_is_locked_out_and_can_rejoin_as_a_new_one(three, machines):
+    """nothing-discarded: the node's data is set aside."""
     first = leader_of(three)
     node = next(node for node in three if node is not first)
     rest = [other for other in three if other is not node]
@@ -278,7 +279,7 @@ def test_a_removed_node_is_out_and_comes_back_as_a_new_one(three, machines):
     node.start(ready=False)
     assert node.ends() == CONFIG
     assert "was removed from the cluster" in node.log()
-    # Also without the note of it: the others do not know it.
+    # It stays out even without the marker file, because the other nodes no longer know it.
     (node.data / "removed").unlink()
     first.sql("app.db", "INSERT INTO t VALUES (5)")
     done = node.join(token(first), *rest, replace=True)
@@ -291,7 +292,7 @@ def test_a_removed_node_is_out_and_comes_back_as_a_new_one(three, machines):
     assert max(numbers) > 3, "its old number is not used again"
 
 
-def test_a_node_that_was_away_when_it_was_removed_finds_out(three, machines):
+def test_a_node_learns_that_it_was_removed_while_it_was_down(three, machines):
     first = leader_of(three)
     node = machines("n9")
     assert node.join(token(first), first).returncode == 0
@@ -299,7 +300,7 @@ def test_a_node_that_was_away_when_it_was_removed_finds_out(three, machines):
     wait_for(lambda: first.members().get("n9") == "voter", 30, "its vote")
     node.stop(signal.SIGKILL)
     first.ask_cli("member", "remove", "n9")
-    # For a second the leader still tries to tell it; after that nobody does.
+    # The leader tries to notify the node for one second. After that, nobody does.
     removed = time.monotonic()
     wait_for(lambda: time.monotonic() > removed + 1.5, 5)
     node.start(ready=False)
@@ -307,9 +308,8 @@ def test_a_node_that_was_away_when_it_was_removed_finds_out(three, machines):
     assert "says that this node was removed from the cluster" in node.log()
 
 
-def test_a_newcomer_reads_of_the_members_of_long_ago(machines):
-    """converges: on its way through the log a new node hears of members that are none any more, and not
-    yet of the one that leads now."""
+def test_a_new_node_replays_old_membership_changes(machines):
+    """converges: while it replays the log, a new node sees former members, and does not know the current leader yet."""
     first, second, third = (machines(name) for name in ("o1", "o2", "o3"))
     first.init("old").start()
 
@@ -342,8 +342,8 @@ def test_a_newcomer_reads_of_the_members_of_long_ago(machines):
     assert "is given to two members" not in second.log() + third.log()
 
 
-def test_what_would_cost_the_quorum_is_refused(machines):
-    """The last voter stays; and so does one whose loss leaves a minority."""
+def test_a_change_that_would_lose_the_quorum_is_rejected(machines):
+    """Neither the last voter nor a voter that the quorum depends on can be removed."""
     first = machines("q1").init("before")
     leaves = first.cli("init", "--cluster", "other", *first.place())
     assert (leaves.returncode, 'q1 of the cluster "before"' in leaves.stderr) == (
@@ -355,7 +355,7 @@ def test_what_would_cost_the_quorum_is_refused(machines):
     (kept,) = (first.folder / "tls").glob("before-*/ca.key")
     assert (kept.read_text(), kept.stat().st_mode & 0o777) == (key, 0o600)
     first.start()
-    # Alone it is its own majority, also a while after its last write.
+    # A single node is its own quorum, even some time after its last write.
     age = first.ask("/cluster")[1]["uptime_seconds"]
     wait_for(lambda: first.ask("/cluster")[1]["uptime_seconds"] > age + 1, 10, "two seconds")
     assert first.is_ready() and first.ask("/cluster")[1]["quorum"]["ok"]
@@ -377,10 +377,10 @@ def test_what_would_cost_the_quorum_is_refused(machines):
     gone = wait_for(lambda: unreachable(leader), 10, "the leader to notice")
     kept = leader.ask_cli("member", "remove", "q3" if leader is first else "q1", check=False)
     assert (kept.returncode, "lose its quorum" in kept.stderr) == (UNAVAILABLE, True), kept
-    # The dead one can go.
+    # The dead node can be removed.
     leader.ask_cli("member", "remove", gone[0])
     assert set(leader.members()) == {"q1", "q3"}
-    # The leader itself: another leads first.
+    # The leader hands over before it is removed.
     leader.ask_cli("member", "remove", leader.name)
     assert leader.ends() == CONFIG
     left = first if leader is others[1] else others[1]
@@ -394,7 +394,7 @@ def unreachable(machine):
     return code == 200 and [one["name"] for one in members if not one["reachable"]]
 
 
-def test_a_follower_is_asked_and_no_leader_is_told(three):
+def test_a_follower_forwards_requests_and_reports_a_missing_leader(three):
     follower = next(node for node in three if not node.is_primary())
     made = json.loads(follower.ask_cli("token", "create", "--json").stdout)
     assert made["state"] == "token" and made["token"].startswith("lfs1.")

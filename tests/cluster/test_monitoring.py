@@ -1,5 +1,5 @@
-"""What an operator sees: /metrics by Prometheus' conventions, the manual, the dashboard and the alerts that
-are made of it, systemd's status line, and a log that tells a failover in a few lines."""
+"""Monitoring: /metrics with the manual, dashboard and alerts that use it, systemd's status line, and the log of a
+failover."""
 
 import json
 import os
@@ -23,7 +23,7 @@ NAME = re.compile(r"\b(?:litefs_py|process)_[a-z_]+")
 SAMPLE = re.compile(r"^([a-z_:]+)(?:\{(.*)\})? (-?[0-9.e+-]+|NaN|[+]Inf)$")
 LABEL = re.compile(r'([a-z_]+)="((?:[^"\\]|\\.)*)"')
 
-# Prometheus' base units (https://prometheus.io/docs/practices/naming): no multiples of them.
+# Metrics use Prometheus' base units, and no multiples of them (https://prometheus.io/docs/practices/naming).
 NOT_BASE = (
     "milliseconds",
     "microseconds",
@@ -34,7 +34,7 @@ NOT_BASE = (
     "_ms",
     "percent",
 )
-# Labels and what they may say; a database's name is cut off at a thousand of them.
+# The labels and their allowed values. At most a thousand databases get a label.
 LABELS = {
     "outcome",
     "role",
@@ -49,7 +49,7 @@ LABELS = {
 
 
 class Metrics:
-    """The text format 0.0.4, strictly."""
+    """A strict parser for the text format 0.0.4."""
 
     def __init__(self, text):
         self.kinds, self.help, self.samples = {}, {}, []
@@ -67,7 +67,7 @@ class Metrics:
                 self.samples.append((name, dict(LABEL.findall(labels or "")), float(value)))
 
     def family(self, sample):
-        """Of a histogram, the samples have suffixes."""
+        """The samples of a histogram have suffixes."""
         for suffix in ("_bucket", "_sum", "_count"):
             if self.kinds.get(sample.removesuffix(suffix)) == "histogram":
                 return sample.removesuffix(suffix)
@@ -85,7 +85,7 @@ def scrape(node):
 
 @pytest.fixture
 def metrics(cluster, db, tmp_path):
-    """Of a leader that has done something."""
+    """The metrics of a leader that has done some work."""
     cluster.create(db, "CREATE TABLE t(x)", "INSERT INTO t VALUES (1)")
     target = Target.in_folder(tmp_path / "backup")
     with backing_up(cluster.nodes, target), Receiver(cluster.nodes) as receiver:
@@ -95,8 +95,8 @@ def metrics(cluster, db, tmp_path):
             return scrape(cluster.leader())
 
 
-def test_the_conventions_of_prometheus(metrics):
-    """What `promtool check metrics` asks for, and no label without bound."""
+def test_metrics_follow_the_conventions_of_prometheus(metrics):
+    """This checks the rules of `promtool check metrics`, and that no label has unbounded values."""
     names = {metrics.family(name) for name, _, _ in metrics.samples}
     assert names == set(metrics.kinds) == set(metrics.help)
     for name, kind in metrics.kinds.items():
@@ -112,7 +112,7 @@ def test_the_conventions_of_prometheus(metrics):
     assert len(seen) == len({str(x) for x in seen}), "a series is there twice"
 
 
-def test_the_numbers_are_true(cluster, metrics, db):
+def test_metrics_have_correct_values(cluster, metrics, db):
     leader = cluster.leader()
     assert sum(scrape(node).value("litefs_py_primary") for node in cluster.nodes) == 1
     assert metrics.value("litefs_py_raft_role", role="leader") == 1
@@ -144,7 +144,7 @@ def test_the_numbers_are_true(cluster, metrics, db):
     assert 3 < metrics.value("process_open_fds") < metrics.value("process_max_fds")
 
 
-def test_openmetrics_for_who_asks(cluster):
+def test_openmetrics_is_served_on_request(cluster):
     import http.client
 
     connection = http.client.HTTPConnection(cluster.leader().api.split("//")[1], timeout=5)
@@ -154,7 +154,7 @@ def test_openmetrics_for_who_asks(cluster):
     assert answer.read().decode().endswith("# EOF\n")
 
 
-def test_manual_dashboard_and_alerts_name_what_there_is(metrics):
+def test_manual_dashboard_and_alerts_use_existing_metrics(metrics):
     """Each name that they use exists; each metric is in the manual, and in the dashboard."""
     there = set(metrics.kinds)
     tables = "".join(
@@ -182,23 +182,24 @@ def test_manual_dashboard_and_alerts_name_what_there_is(metrics):
 
 
 def told(node, since):
-    """What it wrote at info and above since then; writes of other tests may still end in it."""
+    """Returns the node's log lines of level info and above since then. They may include the end of other tests'
+    writes."""
     lines = node.log()[since:].splitlines()
     return [line for line in lines if re.search(r" (INFO|WARN|ERROR) ", line)]
 
 
 def beside_elections(lines):
-    """On a machine with too much to do one may be followed by another, and each is told."""
+    """On an overloaded machine one election may follow another, and each is logged."""
     return [line for line in lines if " leads: " not in line]
 
 
-def test_a_failover_is_told_in_a_few_lines(cluster, db):
+def test_a_failover_is_logged_in_a_few_lines(cluster, db):
     cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
     leader, survivors = cluster.leader(), cluster.followers()
     marks = {node: len(node.log()) for node in survivors}
     cluster.kill(leader)
     said = re.compile(f"n[1-3] leads: the process of {leader} died; no leader for [0-9]+ ms")
-    # It may hear of the next one before it finds that out.
+    # A node may hear of the new leader before it notices the loss of the old one.
     lost = re.compile(f"{leader}(, the leader,)? is lost: its process has ended")
     logs = lambda: "".join(node.log()[marks[node] :] for node in survivors)  # noqa: E731
     wait_for(lambda: said.search(logs()), 10, "whoever took office to tell why")
@@ -215,7 +216,7 @@ def test_a_failover_is_told_in_a_few_lines(cluster, db):
         assert len(beside_elections(lines)) <= 5, "\n".join(lines)
 
 
-def test_a_lost_majority_is_told(cluster):
+def test_a_lost_quorum_is_logged(cluster):
     node, others = cluster.nodes[0], cluster.nodes[1:]
     mark = len(node.log())
     for other in others:
@@ -230,7 +231,7 @@ def test_a_lost_majority_is_told(cluster):
 
 
 class Systemd:
-    """The socket that sd_notify(3) speaks of, and what came in by it."""
+    """The notification socket of sd_notify(3), and the messages that it has received."""
 
     def __init__(self, path):
         self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -251,8 +252,8 @@ class Systemd:
         return said[-1] if said else ""
 
 
-def test_systemd_is_told(make_cluster, tmp_path):
-    """READY, a STATUS that follows what the node does, the watchdog, STOPPING."""
+def test_systemd_is_notified(make_cluster, tmp_path):
+    """The node sends READY, a current STATUS, watchdog pings and STOPPING."""
     cluster = make_cluster(nodes=1)
     config = cluster.nodes[0].config
     database = cluster.nodes[0].db("status.db")

@@ -1,4 +1,4 @@
-"""The native library: read locks that stay with their program, and frames that travel together (Rules 38 to 42)."""
+"""The native library: cached read locks and batched frames (Rules 38 to 42)."""
 
 import errno
 import os
@@ -10,7 +10,7 @@ import pytest
 
 from harness import LOG_SCHEMA, PROGRAM, Hung, run, shell, wait_for
 from harness.applications import Program, content
-from harness.processes import PATIENCE
+from harness.processes import TIMEOUT_FACTOR
 from harness.programs import native_library
 
 COUNT = "SELECT count(*) FROM t"
@@ -67,7 +67,7 @@ def test_reads_make_no_requests(cluster, node, db, reader):
         assert reader("sleeps() - before") < 100
 
 
-def test_a_lock_hinders_others_only_while_it_is_used(node, db, reader):
+def test_a_cached_lock_blocks_others_only_while_it_is_used(node, db, reader):
     """Rule 38."""
     assert not is_read(node, db)
     reader("begin()")
@@ -77,7 +77,7 @@ def test_a_lock_hinders_others_only_while_it_is_used(node, db, reader):
     assert not is_read(node, db)
 
 
-def test_a_snapshot_stays_beneath_commits_and_checkpoints(cluster, node, db, reader):
+def test_a_read_snapshot_survives_commits_and_checkpoints(cluster, node, db, reader):
     """Rule 38: the daemon moves the read marks of idle locks only."""
     node.sql(db, "CREATE TABLE other(x)", "PRAGMA wal_checkpoint(TRUNCATE)")
     # The reader gets the first mark, which the daemon tries first.
@@ -90,9 +90,7 @@ def test_a_snapshot_stays_beneath_commits_and_checkpoints(cluster, node, db, rea
     assert reader("db.execute('SELECT * FROM other').fetchall()") == []
 
 
-def test_its_own_checkpoint_leaves_a_program_no_lock_that_the_daemon_lacks(
-    cluster, node, db, reader
-):
+def test_cached_locks_match_the_daemon_after_a_local_checkpoint(cluster, node, db, reader):
     """Rule 39."""
     with cluster.leader().client(db) as writer:
         # Both times it reads under the first mark.
@@ -148,16 +146,18 @@ def test_the_next_daemon_knows_the_locks(cluster, node, db, reader, is_reading):
     assert reader("db.commit(); count(3)") == 2 and not is_read(node, db)
 
 
-def test_a_program_does_not_read_for_ever_without_its_daemon(cluster, node, reader):
+def test_cached_reads_end_when_the_daemon_is_gone(cluster, node, reader):
     """Rule 41."""
     cluster.pause(node)
     with pytest.raises(Hung):
-        wait_for(lambda: reader("count()", deadline=1 / PATIENCE) is None, 5, "a read that waits")
+        wait_for(
+            lambda: reader("count()", deadline=1 / TIMEOUT_FACTOR) is None, 5, "a read that waits"
+        )
     cluster.resume(node)
     assert reader.finish() == {"value": 1}
 
 
-def test_a_program_changes_its_modes(cluster, db, reader):
+def test_a_program_changes_its_journal_and_locking_modes(cluster, db, reader):
     modes = ["journal_mode=delete", "journal_mode=wal", "locking_mode=exclusive"]
     for rows, mode in enumerate([*modes, "locking_mode=normal"], 2):
         assert reader(f"db.execute('PRAGMA {mode}').fetchall()") == [[mode.split("=")[1]]]
@@ -165,7 +165,7 @@ def test_a_program_changes_its_modes(cluster, db, reader):
     cluster.same(db)
 
 
-def test_an_idle_lock_does_not_hold_up_another_page_size(cluster, node, db, reader):
+def test_an_idle_lock_does_not_block_a_page_size_change(cluster, node, db, reader):
     resize = ["PRAGMA journal_mode = delete", "PRAGMA page_size = 1024", "VACUUM", INSERT]
     cluster.leader().sql(db, *resize)
     node.barrier()
@@ -209,7 +209,7 @@ def script_of(seed):
 
 
 @pytest.mark.parametrize("psow", [0, 1])
-def test_gathered_frames_make_the_same_database(cluster, node, db, library, tmp_path, psow):
+def test_batched_frames_produce_the_same_database(cluster, node, db, library, tmp_path, psow):
     """Rule 42. Without power-safe overwrite, SQLite pads each transaction."""
     plain = shell(tmp_path / db, "CREATE TABLE t(x)", INSERT, *script_of(psow))
     ours = shell(f"file:{node.db(db)}?psow={psow}", f".load {library}", *script_of(psow))
@@ -225,12 +225,14 @@ def test_a_commit_waits_for_the_majority(cluster, node, reader):
     for other in others:
         cluster.pause(other)
     with pytest.raises(Hung):
-        reader("db.commit()", deadline=0.5 / PATIENCE)
+        reader("db.commit()", deadline=0.5 / TIMEOUT_FACTOR)
     for other in others:
         cluster.resume(other)
 
 
-def test_writers_with_and_without_it(cluster, node, db, library, monkeypatch):
+def test_writers_with_and_without_the_library_work_together(
+    cluster, node, db, library, monkeypatch
+):
     cluster.create(db, *LOG_SCHEMA)
     with node.client(db) as plain:
         monkeypatch.setenv("LD_PRELOAD", library)
@@ -243,7 +245,7 @@ def test_writers_with_and_without_it(cluster, node, db, library, monkeypatch):
 
 
 @pytest.mark.parametrize(("switch", "expected"), [("1", 1), ("0", 0)])
-def test_as_an_extension_unless_it_is_switched_off(
+def test_the_library_loads_as_an_extension_unless_disabled(
     node, db, library, monkeypatch, switch, expected
 ):
     monkeypatch.setenv("LITEFS_PY_NATIVE", switch)
@@ -252,7 +254,9 @@ def test_as_an_extension_unless_it_is_switched_off(
     assert said.count("locks-") == expected
 
 
-def test_a_second_copy_leaves_a_transaction_to_the_first(cluster, node, db, library, tmp_path):
+def test_a_second_copy_of_the_library_does_not_disturb_a_transaction(
+    cluster, node, db, library, tmp_path
+):
     second = shutil.copy(library, tmp_path)
     spill = ["PRAGMA cache_size = 1", "BEGIN", "INSERT INTO t VALUES (randomblob(100000))"]
     shell(node.db(db), f".load {library}", *spill, f".load {second}", "COMMIT")
@@ -260,7 +264,7 @@ def test_a_second_copy_leaves_a_transaction_to_the_first(cluster, node, db, libr
     assert cluster.leader().sql(db, COUNT) == [[2]]
 
 
-def test_it_loads_with_musl(library, tmp_path):
+def test_the_library_loads_with_musl(library, tmp_path):
     if not shutil.which("musl-gcc"):
         pytest.skip("there is no musl-gcc")
     source = (
@@ -272,7 +276,7 @@ def test_it_loads_with_musl(library, tmp_path):
     assert (done.returncode, done.stderr) == (errno.EBADF, "")
 
 
-def test_the_command_mends_its_copy(library, tmp_path):
+def test_the_native_command_repairs_its_copy_of_the_library(library, tmp_path):
     command = ["env", f"XDG_CACHE_HOME={tmp_path}", PROGRAM, "native"]
     path = run(*command).stdout.strip()
     os.truncate(path, 5)
@@ -280,7 +284,7 @@ def test_the_command_mends_its_copy(library, tmp_path):
     run("cmp", path, library)
 
 
-def test_a_wal_that_is_read_much_goes_into_the_file(node, db):
+def test_a_frequently_read_wal_is_checkpointed(node, db):
     with node.client(db) as client:
         client.run("INSERT INTO t VALUES (zeroblob(2000000))")
         before = int(run("stat", "-c", "%s", node.db(db)).stdout)

@@ -1,4 +1,4 @@
-"""Two of three nodes are gone."""
+"""Two of three nodes are down."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from harness import LOG_SCHEMA, SqlError, wait_for
 
 @pytest.fixture
 def alone(cluster, db):
-    """A database with a row, and the one node that is left; a follower before."""
+    """Creates a database with one row, and returns the only node that is left, which was a follower."""
     cluster.create(db, "PRAGMA journal_mode = wal", *LOG_SCHEMA, "INSERT INTO log VALUES ('a', 1)")
     left = cluster.followers()[0]
     for node in cluster.nodes:
@@ -17,9 +17,9 @@ def alone(cluster, db):
     return left
 
 
-def test_reads_go_on_and_writes_say_busy(cluster, db, alone):
-    """readers-go-on, bounded-answer: BUSY at the application's own timeout; no primary, the replica
-    endpoints tell the lag."""
+def test_reads_continue_and_writes_are_busy(cluster, db, alone):
+    """readers-go-on, bounded-answer: a write gets BUSY at the application's own timeout. There is no primary, and
+    the replica endpoints report the lag."""
     assert alone.sql(db, "SELECT who, k FROM log") == [["a", 1]]
     for timeout in (0, 1, 2):
         with alone.client(db, timeout=timeout) as client:
@@ -37,9 +37,9 @@ def test_reads_go_on_and_writes_say_busy(cluster, db, alone):
 
 
 @pytest.mark.parametrize("leads", [True, False])
-def test_who_has_the_write_lock_is_refused_too(cluster, db, leads):
-    """A node that wrote last holds the cluster's lock, also when the others are gone: "busy" can be
-    tried again, here or elsewhere; a COMMIT without a majority would have an open outcome."""
+def test_the_last_writer_also_gets_busy(cluster, db, leads):
+    """The node that wrote last still holds the cluster's lock when the others are down. "busy" can safely be retried
+    on any node, while a COMMIT without a quorum would have an unknown outcome."""
     cluster.create(db, "PRAGMA journal_mode = wal", *LOG_SCHEMA)
     left = cluster.leader() if leads else cluster.followers()[0]
     with left.client(db, timeout=1) as client:
@@ -67,8 +67,8 @@ def test_who_has_the_write_lock_is_refused_too(cluster, db, leads):
     cluster.same(db)
 
 
-def test_it_heals_when_one_returns(cluster, db, alone):
-    """converges: writes go on with two of three, without anybody's help."""
+def test_writes_resume_when_one_node_returns(cluster, db, alone):
+    """converges: two of three nodes resume writing without an operator."""
     back = next(node for node in cluster.nodes if node.killed)
     with alone.client(db, timeout=60) as client:
         client.start(sql="INSERT INTO log VALUES ('b', 1)", args=[])
@@ -79,9 +79,9 @@ def test_it_heals_when_one_returns(cluster, db, alone):
     assert back.sql(db, "SELECT who, k FROM log ORDER BY k, who") == [["a", 1], ["b", 1]]
 
 
-def test_a_commit_caught_by_the_loss(cluster, db):
-    """The quorum goes while a transaction is open: its COMMIT is answered in a bounded time; it
-    either stands on all nodes later, or on none, and an acknowledged one stands."""
+def test_a_commit_during_quorum_loss_is_on_all_nodes_or_none(cluster, db):
+    """The quorum is lost while a transaction is open. Its COMMIT returns within a bounded time, and if it was
+    acknowledged, it stays."""
     cluster.create(db, "PRAGMA journal_mode = wal", *LOG_SCHEMA)
     leader, others = cluster.leader(), cluster.followers()
     with leader.client(db) as client:
@@ -94,7 +94,7 @@ def test_a_commit_caught_by_the_loss(cluster, db):
         with pytest.raises(SqlError):
             client.finish(deadline=40)
         assert leader.sql(db, "SELECT count(*) FROM log")[0][0] in (0, 1)
-    # one-primary, from outside: whoever lost its majority is none, whatever it takes itself for.
+    # one-primary: a node without a quorum does not report itself as primary, even if it still thinks that it leads.
     assert leader.ask("/primary")[0] == 503 and leader.ask("/readiness")[0] == 503
     assert 'outcome="indeterminate"} 1' in leader.ask("/metrics")[1]
     [listed] = leader.ask("/cluster")[1]["indeterminate"]
@@ -111,9 +111,9 @@ def test_a_commit_caught_by_the_loss(cluster, db):
     cluster.check_log(db, [])
 
 
-def test_an_application_dies_in_its_commit(cluster, db):
-    """Rule 3: whatever it leaves half done in the wal-index, new readers start without the lock
-    that nobody can give."""
+def test_readers_work_after_an_application_dies_in_its_commit(cluster, db):
+    """Rule 3: whatever the application leaves half done in the wal-index, new readers can start without the write
+    lock, which nobody can grant."""
     cluster.create(db, "PRAGMA journal_mode = wal", *LOG_SCHEMA, "INSERT INTO log VALUES ('a', 1)")
     leader, others = cluster.leader(), cluster.followers()
     client = leader.client(db)

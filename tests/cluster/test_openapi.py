@@ -1,4 +1,4 @@
-"""The OpenAPI document: valid, the one in docs/, and true of what a real node answers."""
+"""The OpenAPI document is valid, equals the one in docs/, and matches the responses of a real node."""
 
 import hashlib
 import json
@@ -31,7 +31,7 @@ def test_the_document_is_valid_and_in_the_manual(document):
 
 
 def strict(components):
-    """With no field beside those that are described."""
+    """Makes a schema reject all fields that it does not describe."""
     schemas = {
         name: {**schema, "unevaluatedProperties": False} if "properties" in schema else schema
         for name, schema in components["schemas"].items()
@@ -40,14 +40,14 @@ def strict(components):
 
 
 class Node:
-    """Asks, and holds each answer against the document."""
+    """Sends requests, and validates each response against the document."""
 
     def __init__(self, node, document):
         self.node, self.document, self.seen = node, document, set()
         self.components = strict(document["components"])
 
     def ask(self, method, path, body=None, by_socket=True, **names):
-        """The code. `names`: what stands in the path's braces."""
+        """Returns the status code. `names` fill the placeholders of the path."""
         ask = self.node.by_socket if by_socket else self.node.ask
         arguments = {"body": body} if body is not None else {}
         code, answer = ask(path.format(**names), method, timeout=20, **arguments)
@@ -66,7 +66,7 @@ class Node:
         return code
 
 
-def test_what_nodes_answer_is_what_is_described(cluster, db, document, tmp_path):
+def test_responses_match_the_document(cluster, db, document, tmp_path):
     cluster.create(db, "CREATE TABLE t(x)", "INSERT INTO t VALUES (1)")
     nodes = [Node(node, document) for node in (cluster.leader(), cluster.followers()[0])]
     for node in nodes:
@@ -119,7 +119,7 @@ def test_what_nodes_answer_is_what_is_described(cluster, db, document, tmp_path)
     nodes[0].seen.add(("get", "/events", 200))
     good = (200, 202)
     seen = {(method, path) for node in nodes for method, path, code in node.seen if code in good}
-    # Nothing was set aside here; tests/cluster/test_diverged.py has what is.
+    # Nothing was set aside here. tests/cluster/test_diverged.py tests these routes.
     seen |= {("get", "/diverged/{id}/export"), ("delete", "/diverged/{id}")}
     # Its success is an upgrade of the connection, which the second guard of `applications` has used.
     seen.add(("post", "/applications/{name}/connections"))

@@ -1,4 +1,4 @@
-"""A cluster of a user who is not root: mounted by fusermount3, the shm shared through the mount."""
+"""A cluster that runs without root. fusermount3 mounts it, and the shm is shared through the mount."""
 
 import os
 import shutil
@@ -31,7 +31,7 @@ def why_not():
 
 @pytest.fixture(scope="module")
 def device():
-    """/dev/fuse as udev makes it, for everybody; some containers have it for root alone."""
+    """Makes /dev/fuse accessible to all users, as udev does. Some containers allow only root."""
     mode = stat.S_IMODE(os.stat("/dev/fuse").st_mode)
     os.chmod("/dev/fuse", 0o666)
     yield
@@ -40,7 +40,7 @@ def device():
 
 @pytest.fixture(scope="module")
 def control():
-    """The kernel's control of FUSE connections, which systemd mounts and some containers lack."""
+    """The FUSE control file system, which systemd mounts and some containers lack."""
     if any(CONNECTIONS.iterdir()):
         yield
         return
@@ -76,7 +76,7 @@ def sql(node, name, *statements, check=True):
 
 
 def same(cluster, name, expected):
-    """Every node shows these, and is sound."""
+    """Asserts that every node has these rows and an intact database."""
     cluster.settle(name)
     for node in cluster.running():
         assert sql(node, name, "PRAGMA integrity_check") == ["ok"]
@@ -94,7 +94,7 @@ def test_every_node_writes(cluster):
     assert owner == NOBODY
 
 
-def test_both_workers_are_kept_busy(cluster):
+def test_busy_fuse_workers_do_not_deadlock(cluster):
     """The daemon shares each shm through its own mount, and must never wait for itself
     (bounded-answer): several databases, each written on every node at once."""
     names = ["one.db", "two.db", "three.db"]
@@ -120,7 +120,7 @@ def test_both_workers_are_kept_busy(cluster):
 
 
 def test_a_stale_mount_is_cleared(cluster):
-    """Killed while an application has a database open: the next start takes the mount point back."""
+    """The node is killed while an application has a database open. The next start reclaims the mount point."""
     node = cluster.followers()[0]
     reader = subprocess.Popen(
         [*AS_NOBODY, "sqlite3", node.db("app.db")],

@@ -1,5 +1,5 @@
-"""What some programs do otherwise than SQLite by default: read through a memory map, lock by open file
-descriptions."""
+"""Programs that differ from SQLite's defaults: they read through a memory map, or use open file description (OFD)
+locks."""
 
 import shutil
 import signal
@@ -27,7 +27,7 @@ def library(tmp_path_factory):
 
 
 def test_reads_through_a_memory_map(cluster, db):
-    """converges: `PRAGMA mmap_size`, on every node, beside writes, checkpoints and a VACUUM."""
+    """converges: programs use `PRAGMA mmap_size` on every node, during writes, checkpoints and a VACUUM."""
     cluster.create(db, "CREATE TABLE t(id INTEGER PRIMARY KEY, v, x)")
     clients = [node.client(db) for node in cluster.nodes]
     try:
@@ -56,8 +56,8 @@ def test_reads_through_a_memory_map(cluster, db):
             client.kill()
 
 
-def test_locks_of_open_file_descriptions(cluster, db, library, monkeypatch, tmp_path):
-    """no-lost-ack, for programs that lock so, on every node, beside one that locks as SQLite does."""
+def test_programs_with_ofd_locks_lose_no_writes(cluster, db, library, monkeypatch, tmp_path):
+    """no-lost-ack: such programs write on every node, together with one that uses SQLite's usual locks."""
     cluster.create(db, *LOG_SCHEMA)
     plain = Writer(cluster.leader().db(db), "plain", tmp_path / "plain")
     monkeypatch.setenv("LD_PRELOAD", str(library))
@@ -71,8 +71,8 @@ def test_locks_of_open_file_descriptions(cluster, db, library, monkeypatch, tmp_
     cluster.check_log(db, everybody)
 
 
-def test_a_lock_of_an_open_file_ends_with_its_program(cluster, db, library, monkeypatch):
-    """bounded-answer: the kernel unlocks nothing then; it closes."""
+def test_an_ofd_lock_ends_with_its_program(cluster, db, library, monkeypatch):
+    """bounded-answer: the kernel sends no unlock in this case, but only closes the file."""
     cluster.create(db, *LOG_SCHEMA)
     node = cluster.followers()[0]
     monkeypatch.setenv("LD_PRELOAD", str(library))
@@ -99,7 +99,7 @@ with open(sys.argv[1], "r+b") as file:
 
 
 def test_a_program_that_waits_for_a_lock_can_be_ended(cluster, db):
-    """`F_SETLKW`: it waits, and a signal ends that."""
+    """The program waits in `F_SETLKW`, and a signal interrupts that."""
     cluster.create(db, "CREATE TABLE t(x)")
     path = cluster.leader().db(db)
 
@@ -126,8 +126,8 @@ def test_a_program_that_waits_for_a_lock_can_be_ended(cluster, db):
             each.stdout.close()
 
 
-def test_who_keeps_others_waiting_is_named(cluster, db):
-    """By the API, the command line and the log of the node where somebody waits; also a program of another node."""
+def test_a_program_that_blocks_others_is_named(cluster, db):
+    """The API, the command line and the log of the waiting node name the program, even if it runs on another node."""
     cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
     here, there = cluster.followers()
     with there.client(db) as holder:
@@ -145,7 +145,7 @@ def test_who_keeps_others_waiting_is_named(cluster, db):
         assert "another program has held its write lock for long" in here.log()
 
 
-def test_a_file_bound_without_its_folder(cluster, db, tmp_path):
+def test_a_bind_mount_of_the_file_alone_fails_with_advice(cluster, db, tmp_path):
     """The program gets an error, and the log says what to do."""
     cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
     node, bound = cluster.leader(), tmp_path / "app.db"

@@ -1,4 +1,4 @@
-"""A cluster that lost its majority for good goes on from one survivor, by an explicit word."""
+"""`litefs-py recover` continues a cluster that has permanently lost its quorum, from one surviving node."""
 
 import json
 import signal
@@ -21,7 +21,7 @@ def three(tmp_path):
         yield made
 
 
-def test_one_survivor_goes_on_alone(three):
+def test_a_cluster_is_recovered_from_one_survivor(three):
     first, second, third, fourth = three
     second.sql("app.db", "CREATE TABLE t(x)", "INSERT INTO t VALUES (1), (2)")
     third.barrier()
@@ -57,7 +57,7 @@ def test_one_survivor_goes_on_alone(three):
     assert third.sql("app.db", "SELECT x FROM t") == [[1], [2]]
     third.sql("app.db", "INSERT INTO t VALUES (3)")
 
-    # one-primary: the lost ones come back, and would be a majority of the members of before.
+    # one-primary: the lost nodes come back, and would be a quorum of the old membership.
     for node in (first, second):
         node.start(ready=False)
     for node in (first, second):
@@ -72,7 +72,7 @@ def test_one_survivor_goes_on_alone(three):
     assert fourth.sql("app.db", "SELECT x FROM t") == [[1], [2], [3]]
 
 
-def test_a_folder_of_nobody_is_refused(tmp_path):
+def test_recover_rejects_an_empty_data_directory(tmp_path):
     node = Machine(tmp_path, "n1", PROGRAM).init()
     done = node.cli("recover", "--config", node.config, "--i-accept-data-loss")
     assert (done.returncode, "holds nothing of node" in done.stderr) == (IO, True), done.stderr

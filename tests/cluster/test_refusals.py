@@ -9,8 +9,8 @@ from refusals import filled, logged, node, refused, unharmed  # noqa: F401
 from harness import Client, SqlError, run, shell
 
 
-def test_changing_a_database_without_sqlite(cluster, node, filled, tmp_path):
-    """dd writes pages that nobody locked for, while the database is open. tests/files has a closed one."""
+def test_a_database_cannot_be_changed_without_sqlite(cluster, node, filled, tmp_path):
+    """dd writes pages without a lock while the database is open. tests/files covers a closed database."""
     other = tmp_path / "other.db"
     shell(other, "CREATE TABLE other(x); INSERT INTO other VALUES (zeroblob(50000))")
     with node.client(filled) as client:
@@ -21,13 +21,13 @@ def test_changing_a_database_without_sqlite(cluster, node, filled, tmp_path):
     unharmed(cluster, filled)
 
 
-def test_the_file_that_names_the_primary(node):
+def test_the_primary_file_cannot_be_written(node):
     assert run("bash", "-c", f"echo n1 > {node.db('.primary')}", check=False).returncode != 0
 
 
 @pytest.mark.parametrize("size", [512, 4096])
 def test_the_kernel_keeps_nothing_of_a_refused_write(cluster, filled, size):
-    """Rule 16: it has copied the bytes into its cache before the daemon is asked."""
+    """Rule 16: the kernel copies the bytes into its cache before it asks the daemon."""
     node = cluster.leader()
     node.sql(filled, "PRAGMA wal_checkpoint(truncate)")
     before = run("sha256sum", node.db(filled)).stdout
@@ -38,7 +38,7 @@ def test_the_kernel_keeps_nothing_of_a_refused_write(cluster, filled, size):
         assert run("sha256sum", node.db(filled)).stdout == before
 
 
-def test_writing_over_the_wal(cluster, node, filled):
+def test_the_wal_cannot_be_overwritten(cluster, node, filled):
     with node.client(filled) as client:
         client.run("INSERT INTO t VALUES ('more')")
         refused(
@@ -56,8 +56,8 @@ def test_writing_over_the_wal(cluster, node, filled):
 
 
 @pytest.mark.parametrize("mode", ["memory", "off"])
-def test_no_rollback_journal(cluster, node, db, mode):
-    """A new database; in WAL mode SQLite itself does not take these."""
+def test_a_write_without_a_rollback_journal_fails(cluster, node, db, mode):
+    """The database is new, because in WAL mode SQLite itself does not accept these modes."""
     with node.client(db) as client:
         client.run(f"PRAGMA journal_mode = {mode}")
         with pytest.raises(SqlError):
@@ -67,9 +67,8 @@ def test_no_rollback_journal(cluster, node, db, mode):
         assert db not in other.databases()
 
 
-def test_an_encrypted_database(cluster, node, filled):
-    """A program that locks as SQLite does, and writes what is no SQLite page: not one byte of it
-    reaches anybody."""
+def test_an_encrypted_database_is_not_replicated(cluster, node, filled):
+    """A program locks as SQLite does, but writes pages that are not SQLite's. No byte of them reaches another node."""
     script = (
         "import fcntl, os, sys\n"
         "path = sys.argv[1]\n"
@@ -88,7 +87,7 @@ def test_an_encrypted_database(cluster, node, filled):
     unharmed(cluster, filled)
 
 
-def test_a_read_only_connection(cluster, node, filled):
+def test_a_read_only_connection_cannot_write(cluster, node, filled):
     with Client(f"{node.db(filled)}") as client:
         client.run("PRAGMA query_only = 1")
         assert client.run("SELECT x FROM t") == [["kept"]]
@@ -97,8 +96,8 @@ def test_a_read_only_connection(cluster, node, filled):
     unharmed(cluster, filled)
 
 
-def test_unlinking_the_wal_or_shm_by_hand(cluster, node, filled):
-    """Never under a living connection; without one it loses nothing."""
+def test_unlinking_the_wal_or_shm_loses_nothing(cluster, node, filled):
+    """The unlink is refused while a connection is open, and is harmless otherwise."""
     with node.client(filled) as client:
         client.run("INSERT INTO t VALUES ('more')")
         run("rm", "-f", f"{node.db(filled)}-shm", check=False)

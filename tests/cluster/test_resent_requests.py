@@ -51,7 +51,7 @@ DATABASE = """
     connection.close()
 """
 
-# What is there before, the call, and the names that are there afterwards.
+# For each call: the setup, the call itself, and the names that exist afterwards.
 CALLS = {
     "remove a database": (DATABASE, "os.unlink(name)", []),
     "create a file": ("None", "open(name, 'x').close()", [""]),
@@ -60,7 +60,7 @@ CALLS = {
 
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize("flat", [False, True], ids=["files", "flat"])
-def test_a_call_succeeds(make_cluster, flat, call):
+def test_a_resent_file_call_succeeds(make_cluster, flat, call):
     before, code, suffixes = CALLS[call]
     cluster = make_cluster(nodes=1, flat=flat)
     (node,) = cluster.nodes

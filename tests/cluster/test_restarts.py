@@ -1,4 +1,4 @@
-"""A daemon ends and the next one comes, and no application has to open its connection again."""
+"""The daemon restarts, and applications keep using their open connections."""
 
 import collections
 import contextlib
@@ -16,7 +16,7 @@ RESTARTS = 10
 # The other nodes wait at least so long for a crashed daemon that held the write lock.
 LOCK_KEPT_SECONDS = 0.4
 
-# In the table at first.
+# The number of rows that the table starts with.
 ROWS = 3
 
 
@@ -57,7 +57,7 @@ def count(client):
 
 
 @pytest.mark.parametrize("mode", ["wal", *ROLLBACK_MODES])
-def test_a_connection_goes_on(cluster, restart, node, db, mode):
+def test_a_connection_survives(cluster, restart, node, db, mode):
     make(cluster, db, mode)
     with node.client(db) as client:
         if mode != "wal":
@@ -71,7 +71,7 @@ def test_a_connection_goes_on(cluster, restart, node, db, mode):
     cluster.same(db)
 
 
-def test_a_read_transaction_goes_on(cluster, restart, node, db):
+def test_a_read_transaction_survives(cluster, restart, node, db):
     make(cluster, db)
     node.sql(db, "CREATE TABLE u(x)", "INSERT INTO u VALUES ('old')")
     cluster.settle(db)
@@ -96,7 +96,7 @@ def test_a_read_transaction_goes_on(cluster, restart, node, db):
         assert count(reader) == ROWS + 2
 
 
-def test_a_write_transaction_goes_on(cluster, restart, node, db):
+def test_a_write_transaction_survives(cluster, restart, node, db):
     make(cluster, db)
     with node.client(db) as writer, node.client(db) as waiting:
         writer.run("BEGIN IMMEDIATE")
@@ -110,8 +110,8 @@ def test_a_write_transaction_goes_on(cluster, restart, node, db):
     cluster.same(db)
 
 
-def test_a_transaction_of_the_leader_that_crashed_goes_on(cluster, db):
-    """The others have waited for it, and go on to wait: the next leader has not heard of its lock."""
+def test_a_transaction_survives_a_crash_of_the_leader(cluster, db):
+    """The other writers have waited for the lock, and keep waiting, although the next leader has not heard of it."""
     make(cluster, db)
     node, other = cluster.leader(), cluster.followers()[0]
     with node.client(db) as writer, other.client(db) as waiting:
@@ -133,7 +133,7 @@ def test_a_transaction_of_the_leader_that_crashed_goes_on(cluster, db):
     assert len(other.sql(db, "SELECT x FROM t")) == ROWS + 1 + committed
 
 
-def test_a_transaction_larger_than_the_cache_goes_on(cluster, restart, node, db):
+def test_a_transaction_larger_than_the_cache_survives(cluster, restart, node, db):
     make(cluster, db)
     with node.client(db) as writer:
         writer.run("PRAGMA cache_size=10")
@@ -148,8 +148,8 @@ def test_a_transaction_larger_than_the_cache_goes_on(cluster, restart, node, db)
 
 
 @pytest.mark.parametrize("begin", KINDS.values(), ids=KINDS)
-def test_the_next_transaction_of_exclusive_use_goes_on(cluster, restart, node, db, begin):
-    """It needs no lock for it, and the daemon that ends has seen only some of its frames."""
+def test_a_transaction_in_exclusive_mode_survives(cluster, restart, node, db, begin):
+    """The transaction requests no new lock, and the previous daemon has seen only some of its frames."""
     make(cluster, db)
     with node.client(db) as writer:
         for statement in ["PRAGMA cache_size=10", *begin]:
@@ -185,7 +185,7 @@ def test_a_restart_waits_for_a_rollback_journal(cluster, node, db, mode):
 
 
 @pytest.mark.parametrize("mode", ROLLBACK_MODES)
-def test_a_crash_undoes_a_rollback_journal(cluster, node, db, mode):
+def test_a_crash_rolls_back_a_transaction_with_a_journal(cluster, node, db, mode):
     make(cluster, db, mode)
     with node.client(db) as writer:
         writer.run(f"PRAGMA journal_mode={mode}")
@@ -204,8 +204,8 @@ def test_a_crash_undoes_a_rollback_journal(cluster, node, db, mode):
     cluster.same(db)
 
 
-def test_a_crash_undoes_the_next_transaction_of_exclusive_use(cluster, node, db):
-    """It has a rollback journal, and has committed before, without letting go of its lock."""
+def test_a_crash_rolls_back_a_journal_transaction_in_exclusive_mode(cluster, node, db):
+    """The program has committed before, without releasing its lock."""
     make(cluster, db, "delete")
     with node.client(db) as writer:
         for statement in ["journal_mode=delete", "locking_mode=exclusive", "cache_size=1"]:
@@ -222,7 +222,7 @@ def test_a_crash_undoes_the_next_transaction_of_exclusive_use(cluster, node, db)
     assert node.sql(db, "PRAGMA integrity_check") == [["ok"]]
 
 
-def test_a_mapped_database_goes_on(cluster, restart, node, db):
+def test_a_mapped_database_survives(cluster, restart, node, db):
     make(cluster, db)
     with node.client(db) as client:
         client.run("PRAGMA mmap_size=10000000")
@@ -268,7 +268,7 @@ def test_many_restarts_under_load(cluster, restart, node, db, tmp_path, mode):
 
 
 def test_a_commit_in_flight_is_answered_with_its_outcome(cluster, db):
-    """Its node is killed before a majority has it, and the majority comes back afterwards."""
+    """The node is killed before a quorum has the commit, and the quorum returns afterwards."""
     make(cluster, db)
     node, (one, other) = cluster.leader(), cluster.followers()
     with node.client(db) as writer:
@@ -292,8 +292,8 @@ def test_a_commit_in_flight_is_answered_with_its_outcome(cluster, db):
     cluster.same(db)
 
 
-def test_a_daemon_killed_while_it_takes_over_is_followed_too(cluster, node, db):
-    """Nine daemons in a row are killed at any moment; the tenth goes on with what the first one left."""
+def test_a_daemon_can_be_killed_while_it_resumes(cluster, node, db):
+    """Nine daemons in a row are killed at random moments. The tenth resumes from the state that the first one left."""
     make(cluster, db)
     moments = random.Random(21)
     with node.client(db, timeout=30) as reader, node.client(db, timeout=30) as writer:
@@ -318,7 +318,7 @@ def test_a_daemon_killed_while_it_takes_over_is_followed_too(cluster, node, db):
 
 
 @pytest.mark.parametrize("passthrough", ["auto", "off"])
-def test_a_reader_that_outlives_the_mount_gets_errors_and_no_old_rows(make_cluster, passthrough):
+def test_a_reader_that_outlives_the_mount_gets_errors_and_no_stale_rows(make_cluster, passthrough):
     """Rule 16. Its read lock cannot be released any more, so SQLite uses it again without asking, and
     the kernel still has the pages that it read."""
     cluster = make_cluster(settings={"passthrough: auto": f"passthrough: {passthrough}"})
@@ -326,7 +326,7 @@ def test_a_reader_that_outlives_the_mount_gets_errors_and_no_old_rows(make_clust
     node, leader = cluster.followers()[0], cluster.leader()
     node.sql("app.db", "PRAGMA wal_checkpoint(TRUNCATE)")
     with node.client("app.db") as client, node.client("app.db") as early:
-        # It keeps every checkpoint from the file, as long as the mount is there.
+        # This reader keeps all checkpoints out of the file for as long as the mount exists.
         early.run("BEGIN")
         assert count(early) == ROWS
         leader.sql("app.db", "INSERT INTO t VALUES (1)")

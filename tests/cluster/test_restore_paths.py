@@ -15,7 +15,7 @@ from harness.backups import ROWS, TABLE, Target, back_up, backing_up, moment, re
 
 COUNT = "SELECT count(*) FROM t"
 
-# Prints the kind, mode, owner, and content of all that lies at a path. Of a database, that is its dump.
+# Prints the type, mode, owner and content of everything under a path. The content of a database is its dump.
 DESCRIBE = """
 import json, os, sqlite3, sys
 top, found = sys.argv[1], {}
@@ -79,7 +79,7 @@ def restore(node, target):
 
 @pytest.fixture
 def shop(node, target, db):
-    """A folder that the backup has, with all kinds of things in it."""
+    """A backed-up directory with entries of every kind."""
     shop = node.mount / db.removesuffix(".db")
     script = """mkdir -p "$1"/uploads/empty "$1"/data && cd "$1" &&
         echo first > uploads/a.pdf && head -c 200000 /dev/urandom > "uploads/é b.bin" && : > uploads/nothing &&
@@ -101,7 +101,7 @@ def damage(node, shop):
     node.sql(f"{shop.name}/new/later.db", TABLE, ROWS)
 
 
-def test_a_folder_comes_back_in_place_and_that_is_taken_back(cluster, node, shop, restore):
+def test_a_directory_is_restored_in_place_and_that_is_undone(cluster, node, shop, restore):
     before, at = describe(shop), moment()
     damage(node, shop)
     outside = shop.with_name(f"{shop.name}-outside")
@@ -119,7 +119,7 @@ def test_a_folder_comes_back_in_place_and_that_is_taken_back(cluster, node, shop
     assert describe(shop) == damaged
 
 
-def test_a_deleted_folder_comes_back_anywhere(node, shop, restore, tmp_path):
+def test_a_deleted_directory_is_restored_to_any_path(node, shop, restore, tmp_path):
     before, at = describe(shop), moment()
     run("rm", "-r", shop)
     back_up(node)
@@ -135,7 +135,7 @@ def test_a_deleted_folder_comes_back_anywhere(node, shop, restore, tmp_path):
     assert describe(shop) == before
 
 
-def test_one_file_comes_back_and_nothing_else(node, shop, restore, tmp_path):
+def test_one_file_is_restored_and_nothing_else(node, shop, restore, tmp_path):
     file, at = describe(shop / "uploads/a.pdf"), moment()
     damage(node, shop)
     expected = describe(shop) | {"uploads/a.pdf": file["."]}
@@ -145,7 +145,7 @@ def test_one_file_comes_back_and_nothing_else(node, shop, restore, tmp_path):
     assert describe(shop) == expected
 
 
-def test_a_deleted_database_has_its_owner_and_its_folders(node, shop, restore):
+def test_a_restored_database_has_its_owner_and_directories(node, shop, restore):
     before = describe(shop / "data")
     run("rm", "-r", shop)
     back_up(node)
@@ -169,7 +169,7 @@ def test_a_database_that_was_only_copied_is_restored(cluster, node, shop, restor
     assert "1 that were made later stay" in said
 
 
-def test_a_database_that_was_swapped_by_a_rename_has_a_way_back(node, shop, restore):
+def test_restoring_a_database_swapped_by_rename_can_be_undone(node, shop, restore):
     name, at = f"{shop.name}/data/shop.db", moment()
     node.sql(name, "DELETE FROM t", f"VACUUM INTO '{shop}/compact.db'")
     run("mv", shop / "compact.db", shop / "data/shop.db")
@@ -189,7 +189,7 @@ def test_a_database_without_a_backup_is_left_alone(node, shop, restore):
         assert node.sql(f"{shop.name}/{name}", COUNT) == [[40]]
 
 
-def test_what_was_there_is_listed(node, shop, target):
+def test_the_files_of_an_earlier_time_are_listed(node, shop, target):
     at = moment()
     damage(node, shop)
     back_up(node)
@@ -241,7 +241,7 @@ def test_bad_input_changes_nothing(node, shop, restore, tmp_path):
         run("umount", small)
 
 
-def test_a_time_without_a_zone_is_shown_both_ways(shop, restore, tmp_path):
+def test_a_time_without_a_zone_is_shown_in_utc_and_local_time(shop, restore, tmp_path):
     east = {**os.environ, "TZ": "EAT-3"}
     local = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(time.time() + 1 + 3 * 3600))
     why = refusal(restore(shop.name, tmp_path / "copy", "--at", local, check=False, env=east))
@@ -250,7 +250,7 @@ def test_a_time_without_a_zone_is_shown_both_ways(shop, restore, tmp_path):
     assert f"({local} +03:00)" in said
 
 
-def test_one_target_that_works_is_enough(cluster, node, db, tmp_path):
+def test_one_working_target_is_enough(cluster, node, db, tmp_path):
     gone, good = (Target.in_folder(tmp_path / name) for name in ("gone", "good"))
     node.sql(db, TABLE, ROWS)
     with backing_up(cluster.nodes, gone, good):
@@ -278,7 +278,7 @@ def check_is_one_state(folder):
     return len(second)
 
 
-def test_rows_and_files_fit_together_at_any_time(cluster, db, tmp_path):
+def test_restored_rows_and_files_are_consistent_at_any_time(cluster, db, tmp_path):
     """Rule 51."""
     target, folder, times = Target.in_folder(tmp_path / "backup"), db.removesuffix(".db"), []
     run("mkdir", cluster.leader().mount / folder)

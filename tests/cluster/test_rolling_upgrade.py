@@ -1,4 +1,4 @@
-"""Two versions in one cluster, one step apart, and the way from one to the other under load.
+"""A cluster with two consecutive versions, and a rolling upgrade between them under load.
 
 LITEFS_PY_EARLIER=/path/to/an/earlier/litefs-py    `make torture PART=upgrade` builds it from history
 """
@@ -59,7 +59,7 @@ def start_all(nodes, program):
 
 
 def test_a_rolling_upgrade_loses_nothing_and_fails_no_statement_elsewhere(nodes, tmp_path):
-    """And back again, one step, as long as nothing new was used."""
+    """A downgrade by one version works too, as long as no new feature was used."""
     start_all(nodes, EARLIER)
     nodes[0].sql("app.db", "CREATE TABLE log(who TEXT, k INTEGER)")
     for programs in (PROGRAM, Path(EARLIER), PROGRAM):
@@ -75,7 +75,7 @@ def test_a_rolling_upgrade_loses_nothing_and_fails_no_statement_elsewhere(nodes,
             wait_for(lambda w=writer, t=back: w.after(t) > 10, 20, "rows with both versions")
             writer.stop()
             assert not writer.failures(), writer.failures()
-            # Each version shows all, and takes the lead from the other one.
+            # Each version shows all rows, and takes over the leadership from the other.
             node.barrier()
             code, _ = node.ask("/readiness")
             assert code == 200
@@ -91,7 +91,7 @@ def test_a_rolling_upgrade_loses_nothing_and_fails_no_statement_elsewhere(nodes,
     assert len(contents) == 1
 
 
-def test_what_only_the_newer_version_knows_waits_for_all(nodes):
+def test_a_new_feature_waits_until_all_nodes_are_upgraded(nodes):
     start_all(nodes, EARLIER)
     nodes[0].end()
     nodes[0].run(PROGRAM)
@@ -109,11 +109,11 @@ def test_what_only_the_newer_version_knows_waits_for_all(nodes):
     for node in nodes[1:]:
         node.end()
         node.run(PROGRAM)
-    # The configuration is of before, and names no key of the CA.
+    # The configuration is from the earlier version, and does not name the CA's key.
     assert "mesh.tls.ca_key" in create().stderr
 
 
-def test_files_wait_until_every_member_knows_them(nodes):
+def test_files_wait_until_all_nodes_are_upgraded(nodes):
     """The earlier version could not read its log any more."""
     first, *others = nodes
     start_all(nodes, EARLIER)

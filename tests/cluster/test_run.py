@@ -16,7 +16,7 @@ from harness.applications import Program
 from harness.backups import Target, back_up, backing_up
 from harness.event_stream import Subscriber
 from harness.guards import COUNTER, LONG_LEASE, Guard, check_counts, status_of, wait_for_state
-from harness.processes import PATIENCE, free_port
+from harness.processes import TIMEOUT_FACTOR, free_port
 
 
 class Application:
@@ -28,7 +28,7 @@ class Application:
         return self.guards[-1]
 
     def start(self, *options, count=3, **more):
-        """Starts it on the first node, and then the guards of the others."""
+        """Starts the application on the first node, and then the guards of the others."""
         first, *others = [self.guard(node, *options, **more) for node in self.cluster.nodes[:count]]
         first.start()
         self.wait("running")
@@ -38,7 +38,7 @@ class Application:
         return [first, *others]
 
     def wait(self, state, deadline=LONG, **more):
-        """Until all nodes have it so."""
+        """Waits until all nodes report this state."""
         return [
             wait_for_state(node, self.name, state, deadline, **more)
             for node in self.cluster.running()
@@ -60,7 +60,7 @@ def app(cluster, request):
     application.steer("forget", check=False)
 
 
-def test_every_machine_leads_to_the_one_instance(cluster, app):
+def test_every_machine_forwards_to_the_one_instance(cluster, app):
     guards = app.start()
     answers = [guard.get("/count") for guard in guards * 2]
     assert {(answer["node"], answer["pid"]) for answer in answers} == {("n1", answers[0]["pid"])}
@@ -90,7 +90,7 @@ def test_a_guard_needs_only_a_name_a_directory_and_a_command(cluster, app):
 def test_bytes_and_a_half_close_pass_through_another_machine(app):
     content = os.urandom(3 << 20)
     for guard in app.start(count=2):
-        with socket.create_connection(("127.0.0.1", guard.port), LONG * PATIENCE) as client:
+        with socket.create_connection(("127.0.0.1", guard.port), LONG * TIMEOUT_FACTOR) as client:
             client.sendall(b"GET /echo HTTP/1.1\r\n\r\n" + content)
             client.shutdown(socket.SHUT_WR)
             assert client.makefile("rb").read() == content
@@ -143,7 +143,7 @@ def test_other_nodes_read_the_directory_and_cannot_write_it(cluster, app):
         program(f"write('{name}/new', 'x')")
 
 
-def test_a_crash_restarts_it_in_place_without_its_other_processes(cluster, app):
+def test_a_crashed_instance_restarts_in_place_without_its_old_children(cluster, app):
     guard = app.guard(cluster.nodes[0])
     guard.command.append("--child")
     before = guard.start().get("/count")
@@ -192,7 +192,7 @@ def test_a_connection_waits_for_a_stopped_application(cluster, app):
     assert app.steer("stop").stdout == f"{app.name} is stopped\n"
     assert not is_alive(pid)
     assert "start it first" in app.steer("move", check=False).stderr
-    with socket.create_connection(("127.0.0.1", second.port), LONG * PATIENCE) as client:
+    with socket.create_connection(("127.0.0.1", second.port), LONG * TIMEOUT_FACTOR) as client:
         client.sendall(b"GET / HTTP/1.1\r\n\r\n")
         assert app.steer("start").stdout == f"{app.name} is running on n1\n"
         assert client.recv(12) == b"HTTP/1.1 200"
@@ -204,7 +204,7 @@ def test_a_connection_waits_for_a_stopped_application(cluster, app):
     run("test", "-s", first.data / "counts.db")
 
 
-def test_a_guard_that_is_stopped_hands_over_and_kills_what_ignores_it(cluster, app):
+def test_a_stopped_guard_hands_over_and_kills_an_instance_that_ignores_it(cluster, app):
     stubborn = app.guard(cluster.nodes[0], "--stop-timeout", "200ms")
     stubborn.command = ["sh", "-c", 'trap "" TERM; exec "$@"', "sh", *stubborn.command]
     pid = stubborn.start().get()["pid"]
@@ -214,7 +214,7 @@ def test_a_guard_that_is_stopped_hands_over_and_kills_what_ignores_it(cluster, a
     assert other.get()["node"] == "n2"
 
 
-def test_a_failing_health_check_moves_it(cluster, app):
+def test_a_failing_health_check_moves_the_application(cluster, app):
     """Rule 61."""
     first, second = (app.guard(node) for node in cluster.nodes[:2])
     for guard in (first, second):
@@ -267,7 +267,7 @@ def test_a_drained_machine_has_neither_applications_nor_the_leadership(cluster, 
     assert second.get()["node"] == "n1"
 
 
-def test_it_returns_to_the_preferred_machine_and_the_leadership_follows_its_writes(cluster, app):
+def test_application_and_leader_return_to_the_preferred_machine(cluster, app):
     preferred = next(node for node in cluster.followers() if node.name != "n1")
     (first,) = app.start("--prefer", preferred.name, count=1)
     app.guard(preferred, "--prefer", preferred.name).start()
@@ -293,7 +293,7 @@ def test_an_older_version_does_not_take_over(cluster, app):
     assert older.get()["node"] == "n2"
 
 
-def test_a_restore_in_place_stops_and_starts_it(cluster, app, tmp_path):
+def test_a_restore_in_place_restarts_the_application(cluster, app, tmp_path):
     first, _ = app.start(count=2)
     with backing_up(cluster.nodes, Target.in_folder(tmp_path / "backup")):
         first.get("/count")

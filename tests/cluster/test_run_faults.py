@@ -16,7 +16,7 @@ from harness import LONG, PROGRAM, SqlError, is_alive, run, wait_for
 from harness.applications import Program
 from harness.guards import LONG_LEASE, check_counts, get, status_of, wait_for_state
 from harness.partitions import between
-from harness.processes import PATIENCE, children
+from harness.processes import TIMEOUT_FACTOR, children
 from harness.site import ADDRESS, PORT, TO, Site
 
 
@@ -63,7 +63,7 @@ def count_directly(site, machine):
     return site.call(lambda: get("127.0.0.1", TO, "/count"), on=machine)
 
 
-def test_the_leaders_machine_loses_its_power(site, name):
+def test_the_application_fails_over_when_the_leader_loses_power(site, name):
     holder = site.leader()
     _, before = start(site, name, holder)
     holder.power_off()
@@ -96,8 +96,8 @@ def test_a_paused_machine_wakes_up_and_writes_nothing(site, name):
     check_counts(holder, name, answers)
 
 
-def test_a_daemon_freezes_during_a_commit(site, name):
-    """The successor does not wait for the old process, which cannot end before its daemon answers."""
+def test_a_daemon_that_freezes_in_a_commit_does_not_delay_the_failover(site, name):
+    """The next instance does not wait for the old process, which cannot end before its daemon answers."""
     holder = site.followers()[0]
     _, before = start(site, name, holder)
     holder.signal(signal.SIGSTOP, [holder.daemon_pid()])
@@ -156,12 +156,12 @@ def test_an_orphan_loses_its_locks_and_the_next_guard_kills_it(site, name):
     check_counts(holder, name, [before, after, back])
 
 
-def test_an_election_and_restarts_of_its_daemon_do_not_touch_it(site, name):
+def test_the_instance_survives_elections_and_daemon_restarts(site, name):
     holder, leader = site.followers()[0], site.leader()
     guard, before = start(
-        site, name, holder, "--lease", f"{4 * PATIENCE:.0f}s", standbys=site.followers()[1:]
+        site, name, holder, "--lease", f"{4 * TIMEOUT_FACTOR:.0f}s", standbys=site.followers()[1:]
     )
-    client = site.call(lambda: socket.create_connection((ADDRESS, PORT), LONG * PATIENCE))
+    client = site.call(lambda: socket.create_connection((ADDRESS, PORT), LONG * TIMEOUT_FACTOR))
     leader.power_off()
     answers = [site.answer("/count")]
     leader.repair()
@@ -184,7 +184,7 @@ def test_an_election_and_restarts_of_its_daemon_do_not_touch_it(site, name):
     assert guard.started_epochs() == [status_of(holder, name)["epoch"]]
 
 
-def test_it_starts_anew_on_a_new_mount(site, name):
+def test_the_instance_restarts_on_a_new_mount(site, name):
     """The files that the instance had open have ended with the last mount."""
     holder = site.followers()[0]
     _, before = start(site, name, holder, *LONG_LEASE, standbys=[])
@@ -194,11 +194,13 @@ def test_it_starts_anew_on_a_new_mount(site, name):
     assert site.answer("/count")["count"] == 2
 
 
-def test_the_holder_is_cut_off_from_the_leader_alone(site, name):
+def test_the_application_moves_when_its_node_cannot_reach_the_leader(site, name):
     """Rule 60. It could not commit either, so the application moves, and each forwarder has another view meanwhile."""
     leader, (holder, third) = site.leader(), site.followers()
     _, before = start(site, name, holder)
-    tunnel = site.call(lambda: socket.create_connection((third.address, PORT), LONG * PATIENCE))
+    tunnel = site.call(
+        lambda: socket.create_connection((third.address, PORT), LONG * TIMEOUT_FACTOR)
+    )
     tunnel.sendall(b"GET / HTTP/1.1\r\n\r\n")
     assert tunnel.recv(4096).startswith(b"HTTP/1.1 200")
     site.network.cut(between([holder.name], [leader.name]))
@@ -215,18 +217,18 @@ def test_a_forwarder_closes_its_connections_to_a_frozen_instance(site, name):
     holder, third = site.followers()
     start(site, name, holder, address=None)
     with site.call(
-        lambda: socket.create_connection((third.address, PORT), LONG * PATIENCE)
+        lambda: socket.create_connection((third.address, PORT), LONG * TIMEOUT_FACTOR)
     ) as tunnel:
         tunnel.sendall(b"GET / HTTP/1.1\r\n\r\n")
         assert tunnel.recv(4096).startswith(b"HTTP/1.1 200")
-        # Its kernel still answers, so no timer of TCP ends the connection.
+        # The frozen machine's kernel still answers, so no TCP timer ends the connection.
         holder.signal(signal.SIGSTOP)
         assert tunnel.recv(4096) == b""
     assert site.answer(host=third.address, other_than=holder)
 
 
 class SlowRelay(socketserver.ThreadingUnixStreamServer):
-    """Stands between a guard and its node, and keeps back the first answer that has a grant."""
+    """A proxy between a guard and its node that delays the first response with a grant."""
 
     daemon_threads = True
 
@@ -242,7 +244,7 @@ class SlowRelay(socketserver.ThreadingUnixStreamServer):
             while answer := node.recv(1 << 16):
                 if re.search(rb'\{"epoch":\d', answer):
                     self.kept.set()
-                    self.released.wait(LONG * PATIENCE)
+                    self.released.wait(LONG * TIMEOUT_FACTOR)
                 guard.sendall(answer)
 
 
@@ -253,7 +255,7 @@ def test_a_grant_whose_answer_comes_late_starts_nothing(site, name, tmp_path):
         late = site.guard(first, name)
         late.target = ["--api", f"unix:{tmp_path}/relay"]
         late.start()
-        assert relay.kept.wait(LONG * PATIENCE)
+        assert relay.kept.wait(LONG * TIMEOUT_FACTOR)
         site.guard(second, name).start()
         epoch = site.answer()["epoch"]
         relay.released.set()
@@ -306,7 +308,7 @@ def test_handles_of_an_earlier_epoch_stay_fenced_when_the_application_returns(si
 
 
 @pytest.mark.parametrize("keeps_running", [False, True])
-def test_without_a_quorum_it_is_killed_or_only_reads(site, name, keeps_running):
+def test_without_a_quorum_the_instance_is_killed_or_only_reads(site, name, keeps_running):
     holder = site.followers()[0]
     options = ["--keep-running"] * keeps_running
     _, before = start(site, name, holder, *options, standbys=[])
@@ -325,14 +327,16 @@ def test_without_a_quorum_it_is_killed_or_only_reads(site, name, keeps_running):
 
 @pytest.mark.parametrize(("address", "peer"), [(ADDRESS, "10.77.0.4"), ("fd77::50", "fd77::4")])
 def test_the_address_follows_a_move_and_is_never_a_source(site, name, address, peer):
-    """Rule 59. The client has the old machine in its cache, and only an announcement changes that in time."""
+    """Rule 59. The client has the old machine in its ARP cache, and only an announcement changes that in time."""
     first, second = site.followers()
     start(site, name, first, *LONG_LEASE, standbys=[second], address=address)
     assert site.answer(host=address)["node"] == first.name
     assert address not in run("ip", "-n", first.name, "route", "get", peer).stdout
     run("ip", "-n", first.name, "address", "flush", "dev", "eth0", "dynamic")
     wait_for(lambda: first.has(address), LONG, "the address to come back")
-    with site.call(lambda: socket.create_connection((address, PORT), LONG * PATIENCE)) as waiting:
+    with site.call(
+        lambda: socket.create_connection((address, PORT), LONG * TIMEOUT_FACTOR)
+    ) as waiting:
         waiting.sendall(b"GET / HTTP/1.1\r\n\r\n")
         assert waiting.recv(4096).startswith(b"HTTP/1.1 200")
         first.ask_cli("app", "move", name, "--to", second.name)

@@ -1,5 +1,5 @@
-"""Schedules that broke a promise on paper or in a prototype, as far as they can be played with real
-processes from outside. Each says which rule closes it."""
+"""Sequences of events that broke a promise on paper or in a prototype, as far as real processes can reproduce them.
+Each test names the rule that prevents the failure."""
 
 import os
 import signal
@@ -17,14 +17,14 @@ TICK = "UPDATE c SET n = n + 1"
 
 @pytest.fixture(scope="module")
 def settings():
-    """A log that is purged soon, so that who was away needs a snapshot."""
+    """The log is purged early, so that a node that was down needs a snapshot."""
     return {"log_purge_bytes: 64MiB": "log_purge_bytes: 2MiB"}
 
 
 @pytest.mark.parametrize("touched", [False, True], ids=["lock only", "page changed"])
-def test_applying_beneath_a_holder(cluster, db, touched):
-    """Rule 1. An application on F holds the lock; F freezes, loses it, G commits; F wakes. The
-    application's COMMIT must fail, and its next UPDATE must not pass on the old page."""
+def test_a_lock_holder_that_was_frozen_cannot_commit(cluster, db, touched):
+    """Rule 1. An application on F holds the lock. F freezes and loses the lock, G commits, and F wakes up. The
+    application's COMMIT must fail, and its next UPDATE must not use the old page."""
     cluster.create(db, *COUNT)
     leader, frozen = cluster.leader(), cluster.followers()[0]
     with frozen.client(db) as app:
@@ -49,7 +49,7 @@ def test_applying_beneath_a_holder(cluster, db, touched):
         assert committed == 0, "the lock was lost: this base was replaced"
 
         def tick():
-            """Refused while it catches up is fine; a lost update is not."""
+            """A refusal while the node catches up is fine, but a lost update is not."""
             try:
                 app.run(TICK)
                 return True
@@ -61,8 +61,8 @@ def test_applying_beneath_a_holder(cluster, db, touched):
     assert leader.sql(db, "SELECT n FROM c") == [[2]]
 
 
-def test_a_reader_of_the_old_lock(cluster, db):
-    """The same with a read snapshot: it stays whole, and its upgrade says BUSY."""
+def test_a_reader_that_was_frozen_keeps_its_snapshot_and_cannot_write(cluster, db):
+    """This is the previous test with a read snapshot. The snapshot stays consistent, and its upgrade gets BUSY."""
     cluster.create(db, *COUNT)
     leader, frozen = cluster.leader(), cluster.followers()[0]
     with frozen.client(db) as app:
@@ -81,10 +81,9 @@ def test_a_reader_of_the_old_lock(cluster, db):
     assert leader.sql(db, "SELECT n FROM c") == [[2]]
 
 
-def test_a_proposal_of_a_deposed_leader(cluster, db):
-    """Rules 5 and 6: the leader freezes with a COMMIT of its own application on the way; another
-    leads and writes the same bytes; the old one wakes. Each increment counts once or not at all,
-    as its application was told."""
+def test_a_commit_on_a_deposed_leader_counts_at_most_once(cluster, db):
+    """Rules 5 and 6: the leader freezes while a local COMMIT is in flight. Another node takes over and writes the
+    same bytes, and the old leader wakes up. Each increment counts exactly as its application was told."""
     cluster.create(db, *COUNT)
     for _ in range(3):
         leader, other = cluster.leader(), cluster.followers()[0]
@@ -107,8 +106,8 @@ def test_a_proposal_of_a_deposed_leader(cluster, db):
 
 
 def test_an_application_outlives_its_mount(cluster, db):
-    """Rule 3, stale wal-index: it keeps its connection, and its map of the old shm, when daemon and mount
-    are gone. Its statements fail; it can harm nothing; a new connection works."""
+    """Rule 3, stale wal-index: the application keeps its connection and its mapping of the old shm after the daemon
+    and the mount are gone. Its statements fail and do no harm, and a new connection works."""
     cluster.create(db, *COUNT)
     for victim in (cluster.followers()[0], cluster.leader()):
         with victim.client(db) as app:
@@ -129,7 +128,7 @@ def test_an_application_outlives_its_mount(cluster, db):
 
 
 def test_an_application_outlives_a_clean_restart(cluster, db):
-    """The same with SIGTERM: no SIGBUS for whoever has the wal-index mapped."""
+    """This is the previous test with SIGTERM. A program that has mapped the wal-index gets no SIGBUS."""
     cluster.create(db, *COUNT)
     victim = cluster.followers()[0]
     with victim.client(db) as app:
@@ -144,9 +143,9 @@ def test_an_application_outlives_a_clean_restart(cluster, db):
     assert cluster.leader().sql(db, "SELECT n FROM c") == [[1]]
 
 
-def test_a_snapshot_for_who_was_away(cluster, db):
-    """converges, Rules 13 and 19: away for longer than the log reaches back, the node gets whole
-    databases; one that was deleted meanwhile is not there, a new one is."""
+def test_a_node_that_was_down_for_long_gets_a_snapshot(cluster, db):
+    """converges, Rules 13 and 19: the log no longer reaches back, so the node gets whole databases. One that was
+    deleted meanwhile disappears, and a new one appears."""
     other, gone = f"other-{db}", f"gone-{db}"
     cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
     cluster.create(gone, "CREATE TABLE t(x)")
@@ -168,9 +167,9 @@ def test_a_snapshot_for_who_was_away(cluster, db):
     cluster.same(db)
 
 
-def test_a_deletion_after_the_log_was_purged(cluster, db):
-    """Rule 13: the log that is replayed begins in the middle of a database's life, and ends after
-    it: its files are gone, and every node starts again all the same."""
+def test_nodes_restart_after_a_purge_and_a_deletion(cluster, db):
+    """Rule 13: the replayed log begins in the middle of a database's life, and ends after its deletion. Its files
+    are gone, but every node must still start."""
     other, gone = f"other-{db}", f"gone-{db}"
     cluster.create(gone, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
     cluster.create(other, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
@@ -183,7 +182,7 @@ def test_a_deletion_after_the_log_was_purged(cluster, db):
     run("rm", leader.db(gone))
     for node in cluster.nodes:
         cluster.kill(node)
-    # One alone is not ready: all at once.
+    # A single node cannot become ready, so all are restarted at once.
     cluster.stop()
     cluster.start()
     cluster.same(other)
@@ -193,9 +192,9 @@ def test_a_deletion_after_the_log_was_purged(cluster, db):
     cluster.same(gone)
 
 
-def test_a_checkpoint_that_waits_for_the_write_lock(cluster, db):
-    """An application's checkpoint holds byte 121 while it waits for byte 120, which it gets when
-    this node has caught up: that must not wait for byte 121."""
+def test_a_checkpoint_that_waits_for_the_write_lock_does_not_deadlock(cluster, db):
+    """An application's checkpoint holds byte 121 while it waits for byte 120. It gets that when this node has caught
+    up, so catching up must not wait for byte 121."""
     cluster.create(db, "PRAGMA journal_mode = wal", *LOG_SCHEMA)
     node, other = cluster.followers()[0], cluster.leader()
     with cluster.writing(db, other) as [writer], node.client(db, timeout=600) as app:
@@ -208,7 +207,7 @@ def test_a_checkpoint_that_waits_for_the_write_lock(cluster, db):
     cluster.check_log(db, [writer])
 
 
-# An application with locks of the open file description, which ends without a word.
+# An application that takes OFD locks, and exits without unlocking.
 OFD = """
 import fcntl, os, struct, sys
 fd = os.open(sys.argv[1] + "-shm", os.O_RDWR)
@@ -219,8 +218,8 @@ sys.stdin.read()
 """
 
 
-def test_locks_of_an_open_file_end_with_it(cluster, db):
-    """F_OFD_SETLK: no process owns them, so that no close of a process ends them."""
+def test_ofd_locks_end_with_their_file(cluster, db):
+    """No process owns an F_OFD_SETLK lock, so a close by one process does not end it."""
     cluster.create(db, *COUNT)
     node, other = cluster.followers()
     app = subprocess.Popen(
@@ -246,8 +245,8 @@ def test_locks_of_an_open_file_end_with_it(cluster, db):
 
 
 def test_an_idle_holder_does_not_stop_its_node(cluster, db):
-    """readers-go-on: nothing is applied beneath a doomed holder (Rule 1), so that the log cannot be
-    purged here; it waits, and the node lives."""
+    """readers-go-on: nothing is applied while a holder that has lost its lock is active (Rule 1), so this node
+    cannot purge its log. The purge waits, and the node keeps running."""
     cluster.create(db, *COUNT)
     cluster.create(f"other-{db}", "CREATE TABLE t(x)")
     leader, frozen = cluster.leader(), cluster.followers()[0]
@@ -260,7 +259,8 @@ def test_an_idle_holder_does_not_stop_its_node(cluster, db):
         written = 0.0
 
         def has_to_wait():
-            """A purge that was under way had its end before the holder: so more than once."""
+            """A purge that was already running may end before the holder's position, so this is tried more than
+            once."""
             nonlocal written
             if time.monotonic() - written > 4:
                 written = time.monotonic()
@@ -280,9 +280,9 @@ def test_an_idle_holder_does_not_stop_its_node(cluster, db):
     assert is_alive(pid), "not restarted"
 
 
-def test_a_snapshot_beneath_open_applications(cluster, db):
-    """A node that was frozen while the log was purged gets the database as one transaction, under
-    connections that stay open: no READONLY_DBMOVED, a reader's snapshot stays whole."""
+def test_a_snapshot_is_installed_while_connections_are_open(cluster, db):
+    """A node that was frozen while the log was purged gets the database as one transaction. Open connections get no
+    READONLY_DBMOVED, and a reader's snapshot stays consistent."""
     cluster.create(
         db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)", "INSERT INTO t VALUES ('old')"
     )
@@ -306,9 +306,9 @@ def test_a_snapshot_beneath_open_applications(cluster, db):
     cluster.same(db)
 
 
-def test_the_bare_mount_point(cluster):
-    """While the daemon is dead, nobody may begin a database in the folder beneath; after a clean
-    stop one that was begun all the same is not hidden: the node refuses to start, saying why."""
+def test_no_database_is_hidden_under_the_mount_point(cluster):
+    """While the daemon is dead, nobody may create a database under the mount point. If one is created after a clean
+    stop, the node refuses to start, and says why."""
     node = cluster.followers()[0]
     cluster.kill(node)
     assert run("touch", node.db("bare.db"), check=False).returncode != 0
@@ -324,8 +324,8 @@ def test_the_bare_mount_point(cluster):
     cluster.restart(node)
 
 
-def test_stop_and_go_of_everybody(cluster, db):
-    """Frozen one after the other, under load: no two histories, no lost row (one-primary)."""
+def test_freezing_each_node_in_turn_loses_no_row(cluster, db):
+    """one-primary: the nodes are frozen under load, and the history never forks."""
     cluster.create(db, *LOG_SCHEMA)
     with cluster.writing(db, *cluster.nodes, timeout=15) as writers:
         for node in cluster.nodes:
@@ -339,9 +339,9 @@ def test_stop_and_go_of_everybody(cluster, db):
     cluster.check_log(db, writers)
 
 
-def test_a_crash_between_many_databases(cluster):
-    """Rule 11: each database has its own record of what is durable; after a crash of all nodes in
-    the midst of checkpoints each is database plus log."""
+def test_many_databases_survive_a_crash_during_checkpoints(cluster):
+    """Rule 11: each database has its own record of what is durable. After a crash of all nodes during checkpoints,
+    each is recovered from its file and the log."""
     names = [f"crash{number}.db" for number in range(4)]
     for name in names:
         cluster.create(name, *LOG_SCHEMA, "CREATE TABLE pad(x)",
@@ -355,7 +355,7 @@ def test_a_crash_between_many_databases(cluster):
                 cluster.kill(node)
             for writer in writers:
                 writer.process.kill()
-            # They wait for their node until then.
+            # The writers wait for their node until the cluster stops.
             cluster.stop()
         cluster.start()
         for name, writer in zip(names, writers, strict=False):
@@ -364,7 +364,7 @@ def test_a_crash_between_many_databases(cluster):
             cluster.same(name)
 
 
-def test_a_savepoint_rolled_back_after_a_spill(cluster, db):
+def test_a_savepoint_rolled_back_after_a_spill_is_replicated(cluster, db):
     """no-lost-ack. SQLite before 3.54 commits such a transaction without the salts and checksums of
     its frames, so that no recovery would find it. Every node must have it all the same."""
     cluster.create(
@@ -384,13 +384,13 @@ def test_a_savepoint_rolled_back_after_a_spill(cluster, db):
             app.run("BEGIN IMMEDIATE")
             app.run("SAVEPOINT s")
             app.run("UPDATE t SET x = lower(x) || i")
-            # Spilled a second time are pages of the last frames only.
+            # Only the pages of the last frames are spilled a second time.
             app.run("UPDATE t SET x = x || 'a' WHERE i > 350")
             app.run("ROLLBACK TO s")
             app.run(f"UPDATE t SET x = x || 'b' WHERE i % 40 < {n}")
             app.run(f"INSERT INTO done VALUES ({n})")
             app.run("COMMIT")
-            # Another node writes on what it was given.
+            # Another node writes on top of what it has received.
             cluster.leader().sql(db, "INSERT INTO t(x) VALUES ('elsewhere')", timeout=10)
     cluster.same(db)
     count = "SELECT count(DISTINCT n) FROM done"

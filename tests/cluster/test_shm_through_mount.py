@@ -15,8 +15,8 @@ def settings():
 
 
 def test_the_daemon_never_waits_for_itself(cluster):
-    """bounded-answer: several databases written on every node, and a node stopped in between, with
-    applications still there."""
+    """bounded-answer: several databases are written on every node, and one node is stopped while its applications
+    run."""
     for name in NAMES:
         cluster.create(name, *LOG_SCHEMA)
     node = cluster.followers()[0]

@@ -68,7 +68,7 @@ def leave_free(node, mib):
         os.posix_fallocate(ballast.fileno(), 0, size)
 
 
-def test_files_stop_no_node_and_one_that_cannot_catch_up_says_why(three):
+def test_files_leave_a_reserve_and_a_node_without_space_says_why(three):
     first, second, small = three
     # Nodes tell each other their room every two seconds, so the limit follows each change a little later.
     leave_free(small, RESERVE_MIB - 10)
@@ -88,7 +88,7 @@ def test_files_stop_no_node_and_one_that_cannot_catch_up_says_why(three):
     for node in three:
         node.sql(f"{node.name}.db", TABLE)
 
-    # This is more than n3 could take.
+    # This is more than n3 could store.
     wanted = written + 2 * (max(0, free_mib(small) - RESERVE_MIB) // 2) + 30
     small.stop()
     wait_for(lambda: fill(second, wanted) == wanted, 60, "more room without n3")

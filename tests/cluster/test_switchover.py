@@ -1,4 +1,4 @@
-"""A switchover that cannot be: the same refusal on every node (412, and why), and the leader leads on."""
+"""Every node refuses an impossible switchover in the same way, with 412 and a reason, and the leader stays."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from harness.exit_codes import UNAVAILABLE
 
 @pytest.fixture(params=["leader", "follower"])
 def asked(request, cluster):
-    """Who is asked; and another one, to which it is to be handed over."""
+    """The node that gets the request, and another node as the target."""
     leader, (follower, target) = cluster.leader(), cluster.followers()
     return (leader if request.param == "leader" else follower), target
 
@@ -25,13 +25,13 @@ def refused(cluster, node, to, *words):
     assert cluster.leader() is leader and leader.term() == term
 
 
-def test_to_nobody(cluster, asked):
+def test_a_switchover_to_an_unknown_node_fails(cluster, asked):
     node, _ = asked
     refused(cluster, node, "n9", "no member")
     refused(cluster, node, cluster.leader().name, "leads already")
 
 
-def test_to_a_dead_node(cluster, asked, db):
+def test_a_switchover_to_a_dead_node_fails(cluster, asked, db):
     node, target = asked
     cluster.kill(target)
     leader = cluster.leader()
@@ -45,8 +45,8 @@ def reachable(leader, target):
     return next(one["reachable"] for one in members if one["name"] == target.name)
 
 
-def test_to_a_node_that_lags(cluster, asked, db):
-    """It stands still while the others write on: connected, and behind."""
+def test_a_switchover_to_a_lagging_node_fails(cluster, asked, db):
+    """The target is paused while the others write, so it is connected but behind."""
     node, target = asked
     cluster.pause(target)
     node.sql(db, "CREATE TABLE t(x)", *["INSERT INTO t VALUES (1)"] * 20)

@@ -10,7 +10,7 @@ import termios
 from harness import LOG_SCHEMA, die_with_parent, end_process, wait_for
 
 
-def test_the_busy_database_is_first_at_any_size_and_q_gives_the_terminal_back(cluster):
+def test_top_sorts_by_load_at_any_size_and_q_restores_the_terminal(cluster):
     for number in range(12):
         cluster.create(f"idle-{number}.db", "CREATE TABLE t(x)")
     cluster.create("顧客.db", *LOG_SCHEMA)

@@ -1,4 +1,4 @@
-"""What an earlier version left on disk is read by this one. tests/record/data_folder.py made it."""
+"""This version reads what an earlier version left on disk. tests/record/data_folder.py made the fixture."""
 
 import json
 import shutil
@@ -20,8 +20,8 @@ QUESTIONS = [
 
 
 @pytest.mark.parametrize("folder", FOLDERS, ids=lambda folder: folder.name)
-def test_a_data_folder_of_an_earlier_version(folder, tmp_path):
-    """Every row is there, in both journal modes, and what is written upon it stays."""
+def test_a_data_directory_of_an_earlier_version_is_read(folder, tmp_path):
+    """Every row is present in both journal modes, and new writes persist."""
     cluster = DevCluster(tmp_path / "dev", nodes=1, settings=SETTINGS)
     try:
         # Configuration and certificates are made anew: those of the fixture would expire.
@@ -53,8 +53,8 @@ CONFIGS = sorted((ROOT / "tests" / "fixtures").glob("config-v*/*.yml"))
 
 
 @pytest.mark.parametrize("path", CONFIGS, ids=lambda path: f"{path.parent.name}-{path.stem}")
-def test_a_configuration_of_an_earlier_version(path):
-    """It is taken as it is, and each setting means what it meant."""
+def test_a_configuration_of_an_earlier_version_is_read(path):
+    """The file is accepted unchanged, and each setting keeps its meaning."""
     run(PROGRAM, "config", "check", path)
     shown = yaml.safe_load(run(PROGRAM, "config", "show", path).stdout)
     wrote = yaml.safe_load(path.read_text())

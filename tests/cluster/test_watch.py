@@ -1,4 +1,4 @@
-"""`litefs-py status --watch`: in place on a terminal, a line a second elsewhere, and an end."""
+"""`litefs-py status --watch` redraws in place on a terminal, prints a line each second elsewhere, and can be ended."""
 
 import os
 import pty
@@ -26,13 +26,13 @@ def watching(cluster, output, *arguments):
 
 
 def interrupt(process):
-    """Ctrl-C. How it ended, and what it complained of."""
+    """Sends Ctrl-C, and returns the exit code and the error output."""
     process.send_signal(signal.SIGINT)
     code = end_process(process, 10)
     return code, process.stderr.read()
 
 
-def test_on_a_terminal_it_is_drawn_in_place(cluster, db):
+def test_watch_redraws_on_a_terminal(cluster, db):
     cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
     main, terminal = pty.openpty()
     with cluster.followers()[0].client(db) as client:
@@ -64,8 +64,9 @@ def test_on_a_terminal_it_is_drawn_in_place(cluster, db):
     assert any(db in line and holder in line for line in page.splitlines()), page
 
 
-def test_a_check_does_not_wait_for_who_is_away(cluster):
-    """A machine that is off refuses nothing: each member is asked once, not for each database."""
+def test_check_waits_only_once_for_an_unreachable_node(cluster):
+    """A machine that is off does not even refuse connections. So each member is asked once, and not once for each
+    database."""
     # So many that a timeout for each of them would take far longer than the deadline below.
     names = [f"away-{number}.db" for number in range(30)]
     for name in names:
@@ -87,7 +88,7 @@ def test_a_check_does_not_wait_for_who_is_away(cluster):
         while select.select([main], [], [], 1)[0]:
             said += os.read(main, 65536).decode()
     except OSError:
-        # Its end was read.
+        # The end of the output was read.
         pass
     finally:
         process.kill()
@@ -100,7 +101,7 @@ def test_a_check_does_not_wait_for_who_is_away(cluster):
         assert all(("not read" if node is away else "sound") in row for row in found), rows
 
 
-def test_elsewhere_a_line_a_second(cluster, db):
+def test_watch_prints_a_line_each_second_to_a_pipe(cluster, db):
     cluster.create(db, "CREATE TABLE t(x)")
     with watching(cluster, subprocess.PIPE) as process:
         lines = [process.stdout.readline() for _ in range(3)]
@@ -111,7 +112,7 @@ def test_elsewhere_a_line_a_second(cluster, db):
         assert f"{db} " in line
 
 
-def test_it_ends_when_nobody_reads(cluster):
+def test_watch_ends_when_its_pipe_is_closed(cluster):
     with watching(cluster, subprocess.PIPE, "--json") as process:
         assert process.stdout.readline().startswith("{")
         process.stdout.close()
@@ -119,7 +120,7 @@ def test_it_ends_when_nobody_reads(cluster):
         assert process.returncode == 0
 
 
-def test_it_goes_on_while_the_node_is_away(cluster):
+def test_watch_continues_while_the_node_is_down(cluster):
     node = cluster.nodes[2]
     with watching(cluster, subprocess.PIPE, "--node", node.name) as process:
         assert "term" in process.stdout.readline()

@@ -34,7 +34,7 @@ def test_requests_are_signed_and_filtered(cluster, db, tmp_path):
         assert headers["webhook-signature"] == f"v1,{standard}"
 
 
-def test_a_backlog_comes_in_requests_that_the_receiver_takes(cluster, db):
+def test_a_backlog_is_split_into_requests_of_limited_size(cluster, db):
     with Receiver(cluster.nodes, answer=lambda: 503, databases=[db]) as receiver:
         cluster.leader().sql(db, TABLE, *[ROW] * 600)
         receiver.answer = lambda: 413 if len(receiver.requests[-1][2]) > 20_000 else 200
@@ -42,7 +42,7 @@ def test_a_backlog_comes_in_requests_that_the_receiver_takes(cluster, db):
     assert 20_000 < max(len(body) for _, _, body in receiver.requests) < 66_000
 
 
-def test_pauses_grow_and_the_next_leader_delivers_what_was_refused(cluster, db):
+def test_retries_back_off_and_the_next_leader_delivers_the_rest(cluster, db):
     leader, writer = cluster.leader(), cluster.followers()[0]
     with Receiver(cluster.nodes, answer=lambda: 503, databases=[db]) as receiver:
         writer.sql(db, TABLE, *[ROW] * 10)
@@ -60,7 +60,7 @@ def test_pauses_grow_and_the_next_leader_delivers_what_was_refused(cluster, db):
         cluster.heal()
 
 
-def test_a_request_that_hangs_holds_no_writer_back_and_may_come_late(cluster, db):
+def test_a_hanging_request_blocks_no_writer_and_may_arrive_late(cluster, db):
     released, leader = threading.Event(), cluster.leader()
     answers = iter([lambda: released.wait(90) and 200])
     answer = lambda: next(answers, lambda: 200)()  # noqa: E731
@@ -74,7 +74,7 @@ def test_a_request_that_hangs_holds_no_writer_back_and_may_come_late(cluster, db
         released.set()
 
 
-def test_what_waits_outlives_a_stop_of_all_nodes(cluster, db):
+def test_undelivered_events_survive_a_stop_of_all_nodes(cluster, db):
     with Receiver(cluster.nodes, databases=[db], types=["position"]) as receiver:
         cluster.create(db, TABLE, ROW)
         assert receiver.problems({db: cluster.settle(db)}) == []

@@ -1,4 +1,4 @@
-"""Every node may write: nothing is lost, nobody starves."""
+"""Every node may write. No update is lost, and no writer starves."""
 
 import pytest
 
@@ -9,7 +9,7 @@ TICK = "UPDATE counter SET n = n + 1"
 
 @pytest.mark.parametrize("count", [2, 3])
 def test_no_increment_is_lost(cluster, db, count):
-    """one-history, Rule 15: rows are the writers' own, the counter is everybody's. Each goes on."""
+    """one-history, Rule 15: each writer has its own rows, and all share the counter. Every writer makes progress."""
     cluster.create(db, *LOG_SCHEMA)
     with cluster.writing(db, *cluster.nodes[:count]) as writers:
         wait_for(lambda: all(len(w.acknowledged()) >= 40 for w in writers), 20, "progress of each")
@@ -18,7 +18,7 @@ def test_no_increment_is_lost(cluster, db, count):
     assert cluster.check_log(db, writers) == sum(len(w.acknowledged()) for w in writers)
 
 
-def test_the_same_statement_everywhere(cluster, db):
+def test_identical_statements_on_all_nodes_each_count(cluster, db):
     """Rule 5: equal bytes on an equal base are still two transactions."""
     cluster.create(db, *LOG_SCHEMA)
     with cluster.writing(db, *cluster.nodes, statement=TICK) as writers:
@@ -29,7 +29,7 @@ def test_the_same_statement_everywhere(cluster, db):
 
 
 def test_several_applications_on_each_node(cluster, db):
-    """The local queue and the cluster's together (Rule 15: a recall beats local waiters)."""
+    """This uses the local queue and the cluster's queue together (Rule 15: a recall goes before local waiters)."""
     cluster.create(db, *LOG_SCHEMA)
     with cluster.writing(db, *cluster.nodes * 2, timeout=15) as writers:
         wait_for(lambda: all(len(w.acknowledged()) >= 10 for w in writers), 30, "progress of each")
@@ -37,9 +37,9 @@ def test_several_applications_on_each_node(cluster, db):
     cluster.check_log(db, writers)
 
 
-def test_a_read_is_not_upgraded_past_a_write_elsewhere(cluster, db):
-    """BEGIN; SELECT; then somebody else writes; then INSERT: SQLITE_BUSY, as SQLite does with any
-    other writer in between. Never a silent overwrite."""
+def test_a_stale_read_transaction_cannot_be_upgraded(cluster, db):
+    """An INSERT after BEGIN and SELECT gets SQLITE_BUSY if another node has written in between, as with any other
+    writer in SQLite. It never overwrites silently."""
     cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE t(n)", "INSERT INTO t VALUES (0)")
     for node, other in ((cluster.nodes[0], cluster.nodes[1]), (cluster.nodes[1], cluster.nodes[0])):
         with node.client(db) as client:
@@ -56,8 +56,8 @@ def test_a_read_is_not_upgraded_past_a_write_elsewhere(cluster, db):
 
 
 def test_a_transaction_left_open_stops_only_other_writers(cluster, db):
-    """The application that holds the lock stops writers elsewhere until their busy timeout, not
-    readers; when it ends, so does the wait."""
+    """The application that holds the lock blocks writers on other nodes until their busy timeout, but no readers.
+    They continue when it ends."""
     cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE t(n)")
     for holder, other in (
         (cluster.nodes[0], cluster.nodes[1]),

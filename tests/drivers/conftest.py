@@ -45,7 +45,7 @@ def node():
     folder.mkdir(parents=True, exist_ok=True)
     shutil.copy(HERE / "node" / "client.js", folder)
     if not (folder / "node_modules").exists():
-        # Where the registry's binary cannot be had, it is compiled with the headers of this Node.js.
+        # If the registry's binary is unavailable, the module is compiled with the headers of this Node.js.
         install = ["npm", "install", "--nodedir=/usr", "--no-audit", "--no-fund", BETTER_SQLITE3]
         build(folder, install)
     return ["node", folder / "client.js"]

@@ -1,5 +1,5 @@
-"""docs/put-an-application-on-it.md, word by word, on three machines. The first one is killed and restarted
-beneath each application, and a second one reads what it wrote."""
+"""Follows docs/put-an-application-on-it.md literally, on three machines. The first node is killed and restarted
+while each application runs, and a second node reads what it wrote."""
 
 import json
 import os
@@ -38,7 +38,7 @@ def places(tmp_path):
 
 @pytest.fixture
 def serve(places):
-    """Types a block whose last line runs until it is ended."""
+    """Runs a block whose last line is a server."""
     running = []
 
     def serve(place, text):
@@ -64,7 +64,7 @@ def lose(place, application):
 
 
 def curl(place, url, options=""):
-    """The body; nothing after an error."""
+    """Returns the body, which is empty after an error."""
     return place.sh(f"curl -sf --noproxy '*' {options} '127.0.0.1:{url}' || true").stdout
 
 

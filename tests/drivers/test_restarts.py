@@ -1,4 +1,4 @@
-"""A daemon ends and the next one comes, and no program notices, whatever SQLite and language it is written with."""
+"""A restart of the daemon is invisible to programs, whatever their language and their version of SQLite."""
 
 import shutil
 import subprocess
@@ -14,7 +14,7 @@ DATASETTE = "datasette==0.65.1"
 
 
 class Program:
-    """It answers each line by the number of rows."""
+    """A program that answers each line with the number of rows."""
 
     def __init__(self, command):
         pipe = subprocess.PIPE
@@ -34,7 +34,7 @@ class Program:
 
 
 def restarts(cluster, node):
-    """Restarts the node in order and after a crash, in turns; between two steps the caller does its own."""
+    """Alternates between clean restarts and crashes of the node, and yields to the caller between them."""
     for number in range(2 * RESTARTS):
         if number % 2:
             cluster.kill(node)
@@ -46,7 +46,7 @@ def restarts(cluster, node):
         yield
 
 
-def test_its_connection_goes_on(cluster, db, driver, measured):
+def test_a_connection_survives_restarts(cluster, db, driver, measured):
     cluster.create(db, "PRAGMA journal_mode=wal", "CREATE TABLE t(x)")
     node = cluster.followers()[0]
     program = Program([*driver, node.db(db)])
@@ -61,7 +61,7 @@ def test_its_connection_goes_on(cluster, db, driver, measured):
     assert node.sql(db, "SELECT count(*) FROM t") == [[program.rows]]
 
 
-def test_datasette_goes_on(cluster, db):
+def test_datasette_survives_restarts(cluster, db):
     """A real application, which opens its connections once."""
     cluster.create(db, "PRAGMA journal_mode=wal", "CREATE TABLE t(x)")
     node, port = cluster.followers()[0], free_port()

@@ -59,7 +59,7 @@ def program_on(folder, program_in):
 
 @pytest.fixture
 def programs(cluster, program_on):  # noqa: F811
-    """One on each node. That of the leader is the last."""
+    """One program on each node. The leader's is the last."""
     return [program_on(node) for node in [*cluster.followers(), cluster.leader()]]
 
 

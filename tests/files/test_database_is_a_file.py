@@ -66,7 +66,7 @@ def test_a_wal_is_restored_before_its_database(programs, settle, samples, tmp_pa
     assert sql(b, "killed", COUNT) == sql(a, "killed", COUNT) == [[14]]
 
 
-def test_reading_changes_no_byte_time_or_right(programs, settle):
+def test_reading_changes_no_content_time_or_mode(programs, settle):
     """database-is-a-file: root and a user who may only read use connections of both kinds."""
     a, b, _ = programs
     counts = {"rollback": 5, "wal": 6}
@@ -146,7 +146,7 @@ def test_a_new_database_hides_no_file_with_the_name_of_its_position(programs, se
     ("sample", "answer"),
     [("text", "SQLITE_NOTADB"), ("damaged", "SQLITE_CORRUPT"), ("cut", "SQLITE_CORRUPT")],
 )
-def test_an_application_learns_of_damage_and_begins_anew(programs, settle, sample, answer):
+def test_an_application_detects_damage_and_starts_a_new_database(programs, settle, sample, answer):
     """database-is-a-file: it gets SQLite's own answer, and moves the file aside."""
     a, b, _ = programs
     a(f"calls.put_as_cp('app.db', '{sample}')")

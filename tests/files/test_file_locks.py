@@ -11,7 +11,7 @@ TRY = "flock(f := open('job', 'a'), LOCK_EX | LOCK_NB)"
 
 
 @pytest.mark.parametrize("lock", ["flock", "lockf"])
-def test_a_counter_under_a_lock(programs, settle, lock):
+def test_a_counter_under_a_lock_loses_no_update(programs, settle, lock):
     programs[0]("write('counter', '0')")
     settle()
     for program in programs:
@@ -26,7 +26,7 @@ def test_a_counter_under_a_lock(programs, settle, lock):
     assert programs[0]("read('counter')") == "120"
 
 
-def test_ranges_and_kinds(programs):
+def test_lock_ranges_and_kinds_conflict_across_nodes(programs):
     a, b, c = programs
     for program in programs:
         program("f = open('f', 'a+')")

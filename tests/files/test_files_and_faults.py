@@ -24,7 +24,7 @@ def goes_on(cluster):
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-def test_open_files_go_on_with_the_next_daemon(cluster, goes_on, programs, settle, is_killed):
+def test_open_files_survive_a_daemon_restart(cluster, goes_on, programs, settle, is_killed):
     a, b, _ = programs
     a(f"""
         write('old', 'a' * 300_000); old = open('old')
@@ -42,9 +42,7 @@ def test_open_files_go_on_with_the_next_daemon(cluster, goes_on, programs, settl
     assert a("db.execute('SELECT count(*) FROM t').fetchone()") == [120]
 
 
-def test_writers_on_all_nodes_while_daemons_are_killed(
-    cluster, goes_on, programs, settle, tmp_path
-):
+def test_no_write_is_lost_while_daemons_are_killed(cluster, goes_on, programs, settle, tmp_path):
     """no-lost-ack: no call fails, and each is done once."""
     for who, program in enumerate(programs):
         program.begin(f"""
@@ -72,7 +70,7 @@ def test_writers_on_all_nodes_while_daemons_are_killed(
         assert program(f"all(read(name) == name[2:] * 999 for name in {names})")
 
 
-def test_what_a_failed_close_left_is_published_later(cluster, programs, folder, set_aside):
+def test_the_draft_of_a_failed_close_is_published_later(cluster, programs, folder, set_aside):
     """Rule 34: nobody has changed these files meanwhile, so their late drafts are published."""
     a, b, c = programs
     a("write('old', 'old'); write('log', 'one '); write('report', ''); write('open', 'whole')")
@@ -93,7 +91,7 @@ def test_what_a_failed_close_left_is_published_later(cluster, programs, folder, 
     assert [set_aside(b, name) for name in ("log", "report", "open")] == [[], [], []]
 
 
-def test_a_page_that_the_disk_changed_is_mended(programs, settle):
+def test_a_corrupt_page_of_the_tree_is_repaired(programs, settle):
     a, b, _ = programs
     a("write('f', 'a rare text ' * 5000)")
     settle()
@@ -146,7 +144,7 @@ def test_the_backup_has_the_files(cluster, programs, program_in, folder, tmp_pat
         assert new.sql(f"{folder}/app.db", "SELECT count(*) FROM t") == [[40]]
 
 
-def test_the_first_format_of_the_tree(tmp_path):
+def test_a_tree_in_format_1_is_unpacked(tmp_path):
     run(PROGRAM, "unpack", ROOT / "tests/fixtures/files-v1/tree", tmp_path / "out")
     link = tmp_path / "out/link"
     assert str(link.readlink()) == "folder/file" and link.stat().st_mode == 0o100640

@@ -137,9 +137,7 @@ def test_changes_of_every_kind_to_a_large_file(programs, settle):
         assert all(program("open('f', 'rb').read() == model") for program in programs), turn
 
 
-def test_appended_content_moves_into_blocks_beneath_a_reader_and_a_writer(
-    cluster, programs, settle
-):
+def test_appended_content_moves_into_blocks_while_the_file_is_open(cluster, programs, settle):
     """Rule 67."""
     a, b, c = programs
     a("model = bytearray(); log = os.open('log', os.O_CREAT | os.O_WRONLY | os.O_APPEND)")

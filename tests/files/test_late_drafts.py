@@ -30,7 +30,7 @@ def wait_for_no_majority(node):
     wait_for(has_none, 10, f"{node} to miss its majority")
 
 
-def test_a_failed_close_loses_against_what_was_acknowledged_meanwhile(
+def test_a_failed_close_loses_against_newer_acknowledged_writes(
     cluster, programs, program_on, settle, set_aside
 ):
     """newest-wins, Rule 44: that holds for an overwrite, for another range of the file, and for an append."""
@@ -66,7 +66,7 @@ def test_a_failed_close_loses_against_what_was_acknowledged_meanwhile(
 
 
 @pytest.mark.parametrize("is_rebooted", [False, True])
-def test_the_appends_of_a_dead_node_do_not_follow_those_of_its_successor(
+def test_late_appends_of_a_dead_node_do_not_follow_newer_ones(
     cluster, programs, program_on, settle, set_aside, is_rebooted
 ):
     """newest-wins: the next daemon either takes the mount over, or begins without one."""

@@ -44,7 +44,7 @@ def generated_step(chance):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_generated_steps_do_what_they_do_on_a_disk(programs, program_in, tmp_path, seed):
+def test_generated_steps_behave_as_on_a_local_disk(programs, program_in, tmp_path, seed):
     chance, plain = random.Random(seed), program_in(tmp_path)
     for number in range(1, 201):
         step, program = generated_step(chance), chance.choice(programs)
@@ -59,7 +59,7 @@ def test_generated_steps_do_what_they_do_on_a_disk(programs, program_in, tmp_pat
             wait_for(lambda one=one, all=expected: one.answer("listing()") == all, 10, step)
 
 
-def test_one_of_three_nodes_gets_each_name(programs):
+def test_only_one_node_can_create_a_name(programs):
     """Rule 31."""
     for number in range(20):
         for code, wanted in [
@@ -118,7 +118,7 @@ def test_what_all_nodes_append_is_there(programs, settle):
     wait_for(lambda: c.answer("read('open.log')") == {"value": "line\n" * 2}, 20, "both lines")
 
 
-def test_a_store_through_a_mapping_after_the_close(programs):
+def test_a_mapped_write_after_the_close_is_published(programs):
     a, b, _ = programs
     a("""
         import ctypes
@@ -129,7 +129,7 @@ def test_a_store_through_a_mapping_after_the_close(programs):
     wait_for(lambda: b.answer("read('f')") == {"value": "new"}, 20, "the new version")
 
 
-def test_only_what_has_changed_travels(programs, settle):
+def test_only_changed_ranges_are_replicated(programs, settle):
     a, b, _ = programs
     a("large = bytearray(os.urandom(8 << 20)); write('f', large)")
     before, blocks = a.node.databases(tree=True)[TREE], set(a.node.data.glob("blocks/*/0*"))
@@ -164,7 +164,7 @@ def test_permissions_and_names_of_every_kind(programs, settle):
     assert (b.errno("read('notes')"), b.errno("os.unlink('notes')")) == ("EACCES", "EPERM")
 
 
-def test_limits(programs):
+def test_calls_beyond_the_limits_fail_with_the_right_errno(programs):
     a = programs[0]
     a("write('f', '')")
     for code, errno, reason in [
@@ -178,7 +178,7 @@ def test_limits(programs):
         assert reason in a.node.log()
 
 
-def test_git(programs, settle):
+def test_git_works_on_the_mount(programs, settle):
     a, b, _ = programs
     git = "git -c user.name=test -c user.email=test@example.org"
     a.sh(f"git init -q .; seq 9999 > f; git add f; {git} commit -qm one")

@@ -67,7 +67,7 @@ def test_a_setting_turns_execution_off(make_cluster, program_in):
     assert program("os.statvfs('.').f_flag") & off == off
 
 
-def test_the_top_folder_takes_an_owner_and_a_mode(cluster, settle):
+def test_the_root_directory_takes_an_owner_and_a_mode(cluster, settle):
     """programs-run: the entry point of a container does this to its volume. The mount's own files stay as they are."""
     a, b = cluster.followers()
 
@@ -147,7 +147,7 @@ def test_times_before_1970_are_kept(programs, settle):
         assert program("{name: os.stat(name).st_mtime_ns for name in os.listdir()}") == times
 
 
-def test_a_folder_has_a_link_for_each_folder_in_it(programs, settle):
+def test_a_link_count_includes_the_subdirectories(programs, settle):
     """programs-run: files and symbolic links do not count."""
     a, b, _ = programs
     a("os.mkdir('x'); os.mkdir('y'); write('x/file', ''); os.symlink('.', 'x/link')")

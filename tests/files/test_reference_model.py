@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 import pytest
 from file_calls import KEEP_SIZE, PUNCH_HOLE
 
-from harness.processes import PATIENCE, wait_until
+from harness.processes import TIMEOUT_FACTOR, wait_until
 
 DATABASES = ["a", "b", "c"]
 COMPANIONS = ["-wal", "-shm", "-journal"]
@@ -379,7 +379,7 @@ class Model:
             self.mounted = answers[0].get("value")
             return not faults
 
-        wait_until(agrees, self.DEADLINE * PATIENCE, pause=0.03)
+        wait_until(agrees, self.DEADLINE * TIMEOUT_FACTOR, pause=0.03)
         self.check(not faults, "\n".join(faults))
 
     def differences(self, answers):
@@ -420,13 +420,13 @@ def take_steps(model, seed, count):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_sqlite_and_file_calls_do_what_they_do_in_a_plain_folder(model, seed):
+def test_sqlite_and_file_calls_behave_as_in_a_plain_directory(model, seed):
     """database-is-a-file: odd seeds run in a sticky folder."""
     take_steps(model, seed, 50)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(100, 130))
-def test_many_more_steps_do_what_they_do_in_a_plain_folder(model, seed):
+def test_many_more_steps_behave_as_in_a_plain_directory(model, seed):
     """database-is-a-file: odd seeds run in a sticky folder."""
     take_steps(model, seed, 200)

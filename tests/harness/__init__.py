@@ -8,8 +8,8 @@
         cluster.kill(cluster.leader())
     cluster.check_log("app.db", writers)
 
-Tests get a cluster that runs by the fixture `cluster` (fixtures.py). What most of them need is imported
-from here, the rest from its file:
+The fixture `cluster` (fixtures.py) gives a test a running cluster. The most common names can be imported
+from here, and the others from their modules:
 
     node.py              one node, as its API, its mount and its process show it
     cluster.py           the leader, faults, and what must be the same on all nodes
@@ -22,7 +22,7 @@ from here, the rest from its file:
     guards.py            `litefs-py run`, with counter.py as its application
     plugin.py            namespaces, a known environment and processor time, for every test that pytest runs
     crashes.py           a daemon that is killed between its work and its answer; answer_killer.py does that
-    exit_codes.py        what litefs-py ends with
+    exit_codes.py        the exit codes of litefs-py
 
 Ways to start nodes:
 
@@ -33,8 +33,8 @@ Ways to start nodes:
     supervised.py        single daemons that are started again whenever they end; descriptor_store.py keeps their mounts
     litefs_cluster.py    `litefs-py dev` with LiteFS; bare_litefs.py: LiteFS alone, with consul.py
 
-What they stand on: network.py, partitions.py, certificates.py, isolation.py. And churn.py: what comes to a
-cluster and goes again. Only fixtures.py, plugin.py and places.py need pytest, the rest the standard library.
+These build on network.py, partitions.py, certificates.py and isolation.py. churn.py has the operations for leak
+tests. Only fixtures.py, plugin.py and places.py need pytest. The others use only the standard library.
 """
 
 from harness.applications import LOG_SCHEMA, Client, Rover, SqlError, Writer, shell

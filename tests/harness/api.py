@@ -1,4 +1,4 @@
-"""HTTP requests to a node: through TCP, through its Unix socket, or over a connection that is open."""
+"""HTTP requests to a node, over TCP, over its Unix socket, or over an open connection."""
 
 import http.client
 import json
@@ -16,7 +16,7 @@ class UnixConnection(http.client.HTTPConnection):
     def connect(self):
         self.sock = socket.socket(socket.AF_UNIX)
         self.sock.settimeout(self.timeout)
-        # The path of a socket is short (108 bytes); that of a test's folder may not be.
+        # The path of a socket is limited to 108 bytes, and that of a test's directory may be longer.
         folder = os.open(os.path.dirname(self.path), os.O_PATH)
         try:
             self.sock.connect(f"/proc/self/fd/{folder}/{os.path.basename(self.path)}")
@@ -25,9 +25,10 @@ class UnixConnection(http.client.HTTPConnection):
 
 
 def request(connection, path, method="GET", body=None, headers=None):
-    """One request, and the connection is closed: (status code, JSON, text, or else bytes).
+    """Sends one request and closes the connection. Returns the status code and the body, as JSON, text or bytes.
 
-    `body` is sent as JSON, or as the bytes or text that it is."""
+    `body` is sent unchanged if it is bytes or text, and as JSON otherwise.
+    """
     plain = body is None or isinstance(body, bytes | str)
     try:
         connection.request(method, path, body if plain else json.dumps(body), headers or {})
@@ -42,7 +43,7 @@ def request(connection, path, method="GET", body=None, headers=None):
 
 
 def try_request(connection, *arguments, **options):
-    """The same; (0, None) when nobody answers."""
+    """Works like `request`, but returns (0, None) if the node does not answer."""
     try:
         return request(connection, *arguments, **options)
     except (OSError, http.client.HTTPException):

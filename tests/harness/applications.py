@@ -9,28 +9,36 @@ import textwrap
 import time
 from pathlib import Path
 
-from harness.processes import LONG, PATIENCE, Hung, die_with_parent, end_process, run, wait_for
+from harness.processes import (
+    LONG,
+    TIMEOUT_FACTOR,
+    Hung,
+    die_with_parent,
+    end_process,
+    run,
+    wait_for,
+)
 
 SQLITE_CLIENT = Path(__file__).with_name("sqlite_client.py")
 ROVER = Path(__file__).with_name("rover.py")
 
-# SQLite's busy timeout, seconds, unless a test says otherwise.
+# SQLite's busy timeout in seconds, unless a test sets another.
 BUSY = 5.0
 
-# What a Writer writes into. The trigger makes each row an increment of the counter in the same
-# transaction: a lost update shows as a counter below the number of rows.
+# The schema that a Writer uses. The trigger increments the counter in the same transaction as each row, so a lost
+# update shows as a counter below the number of rows.
 LOG_SCHEMA = (
     "CREATE TABLE log(who TEXT, k INTEGER, PRIMARY KEY(who, k)) WITHOUT ROWID",
     "CREATE TABLE counter(n INTEGER)",
     "INSERT INTO counter VALUES (0)",
     "CREATE TRIGGER t AFTER INSERT ON log BEGIN UPDATE counter SET n = n + 1; END",
 )
-# What a Writer does unless it is told otherwise: a row that nobody else writes.
+# The default statement of a Writer. It inserts a row that nobody else writes.
 INSERT = "INSERT INTO log(who, k) VALUES (:who, :k)"
 
 
 class SqlError(Exception):
-    """SQLite said no. `name`: such as SQLITE_BUSY; `seconds`: how long it took to say so."""
+    """An error from SQLite. `name` is its code, such as SQLITE_BUSY, and `seconds` is how long the statement took."""
 
     def __init__(self, answer):
         super().__init__(f"{answer['name']}: {answer['error']}")
@@ -42,7 +50,7 @@ class SqlError(Exception):
 
 
 def shell(database, *commands, deadline=LONG, check=True, timeout=BUSY):
-    """The sqlite3 shell; its busy timeout and then each command."""
+    """Runs the commands in the sqlite3 shell, after setting its busy timeout."""
     return run(
         "sqlite3", "-bail", "-cmd", f".timeout {int(timeout * 1000)}", database, *commands,
         deadline=deadline, check=check,
@@ -66,8 +74,8 @@ class Client:
         self.process.stdin.flush()
 
     def finish(self, deadline=LONG):
-        """The rows; or raises SqlError, or Hung."""
-        end = time.monotonic() + deadline * PATIENCE
+        """Returns the rows, or raises SqlError or Hung."""
+        end = time.monotonic() + deadline * TIMEOUT_FACTOR
         while b"\n" not in self.unread:
             left = max(0, end - time.monotonic())
             if not select.select([self.process.stdout], [], [], left)[0]:
@@ -111,7 +119,7 @@ MANY_OPERATIONS = 4 * LONG
 
 
 class Program(Client):
-    """file_client.py. A call runs code there, and must succeed."""
+    """A process that runs file_client.py. Calling the object runs code there, which must succeed."""
 
     def __init__(self, folder, **environment):
         self.folder, self.unread = folder, b""
@@ -146,7 +154,7 @@ class Program(Client):
 
 
 def content(database, timeout=BUSY):
-    """A hash of all that a reader sees. The database must be sound."""
+    """Returns a hash of everything that a reader sees. The database must pass its integrity check."""
     with Client(database, timeout) as client:
         checked = client.run("PRAGMA integrity_check")
         assert checked == [["ok"]], f"{database}: {checked}"
@@ -155,7 +163,7 @@ def content(database, timeout=BUSY):
 
 
 class Writer:
-    """An application that writes as fast as it can, and keeps a log of what was answered."""
+    """An application that writes as fast as it can, and logs the result of each write."""
 
     def __init__(self, database, who, log, timeout=BUSY, pause=0, statement=None):
         self.who, self.log = who, Path(log)
@@ -166,7 +174,7 @@ class Writer:
         )
 
     def lines(self):
-        """(what, k, time, why). The last line may be cut off when the writer was killed."""
+        """Returns the log as (what, k, time, why). The last line may be incomplete if the writer was killed."""
         text = self.log.read_text() if self.log.exists() else ""
         for line in text[: text.rfind("\n") + 1].splitlines():
             what, k, when, *why = line.split(" ", 3)
@@ -179,7 +187,8 @@ class Writer:
         return [(k, why) for what, k, _, why in self.lines() if what == "-"]
 
     def unknown(self):
-        """Begun, and neither acknowledged nor plainly refused: BUSY is the only plain refusal."""
+        """Returns the writes whose outcome is unknown. BUSY is the only error that proves that a write did not
+        happen."""
         asked, told = set(), set()
         for what, k, _, why in self.lines():
             if what == "?":
@@ -189,15 +198,15 @@ class Writer:
         return asked - told
 
     def after(self, moment):
-        """How many were acknowledged after this time."""
+        """Returns the number of rows that were acknowledged after this time."""
         return sum(1 for what, _, when, _ in self.lines() if what == "+" and when > moment)
 
     def times(self):
-        """When each row was acknowledged."""
+        """Returns the time at which each row was acknowledged."""
         return [when for what, _, when, _ in self.lines() if what == "+"]
 
     def gap(self, moment):
-        """The longest time without an acknowledged row, of those that end after `moment`."""
+        """Returns the longest interval without an acknowledged row, among those that end after `moment`."""
         times = self.times()
         pairs = zip(times, times[1:], strict=False)
         return max((b - a for a, b in pairs if b > moment), default=float("inf"))
@@ -227,7 +236,7 @@ class Rover(Writer):
         wait_for(lambda: self.after(moment) >= rows, deadline, "writes after the fault")
 
     def pause_after(self, moment):
-        """From the last acknowledged row before this time to the first after it, seconds."""
+        """Returns the seconds from the last acknowledged row before this time to the first one after it."""
         times = [when for what, _, when, _ in self.lines() if what == "+"]
         before = max((when for when in times if when <= moment), default=moment)
         after = min((when for when in times if when > moment), default=float("inf"))

@@ -1,4 +1,4 @@
-"""A LiteFS alone, without a daemon of ours: to see what it really does."""
+"""Runs LiteFS without a litefs-py daemon, to observe its real behaviour."""
 
 import contextlib
 import json
@@ -52,7 +52,7 @@ class Bare:
         return self
 
     def ask(self, path, method="GET", headers=None, timeout=10.0):
-        """(status code, headers, body)"""
+        """Returns the status code, the headers and the body."""
         return litefs_request(self.port, path, method, headers, timeout=timeout)
 
     def info(self):
@@ -86,7 +86,7 @@ class Bare:
 
 @contextlib.contextmanager
 def bare(binary, folder, nodes=1, ttl="2s"):
-    """A Consul and some LiteFS; the first is primary."""
+    """Starts a fake Consul and some LiteFS nodes. The first node is the primary."""
     consul, started = Consul(), []
     try:
         for number in range(1, nodes + 1):

@@ -15,7 +15,7 @@ class Authority:
 
     @classmethod
     def new(cls, folder: Path, name: str) -> "Authority":
-        """`name`: CLUSTER.litefs.internal, if a cluster is to take the CA for its own."""
+        """`name` has to be CLUSTER.litefs.internal if a cluster is to accept the CA as its own."""
         folder.mkdir(parents=True)
         run(
             "openssl", "req", "-x509", *NEW_KEY, "-keyout", folder / "ca.key",
@@ -27,8 +27,8 @@ class Authority:
         return cls(folder)
 
     def issue(self, folder: Path, name: str, days: int = 10) -> Path:
-        """`ca.crt`, `node.crt` and `node.key` of this DNS name, in a folder; `days` below 0: it has
-        expired."""
+        """Writes `ca.crt`, `node.crt` and `node.key` for this DNS name into a directory. A negative `days` makes an
+        expired certificate."""
         folder.mkdir(parents=True, exist_ok=True)
         request, extensions, key = folder / "request", folder / "extensions", folder / "node.key"
         run("openssl", "req", *NEW_KEY, "-keyout", key, "-out", request, "-subj", f"/CN={name}")

@@ -1,5 +1,5 @@
-"""Churn: what comes to a cluster and goes again, and what a node holds meanwhile. For tests that nothing of it
-is left behind (test_comes_and_goes.py and the soak)."""
+"""Operations that create and release resources on a cluster, and a count of the resources that a node holds.
+test_leaks.py and the soak test use them to find leaks."""
 
 import http.client
 import os
@@ -38,7 +38,7 @@ def good(answer):
 
 
 def connections(cluster, node):
-    """Connections of SQLite: some are closed, and one is killed in the middle of a write."""
+    """Opens SQLite connections. Some are closed, and one is killed in the middle of a write."""
     subprocess.run([sys.executable, "-c", MANY, node.db(DATABASE)], check=True, timeout=LONG)
     with node.client(DATABASE, timeout=20) as killed:
         killed.run("BEGIN IMMEDIATE")
@@ -46,7 +46,7 @@ def connections(cluster, node):
 
 
 def members(cluster, node):
-    """A member that is let in and never comes: nobody listens at its address, which we hold."""
+    """Adds and removes a member that never starts. Its address is bound here, so that nothing listens on it."""
     with socket.socket() as nobody:
         nobody.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{nobody.getsockname()[1]}"
@@ -57,13 +57,14 @@ def members(cluster, node):
 
 
 def tokens(cluster, node):
-    """A revoked token is remembered for a week after its end, so that whoever uses it is told why."""
+    """Creates and revokes a token. The cluster remembers it for a week after it expires, to tell its user why it
+    fails."""
     made = good(node.by_socket("/tokens", "POST", {"ttl": "1h"}))
     good(node.by_socket(f"/tokens/{made['id']}", "DELETE"))
 
 
 def transfers(cluster, node):
-    """An upload and a download that the client breaks off."""
+    """Starts an upload and a download, and aborts both."""
     piece = os.urandom(100_000)
     wanted = {"bytes": 10 * len(piece), "sha256": piece[:32].hex()}
     begun = good(node.by_socket("/databases/never.db/import", "POST", wanted))
@@ -76,7 +77,7 @@ def transfers(cluster, node):
 
 
 def clients(cluster, node):
-    """HTTP clients: one asks twice, one hangs up within a request, one does not wait for the answer."""
+    """One HTTP client sends two requests, one disconnects within a request, and one does not wait for the response."""
     host = node.api.split("//")[1]
     with closing(http.client.HTTPConnection(host, timeout=LONG)) as connection:
         for path in ("/cluster", "/metrics"):
@@ -91,7 +92,7 @@ def clients(cluster, node):
 
 
 def watchers(cluster, node):
-    """`status --watch`, killed when it has shown something."""
+    """Starts `status --watch`, and kills it after its first output."""
     command = [cluster.program, "status", "--watch", "--config", node.config]
     watcher = subprocess.Popen(command, stdout=subprocess.PIPE, preexec_fn=die_with_parent)
     assert select.select([watcher.stdout], [], [], LONG)[0], "nothing is shown"
@@ -106,7 +107,7 @@ def settings(cluster, node):
 
 
 def leaders(cluster, node):
-    """The next one is a follower."""
+    """Hands the leadership over to a follower."""
     leader, to = cluster.leader(), cluster.followers()[0]
     good(leader.by_socket("/switchover?timeout=10s", "POST", {"to": to.name}, timeout=LONG))
 
@@ -116,7 +117,7 @@ def checks(cluster, node):
 
 
 def databases(cluster, node):
-    """Made and deleted in the mount."""
+    """Creates and deletes a database on the mount."""
     node.sql("short-lived.db", "CREATE TABLE t(x)")
     subprocess.run(["rm", node.db("short-lived.db")], check=True, timeout=LONG)
 
@@ -138,7 +139,7 @@ def rows(told):
 
 
 def held(node):
-    """What a node's process holds, its tables, and the folders where files lie for a while."""
+    """Counts the resources of a node's process, the rows of its tables, and its temporary files."""
     process = Path(f"/proc/{node.pid}")
     passing = [node.data / name for name in ("aside", "imports", "staged")]
     return {

@@ -1,6 +1,6 @@
-"""A cluster: its leader, its faults, and what must hold on all nodes together.
+"""The base class of clusters: finding the leader, injecting faults, and comparing the nodes.
 
-How the nodes are started is for the classes that build on this one: dev_cluster.py, supervised.py.
+The subclasses in dev_cluster.py and supervised.py decide how the nodes are started.
 """
 
 import os
@@ -30,9 +30,9 @@ SLOW_ELECTIONS = {
 
 
 class Cluster:
-    """Nodes in a folder. Killing and pausing is by signals to their processes."""
+    """A set of nodes in a directory. Signals to their processes kill and pause them."""
 
-    # All nodes are at one position within so many seconds after the last write.
+    # All nodes must reach the same position within this many seconds after the last write.
     SETTLED = 20
 
     def __init__(self, folder, nodes=()):
@@ -48,15 +48,15 @@ class Cluster:
         return [node for node in self.running() if node.is_primary()]
 
     def leading(self):
-        """The node that is primary at this moment, or None. While the leader changes two may say that
-        they are: then it is the one of the later term."""
+        """Returns the current primary, or None. During a failover two nodes may claim the role, and the one with the
+        later term counts."""
         primaries = self.primaries()
         if len(primaries) < 2:
             return primaries[0] if primaries else None
         return max(primaries, key=lambda node: (node.ask("/cluster")[1] or {}).get("term", 0))
 
     def leader(self, deadline=15):
-        """The node that is primary, as soon as there is one."""
+        """Waits for a primary, and returns it."""
         return wait_for(self.leading, deadline, "a primary")
 
     def followers(self):
@@ -66,7 +66,7 @@ class Cluster:
     # Faults
 
     def kill(self, node, how=signal.SIGKILL):
-        """SIGKILL, or SIGTERM for a clean stop. Returns when the process is gone."""
+        """Sends SIGKILL, or SIGTERM for a clean stop, and waits until the process has ended."""
         os.kill(node.pid, how)
         node.killed, node.paused = True, False
         wait_for(lambda: not node.is_alive(), 30, f"the end of {node}")
@@ -81,8 +81,8 @@ class Cluster:
             node.paused = False
 
     def outgrow_log(self, write):
-        """Calls `write` until the leader has purged entries that a node which is away needs. It keeps eight times
-        raft.log_purge_bytes for such a node, so that has to be 1MiB, and `write` has to write much."""
+        """Calls `write` until the leader has purged entries that an absent node needs. The leader keeps eight times
+        raft.log_purge_bytes for such a node, so that setting has to be 1MiB, and `write` has to write a lot."""
         leader, sizes = self.leader(), [0]
 
         def is_purged():
@@ -93,16 +93,16 @@ class Cluster:
 
         wait_for(is_purged, 90, "a purge of the log")
 
-    # What must be the same on all nodes
+    # Comparing the nodes
 
     def wait_ready(self, deadline=60):
-        """All nodes are ready, and one of them leads."""
+        """Waits until all nodes are ready and one of them leads."""
         wait_for(lambda: all(node.is_ready() for node in self.nodes), deadline, "all nodes ready")
         self.leader()
 
     def wait_caught_up(self, deadline=60):
-        """The leader knows that every member has its whole log. A node can be ready before its leader has heard
-        of that, and a switchover to it is refused until then."""
+        """Waits until the leader knows that every member has its whole log. A node can be ready before its leader
+        knows that, and a switchover to it is refused until then."""
 
         def sees_no_lag(node):
             code, members = node.ask("/members")
@@ -128,7 +128,7 @@ class Cluster:
         return wait_for(positions, deadline or self.SETTLED, what)
 
     def same(self, name, deadline=None):
-        """All nodes are at one position, the database is sound on each, and all readers see the same
+        """Asserts that all nodes have the same position and the same content, and that the database is intact
         (converges)."""
         self.settle(name, deadline)
         contents = {node.name: node.content(name) for node in self.running()}
@@ -136,7 +136,7 @@ class Cluster:
         self.settle(name, deadline)
 
     def check_log(self, name, writers):
-        """No acknowledged row is missing, no row came from nowhere, no increment was lost
+        """Asserts that no acknowledged row is missing, no refused row is present, and no increment was lost
         (no-lost-ack, one-history). Returns the number of rows."""
         self.same(name)
         rows = self.running()[0].sql(name, "SELECT who, k FROM log")
@@ -148,7 +148,7 @@ class Cluster:
         strange = {row for row in there if row[0] in {w.who for w in writers}}
         strange -= acknowledged | unknown
         assert not strange, f"{len(strange)} rows were refused and are there: {sorted(strange)[:5]}"
-        # In one statement: the last transaction of a dead leader may be committed between two.
+        # One statement reads both, because the last transaction of a dead leader could be committed between two.
         both = "SELECT n, (SELECT count(*) FROM log) FROM counter"
         ((count, counted),) = self.running()[0].sql(name, both)
         assert count == counted, f"the counter says {count}, there are {counted} rows"
@@ -156,7 +156,7 @@ class Cluster:
 
     @contextmanager
     def writing(self, name, *nodes, **options):
-        """Writers on these nodes until the end of the block, which begins when each has written."""
+        """Runs a writer on each of these nodes during the block. The block begins when each has written a row."""
         writers = []
         for number, node in enumerate(nodes):
             who = f"{node.name}.{number}.{time.time_ns()}"
@@ -175,14 +175,14 @@ class Cluster:
 
     @contextmanager
     def roving(self, name, log, pause=0):
-        """An application that follows the primary, until the end of the block."""
+        """Runs an application that writes on the current primary during the block."""
         rover = Rover(self.nodes, name, log, pause)
         try:
             yield rover
         finally:
             rover.stop()
 
-    # What must not be left behind
+    # Cleaning up
 
     def leftovers(self):
         """Mounts and processes of this cluster that are still there."""
@@ -190,7 +190,7 @@ class Cluster:
         return found + [f"process {pid}: {line}" for pid, line in processes_of(self.folder)]
 
     def clear(self):
-        """After a failure: ends by force what is left."""
+        """Kills the remaining processes and removes the remaining mounts after a failure."""
         for pid, _ in processes_of(self.folder):
             try:
                 os.kill(pid, signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""A Consul whose answers the test decides, as far as LiteFS asks one."""
+"""A fake Consul with the calls that LiteFS uses. Tests can override its responses."""
 
 import base64
 import json

@@ -1,4 +1,4 @@
-"""Keeps a daemon's mount while the next one starts, as systemd does by its file descriptor store (sd_notify(3),
+"""An fd store like systemd's, which keeps a daemon's mount open while the next daemon starts (sd_notify(3),
 sd_listen_fds(3))."""
 
 import os
@@ -7,7 +7,7 @@ import sys
 
 LARGEST = 64
 
-# Puts the descriptors where the next daemon looks for them, and becomes it.
+# Moves the descriptors to the numbers at which the next daemon expects them, and executes that daemon.
 HAND_OVER = """
 import fcntl, os, sys
 kept, command = [int(fd) for fd in sys.argv[1].split(",") if fd], sys.argv[2:]
@@ -28,7 +28,7 @@ class DescriptorStore:
         self.kept = []
 
     def listen(self):
-        """Takes what the daemon has sent by now."""
+        """Receives the messages and descriptors that the daemon has sent so far."""
         while True:
             try:
                 message, descriptors, _, _ = socket.recv_fds(self.socket, 4096, LARGEST)
@@ -40,12 +40,12 @@ class DescriptorStore:
             self.kept += descriptors
 
     def forget(self):
-        """Applications need not wait any longer."""
+        """Closes the stored descriptors, so that applications stop waiting for the mount."""
         while self.kept:
             os.close(self.kept.pop())
 
     def inside(self):
-        """What runs the next daemon: a command before its own, and the options of its process."""
+        """Returns the command prefix and the process options that pass the stored descriptors to the next daemon."""
         self.listen()
         environment = {**os.environ, "NOTIFY_SOCKET": str(self.path), "FDSTORE": str(LARGEST)}
         kept = ",".join(map(str, self.kept))

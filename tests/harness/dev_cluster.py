@@ -1,4 +1,4 @@
-"""A cluster by `litefs-py dev`, which sets up the nodes in a folder and runs them."""
+"""A cluster that `litefs-py dev` sets up in a directory and runs."""
 
 import contextlib
 import json
@@ -16,9 +16,9 @@ class DevCluster(Cluster):
     node_type = Node
 
     def __init__(self, folder, nodes=3, program=None, settings=None, user=None, flat=False):
-        """`settings`: lines of each node's configuration to replace before the first start.
-        `user`: number of the user and group that run it, instead of root.
-        `flat`: the mount takes only databases (`--flat`), which is not the default."""
+        """`settings` maps lines of each node's configuration to their replacements, before the first start. `user`
+        is the uid and gid that run the cluster instead of root. With `flat`, the mount takes only databases
+        (`--flat`)."""
         super().__init__(folder)
         self.count, self.program = nodes, Path(program or PROGRAM)
         self.settings, self.dev = settings or {}, None
@@ -65,7 +65,7 @@ class DevCluster(Cluster):
         return self
 
     def told(self):
-        """What `litefs-py dev` says of its nodes."""
+        """Returns what `litefs-py dev` reports about its nodes."""
         return json.loads((self.folder / "ready.json").read_text())["nodes"]
 
     def configure(self, settings):
@@ -77,7 +77,7 @@ class DevCluster(Cluster):
             config.write_text(text)
 
     def stop(self):
-        """Stops all nodes, as Ctrl-C does; the exit code of `litefs-py dev`."""
+        """Stops all nodes, as Ctrl-C does. Returns the exit code of `litefs-py dev`."""
         for node in self.nodes:
             self.resume(node)
         if self.dev is None:
@@ -103,19 +103,19 @@ class DevCluster(Cluster):
     # One node
 
     def restart(self, node, deadline=60):
-        """Stops it in order if it still runs, starts it, and waits until it is ready."""
+        """Stops the node cleanly if it still runs, starts it, and waits until it is ready."""
         self.resume(node)
         self.command("dev", "--dir", self.folder, "restart", node.name, deadline=deadline)
         self.has_restarted(node)
 
     def has_restarted(self, node):
-        """To be called when the command has ended."""
+        """Call this when the restart command has ended."""
         node.pid = next(told["pid"] for told in self.told() if told["name"] == node.name)
         node.killed = False
 
     def next_pid(self, node):
-        """The process that follows `node.pid`, also while it does not serve yet; None if there is none.
-        Keep the result: the process has no command line while it calls exec, and is not found then."""
+        """Returns the process that replaces `node.pid`, even before it serves, or None. Keep the result, because a
+        process has no command line while it calls exec, and cannot be found then."""
         children = Path(f"/proc/{self.dev.pid}/task/{self.dev.pid}/children").read_text()
         for pid in reversed(children.split()):
             with contextlib.suppress(OSError):
@@ -125,7 +125,7 @@ class DevCluster(Cluster):
         return None
 
     def restarting(self, node):
-        """A restart that is not waited for: it ends when the node is ready."""
+        """Starts a restart without waiting. The returned process ends when the node is ready."""
         return subprocess.Popen(
             [self.program, "dev", "--dir", self.folder, "restart", node.name],
             stdout=subprocess.DEVNULL,
@@ -133,7 +133,7 @@ class DevCluster(Cluster):
         )
 
     def heal(self, deadline=60):
-        """All nodes run and are ready, and one leads and knows that the others have caught up."""
+        """Brings all nodes back, and waits until they are ready and the leader knows that they have caught up."""
         for node in self.nodes:
             self.resume(node)
         for node in self.nodes:

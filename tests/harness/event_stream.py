@@ -1,4 +1,4 @@
-"""The events of a cluster, by a stream or a webhook, and whether any is missing or out of order."""
+"""Receives a cluster's events from a stream or a webhook, and detects missing or reordered ones."""
 
 import http.client
 import itertools
@@ -14,7 +14,7 @@ from harness.processes import wait_for, wait_until
 
 
 class Follower:
-    """Takes events in, and keeps the positions that they lead to."""
+    """Consumes events, and tracks the resulting position of each database."""
 
     def __init__(self):
         self.events, self.wrong = [], []
@@ -52,7 +52,7 @@ class Follower:
         return [event for event in list(self.events) if event["type"] == kind]
 
     def problems(self, positions, seconds=30):
-        """What was wrong since the last call, once the databases are at these positions."""
+        """Waits until the databases are at these positions, and returns the problems found since the last call."""
 
         def reached():
             now = dict(self.positions)
@@ -65,7 +65,7 @@ class Follower:
 
 
 class Subscriber(Follower):
-    """Reads `/events` in a thread. When a stream ends, it goes on at the next of its nodes."""
+    """Reads `/events` in a thread. When a stream ends, it continues at the next of its nodes."""
 
     def __init__(self, nodes, seconds_per_node=float("inf"), **query):
         """Returns when it has its first event."""
@@ -111,7 +111,8 @@ class Subscriber(Follower):
 
 
 class Receiver(Follower):
-    """A webhook of these nodes. `answer()` may block, and gives the code; only a 200 takes the events."""
+    """A webhook receiver for these nodes. `answer()` may block, and returns the status code. Only 200 accepts the
+    events."""
 
     numbers = itertools.count()
 

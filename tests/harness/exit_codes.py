@@ -1,4 +1,4 @@
-"""What litefs-py ends with (sysexits(3))."""
+"""The exit codes of litefs-py (sysexits(3))."""
 
 USAGE, DATA, NO_INPUT, UNAVAILABLE, SOFTWARE = 64, 65, 66, 69, 70
 CANNOT_CREATE, IO, TRY_AGAIN, NO_PERMISSION, CONFIG = 73, 74, 75, 77, 78

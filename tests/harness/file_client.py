@@ -21,7 +21,7 @@ def write(path, content, mode="w"):
 
 
 def listing(top=".", times=False):
-    """All that must be the same of two folders."""
+    """Describes a directory by everything that must be equal between two copies of it."""
     found = {}
     for path in Path(top).rglob("*"):
         shown = path.lstat()

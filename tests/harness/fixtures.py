@@ -24,7 +24,7 @@ def pytest_collection_modifyitems(items):
 
 @contextmanager
 def taking_down():
-    """A list for clusters, which are stopped at the end. Nothing of them may be left behind."""
+    """Yields a list of clusters, and stops them at the end. They must leave no mount or process behind."""
     clusters, problems = [], []
     yield clusters
     for cluster in clusters:
@@ -61,7 +61,7 @@ def make_cluster(request, tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def settings():
-    """Lines of the nodes' configuration to replace; a file of tests may have a fixture of its own."""
+    """The lines to replace in the nodes' configuration. A test file may override this fixture."""
     return {}
 
 
@@ -72,14 +72,14 @@ def shared_cluster(make_cluster, settings):
 
 @pytest.fixture
 def cluster(shared_cluster):
-    """Three nodes; healthy before each test, healed after it."""
+    """A cluster of three nodes that is healed before and after each test."""
     shared_cluster.heal()
     yield shared_cluster
     shared_cluster.heal()
 
 
 def database_name(request):
-    """Of this test's own, so that tests on one cluster do not meet."""
+    """Returns a database name that is unique to this test, because tests share a cluster."""
     return f"{request.node.name.translate(str.maketrans('[]/ ', '----'))}.db"
 
 

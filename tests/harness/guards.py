@@ -8,15 +8,24 @@ import sys
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
-from harness.processes import LONG, PATIENCE, children, end_process, free_port, run, spawn, wait_for
+from harness.processes import (
+    LONG,
+    TIMEOUT_FACTOR,
+    children,
+    end_process,
+    free_port,
+    run,
+    spawn,
+    wait_for,
+)
 from harness.programs import PROGRAM
 
 COUNTER = [sys.executable, "-S", Path(__file__).with_name("counter.py")]
-# For tests that are not about a grant that runs out. It does not, however busy the machine is.
+# For tests that are not about an expiring grant. This lease does not expire, however busy the machine is.
 LONG_LEASE = ["--lease", "2m"]
 
 
-def get(host, port, path="/", timeout=LONG * PATIENCE):
+def get(host, port, path="/", timeout=LONG * TIMEOUT_FACTOR):
     """The application's answer, over a new connection."""
     with closing(http.client.HTTPConnection(host, port, timeout=timeout)) as connection:
         connection.request("GET", path)
@@ -56,7 +65,7 @@ class Guard:
         return self
 
     def refusal(self):
-        """The one line with which it refuses to start."""
+        """Returns the line of error output with which the guard refuses to start."""
         done = run(*self.arguments(), check=False)
         assert done.returncode >= 64 and not done.stdout, done
         (line,) = done.stderr.splitlines()
@@ -73,7 +82,7 @@ class Guard:
         return get("127.0.0.1", self.port, path)
 
     def kill(self, with_watchdog=False):
-        # A stopped guard does not notice the end of its watchdog, and the other way round.
+        # A stopped guard does not notice the end of its watchdog, nor a stopped watchdog that of its guard.
         pids = [self.process.pid, *(children(self.process.pid) if with_watchdog else ())]
         for how in (signal.SIGSTOP, signal.SIGKILL):
             for pid in pids:
@@ -81,7 +90,7 @@ class Guard:
         end_process(self.process)
 
     def stop(self):
-        """Its exit code."""
+        """Stops the guard, and returns its exit code."""
         if self.process is None:
             return None
         with suppress(ProcessLookupError):
@@ -91,7 +100,8 @@ class Guard:
 
 
 def status_of(node, name):
-    """The application as this node has it. It is empty if the node does not answer, or does not know the name."""
+    """Returns this node's status of the application. It is empty if the node does not answer or does not know the
+    name."""
     code, status = node.ask(f"/applications/{name}")
     return status if code == 200 else {}
 
@@ -111,7 +121,7 @@ def wait_for_state(node, name, state, /, deadline=LONG, **more):
 
 @contextmanager
 def running(node, name):
-    """An application that does nothing runs on this node, and is forgotten afterwards."""
+    """Runs an idle application on this node during the block, and removes it from the cluster afterwards."""
     guard = Guard(node, name, *LONG_LEASE, ports=(None, None), command=["sleep", "600"])
     try:
         guard.start()

@@ -34,7 +34,7 @@ _host_network = None
 
 
 def why_not(program):
-    """Why a run cannot be made on this machine, or None."""
+    """Returns the reason why this machine cannot run the tests, or None."""
     return why_no_cluster(program, ["ip", "nft", "nsenter", "openssl", "sqlite3"])
 
 
@@ -51,8 +51,7 @@ def mount(source, target, kind, flags=0, data=None):
 
 
 def end_mount(target):
-    """By force: a process that waits for what is mounted there gets an error. Does nothing if there is
-    no mount."""
+    """Removes a mount by force, so that processes that wait for it get an error. Does nothing if there is no mount."""
     LIBC.umount2(str(target).encode(), MNT_FORCE | MNT_DETACH)
 
 
@@ -106,8 +105,8 @@ def host_network():
 
 @contextmanager
 def installing(folder):
-    """For a block that downloads or builds something into `folder`. It has the machine's network, and tests that
-    need the same folder at the same time wait for it."""
+    """Wraps a download or a build into `folder`. The block has the machine's network, and other tests that need the
+    same directory wait for it."""
     folder.parent.mkdir(parents=True, exist_ok=True)
     with open(f"{folder}.lock", "w") as lock, host_network():
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -115,8 +114,8 @@ def installing(folder):
 
 
 def enter():
-    """Goes on as the first process of new namespaces. The calling process waits for it, hands it the
-    signals that it gets, and ends with its exit code."""
+    """Continues as the first process of new namespaces. The calling process waits for that one, forwards signals to
+    it, and exits with its exit code."""
     reset_inherited_state()
     call("unshare", CLONE_NEWNS | CLONE_NEWPID | CLONE_NEWNET)
     sys.stdout.flush()

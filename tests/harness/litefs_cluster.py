@@ -1,4 +1,4 @@
-"""Nodes with `engine: litefs`, each with an unmodified LiteFS beneath its daemon."""
+"""Nodes with `engine: litefs`. Each daemon runs an unmodified LiteFS."""
 
 import http.client
 import json
@@ -25,7 +25,7 @@ def litefs_request(port, path, method="GET", headers=None, body=None, timeout=5.
 
 
 def litefs_json(port, path, timeout=5.0):
-    """An answer of LiteFS in JSON; {} when it does not answer."""
+    """Returns a JSON response of LiteFS, or {} if it does not answer."""
     try:
         return json.loads(litefs_request(port, path, timeout=timeout)[2])
     except (OSError, http.client.HTTPException, ValueError):
@@ -33,8 +33,8 @@ def litefs_json(port, path, timeout=5.0):
 
 
 def litefs_pid(data):
-    """Of the LiteFS beneath a node with this data folder, as its guard wrote it down; None while it
-    does not run."""
+    """Returns the pid of the node's LiteFS, as its guard recorded it in this data directory, or None if it is not
+    running."""
     try:
         pid, started = (data / "litefs-daemon/pid").read_text().split()
         stat = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].split()
@@ -58,7 +58,7 @@ class LitefsNode(Node):
         return litefs_json(self.port, "/info")
 
     def position(self, name):
-        """As its LiteFS has it at this moment; the daemon looks four times a second."""
+        """Returns the current position from LiteFS itself. The daemon polls that only four times a second."""
         told = litefs_json(self.port, "/debug/vars").get("store", {}).get("dbs", {}).get(name)
         return told and f"{told['txid']}/{told['checksum']}"
 
@@ -79,7 +79,7 @@ class LitefsCluster(DevCluster):
         self.binary = litefs
 
     def spawn(self, env=os.environ):
-        """`litefs-py dev` looks for `litefs` on PATH; ours may have another name."""
+        """`litefs-py dev` looks for `litefs` on PATH, but the program under test may have another name."""
         link = self.folder.parent / "bin" / "litefs"
         link.parent.mkdir(exist_ok=True)
         if not link.exists():
@@ -89,7 +89,7 @@ class LitefsCluster(DevCluster):
         super().spawn("--engine", "litefs", env=environment)
 
     def create(self, name, *statements):
-        """On the primary, in WAL mode; returns when every node has it."""
+        """Creates a database in WAL mode on the primary, and waits until every node has it."""
         self.write(name, "PRAGMA journal_mode = wal")
         super().create(name, *statements)
 
@@ -97,7 +97,7 @@ class LitefsCluster(DevCluster):
         return [other for other in self.nodes if other is not node]
 
     def write(self, name, statement, deadline=20):
-        """On whichever node is primary, as soon as one is."""
+        """Waits for a primary, and writes there."""
 
         def written():
             try:
@@ -112,8 +112,8 @@ class LitefsCluster(DevCluster):
         os.kill(node.litefs_pid(), signal.SIGKILL)
 
     def litefs_killed(self, rover, rounds):
-        """Kills the primary's LiteFS again and again beneath an application, which writes again each
-        time; yields the moments."""
+        """Repeatedly kills the primary's LiteFS while an application writes, and waits each time until it writes
+        again. Yields the time of each kill."""
         for _ in range(rounds):
             rover.wrote(time.time())
             leader = self.leader()

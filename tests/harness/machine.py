@@ -13,14 +13,14 @@ from harness.processes import LONG, end_process, free_port, run, unmount_below, 
 
 
 class Machine(Daemon):
-    """One node, by its own commands."""
+    """One node that is managed with the operator's commands."""
 
     def __init__(self, folder, name, program):
         self.api_port = free_port()
         super().__init__(Path(folder) / name, f"http://127.0.0.1:{self.api_port}")
         self.folder.mkdir()
         self.program, self.mesh = program, f"127.0.0.1:{free_port()}"
-        # For its programs, besides what all have.
+        # Additional environment variables for the programs of this machine.
         self.environment = {}
 
     def cli(self, *arguments, check=False, deadline=LONG):
@@ -28,7 +28,7 @@ class Machine(Daemon):
         return run(self.program, *arguments, check=check, deadline=deadline, env=environment)
 
     def ask_cli(self, *arguments, check=True):
-        """A command that asks this node."""
+        """Runs a command of the program against this node."""
         return self.cli(*arguments, "--config", self.config, check=check)
 
     def answer(self, *arguments):
@@ -45,7 +45,7 @@ class Machine(Daemon):
         return self.configure(**settings)
 
     def join(self, token, *servers, check=False, replace=False, **settings):
-        """`servers`: machines, or addresses."""
+        """`servers` may be machines or addresses."""
         asked = [getattr(server, "mesh", server) for server in servers]
         command = ["join", token, "--server", ",".join(asked), *self.place()]
         done = self.cli(*command, *(["--replace"] if replace else []), check=check)
@@ -54,14 +54,15 @@ class Machine(Daemon):
         return done
 
     def become_member(self, first, **settings):
-        """Joins by a new token of another machine, starts, and returns when it votes; what `join` said."""
+        """Joins with a new token from another machine, starts, and waits until it is a voter. Returns the result of
+        `join`."""
         joined = self.join(token(first), first, check=True, **settings)
         self.start()
         wait_for(lambda: first.members().get(self.name) == "voter", 30, f"{self.name} to vote")
         return joined
 
     def configure(self, **settings):
-        """What keeps nodes on one machine apart, slow elections, and lines to add beneath a key."""
+        """Configures what separates the nodes on one machine, slow elections, and additional lines below a key."""
         text = self.config.read_text()
         timers = [f"{key}: {value}" for key, value in SLOW_ELECTIONS.items()]
         settings = {
@@ -80,7 +81,7 @@ class Machine(Daemon):
         return self
 
     def start(self, ready=True):
-        """`ready`: returns when it serves."""
+        """With `ready`, it waits until the node serves."""
         self.spawn(self.program, env={**os.environ, **self.environment})
         if ready:
             wait_for(self.serves, 60, f"{self.name} to serve: {self.log()[-2000:]}")
@@ -91,7 +92,7 @@ class Machine(Daemon):
         return self.is_ready()
 
     def ends(self, deadline=30):
-        """Waits until it ends by itself; the exit code."""
+        """Waits until the node exits by itself, and returns its exit code."""
         wait_for(lambda: not self.is_alive(), deadline, f"the end of {self.name}")
         self.killed = True
         return self.process.returncode
@@ -100,7 +101,7 @@ class Machine(Daemon):
         return run("sqlite3", self.db(name), statement, check=False)
 
     def clear(self):
-        """After a failure: ends by force what is left."""
+        """Removes by force whatever is left after a failure."""
         if self.is_alive():
             self.process.kill()
             end_process(self.process, 60)
@@ -109,7 +110,7 @@ class Machine(Daemon):
 
 @contextmanager
 def taken_down(made):
-    """Stops the machines that the list has at the end, in order, and clears them if that fails."""
+    """Stops the machines in the list at the end of the block, and clears them if a clean stop fails."""
     try:
         yield made
     finally:
@@ -122,7 +123,7 @@ def taken_down(made):
 
 
 def leader_of(machines):
-    """The one that is primary, as soon as there is one."""
+    """Waits until one of the machines is the primary, and returns it."""
 
     def primaries():
         return [one for one in machines if not one.killed and one.is_primary()]
@@ -131,7 +132,7 @@ def leader_of(machines):
 
 
 def token(machine, *options):
-    """A new one. While there is no leader the command says so, and is given again."""
+    """Creates a join token. The command is retried while there is no leader."""
 
     def made():
         done = machine.ask_cli("token", "create", *options, check=False)

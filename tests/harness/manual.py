@@ -1,4 +1,4 @@
-"""The commands of README.md and docs/, as they stand there: blocks of code, and lines of code within the text."""
+"""Extracts the commands from README.md and docs/: code blocks and inline code."""
 
 import re
 import textwrap
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from harness import ROOT
 
 PAGES = ["README.md", *sorted(f"docs/{path.name}" for path in (ROOT / "docs").glob("*.md"))]
-# `<!-- on n2 -->` before a block says whose commands they are.
+# `<!-- on n2 -->` before a block names the machine that runs it.
 MARK = re.compile(r"<!-- \w+ (n\d) -->")
 FENCED = re.compile(r"(?ms)^ *```.*?^ *```$")
 INLINE = re.compile(r"(?<!`)`([^`\n]+(?:\n[^`\n]+)?)`(?!`)")
@@ -19,7 +19,7 @@ class Block:
     line: int
     language: str
     text: str
-    # Of the three machines; none if nothing says so.
+    # One of the three machines, or None if the page names none.
     machine: str | None = None
 
     def __str__(self):
@@ -27,7 +27,7 @@ class Block:
 
 
 def blocks(page):
-    """All that is fenced or indented."""
+    """Finds all fenced and indented blocks."""
     lines = (ROOT / page).read_text().splitlines()
     found, at, mark = [], 0, None
     while at < len(lines):
@@ -52,7 +52,7 @@ def blocks(page):
 
 
 def inline(page):
-    """(line, code) of what stands in backticks within the text, and each line of commands in blocks."""
+    """Finds (line, code) for inline code, and for each command line in a block."""
     text = (ROOT / page).read_text()
     plain = FENCED.sub(lambda fence: "\n" * fence[0].count("\n"), text)
     for code in INLINE.finditer(plain):

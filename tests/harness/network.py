@@ -1,7 +1,7 @@
-"""Machines' networks on this machine: a network namespace for each name, and a switch that joins them.
+"""Simulates the network of several machines: a network namespace for each, and a switch that connects them.
 
-The switch is a bridge in a namespace of its own, so this machine's network is not touched. Mounts are
-seen by all, since only the network is apart.
+The switch is a bridge in a namespace of its own, so this machine's network is not touched. All of them see the same
+mounts, because only the network is separate.
 """
 
 import ctypes
@@ -16,7 +16,7 @@ SWITCH = "hub"
 
 class Network:
     def __init__(self, names, prefix="", subnet="10.77.0"):
-        """`prefix`: of the namespaces' names, where others may have the same."""
+        """`prefix` keeps the names of the namespaces apart from those of other networks."""
         self.names, self.prefix, self.subnet = list(names), prefix, subnet
 
     def namespace(self, name):
@@ -47,13 +47,13 @@ class Network:
                 run("ip", "netns", "del", self.namespace(name), check=False)
 
     def inside(self, name):
-        """The beginning of a command that runs in this namespace. Not `ip netns exec`, which hides the
-        mounts that are made within."""
+        """Returns a command prefix that enters this namespace. It avoids `ip netns exec`, which hides the mounts
+        that are made inside."""
         return ["nsenter", f"--net=/run/netns/{self.namespace(name)}"]
 
     def call_inside(self, name, action):
-        """What `action` returns when a thread in this namespace calls it. A socket belongs to the
-        namespace in which it is made."""
+        """Calls `action` in a thread in this namespace, and returns the result. A socket belongs to the namespace in
+        which it was created."""
         answer = []
 
         def work():

@@ -1,4 +1,4 @@
-"""One node, as its API, its mount and its process show it."""
+"""Access to one node through its API, its mount and its process."""
 
 import http.client
 import os
@@ -12,10 +12,10 @@ from harness.processes import LONG, end_process, is_alive, spawn
 
 
 class Node:
-    """A node in a folder. Its process changes with each start, the rest stays."""
+    """A node in a directory. The object stays the same when the node's process is restarted."""
 
     def __init__(self, folder, api=None, pid=None):
-        """`api`: the URL of its HTTP API; without one, it is asked through its Unix socket."""
+        """`api` is the URL of the HTTP API. Without it, requests use the Unix socket."""
         self.folder, self.api, self.pid = Path(folder), api, pid
         self.name = self.folder.name
         self.config, self.socket = self.folder / "config.yml", self.folder / "api.sock"
@@ -34,11 +34,12 @@ class Node:
         return http.client.HTTPConnection(self.api.split("//")[1], timeout=timeout)
 
     def ask(self, path, method="GET", timeout=2.0):
-        """(status code, JSON or text); (0, None) when nobody answers."""
+        """Returns the status code and the JSON or text, or (0, None) if the node does not answer."""
         return try_request(self.connection(timeout), path, method)
 
     def by_socket(self, path, method="GET", body=None, timeout=10.0):
-        """The same through the Unix socket, which needs no token; an error when nobody answers."""
+        """Works like `ask`, but uses the Unix socket, which needs no token. Raises an error if the node does not
+        answer."""
         return request(UnixConnection(self.socket, timeout), path, method, body)
 
     @contextmanager
@@ -86,7 +87,7 @@ class Node:
         return Client(self.db(name), timeout)
 
     def sql(self, name, *statements, timeout=BUSY, deadline=LONG):
-        """Runs them on a connection of their own; the rows of the last."""
+        """Runs the statements on a new connection, and returns the rows of the last one."""
         with self.client(name, timeout) as client:
             for statement in statements:
                 rows = client.run(statement, deadline=deadline)
@@ -94,7 +95,7 @@ class Node:
             return rows
 
     def content(self, name):
-        """A hash of all that a reader sees here. The database must be sound."""
+        """Returns a hash of everything that a reader sees on this node. The database must pass its integrity check."""
         return content(self.db(name))
 
     # The process
@@ -106,23 +107,23 @@ class Node:
         return (self.folder / "log").read_text(errors="replace")
 
     def memory_field(self, name):
-        """Bytes, from /proc/PID/status."""
+        """Returns a field of /proc/PID/status, in bytes."""
         status = Path(f"/proc/{self.pid}/status").read_text()
         return int(status.split(f"{name}:")[1].split()[0]) * 1024
 
     def resident(self):
-        """Memory, bytes."""
+        """Returns the resident memory in bytes."""
         return self.memory_field("VmRSS")
 
     def most_resident(self):
-        """The most memory that it ever had, bytes."""
+        """Returns the peak resident memory in bytes."""
         return self.memory_field("VmHWM")
 
     def open_files(self):
         return len(os.listdir(f"/proc/{self.pid}/fd"))
 
     def cpu(self):
-        """Processor time so far, seconds."""
+        """Returns the processor time so far, in seconds."""
         return cpu_seconds(self.pid)
 
 
@@ -138,7 +139,7 @@ class Daemon(Node):
     process = None
 
     def spawn(self, program, inside=(), **options):
-        """Returns at once. `inside`: a command that runs it elsewhere, such as `nsenter`."""
+        """Starts the daemon without waiting. `inside` is a command prefix, such as `nsenter`."""
         command = [*inside, program, "node", "--config", self.config]
         self.process = spawn(*command, log=self.folder / "log", **options)
         self.pid, self.killed, self.paused = self.process.pid, False, False
@@ -147,7 +148,7 @@ class Daemon(Node):
         return self.process is not None and self.process.poll() is None
 
     def stop(self, how=signal.SIGTERM, deadline=60):
-        """The exit code; None if it was never started."""
+        """Stops the daemon and returns its exit code, or None if it was never started."""
         if self.process is None:
             return None
         if self.is_alive():

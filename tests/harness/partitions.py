@@ -1,7 +1,7 @@
-"""A network that can be cut, and can lose packets, by nft rules in each node's namespace.
+"""Network partitions and packet loss, made with nft rules in each node's namespace.
 
-A cut is directed: `(a, b)` means that what a sends does not arrive at b. It is dropped where it
-arrives, without an answer, as a broken switch would.
+A cut is directed: `(a, b)` means that what a sends does not reach b. The receiver drops it silently, as a broken
+switch would.
 """
 
 from harness.network import Network
@@ -35,7 +35,7 @@ class PartitionedNetwork(Network):
             run(*self.inside(name), "nft", RULES)
 
     def fill(self, name, which, others):
-        """These others, and no more, are in a set of this node's rules."""
+        """Replaces the content of a set in this node's rules with these other nodes."""
         orders = f"flush set inet torture {which}\n"
         if others:
             addresses = ", ".join(self.address(other) for other in sorted(others))
@@ -43,7 +43,7 @@ class PartitionedNetwork(Network):
         run(*self.inside(name), "nft", orders)
 
     def cut(self, cuts):
-        """These are cut, and no others."""
+        """Cuts exactly these links, and restores all others."""
         cuts = set(cuts)
         for name in self.names:
             before = {a for a, b in self.cuts if b == name}
@@ -56,12 +56,12 @@ class PartitionedNetwork(Network):
         self.cut(())
 
     def lose(self, names):
-        """A quarter of what arrives at these nodes is lost."""
+        """Drops a quarter of the packets that arrive at these nodes."""
         for name in self.names:
             others = {other for other in self.names if other != name}
             self.fill(name, "lossy", others if name in names else ())
 
 
 def between(ones, others):
-    """Both ways, between each of the ones and each of the others."""
+    """Returns the links between the two groups of nodes, in both directions."""
     return {(a, b) for a in ones for b in others} | {(b, a) for a in ones for b in others}

@@ -1,6 +1,7 @@
-"""Three machines on this one, where the program has its default paths: for commands as they stand in the manual.
+"""Simulates three machines on which the program has its default paths, so that the manual's commands run unchanged.
 
-Each has folders and a network of its own, in namespaces."""
+Namespaces give each machine its own directories and network.
+"""
 
 import os
 import shutil
@@ -63,12 +64,12 @@ class Place:
         return ["nsenter", "-t", str(self.holder.pid), "-m", "-n", *command]
 
     def sh(self, text, deadline=60):
-        """In an empty folder outside the checkout."""
+        """Runs shell commands in an empty directory outside the checkout."""
         command = f"cd {self.folder}/work\n{text}"
         return run(*self.command("sh", "-ec", command), deadline=deadline)
 
     def begin(self, text):
-        """Starts what runs until it is ended."""
+        """Starts a command that runs until it is stopped."""
         script = f"cd {self.folder}/work; exec {text.strip()}"
         return spawn(*self.command("sh", "-ec", script), log=self.folder / "log")
 
@@ -87,7 +88,7 @@ class Place:
         return run(*asked, check=False).stdout == "200"
 
     def stop(self):
-        """The exit code."""
+        """Stops the node, and returns its exit code."""
         node, self.node = self.node, None
         if node is None:
             return 0
@@ -114,7 +115,7 @@ class Place:
 
 @contextmanager
 def three_places(folder):
-    """{name: place}; gone at the end, with all that was made for them."""
+    """Yields the machines by name, and removes them and their network at the end."""
     if os.geteuid() != 0 or not shutil.which("curl"):
         pytest.skip("needs root and curl")
     network = Network(["n1", "n2", "n3"], f"places-{os.getpid()}-", "10.0.0")

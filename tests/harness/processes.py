@@ -1,8 +1,8 @@
 """Processes and deadlines.
 
-The tests' own process never touches a mount: a daemon that hangs would hang it too, beyond any time
-limit. Other processes do, and every wait for them has a deadline. When it passes, `Hung` is raised:
-that is a broken promise (bounded-answer), not a slow machine.
+The tests' own process never touches a mount, because a hanging daemon would hang it too, beyond any time limit.
+Other processes do, and every wait for them has a deadline. A missed deadline raises `Hung`, and counts as a broken
+promise (bounded-answer) rather than a slow machine.
 """
 
 import ctypes
@@ -14,11 +14,11 @@ import subprocess
 import time
 from pathlib import Path
 
-# Longer than any operation may take, seconds: commit_timeout is 15 s by default.
+# No operation may take this many seconds. commit_timeout is 15 s by default.
 LONG = 30.0
 # Deadlines are written for a machine that runs one test at a time, and are multiplied by this. `make test` and
 # `make verify` set it, because they run several. A test that passes is not slower for it.
-PATIENCE = float(os.environ.get("LITEFS_PY_PATIENCE", "1"))
+TIMEOUT_FACTOR = float(os.environ.get("LITEFS_PY_TIMEOUT_FACTOR", "1"))
 
 
 class Hung(Exception):
@@ -26,7 +26,7 @@ class Hung(Exception):
 
 
 def wait_until(condition, seconds, pause=0.01):
-    """What `condition` returns, as soon as it is true; its last answer if it is not in time."""
+    """Polls `condition`, and returns its first true result, or its last result at the deadline."""
     end = time.monotonic() + seconds
     while not (result := condition()) and time.monotonic() <= end:
         time.sleep(pause)
@@ -34,15 +34,14 @@ def wait_until(condition, seconds, pause=0.01):
 
 
 def wait_for(condition, deadline=10.0, what=""):
-    """What `condition` returns, as soon as it is true. Fails if it is not in time."""
-    if result := wait_until(condition, deadline * PATIENCE):
+    """Polls `condition`, and returns its first true result. Fails at the deadline."""
+    if result := wait_until(condition, deadline * TIMEOUT_FACTOR):
         return result
     raise AssertionError(f"not within {deadline} s: {what or condition.__doc__ or condition}")
 
 
 def die_with_parent(how=signal.SIGTERM):
-    """For a child process: it gets this signal when the process that started it ends
-    (PR_SET_PDEATHSIG)."""
+    """Makes the calling child process get this signal when its parent ends (PR_SET_PDEATHSIG)."""
     ctypes.CDLL(None).prctl(1, how)
 
 
@@ -58,7 +57,7 @@ def run(*command, deadline=LONG, check=True, **options):
         **options,
     )
     try:
-        out, err = process.communicate(timeout=deadline * PATIENCE)
+        out, err = process.communicate(timeout=deadline * TIMEOUT_FACTOR)
     except subprocess.TimeoutExpired:
         process.kill()
         raise Hung(f"{command} gave no answer in {deadline} s") from None
@@ -72,7 +71,7 @@ def run(*command, deadline=LONG, check=True, **options):
 
 
 def spawn(*command, log, **options):
-    """Starts a program that goes on beside the tests, and adds its output to the file `log`."""
+    """Starts a program in the background, and appends its output to the file `log`."""
     with open(log, "a") as output:
         return subprocess.Popen(
             [str(part) for part in command],
@@ -84,9 +83,9 @@ def spawn(*command, log, **options):
 
 
 def end_process(process, deadline=LONG):
-    """Waits until it has ended; its exit code."""
+    """Waits until the process has ended, and returns its exit code."""
     try:
-        return process.wait(deadline * PATIENCE)
+        return process.wait(deadline * TIMEOUT_FACTOR)
     except subprocess.TimeoutExpired:
         process.kill()
         raise Hung(f"process {process.pid} does not end: it waits for the mount") from None
@@ -118,7 +117,7 @@ def cpu_seconds_of_tree(pid):
 
 
 def processes_of(folder):
-    """(pid, command line) of each process that names a path of this folder there."""
+    """Finds the pid and command line of each process that has a path of this directory in its command line."""
     found = []
     for entry in Path("/proc").iterdir():
         if not entry.name.isdigit() or int(entry.name) == os.getpid():
@@ -139,13 +138,13 @@ def mounts_below(folder):
 
 
 def unmount_below(folder):
-    """By force, for what a dead daemon has left."""
+    """Removes by force the mounts that a dead daemon has left."""
     for path in reversed(mounts_below(folder)):
         subprocess.run(["umount", "-l", path], check=False, timeout=30)
 
 
 def free_port():
-    """Below the ports that the kernel gives to outgoing connections."""
+    """Returns a free port below the range that the kernel uses for outgoing connections."""
     while True:
         port = random.randrange(15_000, 32_000)
         with socket.socket() as one:

@@ -15,12 +15,12 @@ POCKETBASE = "github.com/pocketbase/pocketbase/examples/base@v0.30.0"
 
 
 def fastest_build():
-    """The release build, or else the debug build: for what is measured or shown."""
+    """Returns the release build, or else the debug build, for benchmarks and the demo."""
     return next((path for path in BUILDS.values() if path.exists()), BUILDS["debug"])
 
 
 def newest_build():
-    """LITEFS_PY, or the build that was made last: a release is faster, but an old one proves nothing."""
+    """Returns LITEFS_PY, or else the newest build. A release build is faster, but an outdated one proves nothing."""
     if path := os.environ.get("LITEFS_PY"):
         return Path(path)
     built = [path for path in BUILDS.values() if path.exists()]
@@ -28,7 +28,7 @@ def newest_build():
 
 
 def why_no_cluster(program=PROGRAM, tools=()):
-    """Why this machine cannot run nodes, or None. `tools`: other programs that are needed."""
+    """Returns the reason why this machine cannot run nodes, or None. `tools` are other programs that are needed."""
     if os.geteuid() != 0:
         return "must be root, to mount and to clear what is left behind"
     if not Path("/dev/fuse").exists():
@@ -42,8 +42,7 @@ def why_no_cluster(program=PROGRAM, tools=()):
 
 
 def find_litefs():
-    """(path, None) of the LiteFS that LITEFS_PY_TEST_LITEFS names, or of the one on PATH; without one,
-    (None, reason)."""
+    """Returns (path, None) for the LiteFS in LITEFS_PY_TEST_LITEFS or on PATH, or (None, reason) if there is none."""
     named = os.environ.get("LITEFS_PY_TEST_LITEFS")
     folders = [Path(folder) / "litefs" for folder in os.get_exec_path() if folder]
     for path in [Path(named)] if named else folders:
@@ -56,6 +55,6 @@ def find_litefs():
 
 @functools.cache
 def native_library():
-    """Its path, for LD_PRELOAD."""
+    """Returns the path of the native library, for LD_PRELOAD."""
     command = [PROGRAM, "native", "--to", ROOT / "target" / "native.so"]
     return subprocess.check_output(command, text=True).strip()

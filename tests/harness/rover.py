@@ -1,12 +1,13 @@
-"""An application that writes to whichever node is primary, as fast as it can, and keeps a log of what it was
-answered. A process of its own: a mount that hangs must not hang the test.
+"""An application that writes to the current primary as fast as it can, and logs each result. It is a separate
+process, so that a hanging mount cannot hang the test.
 
     rover.py DATABASE LOG PAUSE MOUNT=API...
 
-Each line of the log: what (`?` begun, `+` acknowledged, `-` refused), the row, the time, where or why.
+Each line of the log has a state (`?` begun, `+` acknowledged, `-` refused), the row, the time, and the node or
+the error.
 
 Like the workers of a real application it does not wait for one that is stuck: each time that a node becomes
-primary, another worker begins, with a connection of its own. One that was there before ends with its statement,
+primary, another worker begins, with a connection of its own. The previous worker ends with its statement,
 whenever SQLite gives up (on a mount whose LiteFS is gone, after the busy timeout or 10 s).
 """
 
@@ -32,7 +33,7 @@ def is_primary(api):
 
 
 class Worker(threading.Thread):
-    """Writes by one connection until that fails, or its node is not primary any more."""
+    """Writes on one connection until that fails, or until its node is no longer the primary."""
 
     def __init__(self, rover, mount):
         super().__init__(daemon=True)
@@ -40,7 +41,7 @@ class Worker(threading.Thread):
 
     def run(self):
         try:
-            # Never made: the mount may be gone, and the folder beneath it bare.
+            # This must not create the file, because the mount may be gone, which leaves the bare mount point.
             connection = sqlite3.connect(
                 f"file:{self.mount}/{self.rover.database}?mode=rw",
                 timeout=1,
@@ -49,7 +50,7 @@ class Worker(threading.Thread):
                 check_same_thread=False,
             )
         except sqlite3.Error:
-            # Its LiteFS has just gone.
+            # The node's LiteFS has just ended.
             return
         while self.going and self.rover.going:
             k = next(self.rover.rows)

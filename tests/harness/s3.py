@@ -1,4 +1,4 @@
-"""A real S3 server, MinIO, and a relay before it that counts requests and brings faults."""
+"""A real S3 server (MinIO), and a proxy in front of it that records requests and injects faults."""
 
 import http.client
 import json
@@ -15,14 +15,14 @@ from harness.processes import end_process, free_port, run, spawn, wait_for
 from harness.programs import ROOT
 
 BUCKET = "backups"
-# Of all keys.
+# All access keys have this secret.
 SECRET = "secret-of-the-tests"
 # What each key may do.
 KEYS = {"writer": ["s3:*"], "reader": ["s3:Get*", "s3:List*"]}
 
 
 def find_minio():
-    """The directory with MinIO's server and client, which `scripts/setup.sh s3` installs; None if there is none."""
+    """Returns the directory in which `scripts/setup.sh s3` has installed MinIO's server and client, or None."""
     path = f"{ROOT / 'target' / 'tools' / 'minio' / 'bin'}:{os.environ['PATH']}"
     server = shutil.which("minio", path=path)
     return Path(server).parent if server else None

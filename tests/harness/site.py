@@ -50,7 +50,7 @@ class SiteMachine(Machine):
                 os.kill(pid, how)
 
     def set_link(self, state):
-        """At the switch, so that the machine keeps its addresses."""
+        """Changes the link at the switch, so that the machine keeps its addresses."""
         run("ip", "-n", "hub", "link", "set", self.name, *state.split())
 
     def unplug(self):
@@ -131,7 +131,7 @@ class Site(Cluster):
         return self.network.call_inside(getattr(on, "name", on), action)
 
     def get(self, path="/", host=ADDRESS, timeout=0.5):
-        """The application's answer to the client, or an empty one."""
+        """Returns the application's response to the client, which is empty if there is none."""
 
         def ask():
             try:
@@ -142,7 +142,7 @@ class Site(Cluster):
         return self.call(ask)
 
     def answer(self, path="/", host=ADDRESS, other_than=None):
-        """Asks until an instance answers, on another machine than `other_than`."""
+        """Repeats the request until an instance on a machine other than `other_than` answers."""
 
         def answered():
             node = self.get(host=host).get("node")

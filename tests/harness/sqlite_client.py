@@ -1,4 +1,4 @@
-"""Applications on the mount, each a process of its own: a daemon that hangs must not hang the tests.
+"""Applications on the mount. Each is a separate process, so that a hanging daemon cannot hang the tests.
 
     sqlite_client.py serve DATABASE TIMEOUT            one request and one answer a line, as JSON
     sqlite_client.py write DATABASE TIMEOUT NAME LOG PAUSE STATEMENT
@@ -16,12 +16,12 @@ import time
 
 
 def connect(path, timeout):
-    """In autocommit mode, so that BEGIN and COMMIT are where the tests write them."""
+    """Connects in autocommit mode, so that BEGIN and COMMIT are where the tests write them."""
     return sqlite3.connect(path, timeout=float(timeout), isolation_level=None)
 
 
 def describe(error):
-    """Python 3.10 has no `sqlite_errorname`; the message tells the same."""
+    """Python 3.10 has no `sqlite_errorname`, but the message has the same information."""
     name = getattr(error, "sqlite_errorname", None)
     return {"error": str(error), "name": name or str(error)}
 
@@ -37,7 +37,8 @@ def crc64_table():
 
 
 def ltx_checksum(image):
-    """Of a whole database image, as the LTX specification defines it (no lock page below 1 GiB)."""
+    """Returns the checksum of a whole database image, as the LTX specification defines it (no lock page below 1
+    GiB)."""
     table = crc64_table()
     size = int.from_bytes(image[16:18], "big")
     size = 65536 if size == 1 else size
@@ -52,7 +53,7 @@ def ltx_checksum(image):
 
 
 def content_hash(connection):
-    """Of all that a reader sees: schema and rows, independent of where the pages lie."""
+    """Hashes the schema and the rows, independently of the layout of the pages."""
     digest = hashlib.sha256()
     for line in connection.iterdump():
         digest.update(line.encode())
@@ -85,8 +86,8 @@ def serve(path, timeout):
 
 
 def write(path, timeout, who, log, pause, statement):
-    """Says in LOG what it does: `? k` before a statement, `+ k` when it returned, `- k` and why when it
-    failed; each with the time. What was written there survives a SIGKILL of this process."""
+    """Logs `? k` before a statement, `+ k` when it has succeeded, and `- k` with the reason when it has failed, each
+    with the time. The log survives a SIGKILL of this process."""
     stop = []
     signal.signal(signal.SIGTERM, lambda *_: stop.append(True))
     connection = connect(path, timeout)

@@ -1,7 +1,6 @@
-"""Single daemons with configurations and a network of their own, and a supervisor that does for them what
-systemd would: it starts them again whenever they end.
+"""Daemons with their own configuration and network, and a supervisor that restarts them as systemd would.
 
-For a process that has its own namespaces (isolation.py), which end with it and take all of this away.
+Use this in a process that has its own namespaces (isolation.py). They end with it, which cleans everything up.
 """
 
 import json
@@ -20,12 +19,12 @@ from harness.partitions import PartitionedNetwork
 from harness.processes import run, wait_until
 
 CLUSTER = "torture"
-# A killed daemon that is not gone after so many seconds waits for its own mount (mapped shared
-# memory, where there is no passthrough): the mount is then ended by force.
+# A killed daemon that still exists after this many seconds is waiting for its own mount (mapped shared memory
+# without passthrough). The mount is then aborted.
 STUCK = 1.0
-# Between the end of a daemon and its next start, seconds (systemd: RestartSec).
+# The seconds between the end of a daemon and its next start (systemd: RestartSec).
 RESTART_PAUSE = 0.1
-# A node that was removed ends with it, and is not started again (systemd: RestartPreventExitStatus).
+# A removed node exits with this code, and is not restarted (systemd: RestartPreventExitStatus).
 REMOVED = CONFIG
 
 
@@ -33,23 +32,23 @@ class SupervisedNode(Daemon):
     def __init__(self, folder, program):
         super().__init__(folder)
         self.program = program
-        # Its applications keep their connections. Made with the node's folder.
+        # The fd store, which lets applications keep their connections. It is created with the node's directory.
         self.store = None
         # Whether the supervisor starts it when it has ended.
         self.wanted = True
         # It is being removed from the cluster, and ends by itself.
         self.leaving = False
-        # Until when it may end by itself: its disk is full.
+        # The node's disk is full, so it may exit by itself until this time.
         self.may_end = 0.0
         self.killed_at = 0.0
 
     def positions(self):
-        """{database: position} of those on the mount, or None when it does not answer."""
+        """Returns the position of each database on the mount, or None if the node does not answer."""
         code, body = self.ask("/databases")
         return {each["name"]: each["position"] for each in body} if code == 200 else None
 
     def memory(self):
-        """(resident bytes, open files) of its process; zeros while it is down."""
+        """Returns the resident bytes and the number of open files of the process, or zeros while it is down."""
         try:
             return self.resident(), self.open_files()
         except (OSError, IndexError):
@@ -60,9 +59,10 @@ class SupervisedNode(Daemon):
 
 
 class SupervisedCluster(Cluster):
-    """All nodes, and the thread that starts them again. `events` gets every start and end.
+    """The nodes, and the thread that restarts them. Every start and end is recorded in `events`.
 
-    `nodes` are the cluster. `guest` is one more, which is there only while a test lets it join."""
+    `nodes` are the cluster. `guest` is an additional node that runs only while a test lets it join.
+    """
 
     def __init__(self, folder, count, program, events, settings):
         names = [f"n{number}" for number in range(1, count + 2)]
@@ -77,7 +77,7 @@ class SupervisedCluster(Cluster):
         self.over = threading.Event()
         self.supervisor = threading.Thread(target=self.supervise, daemon=True)
 
-    # Making them
+    # Setup
 
     def make(self):
         # The namespace of this process is new, too.
@@ -98,7 +98,7 @@ class SupervisedCluster(Cluster):
         return f"{self.network.address(node.name)}:4321"
 
     def configuration(self, node, number, authority):
-        """Written as JSON, which is YAML, too. The guest's is what `join --replace` goes on from."""
+        """The configuration is written as JSON, which is valid YAML. `join --replace` starts from that of the guest."""
         here = self.everybody if node is self.guest else self.nodes
         members = [
             {"id": id, "name": each.name, "address": self.address(each)}
@@ -144,8 +144,8 @@ class SupervisedCluster(Cluster):
         self.supervisor.start()
 
     def spawn(self, node):
-        # The kernel ends it with the namespaces. A signal at the end of the thread that started it would
-        # come too early.
+        # The kernel ends the daemon with the namespaces. A signal at the end of the starting thread would come too
+        # early.
         node.store = node.store or DescriptorStore(node.folder)
         keeping, options = node.store.inside()
         inside = [*self.network.inside(node.name), *keeping]
@@ -185,7 +185,7 @@ class SupervisedCluster(Cluster):
         self.events.add("end", **facts)
 
     def stop(self):
-        """Stops all of them in order."""
+        """Stops all nodes cleanly."""
         with self.lock:
             self.over.set()
             started = [node for node in self.everybody if node.process is not None]
@@ -204,7 +204,7 @@ class SupervisedCluster(Cluster):
     # Faults
 
     def kill(self, node, how=signal.SIGKILL, hold=False):
-        """Returns at once. `hold`: the node is not started again until `release`."""
+        """Kills the node without waiting. With `hold`, it is not restarted until `release`."""
         with self.lock:
             node.wanted = not hold
             if node.is_alive():
@@ -219,7 +219,7 @@ class SupervisedCluster(Cluster):
             node.wanted = True
 
     def is_to_leave(self, node):
-        """It is about to be removed: its end is no surprise, and it is not started after it."""
+        """Marks a node that is about to be removed. Its exit is expected, and it is not restarted."""
         with self.lock:
             node.leaving, node.may_end = True, float("inf")
             if node.is_alive():
@@ -227,17 +227,17 @@ class SupervisedCluster(Cluster):
                 self.events.add("down", node=node.name)
 
     def is_back(self, node):
-        """It may be started again, as the member that it has just become."""
+        """Marks a node that has become a member again, so that it may be restarted."""
         with self.lock:
             node.leaving, node.may_end = False, 0.0
             node.wanted = True
 
     def wait_dead(self, node):
-        """After `kill` with `hold`."""
+        """Waits for the end of a node after `kill` with `hold`."""
         node.process.wait(30)
 
     def has_ended(self, node, seconds):
-        """Whether it ends within so many seconds, and stays down."""
+        """Returns whether the node ends within this many seconds, and stays down."""
         return wait_until(lambda: not (node.is_alive() or node.wanted), seconds, 0.02)
 
     def pause(self, node):
@@ -257,7 +257,7 @@ class SupervisedCluster(Cluster):
             self.release(node)
             self.resume(node)
 
-    # What they say. Under faults an answer that does not come is a result, too.
+    # Queries. During faults, a missing response is a valid result.
 
     def running(self):
         return [node for node in self.nodes if node.is_alive() and not node.paused]
@@ -274,7 +274,7 @@ class SupervisedCluster(Cluster):
         return not self.over.is_set() and bool(found)
 
     def settled(self, seconds):
-        """The positions of all databases when all nodes have the same; None if they do not in time."""
+        """Waits until all nodes have the same positions and returns them, or None at the deadline."""
 
         def equal():
             found = [node.positions() for node in self.nodes]

@@ -1,4 +1,4 @@
-"""Supervised nodes with `engine: litefs`, each with an unmodified LiteFS beneath its daemon."""
+"""Supervised nodes with `engine: litefs`. Each daemon runs an unmodified LiteFS."""
 
 import os
 import re
@@ -11,18 +11,18 @@ from harness.litefs_cluster import litefs_pid
 from harness.programs import find_litefs
 from harness.supervised import SupervisedCluster
 
-# Colours, in a log.
+# Matches the colour codes in a log.
 ESCAPES = re.compile(r"\x1b\[[0-9;]*m")
 
 
 def why_not(program):
-    """Why a run cannot be made on this machine, or None."""
+    """Returns the reason why this machine cannot run the tests, or None."""
     return find_litefs()[1] or isolation.why_not(program)
 
 
 class SupervisedLitefsCluster(SupervisedCluster):
-    """`settings["litefs"]`: that section of the configuration. `wiped`: (node, when) of each LiteFS whose
-    data was taken away."""
+    """`settings["litefs"]` is that section of the configuration. `wiped` has (node, time) for each LiteFS whose data
+    was deleted."""
 
     def __init__(self, *arguments):
         super().__init__(*arguments)
@@ -37,7 +37,7 @@ class SupervisedLitefsCluster(SupervisedCluster):
         return config
 
     def signal_litefs(self, node, number=signal.SIGKILL):
-        """The number of its process; None if it did not run."""
+        """Signals the node's LiteFS. Returns its pid, or None if it was not running."""
         pid = litefs_pid(node.data)
         try:
             if pid is not None:
@@ -47,8 +47,8 @@ class SupervisedLitefsCluster(SupervisedCluster):
         return pid
 
     def tenures(self):
-        """{number: (when it began, node)}, nanoseconds of the monotonic clock; the last hundred, as the node
-        says that knows most."""
+        """Returns {term: (start, node)} for the last hundred primaries, from the node with the newest history. Times
+        are nanoseconds of the monotonic clock."""
         ahead = time.time_ns() - time.monotonic_ns()
         told = [node.ask("/history") for node in self.nodes]
         told = [history for code, history in told if code == 200]
@@ -58,7 +58,7 @@ class SupervisedLitefsCluster(SupervisedCluster):
         }
 
     def ends(self, since):
-        """(node, when) of what ended a LiteFS: its daemon was taken down, or says so."""
+        """Returns (node, time) for each end of a LiteFS: its daemon was taken down, or has logged the end."""
         found = [(node, at) for node, times in self.events.times("down").items() for at in times]
         ahead = time.time_ns() - time.monotonic_ns()
         for node in self.nodes:
@@ -69,7 +69,7 @@ class SupervisedLitefsCluster(SupervisedCluster):
         return [(node, at) for node, at in found if at > since]
 
     def diverged(self, node):
-        """What is set aside there."""
+        """Lists the data that this node has set aside."""
         code, listed = node.ask("/diverged", timeout=10)
         if code != 200:
             raise OSError(f"{node} does not say what it has set aside: {code} {listed}")

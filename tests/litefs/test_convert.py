@@ -1,5 +1,4 @@
-"""`litefs-py convert`: the data of stopped nodes from one engine to the other, with a real LiteFS on the one
-side and the embedded engine on the other."""
+"""`litefs-py convert` converts the data of stopped nodes between a real LiteFS and the embedded engine."""
 
 import hashlib
 import json
@@ -27,7 +26,7 @@ def many(who, n=2000):
 
 
 def tree(folder):
-    """All files below, by their bytes: the original is kept as it was."""
+    """Returns the content of all files below a directory, to check that the original is unchanged."""
     return {
         str(path.relative_to(folder)): hashlib.sha256(path.read_bytes()).hexdigest()
         for path in sorted(folder.rglob("*"))
@@ -48,7 +47,7 @@ def convert(node, to, *more, check=True):
 
 
 def converted(node, to, old, new):
-    """Takes a node from folder `old` to folder `new`; answers what the command says."""
+    """Converts a node from the directory `old` to `new`, and returns the command's output."""
     before = tree(node / old)
     set_config(node, to, new)
     told = json.loads(convert(node, to, "--from", node / old, "--json").stdout)
@@ -66,7 +65,7 @@ def count(node, name):
 
 @pytest.fixture(scope="module")
 def moved(make_cluster):
-    """A cluster with `engine: litefs` in order at its end: two databases, n3 stopped before the last rows."""
+    """A cleanly stopped cluster with `engine: litefs` and two databases. n3 was stopped before the last rows."""
     cluster = make_cluster()
     cluster.create("wal.db", *LOG_SCHEMA)
     cluster.write("rollback.db", "PRAGMA journal_mode = delete")
@@ -82,8 +81,8 @@ def moved(make_cluster):
     return cluster, expected, positions
 
 
-def test_there_and_back(moved, measured):
-    """LiteFS, embedded, LiteFS: three nodes, all rows, the same positions."""
+def test_conversion_works_in_both_directions(moved, measured):
+    """Three nodes go from LiteFS to the embedded engine and back, and keep all rows and positions."""
     cluster, expected, positions = moved
     folder, nodes = cluster.folder, [cluster.folder / f"n{number}" for number in (1, 2, 3)]
     begun = time.monotonic()
@@ -99,7 +98,7 @@ def test_there_and_back(moved, measured):
         for name, content in expected.items():
             assert embedded.settle(name, 60) == positions[name]
             assert {node.content(name) for node in embedded.running()} == {content}
-        # n2 had all of it, n3 all but a few pages: only those came, and nothing was set aside.
+        # n2 had everything, and n3 lacked a few pages. Only those were transferred, and nothing was set aside.
         for number, most in (("n2", 0), ("n3", 60)):
             node = embedded.node(number)
             came = re.findall(
@@ -134,14 +133,14 @@ def test_there_and_back(moved, measured):
 
 
 def together(nodes, *what):
-    """On all nodes at once, as on machines of their own."""
+    """Runs this on all nodes at once, as on separate machines."""
     with ThreadPoolExecutor() as pool:
         return list(pool.map(lambda node: converted(node, *what), nodes))
 
 
 def test_an_application_moves_and_loses_nothing(make_cluster, tmp_path, measured):
-    """It is stopped first; when all nodes are at one position, they are, too. All it was acknowledged is there
-    afterwards; how long it stood still is measured."""
+    """The application is stopped first, and the nodes when they are at one position. All acknowledged rows are there
+    afterwards, and the downtime is measured."""
     cluster = make_cluster()
     cluster.create("load.db", *LOG_SCHEMA, many("old", 5000))
     with cluster.roving("load.db", tmp_path / "before") as rover:
@@ -179,7 +178,7 @@ def test_an_application_moves_and_loses_nothing(make_cluster, tmp_path, measured
 
 @pytest.fixture(scope="module")
 def one(tmp_path_factory):
-    """A node of the embedded engine with a database, stopped in order; its folder."""
+    """A cleanly stopped node of the embedded engine with a database."""
     folder = tmp_path_factory.mktemp("one") / "dev"
     cluster = DevCluster(folder, nodes=1, program=PROGRAM).start()
     try:
@@ -193,8 +192,7 @@ def one(tmp_path_factory):
 
 
 def test_litefs_alone_opens_what_was_converted(one, litefs, tmp_path):
-    """Its position is the one that the node had, and it goes on from there; also its own check of all pages
-    at a start finds nothing."""
+    """LiteFS continues from the node's position, and its own check of all pages at the start finds nothing."""
     node, told = one
     consul = Consul()
     bare = Bare(litefs, tmp_path / "bare", consul)
@@ -227,7 +225,7 @@ def refused(done, code, *words):
     return done
 
 
-def test_what_is_refused_changes_nothing(one, tmp_path):
+def test_a_rejected_conversion_changes_nothing(one, tmp_path):
     node, _ = one
     into = tmp_path / "into"
     refused(convert(node, "embedded", check=False), USAGE, "--from")
@@ -248,8 +246,8 @@ def test_what_is_refused_changes_nothing(one, tmp_path):
     assert tree(into) == {"clusterid": hashlib.sha256(b"x").hexdigest()}
 
 
-def test_a_page_that_is_not_what_it_was_is_found(one, tmp_path):
-    """In either direction, before anything is in the new folder."""
+def test_a_corrupt_page_stops_the_conversion(one, tmp_path):
+    """This holds in both directions, before anything is written to the new directory."""
     node, _ = one
     copy = tmp_path / "copy"
     run("cp", "-a", node / "data", copy)
@@ -296,14 +294,14 @@ def test_a_node_that_runs_or_was_killed_is_not_converted(tmp_path):
         cluster.clear()
 
 
-def test_what_was_cut_short_is_done_again_and_not_started(one, tmp_path):
-    """`converting` marks a folder that is not whole: a node refuses it, the same command mends it."""
+def test_an_interrupted_conversion_blocks_the_start_and_can_be_repeated(one, tmp_path):
+    """`converting` marks an incomplete directory. A node refuses it, and the same command repairs it."""
     node, told = one
     data, into = tmp_path / "litefs", tmp_path / "into"
     convert(node, "litefs", "--into", data)
     convert(node, "embedded", "--from", data, "--into", into)
     assert {path.name for path in into.iterdir()} == {"dbs", "raft"}
-    # As if it had ended between the two.
+    # This simulates an interruption between the two steps.
     (into / "converting").mkdir()
     (into / "raft").rename(into / "converting/raft")
     config = tmp_path / "config.yml"
@@ -318,7 +316,7 @@ def test_what_was_cut_short_is_done_again_and_not_started(one, tmp_path):
 
 
 def test_a_litefs_yml_becomes_a_configuration(tmp_path):
-    """What is printed is a configuration of a node; what it has no counterpart for is said beside it."""
+    """The output is a valid configuration of a node. Settings without a counterpart are reported separately."""
     file, made = tmp_path / "litefs.yml", tmp_path / "config.yml"
     file.write_text(
         "fuse: {dir: /data}\nexec: 'app --port 80'\nproxy: {addr: ':8080'}\n"

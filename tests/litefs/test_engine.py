@@ -1,4 +1,4 @@
-"""`engine: litefs` with a real LiteFS: three nodes, and what may happen to them."""
+"""Failures in a cluster of three nodes with `engine: litefs` and a real LiteFS."""
 
 import json
 import os
@@ -13,7 +13,7 @@ import pytest
 
 from harness import LOG_SCHEMA, is_alive, run, wait_for
 
-# Rounds of what is repeated under load; `make torture` does more.
+# The number of rounds under load. `make torture` runs more.
 ROUNDS = int(os.environ.get("LITEFS_PY_ROUNDS", "6"))
 
 
@@ -26,7 +26,7 @@ def ended_with_99(cluster):
 
 
 def test_roles_and_health(cluster, db):
-    """one-primary; the API says of this engine what it says of the other."""
+    """one-primary: the API reports the same for this engine as for the other."""
     (leader,) = cluster.primaries()
     for node in cluster.nodes:
         replica = node is not leader
@@ -39,7 +39,7 @@ def test_roles_and_health(cluster, db):
 
         def is_told(node=node):
             told = node.databases().get(db, {})
-            # Its size is looked at after its position was.
+            # The daemon polls the size after the position.
             is_new = told.get("position") == node.position(db) and told["pages"] > 1
             return told if is_new else None
 
@@ -58,7 +58,7 @@ def test_roles_and_health(cluster, db):
     assert history[-1]["leader"] == leader.name
 
 
-def test_nothing_listens_off_loopback(cluster):
+def test_only_loopback_ports_are_open(cluster):
     """authenticated-access: LiteFS knows no authentication, so nobody else may reach it."""
     ports = {node.port for node in cluster.nodes}
     found = set()
@@ -73,7 +73,7 @@ def test_nothing_listens_off_loopback(cluster):
 
 
 def test_the_facade_lets_nobody_in_without_its_token(cluster):
-    """authenticated-access: and the token is in no log."""
+    """authenticated-access: the token also appears in no log."""
     text = (cluster.nodes[0].folder / "data/litefs-daemon/litefs.yml").read_text()
     token = text.split("http://litefs:")[1].split("@")[0]
     url = "http://" + text.split("@")[1].split('"')[0]
@@ -92,9 +92,9 @@ def test_the_facade_lets_nobody_in_without_its_token(cluster):
 
 
 def switched_over(leader, refused=None):
-    """Once another node's LiteFS is attached; until then it says that none is. LiteFS tries to get its HALT
-    between two transactions, and may not for 5 s where one follows the other without a pause: that is a
-    refusal, and nothing has changed."""
+    """Retries the switchover until it succeeds. It is refused until another node's LiteFS is attached. It is also
+    refused, without any change, if LiteFS cannot get its HALT lock within 5 s because transactions follow each other
+    without a pause."""
 
     def asked():
         code, told = leader.by_socket("/switchover", "POST", {}, timeout=30)
@@ -110,7 +110,7 @@ def switched_over(leader, refused=None):
 
 @pytest.mark.parametrize("mode", ["wal", "delete"])
 def test_switchovers_under_load_lose_nothing(cluster, db, tmp_path, mode, measured):
-    """no-lost-ack, for a planned switchover; LiteFS never ends with 99."""
+    """no-lost-ack for a planned switchover. LiteFS never exits with 99."""
     if mode == "delete":
         db = "rollback.db"
         cluster.leader().sql(db, "PRAGMA journal_mode = delete", *LOG_SCHEMA)
@@ -136,7 +136,7 @@ def test_switchovers_under_load_lose_nothing(cluster, db, tmp_path, mode, measur
     )
 
 
-def test_a_switchover_to_a_named_node_and_one_that_cannot_be(cluster, db):
+def test_a_switchover_goes_to_the_named_node_or_is_rejected(cluster, db):
     leader, target = cluster.leader(), cluster.followers()[0]
     code, told = target.by_socket("/switchover", "POST", {"to": leader.name})
     assert code == 412, told
@@ -148,8 +148,8 @@ def test_a_switchover_to_a_named_node_and_one_that_cannot_be(cluster, db):
     assert target.ask("/history")[1][-1]["cause"] == "switchover"
 
 
-def test_litefs_is_killed(cluster, db, tmp_path, measured):
-    """Its session ends at once; it is started again, its mount taken away before."""
+def test_a_killed_litefs_is_restarted(cluster, db, tmp_path, measured):
+    """Its session ends at once, and its mount is removed before the restart."""
     with cluster.roving(db, tmp_path / "log") as rover:
         pauses = [rover.gap(moment) for moment in cluster.litefs_killed(rover, ROUNDS)]
     cluster.same(db)
@@ -161,7 +161,7 @@ def test_litefs_is_killed(cluster, db, tmp_path, measured):
     )
 
 
-def test_the_daemon_is_killed(cluster, db, tmp_path, measured):
+def test_litefs_ends_with_its_killed_daemon(cluster, db, tmp_path, measured):
     """one-primary: LiteFS ends with its daemon; another node takes over when the lease has run out."""
     with cluster.roving(db, tmp_path / "log") as rover:
         rover.wrote(time.time())
@@ -178,7 +178,7 @@ def test_the_daemon_is_killed(cluster, db, tmp_path, measured):
     measured(f"SIGKILL of the primary's daemon: writes elsewhere after {pause:.2f} s")
 
 
-def test_the_daemon_is_paused(cluster, db, tmp_path, measured):
+def test_the_guard_ends_litefs_when_the_daemon_is_paused(cluster, db, tmp_path, measured):
     """one-primary, pause-proof: its guard ends LiteFS before another node becomes primary."""
     with cluster.roving(db, tmp_path / "log") as rover:
         rover.wrote(time.time())
@@ -200,7 +200,7 @@ def test_the_daemon_is_paused(cluster, db, tmp_path, measured):
     )
 
 
-def test_litefs_hangs(cluster, db, tmp_path, measured):
+def test_a_hanging_litefs_is_killed(cluster, db, tmp_path, measured):
     """The daemon kills a LiteFS that does not answer."""
     with cluster.roving(db, tmp_path / "log") as rover:
         rover.wrote(time.time())
@@ -231,7 +231,7 @@ def test_without_a_majority_nobody_writes(cluster, db):
     cluster.same(db)
 
 
-def test_what_has_diverged_is_set_aside(cluster, db, tmp_path):
+def test_diverged_data_is_set_aside(cluster, db, tmp_path):
     """nothing-discarded: what only the old primary had is kept before LiteFS overwrites it."""
     leader, others = cluster.leader(), cluster.followers()
     for node in others:
@@ -239,7 +239,7 @@ def test_what_has_diverged_is_set_aside(cluster, db, tmp_path):
     leader.sql(db, "INSERT INTO log VALUES ('only here', 1)")
     kept = leader.position(db)
     for node in others:
-        # Or it would find the transaction in its socket.
+        # Otherwise its LiteFS would still find the transaction in its socket.
         cluster.kill_litefs(node)
     cluster.kill(leader)
     for node in others:
@@ -270,7 +270,7 @@ def test_what_has_diverged_is_set_aside(cluster, db, tmp_path):
 
 
 def test_a_database_that_litefs_cannot_open_is_fetched(cluster, db):
-    """converges: bare LiteFS does not start again; nothing-discarded: its files are kept."""
+    """converges, nothing-discarded: LiteFS alone would not start again. The damaged files are kept."""
     leader, node = cluster.leader(), cluster.followers()[0]
     before = len(node.by_socket("/diverged")[1])
     cluster.kill(node, signal.SIGTERM)
@@ -286,7 +286,7 @@ def test_a_database_that_litefs_cannot_open_is_fetched(cluster, db):
     assert any("could not open it" in one["why"] for one in listed)
 
 
-def test_an_empty_node_comes_back(cluster, db):
+def test_an_empty_node_catches_up(cluster, db):
     """caught-up, converges: it is never primary before it has everything."""
     leader, node = cluster.leader(), cluster.followers()[0]
     cluster.kill(node, signal.SIGTERM)
@@ -297,8 +297,8 @@ def test_an_empty_node_comes_back(cluster, db):
     assert not [kept for kept in node.by_socket("/diverged")[1] if db in kept["id"]]
 
 
-def test_a_primary_is_stopped_in_order(cluster, db, tmp_path, measured):
-    """It hands over first: nothing is lost, and nothing waits for a lease to run out."""
+def test_a_stopping_primary_hands_over_first(cluster, db, tmp_path, measured):
+    """Nothing is lost, and nobody waits for a lease to expire."""
     with cluster.roving(db, tmp_path / "log") as rover:
         rover.wrote(time.time())
         leader = cluster.leader()
@@ -314,7 +314,7 @@ def test_a_primary_is_stopped_in_order(cluster, db, tmp_path, measured):
 
 
 def test_litefs_own_handoff_still_works(cluster, db):
-    """People have scripts that use it."""
+    """Existing scripts use it."""
     leader, target = cluster.leader(), cluster.followers()[0]
     assert target.litefs("/promote", "POST")[0] == 200
     wait_for(target.is_primary, 10, "the promoted node to be primary")
@@ -323,7 +323,7 @@ def test_litefs_own_handoff_still_works(cluster, db):
     cluster.same(db)
 
 
-def test_a_mount_that_was_taken_away_comes_back(cluster, db):
+def test_an_unmounted_mount_is_mounted_again(cluster, db):
     node = cluster.followers()[0]
     litefs = node.litefs_pid()
     subprocess.run(["umount", "-l", node.mount], check=True, timeout=20)
@@ -333,7 +333,7 @@ def test_a_mount_that_was_taken_away_comes_back(cluster, db):
 
 
 def test_the_whole_cluster_starts_again(cluster, db):
-    """With its data, its id and its history."""
+    """The cluster keeps its data, its id and its history."""
     cluster.leader().sql(db, "INSERT INTO log VALUES ('b', 1)")
     cluster.settle(db)
     before = cluster.leader().ask("/history")[1]
@@ -346,7 +346,7 @@ def test_the_whole_cluster_starts_again(cluster, db):
 
 
 def test_another_engine_is_refused(cluster):
-    """A folder of the one engine is not opened by the other."""
+    """One engine does not open the data directory of the other."""
     node = cluster.followers()[0]
     config = node.config
     text = config.read_text()
@@ -362,8 +362,8 @@ def test_another_engine_is_refused(cluster):
 
 
 def test_an_application_is_run(make_cluster, tmp_path):
-    """`litefs.exec`: started when the node is ready, told to stop before LiteFS goes, its exit code passed
-    on."""
+    """The command in `litefs.exec` starts when the node is ready, and is stopped before LiteFS. Its exit code is
+    passed on."""
     one = make_cluster(nodes=1)
     node = one.nodes[0]
     node.sql("app.db", "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
@@ -388,7 +388,7 @@ def test_an_application_is_run(make_cluster, tmp_path):
         daemon.terminate()
         assert daemon.wait(30) == 0
         assert log.read_text() == 'a  b c "d"\nstopped\n'
-        # It ends by itself: so does the node, with its exit code.
+        # When the application exits by itself, the node exits with the same code.
         config.write_text(text.replace("exec: []", 'exec: [sh, -c, "exit 5"]'))
         ended = run(one.program, "node", "--config", config, deadline=60, check=False, env=path)
         assert ended.returncode == 5, ended

@@ -1,5 +1,5 @@
-"""What LiteFS itself does, as far as the daemon relies on it: each fact against the real program. If one
-fails, LiteFS has changed, and what src/litefs makes of it has to be thought through again."""
+"""The behaviour of LiteFS that the daemon relies on, tested with the real program. If a test fails, LiteFS has
+changed, and src/litefs has to be reviewed."""
 
 import json
 import os
@@ -40,7 +40,7 @@ def together(nodes, database="a.db"):
     wait_for(same, 10, "one position")
 
 
-def test_it_says_how_far_it_is_over_http(three):
+def test_litefs_reports_its_positions_and_role_over_http(three):
     """`/debug/vars` has every position, as the mount has it; `/info` has the role and the number."""
     _, one, two, _ = three
     for node, primary in ((one, True), (two, False)):
@@ -56,8 +56,8 @@ def test_it_says_how_far_it_is_over_http(three):
     assert (Path(one.data) / "clusterid").read_text().strip() == info["clusterID"]
 
 
-def test_the_name_of_an_ltx_file_is_its_transactions(three):
-    """Its last file says the position: what a node is asked for while its LiteFS is down."""
+def test_the_name_of_an_ltx_file_gives_its_txids(three):
+    """The last file gives the position. A node reports that while its LiteFS is down."""
     _, one, *_ = three
     files = sorted((one.data / "dbs/a.db/ltx").glob("*.ltx"))
     last = files[-1].stem.split("-")[1]
@@ -78,9 +78,9 @@ def test_404_on_a_renewal_ends_a_primary_at_once(three):
 
 
 @pytest.mark.parametrize("how", ["500", "silent"])
-def test_how_long_a_primary_writes_on_without_a_renewal(litefs, tmp_path, how, measured):
-    """At a TTL of 1 s: half of it and a second after the last good renewal, which src/litefs/timing.rs counts
-    with. Where the call hangs, there is no end: it is why every call is answered."""
+def test_a_primary_stops_writing_soon_after_its_last_renewal(litefs, tmp_path, how, measured):
+    """With a TTL of 1 s, it stops half of the TTL plus one second after the last successful renewal, which
+    src/litefs/timing.rs relies on. If the call hangs, it never stops, so the facade answers every call."""
     with bare(litefs, tmp_path, ttl="1s") as (consul, one):
         db = one.open("a.db", timeout=0)
         db.execute("CREATE TABLE t(x)")
@@ -110,11 +110,11 @@ def test_how_long_a_primary_writes_on_without_a_renewal(litefs, tmp_path, how, m
             assert last_write > last_good + 5.5
         else:
             measured(f"TTL 1 s, renewals answered 500: writes for {last_write - last_good:.2f} s")
-            # And what the machine is late by.
+            # The extra time allows for a slow machine.
             assert last_write - last_good < 1.5 + 0.5
 
 
-def test_it_renews_each_half_of_its_time(litefs, tmp_path):
+def test_litefs_renews_after_half_of_the_ttl(litefs, tmp_path):
     with bare(litefs, tmp_path, ttl="2s") as (consul, _):
         wait_for(lambda: sum("renew" in path for _, _, path, _ in consul.asked) >= 4, 10)
         at = [at for at, _, path, _ in consul.asked if "renew" in path]
@@ -122,8 +122,8 @@ def test_it_renews_each_half_of_its_time(litefs, tmp_path):
         assert all(0.9 < gap < 1.5 for gap in gaps), gaps
 
 
-def test_a_lease_that_is_dropped_is_taken_back_at_once(litefs, tmp_path):
-    """So the facade gives it to its chosen node alone."""
+def test_litefs_reacquires_a_dropped_lease_at_once(litefs, tmp_path):
+    """That is why the facade grants the lease only to its chosen node."""
     with bare(litefs, tmp_path, nodes=2) as (consul, one, two):
         before = len(consul.asked)
         with consul.lock:
@@ -138,7 +138,7 @@ def test_a_lease_that_is_dropped_is_taken_back_at_once(litefs, tmp_path):
 
 
 def test_a_halt_stops_writers_and_a_handoff_after_it_loses_nothing(three):
-    """HALT by a foreign number; its answer is the position; the target takes the same session."""
+    """The HALT uses a foreign lock id, and its response is the position. The target takes over the same session."""
     consul, one, two, three_ = three
     db = one.open("a.db", timeout=0)
     db.execute("INSERT INTO t VALUES (1)")
@@ -162,7 +162,7 @@ def test_a_halt_stops_writers_and_a_handoff_after_it_loses_nothing(three):
 
 
 def test_a_node_with_other_transactions_is_overwritten_silently(three):
-    """Why the gate compares before LiteFS may attach."""
+    """That is why the gate compares the histories before LiteFS may attach."""
     consul, one, two, _ = three
     two.stop(signal.SIGKILL)
     with one.open("a.db") as db:
@@ -195,7 +195,7 @@ def only(name):
 
 
 def test_exit_codes(litefs, tmp_path):
-    """2: it does not take its configuration; 1: Consul refuses it."""
+    """LiteFS exits with 2 for an invalid configuration, and with 1 if Consul refuses it."""
     bad = tmp_path / "bad.yml"
     bad.write_text(json.dumps({"nonsense": 1}))
     run = subprocess.run([litefs, "mount", "-config", bad], capture_output=True, timeout=20)
@@ -205,7 +205,7 @@ def test_exit_codes(litefs, tmp_path):
 
 
 def test_the_configuration_is_not_expanded_and_json_is_yaml(litefs, tmp_path):
-    """`-no-expand-env`: a dollar in a path is a dollar."""
+    """With `-no-expand-env`, a dollar sign in a path is taken literally."""
     consul = Consul()
     node = Bare(litefs, tmp_path / "a$HOME b", consul)
     try:
@@ -217,7 +217,7 @@ def test_the_configuration_is_not_expanded_and_json_is_yaml(litefs, tmp_path):
 
 
 def test_a_killed_litefs_leaves_its_mount(litefs, tmp_path):
-    """It has to be taken away before the next start, for which `umount -l` is enough."""
+    """The mount has to be removed before the next start, and `umount -l` is enough for that."""
     consul = Consul()
     node = Bare(litefs, tmp_path / "n1", consul).start().primary()
     try:

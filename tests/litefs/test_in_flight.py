@@ -1,4 +1,4 @@
-"""A commit that SQLite had answered, and LiteFS had not come to when it ended: only the WAL has it."""
+"""A commit that SQLite had acknowledged, but LiteFS had not processed when it ended, so that only the WAL has it."""
 
 import shutil
 import sqlite3
@@ -9,19 +9,19 @@ from harness import wait_for
 
 
 def commit_in_flight(node, db, folder, who):
-    """What an application's SQLite leaves in the WAL of a node on which nothing runs."""
+    """Writes the WAL that an application's SQLite would leave, into a stopped node."""
     files = node.folder / "data/litefs/dbs" / db
     copy = folder / f"{who}.db"
     shutil.copy(files / "database", copy)
     shutil.copy(files / "wal", f"{copy}-wal")
     with closing(sqlite3.connect(copy, isolation_level=None)) as connection:
         connection.execute("INSERT INTO log VALUES (?, 1)", (who,))
-        # Not after the connection is closed: SQLite checkpoints then.
+        # The copy is made before the connection is closed, because SQLite checkpoints then.
         shutil.copy(f"{copy}-wal", files / "wal")
 
 
 def stop_beneath_an_application(cluster, db, log, nodes):
-    """Nodes end at once while an application writes; so there is a WAL."""
+    """Kills the nodes at once while an application writes, so that a WAL remains."""
     with cluster.roving(db, log) as rover:
         rover.wrote(time.time())
         leader = cluster.leader()
@@ -34,7 +34,7 @@ def who_wrote(node, db):
     return {who for (who,) in node.sql(db, "SELECT DISTINCT who FROM log")}
 
 
-def test_it_is_there_after_all_nodes_were_lost(cluster, db, tmp_path):
+def test_a_commit_in_flight_survives_the_loss_of_all_nodes(cluster, db, tmp_path):
     """nothing-discarded: LiteFS alone would cut it off."""
     leader = stop_beneath_an_application(cluster, db, tmp_path / "log", lambda _: cluster.nodes)
     commit_in_flight(leader, db, tmp_path, "in flight")
@@ -45,7 +45,7 @@ def test_it_is_there_after_all_nodes_were_lost(cluster, db, tmp_path):
     assert "finished the commit that LiteFS had answered" in leader.log()
 
 
-def test_it_is_set_aside_where_another_took_over(cluster, db, tmp_path):
+def test_a_commit_in_flight_is_set_aside_after_a_failover(cluster, db, tmp_path):
     """nothing-discarded, one-history."""
     leader = stop_beneath_an_application(cluster, db, tmp_path / "log", lambda leader: [leader])
     commit_in_flight(leader, db, tmp_path, "in flight")
@@ -67,7 +67,7 @@ def test_it_is_set_aside_where_another_took_over(cluster, db, tmp_path):
 
 
 def test_a_litefs_that_is_killed_loses_nothing(cluster, db, tmp_path):
-    """nothing-discarded: its own node starts it again, and has the most."""
+    """nothing-discarded: its own node restarts it, and has the newest data."""
     with cluster.roving(db, tmp_path / "log") as rover:
         for _ in cluster.litefs_killed(rover, 6):
             pass

@@ -1,4 +1,4 @@
-"""Three machines, as network namespaces, and what is cut between them; under load everywhere, TTL 3 s."""
+"""Network partitions between three machines in network namespaces, with writers on all of them and a TTL of 3 s."""
 
 import json
 
@@ -7,22 +7,23 @@ from torture import run_torture
 
 # After a cut a primary goes on for at most 4 s (src/litefs/timing.rs), and a busy machine may be late.
 GIVES_UP = 4.4
-# Another writes within so many: the lease has run out, a leader is elected, one is chosen.
+# Another node writes within this many seconds. By then the lease has expired, a leader is elected, and a primary is
+# chosen.
 ELSEWHERE = 15.0
 
 
 @pytest.fixture(scope="module")
 def partitions(tmp_path_factory):
-    """All of them, one after the other, in one cluster; each judged as a round of the nemesis is."""
+    """Runs all partitions in turn on one cluster, and checks each like a round of the nemesis."""
     folder = tmp_path_factory.mktemp("partitions")
     run_torture("litefs_partitions.py", "--folder", folder, deadline=180)
     return json.loads((folder / "partitions.json").read_text())
 
 
 @pytest.mark.parametrize("which", ["alone", "unheard", "deaf"])
-def test_a_primary_is_cut_off(partitions, which, measured):
-    """one-primary: it stops in time, and before another begins; nothing-discarded: what it acknowledged
-    meanwhile is set aside; converges: all are the same afterwards. Both ways, and one way."""
+def test_a_partitioned_primary_stops_before_another_starts(partitions, which, measured):
+    """one-primary, nothing-discarded, converges: what the primary acknowledged during the partition is set aside,
+    and all nodes are equal afterwards. The cut is tried in both directions and in one."""
     seen = partitions[f"primary-{which}"]
     assert seen["problems"] == []
     assert seen["before"] > 20 and seen["written_after"] > 10
@@ -36,8 +37,7 @@ def test_a_primary_is_cut_off(partitions, which, measured):
     )
 
 
-def test_a_replica_is_cut_off(partitions, measured):
-    """It costs nobody anything, and comes back."""
+def test_a_partitioned_replica_blocks_nobody_and_catches_up(partitions, measured):
     seen = partitions["replica-alone"]
     assert seen["problems"] == [] and not any(seen["lost"].values())
     assert seen["written_there"] == 0

@@ -1,4 +1,4 @@
-"""Scripts of tests/torture, which go into namespaces of their own: nothing of theirs can be left behind."""
+"""Runs the scripts of tests/torture. They enter namespaces of their own, so they leave nothing behind."""
 
 import os
 import subprocess
@@ -14,7 +14,7 @@ FOLDER = Path(__file__).parents[1] / "torture"
 
 
 def run_torture(script, *arguments, deadline):
-    """What it says; the test is skipped where it says that it cannot run here."""
+    """Returns the script's output. The test is skipped if the script says that it cannot run here."""
     process = subprocess.Popen(
         [sys.executable, FOLDER / script, *map(str, arguments)],
         stdout=subprocess.PIPE,

@@ -21,7 +21,7 @@ sys.path[:0] = [
 # scripts/setup.sh puts promtool there.
 os.environ["PATH"] += f":{ROOT / 'target' / 'tools' / 'bin'}"
 
-# What NixOS runs.
+# The scenarios that NixOS runs.
 SCENARIOS = sorted(
     path for part in ("scenarios", "nixos") for path in (ROOT / "vm-tests" / part).glob("*.py")
 )

@@ -8,10 +8,10 @@ import tarfile
 
 from harness import ROOT, run
 
-# What Podman and Docker give by default, as far as it matters here.
+# The default capabilities of Podman and Docker that matter here.
 CAPABILITIES = ["CHOWN", "DAC_OVERRIDE", "FOWNER", "KILL"]
 FUSE = {"path": "/dev/fuse", "type": "c", "major": 10, "minor": 229, "fileMode": 0o666}
-# crun wants cgroup2, also on a host that has the first version beside it.
+# crun needs cgroup2, even on a host that also has cgroup v1.
 RUN = (
     "[ -e /sys/fs/cgroup/cgroup.controllers ] || { mount --make-rprivate /sys;"
     " umount -R /sys/fs/cgroup; mount -t cgroup2 none /sys/fs/cgroup; }; "
@@ -25,7 +25,7 @@ def make_image():
 
 
 class Unpacked:
-    """The layout's files, and what they say."""
+    """The files of the image's layout, and their parsed content."""
 
     def __init__(self, path):
         with tarfile.open(path) as tar:

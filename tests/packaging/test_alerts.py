@@ -1,12 +1,12 @@
-"""docs/alerts.yml, by Prometheus' own tool and its tests in alerts.yml beside this file. That the metrics exist is in
-tests/cluster/test_monitoring.py."""
+"""Tests docs/alerts.yml with promtool and the cases in alerts.yml beside this file. tests/cluster/test_monitoring.py
+checks that the metrics exist."""
 
 from conftest import HERE, ROOT, need
 
 from harness import run
 
 
-def test_an_alert_comes_when_it_should():
+def test_alerts_fire_as_specified():
     need("promtool")
     run("promtool", "check", "rules", ROOT / "docs" / "alerts.yml")
     run("promtool", "test", "rules", HERE / "alerts.yml")

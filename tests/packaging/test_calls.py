@@ -35,21 +35,21 @@ MACHINE = {
     "wait_until_fails": ["command", "timeout"],
     "wait_until_succeeds": ["command", "timeout"],
 }
-# What else a test script sees.
+# The other names that a test script can use.
 GLOBALS = {"machines", "start_all", "subtest", "retry", "t"}
-# Values of a machine that are no calls.
+# The attributes of a machine that are not methods.
 VALUES = {"name"}
 PYTHON = set(dir(__builtins__)) | set(__builtins__ if isinstance(__builtins__, dict) else ())
 NODES = {"n1", "n2", "n3", "n4"}
 
 
 def parsed(path):
-    # What stands before: nixos/vm-checks.nix, vm-tests/run.
+    # nixos/vm-checks.nix and vm-tests/run put this before each scenario.
     return ast.parse('ENGINE = "embedded"\n' + PRELUDE.read_text() + path.read_text())
 
 
 def bound(tree):
-    """Names that the script itself gives."""
+    """Returns the names that the script itself defines."""
     names = set()
     for node in ast.walk(tree):
         if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
@@ -65,7 +65,7 @@ def bound(tree):
 
 
 @pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
-def test_a_scenario_knows_nothing_but_the_driver(path):
+def test_a_scenario_uses_only_names_that_the_driver_defines(path):
     tree = parsed(path)
     used = {node.id for node in ast.walk(tree) if isinstance(node, ast.Name)}
     assert used - bound(tree) - GLOBALS - NODES - PYTHON == set()
@@ -73,8 +73,7 @@ def test_a_scenario_knows_nothing_but_the_driver(path):
 
 @pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
 def test_a_scenario_uses_calls_of_the_driver_only(path):
-    """Of what is not a method of Python's own values or of `t`: by name, since whatever machine it is
-    called on."""
+    """Methods are checked by name on any object, except those of Python's own types and of `t`."""
     others = set(dir(str) + dir(list) + dir(dict) + dir(set)) | {"quote", "assertEqual"}
     tree = parsed(path)
     called = {node.attr for node in ast.walk(tree) if isinstance(node, ast.Attribute)}
@@ -96,7 +95,7 @@ def parameters(function):
     return [name for name in inspect.signature(function).parameters if name != "self"]
 
 
-def test_our_machine_has_each_call_with_the_driver_s_parameters():
+def test_our_machine_has_the_calls_and_parameters_of_the_driver():
     from nspawn.machine import Machine
 
     for name, wanted in MACHINE.items():
@@ -104,7 +103,7 @@ def test_our_machine_has_each_call_with_the_driver_s_parameters():
 
 
 def driver_calls():
-    """From the driver's source: of each method, its parameters."""
+    """Reads the parameters of each method from the driver's source."""
     nixpkgs = named_nixpkgs()
     source = Path(nixpkgs) / DRIVER / "machine" / "__init__.py"
     if not source.exists():
@@ -120,7 +119,7 @@ def driver_calls():
     return calls
 
 
-def test_the_list_is_the_driver_s():
+def test_the_list_of_calls_matches_the_driver():
     calls = driver_calls()
     for name, wanted in MACHINE.items():
         # `start` and others have further ones with defaults.

@@ -32,7 +32,7 @@ def test_the_image_trusts_the_public_authorities(layer):
     context.load_verify_locations(cadata=layer().extractfile(BUNDLE).read().decode())
     subjects = [dict(pair for (pair, *_) in ca["subject"]) for ca in context.get_ca_certs()]
     names = {subject.get("commonName") for subject in subjects}
-    # Those of S3 and of Let's Encrypt.
+    # These are the authorities of S3 and of Let's Encrypt.
     assert {"Amazon Root CA 1", "ISRG Root X1"} <= names
     assert len(subjects) <= len([*oci.AUTHORITIES.iterdir()]), "it has none of this machine's own"
 

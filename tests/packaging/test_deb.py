@@ -1,5 +1,5 @@
-"""The Debian package: what is in it, and that it is the same each time. What it does on a machine is in
-vm-tests/debian/package_life.py."""
+"""The Debian package has the right content, and is reproducible. vm-tests/debian/package_life.py tests it on a
+machine."""
 
 import subprocess
 import sys
@@ -10,7 +10,7 @@ from conftest import ROOT, need
 from harness import run
 
 MAKE = [sys.executable, ROOT / "packaging" / "deb.py"]
-# All that it installs, but pages of the manual and of the documentation.
+# All installed files, except the man pages and the documentation.
 FILES = {
     "/etc/default/litefs-py": "-rw-r--r--",
     "/usr/bin/litefs-py": "-rwxr-xr-x",
@@ -39,13 +39,13 @@ def package(static_program):
 
 
 def contents(package):
-    """Of each file: mode and owner."""
+    """Returns the mode and the owner of each file."""
     lines = run("dpkg-deb", "--contents", package).stdout.splitlines()
     rows = [line.split(maxsplit=5) for line in lines]
     return {row[5].removeprefix("."): (row[0], row[1]) for row in rows if row[0][0] != "d"}
 
 
-def test_what_is_in_it(package, measured):
+def test_the_package_has_the_expected_files(package, measured):
     found = contents(package)
     named = {path: mode for path, (mode, _) in found.items() if not path.startswith(PAGES)}
     assert named == FILES
@@ -57,7 +57,7 @@ def test_what_is_in_it(package, measured):
     measured(f"Debian package: {package.stat().st_size / 1e6:.1f} MB")
 
 
-def test_what_it_says_of_itself(package):
+def test_the_package_has_the_expected_control_fields(package):
     fields = ["Package", "Version", "Architecture", "Depends"]
     told = run(
         "dpkg-deb", "--show", "--showformat", "".join(f"${{{f}}}\n" for f in fields), package
@@ -67,13 +67,14 @@ def test_what_it_says_of_itself(package):
 
     assert (name, version) == ("litefs-py", f"{common.version()}-1")
     assert architecture == common.architecture()
-    # Static: nothing that changes from one Debian to the next. Backups and webhooks over HTTPS need the certificates.
+    # The program is static, so it needs nothing that changes between Debian releases. Backups and webhooks over
+    # HTTPS need the certificates.
     assert depends == "ca-certificates, passwd"
     told = run("dpkg-deb", "--info", package, "conffiles")
     assert told.stdout == "/etc/default/litefs-py\n"
 
 
-def test_the_unit_is_the_one_of_all_ways(package, tmp_path):
+def test_the_package_has_the_units_from_the_repository(package, tmp_path):
     run("dpkg-deb", "--extract", package, tmp_path)
     for name in ("litefs-py.service", "litefs-py-stop.service", "litefs-py.target"):
         unit = tmp_path / "usr/lib/systemd/system" / name
@@ -89,7 +90,7 @@ def test_the_same_source_makes_the_same_package(package):
     assert make().read_bytes() == before
 
 
-def test_a_program_with_libraries_is_refused(tmp_path):
+def test_a_dynamically_linked_program_is_refused(tmp_path):
     need("readelf")
     done = run(
         *MAKE, check=False, env={"PATH": "/usr/bin:/bin", "LITEFS_PY_STATIC": sys.executable}

@@ -1,5 +1,5 @@
-"""images/install, which puts the appliance on a disk: on a disk of this machine's own, beside a `nixos-install`
-that writes down what it is told. What NixOS makes of the disk then, only Nix shows."""
+"""Tests images/install, which puts the appliance on a disk. It uses a disk on this machine, and a fake
+`nixos-install` that records its arguments. Only Nix can test what NixOS does with the disk."""
 
 import os
 import subprocess
@@ -14,7 +14,7 @@ echo "$@" > "$TOLD"
 findmnt -rno TARGET,LABEL --target "$2" >> "$TOLD"
 findmnt -rno TARGET,LABEL --target "$2/boot" >> "$TOLD"
 """
-# Where the kernel cannot read vfat: an ext4 of the same label in its place.
+# If the kernel cannot read vfat, an ext4 with the same label replaces it.
 NO_VFAT = {
     "mkfs.vfat": """#!/bin/sh
 exec mkfs.ext4 -q -L ESP "$5"
@@ -27,13 +27,13 @@ exec /usr/bin/mount "$@"
 
 
 def reads_vfat():
-    """The kernel does, or learns it."""
+    """Whether the kernel supports vfat, or can load it."""
     known = "PATH=$PATH:/usr/sbin:/sbin; modprobe vfat; grep -qw vfat /proc/filesystems"
     return subprocess.run(["sh", "-c", known], stderr=subprocess.DEVNULL).returncode == 0
 
 
 def partitions(disk):
-    """By label and file system, where they are; without what udev would know."""
+    """Finds the partitions by label and file system, without udev."""
     listed = ["lsblk", "-nro", "PATH,TYPE", disk]
     shown = subprocess.run(listed, capture_output=True, text=True, check=True).stdout
     paths = [line.split()[0] for line in shown.splitlines() if line.endswith(" part")]
@@ -44,7 +44,7 @@ def partitions(disk):
 
 @pytest.fixture
 def disk(tmp_path):
-    """Of 1 GiB, mostly a hole."""
+    """A sparse disk of 1 GiB."""
     need("losetup", "sfdisk", "mkfs.vfat", "mkfs.ext4", "wipefs", root=True)
     file = tmp_path / "disk"
     file.touch()
@@ -112,7 +112,7 @@ def test_a_disk_becomes_a_node(install, disk, tmp_path):
         subprocess.run(["umount", at], check=True)
 
 
-def test_it_asks_before_anything_is_lost(install, disk):
+def test_the_installer_asks_before_it_erases_a_disk(install, disk):
     subprocess.run(["mkfs.ext4", "-q", "-L", "precious", disk], check=True)
     for typed in ("", "/dev/other\n"):
         done = install(disk, "--key", "key", typed=typed)
@@ -144,13 +144,13 @@ def test_a_disk_in_use_is_left_alone(install, disk, tmp_path):
         (["--force"], "there is no --force"),
     ],
 )
-def test_what_is_wrong_is_said(install, arguments, said):
+def test_invalid_arguments_are_reported(install, arguments, said):
     need("lsblk")
     done = install(*arguments)
     assert done.returncode == 1 and said in done.stderr
 
 
-def test_nobody_could_log_in(install, disk, tmp_path):
+def test_the_installer_requires_a_public_key(install, disk, tmp_path):
     done = install(disk, "--yes")
     assert done.returncode == 1 and "--key" in done.stderr
     (tmp_path / "empty").write_text("# none\n")

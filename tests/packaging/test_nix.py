@@ -1,5 +1,5 @@
-"""The Nix files: each parses; and where LITEFS_PY_TEST_NIXPKGS names a copy of nixpkgs (its `lib` is enough),
-the module is evaluated for each example and for what is wrong. docs/nix.md lists the checks that need Nix itself."""
+"""Each Nix file parses. If LITEFS_PY_TEST_NIXPKGS names a copy of nixpkgs (its `lib` is enough), the module is also
+evaluated for each example and for invalid options. docs/nix.md lists the checks that need Nix itself."""
 
 import json
 import os
@@ -24,7 +24,7 @@ DECLARATIVE = ROOT / "nixos" / "examples" / "declarative.nix"
 CHECKS = ROOT / "tests" / "packaging" / "nix" / "checks.nix"
 APPS = ROOT / "tests" / "packaging" / "nix" / "apps.nix"
 WHOLE = ROOT / "tests" / "packaging" / "nix" / "whole.nix"
-# What `nixos-generate-config` writes, as far as a system has to have it.
+# The part of the output of `nixos-generate-config` that a system needs.
 HARDWARE = """{
   fileSystems."/" = { device = "/dev/disk/by-label/nixos"; fsType = "ext4"; };
   fileSystems."/boot" = { device = "/dev/disk/by-label/ESP"; fsType = "vfat"; };
@@ -70,7 +70,7 @@ def nix(*arguments, timeout=120):
 
 @pytest.fixture
 def evaluate(tmp_path):
-    """Of a module, as text: what NixOS would be told."""
+    """Evaluates a module that is given as text, and returns the resulting NixOS configuration."""
     nixpkgs = named_nixpkgs()
     need("nix-instantiate")
 
@@ -81,12 +81,12 @@ def evaluate(tmp_path):
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_it_parses(path):
+def test_each_nix_file_parses(path):
     done = nix("--parse", path)
     assert done.returncode == 0, done.stderr
 
 
-def test_the_lock_is_of_the_one_input():
+def test_the_lock_file_has_only_one_input():
     lock = json.loads((ROOT / "flake.lock").read_text())
     flake = (ROOT / "flake.nix").read_text()
     assert set(lock["nodes"]) == {"root", "nixpkgs"}
@@ -100,19 +100,19 @@ def test_each_scenario_names_its_machines_in_its_first_line():
     for path in SCENARIOS:
         lines = path.read_text().splitlines()
         assert re.fullmatch(r"# machines:( n\d)+", lines[0]), path
-        # And of one that is for one engine alone, this in the second.
+        # A scenario for only one engine names that in its second line.
         about = [number for number, line in enumerate(lines) if line.startswith("# engines:")]
         assert about in ([], [1]), path
         assert not about or re.fullmatch("# engines: (embedded|litefs)", lines[1]), path
 
 
 @pytest.mark.parametrize("node", ["n1", "n2", "n3"])
-def test_the_fleet(evaluate, node):
+def test_the_fleet_example_evaluates(evaluate, node):
     told = evaluate(f"(import {FLEET}).{node}")
     assert (told["failed"], told["ports"], told["configuration"]) == ([], [4321], None)
     services = told["services"]
     assert services["litefs-py"]["wantedBy"] == ["multi-user.target"]
-    # Started again with the node; required, so that none starts without the mount.
+    # Applications start again with the node. They require it, so that none starts without the mount.
     for how in ("requires", "after", "wantedBy"):
         assert services["myapp"][how] == ["litefs-py.target"]
     assert ("litefs-py-join" in services) == (node != "n1")
@@ -128,8 +128,8 @@ def test_the_fleet(evaluate, node):
     ("mode", "said"),
     [(None, "there is no"), (0o644, "chmod 600"), (0o600, "joined by SECRET, then started")],
 )
-def test_the_token_s_file(evaluate, tmp_path, mode, said):
-    """What the unit that joins says of a file that is missing, or that others can read."""
+def test_a_missing_or_readable_token_file_is_reported(evaluate, tmp_path, mode, said):
+    """The join unit reports a token file that is missing, or that others can read."""
     token, program = tmp_path / "token", tmp_path / "program"
     if mode:
         token.write_text("SECRET\n")
@@ -152,7 +152,7 @@ def test_the_token_s_file(evaluate, tmp_path, mode, said):
     assert (done.returncode == 0) == (mode == 0o600)
 
 
-def test_a_configuration_that_is_declared(evaluate, static_program, tmp_path):
+def test_the_declarative_example_evaluates(evaluate, static_program, tmp_path):
     told = evaluate(f"(import {DECLARATIVE})")
     assert told["failed"] == []
     config = tmp_path / "config.yml"
@@ -211,7 +211,7 @@ WRONG = {
 
 
 @pytest.mark.parametrize("name", WRONG)
-def test_what_is_wrong_is_said(evaluate, name):
+def test_invalid_options_are_reported(evaluate, name):
     options, message = WRONG[name]
     told = evaluate(
         f'{{ networking.hostName = "n1"; services.litefs-py = {{ enable = true; }} // {options}; }}'
@@ -223,8 +223,9 @@ def module(options, besides=""):
     return f'{{ networking.hostName = "n1"; {besides} services.litefs-py = {{ enable = true; {options} }}; }}'
 
 
-def test_what_is_set_is_written_into_the_machine_s_own(evaluate, tmp_path):
-    """And nothing else; checked beforehand beside what it may be of a machine."""
+def test_settings_are_merged_into_the_local_configuration(evaluate, tmp_path):
+    """Nothing else in the file changes. The settings are checked beforehand against a sample configuration of a
+    machine."""
     settings = 'settings = { mount.group = "myapp"; write.lock_wait = "20ms"; };'
     told = evaluate(module(f"{JOIN} {settings}"))
     (made,) = told["made"]
@@ -322,13 +323,13 @@ def test_the_firewall_opens_the_port_where_others_reach_the_machine(evaluate):
     assert evaluate(module(f"openFirewall = true; {JOIN} {listen}"))["ports"] == [6000]
 
 
-def test_the_name_of_before_for_applications(evaluate):
+def test_the_old_option_users_still_works(evaluate):
     told = evaluate(module('users = [ "myapp" ];'))
     assert told["services"]["myapp"]["requires"] == ["litefs-py.target"]
 
 
-def test_the_identity_stays(evaluate):
-    """Where /etc cannot be written it is refused; where the root goes with each boot it is said."""
+def test_the_identity_must_be_on_persistent_storage(evaluate):
+    """A read-only /etc is refused, and a root file system that is lost at each boot gives a warning."""
     fixed = "system.etc.overlay = { enable = true; mutable = false; };"
     wiped = 'fileSystems."/".fsType = "tmpfs";'
     assert "/etc of this system cannot be written" in evaluate(module("", fixed))["failed"][0]
@@ -345,15 +346,15 @@ def test_the_identity_stays(evaluate):
     assert unit["ConditionPathExists"] == "!/persist/litefs-py/config.yml"
 
 
-def test_the_program_of_the_builder_checks(evaluate):
-    """Not that of the system that is built, which may be another kind of machine."""
+def test_the_configuration_is_checked_with_the_program_of_the_builder(evaluate):
+    """The target system may have another architecture, so its program may not run on the builder."""
     for cross, program in ((False, "litefs-py"), (True, "builders-litefs-py")):
         (made,) = evaluate(f"(import {DECLARATIVE})", cross=cross)["made"]
         assert made["script"].startswith(f"/nix/store/{program}/bin/litefs-py config check")
 
 
-def test_an_application_that_the_node_starts_is_free(evaluate):
-    """By the drop-in that the Debian package has."""
+def test_an_application_that_the_node_starts_is_not_hardened(evaluate):
+    """The module uses the same drop-in as the Debian package."""
     exec_ = 'engine = "litefs"; settings.litefs.exec = [ "node" "server.js" ];'
     (drop_in,) = evaluate(module(exec_))["dropIns"]
     assert drop_in["path"] == "lib/systemd/system/litefs-py.service.d/exec.conf"
@@ -362,12 +363,13 @@ def test_an_application_that_the_node_starts_is_free(evaluate):
 
 
 def test_a_switch_restarts_the_node_in_one_step(evaluate):
-    """What NixOS does by itself: stop it first, and start it last."""
+    """By default NixOS would stop the service first, and start it last."""
     assert evaluate(module(""))["services"]["litefs-py"]["stopIfChanged"] is False
 
 
-def test_the_other_engine(evaluate):
-    """LiteFS is where the daemon looks for it; the configuration says which engine it is, whose ever it is."""
+def test_the_litefs_engine_is_configured(evaluate):
+    """LiteFS is on the daemon's PATH, and the configuration names the engine, whether the module or the machine owns
+    it."""
     told = evaluate(
         '{ networking.hostName = "n1"; services.litefs-py = { enable = true; engine = "litefs"; }; }'
     )
@@ -381,12 +383,12 @@ def test_the_other_engine(evaluate):
     assert embedded["services"]["litefs-py"]["path"] == []
 
 
-def test_the_page_of_options_is_the_module_s(evaluate):
+def test_the_options_page_matches_the_module(evaluate):
     page = nix_options.page(evaluate(nix_options.MODULE)["options"])
     assert (ROOT / "docs/nix-options.md").read_text() == page, "scripts/nix_options.py makes it"
 
 
-def test_two_that_claim_the_mount_point(evaluate):
+def test_a_file_system_at_the_mount_point_is_reported(evaluate):
     told = evaluate(
         '{ networking.hostName = "n1"; services.litefs-py.enable = true; fileSystems."/litefs" = { }; }'
     )
@@ -394,7 +396,7 @@ def test_two_that_claim_the_mount_point(evaluate):
 
 
 def scenarios():
-    """Of each check of machines: their names, and what stands first and last in its script."""
+    """Returns the machine names of each VM check, and the beginning and the end of its script."""
     wanted = {}
     for path in SCENARIOS:
         about, text = path.read_text().splitlines()[:2], path.read_text()
@@ -426,8 +428,8 @@ def test_the_checks_are_each_scenario_with_each_engine():
         (["--dir", "here", "restart", "n1"], "dev --dir here restart n1"),
     ],
 )
-def test_nix_run(tmp_path, arguments, told):
-    """It has a folder without being told one; and the machine's fusermount3, which may mount, not the store's."""
+def test_nix_run_starts_a_dev_cluster(tmp_path, arguments, told):
+    """It has a default directory. It uses the machine's fusermount3, because the one in the store may not mount."""
     asked = ["--eval", "--strict", "--json", "--arg", "nixpkgs", named_nixpkgs(), APPS]
     done = nix(*asked)
     assert done.returncode == 0, done.stderr
@@ -464,7 +466,7 @@ def whole_nixpkgs():
 
 @pytest.fixture
 def source(tmp_path):
-    """What a flake sees of the repository: what git knows."""
+    """The files that a flake sees, which are those that git tracks."""
     listed = subprocess.run(
         ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"],
         cwd=ROOT,
@@ -481,8 +483,8 @@ def source(tmp_path):
 
 
 @pytest.mark.parametrize("system", ["x86_64-linux", "aarch64-linux"])
-def test_every_output_evaluates_over_a_whole_nixpkgs(source, tmp_path, system):
-    """Down to what would be built; a minute or two for each system. docs/nix.md has the list."""
+def test_every_output_evaluates_with_a_full_nixpkgs(source, tmp_path, system):
+    """This evaluates down to the derivations, which takes a minute or two for each system. docs/nix.md has the list."""
     nixpkgs = whole_nixpkgs()
     for name in ("n1", "n2", "n3"):
         hardware = source / "nixos" / "examples" / "fleet" / f"hardware-{name}.nix"

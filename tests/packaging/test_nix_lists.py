@@ -100,7 +100,7 @@ def test_the_flake_has_each_python_package_and_its_wheel():
 # The program
 
 
-def test_the_flake_is_for_the_machines_of_the_other_packages():
+def test_the_flake_has_the_architectures_of_the_other_packages():
     wanted = {f"{machine}-linux" for machine in common.ARCHITECTURES}
     assert set(list_after("systems =", "flake.nix")) == wanted
 
@@ -178,7 +178,7 @@ def test_the_scripts_of_the_images_have_their_programs(scripts, path, start):
     assert last_parts(list_after(start, path)) - {"litefs-py"} == needed
 
 
-def test_the_machines_of_nixos_have_the_tools_of_those_of_debian():
+def test_nixos_machines_have_the_same_tools_as_debian_machines():
     in_every_nixos = {
         "ca-certificates", "dbus", "e2fsprogs", "iproute2", "netcat-openbsd", "passwd", "procps", "systemd",
         "systemd-sysv",

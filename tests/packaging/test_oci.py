@@ -1,4 +1,4 @@
-"""The container image: that it is what the OCI says, and what it does when it is run.
+"""The container image follows the OCI specification, and works when it is run.
 
 It is run by crun where there is one, else by unshare and chroot, always in namespaces of its own.
 """
@@ -18,7 +18,7 @@ from harness.processes import free_port
 VERSION = "org.opencontainers.image.version"
 
 
-def test_it_is_an_oci_layout(image, measured):
+def test_the_image_is_an_oci_layout(image, measured):
     unpacked = Unpacked(image)
     assert json.loads(unpacked.files["oci-layout"]) == {"imageLayoutVersion": "1.0.0"}
     assert len(unpacked.manifest["layers"]) == 1
@@ -39,8 +39,8 @@ def test_it_is_an_oci_layout(image, measured):
     measured(f"container image: {image.stat().st_size / 1e6:.1f} MB")
 
 
-def test_docker_s_own_store_finds_the_same_image(image):
-    """By manifest.json, whose paths are those of the layout: `docker load` knows nothing else."""
+def test_the_docker_manifest_describes_the_same_image(image):
+    """`docker load` reads only manifest.json, whose paths are those of the layout."""
     unpacked = Unpacked(image)
     (described,) = json.loads(unpacked.files["manifest.json"])
     assert described["RepoTags"] == [f"litefs-py:{unpacked.config['config']['Labels'][VERSION]}"]
@@ -50,7 +50,7 @@ def test_docker_s_own_store_finds_the_same_image(image):
 
 
 @pytest.mark.parametrize("form", ["docker-archive", "oci-archive"])
-def test_other_programs_read_it(image, form, tmp_path):
+def test_other_programs_read_the_image(image, form, tmp_path):
     need("skopeo")
     run("skopeo", "--insecure-policy", "copy", f"{form}:{image}", f"dir:{tmp_path}/read")
     copied = json.loads((tmp_path / "read" / "manifest.json").read_text())
@@ -63,8 +63,7 @@ def test_the_same_source_makes_the_same_image(image):
 
 
 class Ran:
-    """A container of the image: its root file system, and folders of the machine's for /litefs and what is
-    to stay."""
+    """A container of the image, with its root file system, and host directories for /litefs and the persistent data."""
 
     def __init__(self, image, folder):
         self.folder, self.root = folder, folder / "root"
@@ -74,11 +73,11 @@ class Ran:
         self.mount = self.shared / "litefs"
         for made in (self.etc, self.data, self.shared):
             made.mkdir()
-        # What is mounted in it stays its own.
+        # Mounts inside the container stay private.
         run("mount", "--bind", self.root, self.root)
         run("mount", "--make-private", self.root)
-        # As `-v …:/srv:rshared` wants it: what is mounted inside is seen outside. The folder above the mount
-        # point: what a dead daemon left mounted is then in nobody's way.
+        # As with `-v …:/srv:rshared`, mounts inside are visible outside. This is the directory above the mount
+        # point, so that the stale mount of a dead daemon is in nobody's way.
         run("mount", "--bind", self.shared, self.shared)
         run("mount", "--make-shared", self.shared)
         (self.root / "srv").mkdir()
@@ -95,7 +94,7 @@ class Ran:
         return (self.folder / "log").read_text()
 
     def first(self):
-        """The process that is the container's number 1."""
+        """Returns the process that is PID 1 in the container."""
         found = []
         pending = [self.process.pid]
         while pending:
@@ -112,7 +111,7 @@ class Ran:
         return found[0] if found else None
 
     def healthy(self):
-        """Its health check, as a container engine runs it: inside."""
+        """Runs the health check inside the container, as a container engine does."""
         pid = self.first()
         if pid is None:
             return False
@@ -188,7 +187,7 @@ def ran(request, image, tmp_path):
 
 
 def set_up(container):
-    """`init` in the container, and ports of its own: it has the machine's network."""
+    """Runs `init` in the container. It gets ports of its own, because it uses the machine's network."""
     mesh = f"127.0.0.1:{free_port()}"
     container.start(
         "init", "--cluster", "test", "--name", "n1", "--address", mesh, "--mount", "/srv/litefs"
@@ -206,12 +205,12 @@ def sql(container, statement):
     ).stdout.strip()
 
 
-def test_a_container_serves_stops_and_goes_on(ran):
+def test_a_container_serves_stops_and_starts_again(ran):
     set_up(ran)
     for number, how in enumerate((signal.SIGTERM, signal.SIGINT, signal.SIGTERM), 1):
         ran.start()
         wait_for(ran.healthy, 30, f"the health check; {ran.log()}")
-        # Seen outside of it, as other containers see it.
+        # The mount is visible outside, as it is to other containers.
         sql(ran, "create table if not exists t(a)")
         sql(ran, f"insert into t values ({number})")
         assert sql(ran, "select count(*) from t") == str(number)
@@ -219,7 +218,7 @@ def test_a_container_serves_stops_and_goes_on(ran):
         assert not os.path.ismount(ran.mount)
 
 
-def test_without_a_configuration_it_says_what_to_do(ran):
+def test_a_container_without_a_configuration_says_what_to_do(ran):
     ran.start()
     assert ran.process.wait(30) == 78, ran.log()
     assert "/etc/litefs-py/config.yml" in ran.log()
@@ -254,7 +253,7 @@ def test_a_killed_container_leaves_no_mount_in_the_way(ran):
     ran.ends(signal.SIGKILL)
 
     def restarted():
-        """As a restart policy does: until it stays."""
+        """Restarts the container until it stays up, as a restart policy does."""
         if ran.process.poll() is not None:
             ran.start()
         return ran.healthy()

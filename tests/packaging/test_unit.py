@@ -23,7 +23,7 @@ HIDES_THE_MOUNT = {
 }  # fmt: skip
 
 
-# systemd.exec(5): what a process passes on to those that it starts, and what keeps some programs from working.
+# systemd.exec(5): the settings that child processes inherit, and that keep some programs from working.
 INHERITED = {
     "NoNewPrivileges", "CapabilityBoundingSet", "DevicePolicy", "DeviceAllow", "SystemCallFilter",
     "SystemCallArchitectures", "RestrictAddressFamilies", "RestrictNamespaces", "RestrictRealtime", "RestrictSUIDSGID",
@@ -35,11 +35,11 @@ def settings(file=UNIT):
     return re.findall(r"^([A-Z][A-Za-z]+)=(.*)$", file.read_text(), re.MULTILINE)
 
 
-def test_nothing_in_it_hides_the_mount():
+def test_no_setting_of_the_unit_hides_the_mount():
     assert {name for name, _ in settings()} & HIDES_THE_MOUNT == set()
 
 
-def test_the_drop_in_for_applications_takes_all_hardening_back():
+def test_the_drop_in_for_applications_removes_all_hardening():
     there = {name for name, _ in settings()}
     taken_back = dict(settings(UNIT.with_name("exec.conf")))
     assert set(taken_back) == there & INHERITED
@@ -47,20 +47,20 @@ def test_the_drop_in_for_applications_takes_all_hardening_back():
 
 
 def test_no_dependency_passes_a_restart_on_to_the_applications():
-    """Each of these does from systemd 253 on. vm-tests/debian/package_life.py restarts a node on machines."""
+    """Each of these dependencies does so from systemd 253 on. vm-tests/debian/package_life.py tests a real restart."""
     passing = {"Requires", "Requisite", "BindsTo", "PartOf", "StopPropagatedFrom"}
     assert passing.isdisjoint(dict(settings(TARGET)))
     for unit in (UNIT, STOPPER):
         assert "PropagatesStopTo" not in dict(settings(unit))
 
 
-def test_it_knows_the_words_by_which_the_program_says_that_the_mount_stays():
+def test_the_unit_matches_the_message_that_the_mount_stays():
     words = re.search(r'case \$\$told in \*"(.+?)"', UNIT.read_text())[1]
     assert words in (ROOT / "src/cli/unmount.rs").read_text()
 
 
-def test_20000_databases_have_their_files_open():
-    """Some ten each, when all are in use."""
+def test_the_file_limit_is_enough_for_20000_databases():
+    """Each database in use has about ten open files."""
     assert int(dict(settings())["LimitNOFILE"]) >= 200_000
 
 
@@ -75,7 +75,7 @@ def test_a_backup_may_set_the_times_of_files_that_show_another_owner(tmp_path):
     subprocess.run([*command, "touch", "--date=@1", file], check=True, timeout=60)
 
 
-def test_systemd_understands_it(tmp_path):
+def test_systemd_accepts_the_unit(tmp_path):
     need("systemd-analyze")
     program = tmp_path / "litefs-py"
     program.write_text("#!/bin/sh\n")
@@ -88,7 +88,7 @@ def test_systemd_understands_it(tmp_path):
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_how_exposed_it_is(measured):
+def test_systemd_analyze_rates_the_exposure(measured):
     need("systemd-analyze")
     command = ["systemd-analyze", "security", "--offline=true", "--no-pager", UNIT]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
@@ -113,5 +113,5 @@ def test_how_exposed_it_is(measured):
         ("Wants", "litefs-py.target"),
     ],
 )
-def test_what_it_promises(name, value):
+def test_the_unit_has_the_promised_settings(name, value):
     assert (name, value) in settings()

@@ -72,7 +72,7 @@ impl Install {
 
 /// one-history, Rule 9: where there was none of that name.
 #[test]
-fn a_database_that_comes_into_nothing_survives_a_cut_at_every_operation() {
+fn a_first_install_survives_a_cut_at_every_operation() {
     everywhere("newcomer", &Newcomer(Install::new(true)), Effort::asked(2, 20));
 }
 

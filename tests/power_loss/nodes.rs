@@ -17,7 +17,7 @@ use crate::rack::Rack;
 
 /// no-lost-ack, one-history, converges, through power losses.
 #[test]
-fn nodes_come_back_with_all_they_acknowledged() {
+fn nodes_recover_all_acknowledged_commits() {
     let seed = number("POWER_LOSS_SEED").unwrap_or(1);
     let rounds = number("POWER_LOSS_ROUNDS").unwrap_or(7);
     run(seed, rounds);
@@ -27,7 +27,7 @@ fn nodes_come_back_with_all_they_acknowledged() {
 /// before (`target/power-loss-passed`).
 #[test]
 #[ignore = "takes half an hour"]
-fn nodes_come_back_from_hundreds_of_power_losses() {
+fn nodes_recover_from_hundreds_of_power_losses() {
     let batches = number("POWER_LOSS_BATCHES").unwrap_or(12);
     let passed = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/power-loss-passed");
     let bytes = fs::read(program()).unwrap_or_default();

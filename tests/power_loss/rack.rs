@@ -210,8 +210,8 @@ impl Inserted {
     }
 
     /// Waits until the power is cut.
-    pub fn is_down_within(&self, patience: Duration) -> bool {
-        let deadline = Instant::now() + patience;
+    pub fn is_down_within(&self, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
         let mut served = self.shelf.served();
         while !served.is_down {
             let left = deadline.saturating_duration_since(Instant::now());

@@ -88,7 +88,7 @@ async fn leadership_is_handed_over_without_loss() {
 
 /// bounded-answer: without a quorum nothing is committed, and questions end.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_quorum_nothing_is_answered_as_done() {
+async fn without_a_quorum_no_proposal_succeeds() {
     let (mut world, leader) = World::three().await;
     world.write(leader, "a.db", 100).await;
     for id in (1..=3).map(NodeId).filter(|id| *id != leader) {
@@ -189,7 +189,7 @@ async fn an_emptied_voter_does_not_vote_until_it_has_caught_up() {
 
 /// A leader does not go for one that lacks something.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_is_not_handed_to_who_is_behind() {
+async fn leadership_is_not_handed_to_a_lagging_node() {
     let (mut world, leader) = World::three().await;
     let behind = NodeId(leader.0 % 3 + 1);
     world.kill(behind).await;
@@ -204,7 +204,7 @@ async fn leadership_is_not_handed_to_who_is_behind() {
 
 /// converges: the leader stays in office all the time, and counts what the emptied voter once had.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_emptied_voter_catches_up_with_the_leader_of_before() {
+async fn an_emptied_voter_catches_up_with_the_same_leader() {
     let (mut world, leader) = World::three().await;
     for _ in 0..5 {
         world.write(leader, "a.db", 100).await;

@@ -7,7 +7,7 @@ use litefs_py::raft::{Compaction, ProposeError, stage};
 use crate::world::{World, until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn followers_fetch_what_an_entry_names() {
+async fn followers_fetch_staged_files() {
     let mut world = World::new(3, 3);
     world.compaction = Compaction { after: 1 << 30, keep: 1, most: 1 };
     for id in 1..=3 {

@@ -25,7 +25,7 @@ from harness import ROOT, DevCluster, wait_for
 OUT = ROOT / "tests" / "fixtures" / "data-folder-v1"
 SETTINGS = {"journal: wal": "journal: any", "log_purge_bytes: 64MiB": "log_purge_bytes: 1MiB"}
 MODES = {"wal.db": "wal", "rollback.db": "delete"}
-# A page of it cannot be compressed, many equal ones can: a long log in a small archive.
+# One such page cannot be compressed, but many equal ones can. That gives a long log in a small archive.
 BLOB = os.urandom(3500).hex()
 FILL = f"INSERT INTO filler SELECT x'{BLOB}' FROM (WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c LIMIT :n) SELECT n FROM c)"
 # What the test asks of each database.
@@ -62,7 +62,7 @@ def fill(cluster, node):
         for _ in range(3):
             node.sql(name, FILL.replace(":n", "100"))
     wait_for((node.folder / "data" / "raft" / "state").exists, 30, "a purge of the log")
-    # Beside the log, as a file.
+    # This transaction is staged as a file outside the log.
     node.sql("wal.db", FILL.replace(":n", "350"))
     cluster.restart(node)
     for name in MODES:
@@ -76,7 +76,7 @@ def fill(cluster, node):
 
 
 def anonymous(member):
-    """Nobody's, and not what a running process alone has."""
+    """Removes the owners, and the files that only a running process has."""
     member.uid = member.gid = 0
     member.uname = member.gname = ""
     return None if member.name == "data/lock" else member

@@ -40,7 +40,7 @@ def leb(number):
 
 
 def pack(data):
-    """Bytes as (length, bytes, zeros) again and again; runs of 16 zeros or more are not kept."""
+    """Encodes bytes as repeated (length, bytes, zeros). Runs of 16 or more zeros are not stored."""
     out, at = bytearray(), 0
     while at < len(data):
         zeros = re.compile(rb"\0{16,}").search(data, at)

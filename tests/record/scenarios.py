@@ -1,5 +1,5 @@
-"""What SQLite is made to do to a.db, one function a fixture. Content is fixed, and mostly small:
-the fixtures are kept. Run by record.py, under strace, in an empty folder."""
+"""The SQLite operations on a.db, with one function for each fixture. The content is fixed and mostly small, because
+the fixtures are committed. record.py runs them under strace, in an empty directory."""
 
 import os
 import signal
@@ -133,7 +133,7 @@ def wal_savepoint_forgotten():
         db.execute("UPDATE t SET x = x || 'b' WHERE i < ?", (n,))
         rows(db, 1 + n)
         db.execute("COMMIT")
-        # From the wal-index; a recovery would not find it.
+        # The checkpoint uses the wal-index. A recovery would not find the transaction.
         db.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
         rows(db, 2)
     db.close()
@@ -204,7 +204,7 @@ def auto_vacuum(mode, journal):
     for n in range(4):
         transaction(db, lambda: rows(db, 60))
         db.execute("DELETE FROM t WHERE i % 3 < 2")
-        # Not by execute(), which would end after the first page.
+        # execute() would stop after the first page.
         db.executescript("PRAGMA incremental_vacuum(7)")
     db.execute("DELETE FROM t")
     db.executescript("PRAGMA incremental_vacuum")

@@ -39,7 +39,7 @@ def take(places):
 
 
 def held(told):
-    """What a backup has of all that `nodes.told` returns."""
+    """Returns the part of the result of `nodes.told` that a backup contains."""
     return {
         what: {name: value for name, value in told[what].items() if name not in EXCLUDED}
         for what in ("contents", "tree")
@@ -52,7 +52,7 @@ def pack(places, archive):
 
 
 def unpack(archive, places):
-    """In place of what the share has."""
+    """Replaces the content of the share with the archive."""
     places["n1"].sh(f"find {SHARE} -mindepth 1 -delete")
     subprocess.run(["tar", "--no-same-owner", "-xf", archive, "-C", share_of(places)], check=True)
 

@@ -1,4 +1,5 @@
-"""Holds what a release offers against the program under test; one cluster, then three machines; half a minute.
+"""Compares the program under test with each release. It starts one cluster and then three machines, and takes half a
+minute.
 
 pytest tests/released           needs root, /dev/fuse and target/debug/litefs-py (cargo build-for-tests)
 """

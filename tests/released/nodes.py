@@ -15,11 +15,11 @@ from harness import wait_for
 
 HERE = Path(__file__).resolve().parent
 FOLDERS = ["etc/litefs-py", "var/lib/litefs-py"]
-# A log that is purged, and is longer than one of its segments all the same. The second is for the certificates
-# that the cluster issues.
+# The log is purged, but is still longer than one segment. The second setting is for the certificates that the
+# cluster issues.
 SETTINGS = ["journal: any", "raft:\n  log_purge_bytes: 24MiB"]
 VALIDITY = "  tls:\n    validity: 87600h\n"
-# Random bytes that are all the same: much on the disk, little in an archive.
+# Repeated random bytes take much space on the disk, and little in an archive.
 PAGE = os.urandom(3900).hex()
 COUNT = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c LIMIT {}) "
 FILL = f"{COUNT}INSERT INTO filler SELECT x'{PAGE}' FROM c;"
@@ -28,7 +28,7 @@ ROWS = "CREATE TABLE t(id INTEGER PRIMARY KEY, word TEXT, part REAL, raw BLOB);"
 MANY = f"{COUNT}INSERT INTO t(word, part, raw) SELECT 'word ' || n || ' of {{}}', n / 7.0, zeroblob(n % 50) FROM c;"
 WAL = "PRAGMA journal_mode = wal;"
 SMALL = "PRAGMA page_size = 512; PRAGMA auto_vacuum = full; PRAGMA encoding = 'UTF-16le';"
-# Before the table, and after it.
+# The statements to run before and after the table is created.
 DATABASES = {
     "wal.db": (
         WAL,
@@ -80,7 +80,7 @@ def configure(place):
 
 
 def found(places):
-    """n1 alone."""
+    """Creates the cluster with only n1."""
     n1 = places["n1"]
     n1.sh("litefs-py init --cluster released --name n1 --address 10.0.0.1:4321")
     path = n1.folder / "etc/litefs-py/config.yml"
@@ -102,13 +102,13 @@ def join(places, name):
 
 
 def members(place):
-    """Name and part, as this node sees them."""
+    """Returns the name and the role of each member, as this node sees them."""
     told = json.loads(place.sh("litefs-py member list --json").stdout)
     return [f"{one['name']} {'voter' if one['role'] == 'leader' else one['role']}" for one in told]
 
 
 def fill(places):
-    """Of all that a data folder may hold: a member that was removed, databases and files of each kind, and a
+    """Creates everything that a data directory may hold: a removed member, databases and files of each kind, and a
     purged log."""
     found(places)
     join(places, "n2")
@@ -124,7 +124,7 @@ def fill(places):
         sql(n2, "large.db", FILL.format(200))
     n1.sh("rm /litefs/deleted.db /litefs/again.db")
     sql(n1, "again.db", WAL + ROWS + MANY.format(10, "another life"))
-    # Out, and in again under its name: it has another number then.
+    # The node is removed and joins again under its name, which gives it another id.
     n1.sh("litefs-py member remove n2")
     wait_for(lambda: n2.node.poll() is not None, 30, "n2 to end")
     n2.renew()
@@ -166,7 +166,7 @@ def kill(places):
 
 
 def pack(places, archive):
-    """Holes stay holes; what only a running process has is left out."""
+    """Archives the nodes with their holes, but without the files that only a running process has."""
     parts = [f"{name}/{folder}" for name in places for folder in FOLDERS]
     above = places["n1"].folder.parent
     command = ["tar", "--sparse", "--owner=0", "--group=0", "--exclude=lock", "--exclude=spare-*"]

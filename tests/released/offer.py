@@ -1,7 +1,6 @@
-"""What a program, its packages and its modules offer, as names with facts: `"litefs-py status --json"`,
-`"POST /switchover body.to"`. tests/fixtures/released has the same of each release, one file a kind, and
-test_released.py compares. Asked of the program itself wherever it can tell.
-"""
+"""Lists the interface of the program, its packages and its modules, as names with facts, such as `"litefs-py status
+--json"` and `"POST /switchover body.to"`. The program itself is asked wherever possible. tests/fixtures/released has
+such lists for each release, one file for each kind, and test_released.py compares them."""
 
 import json
 import os
@@ -20,7 +19,7 @@ from harness.event_stream import Receiver
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
-# What --help does not list, and a page of docs/ names.
+# Commands that the manual names, but --help does not list.
 HIDDEN = ["config docs"]
 
 
@@ -46,7 +45,7 @@ NOTE = re.compile(r"\[(possible values|default|env|aliases|short aliases): ([^\]
 
 
 def help_entries(text):
-    """(section, what it is, the rest) of `-h`; what is broken over lines is one entry."""
+    """Parses `-h` into (section, name, description). An entry may span several lines."""
     section, found = "", []
     for line in text.splitlines():
         if heading := SECTION.match(line):
@@ -104,7 +103,7 @@ def settings(program):
 
 
 def resolved(schema, whole):
-    """Without `$ref`; and of `x or null`, x."""
+    """Resolves `$ref`, and reduces `x or null` to x."""
     while True:
         if "$ref" in schema:
             at = whole
@@ -123,7 +122,7 @@ def resolved(schema, whole):
 
 
 def choices(schema, whole):
-    """Of a choice of words."""
+    """Returns the values of an enumeration."""
     several = [resolved(one, whole) for one in schema.get("oneOf", schema.get("anyOf", []))]
     words = schema.get("enum", []) + ([schema["const"]] if "const" in schema else [])
     return sorted(
@@ -132,7 +131,7 @@ def choices(schema, whole):
 
 
 def kinds(schema, whole):
-    """Its types; null among them where it may be."""
+    """Returns the types of a schema, including null if that is allowed."""
     several = [resolved(one, whole) for one in schema.get("oneOf", schema.get("anyOf", []))]
     told = schema.get("type", [])
     told = {told} if isinstance(told, str) else set(told)
@@ -142,8 +141,8 @@ def kinds(schema, whole):
 
 
 def fields(schema, whole, name, both=False, required=None, inside=()):
-    """A schema and all that is beneath it, by dotted names; `[]` of a list, `{}` by any name.
-    `both`: what is read and written, such as a configuration."""
+    """Lists a schema and everything below it by dotted names. `[]` stands for a list item, and `{}` for any key.
+    `both` is for data that is read and written, such as a configuration."""
     reference = schema.get("$ref")
     if reference in inside:
         return
@@ -174,7 +173,8 @@ def fields(schema, whole, name, both=False, required=None, inside=()):
 
 
 def merged(pairs):
-    """As a dict. A field that several forms of an answer have may hold what any of them says."""
+    """Returns the fields as a dict. A field that is in several variants of a response may have the values of any of
+    them."""
     found = {}
     for name, facts in pairs:
         words = {*found.get(name, {}).get("choices", []), *facts.get("choices", [])}
@@ -186,7 +186,7 @@ def merged(pairs):
 
 
 def http(program):
-    """Routes with their parameters, bodies, and what is answered, all levels of it."""
+    """Lists the routes with their parameters, and all levels of their request and response bodies."""
     whole = json.loads(run(program, "openapi"))
     found = {}
     for path, methods in whole["paths"].items():
@@ -233,7 +233,7 @@ def scrape(leader, folder):
 
 
 def metrics(text):
-    """Of `/metrics`, as a node answers it: type and labels."""
+    """Lists the type and the labels of each metric in a node's `/metrics`."""
     types = dict(re.findall(r"^# TYPE (\S+) (\S+)$", text, re.M))
     found = {name: {"type": kind, "labels": set()} for name, kind in types.items()}
     for name, labels in re.findall(r"^([a-z_]+)(?:\{(.*)\})? ", text, re.M):
@@ -246,7 +246,7 @@ def metrics(text):
 
 
 def exit_codes(program, node, folder):
-    """What commands end with that cannot do what they are asked; docs/ promises them."""
+    """Lists the exit codes of failing commands, which the manual promises."""
     folder.mkdir()
     wrong, empty, database = folder / "wrong.yml", folder / "empty", folder / "a.db"
     wrong.write_text("clutser: app\n")
@@ -295,7 +295,7 @@ def ended(*command):
 
 
 def debian(program):
-    """Files of the Debian package, but pages of docs/; packaging/deb.py lays them out."""
+    """Lists the files that packaging/deb.py puts into the Debian package, except the pages of docs/."""
     sys.path.insert(0, str(ROOT / "packaging"))
     import deb
 
@@ -322,7 +322,7 @@ def debian(program):
 
 
 def nixos():
-    """Options of the module, by the page that is made of it; tests/packaging holds that against it."""
+    """Lists the options of the module from its generated page. tests/packaging checks that page against the module."""
     page = (ROOT / "docs" / "nix-options.md").read_text()
     found = {}
     for section in page.split("\n## ")[1:]:
@@ -336,7 +336,7 @@ def nixos():
 
 
 def offers(program, cluster):
-    """All of it, by kind. `cluster` runs, by this program."""
+    """Returns all lists by kind. `cluster` has to be running with this program."""
     cluster.create("released.db", "CREATE TABLE t(x)")
     leader = cluster.leader()
     return {

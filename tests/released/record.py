@@ -27,7 +27,7 @@ from harness.places import three_places
 
 
 def offered(folder):
-    """The lists."""
+    """Writes the lists of the interface."""
     with tempfile.TemporaryDirectory() as place:
         cluster = DevCluster(Path(place) / "dev")
         try:
@@ -43,7 +43,7 @@ def offered(folder):
 
 
 def left_on_disk(folder):
-    """Three nodes and their backups, and what each held."""
+    """Saves three nodes and their backups, and the content of each."""
     with tempfile.TemporaryDirectory() as place, three_places(Path(place)) as places:
         nodes.fill(places)
         at = backups.begin(places)

@@ -1,8 +1,8 @@
-"""Reads and writes the lists of what releases offer, and compares one with today's. Standard library only:
-python/ uses it too.
+"""Reads and writes the interface lists of releases, and compares one with the current program. It uses only the
+standard library, because python/ uses it too.
 
-A list has names with facts. What a fact in WIDER says may only change the way that takes nothing from anybody;
-any other stays as it is.
+A list has names with facts. A fact in WIDER may change in the compatible direction. All other facts must stay the
+same.
 """
 
 import json
@@ -15,19 +15,20 @@ def at_least(old, new):
     return set(old or []) <= set(new or [])
 
 
-# Facts that may change in one direction, and whether the new value takes nothing away. None: it is not said.
+# The facts that may change, each with a function that says whether the change is compatible. None means that the
+# fact is absent.
 WIDER = {
-    # Of what is taken: more is fine, less is not.
+    # An input may accept more, but not less.
     "takes": at_least,
     "choices": lambda old, new: new is None or (old is not None and at_least(old, new)),
     "type": lambda old, new: (old or "") in (new or ""),
     "required": lambda old, new: bool(old) or not new,
-    # For people.
+    # This is only shown to people.
     "called": lambda old, new: True,
     "many": lambda old, new: bool(new) or not old,
     "short": lambda old, new: old in (None, new),
     "variable": lambda old, new: old in (None, new),
-    # Of what is answered: what was always there still is, and nothing comes that nobody can read.
+    # A response must keep the fields that were always present, and may get no new types that clients cannot read.
     "answers": lambda old, new: at_least(new, old),
     "always": lambda old, new: bool(new) or not old,
     "labels": at_least,
@@ -37,7 +38,7 @@ WIDER = {
 
 
 def above(name, offer):
-    """What it belongs to; none of what stands for itself."""
+    """Returns the parent of a name, or None at the top level."""
     longest = (name[:end] for end in range(len(name) - 1, 0, -1) if name[end] in " .([{/")
     return next((one for one in longest if one in offer), None)
 
@@ -52,11 +53,11 @@ def is_named_now(name, facts, new):
 
 
 def lost(old, new):
-    """A line for each thing that is gone, or narrower."""
+    """Returns a line for each item that is gone or has become narrower."""
     problems = []
     for name, facts in old.items():
         if name not in new:
-            # With what it belongs to it goes without saying.
+            # An item is not reported if its parent is gone too.
             if above(name, old) in (None, *new) and not is_named_now(name, facts, new):
                 problems.append(f"{name}: is gone")
             continue
@@ -75,7 +76,7 @@ def read(path):
 
 
 def write(path, offer):
-    """One thing a line, so that a difference of two releases can be read."""
+    """Writes one item on each line, so that the diff of two releases is readable."""
     path.parent.mkdir(parents=True, exist_ok=True)
     lines = [f" {json.dumps(name)}: {json.dumps(facts)}" for name, facts in sorted(offer.items())]
     path.write_text("{\n" + ",\n".join(lines) + "\n}\n")

@@ -25,7 +25,7 @@ def places(tmp_path_factory):
 
 
 def renew_certificate(place):
-    """Where it ran out, as it does after two years, by the CA beside it, which lasts for ten."""
+    """Renews a certificate that has expired, as it does after two years. The CA beside it lasts for ten."""
     tls = place.folder / "etc/litefs-py/tls"
     lasts = ["openssl", "x509", "-noout", "-checkend", "86400", "-in", tls / "node.crt"]
     if subprocess.run(lasts, capture_output=True).returncode:
@@ -43,8 +43,8 @@ def start_all(places):
 
 
 @pytest.mark.parametrize("archive", RELEASES, ids=lambda path: path.parent.name)
-def test_the_nodes_of_a_release_go_on(places, archive):
-    """no-lost-ack, over versions: each row, pragma and position is there, and what is written stays."""
+def test_the_nodes_of_a_release_start_with_their_data(places, archive):
+    """no-lost-ack across versions: every row, pragma and position is there, and new writes persist."""
     for place in places.values():
         place.renew()
     nodes.unpack(archive, places)

@@ -1,8 +1,8 @@
-"""Nothing that a release offers goes away: commands, settings, routes, metrics, exit codes, packages.
+"""Nothing that a release offers may go away: commands, settings, routes, metrics, exit codes and packages.
 
-tests/fixtures/released/VERSION has what each release offers, one thing a line; `tests/released/record.py`
-writes the next one's. What is gone or narrower is named by its line there; what is new passes. The Python
-packages' part is python/tests/test_released.py.
+tests/fixtures/released/VERSION lists what each release offers, and `tests/released/record.py` writes the list of the
+next one. A failure names the line of each item that is gone or narrower. New items pass.
+python/tests/test_released.py does the same for the Python packages.
 """
 
 import pytest
@@ -13,7 +13,7 @@ from harness import PROGRAM
 
 RELEASES = sorted(path.name for path in RELEASED.iterdir())
 
-# Differences that break no program. test_a_configuration_without_mount_files in tests/cluster checks both reasons.
+# Differences that break no program. test_without_mount_files_a_cluster_keeps_its_mode in tests/cluster checks both reasons.
 HARMLESS = (
     # A cluster that exists keeps its mode, and only a new one gets files.
     "mount.files: default was false, is null",
@@ -24,12 +24,12 @@ HARMLESS = (
 
 @pytest.fixture(scope="module")
 def offered(make_cluster):
-    """What the program under test offers; asked once for all releases."""
+    """The interface of the program under test, which is collected once for all releases."""
     return offers(PROGRAM, make_cluster())
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_nothing_of_a_release_is_gone(release, offered):
+def test_no_released_interface_is_gone(release, offered):
     problems = []
     for kind, now in offered.items():
         path = RELEASED / release / f"{kind}.json"
@@ -39,8 +39,7 @@ def test_nothing_of_a_release_is_gone(release, offered):
     assert not problems, "\n" + "\n".join(problems)
 
 
-def test_what_would_be_seen():
-    """One thing of each kind that may happen to something that was released."""
+def test_each_kind_of_incompatible_change_is_detected():
     old = {
         "a": {},
         "a --gone": {"required": False},

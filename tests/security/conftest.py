@@ -16,10 +16,9 @@ from harness.fixtures import (  # noqa: F401
     pytest_collection_modifyitems,
 )
 
-# What any attack here may cost a node, MiB. One that were answered with what it asks for would cost
-# hundreds.
+# The most memory that an attack may cost a node, in MiB. Giving an attacker what it asks for would cost hundreds.
 MEMORY = 96
-# Lines that one kind of attack may leave in a node's log: one, and one each ten seconds.
+# The number of log lines that one kind of attack may cause: one at first, and one every ten seconds.
 LINES = 3
 
 
@@ -53,8 +52,8 @@ def writers(fenced):
 
 @pytest.fixture
 def attack(fenced, writers, measured, request):
-    """What an attack must not do, whatever comes of it: stop the cluster from committing, end a node,
-    cost memory, or fill the log. Answers what watches the nodes."""
+    """Checks that an attack does not stop commits, end a node, use much memory or fill the log. Yields the object
+    that watches the nodes."""
     with Watch(fenced) as watch:
         yield watch
     end = watch.began + watch.seconds

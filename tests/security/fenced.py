@@ -1,6 +1,6 @@
-"""Three nodes, each in a network namespace of its own, and one namespace more, `out`: what attacks comes from there.
+"""Three nodes, each in its own network namespace, and a fourth namespace, `out`, from which the attacks come.
 
-Mounts are seen by all (only the network is apart), so applications run as ever.
+Only the network is separate, so applications see the mounts as usual.
 """
 
 import json
@@ -22,7 +22,7 @@ FILES = 1024
 
 
 def prepare():
-    """What systemd gives a service that does not ask for more."""
+    """Sets the limits that systemd gives a service by default."""
     die_with_parent()
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (FILES, hard))
@@ -48,14 +48,14 @@ class Fenced(DevCluster):
         for entry in json.loads((self.folder / "dev.json").read_text())["nodes"]:
             ports[entry["name"]] = entry["mesh_port"], entry["api_port"]
         for name in names:
-            # Without the URL of an API: its operator asks through the Unix socket.
+            # The node has no API URL here, so the tests use its Unix socket.
             node = Daemon(self.folder / name)
             node.address = self.network.address(name)
             self.nodes.append(node)
             text = node.config.read_text()
             mesh, api = ports[name]
             text = text.replace(f"listen: 127.0.0.1:{mesh}", f"listen: 0.0.0.0:{MESH}")
-            # The last is as nodes are by default: its API on loopback only.
+            # The last node has the default, which is an API on loopback only.
             where = "127.0.0.1" if name == "n3" else "0.0.0.0"
             text = text.replace(f"listen: 127.0.0.1:{api}", f"listen: {where}:{API}")
             text = text.replace("token_file: null", f"token_file: {token}")
@@ -127,7 +127,7 @@ class Watch:
         self.thread.join(10)
 
     def grown(self):
-        """By how much the memory of any node grew at most, MiB."""
+        """Returns the largest growth of any node's memory, in MiB."""
         return max(self.peak[node] - self.before[node] for node in self.cluster.nodes) / 2**20
 
     def lines(self, node):

@@ -8,7 +8,7 @@ PURPOSES = ("rpc", "raft", "bulk")
 
 
 def context(certificate=None, ca=None, purpose="rpc"):
-    """TLS 1.3 with a certificate from this folder, or none; the node is believed who it says it is."""
+    """A TLS 1.3 context with the certificate in this directory, or with none. It does not verify the node."""
     made = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     made.minimum_version = ssl.TLSVersion.TLSv1_3
     made.check_hostname = False
@@ -24,7 +24,7 @@ def context(certificate=None, ca=None, purpose="rpc"):
 
 
 def frame(body, length=None):
-    """With a header that may lie."""
+    """Builds a frame, whose header may state a wrong length."""
     return struct.pack(">I", len(body) if length is None else length) + body
 
 
@@ -33,13 +33,13 @@ def hello(me, to, version=1):
 
 
 def admitted(stream):
-    """What the node answers to a hello: its verdict, 0 for welcome; None when it only hangs up."""
+    """Returns the node's verdict on a hello, which is 0 if it is accepted, or None if the node just disconnects."""
     answer = read(stream, 6)
     return answer[5] if len(answer) == 6 else None
 
 
 def read(stream, count):
-    """So many bytes, or what came before the end."""
+    """Reads this many bytes, or fewer if the connection ends."""
     got = b""
     try:
         while len(got) < count and (more := stream.recv(count - len(got))):

@@ -11,7 +11,8 @@ from harness import shell, wait_for
 
 DATABASES = 60
 
-# Of src/api/server.rs: HEAD_TIME is 30 s, BODY_TIME 10 s; with room for a busy machine.
+# In src/api/server.rs, the timeout is 30 s for the head and 10 s for the body. These limits allow for a busy
+# machine.
 HEAD, BODY = 45, 25
 
 
@@ -31,9 +32,9 @@ def status(stream):
     return mesh.read(stream, 12)[9:12]
 
 
-def test_slow_and_silent_clients(fenced, attack, target):
-    """A head that never ends and a connection that says nothing have half a minute, a body ten
-    seconds; all three at once."""
+def test_slow_and_silent_clients_are_disconnected(fenced, attack, target):
+    """An endless head and a silent connection time out after half a minute, and a body after ten seconds. All three
+    run at once."""
     silent, slow, body = (fenced.connect(target, API, HEAD) for _ in range(3))
     began = time.monotonic()
     body.sendall(head("/switchover", Content_Length=100))
@@ -53,14 +54,14 @@ def test_slow_and_silent_clients(fenced, attack, target):
             if stream not in ended and over(stream):
                 ended[stream] = time.monotonic() - began
         sent += 1
-        # A byte a while is what this is about.
+        # The test is about a client that sends slowly.
         time.sleep(0.25)
     assert len(ended) == 3, [round(seconds) for seconds in ended.values()]
     assert ended[body] < BODY
 
 
 def over(stream):
-    """Whether the node has hung up; what it said before is read."""
+    """Reads the pending data, and returns whether the node has disconnected."""
     stream.settimeout(0.01)
     try:
         return stream.recv(65536) == b""
@@ -71,7 +72,7 @@ def over(stream):
 
 
 @pytest.mark.parametrize("what", ["one long header", "many headers", "a long path", "no end"])
-def test_a_huge_head(fenced, attack, target, what):
+def test_a_huge_request_head_is_rejected(fenced, attack, target, what):
     stream = fenced.connect(target, API)
     text = {
         "one long header": b"GET /health HTTP/1.1\r\nX: " + b"x" * (8 << 20) + b"\r\n\r\n",
@@ -90,7 +91,7 @@ def test_a_huge_head(fenced, attack, target, what):
 
 @pytest.mark.parametrize("path", ["/barrier", "/switchover"])
 @pytest.mark.parametrize("told", ["with its length", "in chunks"])
-def test_a_huge_body(fenced, attack, target, path, told):
+def test_a_huge_request_body_is_rejected(fenced, attack, target, path, told):
     """Ten gigabytes are announced, and sent until the node hangs up or does not take them."""
     stream = fenced.connect(target, API, 15)
     length = (
@@ -113,7 +114,7 @@ def test_a_huge_body(fenced, attack, target, path, told):
     mesh.until_closed(stream, BODY)
 
 
-def test_a_body_without_the_token(fenced, attack, target):
+def test_a_body_without_the_token_is_not_read(fenced, attack, target):
     """Refused before its body is looked at."""
     stream = fenced.connect(target, API)
     stream.sendall(
@@ -123,9 +124,9 @@ def test_a_body_without_the_token(fenced, attack, target):
     stream.close()
 
 
-def test_thousands_of_connections(fenced, attack, target):
-    """256 are served, the rest is turned away at once; the operator's socket has a room of its own, and
-    when they are gone, so is the crowd."""
+def test_the_number_of_connections_is_limited(fenced, attack, target):
+    """The node serves 256 connections, and rejects the rest at once. The operator's socket has a separate limit, and
+    the API recovers when the connections close."""
     streams = [fenced.connect(target, API) for _ in range(2000)]
     assert target.ask("/databases")[0] == 200
     for stream in streams:
@@ -135,8 +136,8 @@ def test_thousands_of_connections(fenced, attack, target):
         assert time.monotonic() - began < 10, code
 
 
-def test_pipelined_requests(fenced, attack, target):
-    """Thousands of questions on one connection, and no answer is read."""
+def test_pipelined_requests_get_backpressure(fenced, attack, target):
+    """The client sends thousands of requests on one connection, and reads no response."""
     stream = fenced.connect(target, API, 2)
     request = b"GET /health HTTP/1.1\r\nHost: node\r\n\r\n"
     sent = 0
@@ -154,9 +155,9 @@ def files(node):
     return len(os.listdir(f"/proc/{node.pid}/fd"))
 
 
-def test_a_node_with_few_files_left(fenced, attack, measured, target):
-    """Strangers take all the connections that both doors have room for, on a node with many databases,
-    whose limit of open files is what systemd gives: it goes on, and opens what it needs itself."""
+def test_connections_cannot_use_up_the_file_descriptors(fenced, attack, measured, target):
+    """Strangers take all connections that the API and the mesh allow, on a node with many databases and systemd's
+    default limit of open files. The node keeps working, and can still open its own files."""
     script = "".join(
         f"ATTACH '{target.db(f'files-{number}.db')}' AS d; CREATE TABLE IF NOT EXISTS d.t(x);"
         "INSERT INTO d.t VALUES (1); DETACH d;"
@@ -167,7 +168,7 @@ def test_a_node_with_few_files_left(fenced, attack, measured, target):
     streams = [fenced.connect(target, MESH) for _ in range(1000)]
     streams += [fenced.connect(target, API) for _ in range(500)]
     during = files(target)
-    # New files of the node's own: a database, and its WAL and wal-index.
+    # The node has to open new files: a database, its WAL and its wal-index.
     shell(target.db("one-more.db"), "CREATE TABLE IF NOT EXISTS t(x)", "INSERT INTO t VALUES (1)")
     for stream in streams:
         stream.close()

@@ -27,7 +27,7 @@ AT_ONCE = 2000
 
 
 def open_ports(address):
-    """Of all 65,535."""
+    """Scans all 65,535 ports."""
     found, left = [], iter(range(1, 65536))
     selector = selectors.DefaultSelector()
     waiting = 0
@@ -65,7 +65,7 @@ def kernel_says(node, table, state):
 @pytest.mark.parametrize(
     "number,expected", [(0, [MESH, API]), (2, [MESH])], ids=["open", "default"]
 )
-def test_the_ports(fenced, number, expected):
+def test_only_the_expected_ports_are_open(fenced, number, expected):
     node = fenced.nodes[number]
     found = fenced.network.call_inside("out", lambda: open_ports(node.address))
     assert sorted(found) == expected
@@ -77,7 +77,7 @@ def test_the_ports(fenced, number, expected):
         assert not kernel_says(node, table, None), table
 
 
-def test_health_is_for_all_and_data_is_not(fenced):
+def test_health_checks_are_public_and_data_needs_the_token(fenced):
     node = fenced.nodes[0]
     for path in HEALTH:
         for method in ("GET", "HEAD", "OPTIONS"):
@@ -88,7 +88,7 @@ def test_health_is_for_all_and_data_is_not(fenced):
     for method, path in DATA:
         for token in wrong:
             code, body = fenced.http(node, path, method, token)
-            # The longest is more than a head may have.
+            # The longest token exceeds the size limit of a request head.
             assert code in (401, 431) or (code == 0 and token and len(token) > 10_000), (path, code)
             assert "app.db" not in str(body)
     for path in (
@@ -104,9 +104,9 @@ def test_health_is_for_all_and_data_is_not(fenced):
     assert fenced.http(node, "/databases", token=TOKEN)[0] == 200
 
 
-def test_a_web_page_gets_nothing(fenced):
-    """A browser on the operator's machine, made to ask by a stranger's page: no header of the API
-    allows another origin."""
+def test_no_other_origin_is_allowed(fenced):
+    """A stranger's page may make a browser on the operator's machine send requests. No header of the API allows that
+    origin."""
     node = fenced.nodes[0]
     for path in ("/health", "/cluster"):
         stream = fenced.connect(node, API)
@@ -119,7 +119,7 @@ def test_a_web_page_gets_nothing(fenced):
         stream.close()
 
 
-def test_the_socket_is_for_its_group(fenced):
+def test_only_its_group_can_use_the_socket(fenced):
     for node in fenced.nodes:
         path = node.socket
         assert stat.S_IMODE(path.stat().st_mode) == 0o660
@@ -127,7 +127,7 @@ def test_the_socket_is_for_its_group(fenced):
     script = f"import socket; socket.socket(socket.AF_UNIX).connect({str(path)!r})"
     for folder in path.parents:
         if folder.stat().st_mode & 0o001 == 0:
-            # Nobody else comes as far as the socket; then its mode is tried from its folder.
+            # Other users cannot reach the socket by this path, so its mode is tested from inside its directory.
             break
     else:
         done = subprocess.run(

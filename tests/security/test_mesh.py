@@ -1,7 +1,7 @@
 """authenticated-access, bounded-answer: strangers at the mesh port, and members that misbehave.
 
-Each is turned away within a known time and memory, and told of in the log once, while the cluster goes on
-committing (the fixture `attack` sees to that).
+Each is rejected within bounded time and memory, and is logged once. The fixture `attack` checks that the cluster
+keeps committing.
 """
 
 import socket
@@ -16,19 +16,19 @@ from fenced import MESH
 from harness import run
 from harness.certificates import Authority
 
-# HANDSHAKE in src/mesh/handshake.rs is 2 s, PATIENCE in frame.rs 10 s; with room for a busy machine.
+# In src/mesh, the timeout is 2 s for a handshake and 10 s for a frame. These limits allow for a busy machine.
 HANDSHAKE, FRAME = 6, 16
 
 
 @pytest.fixture
 def target(fenced):
-    """The leader: whoever ends it does most harm."""
+    """The leader, because its loss does the most harm."""
     return fenced.leader()
 
 
 @pytest.fixture
 def other(fenced, target):
-    """A member that the attacker says it is, and where its certificate lies."""
+    """The member that the attacker impersonates, with the directory of its certificate."""
     return next(node for node in fenced.nodes if node is not target)
 
 
@@ -42,7 +42,7 @@ def dial(fenced, node, context):
 
 
 def refused(fenced, node, context, hello):
-    """Not let in: TLS ends it, or the answer to the hello does."""
+    """Asserts that either TLS or the response to the hello ends the connection."""
     try:
         stream = dial(fenced, node, context)
         stream.sendall(hello)
@@ -60,7 +60,7 @@ STRANGERS = [
 
 
 @pytest.mark.parametrize("who", STRANGERS)
-def test_a_stranger(fenced, authority, attack, target, other, tmp_path, who):
+def test_an_unauthorised_peer_is_rejected(fenced, authority, attack, target, other, tmp_path, who):
     certificate, purpose = other.folder / "tls", "rpc"
     hello = mesh.hello(number(other), number(target))
     name = f"{other.name}.dev.litefs.internal"
@@ -94,7 +94,7 @@ def test_a_stranger(fenced, authority, attack, target, other, tmp_path, who):
 
 
 def test_a_member_is_let_in(fenced, target, other):
-    """What the others are refused for is nothing else than what they lack."""
+    """This shows that the other peers are rejected only for what they lack."""
     ca = fenced.folder / "ca" / "ca.crt"
     for purpose in mesh.PURPOSES:
         stream = dial(fenced, target, mesh.context(other.folder / "tls", ca, purpose))
@@ -104,7 +104,7 @@ def test_a_member_is_let_in(fenced, target, other):
 
 
 @pytest.mark.parametrize("text", [b"GET /cluster HTTP/1.1\r\nHost: n1\r\n\r\n", b"\x00" * 65536])
-def test_plain_text(fenced, attack, target, text):
+def test_plain_text_is_disconnected(fenced, attack, target, text):
     stream = fenced.connect(target, MESH)
     try:
         stream.sendall(text)
@@ -113,8 +113,8 @@ def test_plain_text(fenced, attack, target, text):
     mesh.until_closed(stream, HANDSHAKE)
 
 
-def test_the_log_names_who_was_refused_once(fenced, attack, target):
-    """A hundred at once are one line, which counts the others in the next."""
+def test_a_rejected_peer_is_logged_once(fenced, attack, target):
+    """A hundred attempts at once give one line, and the next line counts the suppressed ones."""
     streams = [fenced.connect(target, MESH) for _ in range(100)]
     for stream in streams:
         stream.sendall(b"hello\r\n\r\n")
@@ -125,8 +125,8 @@ def test_the_log_names_who_was_refused_once(fenced, attack, target):
     assert "refused a connection" in target.log()
 
 
-def test_a_half_open_connection(fenced, attack, target, other):
-    """It connects and says nothing; it says nothing after TLS; it sends its first bytes one by one."""
+def test_a_stalled_handshake_is_disconnected(fenced, attack, target, other):
+    """One peer is silent after it connects, one after TLS, and one sends its first bytes one by one."""
     silent = fenced.connect(target, MESH)
     after_tls = dial(fenced, target, mesh.context(other.folder / "tls"))
     slow = fenced.connect(target, MESH)
@@ -138,14 +138,14 @@ def test_a_half_open_connection(fenced, attack, target, other):
             break
         if time.monotonic() - began > HANDSHAKE:
             break
-        # A byte a while is what this is about.
+        # The test is about a peer that sends slowly.
         time.sleep(0.4)
     for stream in (silent, after_tls, slow):
         mesh.until_closed(stream, HANDSHAKE)
 
 
-def test_thousands_of_half_open_handshakes_of_tcp(fenced, attack, target):
-    """SYN and no more: the answers to it never reach the one who asked."""
+def test_a_syn_flood_does_not_stop_the_cluster(fenced, attack, target):
+    """The attacker sends only SYN, and never gets the replies."""
     outside = fenced.network.inside("out")
     rules = "add table inet f; add chain inet f in { type filter hook input priority 0; };"
     rules += "add rule inet f in tcp flags & (syn|ack) == syn|ack counter drop"
@@ -168,17 +168,17 @@ def half_open(address):
     return stream
 
 
-def test_thousands_of_silent_connections(fenced, attack, target):
-    """Each costs a handshake's memory for two seconds, and no more than 512 of them at once."""
+def test_thousands_of_silent_connections_use_bounded_memory(fenced, attack, target):
+    """Each connection uses the memory of a handshake for two seconds, and there are at most 512 at once."""
     streams = [fenced.connect(target, MESH) for _ in range(3000)]
     for stream in streams:
         mesh.until_closed(stream, HANDSHAKE)
         stream.close()
 
 
-def test_a_giant_frame(fenced, attack, target, other):
-    """From one that has a certificate: the header says as much as four bytes can, 4 GiB (10 GB cannot
-    be said), and then comes what does. For each purpose; the log tells of it once."""
+def test_an_oversized_frame_closes_the_connection(fenced, attack, target, other):
+    """A peer with a certificate announces 4 GiB, which is the most that four bytes can state, and starts to send.
+    This is tried for each purpose of a connection, and is logged once."""
     for purpose in mesh.PURPOSES:
         stream = dial(fenced, target, mesh.context(other.folder / "tls", purpose=purpose))
         stream.sendall(mesh.hello(number(other), number(target)))
@@ -197,9 +197,9 @@ def test_a_giant_frame(fenced, attack, target, other):
     assert 1 <= len(told) <= LINES, told
 
 
-def test_frames_that_are_announced_and_do_not_come(fenced, attack, target, other):
-    """The largest that is allowed, from many connections, of each a byte now and then: memory follows
-    what arrived, not what was announced, and the frame has its time."""
+def test_an_incomplete_frame_times_out_and_uses_little_memory(fenced, attack, target, other):
+    """Many connections announce the largest allowed frame, and send a byte now and then. Memory use follows what has
+    arrived, not what was announced."""
     made = {
         purpose: mesh.context(other.folder / "tls", purpose=purpose) for purpose in mesh.PURPOSES
     }
@@ -219,7 +219,7 @@ def test_frames_that_are_announced_and_do_not_come(fenced, attack, target, other
                     stream.sendall(b"x")
                 except (ssl.SSLError, ConnectionError):
                     closed.add(stream)
-        # A byte a while is what this is about.
+        # The test is about a peer that sends slowly.
         time.sleep(0.2)
     assert len(closed) == 3, "a frame may take as long as its sender likes"
     for stream in streams:
@@ -227,8 +227,8 @@ def test_frames_that_are_announced_and_do_not_come(fenced, attack, target, other
 
 
 @pytest.mark.parametrize("purpose", mesh.PURPOSES)
-def test_rubbish_from_a_member(fenced, attack, target, other, purpose):
-    """Whole frames that mean nothing: an answer to no question, an unknown kind, an empty one."""
+def test_invalid_frames_from_a_member_do_no_harm(fenced, attack, target, other, purpose):
+    """The frames are complete but invalid: a response without a request, an unknown kind, and an empty frame."""
     for body in (
         b"",
         b"\xff",

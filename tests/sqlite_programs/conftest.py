@@ -21,7 +21,7 @@ from harness.fixtures import (  # noqa: F401
     make_cluster,
     pytest_collection_modifyitems,
 )
-from harness.processes import PATIENCE
+from harness.processes import TIMEOUT_FACTOR
 
 SLOW = bool(os.environ.get("LITEFS_PY_SLOW"))
 
@@ -34,13 +34,13 @@ class Done:
     output: str
 
     def line(self, beginning):
-        """The one line that begins so."""
+        """Returns the only line with this prefix."""
         (found,) = [line for line in self.output.splitlines() if line.startswith(beginning)]
         return found
 
 
 def end_group(leader):
-    """A program's own children too; mptester has some."""
+    """Ends the program together with its children, which mptester has."""
     try:
         os.killpg(leader, signal.SIGKILL)
     except ProcessLookupError:
@@ -66,7 +66,7 @@ def run_in(folder, program, *arguments, deadline=120.0, called=None, **environme
         env={**os.environ, **environment},
     )
     try:
-        output, _ = process.communicate(timeout=deadline * PATIENCE)
+        output, _ = process.communicate(timeout=deadline * TIMEOUT_FACTOR)
     except subprocess.TimeoutExpired:
         end_group(process.pid)
         raise Hung(f"{program} {arguments} in {folder}: no end in {deadline} s") from None
@@ -97,13 +97,13 @@ def source():
 
 @pytest.fixture(scope="session")
 def versions():
-    """All three, by name."""
+    """The three versions, by name."""
     return or_skip(lambda: {name: version(name) for name in VERSIONS})
 
 
 @pytest.fixture(params=VERSIONS)
 def sqlite(versions, request):
-    """Each in turn."""
+    """Each version in turn."""
     return versions[request.param]
 
 

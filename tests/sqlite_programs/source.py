@@ -1,9 +1,9 @@
-"""Where the sources come from, and how SQLite's own programs are built of them.
+"""Downloads the sources of SQLite's own test programs, and builds them.
 
-The programs are of Debian's source package of SQLite, got by apt; the library is of three versions:
-Debian's, the one that the daemon's crate bundles (the newest), and one from before 3.35, of an old
-version of that crate, got by cargo. All of it lies below target/sqlite-programs, is made once, and is
-never committed. A machine without the tools for that raises `Missing`.
+The programs come from Debian's source package of SQLite, through apt. The library has three versions: Debian's, the
+newest one, which the daemon's crate bundles, and one from before 3.35, which cargo gets from an old version of that
+crate. Everything is built once under target/sqlite-programs, and is never committed. `Missing` is raised on a
+machine without the tools.
 """
 
 import json
@@ -23,16 +23,16 @@ FOLDER = ROOT / "target" / "sqlite-programs"
 VERSIONS = ["debian", "newest", "old"]
 CLIENT = Path(__file__).with_name("client.c")
 
-# Of libsqlite3-sys; it bundles SQLite 3.33.0.
+# This version of libsqlite3-sys bundles SQLite 3.33.0.
 OLD_CRATE = "0.20.1"
 
-# What Debian's configure finds out, and the crates do not say: without HAVE_USLEEP every sleep of
-# SQLite is a whole second.
+# Debian's configure detects these flags, but the crates do not set them. Without HAVE_USLEEP, every sleep of SQLite
+# takes a whole second.
 FLAGS = (
     "-O1 -w -DSQLITE_THREADSAFE=1 -DHAVE_USLEEP=1 -DHAVE_FDATASYNC=1 -DSQLITE_ENABLE_RTREE"
 ).split()
 
-# threadtest3 has its times in its source; this makes them a part of that.
+# The durations of threadtest3 are in its source. This patch reduces them to a fraction.
 SHORTER = ("aTest[i].xTest(aTest[i].nMs);", "aTest[i].xTest(aTest[i].nMs*atoi(getenv(\"PERCENT\"))/100);")  # fmt: skip
 
 
@@ -73,7 +73,7 @@ def command(*arguments, cwd=None, what="", timeout_seconds: float | None = 900) 
 
 
 def made_once(folder: Path, make) -> Path:
-    """`make` fills a folder beside, which gets this name when it is complete."""
+    """`make` fills a temporary directory, which gets this name when it is complete."""
     with installing(folder):
         if not folder.exists():
             rough = folder.with_name(folder.name + ".rough")
@@ -147,7 +147,7 @@ def crate_sqlite(manifest: Path) -> Path:
 
 
 def old_manifest() -> Path:
-    """Of a package that is there for its dependency only."""
+    """Writes the manifest of a package that exists only for its dependency."""
     folder = FOLDER / "old-crate"
     (folder / "src").mkdir(parents=True, exist_ok=True)
     (folder / "src" / "lib.rs").write_text("")
@@ -179,7 +179,7 @@ def version(name: str) -> Version:
     def make(folder: Path) -> None:
         build(folder, source, sqlite)
 
-    # A build by other means is another one.
+    # A change of this script leads to a new build.
     made = f"{name}-{number[1]}-{abs(hash_of(Path(__file__), CLIENT)) % 10**8}"
     return Version(name, number[1], made_once(FOLDER / made, make))
 

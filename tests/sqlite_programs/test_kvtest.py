@@ -1,7 +1,7 @@
-"""SQLite's kvtest through the mount: BLOBs written, read and replaced, by SQL and by the BLOB API.
+"""SQLite's kvtest on the mount. It writes, reads and replaces BLOBs, with SQL and with the BLOB API.
 
-What it fills in is random, so compared are its statistics, all but the times: sizes, pages, the free
-list, its own integrity check, and how many bytes it read.
+Its data is random, so the test compares its statistics, except the times: sizes, pages, the free list, its own
+integrity check, and the number of bytes read.
 """
 
 import pytest
@@ -17,7 +17,7 @@ RUNS = [
 
 
 @pytest.mark.parametrize("journal", ["wal", "delete", "persist"] if SLOW else ["wal", "delete"])
-def test_the_same_statistics(cluster_for, sqlite, journal, tmp_path):
+def test_statistics_match_the_plain_file_system(cluster_for, sqlite, journal, tmp_path):
     cluster = cluster_for(journal)
     db = f"kv-{sqlite.name}-{journal}.db"
 

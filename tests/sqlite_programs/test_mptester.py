@@ -23,7 +23,7 @@ REPEAT = "3" if SLOW else "1"
 TABLES = ["t1", "t2", "t3", "t4", "t5"]
 NO_JOURNAL = "without a journal (MEMORY, OFF) a transaction has no commit point"
 
-# Script: (what is taken out wherever it stands, why).
+# For each script, the text that is removed from it, and the reason.
 REFUSED = {
     "config01": [
         ("--task 3\n  PRAGMA journal_mode=MEMORY;\n--end\n", NO_JOURNAL),
@@ -50,7 +50,7 @@ CASES = (
 
 
 def scripts(source, folder, name):
-    """The scripts, copied; and of the named one what is refused taken out."""
+    """Copies the scripts, and removes the refused statements from the named one."""
     for file in (source / "mptest").glob("*test"):
         (folder / file.name).write_text(file.read_text())
     script = folder / f"{name}.test"
@@ -82,7 +82,7 @@ def mptester(program, folder, db, script, journal, **options):
 
 
 def rows(path):
-    """What the tasks left; the tables by which they are told what to do hold numbers of processes."""
+    """Returns the rows that the tasks left, without the control tables, which contain process ids."""
     with Client(path) as client:
         names = [
             name for [name] in client.run("SELECT name FROM sqlite_schema WHERE type = 'table'")
@@ -93,7 +93,9 @@ def rows(path):
 
 
 @pytest.mark.parametrize("script,journal,version", CASES, ids=lambda part: part)
-def test_on_one_node(cluster_for, versions, source, script, journal, version, tmp_path):
+def test_scripts_pass_on_one_node(
+    cluster_for, versions, source, script, journal, version, tmp_path
+):
     cluster = cluster_for(journal)
     program = versions[version].program("mptester")
     path = scripts(source, tmp_path, script)
@@ -111,10 +113,9 @@ def test_on_one_node(cluster_for, versions, source, script, journal, version, tm
     WAL + [("crash01", "delete"), ("multiwrite01", "delete")] if SLOW else WAL[:1],
     ids=lambda part: part,
 )
-def test_across_all_nodes(cluster_for, versions, source, script, journal, tmp_path):
-    """Each of its five tasks is a process on the next node, of the next version of SQLite. mptester
-    starts them by the name that it was called by: here a script that goes there. Every other task has
-    the native library."""
+def test_scripts_pass_across_all_nodes(cluster_for, versions, source, script, journal, tmp_path):
+    """Each of the five tasks is a process on the next node, with the next version of SQLite. mptester starts them by
+    its own argv[0], which here is a script that enters that node. Every other task uses the native library."""
     cluster = cluster_for(journal)
     db = f"spread-{script}-{journal}.db"
     nodes = [node.mount for node in cluster.nodes]
@@ -142,7 +143,7 @@ def test_across_all_nodes(cluster_for, versions, source, script, journal, tmp_pa
 @pytest.mark.parametrize("piece", [
     piece for pieces in REFUSED.values() for piece, _why in pieces
 ], ids=lambda part: re.sub(r"\W+", "-", part)[:40])  # fmt: skip
-def test_what_is_taken_out_is_refused(cluster_for, piece):
+def test_the_removed_statements_are_refused(cluster_for, piece):
     """SQLite's scripts have these statements. The mount refuses them, and the database stays as it was."""
     statement = re.search(r"PRAGMA (\w+)=(\w+)", piece)
     cluster = cluster_for("delete")

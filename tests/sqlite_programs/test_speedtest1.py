@@ -31,13 +31,13 @@ MORE = [
     ("exclusive-delete", "delete", ["--exclusive"]),
     ("mapped-delete", "delete", ["--mmap", "100000000", "--cachesize", "20"]),
 ]
-# Of its test sets, one after the other: together, and "trigger" by itself, it stumbles
-# over its own tables, on any file system.
+# These test sets run separately. Together, and for "trigger" even alone, speedtest1 fails on its own tables, on any
+# file system.
 SETS = ["main", "orm", "fp", "cte"]
 
 
 @pytest.mark.parametrize("case", CASES + MORE if SLOW else CASES, ids=lambda case: case[0])
-def test_the_same_answers(cluster_for, sqlite, case, tmp_path):
+def test_results_match_the_plain_file_system(cluster_for, sqlite, case, tmp_path):
     name, journal, options = case
     cluster = cluster_for(journal)
     db = f"speed-{sqlite.name}-{name}.db"

@@ -12,12 +12,12 @@ from conftest import SLOW, VERSIONS, run_in, same_everywhere
 
 from harness.programs import native_library
 
-# Of the times in threadtest3: 1 to 60 seconds each.
+# The percentage of threadtest3's own durations, which are 1 to 60 seconds.
 PERCENT = 60 if SLOW else 5
-# These need some time to get to what they are about, on a busy machine too.
+# These tests need a minimum of time to reach their subject, even on a busy machine.
 AT_LEAST = {"checkpoint_starvation_1": 40}
 
-# Test: seconds it takes in full.
+# The full duration of each test, in seconds.
 TESTS = {
     "walthread1": 20,
     "walthread2": 20,
@@ -44,7 +44,7 @@ CASES = (
 
 
 @pytest.mark.parametrize("test,version", CASES, ids=lambda part: part)
-def test_without_errors(cluster_for, versions, measured, test, version, tmp_path):
+def test_threadtest3_reports_no_errors(cluster_for, versions, measured, test, version, tmp_path):
     cluster = cluster_for("wal")
     program = versions[version].program("threadtest3")
     library = native_library() if CASES.index((test, version)) % 2 == 0 else ""

@@ -11,7 +11,7 @@ import subprocess
 import pytest
 from conftest import SLOW, die_with_parent, run_in, same_everywhere
 
-# Of each of nine clients.
+# The number of transactions for each of nine clients.
 COUNT = 300 if SLOW else 60
 MODES = ["wal", "delete", "truncate", "persist"] if SLOW else ["wal", "delete"]
 
@@ -27,7 +27,7 @@ def test_there_are_three_versions(versions):
 
 
 @pytest.mark.parametrize("journal", MODES)
-def test_all_at_once(cluster_for, versions, journal):
+def test_all_versions_write_at_once(cluster_for, versions, journal):
     together(cluster_for(journal), versions, f"together-{journal}.db", [journal] * 3)
 
 
@@ -37,7 +37,7 @@ def test_each_node_in_a_mode_of_its_own(cluster_for, versions):
 
 
 def test_each_version_changes_the_mode(cluster_for, sqlite):
-    """Newer ones ask first whether others have the wal-index open."""
+    """Newer versions first check whether others have the wal-index open."""
     cluster = cluster_for("wal")
     node, db = cluster.followers()[0], f"changes-{sqlite.name}.db"
     cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE log(who, k, pad)")

@@ -12,7 +12,7 @@ from operators import Failed
 
 from harness import Hung, isolation, run
 from harness.partitions import between
-from harness.processes import PATIENCE, wait_until
+from harness.processes import TIMEOUT_FACTOR, wait_until
 
 NAMES = ("cut-in-close", "lease-ends", "machine-lost")
 # The lease of the nodes' locks. It is so short that the longer cuts and pauses of other faults end it too.
@@ -24,14 +24,14 @@ PROGRESS = 30
 
 
 def expect(condition, what):
-    if result := wait_until(condition, PROGRESS * PATIENCE, 0.05):
+    if result := wait_until(condition, PROGRESS * TIMEOUT_FACTOR, 0.05):
         return result
     raise Failed(f"not within {PROGRESS} s: {what}")
 
 
 def wait_ready(world):
     """The fault before this one may not be over."""
-    if not world.daemons.gets_ready(PROGRESS * PATIENCE):
+    if not world.daemons.gets_ready(PROGRESS * TIMEOUT_FACTOR):
         raise Failed(f"the nodes are not ready within {PROGRESS} s")
 
 
@@ -155,7 +155,7 @@ def machine_lost(world, rng):
             for anomaly in files.check_written_back(written, due, read(other, folder, name))
         ]
 
-    wait_until(lambda: not lacks(others(world, node)[0]), WRITTEN_BACK * PATIENCE, 0.2)
+    wait_until(lambda: not lacks(others(world, node)[0]), WRITTEN_BACK * TIMEOUT_FACTOR, 0.2)
     world.note(seconds=round((time.monotonic_ns() - due) / 1e9, 1))
     # A daemon that an earlier fault told to stop may have ended only now, and the majority with it.
     was_calm = not world.events.of("start", "end", since=began)

@@ -44,9 +44,9 @@ def torment(world, seed, seconds, names, stopping, faults_min=0, first=()):
         faults_min -= 1
         name = first.pop(0) if first else choose(names, rng)
         own = random.Random(rng.getrandbits(64))
-        rest, patient = rng.uniform(0.3, 1.5), rng.random() < 0.7
+        rest, waits_for_recovery = rng.uniform(0.3, 1.5), rng.random() < 0.7
         whole = one_fault(world, name, own)
-        if whole and patient:
+        if whole and waits_for_recovery:
             recover(world, name)
         time.sleep(rest)
     world.daemons.heal()

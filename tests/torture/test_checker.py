@@ -208,7 +208,7 @@ def test_a_node_may_forget_when_its_daemon_ends():
     assert check_lists({1: [11]}, write, before, again, lives=lives) == ["G-single-realtime"]
 
 
-def test_what_was_acknowledged_before_a_barrier_began_is_what_counts():
+def test_a_barrier_covers_only_what_was_acknowledged_before_it_began():
     late = txn(2, 25, 40, ("r", 1, []), node="n2", barrier=15)
     assert check_lists({1: [11]}, txn(1, 10, 20, ("a", 1, 11)), late) == []
 
@@ -282,7 +282,7 @@ def test_wrong_logs_are_found(rows, more, found):
     assert found in check_counter(rows, *WRITES, *more)
 
 
-def test_sums_updates_and_totals_are_played_back():
+def test_sums_updates_and_totals_are_replayed():
     bank = BankModel()
     assert bank.apply(0, 1, 5) is None
     assert bank.expected()["v"][:2] == [995, 1005]
@@ -307,7 +307,7 @@ def test_money_that_is_lost_is_found():
 # Below
 
 
-def test_components_are_those_of_the_graph():
+def test_strongly_connected_components_are_found():
     edges = [[1], [2], [0, 3], [4], [], [5], [7], [6]]
     assert sorted(map(sorted, components(8, edges))) == [[0, 1, 2], [6, 7]]
     assert sorted(shortest_cycle([0, 1, 2], edges)) == [0, 1, 2]
@@ -323,7 +323,7 @@ def test_running_maximum():
     assert top.before(31) == (7,)
 
 
-def test_a_history_is_read_as_it_was_left(tmp_path):
+def test_a_history_is_read_from_its_files(tmp_path):
     """A client that was killed: no answer to its last operation, a line cut off."""
     path = tmp_path / "h.jsonl"
     lines = [
@@ -338,7 +338,7 @@ def test_a_history_is_read_as_it_was_left(tmp_path):
     assert (second.status, second.end, second.value) == ("unknown", None, None)
 
 
-def test_whose_mount_is_dead():
+def test_a_connection_that_outlived_its_mount_is_recognised():
     lives = Lives({"n1": [0, 50]}, {"n1": [40]})
     living = txn(1, 60, 70, ("r", 1, []), opened=(55, 56))
     dead = txn(1, 60, 70, ("r", 1, []), opened=(10, 11))

@@ -24,12 +24,12 @@ def noisy(value, noise, seed=1):
     return value + random.Random(seed * 1000 + int(value)).uniform(-noise, noise)
 
 
-def test_what_is_level_is_bounded():
+def test_a_constant_series_is_bounded():
     assert bounded("memory", (noisy(120 * MIB + i, 10 * MIB) for i in range(COUNT)))
     assert bounded("files", [40 + i % 5 for i in range(COUNT)])
 
 
-def test_what_fills_at_first_is_bounded():
+def test_growth_that_levels_off_is_bounded():
     """A cache that has its size after a third of the run."""
     assert bounded("memory", (min(20 + i, 200) * MIB for i in range(COUNT)))
 
@@ -65,7 +65,7 @@ def test_a_wal_that_never_shrinks_again_is_seen():
     assert not bounded("wal", (i * MIB // 4 for i in range(COUNT)))
 
 
-def test_too_few_samples_are_no_verdict():
+def test_too_few_samples_give_no_verdict():
     with pytest.raises(ValueError):
         bounded("memory", range(8))
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from harness import isolation
-from harness.processes import PATIENCE
+from harness.processes import TIMEOUT_FACTOR
 from harness.programs import newest_build
 
 HERE = Path(__file__).parent
@@ -44,7 +44,7 @@ def test_the_promises_hold_under_a_nemesis(tmp_path, seed, nodes, seconds, which
         env={**os.environ, "PYTHONUNBUFFERED": "1"},
     )
     try:
-        said, _ = process.communicate(timeout=seconds + BEYOND * PATIENCE)
+        said, _ = process.communicate(timeout=seconds + BEYOND * TIMEOUT_FACTOR)
     finally:
         # Its namespaces end with it, and all that is in them.
         process.kill()

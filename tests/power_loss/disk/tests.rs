@@ -23,7 +23,7 @@ fn rename(disk: &mut Disk, from: (Node, &str), to: (Node, &str)) {
 }
 
 #[test]
-fn a_name_and_its_bytes_are_synced_apart() {
+fn a_name_and_its_content_are_synced_separately() {
     let mut disk = Disk::default();
     let file = make(&mut disk, ROOT, "a", false);
     put(&mut disk, file, 0, b"bytes");
@@ -107,7 +107,7 @@ fn names_of_different_files_have_no_order() {
 
 /// As Linux does: the pages are clean after a failed sync, and no later sync writes them.
 #[test]
-fn what_a_failed_sync_lost_is_read_but_stays_lost() {
+fn data_lost_by_a_failed_sync_is_readable_but_not_durable() {
     let wanted = vec![1; 16 * SECTOR];
     let there = |disk: &Disk, tear| {
         let left = disk.after_power_loss(tear);
@@ -139,7 +139,7 @@ proptest! {
     /// After syncs of everything nothing is lost, whatever happens; and a power loss leaves of each
     /// file nothing that was never written there.
     #[test]
-    fn what_is_synced_stays(ops in ops(), seed: u64) {
+    fn synced_data_survives(ops in ops(), seed: u64) {
         let mut disk = Disk::default();
         let mut known: Vec<Node> =
             ["a", "b", "c"].iter().map(|name| make(&mut disk, ROOT, name, false)).collect();

@@ -1,5 +1,5 @@
-"""`litefs-py import` with `engine: litefs`: LiteFS itself brings the database in, on the primary, whoever is
-asked."""
+"""`litefs-py import` with `engine: litefs`. LiteFS itself imports the database on the primary, whichever node gets
+the request."""
 
 import json
 import sqlite3
@@ -28,7 +28,8 @@ def bring_in(cluster, node, path, name, check=True):
 
 @pytest.mark.parametrize("who", ["primary", "replica"])
 def test_a_file_becomes_a_database_on_all_nodes(cluster, tmp_path, who):
-    """In WAL mode, as `journal: wal` says; it is readable where it was asked for when the command ends."""
+    """The database is in WAL mode, as `journal: wal` says. When the command ends, it is readable on the node that
+    was asked."""
     node = cluster.leader() if who == "primary" else cluster.followers()[0]
     name = f"{who}.db"
     told = json.loads(bring_in(cluster, node, make(tmp_path / "x.db"), name).stdout)
@@ -42,8 +43,8 @@ def test_a_file_becomes_a_database_on_all_nodes(cluster, tmp_path, who):
     assert not list((node.folder / "data/imports").iterdir())
 
 
-def test_large_pages_and_a_wal_beside(cluster, tmp_path):
-    """What is in the file's WAL comes with it; pages of 64 KiB have a size of their own in the header."""
+def test_an_import_includes_the_wal_and_handles_large_pages(cluster, tmp_path):
+    """The header has a special value for pages of 64 KiB."""
     path = make(tmp_path / "wal.db", 2000, "wal", 65536)
     held = sqlite3.connect(path, isolation_level=None)
     held.execute("INSERT INTO t(b) VALUES ('in the wal')")
@@ -55,8 +56,9 @@ def test_large_pages_and_a_wal_beside(cluster, tmp_path):
     assert cluster.leader().sql("large.db", "SELECT count(*) FROM t") == [[2001]]
 
 
-def test_what_is_refused_changes_nothing(cluster, db, tmp_path):
-    """A name that is taken, no database, a damaged one: the codes of the other engine."""
+def test_a_rejected_import_changes_nothing(cluster, db, tmp_path):
+    """An existing name, a file that is no database and a damaged database give the same exit codes as with the other
+    engine."""
     node = cluster.followers()[0]
     before = cluster.settle(db)
     done = bring_in(cluster, node, make(tmp_path / "x.db"), db, check=False)
@@ -100,7 +102,7 @@ def test_a_name_is_free_again_once_its_database_was_removed(cluster, tmp_path):
     assert cluster.followers()[0].sql("again.db", "SELECT count(*) FROM t") == [[20]]
 
 
-def test_without_a_primary_it_is_said_and_goes_on_later(make_cluster, tmp_path):
+def test_an_import_without_a_primary_fails_and_works_later(make_cluster, tmp_path):
     cluster = make_cluster()
     node = cluster.followers()[0]
     others = [other for other in cluster.nodes if other is not node]

@@ -1,4 +1,4 @@
-"""A disk that changes a page: found by a reading, named, and mended from the other nodes."""
+"""Corrupt pages on a disk are found, reported, and repaired from the other nodes."""
 
 import json
 from pathlib import Path
@@ -14,7 +14,7 @@ def settings():
 
 
 def flip(node, name, page, page_size=4096):
-    """As a rotten sector does: beneath the daemon, in the database's file."""
+    """Corrupts the database's file directly on the disk, as a bad sector does."""
     folders = (node.data / "dbs").iterdir()
     (folder,) = [path for path in folders if name.encode() in (path / "record").read_bytes()]
     file = folder / "database"
@@ -25,8 +25,8 @@ def flip(node, name, page, page_size=4096):
         rotten.write(bytes([byte[0] ^ 0x40]))
 
 
-def test_a_rotten_page_is_named_and_mended(cluster, db):
-    """Nobody restarts anything; readers and writers go on."""
+def test_a_corrupt_page_is_reported_and_repaired(cluster, db):
+    """No restart is needed, and readers and writers keep working."""
     leader = cluster.leader()
     victim = cluster.followers()[0]
     leader.sql(
@@ -36,7 +36,7 @@ def test_a_rotten_page_is_named_and_mended(cluster, db):
         "INSERT INTO t SELECT randomblob(1000) FROM n",
     )
     victim.barrier()
-    # Into the database's file: what lies in the WAL is SQLite's own to check.
+    # The pages have to be in the database's file, because SQLite checks the WAL itself.
     wait_for(lambda: checkpointed(victim, db), 20, "a checkpoint")
     before = leader.content(db)
     flip(victim, db, 20)
@@ -61,13 +61,13 @@ FILL = (
 
 @pytest.fixture(scope="module")
 def unread(make_cluster):
-    """No scheduled reading; any journal."""
+    """The settings disable the scrub, and allow any journal mode."""
     return make_cluster(settings={"journal: wal": "journal: any"})
 
 
 @pytest.mark.parametrize("journal", ["wal", "delete"])
-def test_a_reader_that_comes_upon_a_rotten_page_never_sees_it(unread, journal):
-    """Nobody looks for it: the read itself finds it, and waits until it is mended."""
+def test_a_reader_never_sees_a_corrupt_page(unread, journal):
+    """No scrub runs. The read itself detects the corruption, and waits for the repair."""
     db = f"{journal}.db"
     leader, victim = unread.leader(), unread.followers()[0]
     leader.sql(db, f"PRAGMA journal_mode = {journal}", *FILL)
@@ -85,8 +85,9 @@ def test_a_reader_that_comes_upon_a_rotten_page_never_sees_it(unread, journal):
     assert {copy["state"] for copy in sound[0]["copies"].values()} == {"sound"}
 
 
-def test_a_rotten_page_that_is_written_does_not_spread(unread):
-    """one-history: who changes another row of that page reads it first, and so gets the sound one."""
+def test_a_write_does_not_spread_a_corrupt_page(unread):
+    """one-history: a writer that changes another row of that page reads the page first, and so gets the repaired
+    one."""
     db, others = "written.db", "SELECT hex(x) FROM t WHERE rowid % 3 <> 0"
     leader, victim = unread.leader(), unread.followers()[0]
     leader.sql(db, *FILL)
@@ -95,7 +96,7 @@ def test_a_rotten_page_that_is_written_does_not_spread(unread):
     before = leader.sql(db, others)
     flip(victim, db, 20)
     forget()
-    # Rows of all pages.
+    # These rows cover all pages.
     victim.sql(db, "UPDATE t SET x = zeroblob(1000) WHERE rowid % 3 = 0")
     leader.barrier()
     assert leader.sql(db, others) == before
@@ -103,7 +104,7 @@ def test_a_rotten_page_that_is_written_does_not_spread(unread):
     assert victim.content(db) == leader.content(db)
 
 
-def test_without_another_node_a_reader_gets_an_error_and_no_rotten_page(make_cluster):
+def test_a_corrupt_page_that_cannot_be_repaired_fails_the_read(make_cluster):
     """bounded-answer: wrong bytes are worse than none."""
     db = "alone.db"
     (node,) = make_cluster(nodes=1).nodes
@@ -111,14 +112,14 @@ def test_without_another_node_a_reader_gets_an_error_and_no_rotten_page(make_clu
     wait_for(lambda: checkpointed(node, db), 20, "a checkpoint")
     flip(node, db, 20)
     forget()
-    # SQLite's word for a file system that says EIO: SQLITE_IOERR_CORRUPTFS.
+    # SQLite reports EIO from a file system as SQLITE_IOERR_CORRUPTFS.
     with pytest.raises(SqlError, match="malformed|I/O error"):
         node.sql(db, "SELECT sum(length(x)) FROM t WHERE hex(x) != ''")
     assert "there is no other node" in node.log()
 
 
 def forget():
-    """What the kernel remembers is sound."""
+    """Drops the file from the kernel's cache, which still has the intact pages."""
     Path("/proc/sys/vm/drop_caches").write_text("1")
 
 

@@ -1,7 +1,7 @@
-"""Nothing that comes and goes leaves anything behind: connections, members, tokens, databases, clients, …
+"""Connections, members, tokens, databases and clients leak no resources.
 
-Each is repeated on a cluster that serves; then every daemon holds as many open files, threads, maps and rows as
-before. `make torture PART=soak` does the same for half an hour under load.
+Each operation is repeated on a running cluster. Afterwards every daemon must have as many open files, threads,
+memory maps and rows as before. `make torture PART=soak` does the same for half an hour under load.
 """
 
 import json
@@ -12,7 +12,7 @@ from harness import wait_for
 from harness.churn import CHURN, DATABASE, SCHEMA, held
 
 TIMES = 30
-# What may be more afterwards: a pool that grew by some. Whatever leaks is there once for each time.
+# The allowed growth, which covers pools. A real leak grows with every repetition.
 MORE = {"open files": 8, "threads": 10}
 # A thread has up to four maps: its stack and its signal stack, each with a guard page.
 MAPS_PER_THREAD, MORE_MAPS = 4, 20
@@ -21,7 +21,7 @@ NAMES = list(CHURN)
 
 @pytest.fixture(scope="module", autouse=True)
 def settled(shared_cluster):
-    """Everything was there once, so that what is made at its first use is made."""
+    """Each operation has run once, so that everything that is allocated on first use exists."""
     shared_cluster.create(DATABASE, *SCHEMA)
     for name in NAMES:
         repeat(shared_cluster, name, 3)
@@ -39,7 +39,7 @@ def is_within(before, now):
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_nothing_stays(cluster, name, measured):
+def test_repeated_operations_leak_no_resources(cluster, name, measured):
     before = {node.name: held(node) for node in cluster.nodes}
     repeat(cluster, name, TIMES)
     now = {}

@@ -145,7 +145,7 @@ def test_a_program_moves_a_database_that_it_alone_has_open(programs, program_on,
     assert sql(b, "old.db", COUNT) == "40"
 
 
-def test_the_top_folder_keeps_the_ways_of_the_flat_mount(cluster, program_in, settle):
+def test_the_root_directory_behaves_like_the_flat_mount(cluster, program_in, settle):
     a, b = (program_in(node.mount) for node in cluster.followers())
     a("write('private.db', ''); os.chmod('private.db', 0o600)")
     for name, mode in [("new.db", 0o100660), ("private.db", 0o100600)]:
@@ -167,7 +167,7 @@ def test_an_imported_database_has_one_flock(cluster, programs, folder, crashed, 
     assert b.errno(take) == "EAGAIN"
 
 
-def test_a_file_that_is_no_sound_database_stays_a_file(programs, folder, crashed, settle):
+def test_an_invalid_database_stays_an_ordinary_file(programs, folder, crashed, settle):
     """database-is-a-file: SQLite gives its own answers, and takes the file as soon as it is whole."""
     a, b, _ = programs
     sql(crashed, "bank.db", COUNT)
@@ -187,7 +187,7 @@ def test_a_file_that_is_no_sound_database_stays_a_file(programs, folder, crashed
     assert sql(b, "half.db", COUNT) == "40"
 
 
-def test_a_database_that_was_only_looked_at_hides_no_file(programs, settle):
+def test_a_database_that_was_only_opened_hides_no_file(programs, settle):
     a, b, _ = programs
     for name in ("filled", "removed"):
         assert sql(a, name, "SELECT count(*) FROM sqlite_master") == "0"
@@ -236,7 +236,7 @@ def test_litestream_beside_an_application(programs, tmp_path):
     assert b("os.listdir('.app.db-litestream')")
 
 
-def test_the_databases_of_a_flat_mount_stay(make_cluster, program_in):
+def test_the_databases_of_a_flat_mount_survive_enabling_files(make_cluster, program_in):
     cluster = make_cluster(nodes=1, flat=True)
     cluster.create("app.db", TABLE, ROWS)
     for old, new in [("false", "true"), ("true", "false")]:
