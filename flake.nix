@@ -21,8 +21,8 @@
       overlays.default = import ./nixos/overlay.nix;
 
       nixosModules.default = ./nixos/module.nix;
-      # What the images are: for a flake of an operator's own, with the keys of who may log in. `metal`: the disk and
-      # the boot loader of such a machine; `cloud`: what cloud-init tells it.
+      # The modules of the images, for an operator's own flake that adds the SSH keys. `metal` has the disk layout and
+      # the boot loader, and `cloud` has cloud-init.
       nixosModules.appliance = ./images/appliance.nix;
       nixosModules.metal = ./images/metal.nix;
       nixosModules.cloud = ./images/cloud.nix;
@@ -101,7 +101,7 @@
         system: pkgs:
         let
           litefs-py = lib.getExe pkgs.litefs-py;
-          # What the machine has comes first: a fusermount3 of the store may not mount.
+          # The machine's own programs come first, because a fusermount3 from the store may not mount.
           others = lib.makeBinPath [
             pkgs.sqlite
             pkgs.fuse3
@@ -122,7 +122,7 @@
         in
         {
           default = self.apps.${system}.dev;
-          # In a folder that stays, unless it is told another one.
+          # The cluster is kept in a persistent directory, unless the arguments name another one.
           dev = program "litefs-py-dev" ''
             for argument in "$@"; do
               case $argument in

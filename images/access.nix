@@ -1,5 +1,5 @@
-# Of the appliance, and of the medium that installs it: nobody gets in by a password; the console is on the screen and
-# on the serial port.
+# Shared by the appliance and its installer: password logins are disabled, and the console is on the screen and on the
+# serial port.
 {
   services.openssh.settings = {
     PasswordAuthentication = false;

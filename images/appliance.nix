@@ -1,5 +1,5 @@
-# A machine that is a node and nothing else: nothing secret in it, nobody gets in by a password. Its identity,
-# keys and configuration are made on the machine, by what /etc/litefs-py/first-boot says or by hand.
+# A machine that is only a node. The image contains no secrets, and allows no password login. Its identity, keys and
+# configuration are created on the machine, from /etc/litefs-py/first-boot or by hand.
 {
   config,
   lib,
@@ -41,7 +41,7 @@ in
       "!${configFile}"
     ];
     wants = [ "network-online.target" ];
-    # What cloud-init writes is there.
+    # The files that cloud-init writes have to exist first.
     after = [
       "network-online.target"
       "cloud-config.service"
@@ -58,7 +58,7 @@ in
     };
   };
 
-  # How the node stands, above the prompt of the console.
+  # Shows the node's status above the login prompt of the console.
   environment.etc."issue.d/litefs-py.issue".source = "/run/litefs-py.issue";
   systemd.services.litefs-py-console = {
     description = "Show on the console how the node stands";

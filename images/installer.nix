@@ -1,5 +1,5 @@
-# The ISO: NixOS's minimal installation medium with the appliance on it, whole, and what puts it on a disk.
-# No network is needed. `appliance` is the system to install.
+# The ISO: NixOS's minimal installation medium, with the complete appliance and its installer. It needs no network.
+# `appliance` is the system to install.
 { appliance }:
 {
   config,

@@ -1,7 +1,7 @@
 # The disk and the boot loader of a machine with the appliance, as images/install and the images lay them out.
 {
   boot.loader.systemd-boot.enable = true;
-  # The firmware finds the loader by its usual name; nothing is written into the machine's own memory.
+  # The firmware finds the loader by its default name, so no EFI variable is written.
   boot.loader.efi.canTouchEfiVariables = false;
   hardware.enableAllHardware = true;
   hardware.enableRedistributableFirmware = true;

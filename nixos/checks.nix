@@ -10,7 +10,7 @@
 let
   inherit (pkgs) litefs-py runCommand;
 
-  # Of cargo over the whole tree, for what the package leaves out.
+  # Runs cargo on the whole tree, for the checks that the package leaves out.
   cargo =
     name: inputs: command:
     litefs-py.overrideAttrs (package: {
@@ -50,7 +50,7 @@ let
     packages.uvicorn
   ]);
 
-  # That a whole system with the module evaluates, down to what would be built; nothing of it is built.
+  # Checks that a whole system with the module evaluates down to its derivation. Nothing is built.
   evaluated =
     name: module:
     let
@@ -94,7 +94,7 @@ in
   python-tests = over "python-tests" [ python ] ''
     cd python
     export LITEFS_PY=${lib.getExe litefs-py} HOME=$TMPDIR
-    # Of what nixpkgs has, not of the lock file: a warning of another version is no failure.
+    # The versions come from nixpkgs and not from the lock file, so their warnings are not failures.
     python -m pytest -q -p no:cacheprovider -W default
   '';
   lint =

@@ -1,5 +1,5 @@
-# `services.litefs-py`: the unit is the package's own (packaging/litefs-py.service); what stands here is what
-# NixOS must add.
+# `services.litefs-py`. The unit comes from the package (packaging/litefs-py.service), and this module adds what NixOS
+# needs.
 {
   config,
   lib,
@@ -20,7 +20,7 @@ let
   format = pkgs.formats.yaml { };
   program = lib.getExe cfg.package;
 
-  # What is null is left out: the daemon's own default, or its complaint.
+  # Null values are left out, so the daemon uses its default or reports the missing setting.
   withoutNull =
     value:
     if lib.isList value then
@@ -30,7 +30,7 @@ let
     else
       value;
   said = withoutNull cfg.settings;
-  # What somebody has set, without the defaults of the options: all else in a machine's own file is its own.
+  # Only the settings that were set explicitly. Everything else in a machine's own file is left alone.
   given = withoutNull (
     (lib.mergeDefinitions [
       "services"
@@ -38,7 +38,7 @@ let
       "settings"
     ] format.type options.services.litefs-py.settings.definitionsWithLocations).mergedValue
   );
-  # What `litefs-py init` and `join` give a machine.
+  # The settings that `litefs-py init` and `join` write for a machine.
   identity = [
     "bootstrap"
     "cluster"
@@ -47,7 +47,7 @@ let
   ];
 
   option = type: description: mkOption { inherit type description; };
-  # One with a default; and one that may be left out.
+  # Helpers for an option with a default, and for an optional one.
   string = default: description: option types.str description // { inherit default; };
   text = description: option (types.nullOr types.str) description // { default = null; };
   optional = type: description: option (types.nullOr type) description // { default = null; };
@@ -95,7 +95,7 @@ let
   };
 
   isNative = pkgs.stdenv.buildPlatform.canExecute pkgs.stdenv.hostPlatform;
-  # One that runs where the system is built.
+  # A program that can run on the machine that builds the system.
   checker =
     if isNative then
       program
@@ -114,7 +114,7 @@ let
         cp $source $out
       '';
   configuration = checked "litefs-py.yml" said said;
-  # Beside what it may be of a machine.
+  # The settings are checked together with a sample configuration of a machine.
   applied = checked "litefs-py-settings.yml" given (
     {
       cluster = "checked";
@@ -151,13 +151,13 @@ let
   };
   fixedEtc =
     (config.system.etc.overlay.enable or false) && !(config.system.etc.overlay.mutable or true);
-  # A file system that is not `/`, and has the machine's own configuration.
+  # Whether the machine's own configuration is on a file system other than `/`.
   isKept = lib.any (point: point != "/" && lib.hasPrefix "${point}/" cfg.configFile) (
     lib.attrNames config.fileSystems
   );
   wipedRoot = (config.fileSystems."/".fsType or "") == "tmpfs" && !isKept;
 
-  # Of each entry of a list in `settings`, the file under this key.
+  # Collects the file under this key from each entry of a list in `settings`.
   filesOf =
     name: entries: key:
     let
@@ -199,7 +199,7 @@ in
 
     package = mkOption {
       type = types.package;
-      # No overlay is needed, which a machine whose packages are given (a VM test) would refuse.
+      # This needs no overlay, which a machine with fixed packages (a VM test) would refuse.
       default = pkgs.litefs-py or (pkgs.callPackage ./package.nix { });
       defaultText = lib.literalExpression "pkgs.litefs-py, of the overlay if there is one";
       description = "The litefs-py package to use.";
@@ -446,7 +446,7 @@ in
       '';
 
       environment.systemPackages = [ cfg.package ];
-      # The kernel's module; and fusermount3, of which LiteFS has need.
+      # The kernel module, and fusermount3, which LiteFS needs.
       boot.kernelModules = [ "fuse" ];
       programs.fuse.enable = lib.mkDefault true;
       users.groups.litefs-py = { };
@@ -470,7 +470,7 @@ in
           pkgs.fuse3
         ];
         wantedBy = [ "multi-user.target" ];
-        # Down for a restart, not for as long as a switch takes.
+        # The node is down only for a restart, and not for the whole switch.
         stopIfChanged = false;
         serviceConfig = {
           EnvironmentFile = mkIf (cfg.environmentFile != null) cfg.environmentFile;
@@ -486,7 +486,7 @@ in
       # The command line reads it, too.
       environment.sessionVariables = elsewhere;
       systemd.services.litefs-py.environment = elsewhere;
-      # The group uses the command line; keys are for root alone.
+      # The group uses the command line. Only root reads the keys.
       systemd.tmpfiles.rules = [ "d ${dirOf cfg.configFile} 0750 root litefs-py -" ];
       services.litefs-py.settings.engine = mkIf withLitefs (lib.mkDefault cfg.engine);
     })
@@ -512,7 +512,7 @@ in
     (mkIf (cfg.join != null) {
       systemd.services.litefs-py-join = {
         description = "Join the litefs-py cluster";
-        # Not of the node: that it is tried again would start nothing.
+        # The node does not want this unit, because a retry of it would then start nothing.
         wantedBy = [ "multi-user.target" ];
         wants = [ "network-online.target" ];
         after = [ "network-online.target" ];
@@ -523,10 +523,10 @@ in
           Restart = "on-failure";
           RestartSec = 5;
           LoadCredential = "token:${toString cfg.join.tokenFile}";
-          # While there is no such file.
+          # The fallback while the file does not exist.
           SetCredential = "token:missing";
         };
-        # The secret may come later: it is looked for again.
+        # The secret may arrive later, so the unit retries.
         script = ''
           file=${lib.escapeShellArg cfg.join.tokenFile}
           token=$CREDENTIALS_DIRECTORY/token

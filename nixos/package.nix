@@ -1,4 +1,4 @@
-# The program, with its unit, manual and completions. `pkgsStatic.litefs-py` is the same without any library.
+# The program, with its unit, manual and completions. `pkgsStatic.litefs-py` is the statically linked variant.
 {
   lib,
   rustPlatform,
@@ -36,7 +36,7 @@ rustPlatform.buildRustPackage (finalAttrs: {
 
   nativeBuildInputs = [ installShellFiles ];
 
-  # They mount: nixos/checks.nix has machines for that.
+  # The tests need to mount. nixos/checks.nix runs them in virtual machines.
   doCheck = false;
 
   postInstall = ''

@@ -25,7 +25,7 @@ let
         env = environment;
         build-system = [ hatchling ];
         inherit dependencies;
-        # By nixos/checks.nix, of all three together.
+        # nixos/checks.nix tests all three packages together.
         doCheck = false;
         pythonImportsCheck = [ (lib.replaceStrings [ "-" ] [ "_" ] name) ];
         meta = {

@@ -29,7 +29,7 @@ let
       enable = true;
       openFirewall = true;
     };
-    # Where the daemon looks for LiteFS. Which engine it is, the scenarios write into the configuration.
+    # The daemon finds LiteFS on its PATH. The scenarios write the engine into the configuration.
     systemd.services.litefs-py.path = [
       pkgs.litefs
       pkgs.fuse3
@@ -47,15 +47,15 @@ let
     virtualisation.memorySize = 1024;
   };
 
-  # The same program under another path: what an upgrade is to a unit.
+  # The same program under another path, which looks like an upgrade to a unit.
   newer.specialisation.newer.configuration.services.litefs-py.package = lib.mkForce (
     pkgs.litefs-py.overrideAttrs (package: {
       postInstall = package.postInstall + "touch $out/share/newer\n";
     })
   );
 
-  # Machines take long to evaluate, and half a GB each: once for all scenarios on the same ones. Each scenario is a
-  # test of its own of them; the driver reads its script from a file that the test names.
+  # Machines are slow to evaluate, and take half a GB each, so scenarios with the same machines share the evaluation.
+  # Each scenario is still a separate test. The driver reads its script from a file that the test names.
   machines = lib.listToAttrs (
     map (
       file:
@@ -79,7 +79,7 @@ let
     ) (lib.attrValues scenarios)
   );
   wantsNewer = file: said "wants" file == [ "newer" ];
-  # `NAME.nix` beside `NAME.py`: what each of its machines is besides.
+  # A `NAME.nix` beside `NAME.py` has additional configuration for each of its machines.
   wantsModules = file: said "wants" file == [ "modules" ];
   nameOf = file: lib.removeSuffix ".py" (baseNameOf file);
   modulesOf =

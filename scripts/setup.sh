@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Installs what the other targets need, by ordinary package clients. Idempotent; says what it does
-# and nothing when all is there.
+# Installs what the other targets need, with the usual package clients. It is idempotent, and prints only what it
+# installs.
 #
 #   scripts/setup.sh PART...
 #     system  what the daemon and its tests use: FUSE, SQLite, Python, nft, a C compiler
@@ -46,7 +46,7 @@ fail() {
     exit 1
 }
 
-# Installs Debian's packages. While another apt is at work it waits: without them something else would be built.
+# Installs Debian packages. It waits while another apt is running, because the build would differ without them.
 debian() {
     local said end=$((SECONDS + 1800))
     while ! said=$(
@@ -64,7 +64,7 @@ debian() {
     done
 }
 
-# Debian's package for each thing that is looked for: a command, or a Python module.
+# Prints the Debian package of each missing command or Python module.
 system_missing() {
     local pair
     for pair in fusermount3:fuse3 sqlite3:sqlite3 python3:python3 nft:nftables ip:iproute2 \
@@ -171,7 +171,7 @@ setup_s3() {
     fi
 }
 
-# Debian's package for each command that packages are tried with.
+# Prints the Debian package of each missing command that the tests of the packages need.
 trying_missing() {
     local pair
     for pair in systemd-nspawn:systemd-container mmdebstrap:mmdebstrap crun:crun \
@@ -182,7 +182,7 @@ trying_missing() {
     [[ -e /usr/share/ca-certificates/mozilla ]] || echo ca-certificates
 }
 
-# And for each that a disk image is made and started with.
+# Prints the Debian package of each missing command that builds or boots a disk image.
 image_missing() {
     local pair
     for pair in mmdebstrap:mmdebstrap mkfs.ext4:e2fsprogs mkfs.vfat:dosfstools sfdisk:fdisk mcopy:mtools \
@@ -195,7 +195,7 @@ image_missing() {
     [[ -e /usr/share/ovmf/OVMF.fd ]] || echo ovmf
 }
 
-# Rust's library for static programs of a machine.
+# Installs Rust's standard library for static programs of an architecture.
 static_target() {
     local target=$1-unknown-linux-musl
     command -v rustup >/dev/null || return 0
@@ -249,7 +249,7 @@ setup_images() {
     optional "${missing[@]}"
 }
 
-# Debian's packages that are done without where they cannot be had.
+# Installs optional Debian packages, and continues if they are unavailable.
 optional() {
     (($# > 0)) || return 0
     if command -v apt-get >/dev/null && [[ $(id -u) == 0 ]]; then

@@ -1,10 +1,9 @@
 //! `capture` against recorded file operations of SQLite (tests/record/).
 //!
-//! The operations are done on raw files as SQLite did them. At each commit point, before the
-//! operation and after it, and at the end of each hold of the write lock, SQLite itself is asked
-//! what is committed in the raw files (it recovers the WAL, or plays a hot journal back); that has
-//! to be, byte for byte, what the captured transactions made of an empty image.
-//! Promise: invisible-until-committed. Rules 8 and 20.
+//! The operations are replayed on raw files. Before and after each commit point, and at each release of the write lock,
+//! SQLite itself says what is committed in those files, by recovering the WAL or rolling a hot journal back. That must
+//! equal, byte for byte, the result of applying the captured transactions to an empty image. Promise:
+//! invisible-until-committed. Rules 8 and 20.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::collections::BTreeMap;
@@ -35,7 +34,7 @@ struct Counts {
     commits: usize,
     /// Commit frames without salts: after a spill.
     unsalted: usize,
-    /// Those that SQLite would not find again.
+    /// Commits that SQLite's recovery would not find.
     forgotten: usize,
     repeats: usize,
     empty: usize,
@@ -46,20 +45,20 @@ struct Counts {
 
 struct Replay {
     name: String,
-    /// The last commit point is a frame without salts: to a recovery it is committed when they have been
-    /// written, in the same hold.
+    /// The last commit point is a frame without salts. A recovery sees it as committed once they are written, later in
+    /// the same hold.
     unsalted: bool,
-    /// SQLite forgets to write them: only its checkpoint shows the transaction.
+    /// SQLite never writes the salts, so only its checkpoint shows the transaction.
     forgets: bool,
     files: BTreeMap<u8, Vec<u8>>,
-    /// What the captured transactions made.
+    /// The database that results from the captured transactions.
     image: Vec<u8>,
     page_size: Option<u32>,
     tip: Option<WalTip>,
     wal: Option<WalCapture>,
     journal: Option<JournalCapture>,
     counts: Counts,
-    /// Of the split of writes; 0: none.
+    /// The random state for splitting writes. With 0, no write is split.
     random: u64,
 }
 
@@ -118,7 +117,7 @@ impl Replay {
         }
     }
 
-    /// How long the next piece of a write is that is split.
+    /// The length of the next piece of a split write.
     fn piece(&mut self, len: usize) -> Option<usize> {
         if self.random == 0 || len < 2 {
             return None;
@@ -192,7 +191,7 @@ impl Replay {
             });
             self.journal_event(event)?
         } else {
-            // Nothing of the WAL is left, or it is cut behind what counts.
+            // The WAL is either empty, or truncated after its last valid frame.
             if len.is_none_or(|len| len == 0) {
                 self.tip = None;
             }
@@ -303,7 +302,7 @@ impl Replay {
     }
 }
 
-/// What SQLite takes for committed in these files.
+/// The database that SQLite considers committed in these files.
 fn committed(files: &BTreeMap<u8, Vec<u8>>) -> Vec<u8> {
     let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
     for (file, suffix) in [(DATABASE, ""), (JOURNAL, "-journal"), (WAL, "-wal")] {
@@ -327,7 +326,7 @@ fn committed(files: &BTreeMap<u8, Vec<u8>>) -> Vec<u8> {
     bytes
 }
 
-/// Whole, and with writes split at random bytes.
+/// Replays a fixture once as recorded, and once with its writes split at random bytes.
 fn replay(name: &str) -> Counts {
     let counts = Replay::new(name, 0).run().unwrap();
     let split = Replay::new(name, 0x9e37_79b9_7f4a_7c15).run().unwrap();
@@ -369,7 +368,7 @@ fn wal_savepoints() {
     assert_eq!(counts.commits, 1 + 1 + 30 + 5 + 1);
 }
 
-/// no-lost-ack: what a recovery would not find is committed all the same, and captured.
+/// no-lost-ack: a commit that a recovery would not find still counts, and is captured.
 #[test]
 fn wal_savepoints_with_frames_that_lack_salts() {
     let counts = replay("wal_savepoint_forgotten");

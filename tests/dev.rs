@@ -11,7 +11,7 @@ use serde_json::Value;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_litefs-py");
 
-/// What a node does as far as the supervisor can see. Files in its folder tell it to misbehave.
+/// A fake node that behaves as the supervisor expects. Files in its directory make it misbehave.
 const FAKE_NODE: &str = r#"#!/usr/bin/env python3
 import http.server, os, re, signal, subprocess, sys
 assert sys.argv[1:3] == ["node", "--config"], sys.argv
@@ -90,7 +90,7 @@ impl Dev {
         Running { child: self.command(more).stderr(file).spawn().unwrap(), errors }
     }
 
-    /// One that should end by itself; what it says fits into a pipe.
+    /// Runs a command that should exit by itself. Its output has to fit into a pipe.
     fn once(&self, more: &[&str]) -> Output {
         let mut command = self.command(more);
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -138,7 +138,7 @@ impl Running {
         kill(self.child.id(), signal);
     }
 
-    /// Whether it ended with success, and what it had said.
+    /// Returns whether it exited successfully, and its output.
     fn stop(&mut self, signal: &str) -> (bool, String) {
         self.signal(signal);
         (self.end().success(), self.said())
@@ -170,7 +170,7 @@ fn pids(ready: &Value) -> Vec<u32> {
     nodes.iter().map(|node| u32::try_from(node["pid"].as_u64().unwrap()).unwrap()).collect()
 }
 
-/// Whether it runs; one that waits for its parent to notice its end does not.
+/// Whether the process is running. A zombie does not count.
 fn runs(pid: u32) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(") ").is_some_and(|(_, state)| !state.starts_with(['Z', 'X']))
@@ -252,7 +252,7 @@ fn a_killed_node_stays_down_until_it_is_restarted() {
     assert!(runs(after[0]));
     assert!(text(&answer.stdout).contains(&after[0].to_string()));
 
-    // One that runs is stopped first, in order.
+    // A running node is stopped cleanly first.
     assert!(dev.once(&["restart", "n2"]).status.success());
     assert!(dev.dir().join("n2/ended-in-order").exists());
     assert!(!runs(before[1]));
@@ -326,7 +326,7 @@ fn nodes_die_with_their_supervisor() {
     running.signal("KILL");
     running.end();
     until("the end of the nodes", || (!nodes.iter().any(|pid| runs(*pid))).then_some(()));
-    // What is left of it does not stand in the way, and is not taken for news.
+    // Its leftovers neither block the next start, nor are mistaken for that start's state.
     assert!(dev.ready().is_some());
     dev.tell("n1", "lazy");
     let mut running = dev.start(&[]);

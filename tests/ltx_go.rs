@@ -1,5 +1,5 @@
-//! LTX files of ours read by the Go module `github.com/superfly/ltx`, and files of the Go module
-//! read by us: the same content, and a page index that finds each page.
+//! The Go module `github.com/superfly/ltx` reads our LTX files, and we read its files. Both must have the same content,
+//! and a page index that finds each page.
 //!
 //! It needs Go, and the module from its proxy or cache. `scripts/setup.sh go` installs both.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
@@ -43,7 +43,7 @@ fn go_and_rust_read_the_ltx_files_of_each_other() {
     let mut run = command(&go, &source);
     let ran = run.args(["run", "."]).arg(&ours).arg(&theirs).output().unwrap();
     assert!(ran.status.success(), "Go: {}", String::from_utf8_lossy(&ran.stderr));
-    // Go's names come sorted; ours are made so.
+    // The Go program prints the names in order, so ours are sorted too.
     assert_eq!(String::from_utf8(ran.stdout).unwrap(), expected);
 
     for file in &files {
@@ -137,13 +137,13 @@ fn encode(file: &File) -> Vec<u8> {
     encoder.finish(file.post_apply).unwrap().0
 }
 
-/// What the Go program says of a file, from what we put into it.
+/// The output that the Go program should give for this file.
 fn describe(file: &File) -> String {
     let sums = |&pgno: &u32| (pgno, page_checksum(pgno, &page(pgno, file.header.page_size)));
     text(&file.name, &file.header, file.pages.iter().map(sums), file.post_apply)
 }
 
-/// The same, from the file.
+/// The same description, decoded from the file's bytes.
 fn decode(name: &str, bytes: &[u8]) -> String {
     let mut decoder = Decoder::new(bytes).unwrap();
     let (header, mut pages, mut page) = (*decoder.header(), Vec::new(), Vec::new());

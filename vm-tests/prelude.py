@@ -54,7 +54,7 @@ def ready(machine, timeout=60):
 
 
 def choose_engine(machine):
-    """What a configuration that was just written has is the default."""
+    """A newly written configuration has the default engine."""
     if ENGINE != "embedded":
         machine.succeed(f"echo 'engine: {ENGINE}' >> /etc/litefs-py/config.yml")
 
@@ -69,7 +69,7 @@ def begin(machine):
 
 
 def join(machine, by, options=""):
-    """By a token that `by` makes; until it votes."""
+    """Joins with a token from `by`, and waits until the node is a voter."""
     token = by.wait_until_succeeds("litefs-py token create", timeout=30).strip()
     machine.succeed(
         f"litefs-py join {token} --server {address(by)}:{PORT} --name {machine.name} "
@@ -93,12 +93,12 @@ def form(*nodes):
 
 
 def write(*nodes, statement):
-    """One statement, once, on one of all nodes that takes it."""
+    """Runs one statement once, on a node that accepts writes."""
     sql(may_write(*nodes)[0], statement)
 
 
 def leader(*nodes):
-    """Whoever of them leads."""
+    """Returns the leader among these nodes."""
     found = []
 
     def look(_last):
@@ -114,7 +114,7 @@ def leader(*nodes):
 
 
 def load(*nodes):
-    """Begins to write on each that may, until `stop_load`."""
+    """Starts a writer on each node that accepts writes, until `stop_load`."""
     if not EVERYWHERE:
         lead_among(nodes)
     for node in nodes:
@@ -133,12 +133,12 @@ def load(*nodes):
 
 
 def may_write(*nodes):
-    """Whoever of all nodes takes writes."""
+    """Returns the nodes that accept writes."""
     return list(nodes) if EVERYWHERE else [leader(*nodes)]
 
 
 def sees(node, query, wanted):
-    """What others wrote is there: at once after a barrier; LiteFS has none."""
+    """Checks that the node has what others wrote. That is immediate after a barrier, which LiteFS lacks."""
     if EVERYWHERE:
         node.wait_until_succeeds("litefs-py barrier", timeout=60)
     told = []
@@ -154,7 +154,7 @@ def sees(node, query, wanted):
 
 
 def lead_among(nodes):
-    """One of them leads: else none of their writers would write."""
+    """Makes one of these nodes the leader, because none of their writers could write otherwise."""
     if not any(
         node.execute("curl -sf -m 5 http://127.0.0.1:8008/primary", timeout=10)[0] == 0
         for node in nodes
@@ -164,8 +164,8 @@ def lead_among(nodes):
 
 
 def more(node, rows=20, timeout=60):
-    """Waits until so many more rows: of its own writer, which were acknowledged; where only the primary
-    writes, of anybody's, which it has."""
+    """Waits for this many more acknowledged rows from the node's own writer. If only the primary writes, it counts
+    all rows that the node has."""
     count = (
         "wc -l < /root/acked"
         if EVERYWHERE
@@ -176,7 +176,7 @@ def more(node, rows=20, timeout=60):
 
 
 def stop_load(*nodes):
-    """What was acknowledged, of each node's writer, and what failed."""
+    """Stops the writers, and returns the acknowledged and the failed rows of each node."""
     acked, failed = {}, {}
     for node in nodes:
         node.execute("systemctl stop writer", timeout=60)
@@ -192,18 +192,18 @@ def none_failed(failed):
 
 
 def keeps_its_mount(node):
-    """Whether applications go on when the node's daemon is followed by another (systemd has the descriptors)."""
+    """Whether applications continue when the node's daemon restarts (systemd's fd store keeps the mount)."""
     return int(node.get_unit_property("litefs-py", "NFileDescriptorStore")) > 0
 
 
 def going_on(changed, *nodes):
-    """Those whose applications go on while the daemon of one of them is followed by another."""
+    """Returns the nodes whose applications continue while the daemon of one of them restarts."""
     return [node for node in nodes if node is not changed or keeps_its_mount(changed)]
 
 
 def one_after_the_other(change, acked, *nodes):
-    """Changes each node's program under load on all that need not be opened anew, none of whose statements fails; adds
-    to `acked` what was acknowledged. All of it is there."""
+    """Replaces the program on each node in turn, under load on the nodes whose applications need not reconnect. No
+    statement may fail, and no row may be lost. Adds the acknowledged rows to `acked`."""
     for node in nodes:
         others = going_on(node, *nodes)
         load(*others)
@@ -221,7 +221,7 @@ def one_after_the_other(change, acked, *nodes):
 
 
 def contents(*nodes):
-    """Of each node, the rows by their writers. They must be the same everywhere, and whole (converges)."""
+    """Returns the rows by writer. All nodes must have the same rows and an intact database (converges)."""
     seen = {}
 
     def same(_last):
@@ -248,8 +248,8 @@ def nothing_lost(acked, *nodes):
 
 
 def nothing_lost_but(hit, acked, *nodes):
-    """The same after a fault. Where replication is asynchronous, the last rows of a primary that was hit may
-    be lost; nobody else's."""
+    """Works like `nothing_lost`, after a fault. With asynchronous replication, the last rows of the affected primary
+    may be lost, but no others."""
     spared = [] if EVERYWHERE else [node.name for node in hit]
     kept = nothing_lost(
         {name: numbers for name, numbers in acked.items() if name not in spared}, *nodes

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
-/// One statement a line; the first column of its rows, or what SQLite complains.
+/// Reads one statement from each line, and prints the first column of its rows or SQLite's error.
 const PROGRAM: &str = "
 import sqlite3, sys
 c = sqlite3.connect(sys.argv[1], isolation_level=None, timeout=5)

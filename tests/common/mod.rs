@@ -38,13 +38,13 @@ struct Inner {
     /// Nodes that get no entries for now.
     cut: BTreeSet<NodeId>,
     given: BTreeMap<NodeId, usize>,
-    /// No proposal is taken.
+    /// The log accepts no proposal.
     stopped: bool,
-    /// How many were not.
+    /// The number of refused proposals.
     refused: usize,
     /// Staged files are on their way, and do not arrive.
     staging_held: bool,
-    /// How many wait for theirs.
+    /// The number of transactions that wait for their staged file.
     staging: usize,
 }
 
@@ -321,7 +321,7 @@ impl Cluster {
         })
     }
 
-    /// What a node has before applications may come.
+    /// Builds the parts that a node needs before applications can use it.
     fn databases(
         id: NodeId,
         ids: &[NodeId],
@@ -386,7 +386,7 @@ impl Cluster {
         self.nodes[node - 1].databases.find(&DatabaseName::new(name).unwrap()).unwrap()
     }
 
-    /// What the log has made of the state that a node knows.
+    /// The cluster state that a node has derived from the log.
     pub fn state(&self, node: usize) -> State {
         self.nodes[node - 1].state.lock().unwrap().clone()
     }
@@ -407,12 +407,12 @@ impl Cluster {
         self.log.inner.lock().unwrap().stopped = stopped;
     }
 
-    /// How many proposals were not taken.
+    /// The number of refused proposals.
     pub fn refused(&self) -> usize {
         self.log.inner.lock().unwrap().refused
     }
 
-    /// Files of large transactions are under way until they are let go.
+    /// Delays the transfer of staged files until they are released.
     pub fn hold_staging(&self, held: bool) {
         self.log.inner.lock().unwrap().staging_held = held;
     }
@@ -443,7 +443,7 @@ pub struct Newcomer {
 }
 
 impl Newcomer {
-    /// The log's entries up to this one. Returns before they are applied.
+    /// Delivers the log's entries up to this one. Returns before they are applied.
     pub fn more(&mut self, up_to: usize) {
         let inner = self.log.inner.lock().unwrap();
         for command in &inner.entries[self.given..up_to] {
@@ -475,7 +475,7 @@ pub fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// Runs the sqlite3 shell on a database; its output, or what it complains.
+/// Runs the sqlite3 shell on a database, and returns its output or its error.
 pub fn sqlite(path: &std::path::Path, sql: &str) -> Result<String, String> {
     let output = std::process::Command::new("sqlite3")
         .args(["-batch", "-cmd", ".timeout 5000"])

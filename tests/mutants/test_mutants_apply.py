@@ -17,26 +17,24 @@ ALL = mutants.all_mutants()
 
 
 @pytest.mark.parametrize("mutant", ALL, ids=lambda mutant: mutant.name)
-def test_it_applies(mutant: mutants.Mutant) -> None:
-    """To the code as it is now."""
+def test_each_patch_applies(mutant: mutants.Mutant) -> None:
     assert mutants.applies(mutant, ROOT, "--dry-run") == ""
 
 
 @pytest.mark.parametrize("kept", [*mutants.PROMISES, *mutants.RULES])
-def test_it_has_a_mutant(kept: str) -> None:
-    """Promises and rules alike."""
+def test_each_promise_and_rule_has_a_mutant(kept: str) -> None:
     assert any(kept in mutant.keeps for mutant in ALL)
 
 
-def test_nothing_else_is_kept() -> None:
+def test_mutants_name_only_known_promises_and_rules() -> None:
     """No promise or rule is misspelt."""
     known = {*mutants.PROMISES, *mutants.RULES}
     assert {kept for mutant in ALL for kept in mutant.keeps} <= known
 
 
 @pytest.mark.parametrize("mutant", ALL, ids=lambda mutant: mutant.name)
-def test_the_test_that_it_names_is_there(mutant: mutants.Mutant) -> None:
-    """As far as a file and a name can say."""
+def test_the_named_test_exists(mutant: mutants.Mutant) -> None:
+    """This checks only the file and the name."""
     target, rest = mutant.test.split(maxsplit=1)
     if target in mutants.PYTHON:
         file, _, function = rest.partition("::")

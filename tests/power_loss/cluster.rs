@@ -16,7 +16,7 @@ use tempfile::TempDir;
 use crate::disk::{Disk, Tear};
 use crate::rack::{Inserted, Rack};
 
-/// For whatever should happen soon, on a busy machine.
+/// A generous timeout, which allows for a busy machine.
 pub const SOON: Duration = Duration::from_mins(1);
 
 const CLIENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/harness/sqlite_client.py");
@@ -27,7 +27,7 @@ pub const DATABASE: &str = "app.db";
 const INSERT: &str = "INSERT INTO log(who, k, v) VALUES(:who, :k, \
                       randomblob(CASE WHEN :k % 40 = 0 THEN 60000 ELSE 150 END))";
 
-/// Reads all rows, and says what SQLite thinks of the file.
+/// Reads all rows, and prints the result of SQLite's integrity check.
 const READ: &str = "
 import sqlite3, sys
 c = sqlite3.connect(sys.argv[1], timeout=20)
@@ -82,7 +82,7 @@ impl Drop for Running {
     }
 }
 
-/// A client that writes, in one life of its node, and what it was told.
+/// A client that writes during one run of its node, and its log of results.
 struct Writer {
     process: Running,
     log: PathBuf,
@@ -94,7 +94,7 @@ pub struct Node {
     api: SocketAddr,
     pub disk: Inserted,
     daemon: Option<Running>,
-    /// Killed, and perhaps not at their end.
+    /// Killed processes that may not have exited yet.
     killed: Vec<Running>,
     writers: Vec<Writer>,
     lives: usize,
@@ -102,9 +102,9 @@ pub struct Node {
 
 pub struct Cluster {
     pub nodes: Vec<Node>,
-    /// What writers said that are gone.
+    /// The logs of writers that have ended.
     logs: Vec<PathBuf>,
-    /// What was done, and when.
+    /// The faults that were injected, with their times.
     told: Vec<(f64, String)>,
     /// How many files the last check found that were acknowledged.
     pub files: usize,
@@ -179,7 +179,7 @@ impl Cluster {
         Self { nodes, logs: Vec::new(), told: Vec::new(), files: 0, rack, folder }
     }
 
-    /// The power of a node goes: its disk keeps what `tear` says of what was not synced.
+    /// Cuts the power of a node. `tear` decides which unsynced data its disk keeps.
     pub fn power_loss(&mut self, number: usize, tear: Tear) {
         self.tell(number, &format!("power loss, {tear:?}"));
         let node = &mut self.nodes[number];
@@ -202,7 +202,7 @@ impl Cluster {
         self.logs.extend(logs);
     }
 
-    /// The same, and nobody helps it to come to its end.
+    /// Kills the process, and does not abort its mount to help it exit.
     pub fn kill_and_leave(&mut self, number: usize) {
         self.tell(number, "killed");
         let node = &mut self.nodes[number];
@@ -213,7 +213,7 @@ impl Cluster {
         node.stop_writers();
     }
 
-    /// Starts those that do not run, and waits until all serve; none ends by itself.
+    /// Starts the stopped nodes, and waits until all serve. None may exit by itself.
     pub fn all_serve(&mut self) {
         for number in 0..self.nodes.len() {
             if self.nodes[number].daemon.is_none() {
@@ -256,7 +256,7 @@ impl Cluster {
         }
     }
 
-    /// Waits, and prints what everybody said last if it was in vain.
+    /// Waits for a condition, and prints the end of each log on a timeout.
     pub fn wait_for(&self, what: &str, is_there: impl Fn(&Self) -> bool) {
         let deadline = Instant::now() + SOON;
         while !is_there(self) {
@@ -285,12 +285,12 @@ impl Cluster {
         self.wait_for("some rows more", |now| now.acknowledged().len() > before + 20);
     }
 
-    /// What clients were told is committed.
+    /// The rows whose commit was acknowledged.
     pub fn acknowledged(&self) -> Vec<String> {
         self.answers('+').into_iter().map(|(row, _)| row).collect()
     }
 
-    /// Rows, and when it was said of them.
+    /// The rows that have this mark in the logs, with their times.
     fn answers(&self, mark: char) -> Vec<(String, f64)> {
         let writers = self.nodes.iter().flat_map(|node| &node.writers);
         let logs = self.logs.iter().chain(writers.map(|writer| &writer.log));
@@ -309,8 +309,8 @@ impl Cluster {
         found
     }
 
-    /// What happened when rows were lost: all rows that were acknowledged about then, by the time of the
-    /// answer, and where they are in the table.
+    /// Describes a loss of rows: all rows that were acknowledged around that time, in order, and their places in the
+    /// table.
     fn story(&self, rows: &[String], lost: &[&String]) -> String {
         let mut told = self.told.clone();
         for (row, when) in self.answers('+') {
@@ -401,7 +401,7 @@ impl Node {
         self.daemon = Some(Running(command.spawn().unwrap()));
     }
 
-    /// Whether those that were killed have come to their end.
+    /// Whether all killed processes have exited.
     pub fn killed_are_gone(&mut self) -> bool {
         self.killed.iter_mut().all(|killed| killed.ended().is_some())
     }
@@ -423,7 +423,7 @@ impl Node {
         self.stop_writers();
         if let Some(mut daemon) = self.daemon.take() {
             let _ = daemon.0.kill();
-            // Without passthrough its end waits for an answer of its own.
+            // Without passthrough, the dying daemon waits for an answer from its own mount.
             let _ = litefs_py::node::end_by_force(&self.folder.join("mount"));
             daemon.kill();
         }
@@ -477,7 +477,7 @@ impl Node {
         fs::read_to_string(out).unwrap()
     }
 
-    /// What the daemon said last.
+    /// The end of the daemon's log.
     pub fn said(&self) -> String {
         let text = fs::read_to_string(self.folder.join("log")).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();

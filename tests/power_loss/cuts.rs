@@ -7,8 +7,7 @@
 //!   on the disk, and no later sync of those bytes as they are brings it there;
 //! - **twice**: the power goes again, at each operation of the start that follows.
 //!
-//! Recording once is the same as running again for each cut: whoever is cut off learns nothing of what
-//! comes after.
+//! Recording once is equivalent to a new run for each cut, because code before a cut cannot depend on what follows it.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -19,34 +18,34 @@ use crate::rack::Rack;
 /// Takes note of something that happened: everything noted up to a cut must hold after it.
 pub type Notes<'a, N> = &'a mut dyn FnMut(N);
 
-/// What is cut.
+/// The code under test.
 pub trait Subject {
     /// What was begun, and what was acknowledged.
     type Note: Clone;
 
-    /// The first life, in an empty folder.
+    /// The first run, in an empty directory.
     fn work(&self, folder: &Path, notes: Notes<'_, Self::Note>);
 
-    /// A later start: all that was acknowledged is there, and nothing torn is taken for good. Panics
-    /// otherwise. `go_on`: then works on, and acknowledges more.
+    /// A later start. Panics unless everything that was acknowledged is there, and no torn data is accepted. With
+    /// `go_on`, it then does more work, and acknowledges that.
     fn start(&self, folder: &Path, known: &[Self::Note], go_on: Option<Notes<'_, Self::Note>>);
 }
 
-/// How much is tried.
+/// How many cases are tried.
 #[derive(Debug, Clone, Copy)]
 pub struct Effort {
     pub seed: u64,
-    /// Tears by chance, beside the four corners.
+    /// The number of random tears, in addition to the four extreme ones.
     pub tears: u64,
-    /// How many of them at one operation, in turn.
+    /// How many of the tears are tried at each operation, in rotation.
     pub at_once: usize,
-    /// Of so many operations one is cut by the end of the process, and of so many one twice.
+    /// One in so many operations is cut by the end of the process, and one in so many is cut twice.
     pub process: usize,
     pub twice: usize,
 }
 
 impl Effort {
-    /// As much as `make verify` has time for, or more if it is asked for.
+    /// The effort that fits into `make verify`, or more if the environment asks for it.
     pub fn asked(process: usize, twice: usize) -> Self {
         let thorough = std::env::var_os("POWER_LOSS_THOROUGH").is_some();
         let seed = std::env::var("POWER_LOSS_SEED").ok().and_then(|seed| seed.parse().ok());
@@ -101,7 +100,7 @@ impl Failures {
     }
 }
 
-/// Cuts the subject's run everywhere.
+/// Cuts the subject's run after each of its operations.
 pub fn everywhere<S: Subject>(name: &'static str, subject: &S, effort: Effort) {
     let rack = Rack::new();
     println!("{name}: seed {}", effort.seed);

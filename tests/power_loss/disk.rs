@@ -22,10 +22,10 @@ use rand::{Rng, SeedableRng};
 #[cfg(test)]
 mod tests;
 
-/// What a disk can tear apart.
+/// The unit in which a write can be torn.
 pub const SECTOR: usize = 512;
 
-/// A file or a folder. Never used twice.
+/// The id of a file or a directory. It is never reused.
 pub type Node = usize;
 
 /// The folder that all others are in.
@@ -64,7 +64,7 @@ pub enum Op {
     Sync {
         node: Node,
     },
-    /// A sync of a file that answers EIO: of what it was to write some sectors are durable, by this seed.
+    /// A sync of a file that fails with EIO. The seed decides which sectors become durable.
     FailedSync {
         file: Node,
         seed: u64,
@@ -80,12 +80,12 @@ pub enum Tear {
     Names,
     /// All bytes and no names.
     Bytes,
-    /// Whatever this seed says.
+    /// A random part, chosen by this seed.
     Some(u64),
 }
 
 impl Tear {
-    /// The four corners, and so many between.
+    /// The four extreme tears, and this many random ones.
     pub fn several(seed: u64, between: u64) -> Vec<Tear> {
         let corners = [Tear::Nothing, Tear::Everything, Tear::Names, Tear::Bytes];
         let some = (0..between).map(|n| Tear::Some(seed.wrapping_mul(1_000_003).wrapping_add(n)));
@@ -102,7 +102,7 @@ enum Change {
 
 #[derive(Debug, Clone, Default)]
 struct File {
-    /// What is read.
+    /// The bytes that a read returns.
     live: Vec<u8>,
     durable: Vec<u8>,
     unsynced: Vec<Change>,
@@ -183,7 +183,7 @@ impl Change {
         }
     }
 
-    /// As much of it as a power loss leaves by chance.
+    /// Applies a random part of the change, as a power loss would leave it.
     fn apply_some(&self, file: &mut Vec<u8>, rng: &mut StdRng) {
         let (offset, bytes) = match (rng.random_range(0..3), self) {
             (0, _) | (1, Change::Length(_)) => return self.apply(file),
@@ -348,7 +348,7 @@ impl Disk {
         self.renames.push(NameChange { subject, places });
     }
 
-    /// All that `wanted` names, and what they must not overtake.
+    /// The changes that `wanted` selects, and the earlier ones that they depend on.
     fn with_earlier(&self, wanted: impl Fn(usize, &NameChange) -> bool) -> BTreeSet<usize> {
         let mut taken = BTreeSet::new();
         for (number, change) in self.renames.iter().enumerate().rev() {

@@ -10,8 +10,8 @@ use litefs_py::node::{DataFolder, DataFolderError};
 
 use crate::cuts::{Effort, Notes, Subject, everywhere};
 
-/// nothing-discarded, Rule 5: no boot number comes twice, no other node's history is taken for one's own,
-/// and none is torn apart.
+/// nothing-discarded, Rule 5: no boot number repeats, and another node's history is neither adopted nor set aside only
+/// in part.
 #[test]
 fn the_data_folder_survives_a_cut_at_every_operation() {
     everywhere("folder", &Node, Effort::asked(1, 5));
@@ -22,9 +22,9 @@ enum Note {
     Boot(&'static str, Boot),
     /// The node's history is there, durably.
     Written,
-    /// From now on the folder is to be another node's.
+    /// From now on the directory is configured for another node.
     Other,
-    /// And that one has begun.
+    /// The other node has started.
     Begun,
 }
 
@@ -34,7 +34,7 @@ const PARTS: [&str; 3] = ["dbs", "raft", "staged"];
 
 struct Node;
 
-/// In a folder that is not there either.
+/// The parent directory does not exist yet either.
 fn data(folder: &Path) -> PathBuf {
     folder.join("var/data")
 }
@@ -97,12 +97,12 @@ impl Subject for Node {
         let goes_on = go_on.is_some();
         let mut nobody = |_| {};
         let notes = go_on.unwrap_or(&mut nobody);
-        // Whoever configured the other node may think better of it.
+        // The operator may change the configuration back to the first node.
         let back = other && !begun && known.len().is_multiple_of(2) != goes_on;
         let cluster = if other && !back { "new" } else { "old" };
         let opened = open(folder, cluster, notes);
         let here = count(&data(folder));
-        // A folder that begins anew counts from the time on, in seconds; here that may be the same one.
+        // A new directory starts counting at the current time in seconds, which may not have changed in this test.
         let last = last.get(cluster).copied().filter(|_| cluster == "new" || here > 0 || !other);
         assert!(Some(opened.boot()) > last, "boot number {:?} after {last:?}", opened.boot());
         let asides = fs::read_dir(opened.part("aside")).unwrap();

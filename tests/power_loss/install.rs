@@ -1,6 +1,6 @@
 //! A whole database that comes from another node, put in the place of an older one.
 //!
-//! Whatever a cut leaves of the file: the next start has the one or the other, whole.
+//! Wherever the power is cut, the next start has either the old or the new database, complete.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ struct Install {
 }
 
 const PAGE_SIZE: u32 = 1024;
-/// The entry of the snapshot, and the life of the name that it is of.
+/// The entry of the snapshot, and the incarnation of the database.
 const INSTALLED: EntryId = EntryId { term: 2, index: 50 };
 const THEIRS: Incarnation = Incarnation(40);
 
@@ -70,13 +70,13 @@ impl Install {
     }
 }
 
-/// one-history, Rule 9: where there was none of that name.
+/// one-history, Rule 9: no database had that name before.
 #[test]
 fn a_first_install_survives_a_cut_at_every_operation() {
     everywhere("newcomer", &Newcomer(Install::new(true)), Effort::asked(2, 20));
 }
 
-/// It is there as soon as it is said to be, and then it is whole.
+/// Once the install is acknowledged, the database exists and is complete.
 struct Newcomer(Install);
 
 impl Subject for Newcomer {

@@ -1,5 +1,5 @@
-//! The power of whole nodes goes at random, of one, of two, of all at once; or a sync fails, and it goes
-//! later. What their clients were told is there at the end, and no node needed help to start.
+//! One, two or all nodes lose their power at random, sometimes after a failed sync. Every acknowledged commit must be
+//! there at the end, and every node must start without help.
 
 use std::fs;
 use std::path::Path;
@@ -23,8 +23,8 @@ fn nodes_recover_all_acknowledged_commits() {
     run(seed, rounds);
 }
 
-/// As above, for long: batches of rounds with a seed each, those left out that this very program passed
-/// before (`target/power-loss-passed`).
+/// The long version of the test above. It runs batches of rounds with a seed each, and skips those that this build has
+/// already passed (`target/power-loss-passed`).
 #[test]
 #[ignore = "takes half an hour"]
 fn nodes_recover_from_hundreds_of_power_losses() {
@@ -44,8 +44,8 @@ fn nodes_recover_from_hundreds_of_power_losses() {
     }
 }
 
-/// bounded-answer: without passthrough (Linux before 6.9) the end of a killed daemon waits for an answer of
-/// its own; the next start sees to it.
+/// bounded-answer: without passthrough (Linux before 6.9), a killed daemon waits for an answer from its own mount. The
+/// next start releases it.
 #[test]
 fn a_killed_node_without_passthrough_starts_again() {
     let mut cluster = Cluster::new(Rack::new(), Passthrough::Off);
@@ -57,7 +57,7 @@ fn a_killed_node_without_passthrough_starts_again() {
         cluster.all_serve();
         let node = &mut cluster.nodes[number];
         until("the end of the killed one", SOON, || node.killed_are_gone().then_some(()));
-        // Its clients have nothing but errors any more.
+        // Its clients now get only errors.
         cluster.end_writers(number);
     }
     cluster.check();
@@ -70,7 +70,7 @@ fn number(variable: &str) -> Option<u64> {
 /// What happens in a round.
 #[derive(Debug, Clone, Copy)]
 enum Fault {
-    /// The power of so many nodes goes, at the same moment.
+    /// This many nodes lose their power at the same moment.
     Power(usize),
     /// A sync of one node fails. Its process starts again and goes on, and then the power of this node, or of
     /// all, goes.
@@ -80,7 +80,7 @@ enum Fault {
 }
 
 fn fault(rng: &mut StdRng, round: u64) -> Fault {
-    // The first three rounds have each the worst of a kind.
+    // The first three rounds have the worst fault of each kind.
     match (round, rng.random_range(0..100)) {
         (0, _) | (_, 0..25) => Fault::Power(3),
         (1, _) | (_, 25..40) => Fault::Sync { then_all: rng.random() },
@@ -130,7 +130,7 @@ fn run(seed: u64, rounds: u64) {
         let rows = cluster.acknowledged().len();
         let seconds = begin.elapsed().as_secs();
         println!("round {round}: {fault:?}, {rows} rows acknowledged, {seconds} s");
-        // After the power of all: nothing is anywhere but on the disks.
+        // After all nodes have lost their power, only the disks have any data.
         if rows > 0 && matches!(fault, Fault::Power(3)) {
             cluster.check();
         }
@@ -142,12 +142,11 @@ fn run(seed: u64, rounds: u64) {
     );
 }
 
-/// The power of these nodes goes when the first of them has done so many operations more. Returns how many
-/// they are.
+/// Cuts the power of these nodes after the first of them has done some more operations. Returns the number of nodes.
 fn power(cluster: &mut Cluster, nodes: &[usize], rng: &mut StdRng) -> usize {
     let trigger = &cluster.nodes[nodes[0]].disk;
     trigger.cut_at(trigger.done() + rng.random_range(0..400));
-    // If it has nothing to do, it goes now.
+    // An idle node loses its power right away.
     trigger.is_down_within(Duration::from_secs(2));
     for number in nodes {
         cluster.nodes[*number].disk.cut();

@@ -22,7 +22,7 @@ use tempfile::TempDir;
 
 use crate::disk::{Disk, Node, Op, ROOT, Refused, Tear};
 
-/// Only this mount changes its files: the kernel may remember.
+/// Only this mount changes the files, so the kernel may cache them.
 const TTL: Duration = Duration::from_hours(1);
 const MAX_WRITE: u32 = 1 << 20;
 
@@ -30,7 +30,7 @@ const MAX_WRITE: u32 = 1 << 20;
 #[derive(Default)]
 struct Served {
     disk: Disk,
-    /// Operations so far, and which they were if they are kept.
+    /// The number of operations so far, and the operations themselves if they are recorded.
     done: u64,
     record: Option<Vec<Op>>,
     /// From so many operations on everything fails, and the disk stays as it is.
@@ -58,7 +58,7 @@ impl Shelf {
         let served = &mut *served;
         if served.cut_at.is_some_and(|at| served.done >= at) && !served.is_down {
             served.is_down = true;
-            // It may be on its way.
+            // The write may still be in flight.
             if let Op::Write { .. } = op {
                 let _ = served.disk.apply(&op);
             }
@@ -121,8 +121,8 @@ pub struct Rack {
     session: Option<BackgroundSession>,
 }
 
-/// Mounts that this thread and what it starts makes are nobody else's, and end with the last of them:
-/// nothing is left behind, however the tests end.
+/// Gives this thread and its children a private mount namespace, so that no mount is left behind, however the tests
+/// end.
 #[allow(unsafe_code)]
 fn keep_mounts_apart() -> io::Result<()> {
     // SAFETY: no file descriptors are unshared, which is what would be unsafe.
@@ -189,7 +189,7 @@ impl Inserted {
         self.shelf.served().done
     }
 
-    /// From now on keeps what is done.
+    /// Records all operations from now on.
     pub fn record(&self) {
         self.shelf.served().record = Some(Vec::new());
     }
@@ -569,7 +569,7 @@ impl fuser::Filesystem for Files {
             let end = len(offset + length)?;
             let now = shelf.read(|disk| Ok(disk.bytes(file).len()))?;
             match mode {
-                // Space is not what these disks lack.
+                // These disks never run out of space.
                 libc::FALLOC_FL_KEEP_SIZE => Ok(()),
                 0 if end > now => shelf.change(Op::Length { file, len: end }),
                 0 => Ok(()),

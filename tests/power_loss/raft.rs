@@ -19,14 +19,14 @@ use litefs_py::raft::{
 
 use crate::cuts::{Effort, Notes, Subject, everywhere};
 
-/// no-lost-ack, one-history: what was acknowledged is in the log, whatever it was read from when it was
-/// taken for good; a term is led once. Rules 10, 11 and 19.
+/// no-lost-ack, one-history: every acknowledged entry is in the log, even one that was accepted from unsynced data, and
+/// a term has only one leader. Rules 10, 11 and 19.
 #[test]
 fn raft_survives_a_cut_at_every_operation() {
     everywhere("raft", &Group::new(), Effort::asked(4, 1000).sparing(2));
 }
 
-/// Longer than any of it takes.
+/// A timeout that no step should reach.
 const SOON: Duration = Duration::from_secs(20);
 const ME: NodeId = NodeId(1);
 
@@ -57,7 +57,7 @@ impl Group {
     }
 }
 
-/// Runs one life of the node.
+/// Runs the node from one start to its end.
 fn live<F: Future<Output = ()>>(life: impl FnOnce() -> F) {
     // Its threads see the mounts of this one.
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
@@ -96,7 +96,7 @@ impl Replica for Transactions {
         else {
             return;
         };
-        // Entries since the state file are told again.
+        // The entries after the state file are delivered again.
         if index <= now.1.index {
             return;
         }
@@ -283,7 +283,7 @@ impl Subject for Group {
             if let Some(notes) = go_on {
                 notes(Note::Led(life.term));
                 if count > 0 {
-                    // Whatever was found is read by others now.
+                    // Other nodes may now read whatever this start has found.
                     notes(Note::Committed(count - 1));
                 }
                 life.commit(notes).await;

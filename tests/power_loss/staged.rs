@@ -1,4 +1,4 @@
-//! Staged files: what is said to be there is whole, and stays.
+//! A staged file that was reported as present is complete and durable.
 
 use std::collections::{BTreeMap, HashSet};
 use std::io::Read;
@@ -19,9 +19,9 @@ fn staged_files_survive_a_cut_at_every_operation() {
 
 #[derive(Clone)]
 enum Note {
-    /// It was said to be there.
+    /// The file was reported as present.
     There(usize),
-    /// From now on it may go.
+    /// From now on the file may be removed.
     Unnamed(usize),
 }
 
@@ -57,7 +57,7 @@ impl Subject for Staged {
         notes(Note::Unnamed(1));
         let named = [0, 2, 3].map(|number| names[number].sha256);
         files.remove_unreferenced(&HashSet::from(named)).unwrap();
-        // It comes again; and one that is there already.
+        // One file arrives again, and another one is already present.
         put(&files, 1, notes);
         put(&files, 0, notes);
         put(&files, 4, notes);
@@ -91,7 +91,7 @@ impl Subject for Staged {
             }
         }
         if let Some(notes) = go_on {
-            // What is there is taken for good: an entry may name it now.
+            // A file that exists is trusted, so an entry may refer to it now.
             for number in 0..9 {
                 let name = stage_name(&content(number));
                 if files.has(name.sha256, name.len) {

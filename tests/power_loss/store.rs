@@ -1,7 +1,7 @@
 //! The store: database files, records, checkpoints, what is pinned, what is deleted or set aside.
 //!
-//! The log of entries is taken for durable, as the Raft log makes it; it is purged as Rule 11 says: up to
-//! what every database has durably.
+//! The log is assumed to be durable, as the Raft log is. It is purged as Rule 11 says, up to what every database has
+//! durably.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -81,7 +81,7 @@ struct Life<'a> {
     of: &'a Databases,
     store: Store,
     log: Vec<(u64, Entry)>,
-    /// The log was replayed: what comes now is appended, as beneath applications.
+    /// The log has been replayed. Further transactions are appended, as when applications are running.
     serving: bool,
     notes: Notes<'a, Note>,
 }
@@ -145,7 +145,7 @@ impl Life<'_> {
         }
     }
 
-    /// Rule 11; what a reader keeps out is written beside.
+    /// Rule 11. Pages that a reader keeps out of the file are written beside it.
     fn make_durable(&mut self) {
         let last = self.log.last().map_or(0, |(last, _)| *last);
         for database in self.store.databases() {
@@ -227,7 +227,7 @@ impl Subject for Databases {
         life.check(going, gone);
         if goes_on {
             if going && life.database(ASIDE).is_none() {
-                // It is seen to be aside: another life of the name may begin.
+                // The database is known to be set aside, so a new incarnation may begin.
                 (life.notes)(Note::SetAside);
             }
             life.serving = true;
@@ -242,7 +242,7 @@ impl Subject for Databases {
 }
 
 impl Life<'_> {
-    /// What the log does not bring again is there.
+    /// Checks that everything that was purged from the log is in the databases.
     fn check_purged(&self, purged: u64, going: bool) {
         for (name, at, _) in self.expected(purged) {
             if let Some(database) = self.database(name) {

@@ -1,4 +1,4 @@
-//! The log ends somewhere: compaction, restarts from the state file, snapshots.
+//! Log compaction, restarts from the state file, and snapshots.
 
 use litefs_py::core::NodeId;
 use litefs_py::raft::Compaction;
@@ -34,7 +34,7 @@ async fn a_compacted_node_starts_again() {
         }
         world.kill(leader).await;
         world.start(leader).await;
-        // Before anything else: what was committed is there when it has started.
+        // The committed data is there immediately after the start.
         let database = world.running[&leader].replica.databases().into_values().next().unwrap();
         let told = world.running[&leader].replica.inner.lock().unwrap().applied.len();
         assert!(database.bytes.len() >= expected - 50, "round {round}");
@@ -46,7 +46,7 @@ async fn a_compacted_node_starts_again() {
     }
 }
 
-/// converges: a node for which the log has gone gets a snapshot, then the entries after it.
+/// converges: a node whose entries were purged gets a snapshot, and then the entries after it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_too_far_behind_gets_a_snapshot() {
     let mut world = World::new(3, 3);
@@ -63,7 +63,7 @@ async fn a_node_too_far_behind_gets_a_snapshot() {
         world.write(leader, "a.db", 1_000).await;
         world.write(leader, "b.db", 3_000).await;
     }
-    // One that is not there holds the log only up to `most`.
+    // The log is kept for an absent node only up to `most`.
     world.node(leader).compact().await.unwrap();
     until("a purged log", || async {
         (world.node(leader).status().log_bytes < 60_000).then_some(())

@@ -1,4 +1,4 @@
-//! Leaders: elected, killed, followed, asked, replaced in order.
+//! Elections, leader failures, read indexes and handovers.
 
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ async fn three_nodes_elect_and_agree() {
     }
 }
 
-/// no-lost-ack, and how fast: the death of the leader's process is seen at once.
+/// no-lost-ack. The other nodes notice the death of the leader's process at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_leader_is_replaced_at_once_and_comes_back() {
     // So long that a busy machine does not matter.
@@ -86,7 +86,7 @@ async fn leadership_is_handed_over_without_loss() {
     assert!(matches!(not_leading, Err(litefs_py::raft::RaftError::NotLeader)));
 }
 
-/// bounded-answer: without a quorum nothing is committed, and questions end.
+/// bounded-answer: without a quorum nothing is committed, and requests time out.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_quorum_no_proposal_succeeds() {
     let (mut world, leader) = World::three().await;
@@ -170,7 +170,7 @@ async fn an_emptied_voter_does_not_vote_until_it_has_caught_up() {
     world.wipe(emptied);
     world.start(emptied).await;
     world.start(stale).await;
-    // The two are a majority, but neither has it all: many election timeouts long there is no leader.
+    // The two are a quorum, but neither has all entries, so there is no leader for many election timeouts.
     let until = Instant::now() + Duration::from_secs(2);
     while Instant::now() < until {
         for (id, running) in &world.running {
@@ -178,16 +178,16 @@ async fn an_emptied_voter_does_not_vote_until_it_has_caught_up() {
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    // The third one has, and gives it to both.
+    // The third node has all entries, and sends them to both.
     world.start(leader).await;
     let first = world.leader().await;
     assert_eq!(first, leader, "it alone may lead");
     world.converged(first).await;
-    // From then on the emptied one is as good as any: the two of them suffice.
+    // The emptied node now counts like any other, so the two of them are enough.
     until_it_votes(&mut world, emptied, first, stale).await;
 }
 
-/// A leader does not go for one that lacks something.
+/// A leader does not hand over to a node that lacks entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_is_not_handed_to_a_lagging_node() {
     let (mut world, leader) = World::three().await;
@@ -202,7 +202,7 @@ async fn leadership_is_not_handed_to_a_lagging_node() {
     world.write(leader, "a.db", 100).await;
 }
 
-/// converges: the leader stays in office all the time, and counts what the emptied voter once had.
+/// converges: the leader stays the same, and still counts the entries that the emptied voter once had.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_emptied_voter_catches_up_with_the_same_leader() {
     let (mut world, leader) = World::three().await;

@@ -21,7 +21,7 @@ pub struct Inner {
     /// What survives a restart.
     pub durable: BTreeMap<DatabaseName, Database>,
     pub durable_to: EntryId,
-    /// Every entry that was told, since the start.
+    /// Every entry that was delivered since the start.
     pub applied: Vec<Applied>,
     pub snapshots: usize,
 }
@@ -32,7 +32,7 @@ pub struct TestReplica {
 }
 
 impl TestReplica {
-    /// With what was durable in an earlier life.
+    /// Starts with the data that was durable in an earlier run.
     pub fn new(durable: BTreeMap<DatabaseName, Database>, staged: Arc<dyn StagedFiles>) -> Self {
         let inner = Inner { databases: durable.clone(), durable, ..Inner::default() };
         Self { inner: Mutex::new(inner), staged }
@@ -65,7 +65,7 @@ impl Replica for TestReplica {
                 index: 0,
                 bytes: Vec::new(),
             });
-            // Entries since the state file are told again.
+            // The entries after the state file are delivered again.
             if database.index < index {
                 database.index = index;
                 match &commit.payload {

@@ -33,7 +33,7 @@ async fn followers_fetch_staged_files() {
         assert!(running.staged.has(name.sha256, name.len));
     }
 
-    // It goes with the last entry that names it.
+    // The file is removed with the last entry that refers to it.
     world.node(leader).compact().await.unwrap();
     world.write(leader, "a.db", 10).await;
     world.write(leader, "a.db", 10).await;

@@ -1,4 +1,4 @@
-//! A few nodes, started, stopped and asked.
+//! A small cluster that tests can start, stop and query.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::replica::{Database, TestReplica};
 
-/// For whatever should happen soon, on a busy machine.
+/// A generous timeout, which allows for a busy machine.
 pub const SOON: Duration = Duration::from_secs(20);
 
 pub struct Running {
@@ -45,7 +45,7 @@ pub struct World {
     pub compaction: Compaction,
     /// The election timeout is a random time between these two.
     pub election: (Duration, Duration),
-    /// Who is a member from the beginning.
+    /// The number of initial members.
     first: usize,
     pub sequence: u64,
 }
@@ -64,7 +64,7 @@ pub async fn until<T, F: Future<Output = Option<T>>>(
     }
 }
 
-/// On a loopback address of its own: what connects elsewhere, from 127.0.0.1, cannot take the port meanwhile.
+/// Uses a separate loopback address, so that an outgoing connection from 127.0.0.1 cannot take the port meanwhile.
 fn free_address() -> String {
     static NEXT: AtomicU8 = AtomicU8::new(1);
     let [.., high, low] = std::process::id().to_be_bytes();
@@ -97,12 +97,12 @@ impl World {
         }
     }
 
-    /// Three nodes that run, and who leads them.
+    /// Starts three nodes, and returns them with their leader.
     pub async fn three() -> (Self, NodeId) {
         Self::new(3, 3).started().await
     }
 
-    /// All nodes run; and who leads them.
+    /// Starts all nodes, and returns them with their leader.
     pub async fn started(self) -> (Self, NodeId) {
         let mut world = self;
         for id in 1..=3 {
@@ -249,8 +249,8 @@ impl World {
         }
     }
 
-    /// Commits so many bytes; returns when they are applied on the leader. On a busy machine a leader may have lost
-    /// touch for a moment, or for good, and takes nothing: the same is proposed again (Rule 5).
+    /// Commits this many bytes, and waits until the leader has applied them. On a busy machine a leader may lose its
+    /// quorum and refuse the proposal, so it is retried (Rule 5).
     pub async fn write(&mut self, leader: NodeId, name: &str, bytes: usize) -> EntryId {
         let leads = self.node(leader).leadership().borrow().first_entry_applied;
         let mut leader = if leads { leader } else { self.leader().await };

@@ -1,4 +1,4 @@
-"""The applications: which client does what on which node, started, and started again when killed."""
+"""Plans which client runs which workload on which node, starts the clients, and restarts those that are killed."""
 
 import json
 import os
@@ -12,10 +12,10 @@ from pathlib import Path
 from harness.programs import native_library
 
 HERE = Path(__file__).parent
-# A client that was told to stop ends within so many seconds: the longest statement and some more
+# A client must end within this many seconds after it is told to stop. That is the longest statement plus a margin
 # (bounded-answer: commit_timeout is 15 s, the busy timeout 5 s).
 STOPPING = 40
-# By what a client's plan says of it.
+# The program for each kind of client in the plan.
 PROGRAMS = {
     None: "worker.py",
     "shell": "shell_worker.py",
@@ -25,7 +25,7 @@ PROGRAMS = {
 
 
 def plan(nodes, rng):
-    """Of each client: node, workload, and how it goes about it."""
+    """Returns the node, the workload and the options of each client."""
     clients = []
     for number, node in enumerate(nodes):
         for workload in ("lists", "bank", "counter", "register", "orders"):
@@ -40,7 +40,7 @@ def plan(nodes, rng):
         clients.append((node, {**held, "mode": rng.choice(["rw", "ro"])}))
         if number < 2:
             clients.append((node, {"workload": "counter", "program": "shell", "pause": 0.01}))
-    # A database of each node's own, with two writers there: nobody else asks for its lock.
+    # Each node has a database with two local writers, for whose lock no other node asks.
     for number, node in enumerate(nodes[:3]):
         for _ in range(2):
             workload = ("bank", "counter", "register")[number % 3]
@@ -72,7 +72,7 @@ class Application:
         return self.process is not None and self.process.poll() is None
 
     def signal(self, number):
-        """To its whole process group: the shell too."""
+        """Signals the whole process group, which includes the shell."""
         if self.alive():
             try:
                 os.killpg(self.process.pid, number)
@@ -84,7 +84,7 @@ class Applications:
     def __init__(self, events):
         self.events = events
         self.list, self.wid = [], 0
-        # How a client may end without anybody asking why.
+        # The exit codes of a client that count as normal.
         self.ends = {0, -signal.SIGKILL}
         self.lock = threading.RLock()
         self.over = threading.Event()
@@ -138,7 +138,7 @@ class Applications:
                         self.spawn(application)
 
     def come(self, clients):
-        """More of them, for a while: on a node that is a guest."""
+        """Starts additional clients on a guest node."""
         visitors = [Application(node, spec) for node, spec in clients]
         with self.lock:
             for visitor in visitors:
@@ -147,7 +147,7 @@ class Applications:
         return visitors
 
     def go(self, visitors):
-        """They end, and are not started again."""
+        """Ends these clients, and does not restart them."""
         with self.lock:
             self.list = [each for each in self.list if each not in visitors]
         for hung in end(visitors):
@@ -156,7 +156,7 @@ class Applications:
     def kill(self, application):
         with self.lock:
             application.signal(signal.SIGKILL)
-            # It may wait in the kernel for a while yet; another takes its place now.
+            # The old process may still wait in the kernel, but its replacement starts now.
             self.spawn(application)
 
     def pause(self, application):
@@ -171,7 +171,7 @@ class Applications:
             application.paused = False
 
     def stop(self):
-        """All of them; answers those that did not end in time."""
+        """Stops all clients, and returns those that did not end in time."""
         self.over.set()
         self.thread.join()
         for application in self.list:
@@ -180,7 +180,7 @@ class Applications:
 
 
 def end(applications):
-    """Answers those that did not end in time, with where the kernel holds them."""
+    """Returns the clients that did not end in time, with the place in the kernel where each waits."""
     for application in applications:
         application.signal(signal.SIGTERM)
     hung = []

@@ -1,4 +1,4 @@
-"""Faults of a node's disk: full, rotten, wiped."""
+"""Disk faults: a full, corrupt or wiped disk."""
 
 import errno
 import os
@@ -13,22 +13,22 @@ from operators import Failed
 
 from harness import isolation
 
-# A database that nobody writes into: what rots in it shows nowhere but on the disk.
+# Nobody writes to this database, so corruption in it shows only on the disk.
 STILL = "still.db"
 STILL_TABLES = (
     "CREATE TABLE still(x)",
     "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 200) "
     "INSERT INTO still SELECT randomblob(3000) FROM n",
 )
-# Rotten pages are found and mended within so many seconds: some readings, of one every two seconds.
+# Corrupt pages must be found and repaired within this many seconds. A scrub runs every two seconds.
 MENDED = 30
 PAGE, CHANGED = 4096, 8
 
 
 @fault("disk-full", 1)
 def disk_full(world, rng):
-    """The node's file system has no room any more, for some seconds; some are killed in it, and are to
-    start on the full disk."""
+    """Fills the node's file system for some seconds. Sometimes the node is killed meanwhile, and has to start on the
+    full disk."""
     node = some_node(world, rng)
     room = rng.choice([0, 64 << 10, 1 << 20])
     seconds, killed = rng.choice([1.0, 3.0]), rng.random() < 0.3
@@ -40,12 +40,12 @@ def disk_full(world, rng):
         world.daemons.kill(node)
     time.sleep(seconds / 2)
     resize(node.data, world.daemons.settings["disk"])
-    # What it could not write before may still end it.
+    # An earlier failed write may still make the node exit.
     node.may_end = time.monotonic() + 5
 
 
 def fill(path, room):
-    """No more than this is free; the node goes on writing meanwhile, so it may take some attempts."""
+    """Fills the disk until at most this much is free. The node keeps writing, so it may take several attempts."""
     for attempt in range(50):
         usage = os.statvfs(path)
         used = (usage.f_blocks - usage.f_bfree) * usage.f_frsize
@@ -62,7 +62,7 @@ def resize(path: Path, size):
 
 
 def wipe(node):
-    """Everything beneath the node's data folder, of a node that does not run."""
+    """Deletes everything in the data directory of a stopped node."""
     for path in node.data.iterdir():
         if path.is_dir():
             shutil.rmtree(path)
@@ -71,10 +71,10 @@ def wipe(node):
 
 
 class Rot:
-    """Some bytes of a node's database file that a disk changed."""
+    """Some corrupted bytes in a node's database file."""
 
     def __init__(self, rng, node, names):
-        """In one of these databases, if any of them is in a file here."""
+        """Corrupts one of these databases, if any of them has a file here."""
         self.node, self.spots = node, {}
         here = {name: file for name in names if (file := database_file(node, name))}
         self.name = rng.choice(sorted(here)) if here else None
@@ -94,14 +94,14 @@ class Rot:
         return sorted(offset // PAGE + 1 for offset in self.spots)
 
     def is_there(self):
-        """Whether something of it is still where a reader would meet it."""
+        """Whether a reader could still see some of the corruption."""
         file = database_file(self.node, self.name) if self.spots else None
         content = file.read_bytes() if file else b""
         return any(content[at : at + CHANGED] == rotten for at, rotten in self.spots.items())
 
 
 def database_file(node, name):
-    """Where a node keeps a database: the record beside it has its name, with its length."""
+    """Finds a database's file on a node. The record beside the file has the name, with its length."""
     for record in sorted((node.data / "dbs").glob("*/record")):
         try:
             known = bytes([len(name)]) + name.encode() in record.read_bytes()
@@ -115,8 +115,8 @@ def database_file(node, name):
 
 @fault("rot-while-stopped", 1, newer=True)
 def rot_while_stopped(world, rng):
-    """Any database rots while its node is down. The start finds what the log does not write over, sets it
-    aside, says so, and fetches the database from the others (Rule 13)."""
+    """Corrupts a database while its node is down. The start finds what the log does not overwrite, sets it aside,
+    reports it, and fetches the database from the other nodes (Rule 13)."""
     node, how = some_node(world, rng), rng.choice([signal.SIGKILL, signal.SIGTERM])
     names = sorted(node.positions() or ())
     world.daemons.kill(node, hold=True, how=how)
@@ -134,18 +134,18 @@ def rot_while_stopped(world, rng):
 
 @fault("rot-while-running", 1, newer=True)
 def rot_while_running(world, rng):
-    """A database that nobody uses rots beneath the running node. A scheduled reading finds it, names the
-    pages, and mends them from another node."""
+    """Corrupts an unused database on a running node. The scrub finds it, names the pages, and repairs them from
+    another node."""
     node, kill = some_node(world, rng), rng.random() < 0.4
     try:
         final.shell(node, STILL, "PRAGMA wal_checkpoint(TRUNCATE)")
     except final.Unreadable:
-        # It is about to be started anew, or to be fetched.
+        # The node is about to restart, or the database is about to be fetched.
         return
     rot = Rot(rng, node, [STILL])
     world.note(pages=rot.pages(), kill=kill)
     if kill:
-        # Of whom it may be asking for the page.
+        # This is a node that it may be asking for the page.
         other = next(each for each in world.daemons.nodes if each is not node)
         world.daemons.kill(other)
     wait_mended(world, rot)

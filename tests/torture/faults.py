@@ -1,7 +1,8 @@
-"""The faults, but for those of disks, files, members and versions, which have files of their own. Each is a function of the world and random numbers; it returns when what it did is undone
-(a killed daemon counts as undone when it may be started again).
+"""The general faults. Those of disks, files, members and versions have their own modules.
 
-`world`: `daemons`, `applications`, `network`, and `note`, which adds facts to the fault's event.
+Each fault is a function of the world and a random generator, and returns when it is undone. A kill counts as undone
+when the daemon may be restarted. `world` has `daemons`, `applications`, `network`, and `note`, which adds facts to
+the fault's event.
 """
 
 import signal
@@ -35,7 +36,8 @@ def fault(name, weight, newer=False):
 
 
 def some_node(world, rng):
-    """Any, but half of the time the leader: it matters most. Always takes as many random numbers."""
+    """Picks a random node, and the leader half of the time, because it matters most. It always draws the same count
+    of random numbers."""
     node, leading = rng.choice(world.daemons.nodes), rng.random() < 0.5
     if leading:
         node = world.daemons.leading() or node
@@ -76,7 +78,7 @@ def stop_daemon(world, rng):
 
 @fault("restart-daemon", 2)
 def restart_daemon(world, rng):
-    """In order, and again while the next one takes over."""
+    """Restarts a daemon cleanly, and again while the next one resumes."""
     for _ in range(rng.choice([1, 1, 2, 4])):
         world.daemons.kill(some_node(world, rng), how=rng.choice([signal.SIGUSR2, signal.SIGKILL]))
         time.sleep(rng.choice([0.05, 0.2, 0.5]))
@@ -98,7 +100,7 @@ def kill_application(world, rng):
 
 @fault("stop-application", 0.7)
 def stop_application(world, rng):
-    """With luck while it holds a write lock: the others wait at their busy timeout."""
+    """Pauses a client, with luck while it holds a write lock. The others then wait until their busy timeout."""
     stopped = [some_application(world, rng) for _ in range(rng.randint(1, 4))]
     for application in stopped:
         world.applications.pause(application)
@@ -129,7 +131,7 @@ def bridge(world, rng):
 
 @fault("one-way", 1)
 def one_way(world, rng):
-    """What one node sends is lost, or what is sent to it; on some ways or on all."""
+    """Drops what one node sends, or what is sent to it, on some links or on all."""
     node = some_node(world, rng).name
     others = [each.name for each in world.daemons.nodes if each.name != node]
     others = rng.sample(others, rng.randint(1, len(others)))
@@ -165,7 +167,7 @@ def flapping(world, rng):
 
 @fault("kill-in-commit", 1.5)
 def kill_in_commit(world, rng):
-    """The followers stand still, so that COMMITs hang; then a client or the leader is killed in it."""
+    """Pauses the followers so that COMMITs hang, and then kills a client or the leader."""
     leader = world.daemons.leading() or world.daemons.nodes[0]
     followers = [node for node in world.daemons.nodes if node is not leader]
     daemon = rng.random() < 0.5
@@ -219,7 +221,7 @@ def kill_in_checkpoint(world, rng):
 
 @fault("switchovers", 1)
 def switchovers(world, rng):
-    """A storm: leadership is handed on again and again, by the program's own command."""
+    """Hands the leadership over many times in a row, with the program's own command."""
     for _ in range(rng.randint(2, 6)):
         node, to = rng.sample(world.daemons.nodes, 2)
         command = [*world.network.inside(node.name), str(world.daemons.program), "switchover"]
@@ -263,7 +265,7 @@ def kill_in_partition(world, rng):
 
 @fault("kill-in-recovery", 1)
 def kill_in_recovery(world, rng):
-    """Down for so long that it needs much, and killed again and again while it catches up."""
+    """Keeps a node down until it is far behind, and then kills it repeatedly while it catches up."""
     node = some_node(world, rng)
     world.daemons.kill(node, hold=True)
     time.sleep(rng.choice([0.2, 1.0, 3.0]))
@@ -275,7 +277,7 @@ def kill_in_recovery(world, rng):
 
 @fault("stop-all", 0.7)
 def stop_all(world, rng):
-    """All daemons stand still, as a virtual machine's host does; they go on one by one."""
+    """Pauses all daemons, as a stalled VM host does, and resumes them one by one."""
     for node in world.daemons.nodes:
         world.daemons.pause(node)
     time.sleep(rng.choice([0.3, 1.0, 2.0]))
@@ -286,7 +288,7 @@ def stop_all(world, rng):
 
 @fault("lossy-network", 1)
 def lossy_network(world, rng):
-    """A quarter of the packets to one node, or to all, is lost: all is late, in bursts."""
+    """Drops a quarter of the packets to one node or to all, so that traffic is late and comes in bursts."""
     alone = rng.random() < 0.5
     names = [some_node(world, rng).name] if alone else [n.name for n in world.daemons.nodes]
     world.note(nodes=names)

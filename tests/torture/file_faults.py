@@ -19,7 +19,7 @@ NAMES = ("cut-in-close", "lease-ends", "machine-lost")
 LEASE_MS = 2000
 # What is written is on a majority within so many seconds (written-back).
 WRITTEN_BACK = 5
-# A majority that nothing disturbs gets on within so many seconds.
+# An undisturbed quorum makes progress within this many seconds.
 PROGRESS = 30
 
 

@@ -13,7 +13,7 @@ import file_worker
 
 from harness import run
 
-# Seconds for one look at one database.
+# The timeout for reading one database, in seconds.
 LONGEST = 60
 
 # Seconds. A daemon that could not write the backup tries again every 30 s at the latest.
@@ -57,7 +57,7 @@ def lists(node, name):
 
 
 def restored(daemons, databases):
-    """Problems: what the backup gives back is not what is there, or is not there in time."""
+    """Returns a problem for each restored backup that differs from the cluster, or is not available in time."""
     node, problems = daemons.nodes[0], []
     for name, position in databases.items():
         file, end = daemons.backup.parent / "restored.db", time.monotonic() + BACKED_UP
@@ -111,7 +111,7 @@ def restored_folder(daemons, name, times):
 
 
 def compare(daemons, seconds):
-    """(databases, problems): each database's position, if all nodes agree in every way in time."""
+    """Returns the position of each database, and a problem for everything on which the nodes do not agree in time."""
     problems = []
     for _ in range(5):
         before = daemons.settled(seconds)

@@ -1,4 +1,4 @@
-"""A round's verdict: reads what its clients recorded, and has the checker look at it.
+"""Reads what the clients of a round recorded, and runs the checker on it.
 
 One database at a time, so that a long run needs no more memory than its largest database.
 """
@@ -12,7 +12,7 @@ from checker import lists, logs
 from checker.models import MODELS
 from checker.operations import Anomaly, Lives, read_history
 
-# What a client may be told while the cluster is under torment. Anything else is looked into.
+# The errors that a client may get during faults. Any other error is reported.
 EXPECTED = (
     "BUSY",  # another writer, or no leader
     "locked",  # the same, as the shell says it
@@ -28,12 +28,12 @@ EXPECTED = (
     "ended",
     "no such table",  # the bare folder beneath the mount, by a shell that was too early
 )
-# What is answered sooner is no open outcome, seconds (write.commit_timeout, less a margin).
+# An error that comes within this many seconds has a known outcome (write.commit_timeout, less a margin).
 COMMIT_TIMEOUT = 12
 UNLINK_TIMEOUT = 1.8
 # The end of a daemon is noticed within so many seconds.
 NOTICED = 0.5
-# What takes longer is a stall worth a look, seconds.
+# An operation that takes longer than this many seconds counts as a stall.
 SLOW = 0.05
 # No statement takes longer (bounded-answer): busy timeout, commit_timeout, and a pause of a daemon.
 LONGEST = 30
@@ -81,8 +81,8 @@ def is_write(op):
 
 
 def refused(op, lives, is_exclusive):
-    """Whether a COMMIT that failed is one that did not happen: its daemon lived on, and answered
-    before `commit_timeout`, so it knew the verdict (docs/applications.md, "A COMMIT that fails")."""
+    """Whether a failed COMMIT certainly did not happen. That is so if its daemon stayed alive and answered before
+    `commit_timeout`, because it then knew the verdict (docs/applications.md, "A COMMIT that fails")."""
     if op.status != "unknown" or op.end is None:
         return False
     # The end of a rollback journal is answered after `unlink_timeout`. In exclusive use, SQLite ends it by a write.

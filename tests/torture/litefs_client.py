@@ -19,7 +19,7 @@ from worker import History
 
 # The longest that one operation may take, seconds.
 LONGEST = 4.0
-# After a refusal; after a write, so that the others get processor time too.
+# The pauses after a refusal and after a write. They leave processor time for the others.
 PAUSE, REST = 0.02, 0.003
 
 TABLES = (
@@ -53,7 +53,7 @@ class Client:
             pass
 
     def connect(self):
-        """Never makes a file: while LiteFS is down, the bare folder beneath is there."""
+        """Never creates the file, because the bare mount point is exposed while LiteFS is down."""
         begin = time.monotonic_ns()
         self.connection = sqlite3.connect(self.path, timeout=1, isolation_level=None, uri=True)
         self.history.opened(begin)
@@ -69,7 +69,7 @@ class Client:
         return {"q": seq}
 
     def one(self, op):
-        """Whether it was done."""
+        """Returns whether the operation succeeded."""
         self.history.invoke(op)
         self.phase = "begin"
         signal.setitimer(signal.ITIMER_REAL, LONGEST)

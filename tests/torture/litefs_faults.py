@@ -1,7 +1,7 @@
-"""Faults of nodes with `engine: litefs`, beside those of `faults.py` that mean something there.
+"""Faults for `engine: litefs`, in addition to those of `faults.py` that apply to it.
 
-`LOSING`: after them acknowledged rows may be missing, for LiteFS replicates after it has answered; after the
-others none may.
+After a fault in `LOSING`, acknowledged rows may be missing, because LiteFS replicates after it has answered. No
+other fault may lose rows.
 """
 
 import shutil
@@ -13,13 +13,13 @@ from faults import fault, some_node
 from harness.litefs_cluster import litefs_pid
 from harness.partitions import between
 
-# Longer than a lease takes to run out, or not.
+# Some of these durations are longer than a lease, and some are shorter.
 LONG = [0.4, 1.5, 4.0, 7.0]
 
 
 @fault("kill-litefs", 2)
 def kill_litefs(world, rng):
-    """Its daemon lives, and starts it again; now and then it is killed while it starts."""
+    """Kills LiteFS, which its daemon restarts. Sometimes it is killed again while it starts."""
     node = some_node(world, rng)
     for _ in range(rng.choice([1, 1, 1, 3])):
         world.daemons.signal_litefs(node)
@@ -28,7 +28,7 @@ def kill_litefs(world, rng):
 
 @fault("stop-litefs", 1.5)
 def stop_litefs(world, rng):
-    """SIGSTOP: its daemon kills it, if it lasts."""
+    """Sends SIGSTOP to LiteFS. Its daemon kills it if the pause lasts."""
     node, seconds = some_node(world, rng), rng.choice(LONG)
     pid = world.daemons.signal_litefs(node, signal.SIGSTOP)
     time.sleep(seconds)
@@ -38,7 +38,7 @@ def stop_litefs(world, rng):
 
 @fault("end-litefs", 0.5)
 def end_litefs(world, rng):
-    """SIGTERM past its daemon, beneath its applications."""
+    """Sends SIGTERM directly to LiteFS while its applications run."""
     world.daemons.signal_litefs(some_node(world, rng), signal.SIGTERM)
     time.sleep(rng.uniform(0.2, 1))
 
@@ -54,7 +54,7 @@ def long_pause(world, rng):
 
 @fault("primary-cut", 2)
 def primary_cut(world, rng):
-    """From both others."""
+    """Cuts the primary off from both other nodes."""
     node = world.daemons.leading() or world.daemons.nodes[0]
     world.note(node=node.name)
     others = [each.name for each in world.daemons.nodes if each is not node]
@@ -78,7 +78,7 @@ def one_way_cut(world, rng):
 
 @fault("wiped-litefs", 0.7)
 def wiped_litefs(world, rng):
-    """What LiteFS had on a node is gone, or all that the node had; not before the others have caught up."""
+    """Deletes a node's LiteFS data, or all of its data, after the other nodes have caught up."""
     node, everything = some_node(world, rng), rng.random() < 0.3
     world.note(everything=everything)
     # A cluster of which a second node is behind might have nothing left.
@@ -90,7 +90,7 @@ def wiped_litefs(world, rng):
     end = time.monotonic() + 10
     while litefs_pid(node.data) is not None and time.monotonic() < end:
         time.sleep(0.01)
-    # What was set aside is an operator's to remove.
+    # Only an operator may remove what was set aside.
     for path in node.data.iterdir():
         if path.name == "litefs" or (everything and path.name != "aside"):
             shutil.rmtree(path) if path.is_dir() else path.unlink()
@@ -98,7 +98,7 @@ def wiped_litefs(world, rng):
     world.daemons.release(node)
 
 
-# Of which nothing may be lost.
+# These faults may lose no rows.
 HARMLESS = ["switchovers", "end-daemon", "kill-application"]
 LOSING = [
     "kill-litefs", "stop-litefs", "end-litefs", "long-pause", "primary-cut", "one-way-cut", "wiped-litefs",

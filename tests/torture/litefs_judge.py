@@ -1,7 +1,7 @@
-"""The verdict on `engine: litefs`, by what its clients recorded.
+"""Checks what the clients recorded with `engine: litefs`.
 
-no-lost-ack is not promised: what is lost has to be lost to a fault that may lose it, and shortly before it, and
-has to be kept (nothing-discarded). All the rest is promised.
+This engine does not promise no-lost-ack. But a row may be lost only close to a fault that can lose rows, and it has
+to be set aside (nothing-discarded). All other promises hold.
 """
 
 from pathlib import Path
@@ -10,14 +10,15 @@ import final
 import judge
 from checker.operations import Anomaly, read_history
 
-# What is lost was acknowledged no longer before the fault that lost it than a replica may lag, seconds: an
-# application that stands still, or a stalled reader, holds it up.
+# A lost row was acknowledged at most this many seconds before its fault. That is how far a paused application or a
+# stalled reader can make a replica lag.
 LAG = 5.0
-# And no longer after the end of the fault than a primary may go on by its lease, and it takes to choose another.
+# A lost row was acknowledged at most this many seconds after the end of its fault. That covers the old primary's
+# lease and the choice of a new primary.
 AFTER = 8.0
-# What a history says in milliseconds, nanoseconds.
+# The rounding error of a history's milliseconds, in nanoseconds.
 ROUNDED = 2_000_000
-# The end of LiteFS is noticed so much later, at most, and a client's answer is late by so much, nanoseconds.
+# The longest delays in noticing the end of LiteFS, and in a client's answer, in nanoseconds.
 NOTICED, LATE = 2_000_000_000, 500_000_000
 WIPED, IN_FLIGHT = "gone with a wiped disk", "in flight when LiteFS ended"
 OVERRULED = "overruled"
@@ -93,7 +94,7 @@ class Verdict:
         self.look_at_lost(name, begun, there, kept)
 
     def of_a_primary(self, op):
-        """one-primary: whoever acknowledges has the lease, and nobody else has it since before."""
+        """one-primary: a node that acknowledges a write has the lease, and no other node has got it since."""
         for place, (since, node) in enumerate(self.tenures):
             later = self.tenures[place + 1 :]
             until = later[0][0] if later else None
@@ -102,12 +103,12 @@ class Verdict:
             if until is None or until + ROUNDED >= op.begin:
                 return
         if self.tenures and op.end < self.tenures[0][0]:
-            # So long ago that the history does not say.
+            # This is older than the history of primaries reaches.
             return
         self.bad("acknowledged by no primary", str(self.tenures[-6:]), op)
 
     def whole(self, name, op, begun):
-        """What a reader saw is nothing half, and nothing that nobody wrote."""
+        """A reader saw no partial transaction, and no row that nobody wrote."""
         rows, twins, counter, *tops = op.value["v"]
         if not rows == twins == counter or tops[:3] != tops[3:]:
             self.bad("half, to a reader", str(op.value), op)

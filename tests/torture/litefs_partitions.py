@@ -36,7 +36,7 @@ def others(world, node):
 
 
 def cut(world, node, cuts, until):
-    """Begun under load; healed when `until` holds, and some more was written."""
+    """Cuts the network under load, and heals it when `until` holds and some more rows were written."""
     world.note(node=node.name, cut=sorted(cuts), t=time.monotonic_ns())
     world.network.cut(cuts)
     wait_until(until, ELSEWHERE, 0.02)
@@ -75,7 +75,7 @@ def primary_deaf(world, _):
 
 @fault("replica-alone", 0)
 def replica_alone(world, _):
-    """For longer than a lease lasts."""
+    """Cuts a replica off for longer than a lease."""
     leader = world.daemons.leading()
     node = next(each for each in world.daemons.nodes if each is not leader)
     end = time.monotonic() + 6

@@ -80,7 +80,7 @@ class LitefsRun(Run):
             folder / "nodes", 3, newest_build(), self.events, self.settings
         )
         self.applications = Applications(self.events)
-        # One that took too long; one whose LiteFS went from beneath its memory.
+        # A client may be killed because it took too long, or because its mapped memory vanished with LiteFS.
         self.applications.ends |= {-signal.SIGALRM, -signal.SIGBUS}
         told = {"seed": options.seed, "nodes": 3, "settings": self.settings["litefs"]}
         self.report = LitefsReport(told)

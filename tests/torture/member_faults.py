@@ -1,6 +1,7 @@
-"""Faults of the members: nodes come and go while everybody writes.
+"""Membership faults: nodes join and leave while all clients write.
 
-The cluster is whole again when one returns: the same names, all of them voters."""
+When a fault returns, the cluster has the same names as before, and all are voters.
+"""
 
 import time
 
@@ -12,7 +13,7 @@ from harness.processes import wait_until
 
 
 def bother(world, rng, node):
-    """Something dies while a node catches up: the leader, the node itself, or nobody."""
+    """Kills the leader, the node itself, or nobody, while a node catches up."""
     victim, after = rng.choice([None, None, "leader", "itself"]), rng.uniform(0, 0.6)
     world.note(killed=victim)
     time.sleep(after)
@@ -45,8 +46,8 @@ def come_back(world, rng, operator, node):
 
 @fault("guest", 1, newer=True)
 def guest(world, rng):
-    """A node joins, as a voter or as a learner; applications write there, too; it becomes the other, or
-    not; and it is removed, alive or dead."""
+    """A node joins as a voter or a learner, and gets applications. It may change its role, and is then removed,
+    alive or dead."""
     learner, changes, dead = rng.random() < 0.5, rng.randint(0, 2), rng.random() < 0.3
     node, operator = world.daemons.guest, Operator(world.daemons)
     world.note(learner=learner, changes=changes, dead=dead)
@@ -69,7 +70,7 @@ def guest(world, rng):
 
 @fault("demoted", 0.7, newer=True)
 def demoted(world, rng):
-    """A voter is a learner for a while: its mount is read-only, beneath those who write there."""
+    """Demotes a voter for a while, so that its mount becomes read-only while its applications write."""
     node, seconds = some_node(world, rng), rng.choice([0, 0.5, 2.0])
     operator = Operator(world.daemons)
     operator.demote(node)
@@ -90,7 +91,7 @@ def removed(world, rng):
 
 
 def leave(world, operator, node, dead):
-    """A dead one finds out when it is started again."""
+    """A dead node learns of its removal when it is restarted."""
     if dead:
         world.daemons.kill(node, hold=True)
     world.daemons.is_to_leave(node)
@@ -102,8 +103,8 @@ def leave(world, operator, node, dead):
 
 @fault("wiped", 1)
 def wiped(world, rng):
-    """All that a node had is gone. It is just started again, and asks the others how they stand; or it is
-    removed, and joins as a new one: it has to where its configuration is older than the members."""
+    """Wipes a node's data. The node is either just restarted, and asks the others for their state, or it is removed
+    and joins as a new one. It has to rejoin if its configuration is older than the membership."""
     node, seconds, anew = some_node(world, rng), rng.choice([0, 0.5, 2.0]), rng.random() < 0.5
     operator = Operator(world.daemons)
     if world.daemons.settings["newer"]:

@@ -36,8 +36,9 @@ def choose(names, rng):
 
 
 def torment(world, seed, seconds, names, stopping, faults_min=0, first=()):
-    """Faults for so many seconds, and at least `faults_min` of them. The same seed picks the same faults in the
-    same order, after those in `first`. Answers whether all of them could be undone: if not, there is no going on."""
+    """Injects faults for this many seconds, and at least `faults_min` of them. The same seed picks the same faults
+    in the same order, after those in `first`. Returns whether all could be undone, without which the run cannot
+    continue."""
     rng, first = random.Random(seed), list(first)
     end, whole = time.monotonic() + seconds, True
     while whole and (time.monotonic() < end or faults_min > 0) and not stopping():

@@ -1,5 +1,5 @@
-"""What an operator does to the members: the program's own commands, given again for as long as the cluster
-cannot decide (no leader, no quorum, a fault of a moment ago)."""
+"""Changes the membership as an operator does. Each command is retried while the cluster cannot decide, for lack of a
+leader or a quorum."""
 
 import re
 import shutil
@@ -12,7 +12,7 @@ from harness.supervised import REMOVED
 
 # One command answers within so many seconds (bounded-answer).
 ANSWER = 60
-# The cluster decides within so many, once the faults are over.
+# The cluster decides within this many seconds after the faults are over.
 DECIDED = 40
 
 
@@ -37,8 +37,8 @@ class Operator:
             raise Failed(f"no answer in {ANSWER} s: {words}") from None
 
     def ask(self, *words, but=None, good=()):
-        """Asks one node after the other, until one has done it. `but`: not this one. `good`: exit codes
-        that say that an earlier attempt did it: there is no such member, or it votes already."""
+        """Tries the nodes in turn, except `but`, until one succeeds. `good` has the exit codes which show that an
+        earlier attempt succeeded: the member does not exist, or already votes."""
         said, end = "nobody was asked", time.monotonic() + DECIDED
         while time.monotonic() < end:
             for node in self.daemons.nodes:
@@ -61,7 +61,7 @@ class Operator:
         self.ask("member", "demote", node.name, good=[CANNOT_CREATE])
 
     def join(self, node, learner=False):
-        """By a token of its own; the settings of its configuration stay."""
+        """Joins with a new token, and keeps the settings of the node's configuration."""
         others = [self.daemons.address(each) for each in self.daemons.nodes if each is not node]
         place = ["--name", node.name, "--address", self.daemons.address(node)]
         place += ["--config", node.config, "--replace"]
@@ -78,7 +78,7 @@ class Operator:
         raise Failed(f"{node} is not let in: {said}")
 
     def members(self):
-        """As the leader sees them; nothing while there is none."""
+        """Returns the members as the leader sees them, or nothing while there is no leader."""
         leader = self.daemons.leading()
         code, members = leader.ask("/members") if leader else (0, None)
         return members if code == 200 else []
@@ -87,8 +87,8 @@ class Operator:
         return {each["name"]: each["role"] for each in self.members()}
 
     def knows_the_others(self, node):
-        """Whether a node that has nothing but its configuration finds the cluster by it: members that
-        joined later it does not let in."""
+        """Whether a node can find the cluster with only its configuration. It does not accept members that joined
+        later."""
         shown = self.once(node, "config", "show", node.config).stdout
         known = {int(number) for number in re.findall(r"^- id: (\d+)$", shown, re.MULTILINE)}
         members = {each["id"] for each in self.members()}

@@ -4,7 +4,7 @@ import json
 from bisect import bisect_left, bisect_right
 from collections import Counter
 
-# Around a fault is also what follows so closely, seconds.
+# This many seconds after a fault still count as part of it.
 AFTERMATH = 3.0
 
 LOST = ("lost", "gap in the log")
@@ -121,8 +121,8 @@ class Report:
 
 
 def table(gaps, stalls):
-    """For people, in Markdown: by kind of fault, how often, and the seconds without an acknowledged
-    write and of the longest stall."""
+    """Returns a Markdown table with a row for each kind of fault: its count, the seconds without an acknowledged
+    write, and the longest stall."""
     lines = [
         "| fault | times | gap p50 | p90 | max | stall p50 | p90 | max |",
         "|---|---|---|---|---|---|---|---|",

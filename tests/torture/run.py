@@ -46,14 +46,14 @@ JOURNAL_MODES = ["wal", "wal", "delete", "truncate"]
 
 
 def settings(seed, nodes):
-    """Of the daemons: small logs that are purged often, small transactions that travel as files."""
+    """The daemons' settings. Their logs are small and purged often, and even small transactions are staged."""
     rng = random.Random(f"{seed}:settings")
     raft = {
         "log_purge_bytes": rng.choice(["1MiB", "4MiB", "64MiB"]),
         "staged_above": rng.choice(["64KiB", "1MiB"]),
     }
     told = {"raft": raft, "disk": "1500m", "level": "info", "passthrough": "auto"}
-    # Whether the nodes may be told what an earlier version does not know.
+    # Whether the nodes may get settings that an earlier version does not know.
     return {**told, "newer": not EARLIER or knows_members(), "backup": not EARLIER}
 
 
@@ -158,7 +158,7 @@ class Run:
             self.options.faults_min,
             self.options.first,
         )
-        # Whoever did not come back will not: there is no other round.
+        # If a node did not come back, no further round is run.
         self.stopping |= not whole
         times = [began + (time.time() - began) * quarter / 4 for quarter in (1, 2, 3, 4)]
         databases = self.heal()
@@ -172,7 +172,8 @@ class Run:
         self.verdict(folder, databases, begin)
 
     def heal(self):
-        """After the faults: all nodes serve, clients end, and all nodes hold the same; the databases."""
+        """Waits after the faults until all nodes serve, the clients have ended, and all nodes are equal. Returns the
+        databases."""
         healed = time.monotonic()
         if self.daemons.gets_ready(CONVERGENCE):
             self.report.recoveries.append(time.monotonic() - healed)
@@ -274,8 +275,8 @@ class Run:
                 final.shell(node, name, f"PRAGMA journal_mode = {mode};")
 
     def look_aside(self):
-        """Nothing is to be set aside (nothing-discarded); the faults that damage files, or remove members,
-        have taken away what they led to."""
+        """Nothing may be set aside (nothing-discarded). The faults that damage files or remove members have already
+        removed what they caused."""
         for node in self.daemons.nodes:
             for path in sorted((node.data / "aside").glob("*")):
                 if (node.name, path.name) not in self.aside:

@@ -36,7 +36,7 @@ def seeds(text):
 
 
 def done(folder, wanted):
-    """The report of a run that needs not be made again."""
+    """Returns the report of a run that need not be repeated."""
     try:
         report = json.loads((folder / "report.json").read_text())
         mark = (folder / "program").read_text()

@@ -24,7 +24,7 @@ from workloads import COUNTERS
 
 from harness import die_with_parent
 
-# No answer of a healthy client takes so long, seconds; it is then left alone and a new one started.
+# A client that does not answer within this many seconds is abandoned, and a new one is started.
 LONGEST = 60
 
 
@@ -41,7 +41,7 @@ class Shell:
         self.unread = b""
 
     def ask(self, *lines):
-        """What it says up to its end, or to a line `done`."""
+        """Returns the shell's output up to its end, or up to a line `done`."""
         said = []
         try:
             self.process.stdin.write("\n".join([*lines, ".print done", ""]).encode())

@@ -175,7 +175,7 @@ def sample(node):
 
 
 def come_and_go(cluster, number):
-    """The next of all that does, on the next node. Under this load an answer may be "not now"."""
+    """Runs the next churn operation on the next node. Under this load it may be refused for the moment."""
     names = list(churn.CHURN)
     node = cluster.nodes[number // len(names) % len(cluster.nodes)]
     try:
@@ -215,7 +215,7 @@ def soak(cluster, seconds, every, out):
                         raise AssertionError(
                             f"an application on {name} ended: {process.stdout.read()}"
                         )
-                # The measures are taken at a pace; nothing is waited for.
+                # This sleep sets the sampling rate.
                 time.sleep(max(0.0, every - (time.monotonic() - began - now)))
         told = {}
         for name, process in writers.items():
@@ -229,7 +229,8 @@ def soak(cluster, seconds, every, out):
 
 
 def check(cluster, told):
-    """no-lost-ack, converges: what each counter says is what was acknowledged, or is unknown."""
+    """no-lost-ack, converges: each counter matches the acknowledged commits, allowing for those with an unknown
+    outcome."""
     cluster.same(DATABASE, deadline=60)
     problems = []
     for who, n in cluster.nodes[0].sql(DATABASE, "SELECT who, n FROM counter"):
@@ -249,7 +250,7 @@ def main():
     out = options.folder or ROOT / time.strftime("target/torture/soak-%Y%m%d-%H%M%S")
     out.mkdir(parents=True, exist_ok=True)
     cluster = DevCluster(out / "cluster", program=options.program, settings=SETTINGS)
-    # Ended from outside it takes its cluster with it, too.
+    # SIGTERM stops the cluster too.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     try:
         samples, told = soak(cluster, options.seconds, options.sample, out)

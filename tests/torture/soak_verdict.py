@@ -12,13 +12,13 @@ MIB = 1 << 20
 
 @dataclass(frozen=True)
 class Measure:
-    """What may be added to the middle third's mean: a part of it, and so many units."""
+    """The allowed growth over the mean of the middle third: a fraction of it, plus a number of units."""
 
     name: str
     label: str
     part: float
     units: float
-    # For people: what a value is divided by, and what it is then.
+    # The divisor and the unit for display.
     scale: float = MIB
     unit: str = "MiB"
     judged: bool = True
@@ -31,12 +31,12 @@ MEASURES = [
     Measure("maps", "memory maps", 0.0, 40, 1, ""),
     Measure("rows", "rows in /cluster", 0.0, 4, 1, ""),
     Measure("aside", "what was set aside", 0.0, 1 * MIB),
-    # It says what happens, so it grows; by a line for each request it would be far more.
+    # The log grows with events, but a line for each request would exceed this by far.
     Measure("said", "text log", 0.0, 1 * MIB),
     Measure("disk", "disk use of the data folder", 0.20, 16 * MIB),
     Measure("log", "Raft log", 0.25, 8 * MIB),
     Measure("wal", "WAL in use", 0.25, 8 * MIB),
-    # Never cut, so it keeps what it once needed: looked at, and judged by what is in use.
+    # The file is never truncated, so its size is only recorded. The verdict uses the part that is in use.
     Measure("wal_file", "WAL as a file", 0.25, 8 * MIB, judged=False),
     Measure("waiting", "requests that wait in the kernel", 0.0, 4, 1, ""),
 ]

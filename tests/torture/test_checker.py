@@ -1,4 +1,4 @@
-"""The checker finds what is wrong in histories made by hand, and nothing in good ones."""
+"""The checker finds the anomalies in small constructed histories, and none in correct ones."""
 
 import json
 import sys
@@ -304,7 +304,7 @@ def test_money_that_is_lost_is_found():
         assert kinds(logs.check(operations, rows, BankModel(), LIVES)) == expected
 
 
-# Below
+# Helpers of the checker
 
 
 def test_strongly_connected_components_are_found():

@@ -1,4 +1,4 @@
-"""The soak's verdict on made-up samples: it must see what grows, and nothing where nothing does."""
+"""The soak test's verdict on synthetic samples must detect growth, and nothing else."""
 
 import random
 import sys
@@ -61,7 +61,7 @@ def test_a_saw_tooth_is_bounded_and_a_rising_one_is_not():
 
 
 def test_a_wal_that_never_shrinks_again_is_seen():
-    """The reader's last time but one kept it for good."""
+    """The reader's second to last transaction has kept the WAL from ever shrinking."""
     assert not bounded("wal", (i * MIB // 4 for i in range(COUNT)))
 
 

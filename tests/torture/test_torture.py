@@ -16,7 +16,7 @@ from harness.programs import newest_build
 HERE = Path(__file__).parent
 # The longest that a round may take beyond its faults: setting up, healing, checking.
 BEYOND = 240
-# Of the members and of the disks: each takes longer than a kill, and there are fewer of them in a round.
+# Faults of members and disks take longer than a kill, so a round has fewer of them.
 MEMBERS_AND_DISKS = "guest,demoted,removed,wiped,rot-while-stopped,rot-while-running,disk-full"
 
 

@@ -17,7 +17,7 @@ import time
 
 from workloads import WORKLOADS
 
-# What follows an error that tells nothing about the file, seconds.
+# The pause after an error that says nothing about the file, in seconds.
 PAUSE = 0.05
 BARRIER = 8
 
@@ -31,7 +31,7 @@ class History:
         os.write(self.file, line.encode() + b"\n")
 
     def opened(self, begin):
-        """A connection: which life of the daemon it belongs to follows from when it was made."""
+        """A connection with its opening time, which shows the life of the daemon that it belongs to."""
         os.write(self.file, b'{"o":%d,"t":%d}\n' % (begin, time.monotonic_ns()))
 
     def complete(self, status, value, error=None, **more):
@@ -57,7 +57,7 @@ class Worker:
         self.stopping = False
 
     def connect(self):
-        """Never makes a file: while the daemon is down, the bare folder beneath is there."""
+        """Never creates the file, because the bare mount point is exposed while the daemon is down."""
         timeout, begin = self.spec.get("timeout", 5.0), time.monotonic_ns()
         connection = sqlite3.connect(self.path, timeout=timeout, isolation_level=None, uri=True)
         for pragma in (*self.workload.PRAGMAS, *self.spec.get("pragmas", ())):
@@ -122,12 +122,12 @@ class Worker:
         except sqlite3.Error:
             self.close()
         if "BUSY" in name:
-            # A connection to a mount that is dead hears nothing but BUSY.
+            # A connection to a dead mount gets only BUSY.
             self.busy += 1
             if self.busy >= 2 or self.rng.random() < 0.3:
                 self.close()
             return
-        # Half of the time the connection goes on: it is said to stay usable.
+        # Half of the time the connection is kept, because it is promised to stay usable.
         if "IOERR" not in name or self.rng.random() < 0.5:
             self.close()
         time.sleep(PAUSE)

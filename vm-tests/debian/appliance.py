@@ -6,7 +6,7 @@
 
 
 def shown(words, timeout=120):
-    """On the serial console, above the prompt."""
+    """Waits for the status on the serial console, above the prompt."""
     retry(lambda _last: words in n3.container.console(), timeout_seconds=timeout)
 
 
@@ -50,7 +50,7 @@ with subtest("it has become a machine of its own, and as large as its disk"):
     n3.wait_until_succeeds("cloud-init status | grep -E 'done|error'", timeout=900)
     t.assertEqual(n3.succeed("systemctl --failed --no-legend").strip(), "")
 
-# Under emulation its own writers would hardly get the lock beside two others.
+# Under emulation, the guest's own writers would hardly get the lock against two others.
 load(n1, n2)
 with subtest("its power goes under load, and it comes back, started by UEFI"):
     n3.crash()
@@ -59,7 +59,7 @@ with subtest("its power goes under load, and it comes back, started by UEFI"):
     n3.start()
     n3.wait_until_succeeds("systemctl is-active litefs-py | grep activ", timeout=900)
     n3.succeed("test -d /sys/firmware/efi")
-    # One that is emulated need not keep up with two that are not.
+    # An emulated machine need not keep up with two native ones.
     acked, failed = stop_load(n1, n2)
     ready(n3, timeout=900)
 

@@ -13,7 +13,7 @@ ExecStop=/bin/sh -c 'sleep 0.3; sqlite3 /litefs/app.db "select a from t" > /root
 [Install]
 WantedBy=litefs-py.target
 """
-# What Node.js, Java and a program that becomes another user need; in place of the daemon, which would start it.
+# This runs in place of the daemon, and tries what Node.js, Java and a program that changes its user need.
 STARTED = """
 import mmap, os
 mmap.mmap(-1, 4096, prot=mmap.PROT_READ | mmap.PROT_WRITE | mmap.PROT_EXEC)

@@ -1,4 +1,4 @@
-"""One systemd-nspawn container: how it is started, cut off, frozen, and how its power goes."""
+"""One systemd-nspawn container, which can be started, disconnected, frozen and powered off."""
 
 import os
 import shutil
@@ -8,12 +8,12 @@ from pathlib import Path
 
 from .place import CGROUPS, remove_tree
 
-# All that a machine writes, its databases with it.
+# The size of the disk for everything that a machine writes, including its databases.
 DISK = "384m"
 
 
 class Container:
-    # So long it may take until its systemd answers.
+    # Its systemd has to answer within this many seconds.
     BOOT = 60
 
     def __init__(self, name, folder, lower, cable, hosts, group, log):
@@ -27,7 +27,7 @@ class Container:
         self.root, self.data = self.folder / "root", self.folder / "data"
         for made in ("upper", "work", "root", "data"):
             (self.folder / made).mkdir()
-        # A node of its own: the machine's systemd sets its mode.
+        # The container gets its own device node, because its systemd changes the mode.
         self.fuse = self.folder / "fuse"
         os.mknod(self.fuse, 0o20600, os.stat("/dev/fuse").st_rdev)
         upper = f"upperdir={self.folder / 'upper'},workdir={self.folder / 'work'}"
@@ -65,7 +65,7 @@ class Container:
         return self.process is not None and self.process.poll() is None
 
     def find_init(self):
-        """The process that is the container's first; none while there is none."""
+        """Returns the container's first process, or None if there is none yet."""
         if self.init is None and self.is_up():
             threads = Path(f"/proc/{self.process.pid}/task").glob("*/children")
             children = " ".join(each.read_text() for each in threads).split()
@@ -103,15 +103,15 @@ class Container:
             self.becomes("frozen 0")
 
     def stands_still(self):
-        """Nothing of it runs. A program that waits for an answer of the mount cannot be frozen in that wait, so
-        that the kernel never says that all are; the daemon that would answer is."""
+        """Whether nothing in the container runs. A program that waits for the mount cannot be frozen during that
+        wait, so the kernel never reports the whole container as frozen. But the daemon that would answer is frozen."""
         groups = [Path(folder) for folder, _, _ in os.walk(self.group)]
         pids = [pid for group in groups for pid in (group / "cgroup.procs").read_text().split()]
         states = [state_of(task) for pid in pids for task in Path(f"/proc/{pid}/task").glob("*")]
         return "R" not in states
 
     def becomes(self, state, or_else=None):
-        """The other way is looked at when it takes long, and has to hold ten times in a row."""
+        """If this takes long, the alternative check is used, which has to hold ten times in a row."""
         began, held = time.monotonic(), 0
         while state not in (self.group / "cgroup.events").read_text().splitlines() and held < 10:
             waited = time.monotonic() - began
@@ -121,8 +121,8 @@ class Container:
             time.sleep(0.01)
 
     def kill(self):
-        """Everything at once; what it wrote stays, as on a disk. The host's memory is not lost: what a
-        disk forgets without power is for tests/power_loss."""
+        """Kills all processes at once. What they wrote stays, because the host's memory is not lost.
+        tests/power_loss covers what a disk forgets without power."""
         (self.group / "cgroup.kill").write_text("1")
         self.wait(30)
         self.becomes("populated 0")
@@ -132,7 +132,7 @@ class Container:
         self.process, self.init = None, None
 
     def journal(self):
-        """All boots, also of one that is dead."""
+        """Returns the journal of all boots, even if the container is dead."""
         command = [
             "journalctl",
             "--no-pager",

@@ -18,7 +18,7 @@ INCLUDED = [
     "systemd", "systemd-sysv", "dbus", "iproute2", "nftables", "python3-minimal", "python3", "sqlite3",
     "curl", "netcat-openbsd", "procps", "e2fsprogs", "fuse3", "ca-certificates", "passwd",
 ]  # fmt: skip
-# Nothing of it is of use in a container of a few minutes.
+# These units are useless in a container that lives for a few minutes.
 MASKED = [
     "apt-daily.timer", "apt-daily-upgrade.timer", "dpkg-db-backup.timer", "e2scrub_all.timer",
     "fstrim.timer", "systemd-firstboot.service", "e2scrub_reap.service", "systemd-update-utmp.service",
@@ -27,7 +27,7 @@ MASKED = [
 
 
 def missing(release):
-    """Why there is no Debian, and none can be made; nothing when there is."""
+    """Returns the reason why no Debian exists or can be created, or nothing."""
     if base_folder(release).exists() or os.environ.get("LITEFS_PY_DEBIAN") or maker():
         return None
     return (
@@ -68,7 +68,7 @@ def base(release):
 
 
 def settle(folder):
-    """As a machine is before its first boot."""
+    """Puts the system into the state before a first boot."""
     (folder / "etc/machine-id").write_text("uninitialized\n")
     (folder / "etc/hostname").unlink(missing_ok=True)
     (folder / "var/log/journal").mkdir(parents=True, exist_ok=True)
@@ -113,7 +113,7 @@ def layer_of(package, folder, lower, litefs=None, site=None):
 
 
 def earlier_than(package, folder):
-    """What LITEFS_PY_EARLIER_PACKAGE names; else the same package, as an earlier version."""
+    """Returns the package that LITEFS_PY_EARLIER_PACKAGE names, or else the same package with a lower version."""
     if named := os.environ.get("LITEFS_PY_EARLIER_PACKAGE"):
         return Path(named)
     unpacked, made = folder / "unpacked", folder / "earlier.deb"

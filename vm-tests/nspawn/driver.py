@@ -1,4 +1,4 @@
-"""What a scenario sees besides the machines, in the names of the NixOS test driver; and the life of a run."""
+"""Runs a scenario, and gives it the names of the NixOS test driver that are not machines."""
 
 import subprocess
 import time
@@ -71,7 +71,8 @@ class Driver:
         }
 
     def run(self, script, name):
-        """Whether it passed; why not is in its log, with the journals of all machines."""
+        """Returns whether the scenario passed. Its log has the reason for a failure, and the journals of all
+        machines."""
         try:
             exec(compile(script, name, "exec"), self.symbols())
             return True

@@ -11,14 +11,14 @@ class RequestedAssertionFailed(AssertionError):
     """What a scenario asked for did not hold."""
 
 
-# Between two tries. The driver's is a second; a machine of ours answers at once.
+# The pause between two tries. The NixOS driver waits a second, but our machines answer at once.
 PAUSE = 0.1
 # A command that says nothing for so long has hung, whatever the scenario allows.
 LONGEST = 120
 
 
 def retry(fn, timeout_seconds=900):
-    """Until `fn` is true; told whether it is the last time."""
+    """Calls `fn` until it returns true. Its argument says whether this is the last try."""
     end = time.monotonic() + timeout_seconds
     while time.monotonic() < end:
         if fn(False):

@@ -22,7 +22,7 @@ MERGER = "nix/store/yq-go/bin/yq"
 
 
 def missing():
-    """Why there are none; nothing when there are."""
+    """Returns the reason why the units cannot be generated, or nothing."""
     if not os.environ.get("LITEFS_PY_TEST_NIXPKGS"):
         return "LITEFS_PY_TEST_NIXPKGS names no copy of nixpkgs"
     if not shutil.which("nix-instantiate"):

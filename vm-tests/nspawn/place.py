@@ -1,6 +1,5 @@
-"""Where the containers live: namespaces of their own for mounts, network and processes, so that nothing of
-theirs is seen outside, and nothing is left when the runner ends, however it does.
-"""
+"""Separate mount, network and process namespaces for the containers. Nothing of them is visible outside, or is left
+when the runner ends, however it does."""
 
 import os
 import signal
@@ -10,7 +9,7 @@ from pathlib import Path
 
 CGROUPS = Path("/sys/fs/cgroup")
 INSIDE = "LITEFS_PY_VM_TESTS_INSIDE"
-# What `prepare` and the machines need, tried where nothing of it stays.
+# Tries what `prepare` and the machines need, in namespaces that leave nothing behind.
 PROBE = f"""set -e
 [ -e {CGROUPS}/cgroup.controllers ] || {{ umount -R {CGROUPS}; mount -t cgroup2 none {CGROUPS}; }}
 mkdir {CGROUPS}/litefs-py-probe-$$; rmdir {CGROUPS}/litefs-py-probe-$$
@@ -78,7 +77,7 @@ def remove_tree(group):
 
 
 def missing():
-    """Why it cannot be done on this machine; nothing when it can."""
+    """Returns the reason why this machine cannot run containers, or nothing."""
     from shutil import which
 
     if os.geteuid() != 0:
@@ -88,7 +87,7 @@ def missing():
             return f"there is no {program} (Debian: systemd-container, util-linux, iproute2, dpkg)"
     if not Path("/dev/fuse").exists():
         return "there is no /dev/fuse"
-    # Root of a container without these rights.
+    # The process may be root in a container that lacks these rights.
     own = ["unshare", "--mount", "--net", "--pid", "--fork", "sh", "-c", PROBE]
     tried = subprocess.run(own, capture_output=True, text=True)
     if tried.returncode:

@@ -14,16 +14,16 @@ from nspawn.place import CGROUPS, remove_tree
 # The image has 2 GiB: it grows at the first boot.
 DISK = "4G"
 MEMORY = "1024"
-# Emulation works everywhere; a KVM within a virtual machine often only seems to.
+# Emulation works everywhere, while nested KVM often only seems to.
 ACCELERATOR = "kvm" if os.environ.get("LITEFS_PY_TEST_KVM") == "1" else "tcg"
 # Debian's ovmf. Without it a machine starts by its BIOS.
 UEFI = "/usr/share/ovmf/OVMF.fd"
-# Of one command's way in, beyond what the command takes.
+# The time allowed for the SSH connection of a command, in addition to the command itself.
 WAY_IN = 30
 
 
 def missing(image):
-    """Why none can be started; nothing when one can."""
+    """Returns the reason why no guest can be started, or nothing."""
     from shutil import which
 
     for program, package in (
@@ -48,7 +48,7 @@ def quiet(*command, **options):
 
 
 class Guest:
-    # Under emulation, on a machine that has more to do.
+    # This allows for emulation on a busy machine.
     BOOT = 900
 
     def __init__(self, name, number, folder, image, cable, hosts, group, log):
@@ -61,13 +61,13 @@ class Guest:
         self.disk, self.key = self.folder / "disk", self.folder / "key"
         quiet("qemu-img", "create", "-f", "qcow2", "-b", image, "-F", "qcow2", self.disk, DISK)
         quiet("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", self.key)
-        # What /etc/litefs-py/first-boot is to hold; nothing: it is not there.
+        # The content of /etc/litefs-py/first-boot. With None, the file does not exist.
         self.first_boot = None
         self.firmware = []
         self.process, self.init = None, None
 
     def by_uefi(self):
-        """From the next start on."""
+        """Boots by UEFI from the next start on."""
         self.firmware = ["-bios", UEFI]
 
     def user_data(self):
@@ -94,7 +94,7 @@ ethernets:
         return f"52:54:00:12:{card:02x}:{self.number:02x}"
 
     def write_seed(self):
-        """What a cloud tells its machine."""
+        """Writes the cloud-init data that a cloud would provide."""
         seed = self.folder / "seed"
         seed.unlink(missing_ok=True)
         quiet("mkfs.vfat", "-C", "-n", "CIDATA", seed, "1024", env=with_sbin())
@@ -135,7 +135,7 @@ ethernets:
         return self.process is not None and self.process.poll() is None
 
     def find_init(self):
-        """Whether it lets us in."""
+        """Checks whether the guest accepts an SSH login."""
         if self.init is None and self.is_up():
             self.init = "ssh" if self.run("true", 5)[0] == 0 else None
         return self.init
@@ -158,7 +158,7 @@ ethernets:
         return process.returncode, process.stdout
 
     def monitor(self, command):
-        """Of QEMU's monitor, in its own words."""
+        """Sends a command to QEMU's monitor."""
         with socket.socket(socket.AF_UNIX) as line:
             line.settimeout(10)
             line.connect(str(self.folder / "monitor"))
@@ -186,7 +186,7 @@ ethernets:
         self.process, self.init = None, None
 
     def journal(self):
-        """Of one that runs; else its console has to do."""
+        """Returns the journal of a running guest, or else its console output."""
         if not self.is_up():
             return "it is off; see its console\n"
         try:

@@ -7,8 +7,7 @@ hit = []
 
 
 def others_go_on(cut):
-    """The other two have a leader of their own and write; who is cut off reads, and no write of its
-    passes."""
+    """The other two nodes elect a leader and write. The partitioned node can read, but none of its writes succeeds."""
     hit.append(cut)
     others = [node for node in (n1, n2, n3) if node is not cut]
     leader(*others)

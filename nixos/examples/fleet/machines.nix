@@ -1,5 +1,5 @@
-# Three machines as modules: the first is set up by `litefs-py init`, the others join by tokens that a secret manager
-# has put into /run/secrets. They reach each other at 10.0.0.1 to 10.0.0.3. myapp stands for an application of yours.
+# Three machines as modules. `litefs-py init` sets up the first, and the others join with tokens that a secret manager
+# has put into /run/secrets. They reach each other at 10.0.0.1 to 10.0.0.3. myapp stands for your application.
 let
   node =
     number: extra:
@@ -24,7 +24,7 @@ let
         serviceConfig = {
           User = "myapp";
           Restart = "on-failure";
-          # What uses the mount may be hardened in every way.
+          # A service that uses the mount may have any hardening.
           ProtectSystem = "strict";
           ReadWritePaths = [ "/litefs" ];
         };

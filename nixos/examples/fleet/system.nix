@@ -1,4 +1,4 @@
-# What each machine is besides a node: how it boots, and who may log in.
+# The rest of each machine's configuration: how it boots, and who may log in.
 {
   boot.loader.systemd-boot.enable = true;
   boot.loader.efi.canTouchEfiVariables = true;
@@ -6,7 +6,7 @@
     enable = true;
     settings.PasswordAuthentication = false;
   };
-  # Your public keys of SSH, one a line.
+  # Your public SSH keys, one on each line.
   users.users.root.openssh.authorizedKeys.keyFiles = [ ./authorized_keys ];
   system.stateVersion = "26.05";
 }

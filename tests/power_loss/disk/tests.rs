@@ -1,4 +1,4 @@
-//! The model itself: what is synced stays, what is not may go.
+//! Tests of the model itself: synced data survives, and other data may be lost.
 
 use proptest::prelude::*;
 
@@ -96,7 +96,7 @@ fn names_of_different_files_have_no_order() {
         left.find("a").is_some() && left.find("b2").is_some()
     };
     assert!((0..50).any(|seed| second_alone(&disk, seed)));
-    // Of the same file they have one.
+    // Renames of the same file keep their order.
     rename(&mut disk, (ROOT, "a2"), (ROOT, "a3"));
     for seed in 0..50 {
         let left = disk.after_power_loss(Tear::Some(seed));

@@ -1,4 +1,4 @@
-"""Judges what the clients recorded. Knows nothing of clusters: files and lists in, anomalies out.
+"""Checks the histories that the clients recorded, and returns the anomalies. It knows nothing about clusters.
 
 What is promised, and so what is looked for:
 

@@ -11,7 +11,7 @@ before a barrier and the read after it. A cycle is a contradiction.
 from .graph import components, shortest_cycle
 from .operations import Anomaly
 
-# So many of one kind are reported.
+# At most this many anomalies of one kind are reported.
 MOST = 20
 
 
@@ -20,7 +20,7 @@ def elements(text):
 
 
 class Analysis:
-    """`final`: of each list, its elements. `lives`: see operations.Lives."""
+    """`final` has the elements of each list. For `lives`, see operations.Lives."""
 
     def __init__(self, operations, final, lives):
         self.operations = [op for op in operations if op.op["f"] in ("txn", "read")]
@@ -101,7 +101,7 @@ class Analysis:
             self.add("incompatible order", f"list {key} is {content}, was read as {seen}", op)
 
     def check_intermediate(self, op, key, last):
-        """G1b: what another transaction had appended when it was not done yet."""
+        """G1b: a read saw the appends of an unfinished transaction."""
         number = self.writer.get(last)
         if number is None or self.operations[number] is op:
             return
@@ -144,8 +144,8 @@ class Analysis:
                     yield number, self.writer.get(content[after]), "rw"
 
     def times(self):
-        """Edges of time through a chain of moments: (from, to, kind, new vertex count). A moment is
-        the end of an operation; whoever begins later comes after all moments before."""
+        """Returns the real-time edges through a chain of moments, as (from, to, kind, new vertex count). A moment is
+        the end of an operation. An operation comes after all moments before its start."""
         count = len(self.operations)
         chains = {}
         for number, op in enumerate(self.operations):
@@ -177,7 +177,7 @@ class Analysis:
         return edges, count
 
     def after(self, op):
-        """After which chains' moments before when an operation comes."""
+        """Returns the chains that an operation comes after, with the time up to which each counts."""
         if op.status == "ok" and (life := self.lives.of(op)):
             yield life, op.begin
         if op.op["f"] == "txn":
@@ -230,7 +230,7 @@ class Analysis:
 
 
 def last_before(times, time):
-    """The place of the last that is before; -1 if none is."""
+    """Returns the index of the last earlier element, or -1."""
     low, high = 0, len(times)
     while low < high:
         middle = (low + high) // 2

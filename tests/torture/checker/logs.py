@@ -1,4 +1,4 @@
-"""Checks the workloads that write a log: its rows are the one history, played back by a model."""
+"""Checks the workloads that write a log table. Its rows are the single history, which a model replays."""
 
 from .operations import Anomaly, RunningMaximum
 
@@ -110,7 +110,7 @@ class LogCheck:
                 self.after("back in time on a node", nodes[life].before(op.begin), seq, op)
 
     def place(self, op):
-        """Where in the history it stands: what it wrote, or up to where it read."""
+        """Returns the operation's place in the history: the row that it wrote, or the last one that it read."""
         if op.op["f"] in READS:
             return op.value["q"] if op.status == "ok" else None
         return self.happened(op) if op.status != "fail" else None

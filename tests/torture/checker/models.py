@@ -1,6 +1,6 @@
-"""What the rows of a workload's log do, played back one by one. `apply` answers what contradicts.
+"""Models that replay the rows of a workload's log one by one. `apply` returns any contradiction.
 
-`expected` is what a reader of this moment must have seen.
+`expected` is what a reader must have seen at that point.
 """
 
 from workloads import ACCOUNTS, COUNTERS, CUSTOMERS, MONEY, REGISTERS

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class Operation:
-    """What a client asked for, when, and what came of it. `end`: none when it never heard.
-    `status`: ok, fail (it did not happen) or unknown."""
+    """A client's request, its times and its result. `end` is None if no answer came. `status` is ok, fail (it did
+    not happen) or unknown."""
 
     wid: int
     node: str
@@ -19,7 +19,7 @@ class Operation:
     value: dict | None = None
     error: str = ""
     barrier: int | None = None
-    # When its connection was opened: asked for, and there.
+    # The times at which the opening of its connection began and ended.
     opened: tuple[int, int] | None = None
 
     @property
@@ -74,10 +74,10 @@ def read_history(path, wid, node):
 
 
 class Lives:
-    """Which life of a node's daemon a moment belongs to: a node's memory ends with it."""
+    """Maps a time to a life of a node's daemon, from a start to its end. A node's memory is lost with each life."""
 
     def __init__(self, starts, downs=None):
-        """Of each node: when its daemon was started, and when it was killed or told to stop."""
+        """For each node, the times at which its daemon was started, and killed or told to stop."""
         self.starts = {node: sorted(times) for node, times in starts.items()}
         self.downs = {node: sorted(times) for node, times in (downs or {}).items()}
 
@@ -100,7 +100,7 @@ class Lives:
         ended = bisect_right(downs, end)
         if ended > bisect_right(downs, op.opened[0]):
             return True
-        # Opened while the daemon was on its way to its end already.
+        # The connection was opened while the daemon was already shutting down.
         starts = self.starts.get(op.node, [])
         life = bisect_right(starts, op.opened[0])
         return ended > 0 and life > 0 and downs[ended - 1] >= starts[life - 1]
