@@ -1,4 +1,4 @@
-"""The folder says which kind a test is."""
+"""Shared fixtures. A test's directory determines its marker."""
 
 import http.server
 import os
@@ -23,7 +23,7 @@ hypothesis.settings.register_profile(
 )
 hypothesis.settings.load_profile("repeatable")
 
-# Many tests kill a node and are about the error. A statement waits that long for the node to come back.
+# Many tests kill a node and check the error. A statement waits this long for the node to come back.
 os.environ.setdefault("LITEFS_PY_DEV_KEEP_MS", "3000")
 
 
@@ -47,13 +47,13 @@ class PlayedMount(Mount):
         self.marker = folder / ".primary"
 
     def require(self):
-        """As of something that is mounted."""
+        """Returns the device number without checking that something is mounted."""
         return self.device()
 
 
 @pytest.fixture
 def litefs_mount(tmp_path):
-    """Of a node where only the primary may write."""
+    """The mount of a node where only the primary may write."""
     return PlayedMount(tmp_path)
 
 
@@ -65,7 +65,7 @@ def serve_primary():
     def serve(handler):
         server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler)
         server.got, server.end = [], threading.Event()
-        # Who hangs up is meant to.
+        # Some tests disconnect on purpose.
         server.handle_error = lambda *_: None
         server.url = f"http://127.0.0.1:{server.server_port}"
         thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})

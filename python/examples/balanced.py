@@ -1,4 +1,4 @@
-"""What both examples run in: a cluster of three nodes, a server of the application on each, nginx in front.
+"""The environment of both examples: a cluster of three nodes, a server of the application on each, nginx in front.
 
     with Balanced(folder, command, environment) as site:
         print(site.url)
@@ -48,14 +48,14 @@ RETRIES = "error timeout http_502 http_503 non_idempotent"
 
 
 def free_port() -> int:
-    """Of this moment."""
+    """Returns a port that is free right now."""
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         return listener.getsockname()[1]
 
 
 class Balanced:
-    """`command`: of a server, with {address} in it; `environment`: what it is told about its node."""
+    """`command` starts a server, and contains {address}. `environment` returns its variables for a node."""
 
     def __init__(
         self,
@@ -134,19 +134,19 @@ class Balanced:
         wait_for(lambda: answers(self.url), 30, "nginx")
 
     def kill(self, node: ClusterNode) -> None:
-        """The machine is gone: its daemon, and its application."""
+        """Simulates a machine failure by killing its daemon and its application."""
         os.killpg(self.servers[node.name].pid, signal.SIGKILL)
         self.servers.pop(node.name).wait()
         self.cluster.kill(node)
 
     def restart(self, node: ClusterNode) -> None:
-        """It comes back."""
+        """Restarts the machine's daemon and application."""
         self.cluster.restart(node)
         self.serve(node)
 
 
 def end(process: subprocess.Popen[bytes]) -> None:
-    """In order, and if need be by force."""
+    """Stops cleanly, or by force if that fails."""
     process.terminate()
     try:
         process.wait(20)
@@ -156,7 +156,7 @@ def end(process: subprocess.Popen[bytes]) -> None:
 
 
 def answers(url: str) -> bool:
-    """Whether anything does."""
+    """Returns whether anything answers."""
     try:
         urllib.request.urlopen(f"{url}/health/liveness", timeout=5).close()
     except urllib.error.HTTPError as error:
@@ -168,7 +168,7 @@ def answers(url: str) -> bool:
 
 
 def stay(site: Balanced, what: str) -> None:
-    """Until Ctrl-C."""
+    """Runs until Ctrl-C."""
     print(f"{what} at {site.url}\nnodes below {site.cluster.folder}; Ctrl-C ends all", flush=True)
     try:
         while True:

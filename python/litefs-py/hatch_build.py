@@ -32,7 +32,7 @@ SOURCES = (
     "stand-in",
     "LICENSE",
 )
-# Machines as ELF numbers them.
+# The architectures by their ELF machine numbers.
 MACHINES = {62: "x86_64", 183: "aarch64"}
 
 
@@ -82,13 +82,13 @@ class CustomBuildHook(BuildHookInterface):
         profile = os.environ.get("LITEFS_PY_PROFILE", "dist")
         target = Path(os.environ.get("CARGO_TARGET_DIR", manifest.parent / "target")).absolute()
         command = ["cargo", "build", "--locked", "--profile", profile, "--target-dir", str(target)]
-        # In its folder: rustup reads there which toolchain it takes.
+        # Run in the source directory, where rustup finds the toolchain file.
         subprocess.run(command, check=True, cwd=manifest.parent)
         return target / ("debug" if profile == "dev" else profile) / "litefs-py"
 
 
 def tag(program: Path) -> str:
-    """Which systems a program runs on: of what is linked statically, all; else those with such a glibc."""
+    """Returns the platform tag. A static program runs on any Linux, and a dynamic one needs a matching glibc."""
     head = program.read_bytes()
     if head[:4] != b"\x7fELF":
         raise RuntimeError(f"{program} is no program for Linux")

@@ -1,5 +1,7 @@
-"""Nothing that the packages of a release offer goes away. tools/offer.py says what that is, tests/released how it is
-compared, and how the next release is added."""
+"""The packages keep every public name of each release.
+
+tools/offer.py defines those names. tests/released describes the comparison, and how to add the next release.
+"""
 
 import subprocess
 import sys
@@ -15,7 +17,7 @@ from releases import RELEASED, lost, read  # noqa: E402
 
 @pytest.fixture(scope="module")
 def offered(tmp_path_factory):
-    """By a process of its own, with Django settings of its own."""
+    """Runs in a separate process, which needs its own Django settings."""
     file = tmp_path_factory.mktemp("released") / "python.json"
     subprocess.run([sys.executable, PYTHON / "tools" / "offer.py", file], check=True, timeout=60)
     return read(file)

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Makes `async_client.py` of `client.py`: the same methods, awaited. A test holds both together.
+"""Generates `async_client.py` from `client.py`. A test checks that it is up to date.
 
 uv run tools/async_client.py
 """
@@ -41,13 +41,11 @@ METHODS = [
     "__exit__",
 ]
 WORDS = {
-    '"""The client that waits."""': '"""The client that awaits. Made of `client.py` by tools/async_client.py."""',
+    '"""The synchronous client."""': '"""The asynchronous client. Generated from `client.py` by tools/async_client.py."""',
     "import os\nimport ssl\nimport threading\n": "import asyncio\nimport os\nimport ssl\n",
     'DEFAULT_ENDPOINT = "http://127.0.0.1:8008"\n\n\n': "\n",
     "import calls, wire\n": "import calls, wire\nfrom litefs_py.adapters.http.client import DEFAULT_ENDPOINT\n",
-    "May be used by several threads; a forked child\n    makes connections of its own.": (
-        "For one event loop at a time; a forked\n    child makes connections of its own."
-    ),
+    "Threads may share a client.": "Use it from one event loop at a time.",
     "class Client:": "class AsyncClient:",
     "-> Client:": "-> AsyncClient:",
     "httpx.HTTPTransport": "httpx.AsyncHTTPTransport",
@@ -87,7 +85,7 @@ CLOSE = "transports, self._transports = self._transports, {}\n"
 
 
 def awaited(source: str) -> str:
-    """The text of the client that awaits."""
+    """Returns the source of the asynchronous client."""
     for method in METHODS:
         source = source.replace(f"    def {method}(", f"    async def {method}(")
     for old, new in WORDS.items():
@@ -105,7 +103,7 @@ def awaited(source: str) -> str:
 
 
 def formatted(source: str, path: Path) -> str:
-    """As the formatter lays it out."""
+    """Formats the source with ruff."""
     ruff = Path(sys.executable).with_name("ruff")
     command = [str(ruff), "format", "--stdin-filename", str(path), "-"]
     done = subprocess.run(command, input=source, capture_output=True, text=True, check=True)

@@ -1,10 +1,9 @@
 #!/usr/bin/env python3
-"""Writes what the Python packages offer, one name a line: tests/fixtures/released/VERSION/python.json.
+"""Writes the public interface of the Python packages to tests/fixtures/released/VERSION/python.json.
 
-tools/offer.py FILE         tests/released/record.py calls it, when a version is released
-
-Names with their facts: `"litefs_py.connect(timeout)"`. Of the modules that applications import, and of what
-they answer (`litefs_py.domain`); how these are built inside is free.
+tests/released/record.py runs `tools/offer.py FILE` for each release. Each line has a name such as
+`"litefs_py.connect(timeout)"` with its properties. It covers the public modules, and the types that they return
+(`litefs_py.domain`).
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parents[1] / "tests" / "released"))
 
 PACKAGES = ["litefs_py", "litefs_django", "litefs_fastapi"]
-# Behind the public modules; each may be arranged anew.
+# Internal modules, which may change freely.
 INSIDE = re.compile(
     r"litefs_py\.(adapters|usecases|__main__|domain\.(errors|cookie|spelling|sqlite_codes))\b"
     r"|litefs_django\.(admin|apps|checks|conf|forwarding|management|migrations|models|views|db\.backends\.litefs\.)"
@@ -39,12 +38,12 @@ INSIDE = re.compile(
 
 
 def is_ours(thing: object) -> bool:
-    """Of one of the packages."""
+    """Returns whether one of our packages defines the object."""
     return (getattr(thing, "__module__", None) or "").partition(".")[0] in PACKAGES
 
 
 def modules() -> Iterator[ModuleType]:
-    """All that are public, loaded."""
+    """Imports and yields all public modules."""
     for package in PACKAGES:
         top = importlib.import_module(package)
         yield top
@@ -54,7 +53,7 @@ def modules() -> Iterator[ModuleType]:
 
 
 def plain(value: object) -> str:
-    """A default as text, the same on each machine; of what is no literal only what it is."""
+    """Formats a default independently of the machine. For a value that is not a literal, only its type is given."""
     if isinstance(value, Path):
         return repr(str(value))
     try:
@@ -65,7 +64,7 @@ def plain(value: object) -> str:
 
 
 def arguments(name: str, function: Callable[..., Any]) -> Offer:
-    """Each with its kind, its place if it has one, and its default."""
+    """Describes each parameter by its kind, position and default."""
     try:
         parameters = list(inspect.signature(function).parameters.values())
     except (TypeError, ValueError):
@@ -88,10 +87,10 @@ def arguments(name: str, function: Callable[..., Any]) -> Offer:
 
 
 def of_class(name: str, kind: type) -> Offer:
-    """Its bases, how it is made, and what it has, inherited from our packages too."""
+    """Describes a class: its bases, its constructor, and its members, including those inherited from our packages."""
     found: Offer = {name: {"is": "class"}}
     if issubclass(kind, BaseException):
-        # What `except` catches it by.
+        # The classes by which `except` can catch it.
         found[name]["caught as"] = sorted(one.__name__ for one in kind.__mro__[:-1])
     if issubclass(kind, enum.Enum):
         return found | {f"{name}.{one.name}": {"value": plain(one.value)} for one in kind}
@@ -103,7 +102,7 @@ def of_class(name: str, kind: type) -> Offer:
                 facts["default"] = plain(field.get_default(call_default_factory=True))
             found[f"{name}.{key}"] = facts
     elif kind.__module__ == "litefs_py.domain.status":
-        # Answered, and made by nobody else.
+        # Users receive these types but never construct them.
         pass
     elif any(is_ours(one) and "__init__" in vars(one) for one in kind.__mro__):
         found |= arguments(name, kind.__init__)
@@ -125,7 +124,7 @@ def of_class(name: str, kind: type) -> Offer:
 
 
 def is_fixture(thing: object) -> bool:
-    """Of pytest's, in any of its versions."""
+    """Returns whether the object is a pytest fixture, in any version of pytest."""
     return "FixtureFunction" in type(thing).__name__ or hasattr(thing, "_pytestfixturefunction")
 
 
@@ -152,7 +151,7 @@ def of_module(module: ModuleType) -> Offer:
 
 
 def options(command: Any, name: str) -> list[argparse.Action]:
-    """Those that a command takes, Django's too."""
+    """Returns a command's options, including Django's own."""
     return command.create_parser("manage.py", name)._actions  # type: ignore[no-any-return]
 
 
@@ -185,7 +184,7 @@ def of_django() -> Offer:
 
 
 def of_packages() -> Offer:
-    """Extras, and what is found by its name."""
+    """Describes the packages' extras and entry points."""
     from importlib.metadata import distribution
 
     found: Offer = {}
@@ -214,7 +213,7 @@ def of_settings() -> Offer:
 
 
 def offer() -> Offer:
-    """All of it."""
+    """Returns the whole public interface."""
     import django
     from django.conf import settings
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Makes the models of the daemon's configuration of what the daemon itself says about it.
+"""Generates the models of the daemon's configuration from the daemon's JSON schema.
 
     litefs-py config schema | uv run tools/settings.py
 
@@ -35,7 +35,7 @@ class Section(BaseModel):
 
 
 def sections(name: str, schema: dict[str, Any]) -> list[str]:
-    """The classes of a section: those within it first."""
+    """Generates the classes of a section, nested ones first."""
     classes: list[str] = []
     fields: list[str] = []
     for key, value in schema["properties"].items():

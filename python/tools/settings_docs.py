@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Makes docs/python-settings.md of the models. A test holds both together.
+"""Generates docs/python-settings.md from `AppSettings`. A test checks that it is up to date.
 
 uv run tools/settings_docs.py
 """
@@ -33,7 +33,7 @@ The daemon has [its own settings](configuration.md).
 
 
 def kind(annotation: Any) -> str:
-    """For people."""
+    """Describes a type in words."""
     names = {str: "text", bool: "true or false", float: "seconds", int: "number", Path: "path"}
     if annotation in names:
         return names[annotation]
@@ -52,7 +52,7 @@ def kind(annotation: Any) -> str:
 
 
 def row(name: str, field: FieldInfo) -> str:
-    """Of one setting."""
+    """Returns the table row of one setting."""
     default = "none" if field.default in (None, []) else f"`{field.default}`"
     if isinstance(field.default, list) and field.default:
         default = ", ".join(f"`{word}`" for word in field.default)

@@ -18,7 +18,7 @@ import sys
 from pathlib import Path
 
 VERSIONS = ["3.10", "3.11", "3.12", "3.13", "3.14"]
-# Django's, by the first and the last Python that each is for (its FAQ, "What Python version can I use").
+# The first and last Python that each Django supports (its FAQ, "What Python version can I use").
 DJANGOS = {
     "4.2": ("3.10", "3.12"),
     "5.0": ("3.10", "3.12"),
@@ -31,7 +31,7 @@ TARGET = PYTHON.parent / "target"
 
 
 def interpreter(version: str) -> str | None:
-    """On PATH, or pyenv's."""
+    """Finds a Python on PATH or in pyenv."""
     found = [shutil.which(f"python{version}")]
     found += sorted(map(str, Path.home().glob(f".pyenv/versions/{version}.*/bin/python")))
     ask = "import sys; print('%d.%d' % sys.version_info[:2])"
@@ -43,7 +43,7 @@ def interpreter(version: str) -> str | None:
 
 
 def minor(version: str) -> int:
-    """13 of 3.13."""
+    """Returns the minor version, such as 13 for 3.13."""
     return int(version.split(".")[1])
 
 
@@ -66,7 +66,7 @@ def run(uv: str, path: str, environment: dict[str, str], *options: str) -> tuple
 
 
 def djangos(version: str, here: list[str], everything: bool) -> list[str]:
-    """Which of them are tried on a Python, of those that are here."""
+    """Returns the Django versions to test with a Python, given the Pythons that are installed."""
     fitting = {
         django: [one for one in here if minor(first) <= minor(one) <= minor(last)]
         for django, (first, last) in DJANGOS.items()

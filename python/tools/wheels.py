@@ -19,13 +19,13 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 PYTHON = ROOT / "python"
-# What scripts/setup.sh makes for other machines than this one.
+# The cross-compilation tools that scripts/setup.sh installs.
 ZIG = ROOT / "target/tools/zig/bin"
 PURE = ("litefs-django", "litefs-fastapi")
 
 
 def triple(machine: str) -> str:
-    """Rust's name for static programs of a machine."""
+    """Returns the Rust target for static programs on an architecture."""
     return f"{machine}-unknown-linux-musl"
 
 
@@ -47,7 +47,7 @@ def missing(machine: str) -> str:
 
 
 def build(machine: str, profile: str, reason: str) -> Path:
-    """The program for a machine, built. `reason`: why it is no static one."""
+    """Builds the program for an architecture. `reason` says why it cannot be static."""
     here = machine == platform.machine()
     command, environment = ["cargo", "build"], dict(os.environ)
     if not here:
@@ -65,7 +65,7 @@ def build(machine: str, profile: str, reason: str) -> Path:
 
 
 def pack(package: str, kind: str, into: Path, **variables: str) -> Path:
-    """One wheel or sdist; its file."""
+    """Builds one wheel or sdist, and returns its file."""
     into.mkdir(parents=True, exist_ok=True)
     before = {path: path.stat().st_mtime_ns for path in into.iterdir()}
     subprocess.run(

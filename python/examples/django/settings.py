@@ -1,4 +1,4 @@
-"""A Django project on a replicated SQLite. What is special about it are the lines with litefs."""
+"""A Django project on replicated SQLite. Only the lines that mention litefs differ from a usual project."""
 
 import os
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Notes, by FastAPI and SQLModel on a replicated SQLite."""
+"""A notes API with FastAPI and SQLModel on replicated SQLite."""
 
 import uuid
 
@@ -14,7 +14,7 @@ litefs.install(app)
 
 
 class Note(SQLModel, table=True):
-    # Given by who sends it: a note that is sent twice is there once.
+    # The client chooses this, so that a note that is sent twice is stored once.
     id: uuid.UUID = Field(primary_key=True)
     text: str = Field(max_length=200)
 

@@ -26,7 +26,7 @@ def board(request):
 @require_POST
 @idempotent
 def add(request):
-    """May be sent again by the load balancer, also when it is not known whether it was committed."""
+    """The load balancer may retry this view, even if the outcome of its COMMIT is unknown."""
     form = uuid.UUID(request.POST["form"])
     Entry.objects.get_or_create(form=form, defaults={"text": request.POST["text"][:200]})
     return redirect("/")

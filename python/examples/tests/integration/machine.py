@@ -17,7 +17,7 @@ from harness.isolation import enter_own_root
 
 
 def forward(port, to):
-    """What comes to a port of loopback goes on to another one."""
+    """Forwards one loopback port to another."""
     listener = socket.create_server(("127.0.0.1", port))
 
     def copy(source, target):

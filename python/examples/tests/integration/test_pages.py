@@ -1,4 +1,4 @@
-"""The examples of python.md, django.md, fastapi.md and sqlalchemy.md, as they stand there, on a machine as they have it."""
+"""Runs the examples of python.md, django.md, fastapi.md and sqlalchemy.md unchanged, on a machine like theirs."""
 
 import os
 import re
@@ -17,7 +17,7 @@ MODULES = {"litefs_py", "litefs_django", "litefs_fastapi"}
 
 
 def blocks(page, language="python"):
-    """What is in its fences, in order."""
+    """Returns the page's fenced code blocks, in order."""
     return re.findall(rf"^```{language}\n(.*?)^```", (DOCS / page).read_text(), re.M | re.S)
 
 
@@ -167,7 +167,7 @@ def checkout(tmp_path_factory):
 
 
 def installed(checkout, command, into):
-    """The packages that a command installs, but for what they depend on: that is on PyPI."""
+    """Returns the packages that a command installs, without their dependencies from PyPI."""
     environment = {
         **os.environ,
         "PATH": f"{Path(sys.executable).parent}:{checkout}/bin:{os.environ['PATH']}",

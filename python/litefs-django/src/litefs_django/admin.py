@@ -15,7 +15,7 @@ from litefs_django.models import Cluster
 
 @admin.register(Cluster)
 class ClusterAdmin(admin.ModelAdmin):
-    """Looks, and changes nothing."""
+    """A read-only page."""
 
     def has_add_permission(self, request: HttpRequest) -> bool:
         """Nothing to add."""
@@ -30,7 +30,7 @@ class ClusterAdmin(admin.ModelAdmin):
         return False
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        """The page."""
+        """Renders the state of the cluster."""
         if not self.has_view_permission(request):
             from django.core.exceptions import PermissionDenied
 

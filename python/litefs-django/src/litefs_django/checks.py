@@ -5,7 +5,7 @@
 | litefs.E001 | a wrong setting |
 | litefs.E002 | a database that is not on the mount |
 | litefs.E003 | options that contradict the engine |
-| litefs.W001 | a busy timeout below the time of a failover |
+| litefs.W001 | a busy timeout that is shorter than a failover |
 | litefs.W002 | the middleware is missing, or not the first |
 | litefs.W003 | transactions that begin DEFERRED |
 | litefs.W004 | the node does not answer (with --deploy) |
@@ -26,12 +26,12 @@ from litefs_django import conf
 
 ENGINE = "litefs_django.db.backends.litefs"
 MIDDLEWARE = "litefs_django.middleware.LitefsMiddleware"
-# A leader's machine is replaced within a second; other writers may be in front.
+# A failover takes up to a second, and other writers may be queued first.
 LEAST_BUSY_TIMEOUT = 2.0
 
 
 def check_settings(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
-    """LITEFS itself."""
+    """Checks the LITEFS setting."""
     try:
         conf.litefs()
     except ImproperlyConfigured as error:
@@ -42,7 +42,7 @@ def check_settings(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
 
 
 def check_databases(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
-    """DATABASES, as far as they use the engine."""
+    """Checks the entries of DATABASES that use this backend."""
     if check_settings():
         return []
     found: list[CheckMessage] = []
@@ -57,10 +57,10 @@ def _check_database(alias: str, database: dict[str, Any]) -> list[CheckMessage]:
     options, name = database.get("OPTIONS", {}), str(database.get("NAME", ""))
     where = f"DATABASES[{alias!r}]"
     path = Path(name)
-    # DEV mounts in its own folder, which is not looked for here: that would start it.
+    # DEV has a mount in its own directory. It is not looked up here, because that would start the node.
     elsewhere = path.parent != Path(".") and not conf.name_within(conf.litefs().mount, path)
     if conf.litefs().enabled and elsewhere and ":memory:" not in name and "mode=memory" not in name:
-        hint = f'Give the name alone, "{path.name}": the mount is added.'
+        hint = f'Use only the name, "{path.name}". The backend adds the path of the mount.'
         found.append(Error(f"{where}: {name} is not on the mount", hint=hint, id="litefs.E002"))
     init = str(options.get("init_command", "")).lower().replace(" ", "")
     for pragma in ("journal_mode=", "locking_mode=exclusive"):
@@ -72,18 +72,18 @@ def _check_database(alias: str, database: dict[str, Any]) -> list[CheckMessage]:
             found.append(Error(message, hint=hint, id="litefs.E003"))
     timeout = options.get("timeout", conf.litefs().busy_timeout)
     if timeout < LEAST_BUSY_TIMEOUT:
-        message = f"{where}: a busy timeout of {timeout} s is below the time of a failover"
-        hint = f"{LEAST_BUSY_TIMEOUT:g} s and more: meanwhile SQLite waits instead of failing."
+        message = f"{where}: a busy timeout of {timeout} s is shorter than a failover"
+        hint = f"Use at least {LEAST_BUSY_TIMEOUT:g} s, so that SQLite waits for a new leader instead of failing."
         found.append(Warning(message, hint=hint, id="litefs.W001"))
     if str(options.get("transaction_mode") or "IMMEDIATE").upper() == "DEFERRED":
         message = f"{where}: transactions begin DEFERRED"
-        hint = "One that reads and then writes fails when another one was first. Leave it out."
+        hint = "A transaction that reads and then writes can fail if another one wrote first. Remove transaction_mode."
         found.append(Warning(message, hint=hint, id="litefs.W003"))
     return found
 
 
 def check_middleware(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
-    """MIDDLEWARE."""
+    """Checks that the middleware is installed first."""
     if check_settings() or not conf.litefs().enabled:
         return []
     engines = {database.get("ENGINE") for database in settings.DATABASES.values()}
@@ -91,14 +91,12 @@ def check_middleware(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
     if ENGINE not in engines or (listed and listed[0] == MIDDLEWARE):
         return []
     what = "is not the first of MIDDLEWARE" if MIDDLEWARE in listed else "is not in MIDDLEWARE"
-    hint = (
-        "Put it first: it sees what others write last, and answers 503 while a node cannot serve."
-    )
+    hint = "Put it first, so that it sees the writes of other middleware and can answer 503 while the node is down."
     return [Warning(f"{MIDDLEWARE} {what}", hint=hint, id="litefs.W002")]
 
 
 def check_node(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
-    """The node itself; only with `--deploy`, for it takes a request."""
+    """Checks the node. It runs only with `--deploy`, because it sends a request."""
     if check_settings() or not conf.litefs().enabled:
         return []
     try:
@@ -106,7 +104,7 @@ def check_node(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
         health = conf.mount().client.health("readiness")
     except LitefsError as error:
         hint = (
-            "`litefs-py doctor` says what this machine lacks; LITEFS['API'] and ['MOUNT'] name it."
+            "Check LITEFS['API'] and LITEFS['MOUNT'], and run `litefs-py doctor` on this machine."
         )
         return [Warning(f"the node does not answer: {error}", hint=hint, id="litefs.W004")]
     if health.ok:

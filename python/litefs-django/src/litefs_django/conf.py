@@ -10,20 +10,19 @@ from typing import Any
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
-from litefs_py import SettingsError
-from litefs_py.adapters.config.app import AppSettings
-from litefs_py.adapters.mount import Mount
+from litefs_py import Mount, SettingsError
+from litefs_py.framework import AppSettings
 
 _lock = threading.Lock()
 
 
 @lru_cache(maxsize=1)
 def litefs() -> AppSettings:
-    """Raises `ImproperlyConfigured` with what is wrong."""
+    """Returns the settings, or raises `ImproperlyConfigured`."""
     given = dict(getattr(settings, "LITEFS", {}))
     base = getattr(settings, "BASE_DIR", None)
     if base is not None:
-        # Relative to the project and not to wherever it is started.
+        # The path is relative to the project, not to the working directory.
         given["FOLDER"] = Path(base) / given.get("FOLDER", ".litefs")
     try:
         return AppSettings.parse(given, str.upper)
@@ -32,7 +31,7 @@ def litefs() -> AppSettings:
 
 
 def mount() -> Mount:
-    """The mount; with `DEV` its node is started."""
+    """Returns the mount. With `DEV`, it starts the node first."""
     with _lock:
         return _mount()
 
@@ -43,13 +42,13 @@ def _mount() -> Mount:
 
 
 def name_within(folder: Path, path: Path) -> str | None:
-    """The name of a database that is given by its whole path; none if that lies outside the folder."""
+    """Returns a database's name, given its full path, or None if it is outside the directory."""
     is_within = folder in path.parents and ".." not in path.relative_to(folder).parts
     return str(path.relative_to(folder)) if is_within else None
 
 
 def database_names() -> dict[str, str]:
-    """By alias, the names on the mount of the databases that are there."""
+    """Maps the alias of each database on the mount to its name there."""
     from django.db import connections
 
     found = {}
@@ -61,7 +60,7 @@ def database_names() -> dict[str, str]:
 
 
 def keys() -> list[bytes]:
-    """What cookies are signed with, and what else they may have been signed with."""
+    """Returns the key that signs cookies, followed by the fallback keys that are also accepted."""
     fallbacks = getattr(settings, "SECRET_KEY_FALLBACKS", [])
     first = litefs().secret or settings.SECRET_KEY
     return [str(key).encode() for key in [first, *fallbacks]]

@@ -1,11 +1,11 @@
-"""Barriers and read-your-writes by hand: decorators of views and functions, and context managers; sync and async.
+"""Explicit barriers and read-your-writes. Each works as a decorator or a context manager, sync or async.
 
 @barrier                        with barrier():          async with barrier(timeout=2):
 def report(request): …              …                        …
 
-with read_your_writes(token) as seen:   # on any node: what the token tells of is there
+with read_your_writes(token) as seen:   # waits until this node has reached the token
     …
-seen.token                              # and what was written within, for the next one to wait for
+seen.token                              # also covers the writes of the block
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any, TypeVar, overload
 
 from asgiref.sync import iscoroutinefunction, sync_to_async
 from litefs_py import Token
-from litefs_py.usecases import writes
+from litefs_py.framework import writes
 
 from litefs_django import conf
 
@@ -25,7 +25,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 class _Scope:
-    """A context manager of both kinds, and a decorator."""
+    """A synchronous and asynchronous context manager that is also a decorator."""
 
     def enter(self) -> None:
         raise NotImplementedError
@@ -37,7 +37,7 @@ class _Scope:
         pass
 
     def again(self) -> _Scope:
-        """One of its own for each call of what is decorated."""
+        """Returns the scope for one call of the decorated function."""
         return self
 
     def __enter__(self) -> Any:
@@ -95,13 +95,13 @@ def barrier(function: F, /) -> F: ...
 @overload
 def barrier(*, timeout: float = ...) -> _Barrier: ...
 def barrier(function: Any = None, /, *, timeout: float = 10.0) -> Any:
-    """What follows sees all that was committed, on any node, before it. Raises `QuorumLost`, `WaitTimeout`."""
+    """Waits until this node shows everything committed so far on any node. Raises `QuorumLost` or `WaitTimeout`."""
     scope = _Barrier(timeout)
     return scope if function is None else scope(function)
 
 
 class ReadYourWrites(_Scope):
-    """`token`, when the block is over: what it waited for, and what was written."""
+    """After the block, `token` covers both the awaited token and the block's writes."""
 
     def __init__(self, token: Token | None, timeout: float) -> None:
         self.token = Token() if token is None else token
@@ -110,16 +110,16 @@ class ReadYourWrites(_Scope):
         self._names: set[str] = set()
 
     def again(self) -> ReadYourWrites:
-        """One for each call."""
+        """Returns a new scope for each call of the decorated function."""
         return ReadYourWrites(self.token, self.timeout)
 
     def enter(self) -> None:
-        """Waits."""
+        """Waits for the token, and starts tracking writes."""
         conf.mount().wait(self.token, self.timeout)
         self._begin()
 
     async def enter_async(self) -> None:
-        """Waits."""
+        """Waits for the token, and starts tracking writes."""
         await conf.mount().wait_async(self.token, self.timeout)
         self._begin()
 
@@ -128,18 +128,21 @@ class ReadYourWrites(_Scope):
         self._names = self._watch.__enter__()
 
     def leave(self) -> None:
-        """Takes note."""
+        """Adds the block's writes to the token."""
         self._watch.__exit__(None, None, None)
         self.token = self.token.joined(conf.mount().token(*self._names))
 
 
 def read_your_writes(token: Token | None = None, *, timeout: float = 10.0) -> ReadYourWrites:
-    """Waits for a token, and makes one. For what is no request of a browser: jobs, queues, other programs."""
+    """Waits for a token and produces a new one, for code without cookies, such as jobs and queues."""
     return ReadYourWrites(token, timeout)
 
 
 def idempotent(view: F) -> F:
-    """Says that a view may run twice with the same request, so that a COMMIT whose outcome is unknown is
-    answered by 503, and a load balancer asks another node, instead of by an error page."""
+    """Marks a view as safe to run twice with the same request.
+
+    A COMMIT with an unknown outcome then gives 503 instead of an error page, so that a load balancer tries another
+    node.
+    """
     view.litefs_idempotent = True  # type: ignore[attr-defined]
     return view

@@ -1,4 +1,4 @@
-"""The exceptions of litefs_py, as Django's `OperationalError`: either name catches them."""
+"""The exceptions of litefs_py as subclasses of Django's `OperationalError`, so that either class catches them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class NodeDown(litefs_py.NodeDown, OperationalError):
 
 
 class QuorumLost(litefs_py.QuorumLost, OperationalError):
-    """There is no leader with a majority behind it. Nothing was committed."""
+    """There is no leader with a quorum. Nothing was committed."""
 
 
 class NotPrimaryError(litefs_py.NotPrimaryError, OperationalError):
@@ -28,11 +28,11 @@ class SerializationFailure(litefs_py.SerializationFailure, OperationalError):
 
 
 class CommitOutcomeUnknown(litefs_py.CommitOutcomeUnknown, OperationalError):
-    """A COMMIT failed that may have been committed all the same."""
+    """A COMMIT failed, but may have been committed anyway."""
 
 
 def of_django(error: LitefsError) -> LitefsError:
-    """The same error as one that Django knows."""
+    """Converts an error to its Django subclass."""
     if isinstance(error, litefs_py.CommitOutcomeUnknown):
         return CommitOutcomeUnknown(str(error), error.transactions)
     if isinstance(error, litefs_py.NotPrimaryError):
@@ -48,7 +48,7 @@ _seen: ContextVar[list[LitefsError] | None] = ContextVar("litefs_django_errors",
 
 @contextmanager
 def watching() -> Iterator[list[LitefsError]]:
-    """What is raised within, in this context and those made of it: others may put their own in its place."""
+    """Collects the errors raised in this context and its children, even if other code replaces them with its own."""
     found: list[LitefsError] = []
     before = _seen.set(found)
     try:
@@ -58,7 +58,7 @@ def watching() -> Iterator[list[LitefsError]]:
 
 
 def raised(error: LitefsError) -> LitefsError:
-    """Tells who watches."""
+    """Records the error for `watching`, and returns it."""
     found = _seen.get()
     if found is not None:
         found.append(error)

@@ -1,4 +1,4 @@
-"""Where only the primary writes (`engine: litefs`): a replica sends requests that write to the primary's application."""
+"""With `engine: litefs`, a replica forwards requests that write to the primary's application."""
 
 from __future__ import annotations
 
@@ -10,9 +10,8 @@ from typing import Any
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.http import HttpRequest, HttpResponse, StreamingHttpResponse
-from litefs_py.adapters import forward
-from litefs_py.usecases import forwarding
-from litefs_py.usecases.forwarding import Answer, Forward, Hop
+from litefs_py.framework import forwarding
+from litefs_py.framework.forwarding import Answer, Forward, Hop
 
 from litefs_django import conf
 
@@ -20,37 +19,39 @@ log = logging.getLogger("litefs_django")
 
 
 class Forwarded(StreamingHttpResponse):
-    """What the primary's application said, header by header: several of one name stay several."""
+    """The response of the primary's application. Repeated headers stay separate."""
 
     def __init__(self, answer: Any) -> None:
         super().__init__(answer, status=answer.status)
-        self._said = [(n.decode("latin-1"), v.decode("latin-1")) for n, v in answer.headers]
+        self._relayed_headers = [
+            (n.decode("latin-1"), v.decode("latin-1")) for n, v in answer.headers
+        ]
         del self.headers["Content-Type"]
-        for name, value in self._said:
+        for name, value in self._relayed_headers:
             self.headers[name] = value
 
     def items(self) -> Iterable[tuple[str, str]]:
-        """What the server sends."""
-        return [(name.title(), value) for name, value in self._said]
+        """Returns the headers for the server to send."""
+        return [(name.title(), value) for name, value in self._relayed_headers]
 
 
 def is_of_concern(request: HttpRequest) -> bool:
-    """Whether a replica does not simply serve it."""
+    """Returns whether a replica has to call `before` for this request instead of simply serving it."""
     return rules().concern(request.method, _path(request))
 
 
 def before(request: HttpRequest, primary: str | None) -> Forward | Answer | None:
-    """What becomes of one that is of concern; none: the view here serves it."""
+    """Decides whether to forward or refuse the request. None means that the local view serves it."""
     return rules().before(_headers(request), primary)
 
 
 def after(request: HttpRequest, error: BaseException) -> Forward | Answer:
-    """What becomes of one that failed here, when nothing was committed."""
+    """Decides on a request that failed here without committing anything."""
     return rules().after(request.method, _path(request), _headers(request), error)
 
 
 def is_write(request: HttpRequest) -> bool:
-    """Whether it may be expected to write."""
+    """Returns whether the request is expected to write."""
     return rules().is_write(request.method, _path(request))
 
 
@@ -59,17 +60,17 @@ def _path(request: HttpRequest) -> str:
 
 
 def has_body(request: HttpRequest) -> bool:
-    """Whether it cannot be served twice: its body is read."""
+    """Returns whether the request has a body, which prevents serving it twice."""
     return forwarding.has_body(_headers(request))
 
 
 def rules() -> forwarding.Rules:
-    """Of the settings."""
+    """Returns the configured rules."""
     return conf.litefs().rules
 
 
 def respond(answer: Answer) -> HttpResponse:
-    """The middleware's own answer, as Django has it."""
+    """Converts the middleware's own answer to a Django response."""
     response = HttpResponse(answer.text, status=answer.status)
     for name, value in answer.headers:
         response[name.decode().title()] = value.decode("latin-1")
@@ -77,33 +78,33 @@ def respond(answer: Answer) -> HttpResponse:
 
 
 def do(request: HttpRequest, step: Forward | Answer) -> HttpResponse:
-    """What was decided: to the primary's application, and its answer back, or an answer of our own."""
+    """Carries out a decision: it forwards the request, or returns the middleware's own answer."""
     if isinstance(step, Answer):
         return respond(step)
-    going, pieces = _outgoing(request, step)
+    outgoing, pieces = _outgoing(request, step)
     try:
-        return Forwarded(forward.send(going, pieces))
-    except forward.NotSent as error:
+        return Forwarded(forwarding.send(outgoing, pieces))
+    except forwarding.NotSent as error:
         return _not_sent(request, error)
-    except forward.NoAnswer as error:
+    except forwarding.NoAnswer as error:
         return _no_answer(request, error)
 
 
 async def do_async(request: HttpRequest, step: Forward | Answer) -> HttpResponse:
-    """The same for asyncio."""
+    """Like `do`, for asyncio."""
     if isinstance(step, Answer):
         return respond(step)
-    going, pieces = await sync_to_async(_outgoing, thread_sensitive=False)(request, step)
+    outgoing, pieces = await sync_to_async(_outgoing, thread_sensitive=False)(request, step)
     try:
-        return Forwarded(await forward.send_async(going, _awaited(pieces)))
-    except forward.NotSent as error:
+        return Forwarded(await forwarding.send_async(outgoing, _awaited(pieces)))
+    except forwarding.NotSent as error:
         return _not_sent(request, error)
-    except forward.NoAnswer as error:
+    except forwarding.NoAnswer as error:
         return _no_answer(request, error)
 
 
 def _not_sent(request: HttpRequest, error: Exception) -> HttpResponse:
-    log.warning("%s: the primary is not reached: %s", request.path, error)
+    log.warning("%s: cannot reach the primary: %s", request.path, error)
     return respond(rules().unavailable())
 
 
@@ -113,7 +114,7 @@ def _no_answer(request: HttpRequest, error: Exception) -> HttpResponse:
 
 
 async def _awaited(pieces: Iterator[bytes]) -> AsyncIterator[bytes]:
-    """Django has the whole body in memory, or in a file, when it serves by ASGI."""
+    """Reads the body in a thread. Under ASGI, Django has already buffered it in memory or in a file."""
 
     @sync_to_async(thread_sensitive=False)
     def step() -> bytes:
@@ -123,14 +124,14 @@ async def _awaited(pieces: Iterator[bytes]) -> AsyncIterator[bytes]:
         yield piece
 
 
-def _outgoing(request: HttpRequest, step: Forward) -> tuple[forward.Outgoing, Iterator[bytes]]:
+def _outgoing(request: HttpRequest, step: Forward) -> tuple[forwarding.Outgoing, Iterator[bytes]]:
     headers = _headers(request)
     length = forwarding.announced(headers, endless=True) if step.body else 0
-    pieces = forward.pieces(request, length)
+    pieces = forwarding.pieces(request, length)
     if length is None:
-        # By WSGI Django gives out no body of an unknown length.
+        # Under WSGI, Django provides no body if its length is unknown.
         first = next(pieces, b"")
-        length, pieces = (None, _again(first, pieces)) if first else (0, iter(()))
+        length, pieces = (None, _prepend(first, pieces)) if first else (0, iter(()))
     scheme = "https" if request.is_secure() else "http"
     hop = Hop(os.uname().nodename, request.META.get("REMOTE_ADDR"), scheme)
     scope = getattr(request, "scope", None)
@@ -141,13 +142,13 @@ def _outgoing(request: HttpRequest, step: Forward) -> tuple[forward.Outgoing, It
         environ = {**request.META, "SCRIPT_NAME": ""} if forced else request.META
         target = forwarding.target_of_environ(environ)
     seconds = conf.litefs().forward_timeout
-    going = forward.Outgoing(
+    outgoing = forwarding.Outgoing(
         step.url, target, request.method, forwarding.outward(headers, hop), length, seconds
     )
-    return going, pieces
+    return outgoing, pieces
 
 
-def _again(first: bytes, pieces: Iterator[bytes]) -> Iterator[bytes]:
+def _prepend(first: bytes, pieces: Iterator[bytes]) -> Iterator[bytes]:
     yield first
     yield from pieces
 

@@ -1,7 +1,8 @@
-"""Read-your-writes, transactions without the write lock for requests that read, 503 in place of an error page while a node cannot serve, and where only the primary writes
-(`engine: litefs`) requests that write go on to the primary's application.
+"""The middleware, which provides read-your-writes and begins reading requests without the write lock.
 
-To be the first of MIDDLEWARE: it has to see the sessions that others save when the view is over.
+It answers 503 instead of an error page while the node cannot serve. With `engine: litefs`, it forwards requests that
+write to the primary's application. It must be first in MIDDLEWARE, to see the sessions that other middleware saves
+after the view.
 """
 
 from __future__ import annotations
@@ -23,10 +24,8 @@ from litefs_py import (
     Token,
     WaitTimeout,
 )
-from litefs_py.domain import cookie
-from litefs_py.domain.errors import SAFE_TO_REPEAT
-from litefs_py.usecases import writes
-from litefs_py.usecases.forwarding import Answer, Forward
+from litefs_py.framework import SAFE_TO_REPEAT, cookie, writes
+from litefs_py.framework.forwarding import Answer, Forward
 
 from litefs_django import conf, errors, forwarding
 from litefs_django.db import transaction
@@ -35,7 +34,7 @@ log = logging.getLogger("litefs_django")
 
 
 class LitefsMiddleware:
-    """Who wrote gets a cookie with the positions; whoever brings one is served when this node is there."""
+    """Sets a cookie with the positions after a write, and delays a request until this node has reached its cookie."""
 
     sync_capable = True
     async_capable = True
@@ -48,7 +47,7 @@ class LitefsMiddleware:
         logging.getLogger("django.request").addFilter(_as_warning)
 
     def __call__(self, request: HttpRequest) -> HttpResponse | Awaitable[HttpResponse]:
-        """As Django has it."""
+        """Handles one request."""
         if self._awaits:
             return self._async(request)
         return self._sync(request)
@@ -63,7 +62,7 @@ class LitefsMiddleware:
         try:
             _wait(token)
         except WaitTimeout as error:
-            log.warning("%s: served all the same: %s", request.path, error)
+            log.warning("%s: served without waiting any longer: %s", request.path, error)
         except NodeDown as error:
             request._litefs_error = error
             return forwarding.respond(forwarding.rules().unavailable())
@@ -71,7 +70,7 @@ class LitefsMiddleware:
             request._litefs_error = None
             with writes.watching() as names, errors.watching() as raised, transaction.mode(mode):
                 response = self.get_response(request)
-            _look_behind(request, response, raised)
+            _detect_session_failure(request, response, raised)
             if not _was_overtaken(request, names):
                 break
         step = _step_after(request, response)
@@ -89,7 +88,7 @@ class LitefsMiddleware:
         try:
             await _wait_async(token)
         except WaitTimeout as error:
-            log.warning("%s: served all the same: %s", request.path, error)
+            log.warning("%s: served without waiting any longer: %s", request.path, error)
         except NodeDown as error:
             request._litefs_error = error
             return forwarding.respond(forwarding.rules().unavailable())
@@ -97,7 +96,7 @@ class LitefsMiddleware:
             request._litefs_error = None
             with writes.watching() as names, errors.watching() as raised, transaction.mode(mode):
                 response = await self.get_response(request)
-            _look_behind(request, response, raised)
+            _detect_session_failure(request, response, raised)
             if not _was_overtaken(request, names):
                 break
         step = _step_after(request, response)
@@ -106,7 +105,7 @@ class LitefsMiddleware:
         return _answer(request, response, token, names)
 
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
-        """Of a view: no error page, and no traceback in the log, where the next node will do."""
+        """Answers without an error page or a logged traceback if another node can serve the request."""
         if not _may_be_repeated(request, error):
             return None
         request._litefs_error = error
@@ -114,9 +113,9 @@ class LitefsMiddleware:
 
 
 def _modes(request: HttpRequest) -> tuple[str | None, ...]:
-    """How the transactions of a request begin; another one where it is done again.
+    """Returns the transaction mode for each attempt at a request.
 
-    What only reads takes no write lock: with ATOMIC_REQUESTS the cluster would serve one page at a time.
+    A reading request takes no write lock, because with ATOMIC_REQUESTS the cluster would serve only one page at a time.
     """
     if forwarding.is_write(request):
         return (None,)
@@ -124,29 +123,31 @@ def _modes(request: HttpRequest) -> tuple[str | None, ...]:
 
 
 def _was_overtaken(request: HttpRequest, written: set[str]) -> bool:
-    """Whether a request that reads turned out to write, too late: with the write lock from the beginning it waits."""
+    """Returns whether a reading request lost a race for its first write, and can be retried with the write lock."""
     overtaken = isinstance(request._litefs_error, SerializationFailure)
     return overtaken and not written and not forwarding.has_body(request)
 
 
 def _step_after(request: HttpRequest, response: HttpResponse) -> Forward | Answer | None:
-    """Whether something else takes the place of a response: nothing was committed for it."""
+    """Returns what replaces the response of a request that committed nothing, or None."""
     error = getattr(request, "_litefs_error", None)
     if error is None:
         return None
     step = forwarding.after(request, error)
-    # What a view made of its exception by itself stays, where nobody can do better.
+    # If the view handled the exception itself, its response stays unless the request can be forwarded.
     return step if isinstance(step, Forward) or response.status_code in (400, 500) else None
 
 
-def _look_behind(request: HttpRequest, response: HttpResponse, raised: list[LitefsError]) -> None:
-    """A session that cannot be saved becomes a 400, as if somebody had logged out meanwhile (UpdateError)."""
+def _detect_session_failure(
+    request: HttpRequest, response: HttpResponse, raised: list[LitefsError]
+) -> None:
+    """Finds our error behind a 400. Django treats a failure to save the session as a concurrent logout (UpdateError)."""
     if response.status_code == 400 and raised and isinstance(raised[-1], SAFE_TO_REPEAT):
         request._litefs_error = raised[-1]
 
 
 def _wait(token: Token | None) -> None:
-    # On the primary a position that is not there was lost with the primary before, and never comes.
+    # If the primary lacks a position, it was lost with the previous primary and will never arrive.
     if token and not conf.mount().is_primary():
         conf.mount().wait(token, conf.litefs().wait_timeout)
 
@@ -175,7 +176,7 @@ def _answer(
     try:
         now = conf.mount().token(*names)
     except NodeDown:
-        # It was committed; only where is not known.
+        # The write was committed, but its position is unknown.
         return response
     value = cookie.sign((token or Token()).joined(now), conf.keys()[0], time.time())
     if value:
@@ -197,20 +198,22 @@ def _may_be_repeated(request: HttpRequest, error: BaseException | None) -> bool:
     return isinstance(error, SAFE_TO_REPEAT)
 
 
-def _noticed(sender: Any, request: HttpRequest | None = None, **_: Any) -> None:
-    """An exception outside of views, as of a session that is saved: Django has made a 500 of it already."""
+def _record_exception(sender: Any, request: HttpRequest | None = None, **_: Any) -> None:
+    """Records an exception outside a view, such as from saving a session. Django has already turned it into a 500."""
     error = sys.exc_info()[1]
     if request is not None and _may_be_repeated(request, error):
         request._litefs_error = error
 
 
 def _as_warning(record: logging.LogRecord) -> bool:
-    """A filter of Django's log of requests: what is answered by 503, and may be asked again, is no error that is mailed to
-    ADMINS, one for each request while a daemon restarts."""
+    """Lowers retryable 503s in Django's request log to warnings.
+
+    Otherwise ADMINS would get one mail for each request while the daemon restarts.
+    """
     request = getattr(record, "request", None)
     if getattr(request, "_litefs_error", None) is not None and record.levelno > logging.WARNING:
         record.levelno, record.levelname = logging.WARNING, logging.getLevelName(logging.WARNING)
     return True
 
 
-got_request_exception.connect(_noticed, dispatch_uid="litefs_django")
+got_request_exception.connect(_record_exception, dispatch_uid="litefs_django")

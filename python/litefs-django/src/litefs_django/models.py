@@ -1,10 +1,10 @@
-"""The admin page needs a model to hang on; this one has no table."""
+"""The admin page needs a model. This one has no table."""
 
 from django.db import models
 
 
 class Cluster(models.Model):
-    """Its page in the admin shows the cluster; to see it takes the permission to view it."""
+    """Its admin page shows the cluster, and requires the view permission."""
 
     class Meta:
         """No table, and one permission."""

@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 
 _RETRY_SECONDS = 2.0
 
-# By process, because a forked child has none of its parent's threads.
+# The key is the process ID, because a forked child has none of its parent's threads.
 _threads: dict[int, threading.Thread] = {}
 
 
@@ -52,7 +52,7 @@ def _follow() -> None:
                 _send(event, aliases)
         except LitefsError as error:
             if not has_failed:
-                logger.warning("no signals of the cluster until its node answers: %s", error)
+                logger.warning("cluster signals are paused until the node answers: %s", error)
             has_failed = True
             time.sleep(_RETRY_SECONDS)
 

@@ -1,4 +1,4 @@
-"""Health checks for load balancers, by way of the application: the node says, and the application lives."""
+"""Health checks for load balancers. They pass only if both the application and the node work."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from django.http import Http404, HttpRequest, JsonResponse
 from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_safe
 from litefs_py import LitefsError
-from litefs_py.adapters.http.calls import HEALTH_CHECKS
+from litefs_py.framework import HEALTH_CHECKS
 
 from litefs_django import conf
 
@@ -14,7 +14,7 @@ from litefs_django import conf
 @never_cache
 @require_safe
 def health(request: HttpRequest, check: str = "readiness") -> JsonResponse:
-    """200 or 503, as the node's own `/primary`, `/replica`, `/readiness`…"""
+    """Answers 200 or 503, like the node's own check of that name."""
     if check not in HEALTH_CHECKS:
         raise Http404
     if not conf.litefs().enabled:

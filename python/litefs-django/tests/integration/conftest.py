@@ -45,7 +45,7 @@ class Site:
         }
 
     def start(self, node, *arguments, **settings):
-        """manage.py, at work."""
+        """Starts manage.py."""
         return subprocess.Popen(
             [sys.executable, PROJECT / "manage.py", *arguments],
             env=self.environment(node, **settings),
@@ -55,7 +55,7 @@ class Site:
         )
 
     def manage(self, node, *arguments, check=True, **settings):
-        """manage.py; its output."""
+        """Runs manage.py and returns its output."""
         process = self.start(node, *arguments, **settings)
         out, err = process.communicate(timeout=120)
         assert not (check and process.returncode), out + err
@@ -63,7 +63,7 @@ class Site:
 
     @contextmanager
     def served(self, node, *command, port=None, **settings):
-        """A server at this node: its URL."""
+        """Starts a server on this node and returns its URL."""
         port = port or free_port()
         command = command or (
             "gunicorn",
@@ -124,13 +124,13 @@ def tables(tmp_path_factory):
 
 @pytest.fixture
 def migrated(site, tables):
-    """With its tables."""
+    """The project, with its tables created."""
     return with_tables(site, tables)
 
 
 @pytest.fixture
 def one_writer(litefs_primary_cluster, litefs_database, tmp_path, tables):
-    """The same where only the primary writes."""
+    """The project on a LiteFS cluster, where only the primary writes."""
     return with_tables(Site(litefs_primary_cluster, litefs_database, tmp_path), tables)
 
 

@@ -1,4 +1,4 @@
-"""The commands, on nodes."""
+"""The management commands on real nodes."""
 
 import json
 import sqlite3
@@ -8,7 +8,7 @@ import httpx
 from litefs_py import find_program
 
 
-def test_two_migrations_at_once(site):
+def test_concurrent_migrations_apply_once(site):
     first, second = site.cluster.nodes[:2]
     both = [site.start(node, "migrate") for node in (first, second)]
     outputs = []
@@ -21,7 +21,7 @@ def test_two_migrations_at_once(site):
     assert "No migrations to apply" in site.manage(first, "migrate")
 
 
-def test_a_migration_waits_no_longer_than_told(site):
+def test_migrate_gives_up_after_the_lock_timeout(site):
     first, second = site.cluster.nodes[:2]
     site.manage(first, "migrate", "--verbosity", "0")
     holder = first.connect("litefs-django-migrate.db")
@@ -166,8 +166,8 @@ def test_admin_page_cache_and_sessions(migrated):
     assert "no node answers" in said
 
 
-def test_a_node_for_development(site):
-    """DEV: two processes share one node, which ends with its starter."""
+def test_dev_starts_a_development_node(site):
+    """With DEV, two processes share one node, which ends with the process that started it."""
     folder = str(site.folder / "dev")
     said = site.manage(None, "migrate", DEV=True, FOLDER=folder)
     assert "Applying notes.0001_initial" in said

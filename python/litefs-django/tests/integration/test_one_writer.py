@@ -1,4 +1,4 @@
-"""Django with LiteFS as the engine, a real one: a replica sends what writes to the primary's application."""
+"""Django on real LiteFS: a replica forwards writing requests to the primary's application."""
 
 import contextlib
 import socket
@@ -12,7 +12,7 @@ ASGI = "gunicorn", "-k", "uvicorn_worker.UvicornWorker", "--bind", "{}", "asgi"
 
 @contextlib.contextmanager
 def served(site, *command):
-    """On the primary and one replica, each of which knows the other: (replica's URL, primary's, both nodes)."""
+    """Servers on a replica and on the primary. Provides both URLs and both nodes."""
     leader, replica = site.cluster.leader(), site.cluster.followers()[0]
     ports = {}
     with contextlib.ExitStack() as held:
@@ -29,8 +29,8 @@ def served(site, *command):
 
 
 @pytest.mark.parametrize(("command", "prefix"), [((), ""), (ASGI, "/async")], ids=["wsgi", "asgi"])
-def test_a_browser_on_a_replica(one_writer, command, prefix):
-    """It reads at once what it wrote, though it wrote elsewhere; by GET too, which turns out to write."""
+def test_a_browser_on_a_replica_reads_its_forwarded_writes(one_writer, command, prefix):
+    """The browser reads its forwarded writes at once, including that of a GET that turns out to write."""
     with served(one_writer, *command) as (here, there, replica, leader):
         written = 0
         for url in (here, there):
@@ -50,15 +50,15 @@ def test_a_browser_on_a_replica(one_writer, command, prefix):
             assert browser.get(f"{prefix}/count").text == str(written + 1)
 
 
-def test_sessions(one_writer):
-    """They are written by views that read."""
+def test_sessions_work_on_a_replica(one_writer):
+    """Sessions are saved even by views that only read."""
     with served(one_writer) as (here, there, *_), httpx.Client(timeout=30) as browser:
         seen = [browser.get(f"{url}/session").text for url in (here, there, here, here)]
         assert seen == ["1", "2", "3", "4"]
         assert browser.get(f"{here}/admin/login/").status_code == 200
 
 
-def test_without_forwarding(one_writer):
+def test_a_replica_refuses_writes_without_forwarding(one_writer):
     leader, replica = one_writer.cluster.leader(), one_writer.cluster.followers()[0]
     with one_writer.served(replica, NOT_PRIMARY_STATUS=421) as url:
         for method in ("GET", "POST"):

@@ -1,4 +1,4 @@
-"""Requests to servers on several nodes: what was written is read anywhere; what fails, fails well."""
+"""Requests to servers on several nodes: read-your-writes, and the responses to failures."""
 
 import concurrent.futures
 import os
@@ -13,7 +13,7 @@ from litefs_py.domain import cookie
 
 
 def add_and_count(one, other, rounds, prefix=""):
-    """A browser that writes here and reads there, which keeps cookies by the host and not by the port."""
+    """A browser writes on one node and reads on another. It stores cookies by host, not by port."""
     with httpx.Client() as browser:
         before = int(browser.get(f"{other}{prefix}/count").text)
         for number in range(1, rounds + 1):
@@ -22,7 +22,7 @@ def add_and_count(one, other, rounds, prefix=""):
             assert int(browser.get(f"{other}{prefix}/count").text) >= before + number
 
 
-def test_who_wrote_reads_it_on_another_node(migrated):
+def test_a_client_reads_its_writes_on_another_node(migrated):
     first, second = migrated.cluster.nodes[:2]
     with migrated.served(first) as one, migrated.served(second) as other:
         add_and_count(one, other, 40)
@@ -52,7 +52,7 @@ def test_a_request_waits_for_its_position(migrated):
         assert waits.result(60).text == "1"
 
 
-def test_the_same_awaited(migrated):
+def test_read_your_writes_under_asgi(migrated):
     first, second = migrated.cluster.nodes[:2]
     with served_async(migrated, first) as one, served_async(migrated, second) as other:
         add_and_count(one, other, 20, "/async")
@@ -63,7 +63,7 @@ def served_async(site, node):
     return site.served(node, *program)
 
 
-def test_a_daemon_that_dies_and_comes_back(migrated):
+def test_requests_recover_after_a_daemon_restart(migrated):
     node = migrated.cluster.followers()[0]
     with migrated.served(node) as url:
         assert httpx.get(f"{url}/add/x").status_code == 200
@@ -78,11 +78,11 @@ def test_a_daemon_that_dies_and_comes_back(migrated):
         assert httpx.get(f"{url}/health/readiness").status_code == 200
 
 
-def test_without_a_majority(migrated):
+def test_writes_fail_without_a_quorum(migrated):
     alone = migrated.cluster.followers()[0]
     with migrated.served(alone, BUSY_TIMEOUT=2.0) as url:
         assert httpx.get(f"{url}/add/x").status_code == 200
-        # The leader last, or this one would lead for a moment.
+        # Kill the leader last, or this node would briefly become the leader.
         for node in sorted(migrated.cluster.nodes, key=lambda node: node.check("primary")):
             if node is not alone:
                 migrated.cluster.kill(node)
@@ -110,7 +110,7 @@ def test_workers_that_are_forked_after_the_first_query(migrated):
         assert httpx.get(f"{url}/health/primary").status_code in (200, 503)
 
 
-def test_no_descriptor_stays_in_a_server(migrated):
+def test_a_server_leaks_no_file_descriptors(migrated):
     node = migrated.cluster.nodes[0]
     pid_file = migrated.folder / "pid"
     command = [

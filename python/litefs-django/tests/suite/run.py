@@ -3,7 +3,7 @@
 
     run.py [--parallel N] [--all | --part 1/4 | LABEL...]     needs FUSE and the litefs-py program ($LITEFS_PY)
 
-Without labels: the part that has to do with databases most; with --all: all of it, some half an hour on a machine that
+Without labels, it runs the tests that concern databases most; with --all: all of it, some half an hour on a machine that
 has nothing else to do; with --part a fourth of all, so that who is ended goes on there. The tests come
 with Django's source, which is fetched from the package index once. What is skipped, and why, stands in `skipped.py`
 beside this file. Ends with a line `N passed, N failed, N skipped`.
@@ -72,8 +72,10 @@ def tests() -> Path:
 
 
 def part(told: str) -> list[str]:
-    """The labels of one part, 1/4; each has of the slow and of the quick ones. What needs GIS is left out, as
-    Django leaves it out where the engine has none."""
+    """Returns the labels of one part, such as 1/4. Each part mixes slow and fast tests.
+
+    Tests that need GIS are left out, as Django does for a backend without it.
+    """
     number, parts = map(int, told.split("/"))
     modules = sorted(path.parent.name for path in tests().glob("*/__init__.py"))
     return [name for name in modules if name not in NO_TESTS][number - 1 :: parts]
@@ -98,7 +100,7 @@ def main() -> int:
     if options.part:
         labels = part(options.part)
     with tempfile.TemporaryDirectory() as name, Cluster(Path(name) / "cluster", 3) as cluster:
-        # A follower: every lock and every commit goes the long way.
+        # Use a follower, so that every lock and commit crosses the network.
         node = cluster.followers()[0]
         settings = SETTINGS.format(mount=str(node.mount.path), api=node.socket, here=str(HERE))
         (Path(name) / "suite_settings.py").write_text(settings)
@@ -121,7 +123,7 @@ def run(labels: list[str], parallel: str, folder: Path) -> tuple[int, str]:
         errors="replace",
     )
     lines: list[str] = []
-    # The dots are one line, and half an hour of it.
+    # Read in chunks, because the progress dots form a single line for half an hour.
     while process.stdout and (piece := process.stdout.read(1)):
         lines.append(piece)
         sys.stdout.write(piece)
@@ -130,7 +132,7 @@ def run(labels: list[str], parallel: str, folder: Path) -> tuple[int, str]:
 
 
 def report(code: int, output: str) -> int:
-    """Counts, from what unittest says at its end."""
+    """Parses the counts in unittest's summary."""
     ran = re.search(r"^Ran (\d+) tests? in", output, re.MULTILINE)
     end = output[ran.end() :] if ran else ""
     counts = {word: int(number) for word, number in re.findall(r"(\w[\w ]*)=(\d+)", end)}

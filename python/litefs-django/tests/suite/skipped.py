@@ -35,7 +35,7 @@ if os.geteuid() == 0:
 
 
 def apply() -> None:
-    """Tells Django of them in the way in which an engine tells its own."""
+    """Registers the skips through the backend's features, as any backend does."""
     from django.utils.functional import cached_property
     from litefs_django.db.backends.litefs.base import DatabaseWrapper
 

@@ -13,7 +13,7 @@ def ids():
     return [message.id for message in found]
 
 
-def test_a_good_project_has_none(litefs):
+def test_a_valid_project_passes_all_checks(litefs):
     assert ids() == []
     litefs(MOUNT="/litefs", API=["http://127.0.0.1:8008", "http://10.0.0.2:8008"])
     assert ids() == []
@@ -30,7 +30,7 @@ def test_a_good_project_has_none(litefs):
         ({"DEV": True, "ENABLED": False}, "contradict"),
     ],
 )
-def test_wrong_settings(litefs, settings, said):
+def test_invalid_settings_are_reported(litefs, settings, said):
     litefs(**settings)
     found = run_checks(tags=["litefs"])
     assert [message.id for message in found] == ["litefs.E001"]
@@ -51,7 +51,7 @@ def test_wrong_settings(litefs, settings, said):
         ({"ENGINE": "django.db.backends.sqlite3", "NAME": "/elsewhere/app.db"}, []),
     ],
 )  # fmt: skip
-def test_databases(litefs, database, expected):
+def test_invalid_database_options_are_reported(litefs, database, expected):
     litefs(MOUNT="/litefs")
     with override_settings(
         DATABASES={
@@ -62,7 +62,7 @@ def test_databases(litefs, database, expected):
         assert ids() == expected
 
 
-def test_middleware(litefs):
+def test_missing_or_misplaced_middleware_is_reported(litefs):
     litefs(MOUNT="/litefs")
     with override_settings(MIDDLEWARE=[]):
         assert ids() == ["litefs.W002"]
@@ -71,7 +71,7 @@ def test_middleware(litefs):
         assert ids() == ["litefs.W002"]
 
 
-def test_the_node_is_asked_for_deployment_only(litefs, tmp_path):
+def test_the_node_is_checked_only_with_deploy(litefs, tmp_path):
     litefs(MOUNT=str(tmp_path), API="http://127.0.0.1:1")
     from django.core.checks import run_checks
 

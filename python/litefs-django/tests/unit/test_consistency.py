@@ -1,4 +1,4 @@
-"""Decorators and context managers, on a mount that is played."""
+"""Decorators and context managers, on a fake mount."""
 
 import asyncio
 

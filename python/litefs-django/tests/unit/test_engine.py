@@ -18,7 +18,7 @@ def one(sql):
         return cursor.execute(sql).fetchone()[0]
 
 
-def test_settings():
+def test_connections_get_the_standard_pragmas():
     assert one("PRAGMA journal_mode") == "wal"
     assert one("PRAGMA foreign_keys") == 1
     assert one("PRAGMA synchronous") == 1
@@ -57,7 +57,7 @@ def options():
     connection.settings_dict["OPTIONS"] = before
 
 
-def test_init_command_is_the_last_word(options):
+def test_init_command_overrides_the_standard_pragmas(options):
     options(init_command="PRAGMA cache_size = -12345; PRAGMA synchronous = FULL; ")
     for _ in range(2):
         assert one("PRAGMA cache_size") == -12345
@@ -73,8 +73,8 @@ def test_dbshell_opens_the_same_file(options, monkeypatch):
     assert ran == [["sqlite3", "-cmd", ".timeout 5000", path, "-json"]]
 
 
-def test_a_transaction_without_atomic_is_not_given_up(monkeypatch):
-    """After a restart of the daemon its second half alone would be committed."""
+def test_a_connection_is_not_reopened_in_a_manual_transaction(monkeypatch):
+    """Otherwise, only its second half would be committed after a restart of the daemon."""
     one("SELECT 1")
     transaction.set_autocommit(False)
     try:
@@ -82,11 +82,11 @@ def test_a_transaction_without_atomic_is_not_given_up(monkeypatch):
         with connection.cursor() as cursor:
             cursor.execute("CREATE TABLE half(a)")
             cursor.execute("INSERT INTO half VALUES (1)")
-        monkeypatch.setattr(connection, "_is_of_now", lambda raw: False)
+        monkeypatch.setattr(connection, "_is_current", lambda raw: False)
         assert one("SELECT count(*) FROM half") == 1
         assert connection.connection is raw
         transaction.rollback()
-        # There is nothing to lose, and it is as it was told to be.
+        # Outside a transaction the connection is reopened, and keeps its autocommit setting.
         one("SELECT 1")
         assert connection.connection is not raw
         assert not transaction.get_autocommit()
@@ -118,8 +118,8 @@ def test_what_a_deferred_transaction_read_may_have_changed():
     other.close()
 
 
-def test_a_server_refuses_a_database_elsewhere(litefs, monkeypatch, tmp_path):
-    """It runs no checks."""
+def test_a_server_refuses_a_database_outside_the_mount(litefs, monkeypatch, tmp_path):
+    """A server runs no system checks."""
     litefs(MOUNT=str(tmp_path / "mount"))
     connection.close()
     for name in (str(tmp_path / "app.db"), "sub/app.db"):
@@ -131,14 +131,14 @@ def test_a_server_refuses_a_database_elsewhere(litefs, monkeypatch, tmp_path):
     monkeypatch.setitem(connection.settings_dict, "NAME", str(tmp_path / "test_1.db"))
     assert one("SELECT 1") == 1
     connection.close()
-    # Who says that it is meant.
+    # Silencing the check allows it.
     monkeypatch.setitem(connection.settings_dict, "NAME", str(tmp_path / "app.db"))
     with override_settings(SILENCED_SYSTEM_CHECKS=["litefs.E002"]):
         assert one("SELECT 1") == 1
     connection.close()
 
 
-def test_a_child_opens_its_own():
+def test_a_forked_child_opens_its_own_connection():
     one("SELECT 1")
     before = connection.connection
     reading, writing = os.pipe()
@@ -154,7 +154,7 @@ def test_a_child_opens_its_own():
     assert connection.connection is before
 
 
-def test_errors_have_both_names():
+def test_errors_are_both_djangos_and_ours():
     for kind in (
         litefs_py.NodeDown,
         litefs_py.QuorumLost,
@@ -170,7 +170,7 @@ def test_errors_have_both_names():
     assert found.transactions == ("1-2-3",)
 
 
-def test_nothing_is_made_beneath_a_mount_that_is_not_there(litefs, tmp_path):
+def test_no_database_is_created_while_nothing_is_mounted(litefs, tmp_path):
     litefs(MOUNT=str(tmp_path))
     connection.close()
     with pytest.raises(errors.NodeDown, match="nothing is mounted"):
@@ -179,7 +179,7 @@ def test_nothing_is_made_beneath_a_mount_that_is_not_there(litefs, tmp_path):
 
 
 def test_the_debug_toolbar_sees_the_queries():
-    """It puts cursors of its own around the engine's."""
+    """The toolbar wraps the backend's cursors in its own."""
     from debug_toolbar.panels.sql.tracking import wrap_cursor
 
     wrap_cursor(connection)

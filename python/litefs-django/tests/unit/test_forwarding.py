@@ -1,4 +1,4 @@
-"""Requests that write, on a replica that is played: what reaches the primary's application, and what comes back."""
+"""Writing requests on a fake replica: what reaches the primary's application, and what comes back."""
 
 import asyncio
 import http.server
@@ -9,7 +9,7 @@ from django.test import AsyncRequestFactory, RequestFactory
 
 
 class PlayedMount:
-    """Of a replica that follows n1."""
+    """The mount of a replica that follows n1."""
 
     follows = "n1"
 
@@ -21,7 +21,7 @@ class PlayedMount:
 
 
 class Primary(http.server.BaseHTTPRequestHandler):
-    """Keeps what it was sent."""
+    """Records the requests that it receives."""
 
     protocol_version = "HTTP/1.1"
 
@@ -104,7 +104,7 @@ def ask(request, litefs, monkeypatch):
     return start
 
 
-def test_what_writes_goes_to_the_primary(ask, primary):
+def test_writing_requests_are_forwarded_to_the_primary(ask, primary):
     run = ask(FORWARD={"n1": primary.url})
     response, content = run("POST", "/a%20b/e?q=%2F", b"x" * 200_000, X_OWN="a=1")
     ((method, path, sent, body),) = primary.got
@@ -120,7 +120,7 @@ def test_what_writes_goes_to_the_primary(ask, primary):
     assert response["Content-Type"] == "text/x"
 
 
-def test_what_reads_and_what_the_primary_gets_is_served_here(ask, primary):
+def test_reads_and_requests_on_the_primary_are_served_locally(ask, primary):
     run = ask(FORWARD={"n1": primary.url}, LOCAL_PATHS=["/here"])
     assert run("GET", "/x")[1] == b"here"
     assert run("POST", "/here/x")[1] == b"here"
@@ -129,7 +129,7 @@ def test_what_reads_and_what_the_primary_gets_is_served_here(ask, primary):
     assert primary.got == []
 
 
-def test_at_most_one_hop(ask, primary):
+def test_a_request_is_forwarded_at_most_once(ask, primary):
     run = ask(FORWARD={"n1": primary.url})
     for method, path in (("POST", "/x"), ("GET", "/writes")):
         response, _ = run(method, path, LITEFS_FORWARDED_BY="n3")
@@ -137,7 +137,7 @@ def test_at_most_one_hop(ask, primary):
     assert primary.got == []
 
 
-def test_what_turns_out_to_write(ask, primary):
+def test_a_get_that_writes_is_forwarded(ask, primary):
     run = ask(FORWARD={"n1": primary.url})
     assert run("GET", "/writes")[0].status_code == 201
     assert [got[:2] for got in primary.got] == [("GET", "/writes")]
@@ -153,7 +153,7 @@ def test_what_turns_out_to_write(ask, primary):
         ({"FORWARD": {"n3": "http://127.0.0.1:9"}}, 503),
     ],
 )
-def test_refused(ask, settings, code):
+def test_a_replica_refuses_writing_requests(ask, settings, code):
     run = ask(**settings)
     response, _ = run("POST", "/x")
     assert (response.status_code, response["Litefs-Primary"]) == (code, "n1")
@@ -161,21 +161,21 @@ def test_refused(ask, settings, code):
     assert run("GET", "/x")[1] == b"here"
 
 
-def test_without_a_setting_the_view_finds_out(ask):
+def test_without_forwarding_settings_the_view_runs(ask):
     run = ask()
     assert run("POST", "/x")[1] == b"here"
     response, _ = run("POST", "/writes")
     assert (response.status_code, response["Litefs-Primary"]) == (503, "n1")
 
 
-def test_a_primary_that_is_not_there(ask, primary):
+def test_an_unreachable_primary_gives_503(ask, primary):
     run = ask(FORWARD={"n1": "http://127.0.0.1:1"})
     response, _ = run("POST", "/x", b"x")
     assert (response.status_code, response["Retry-After"]) == (503, "1")
 
 
-def test_a_primary_that_may_have_done_it(ask, primary):
-    """No 502, no Retry-After: nobody is to send it again by himself."""
+def test_a_primary_that_does_not_answer_gives_504(ask, primary):
+    """Neither 502 nor Retry-After, so that nothing retries it automatically."""
     run = ask(FORWARD={"n1": primary.url}, FORWARD_TIMEOUT=0.3)
     response, _ = run("POST", "/silent", b"x")
     assert (response.status_code, response.get("Retry-After")) == (504, None)

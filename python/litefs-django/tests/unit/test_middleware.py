@@ -17,7 +17,7 @@ NAME = "litefs_position"
 
 
 class PlayedMount:
-    """Stands in for a mount: what was waited for, and where it is."""
+    """A fake mount that records waits and has fixed positions."""
 
     leads = False
 
@@ -78,7 +78,7 @@ both = pytest.mark.parametrize("awaited", [False, True], ids=["sync", "async"])
 
 
 @both
-def test_who_wrote_gets_a_position_and_waits_for_it(play, awaited):
+def test_a_write_sets_a_cookie_that_the_next_request_waits_for(play, awaited):
     mount = PlayedMount({"app.db": 7})
     conf = play(mount)
     response = respond(["app.db"], awaited)()
@@ -92,16 +92,16 @@ def test_who_wrote_gets_a_position_and_waits_for_it(play, awaited):
 
 
 @both
-def test_a_position_that_does_not_come_is_served_all_the_same(play, awaited, caplog):
+def test_a_request_is_served_after_the_wait_times_out(play, awaited, caplog):
     conf = play(PlayedMount(error=WaitTimeout("late")))
     value = cookie.sign(Token({"app.db": 9}), conf.keys()[0], time.time())
     assert respond(awaited=awaited)(value).status_code == 200
-    assert "served all the same" in caplog.text
+    assert "served without waiting any longer" in caplog.text
 
 
 @both
-def test_a_primary_waits_for_nothing(play, awaited):
-    """What is not there was lost with the primary before."""
+def test_the_primary_does_not_wait_for_a_position(play, awaited):
+    """A position that the primary lacks was lost with the previous primary."""
     mount = PlayedMount()
     mount.leads = True
     conf = play(mount)
@@ -111,7 +111,7 @@ def test_a_primary_waits_for_nothing(play, awaited):
 
 
 @both
-def test_a_node_that_is_down(play, awaited):
+def test_a_node_that_is_down_gives_503(play, awaited):
     conf = play(PlayedMount(error=NodeDown("gone")), RETRY_AFTER=3)
     value = cookie.sign(Token({"app.db": 9}), conf.keys()[0], time.time())
     response = respond(awaited=awaited)(value)
@@ -134,7 +134,7 @@ def test_cookies_that_are_not_ours_are_ignored(play):
     assert mount.waited == []
 
 
-def test_an_older_key_is_still_good(play):
+def test_a_fallback_key_is_accepted(play):
     from django.test.utils import override_settings
 
     mount = PlayedMount()
@@ -144,7 +144,7 @@ def test_an_older_key_is_still_good(play):
     assert mount.waited
 
 
-def test_the_cookie_keeps_what_other_databases_have(play):
+def test_the_cookie_keeps_positions_of_other_databases(play):
     mount = PlayedMount({"app.db": 7})
     conf = play(mount)
     conf.database_names = lambda: {"default": "app.db", "other": "other.db"}
@@ -153,7 +153,7 @@ def test_the_cookie_keeps_what_other_databases_have(play):
     assert dict(cookie.read(value, conf.keys(), time.time())) == {"app.db": 7, "other.db": 3}
 
 
-def test_it_can_be_switched_off(play):
+def test_read_your_writes_can_be_disabled(play):
     conf = play(PlayedMount({"app.db": 7}), READ_YOUR_WRITES=False)
     value = cookie.sign(Token({"app.db": 9}), conf.keys()[0], time.time())
     assert NAME not in respond(["app.db"])(value).cookies
@@ -220,7 +220,7 @@ def test_requests_without_a_node():
     assert client.get("/health/nothing").status_code in (200, 404)
 
 
-def test_requests_that_are_awaited():
+def test_asynchronous_requests():
     async def ask():
         client = AsyncClient()
         before = int((await client.get("/async/count")).content)
@@ -260,8 +260,8 @@ def test_pages_that_read_take_no_write_lock():
     other.close()
 
 
-def test_a_page_that_reads_first_and_writes_then():
-    """Another one was faster; with the write lock from the beginning it waits instead."""
+def test_a_get_that_reads_and_then_writes_is_retried():
+    """Another writer is faster. The retry takes the write lock from the start, so it waits instead."""
     from django.contrib.auth.models import User
     from django.db import connection
     from litefs_django import errors
@@ -300,7 +300,7 @@ def test_a_page_that_reads_first_and_writes_then():
 
 
 @pytest.mark.parametrize(("which", "errors"), [("NodeDown", 0), ("CommitOutcomeUnknown", 1)])
-def test_what_may_be_asked_again_is_no_error_in_the_log(which, errors):
+def test_a_retryable_failure_is_logged_as_a_warning(which, errors):
     """Errors are mailed to ADMINS."""
     records = []
     handler = logging.Handler("ERROR")

@@ -68,7 +68,7 @@ def test_a_replica_reads_without_the_lock_and_does_not_write(database, mount):
     other.close()
 
 
-def test_it_follows_the_role(database, mount):
+def test_a_connection_follows_role_changes(database, mount):
     from django.db import OperationalError
 
     for _ in range(2):

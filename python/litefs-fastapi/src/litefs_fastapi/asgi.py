@@ -1,8 +1,8 @@
-"""Middleware for any ASGI application: read-your-writes, 503 while the node cannot serve, and where only the primary
-writes (`engine: litefs`) requests that write go on to the primary's application.
+"""Middleware for any ASGI application. It provides read-your-writes, and answers 503 while the node cannot serve.
 
-Bodies pass through untouched, in both directions. Requests that only read begin their transactions DEFERRED, others
-IMMEDIATE (see `litefs_fastapi.sqlalchemy`).
+With `engine: litefs`, it forwards requests that write to the primary's application. Bodies pass through unchanged in
+both directions. Reading requests begin their transactions DEFERRED, and others IMMEDIATE (see
+`litefs_fastapi.sqlalchemy`).
 """
 
 from __future__ import annotations
@@ -14,11 +14,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, MutableMapping
 from contextlib import aclosing
 from typing import Any
 
-from litefs_py import NodeDown, Token, WaitTimeout
-from litefs_py.adapters import forward
-from litefs_py.adapters.mount import Mount
-from litefs_py.usecases import forwarding, writes
-from litefs_py.usecases.forwarding import Answer, Forward, Hop
+from litefs_py import Mount, NodeDown, Token, WaitTimeout
+from litefs_py.framework import forwarding, writes
+from litefs_py.framework.forwarding import Answer, Forward, Hop
 
 from litefs_fastapi import failures
 from litefs_fastapi.cookies import Cookies
@@ -44,7 +42,7 @@ class LitefsMiddleware:
         self.rules: forwarding.Rules = litefs.settings.rules
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
-        """One request."""
+        """Handles one request."""
         if scope["type"] == "websocket":
             await self._socket(scope, receive, send)
             return
@@ -56,25 +54,25 @@ class LitefsMiddleware:
             primary = await asyncio.to_thread(mount.primary)
             step = self.rules.before(scope["headers"], primary)
             if step is not None:
-                await self._instead(step, scope, receive, send)
+                await self._forward_or_answer(step, scope, receive, send)
                 return
         token = self.cookies.read(_cookie(scope))
         try:
-            # On the primary a position that is not there was lost with the primary before, and never comes.
+            # If the primary lacks a position, it was lost with the previous primary and will never arrive.
             if token and not await asyncio.to_thread(mount.is_primary):
                 await mount.wait_async(token, self.litefs.settings.wait_timeout)
         except WaitTimeout as error:
-            log.warning("%s: served all the same: %s", scope["path"], error)
+            log.warning("%s: served without waiting any longer: %s", scope["path"], error)
         except NodeDown:
             await _answer(send, self.rules.unavailable())
             return
         kept = dict(scope)
         if await self._serve(scope, receive, send, mount, token):
             return
-        # It reads, and turned out to write, too late: with the write lock from the beginning it waits.
+        # A reading request lost the race for its first write. Retry it with the write lock from the start.
         scope.clear()
         scope.update(kept)
-        await self._serve(scope, _again(receive), send, mount, token, again=True)
+        await self._serve(scope, _replay_empty_body(receive), send, mount, token, again=True)
 
     async def _serve(
         self,
@@ -85,7 +83,7 @@ class LitefsMiddleware:
         token: Token,
         again: bool = False,
     ) -> bool:
-        """False: nothing came of it, and it can be done again."""
+        """Serves the request. Returns false if it had no effect and should be retried."""
         begun = False
         write = again or self.rules.is_write(scope["method"], self._path(scope))
 
@@ -93,7 +91,7 @@ class LitefsMiddleware:
             nonlocal begun
             if message["type"] == "http.response.start":
                 begun = True
-                # A thread of its own is only worth it where there is something to read.
+                # Use a thread only if there are positions to read.
                 asked = names and self.cookies.on
                 if asked and (header := await self._header(mount, names, token, scope)):
                     headers = [*message.get("headers", []), (b"set-cookie", header.encode())]
@@ -112,11 +110,11 @@ class LitefsMiddleware:
         if failures.was_overtaken(failure, names, scope["headers"]) and not write:
             return False
         step = self.rules.after(scope["method"], self._path(scope), scope["headers"], failure)
-        await self._instead(step, scope, receive, send)
+        await self._forward_or_answer(step, scope, receive, send)
         return True
 
     async def _socket(self, scope: Message, receive: Receive, send: Send) -> None:
-        """A WebSocket is served here, or refused; it cannot be sent on."""
+        """Serves or refuses a WebSocket, which cannot be forwarded."""
         path = self._path(scope)
         if self.rules.concern("GET", path):
             primary = await asyncio.to_thread(self.litefs.mount.primary)
@@ -135,9 +133,9 @@ class LitefsMiddleware:
     def _path(self, scope: Message) -> str:
         return self.rules.path_of(scope["path"], scope.get("root_path", ""))
 
-    # To the primary
+    # Forwarding
 
-    async def _instead(
+    async def _forward_or_answer(
         self, step: Forward | Answer, scope: Message, receive: Receive, send: Send
     ) -> None:
         if isinstance(step, Answer):
@@ -149,16 +147,16 @@ class LitefsMiddleware:
         first = await receive()
         if first["type"] == "http.disconnect":
             return
-        request = forward.Outgoing(
+        request = forwarding.Outgoing(
             url, forwarding.target_of_scope(scope), scope["method"], _outward(scope), _length(scope, first),
             self.litefs.settings.forward_timeout,
         )  # fmt: skip
         try:
-            answer = await forward.send_async(request, _body(first, receive))
-        except forward.NotSent as error:
-            log.warning("%s: the primary is not reached: %s", scope["path"], error)
+            answer = await forwarding.send_async(request, _body(first, receive))
+        except forwarding.NotSent as error:
+            log.warning("%s: cannot reach the primary: %s", scope["path"], error)
             await _answer(send, self.rules.unavailable())
-        except forward.NoAnswer as error:
+        except forwarding.NoAnswer as error:
             log.error("%s: no answer from the primary: %s", scope["path"], error)
             await _answer(send, forwarding.no_answer())
         except _ClientGone:
@@ -168,10 +166,10 @@ class LitefsMiddleware:
 
 
 class _ClientGone(Exception):
-    """In the middle of its request."""
+    """The client disconnected while it was sending its request."""
 
 
-async def _relay(send: Send, answer: forward.AsyncIncoming) -> None:
+async def _relay(send: Send, answer: forwarding.AsyncIncoming) -> None:
     try:
         start = {"type": "http.response.start", "status": answer.status}
         await send({**start, "headers": answer.headers})
@@ -195,8 +193,8 @@ async def _body(first: Message, receive: Receive) -> AsyncIterator[bytes]:
         message = await receive()
 
 
-def _again(receive: Receive) -> Receive:
-    """For a request without a body, which was told so already: what comes next is that the client goes away."""
+def _replay_empty_body(receive: Receive) -> Receive:
+    """Replays the empty body for a retry. The only later message is the client's disconnect."""
     told = False
 
     async def next_message() -> Message:
@@ -233,7 +231,7 @@ async def _answer(send: Send, answer: Answer, protocol: str = "http") -> None:
 
 
 async def _refuse(scope: Message, receive: Receive, send: Send, answer: Answer) -> None:
-    """Before the handshake, by an HTTP answer where the server can; others make a 403 of it."""
+    """Refuses before the handshake, with an HTTP response if the server supports that. Other servers send 403."""
     await receive()
     if "websocket.http.response" in (scope.get("extensions") or {}):
         await _answer(send, answer, "websocket.http")

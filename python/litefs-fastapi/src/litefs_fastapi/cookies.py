@@ -1,18 +1,16 @@
-"""The cookie with positions, as headers have it. Knows no framework; ASGI and WSGI both use it."""
+"""Reads and writes the headers of the position cookie, for both ASGI and WSGI."""
 
 from __future__ import annotations
 
 import secrets
 import time
 
-from litefs_py import NodeDown, SettingsError, Token
-from litefs_py.adapters.config.app import AppSettings
-from litefs_py.adapters.mount import Mount
-from litefs_py.domain import cookie
+from litefs_py import Mount, NodeDown, SettingsError, Token
+from litefs_py.framework import AppSettings, cookie
 
-# A browser that sends more than this of cookies means no good.
+# A longer `Cookie` header is ignored.
 _LONGEST_HEADER = 16384
-_MADE = secrets.token_hex()
+_DEV_SECRET = secrets.token_hex()
 
 
 class Cookies:
@@ -21,17 +19,17 @@ class Cookies:
     def __init__(self, settings: AppSettings) -> None:
         self.settings = settings
         self.on = settings.enabled and settings.read_your_writes
-        # A node for development is alone: nobody else has to know it.
-        secret = settings.secret or (_MADE if settings.dev else "")
+        # A development node has no peers, so a random secret is enough.
+        secret = settings.secret or (_DEV_SECRET if settings.dev else "")
         if self.on and not secret:
             raise SettingsError(
-                "secret (LITEFS_SECRET): the cookie has to be signed; give one that all nodes share, or "
+                "secret (LITEFS_SECRET): the cookie has to be signed; set a secret that all nodes share, or set "
                 "read_your_writes=False"
             )
         self._keys = [secret.encode()]
 
     def read(self, header: str) -> Token:
-        """Of a `Cookie` header; empty when there is none of ours."""
+        """Returns the token in a `Cookie` header, which is empty if there is no valid cookie."""
         if not self.on or len(header) > _LONGEST_HEADER:
             return Token()
         for pair in header.split(";"):
@@ -41,13 +39,13 @@ class Cookies:
         return Token()
 
     def write(self, mount: Mount, names: set[str], before: Token, secure: bool) -> str | None:
-        """A `Set-Cookie` header for what was written; none when nothing was."""
+        """Returns a `Set-Cookie` header for the written databases, or None if there are none."""
         if not self.on or not names:
             return None
         try:
             now = mount.token(*names)
         except NodeDown:
-            # It was committed; only where is not known.
+            # The write was committed, but its position is unknown.
             return None
         value = cookie.sign(before.joined(now), self._keys[0], time.time())
         if not value:

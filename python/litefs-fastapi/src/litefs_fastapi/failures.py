@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from litefs_py import NotPrimaryError, SerializationFailure
-from litefs_py.domain.errors import SAFE_TO_REPEAT
-from litefs_py.usecases import forwarding
+from litefs_py.framework import SAFE_TO_REPEAT, forwarding
 
 
 def safe_to_repeat(error: BaseException | None) -> BaseException | None:
-    """The one of ours within: SQLAlchemy, and others, put exceptions of their own around it."""
+    """Finds an error of `SAFE_TO_REPEAT` in the chain, because SQLAlchemy and others wrap exceptions."""
     found = [one for one in _chain(error) if isinstance(one, SAFE_TO_REPEAT)]
-    # Where the request can be done instead, only this one knows.
+    # `NotPrimaryError` is preferred, because only it names the node to forward to.
     refused = (one for one in found if isinstance(one, NotPrimaryError))
     return next(refused, found[0] if found else None)
 
@@ -20,7 +19,7 @@ def safe_to_repeat(error: BaseException | None) -> BaseException | None:
 def was_overtaken(
     error: BaseException | None, written: set[str], headers: Iterable[tuple[bytes, bytes]]
 ) -> bool:
-    """Whether a request ended because another one was first, and nothing of it is left: it can be done again."""
+    """Returns whether a request lost a race for its first write and left nothing behind, so that it can be retried."""
     return (
         isinstance(error, SerializationFailure)
         and not written

@@ -1,4 +1,4 @@
-"""The settings, the mount, and what an application takes from them."""
+"""`Litefs`, the entry point for an application."""
 
 from __future__ import annotations
 
@@ -10,11 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from fastapi import APIRouter, Request
 from fastapi.responses import JSONResponse
-from litefs_py import LitefsError, Token
-from litefs_py.adapters.config.app import AppSettings
-from litefs_py.adapters.http.async_client import AsyncClient
-from litefs_py.adapters.http.calls import HEALTH_CHECKS
-from litefs_py.adapters.mount import Mount
+from litefs_py import AsyncClient, LitefsError, Mount, Token
+from litefs_py.framework import HEALTH_CHECKS, AppSettings
 from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
@@ -28,18 +25,18 @@ if TYPE_CHECKING:
 
 
 class Litefs:
-    """One for an application. Settings as arguments; `Litefs.from_environment()` for `LITEFS_MOUNT` and so on."""
+    """Create one per application. Pass settings as arguments, or use `Litefs.from_environment()`."""
 
     def __init__(self, settings: AppSettings | None = None, **given: Unpack[Settings]) -> None:
         """Raises `SettingsError` that names the setting."""
         if settings is not None and given:
-            raise TypeError("either settings or single ones")
+            raise TypeError("pass either a settings object or keyword arguments, not both")
         self.settings = settings or AppSettings.parse(given)
         self._engines: list[Engine | AsyncEngine] = []
 
     @classmethod
     def from_environment(cls) -> Litefs:
-        """Of the variables `LITEFS_…`."""
+        """Reads the settings from the `LITEFS_…` environment variables."""
         return cls(AppSettings.from_environment())
 
     @cached_property
@@ -49,7 +46,7 @@ class Litefs:
 
     @cached_property
     def client(self) -> AsyncClient:
-        """Of the node's HTTP API."""
+        """A client of the node's HTTP API."""
         return AsyncClient(self.mount.api, token_file=self.settings.token_file)
 
     # Engines
@@ -61,7 +58,7 @@ class Litefs:
         return engine
 
     def create_async_engine(self, name: str, **options: Unpack[LitefsEngineOptions]) -> AsyncEngine:
-        """The same, async."""
+        """Like `create_engine`, but asynchronous."""
         engine = sqlalchemy.create_async_engine(self.mount, name, **self._with_settings(options))
         self._engines.append(engine)
         return engine
@@ -96,8 +93,8 @@ class Litefs:
             self.mount.client.close()
 
     def install(self, app: Any, health: str = "/health") -> None:
-        """The middleware, and the health checks under this path. Raises `SettingsError` where a secret is missing."""
-        # Starlette makes the middleware with the first request, which is too late to say so.
+        """Adds the middleware, and the health checks under `health`. Raises `SettingsError` if the secret is missing."""
+        # Starlette creates the middleware only at the first request, which is too late to report a missing secret.
         Cookies(self.settings)
         app.add_middleware(LitefsMiddleware, litefs=self)
         app.include_router(self.router, prefix=health)
@@ -134,5 +131,5 @@ class Litefs:
             await self.client.barrier()
 
     def token(self, *names: str) -> Token:
-        """How far this node is, for who has to wait elsewhere."""
+        """Returns a token with this node's positions, for which another node can wait."""
         return self.mount.token(*names)

@@ -1,4 +1,4 @@
-"""Whether the request at hand only reads: then its transactions take no write lock."""
+"""Marks the current request as read-only, so that its transactions take no write lock."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ _reads: ContextVar[bool] = ContextVar("litefs_fastapi_reads", default=False)
 
 
 def only_reads() -> bool:
-    """False where nothing is known."""
+    """Returns whether the caller is inside `reading()`."""
     return _reads.get()
 
 
 @contextmanager
 def reading(yes: bool = True) -> Iterator[None]:
-    """Transactions that begin within are DEFERRED."""
+    """Transactions that begin inside this block are DEFERRED."""
     before = _reads.set(yes)
     try:
         yield

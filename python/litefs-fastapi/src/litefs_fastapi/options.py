@@ -1,7 +1,7 @@
 """The keyword arguments of `Litefs` and of the engines, for editors and type checkers.
 
-At run time others are taken as well: SQLAlchemy's plugins have options of their own, and a wrong setting is an error that
-names the nearest one.
+Other arguments are accepted at run time, because SQLAlchemy's plugins have their own options. An unknown setting raises
+an error that suggests the closest one.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any, Literal, TypedDict
 
 
 class Settings(TypedDict, total=False):
-    """Those of docs/python-settings.md."""
+    """The settings in docs/python-settings.md."""
 
     enabled: bool
     dev: bool
@@ -40,7 +40,7 @@ class Settings(TypedDict, total=False):
 
 
 class EngineOptions(TypedDict, total=False):
-    """Those of SQLAlchemy's `create_engine`, and of its SQLite dialect."""
+    """The options of SQLAlchemy's `create_engine` and of its SQLite dialect."""
 
     connect_args: dict[str, Any]
     creator: Callable[..., Any]
@@ -79,7 +79,7 @@ class EngineOptions(TypedDict, total=False):
 
 
 class LitefsEngineOptions(EngineOptions, total=False):
-    """With those that come from the settings otherwise."""
+    """The engine options, and those that override the settings."""
 
     busy_timeout: float
     synchronous: str

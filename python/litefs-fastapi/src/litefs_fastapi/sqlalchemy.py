@@ -1,12 +1,12 @@
 """SQLAlchemy 2 and SQLModel on a mount: engines, sync and async, with the settings that production needs.
 
-Transactions begin with the write lock of the whole cluster, and give it back while they have only read and nothing is
-asked (`litefs_fastapi.transaction`); those of requests by GET, HEAD and OPTIONS under our middleware begin without. Either
-can be asked for:
+A transaction begins with the cluster's write lock, and releases it if it becomes idle after only reading (see
+`litefs_fastapi.transaction`). Under our middleware, GET, HEAD and OPTIONS requests begin without the lock. You can also
+choose the mode explicitly:
 
     with engine.connect().execution_options(litefs_begin="DEFERRED") as connection: …
 
-With `isolation_level="AUTOCOMMIT"` there are none. Where only the primary writes (`engine: litefs`), transactions on a
+With `isolation_level="AUTOCOMMIT"` there are no transactions. With `engine: litefs`, transactions on a
 replica begin DEFERRED and read-only: a write fails at the statement with `NotPrimaryError`.
 
 Exceptions of litefs_py are raised as they are, in place of `sqlalchemy.exc.OperationalError`.
@@ -20,11 +20,19 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from litefs_py import LitefsError, NodeDown, UnsafeMigration
-from litefs_py.adapters.connection import into_wal
-from litefs_py.adapters.mount import Mount
-from litefs_py.domain.sqlite_codes import changes_rows, dropped_table, is_read, sets_pragma
-from litefs_py.usecases import writes
+from litefs_py import LitefsError, Mount, NodeDown, UnsafeMigration
+from litefs_py.framework import writes
+from litefs_py.framework.sql import (
+    ReopenReason,
+    catch_up,
+    changes_rows,
+    dropped_table,
+    into_wal,
+    is_read,
+    reason_to_reopen,
+    retain_if_inherited,
+    sets_pragma,
+)
 from sqlalchemy import Engine, event, exc
 from sqlalchemy import create_engine as plain_engine
 from sqlalchemy.ext.asyncio import AsyncEngine
@@ -37,10 +45,6 @@ from litefs_fastapi.transaction import MODES, Transaction
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
-# Connections of a parent process: to close one in a child could remove files that the parent uses.
-_inherited: list[Any] = []
-_CATCH_UP = 2.0
-
 
 def create_engine(
     mount: Mount,
@@ -51,7 +55,7 @@ def create_engine(
     query_only: bool = True,
     **options: Unpack[EngineOptions],
 ) -> Engine:
-    """An engine for a database on the mount."""
+    """Creates an engine for a database on the mount."""
     name = mount.name_of(name)
     arguments = {"timeout": busy_timeout, **options.pop("connect_args", {})}
     engine = plain_engine(f"sqlite:///{mount.file(name)}", connect_args=arguments, **options)
@@ -67,7 +71,7 @@ def create_async_engine(
     query_only: bool = True,
     **options: Unpack[EngineOptions],
 ) -> AsyncEngine:
-    """The same by aiosqlite, which has to be installed."""
+    """Creates an asynchronous engine. It needs aiosqlite."""
     name = mount.name_of(name)
     arguments = {"timeout": busy_timeout, **options.pop("connect_args", {})}
     url = f"sqlite+aiosqlite:///{mount.file(name)}"
@@ -79,7 +83,7 @@ def create_async_engine(
 def instrument(
     engine: Engine, mount: Mount, name: str, synchronous: str = "NORMAL", query_only: bool = True
 ) -> Engine:
-    """Adds to an engine of your own what those above have. Of an async one: `engine.sync_engine`."""
+    """Adds the behaviour of `create_engine` to your own engine. For an async one, pass `engine.sync_engine`."""
     hooks = _Hooks(mount, mount.name_of(name), synchronous, query_only)
     event.listen(engine, "do_connect", hooks.before_connect)
     event.listen(engine, "connect", hooks.connect)
@@ -98,7 +102,7 @@ def instrument(
 
 
 class _Hooks:
-    """Of one engine."""
+    """The event handlers of one engine."""
 
     def __init__(self, mount: Mount, name: str, synchronous: str, query_only: bool) -> None:
         self.mount, self.name, self.synchronous = mount, name, synchronous
@@ -112,37 +116,30 @@ class _Hooks:
 
     def connect(self, connection: Any, record: Any) -> None:
         cursor = connection.cursor()
-        # To turn a database to WAL is a write.
+        # Switching to WAL mode is a write.
         if not self.mount.is_replica():
             into_wal(cursor.execute)
         cursor.execute(f"PRAGMA synchronous = {self.synchronous}")
         cursor.execute("PRAGMA foreign_keys = ON")
         cursor.close()
         device = record.info["litefs"][0]
-        before, self.device = self.device, device
-        if before not in (0, device) and self.mount.enabled:
-            # A daemon that has just started may show less than it did before.
-            try:
-                self.mount.barrier(_CATCH_UP)
-            except LitefsError:
-                # Without a majority it has to do.
-                return
+        previous_device, self.device = self.device, device
+        catch_up(self.mount, previous_device, device)
 
     def checkout(self, connection: Any, record: Any, proxy: Any) -> None:
         device, process = record.info.get("litefs", (0, os.getpid()))
-        if process != os.getpid():
-            _inherited.append(connection)
+        if retain_if_inherited(connection, process):
             record.dbapi_connection = proxy.dbapi_connection = None
-            raise exc.DisconnectionError("a connection of the parent process")
-        if self.mount.enabled and device and self.mount.stale(device):
-            raise exc.InvalidatePoolError("the daemon was restarted")
-        if record.info.get("litefs_replica") and not self.mount.is_replica():
-            # A file that was opened on a replica may be open for reading alone.
+            raise exc.DisconnectionError("the connection was opened by the parent process")
+        reason = reason_to_reopen(self.mount, device, bool(record.info.get("litefs_replica")))
+        if reason is ReopenReason.RESTARTED:
+            raise exc.InvalidatePoolError(reason.value)
+        if reason is ReopenReason.PROMOTED:
             record.info["litefs_replica"] = False
-            raise exc.DisconnectionError("opened while this node was a replica")
+            raise exc.DisconnectionError(reason.value)
         before = record.info.pop("litefs_foreign_keys", None)
         if before is not None:
-            # Whoever had the connection before switched them for himself.
+            # The previous user of the connection changed this pragma.
             cursor = connection.cursor()
             cursor.execute(f"PRAGMA foreign_keys = {before}")
             cursor.close()
@@ -158,8 +155,8 @@ class _Hooks:
             return
         asked = connection.get_execution_options().get("litefs_begin")
         if asked is not None and asked not in MODES:
-            raise ValueError(f"litefs_begin: there is no {asked!r}")
-        # The write lock of a replica is good for nothing, and stops replication while it is held.
+            raise ValueError(f"litefs_begin must be one of {', '.join(MODES)}, not {asked!r}")
+        # On a replica the write lock is useless, and holding it stops replication.
         without = self._follow_role(connection) or only_reads()
         mode = asked or ("DEFERRED" if without else "IMMEDIATE")
         info["litefs_transaction"] = Transaction(raw, mode, firm=asked is not None)
@@ -174,13 +171,13 @@ class _Hooks:
             transaction.end()
 
     def reset(self, connection: Any, record: Any, state: Any) -> None:
-        """A connection comes back to the pool, also one whose transaction nobody ended."""
+        """Runs when a connection returns to the pool, even if its transaction was never ended."""
         transaction = record.info.pop("litefs_transaction", None)
         if transaction is not None:
             transaction.end()
 
     def _follow_role(self, connection: Any) -> bool:
-        """On a replica a write is to fail at the statement, and not at COMMIT."""
+        """Makes a write on a replica fail at the statement rather than at COMMIT. Returns whether this is one."""
         if not self.query_only or not self.mount.has_one_writer():
             return False
         info = connection.info
@@ -216,7 +213,7 @@ class _Hooks:
         context: Any,
         attempt: Callable[[], object],
     ) -> bool:
-        """Tells SQLAlchemy that the statement was executed."""
+        """Executes the statement. Returning true tells SQLAlchemy not to execute it again."""
         info = context.root_connection.info
         if sets_pragma(statement) == "foreign_keys":
             cursor.execute("PRAGMA foreign_keys")
@@ -281,13 +278,16 @@ class _Hooks:
             context.is_disconnect = isinstance(better, NodeDown)
             raise better from error
         if str(error) != said:
-            # Who has the write lock was added; SQLAlchemy has made its text already.
+            # The holder of the write lock was added to the error after SQLAlchemy had built its message.
             raise exc.OperationalError(context.statement, context.parameters, error) from error
 
 
 def _require_no_rebuild(cursor: Any, table: str) -> None:
-    """Alembic's batch mode makes a table anew and drops the old one. With foreign keys on SQLite deletes its rows before
-    that, and those of other tables that refer to them (https://www.sqlite.org/foreignkeys.html#fk_schemacommands)."""
+    """Refuses a DROP TABLE of Alembic's batch mode that would delete rows of other tables.
+
+    Batch mode recreates a table and drops the old one. With foreign keys on, SQLite first deletes its rows, and the
+    rows that refer to them (https://www.sqlite.org/foreignkeys.html#fk_schemacommands).
+    """
     cursor.execute(
         "SELECT other.name FROM sqlite_master AS other, pragma_foreign_key_list(other.name) AS key, pragma_foreign_keys"
         " WHERE foreign_keys AND other.type = 'table' AND lower(key.\"table\") = lower(?) AND lower(other.name) <> lower(?)"
@@ -297,7 +297,7 @@ def _require_no_rebuild(cursor: Any, table: str) -> None:
     found = cursor.fetchone()
     if found is not None:
         raise UnsafeMigration(
-            f"DROP TABLE {table}: refused, for {found[0]} refers to it, and SQLite would delete those rows too. "
+            f"DROP TABLE {table} was refused, because {found[0]} refers to it, and SQLite would delete those rows too. "
             f"Nothing is lost. Alembic's batch mode needs `PRAGMA foreign_keys = OFF` on the connection before its "
             f"transaction begins: docs/sqlalchemy.md has an env.py"
         )

@@ -1,10 +1,10 @@
-"""When a transaction of SQLAlchemy takes the write lock of the cluster, and when it lets go of it.
+"""Decides when an SQLAlchemy transaction takes the cluster's write lock, and when it releases it.
 
-SQLAlchemy begins a transaction for whatever is asked. Here SQLite's begins with the first statement that needs one, so
-that `PRAGMA foreign_keys = OFF` and VACUUM have their effect before it. It takes the write lock at once: who reads first
-and then writes has the latest state, and waits for others instead of failing. One that has only read, and is asked
-nothing for a moment, gives the lock back and keeps what it sees (`Held`). Its first write after that, like the first one
-of a DEFERRED transaction, is the matter of `litefs_py.usecases.first_write`.
+SQLAlchemy begins a transaction for every statement. Here, SQLite's transaction begins only with the first statement
+that needs one, so that `PRAGMA foreign_keys = OFF` and VACUUM work before it. It takes the write lock at once, so code
+that reads and then writes sees the latest state, and waits for other writers instead of failing. A transaction that
+becomes idle after only reading releases the lock and keeps its snapshot (`Held`). `litefs_py.framework.sql.Reads`
+handles its first write after that, as it does for a DEFERRED transaction.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from functools import lru_cache
 from typing import Any, TypeVar
 
 from litefs_py import NodeDown
-from litefs_py.domain.sqlite_codes import (
+from litefs_py.framework.sql import (
     Code,
+    Reads,
     belongs_outside,
     code_of,
     ends_transaction,
     first_word,
     only_reads,
 )
-from litefs_py.usecases.first_write import Reads
 
 T = TypeVar("T")
 
@@ -34,32 +34,34 @@ MODES = ("DEFERRED", "IMMEDIATE", "EXCLUSIVE")
 
 # Seconds without a statement after which a transaction that has only read gives the write lock back.
 IDLE = 0.05
-# Seconds that giving it back may take, which is less than a millisecond on a node that is well.
-_LET_GO = 1.0
-# Seconds without such transactions after which the thread that looks after them ends.
+# Releasing the lock takes less than a millisecond on a healthy node.
+_RELEASE_TIMEOUT = 1.0
+# The background thread ends after this many seconds without such transactions.
 _LINGER = 1.0
-# What leaves nothing behind that an end of the transaction would undo.
+# These statements leave no state that ending the transaction would undo.
 _PLAIN = {"SELECT", "VALUES", "EXPLAIN", "WITH"}
 
 
 class Transaction:
-    """Of one connection. `firm`: the write lock, if it has it, is kept until the end."""
+    """The transaction of one connection. With `firm`, it never releases the write lock early."""
 
     def __init__(self, connection: Any, mode: str, firm: bool = False) -> None:
         self._connection, self._mode, self._firm = connection, mode, firm
         self._reads = Reads(self._run)
         self._begun = self._wrote = self._over = False
-        # Statements under way, and the lock that the thread after idle transactions has while there are none. With
-        # asyncio several may be under way, so nobody waits with it.
+        # The number of running statements. The background thread holds `_turn` while it releases the write lock. With
+        # asyncio, several statements may run at once, so none of them holds `_turn` while it waits.
         self._under_way = 0
         self._turn = threading.Lock()
         self.last = 0.0
 
     def execute(self, statement: str, parameters: Any, attempt: Callable[[], T]) -> T:
-        """What `attempt()` returns, which executes the statement."""
-        if not self._turn.acquire(timeout=_LET_GO):
+        """Executes the statement by calling `attempt`, and returns its result."""
+        if not self._turn.acquire(timeout=_RELEASE_TIMEOUT):
             # An event loop must not wait for a daemon that hangs.
-            raise NodeDown("the mount does not answer: the transaction has only read, and is over")
+            raise NodeDown(
+                "the mount does not answer, so the transaction was aborted; it had only read"
+            )
         self._under_way += 1
         self._turn.release()
         try:
@@ -86,7 +88,7 @@ class Transaction:
             return self._write(attempt)
         result = attempt()
         if ends_transaction(statement):
-            # By hand. What follows is another one.
+            # The application ended the transaction with SQL, so the next statement begins a new one.
             self._begun = self._wrote = self._firm = False
             self._reads = Reads(self._run)
         elif not self._wrote:
@@ -94,7 +96,7 @@ class Transaction:
         return result
 
     def _begin(self, reads: bool) -> None:
-        # By asyncio another statement may come before this is done; it runs after BEGIN.
+        # With asyncio, another statement may arrive before BEGIN has finished. It runs after BEGIN.
         self._begun = True
         try:
             self._run(f"BEGIN {self._mode}", ())
@@ -102,7 +104,7 @@ class Transaction:
             if self._firm or not reads or code_of(error) is not Code.BUSY:
                 self._begun = False
                 raise
-            # Reads go on while others write, and without a majority.
+            # Reads continue while another transaction writes, and without a quorum.
             self._run("BEGIN", ())
         else:
             if self._mode == "IMMEDIATE" and not self._firm:
@@ -111,7 +113,7 @@ class Transaction:
     def _write(self, attempt: Callable[[], T]) -> T:
         if self._wrote:
             return attempt()
-        # Also where it fails: the rows before the one that was refused may be there.
+        # Even a failed statement counts as a write, because it may have changed rows before it failed.
         self._wrote = True
         try:
             return self._reads.write(attempt)
@@ -123,12 +125,12 @@ class Transaction:
         """COMMIT or ROLLBACK follows."""
         held.discard(self)
         self._over = True
-        # One that is just giving the lock back begins anew at once, and that has to be ended too.
-        if self._turn.acquire(timeout=_LET_GO):
+        # If the lock is being released right now, a new BEGIN follows. Wait for it, so that it is ended too.
+        if self._turn.acquire(timeout=_RELEASE_TIMEOUT):
             self._turn.release()
 
     def let_go(self) -> bool:
-        """Gives the write lock back, if it is idle. Whether there is nothing left to do."""
+        """Releases the write lock if the transaction is idle. Returns whether it needs no further watching."""
         if not self._turn.acquire(blocking=False):
             return False
         try:
@@ -137,14 +139,14 @@ class Transaction:
             if self._under_way or time.monotonic() - self.last < IDLE:
                 return False
             raw = plain_connection(self._connection)
-            # While a statement reads, COMMIT ends the writing alone, and what is read stays as it was
+            # While a statement is reading, COMMIT releases only the write lock and keeps the snapshot
             # (btreeEndTransaction in SQLite's btree.c).
             reader = raw.execute("SELECT 1 UNION ALL SELECT count(*) FROM sqlite_master")
             raw.execute("COMMIT")
             raw.execute("BEGIN")
             reader.close()
         except (sqlite3.Error, ValueError):
-            # Of a connection that is for one thread alone, or that is gone; aiosqlite has a ValueError for that.
+            # The connection is bound to another thread, or closed. aiosqlite raises ValueError for the latter.
             return True
         finally:
             self._turn.release()
@@ -157,7 +159,7 @@ class Transaction:
 
 
 def plain_connection(connection: Any) -> sqlite3.Connection:
-    """That of `sqlite3` behind SQLAlchemy's, also behind aiosqlite."""
+    """Returns the `sqlite3` connection behind SQLAlchemy's, also through aiosqlite."""
     driver = getattr(connection, "driver_connection", connection)
     plain: sqlite3.Connection = getattr(driver, "_conn", driver)
     return plain
@@ -174,7 +176,7 @@ def _threads_may_share() -> bool:
 
 
 class Held:
-    """The transactions that have the write lock and have only read. A thread lets the idle ones give it back."""
+    """The transactions that hold the write lock but have only read. A thread releases the lock of idle ones."""
 
     def __init__(self) -> None:
         self._all: set[Transaction] = set()
@@ -186,24 +188,24 @@ class Held:
         )
 
     def add(self, transaction: Transaction) -> None:
-        """From now on."""
+        """Starts watching a transaction."""
         if _threads_may_share():
             self._all.add(transaction)
             self._resume()
 
     def discard(self, transaction: Transaction) -> None:
-        """It writes, or is over."""
+        """Stops watching a transaction that writes or has ended."""
         self._all.discard(transaction)
 
     def _resume(self) -> None:
         with self._lock:
             if self._all and self._thread is None:
                 self._stop.clear()
-                self._thread = threading.Thread(target=self._look, name="litefs-idle", daemon=True)
+                self._thread = threading.Thread(target=self._watch, name="litefs-idle", daemon=True)
                 self._thread.start()
 
     def _pause(self) -> None:
-        """No thread while a process forks: a child would have its locks, and not the thread."""
+        """Stops the thread before a fork, because the child would inherit its locks but not the thread."""
         self._stop.set()
         thread = self._thread
         if thread is not None:
@@ -211,11 +213,11 @@ class Held:
             thread.join(1.0)
 
     def _forget(self) -> None:
-        """The transactions are the parent's."""
+        """Resets the state in a forked child, because the transactions belong to the parent."""
         self._all.clear()
         self._lock, self._stop, self._thread = threading.Lock(), threading.Event(), None
 
-    def _look(self) -> None:
+    def _watch(self) -> None:
         last = time.monotonic()
         while not self._stop.wait(IDLE):
             for transaction in list(self._all):
@@ -226,7 +228,7 @@ class Held:
                 break
         with self._lock:
             self._thread = None
-        # One that came in the last moment.
+        # A transaction may have been added just before the thread ended.
         if not self._stop.is_set():
             self._resume()
 

@@ -1,4 +1,4 @@
-"""The same for WSGI: Flask (`app.wsgi_app = LitefsWsgiMiddleware(app.wsgi_app, litefs)`), and any other."""
+"""The middleware for WSGI. In Flask, use `app.wsgi_app = LitefsWsgiMiddleware(app.wsgi_app, litefs)`."""
 
 from __future__ import annotations
 
@@ -9,9 +9,8 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from litefs_py import NodeDown, Token, WaitTimeout
-from litefs_py.adapters import forward
-from litefs_py.usecases import forwarding, writes
-from litefs_py.usecases.forwarding import Answer, Forward, Hop
+from litefs_py.framework import forwarding, writes
+from litefs_py.framework.forwarding import Answer, Forward, Hop
 
 from litefs_fastapi import failures
 from litefs_fastapi.cookies import Cookies
@@ -23,7 +22,7 @@ Start = Callable[..., Any]
 
 
 class LitefsWsgiMiddleware:
-    """What is written before the response begins is in the cookie; a generator that writes later is not."""
+    """The cookie covers writes before the response begins, but not those of a generator that runs later."""
 
     def __init__(self, app: Callable[..., Iterable[bytes]], litefs: Any) -> None:
         self.app, self.litefs = app, litefs
@@ -31,26 +30,28 @@ class LitefsWsgiMiddleware:
         self.rules: forwarding.Rules = litefs.settings.rules
 
     def __call__(self, environ: dict[str, Any], start_response: Start) -> Iterable[bytes]:
-        """One request."""
+        """Handles one request."""
         mount = self.litefs.mount
         method, path = environ["REQUEST_METHOD"], self._path(environ)
         if self.rules.concern(method, path):
             step = self.rules.before(forwarding.of_environ(environ), mount.primary())
             if step is not None:
-                return self._instead(step, environ, start_response)
+                return self._forward_or_answer(step, environ, start_response)
         token = self.cookies.read(environ.get("HTTP_COOKIE", ""))
         try:
-            # On the primary a position that is not there was lost with the primary before, and never comes.
+            # If the primary lacks a position, it was lost with the previous primary and will never arrive.
             if token and not mount.is_primary():
                 mount.wait(token, self.litefs.settings.wait_timeout)
         except WaitTimeout as error:
-            log.warning("%s: served all the same: %s", environ.get("PATH_INFO"), error)
+            log.warning(
+                "%s: served without waiting any longer: %s", environ.get("PATH_INFO"), error
+            )
         except NodeDown:
             return _answer(start_response, self.rules.unavailable())
         kept = dict(environ)
         answer = self._serve(environ, start_response, token)
         if answer is None:
-            # It reads, and turned out to write, too late: with the write lock from the beginning it waits.
+            # A reading request lost the race for its first write. Retry it with the write lock from the start.
             environ.clear()
             environ.update(kept)
             answer = self._serve(environ, start_response, token, again=True)
@@ -59,7 +60,7 @@ class LitefsWsgiMiddleware:
     def _serve(
         self, environ: dict[str, Any], start_response: Start, token: Token, again: bool = False
     ) -> Iterable[bytes] | None:
-        """None: nothing came of it, and it can be done again."""
+        """Serves the request. Returns None if it had no effect and should be retried."""
         mount = self.litefs.mount
         method, path = environ["REQUEST_METHOD"], self._path(environ)
         write = again or self.rules.is_write(method, path)
@@ -85,13 +86,13 @@ class LitefsWsgiMiddleware:
         if failures.was_overtaken(failure, names, headers) and not write:
             return None
         step = self.rules.after(method, path, headers, failure)
-        return self._instead(step, environ, start_response)
+        return self._forward_or_answer(step, environ, start_response)
 
     def _path(self, environ: dict[str, Any]) -> str:
         root = _decoded(environ.get("SCRIPT_NAME", ""))
         return self.rules.path_of(root + _decoded(environ.get("PATH_INFO", "")), root)
 
-    def _instead(
+    def _forward_or_answer(
         self, step: Forward | Answer, environ: dict[str, Any], start_response: Start
     ) -> Iterable[bytes]:
         if isinstance(step, Answer):
@@ -102,16 +103,16 @@ class LitefsWsgiMiddleware:
         hop = Hop(
             os.uname().nodename, environ.get("REMOTE_ADDR"), environ.get("wsgi.url_scheme", "http")
         )
-        request = forward.Outgoing(
+        request = forwarding.Outgoing(
             step.url, forwarding.target_of_environ(environ), environ["REQUEST_METHOD"], forwarding.outward(headers, hop),
             length, self.litefs.settings.forward_timeout,
         )  # fmt: skip
         try:
-            answer = forward.send(request, forward.pieces(environ["wsgi.input"], length))
-        except forward.NotSent as error:
-            log.warning("%s: the primary is not reached: %s", environ.get("PATH_INFO"), error)
+            answer = forwarding.send(request, forwarding.pieces(environ["wsgi.input"], length))
+        except forwarding.NotSent as error:
+            log.warning("%s: cannot reach the primary: %s", environ.get("PATH_INFO"), error)
             return _answer(start_response, self.rules.unavailable())
-        except forward.NoAnswer as error:
+        except forwarding.NoAnswer as error:
             log.error("%s: no answer from the primary: %s", environ.get("PATH_INFO"), error)
             return _answer(start_response, forwarding.no_answer())
         start_response(_status(answer.status), _text(answer.headers))
@@ -119,7 +120,7 @@ class LitefsWsgiMiddleware:
 
 
 def _decoded(path: str) -> str:
-    """PEP 3333 has bytes as Latin-1."""
+    """Decodes a path, whose bytes PEP 3333 passes as Latin-1."""
     return path.encode("latin-1", "replace").decode("utf-8", "replace")
 
 

@@ -76,13 +76,13 @@ def is_gone(node):
 
 
 def isolate(cluster, alone):
-    """The leader last, or this one would lead for a moment."""
+    """Kill the leader last, or this node would briefly become the leader."""
     for node in sorted(cluster.nodes, key=lambda node: node.check("primary")):
         if node is not alone:
             cluster.kill(node)
 
 
-def test_who_wrote_reads_it_on_another_node(litefs_cluster, table):
+def test_a_client_reads_its_writes_on_another_node(litefs_cluster, table):
     async def work():
         first, second = litefs_cluster.nodes[:2]
         async with served(first, table) as one, served(second, table) as other:
@@ -115,7 +115,7 @@ def test_a_request_waits_for_its_position(litefs_cluster, table):
     asyncio.run(work())
 
 
-def test_a_daemon_that_dies_and_comes_back(litefs_cluster, table):
+def test_requests_recover_after_a_daemon_restart(litefs_cluster, table):
     node = litefs_cluster.followers()[0]
 
     async def work():
@@ -146,7 +146,7 @@ def test_a_request_that_is_cancelled_leaves_no_lock(litefs_cluster, table):
     asyncio.run(work())
 
 
-def test_without_a_majority(litefs_cluster, table):
+def test_writes_fail_without_a_quorum(litefs_cluster, table):
     alone = litefs_cluster.followers()[0]
     litefs = litefs_of(alone, busy_timeout=1)
     engine = litefs.create_engine(table)
@@ -162,14 +162,14 @@ def test_without_a_majority(litefs_cluster, table):
     engine.dispose()
 
 
-def test_a_pool_after_a_restart(litefs_cluster, table):
+def test_the_pool_reconnects_after_a_restart(litefs_cluster, table):
     node = litefs_cluster.followers()[0]
     engine = litefs_of(node).create_engine(table)
     with engine.begin() as connection:
         connection.execute(text("INSERT INTO note(text) VALUES ('x')"))
     litefs_cluster.kill(node)
     wait_for(lambda: is_gone(node), 5, "the kernel notices")
-    # Either as it connects or, within the moment in which the mount is not asked again, as it reads.
+    # It fails either when it connects or, before the next check of the mount, when it reads.
     with pytest.raises(NodeDown), engine.connect() as connection:
         connection.execute(text("SELECT count(*) FROM note"))
     litefs_cluster.restart(node)

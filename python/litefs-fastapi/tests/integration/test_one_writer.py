@@ -1,4 +1,4 @@
-"""FastAPI with LiteFS as the engine, a real one: a replica sends what writes to the primary's application."""
+"""FastAPI on real LiteFS: a replica forwards writing requests to the primary's application."""
 
 import contextlib
 import socket
@@ -77,8 +77,8 @@ def urls(litefs_primary_cluster, litefs_database, request):
         yield found
 
 
-def test_a_browser_on_a_replica(litefs_primary_cluster, urls):
-    """It reads at once what it wrote, though it wrote elsewhere; through a switchover as well."""
+def test_a_browser_on_a_replica_reads_its_forwarded_writes(litefs_primary_cluster, urls):
+    """The browser reads its forwarded writes at once, also across a switchover."""
     written = 0
     for _ in range(2):
         leader, (replica, *_) = litefs_primary_cluster.leader(), litefs_primary_cluster.followers()
@@ -95,7 +95,7 @@ def test_a_browser_on_a_replica(litefs_primary_cluster, urls):
         wait_for(leader.mount.is_replica, 15, "the old one follows")
 
 
-def test_a_large_body(litefs_primary_cluster, urls):
+def test_a_large_body_is_forwarded(litefs_primary_cluster, urls):
     leader, replica = litefs_primary_cluster.leader(), litefs_primary_cluster.followers()[0]
 
     def pieces():
@@ -108,7 +108,7 @@ def test_a_large_body(litefs_primary_cluster, urls):
 
 
 @pytest.mark.parametrize("urls", [{}, {"refuse_writes": True}], indirect=True)
-def test_refused(litefs_primary_cluster, urls):
+def test_a_replica_refuses_writing_requests(litefs_primary_cluster, urls):
     leader, replica = litefs_primary_cluster.leader(), litefs_primary_cluster.followers()[0]
     answer = httpx.post(f"{urls[replica.name]}/notes", timeout=30)
     assert (answer.status_code, answer.headers["litefs-primary"]) == (503, leader.name)

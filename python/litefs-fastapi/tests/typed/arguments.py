@@ -1,4 +1,4 @@
-"""Read by mypy alone: what is marked as an error has to be one (`warn_unused_ignores`), and the rest must not."""
+"""Only mypy reads this file. The marked lines must be errors (`warn_unused_ignores`), and the others must not."""
 
 from pathlib import Path
 from typing import Any

@@ -38,7 +38,7 @@ def one(connection, statement):
     return connection.execute(text(statement)).scalar()
 
 
-def test_settings(engine):
+def test_connections_get_the_standard_pragmas(engine):
     with engine.connect() as connection:
         assert one(connection, "PRAGMA journal_mode") == "wal"
         assert one(connection, "PRAGMA foreign_keys") == 1
@@ -84,7 +84,7 @@ def test_rollback_savepoint_and_errors(engine):
         assert [note.id for note in session.exec(sqlmodel.select(Note))] == [1]
 
 
-def test_async(litefs, engine):
+def test_the_async_engine_reads_and_writes(litefs, engine):
     async def work():
         awaited = litefs.create_async_engine("app.db")
         async with awaited.begin() as connection:
@@ -100,7 +100,7 @@ def test_async(litefs, engine):
     asyncio.run(work())
 
 
-def test_who_watches_is_told(engine):
+def test_writes_are_reported_to_watchers(engine):
     with writes.watching() as names, sqlmodel.Session(engine) as session:
         session.exec(sqlmodel.select(Note)).all()
         assert not names
@@ -109,7 +109,7 @@ def test_who_watches_is_told(engine):
         assert names == {"app.db"}
 
 
-def test_a_child_opens_its_own(engine):
+def test_a_forked_child_opens_its_own_connection(engine):
     connection = engine.connect()
     before = connection.connection.dbapi_connection
     connection.close()
@@ -127,33 +127,33 @@ def test_a_child_opens_its_own(engine):
 
 
 @pytest.mark.parametrize("name", ["/tmp/x.db", "../x.db", "sub/x.db", "sqlite:///x.db"])
-def test_a_database_elsewhere_is_refused(tmp_path, name):
+def test_a_database_outside_the_mount_is_refused(tmp_path, name):
     litefs = Litefs(mount=tmp_path, secret="s")
     for create in (litefs.create_engine, litefs.create_async_engine):
         with pytest.raises(SettingsError, match="no other node would have it"):
             create(name)
 
 
-def test_arguments_are_those_of_the_settings():
+def test_typed_arguments_match_the_settings():
     assert set(Settings.__annotations__) == set(AppSettings.model_fields)
 
 
-def test_a_folder_that_git_passes_over(tmp_path):
+def test_git_ignores_the_development_directory(tmp_path):
     Litefs(enabled=False, folder=tmp_path / "new").create_engine("app.db")
     assert (tmp_path / "new/.gitignore").read_text() == "*\n"
-    # One that was there may hold a project.
+    # An existing directory may hold a project.
     Litefs(enabled=False, folder=tmp_path).create_engine("app.db")
     assert not (tmp_path / ".gitignore").exists()
 
 
-def test_nothing_is_made_beneath_a_mount_that_is_not_there(tmp_path):
+def test_no_database_is_created_while_nothing_is_mounted(tmp_path):
     engine = Litefs(mount=tmp_path, secret="s").create_engine("app.db")
     with pytest.raises(NodeDown, match="nothing is mounted"):
         engine.connect()
     assert not list(tmp_path.iterdir())
 
 
-def test_settings_of_the_environment(monkeypatch, tmp_path):
+def test_settings_are_read_from_the_environment(monkeypatch, tmp_path):
     monkeypatch.setenv("LITEFS_ENABLED", "false")
     monkeypatch.setenv("LITEFS_FOLDER", str(tmp_path))
     monkeypatch.setenv("LITEFS_API", "http://127.0.0.1:8008,http://10.0.0.2:8008")

@@ -1,4 +1,4 @@
-"""Requests that write, on a replica that is played: what reaches the primary's application, and what comes back."""
+"""Writing requests on a fake replica: what reaches the primary's application, and what comes back."""
 
 import asyncio
 import gzip
@@ -17,7 +17,7 @@ ZIPPED = gzip.compress(b"what the primary says")
 
 
 class PlayedMount:
-    """Of a replica that follows n1."""
+    """The mount of a replica that follows n1."""
 
     def __init__(self):
         self.follows, self.waited = "n1", []
@@ -39,7 +39,7 @@ class PlayedMount:
 
 
 class Primary(http.server.BaseHTTPRequestHandler):
-    """Keeps what it was sent."""
+    """Records the requests that it receives."""
 
     protocol_version = "HTTP/1.1"
 
@@ -133,7 +133,7 @@ both = pytest.mark.parametrize("make", [asgi, wsgi])
 
 
 @both
-def test_what_writes_goes_to_the_primary(make, primary):
+def test_writing_requests_are_forwarded_to_the_primary(make, primary):
     litefs = litefs_of(forward={"n1": primary.url})
     headers = {"cookie": "litefs_position=z; a=1", "content-type": "text/x", "connection": "close"}
     answer = make(litefs)("POST", "/e/a%20b?q=1&r=%2F", content=b"x" * 200_000, headers=headers)
@@ -157,14 +157,14 @@ def test_what_writes_goes_to_the_primary(make, primary):
 
 
 @both
-def test_without_a_body(make, primary):
+def test_a_request_without_a_body_is_forwarded(make, primary):
     ask = make(litefs_of(forward={"n1": primary.url}))
     assert ask("DELETE", "/x").status_code == 201
     assert primary.got[0][3] == b""
 
 
 @both
-def test_what_reads_and_what_the_primary_gets_is_served_here(make, primary):
+def test_reads_and_requests_on_the_primary_are_served_locally(make, primary):
     litefs = litefs_of(forward={"n1": primary.url}, local_paths=["/here"])
     ask = make(litefs)
     assert "here" in ask("GET", "/x").text
@@ -175,7 +175,7 @@ def test_what_reads_and_what_the_primary_gets_is_served_here(make, primary):
 
 
 @both
-def test_at_most_one_hop(make, primary):
+def test_a_request_is_forwarded_at_most_once(make, primary):
     ask = make(litefs_of(forward={"n1": primary.url}))
     for method, path in (("POST", "/x"), ("GET", "/writes")):
         answer = ask(method, path, headers={"Litefs-Forwarded-By": "n3"})
@@ -184,7 +184,7 @@ def test_at_most_one_hop(make, primary):
 
 
 @both
-def test_what_turns_out_to_write(make, primary):
+def test_a_get_that_writes_is_forwarded(make, primary):
     ask = make(litefs_of(forward={"n1": primary.url}))
     assert ask("GET", "/writes").status_code == 201
     assert [got[:2] for got in primary.got] == [("GET", "/writes")]
@@ -194,7 +194,7 @@ def test_what_turns_out_to_write(make, primary):
 
 
 @both
-def test_paths_that_write(make, primary):
+def test_requests_on_write_paths_are_forwarded(make, primary):
     ask = make(litefs_of(forward={"n1": primary.url}, write_paths=["/login"]))
     assert ask("GET", "/login/x").status_code == 201
     assert ask("HEAD", "/login/x").status_code == 201
@@ -210,7 +210,7 @@ def test_paths_that_write(make, primary):
         ({"forward": {"n3": "http://127.0.0.1:9"}}, 503),
     ],
 )
-def test_refused(make, settings, code):
+def test_a_replica_refuses_writing_requests(make, settings, code):
     ask = make(litefs_of(**settings))
     answer = ask("POST", "/x")
     assert (answer.status_code, answer.headers["litefs-primary"]) == (code, "n1")
@@ -219,7 +219,7 @@ def test_refused(make, settings, code):
 
 
 @both
-def test_without_a_setting_the_application_finds_out(make):
+def test_without_forwarding_settings_the_application_runs(make):
     ask = make(litefs_of())
     assert "here" in ask("POST", "/x").text
     answer = ask("POST", "/writes")
@@ -227,7 +227,7 @@ def test_without_a_setting_the_application_finds_out(make):
 
 
 @both
-def test_a_primary_that_is_not_there(make):
+def test_an_unreachable_primary_gives_503(make):
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{free.getsockname()[1]}"
@@ -237,8 +237,8 @@ def test_a_primary_that_is_not_there(make):
 
 @both
 @pytest.mark.parametrize("path", ["/silent", "/broken"])
-def test_a_primary_that_may_have_done_it(make, primary, path):
-    """No 502, no Retry-After: nobody is to send it again by himself."""
+def test_a_primary_that_does_not_answer_gives_504(make, primary, path):
+    """Neither 502 nor Retry-After, so that nothing retries it automatically."""
     ask = make(litefs_of(forward={"n1": primary.url}, forward_timeout=0.3))
     answer = ask("POST", path, content=b"x")
     assert (answer.status_code, answer.headers.get("retry-after")) == (504, None)
@@ -294,7 +294,7 @@ def test_bodies_are_streamed_both_ways():
     assert relayed[-1] == {"type": "http.response.body", "body": b""}
 
 
-def test_a_client_that_goes_away_in_the_middle(primary):
+def test_a_client_that_disconnects_during_its_upload(primary):
     messages = iter(
         [{"type": "http.request", "body": b"x", "more_body": True}, {"type": "http.disconnect"}]
     )
@@ -329,7 +329,7 @@ def test_an_answer_that_nobody_reads_is_closed(primary):
 
 
 def socket_of(litefs, path, extensions):
-    """What a client of a WebSocket is told, by an application that accepts all."""
+    """Returns what a WebSocket client receives if the application accepts every connection."""
     said = []
 
     async def app(scope, receive, send):
@@ -354,7 +354,7 @@ def test_a_websocket_that_writes_is_refused_on_a_replica():
     assert (start["type"], start["status"]) == ("websocket.http.response.start", 421)
     assert (b"litefs-primary", b"n1") in start["headers"]
     assert body == {"type": "websocket.http.response.body", "body": b"This node must not write.\n"}
-    # A server without that makes a 403 of it.
+    # A server without that extension sends 403.
     assert socket_of(litefs, "/edit/7", None) == [{"type": "websocket.close", "code": 1013}]
     # Others are served here.
     assert socket_of(litefs, "/news", answers) == [{"type": "websocket.accept"}]

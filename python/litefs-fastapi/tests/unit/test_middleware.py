@@ -1,4 +1,4 @@
-"""The middlewares against a mount that is played: cookies, 503, and bodies that nobody touches."""
+"""The middlewares on a fake mount: cookies, 503, and streamed bodies."""
 
 import asyncio
 import sqlite3
@@ -110,7 +110,7 @@ def signed(txid=9, key=SECRET, age=0.0, name="app.db"):
 
 
 @both
-def test_who_wrote_gets_a_position_and_waits_for_it(make, litefs):
+def test_a_write_sets_a_cookie_that_the_next_request_waits_for(make, litefs):
     ask = make(litefs)
     answer = ask("POST", "/write")
     assert answer.status_code == 200
@@ -124,7 +124,7 @@ def test_who_wrote_gets_a_position_and_waits_for_it(make, litefs):
 
 
 @both
-def test_what_is_late_is_served_and_what_is_down_is_not(make, litefs):
+def test_a_lagging_node_serves_and_a_dead_node_does_not(make, litefs):
     ask = make(litefs)
     litefs.mount.error = WaitTimeout("late")
     assert ask("GET", "/read", signed()).status_code == 200
@@ -151,14 +151,14 @@ def test_cookies_that_are_not_ours_are_ignored(make, litefs, value):
 
 
 @both
-def test_a_primary_waits_for_nothing(make, litefs):
-    """What is not there was lost with the primary before."""
+def test_the_primary_does_not_wait_for_a_position(make, litefs):
+    """A position that the primary lacks was lost with the previous primary."""
     litefs.mount.leads = True
     assert make(litefs)("GET", "/read", signed()).status_code == 200
     assert litefs.mount.waited == []
 
 
-def test_plain_sqlite_costs_no_thread(monkeypatch):
+def test_plain_sqlite_starts_no_thread(monkeypatch):
     litefs = Litefs(enabled=False)
     litefs.__dict__["mount"] = PlayedMount()
 
@@ -180,19 +180,19 @@ def test_plain_sqlite_costs_no_thread(monkeypatch):
     assert said == [{"type": "http.response.start", "status": 200}]
 
 
-def test_without_a_secret():
+def test_a_missing_secret_is_an_error():
     with pytest.raises(SettingsError, match="secret"):
         LitefsMiddleware(None, Litefs())
     LitefsMiddleware(None, Litefs(read_your_writes=False))
-    # With the application, and not with its first request.
+    # It fails when the application is built, not at its first request.
     with pytest.raises(SettingsError, match="LITEFS_SECRET"):
         Litefs().install(FastAPI())
     Litefs(dev=True).install(FastAPI())
 
 
 @both
-def test_a_request_that_reads_first_and_writes_then(make, litefs, tmp_path):
-    """Another one is faster each time; with the write lock from the beginning it waits instead."""
+def test_a_get_that_reads_and_then_writes_is_retried(make, litefs, tmp_path):
+    """Another writer is faster each time. The retry takes the write lock from the start, so it waits instead."""
     plain = Litefs(enabled=False, folder=tmp_path)
     engine = plain.create_engine("app.db")
     with engine.begin() as connection:

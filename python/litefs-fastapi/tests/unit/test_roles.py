@@ -33,7 +33,7 @@ def test_a_replica_reads_without_the_lock_and_does_not_write(engine, litefs_moun
     other.close()
 
 
-def test_it_follows_the_role(engine, litefs_mount):
+def test_a_connection_follows_role_changes(engine, litefs_mount):
     for _ in range(2):
         litefs_mount.marker.write_text("n2\n")
         with pytest.raises(NotPrimaryError), engine.begin() as connection:
@@ -45,14 +45,14 @@ def test_it_follows_the_role(engine, litefs_mount):
         assert connection.execute(COUNT).scalar() == 2
 
 
-def test_a_lock_that_is_asked_for_is_refused(engine, litefs_mount):
+def test_an_explicit_write_lock_is_refused_on_a_replica(engine, litefs_mount):
     litefs_mount.marker.write_text("n2\n")
     immediate = engine.execution_options(litefs_begin="IMMEDIATE")
     with pytest.raises(NotPrimaryError), immediate.connect() as connection:
         connection.execute(COUNT)
 
 
-def test_it_can_be_switched_off(litefs_mount):
+def test_query_only_can_be_disabled(litefs_mount):
     engine = create_engine(litefs_mount, "app.db", query_only=False)
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE t(a)"))

@@ -57,14 +57,14 @@ def test_an_idle_transaction_that_only_read_blocks_nobody(engine, other, may_be_
         assert not can_write(other)
         may_be_idle.set()
         wait_for(lambda: can_write(other), 5, "the write lock is free")
-        # It sees what it saw.
+        # It keeps its snapshot.
         assert one(connection, "SELECT n FROM t WHERE id = 2") == 0
         with pytest.raises(SerializationFailure, match="Run it again"):
             connection.execute(text("UPDATE t SET n = n + 10 WHERE id = 2"))
     assert other.execute("SELECT n FROM t WHERE id = 2").fetchone() == (1,)
 
 
-def test_one_that_wrote_keeps_the_lock(engine, other):
+def test_a_transaction_that_wrote_keeps_the_lock(engine, other):
     with engine.connect() as connection:
         connection.execute(text("UPDATE t SET n = 5 WHERE id = 1"))
         one(connection, "SELECT count(*) FROM t")
@@ -74,7 +74,7 @@ def test_one_that_wrote_keeps_the_lock(engine, other):
     assert other.execute("SELECT n FROM t WHERE id = 1").fetchone() == (0,)
 
 
-def test_so_does_one_that_asked_for_it(engine, other):
+def test_an_explicit_immediate_transaction_keeps_the_lock(engine, other):
     firm = engine.execution_options(litefs_begin="IMMEDIATE")
     with firm.connect() as connection:
         one(connection, "SELECT count(*) FROM t")
@@ -82,7 +82,7 @@ def test_so_does_one_that_asked_for_it(engine, other):
         assert not can_write(other)
 
 
-def test_who_looks_whether_a_table_is_there_has_the_lock(engine, other):
+def test_schema_inspection_keeps_the_lock(engine, other):
     """`create_all` on several nodes at once: the second finds what the first made."""
     with engine.connect() as connection:
         assert not inspect(connection).has_table("new")
@@ -113,7 +113,7 @@ def test_reading_first_and_writing_then(engine, other):
         one(connection, "SELECT n FROM t WHERE id = 2")
         assert can_write(other)
         for _ in range(2):
-            # To try it again in the same transaction does not help.
+            # Retrying in the same transaction does not help.
             with pytest.raises(SerializationFailure):
                 connection.execute(text("UPDATE t SET n = 1 WHERE id = 2"))
     assert other.execute("SELECT n FROM t WHERE id = 2").fetchone() == (2,)
@@ -121,8 +121,8 @@ def test_reading_first_and_writing_then(engine, other):
 
 @pytest.mark.parametrize("mode", [None, True], ids=["writes", "reads"])
 @pytest.mark.usefixtures("may_be_idle")
-def test_counting_in_many_threads(litefs, other, mode):
-    """Nothing is lost: what returned is counted."""
+def test_concurrent_increments_are_not_lost(litefs, other, mode):
+    """Every increment that returned is counted."""
     # A thread that waits for longer than the busy timeout begins without the lock, and may then be refused.
     engine = litefs.create_engine("app.db", busy_timeout=120)
     done, refused = [], []
@@ -168,7 +168,7 @@ def test_autocommit(litefs, engine, other):
             connection.execute(text("VACUUM"))
             assert connection.execute(text("PRAGMA wal_checkpoint(TRUNCATE)")).first()[0] == 0
     assert other.execute("SELECT count(*) FROM t WHERE n = 9").fetchone() == (2,)
-    # The connection is as before for the next one.
+    # The next user gets the connection in its original state.
     with engine.connect() as connection:
         connection.execute(text("DELETE FROM t"))
     assert other.execute("SELECT count(*) FROM t").fetchone() == (4,)
@@ -176,15 +176,15 @@ def test_autocommit(litefs, engine, other):
 
 
 def test_nobody_waits_for_a_daemon_that_hangs(engine, monkeypatch):
-    """While it is asked to give the lock back."""
-    monkeypatch.setattr("litefs_fastapi.transaction._LET_GO", 0.01)
+    """Simulate a release of the lock that hangs."""
+    monkeypatch.setattr("litefs_fastapi.transaction._RELEASE_TIMEOUT", 0.01)
     with engine.connect() as connection:
         one(connection, "SELECT count(*) FROM t")
         with connection.info["litefs_transaction"]._turn, pytest.raises(NodeDown):
             one(connection, "SELECT count(*) FROM t")
 
 
-def test_one_that_is_ended_by_hand(engine, other):
+def test_a_transaction_can_be_ended_with_sql(engine, other):
     with engine.connect() as connection:
         connection.execute(text("UPDATE t SET n = 5 WHERE id = 1"))
         connection.exec_driver_sql("COMMIT")
@@ -193,8 +193,8 @@ def test_one_that_is_ended_by_hand(engine, other):
     assert other.execute("SELECT n FROM t WHERE id = 1").fetchone() == (5,)
 
 
-def test_statements_at_once_on_one_connection(litefs, engine, other):
-    """By asyncio, and none of them waits for ever."""
+def test_concurrent_statements_on_one_connection(litefs, engine, other):
+    """Concurrent statements under asyncio do not deadlock."""
 
     async def work():
         awaited = litefs.create_async_engine("app.db")
@@ -210,7 +210,7 @@ def test_statements_at_once_on_one_connection(litefs, engine, other):
 
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
 def test_a_fork_while_a_transaction_is_idle(litefs, engine, other):
-    """To SQLite the child has the parent's write lock as well, so it reads without."""
+    """SQLite thinks that the child holds the parent's write lock too, so the child reads without it."""
     hasty = litefs.create_engine("app.db", busy_timeout=0.1)
     with hasty.connect() as connection:
         one(connection, "SELECT count(*) FROM t")
@@ -240,7 +240,7 @@ def family(engine):
 
 
 def widen(connection):
-    """Batch mode, which makes the table anew."""
+    """Uses batch mode, which recreates the table."""
     operations = Operations(MigrationContext.configure(connection))
     with operations.batch_alter_table("parent", recreate="always") as batch:
         batch.alter_column("name", type_=String(50), existing_type=String(10))
@@ -264,7 +264,7 @@ def test_batch_mode_deletes_no_rows_of_other_tables(family, other):
         assert one(connection, "PRAGMA foreign_keys") == 1
 
 
-def test_who_has_no_foreign_keys_keeps_it_so(litefs, family):
+def test_disabled_foreign_keys_stay_disabled(litefs, family):
     without = litefs.create_engine("app.db")
     event.listen(without, "connect", lambda raw, _: raw.execute("PRAGMA foreign_keys = OFF"))
     for _ in range(2):
@@ -274,7 +274,7 @@ def test_who_has_no_foreign_keys_keeps_it_so(litefs, family):
     without.dispose()
 
 
-def test_tables_are_dropped_all_the_same(family):
+def test_an_ordinary_drop_table_is_allowed(family):
     with family.begin() as connection:
         connection.execute(text('DROP TABLE "child"'))
         connection.execute(text("DROP TABLE IF EXISTS parent"))

@@ -1,11 +1,11 @@
 """SQLite on more than one machine, from Python.
 
     with litefs_py.connect("/litefs/app.db") as connection:
-        connection.execute("INSERT INTO notes(text) VALUES (?)", ["kept by a majority"])
+        connection.execute("INSERT INTO notes(text) VALUES (?)", ["stored by a quorum"])
 
-`connect` and `run_in_transaction` for SQL, `Client` and `AsyncClient` for the nodes' HTTP API, `Mount` for
-positions and waits, `litefs_py.node.Node` to run the daemon, `litefs_py.settings` for its configuration,
-`litefs_py.testing` for pytest.
+Use `connect` and `run_in_transaction` for SQL, `Client` and `AsyncClient` for the HTTP API, and `Mount` for positions.
+`litefs_py.node.Node` runs the daemon, and `litefs_py.settings` handles its configuration. `litefs_py.testing` is a
+pytest plugin, and `litefs_py.framework` is for authors of framework adapters.
 """
 
 from __future__ import annotations
@@ -77,8 +77,8 @@ __all__ = [
     "run_in_transaction",
 ]
 
-# What needs httpx and pydantic is loaded when it is asked for: they take most of the import's time.
-_LATER = {
+# These names are imported on first use, because httpx and pydantic take most of the import time.
+_LAZY_IMPORTS = {
     "AsyncClient": "litefs_py.adapters.http.async_client",
     "Client": "litefs_py.adapters.http.client",
     "Connection": "litefs_py.adapters.connection",
@@ -91,11 +91,11 @@ _LATER = {
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _LATER:
+    if name not in _LAZY_IMPORTS:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module
 
-    return getattr(import_module(_LATER[name]), name)
+    return getattr(import_module(_LAZY_IMPORTS[name]), name)
 
 
 def __dir__() -> list[str]:

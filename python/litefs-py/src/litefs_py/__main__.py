@@ -1,4 +1,4 @@
-"""`python -m litefs_py`: the program itself, in this process's place."""
+"""`python -m litefs_py` replaces this process with the `litefs-py` program."""
 
 import os
 import sys

@@ -1,4 +1,4 @@
-"""The daemon's configuration as models, to read, check and write."""
+"""Reads, checks and writes the daemon's configuration file."""
 
 from litefs_py.adapters.config.files import check, load, parse, render, save
 from litefs_py.adapters.config.models import Config

@@ -1,4 +1,4 @@
-"""A pytest plugin: real clusters for tests, on this machine. Installed with `litefs-py`; nothing to load.
+"""A pytest plugin that starts real clusters on this machine. pytest loads it once `litefs-py` is installed.
 
     def test_survives(litefs_cluster):
         with litefs_cluster.leader().connect("app.db") as connection:
@@ -6,10 +6,10 @@
         litefs_cluster.kill(litefs_cluster.leader())
         …
 
-`litefs_cluster` (`litefs_py.cluster.Cluster`) has three nodes, which all tests of a session share; each test gets
-it whole again, and makes databases of its own (`litefs_database` is a name for one). `litefs_node` is the leader of
-a cluster of one. `litefs_primary_cluster` has three nodes with LiteFS as the engine, where only the primary writes. Without
-FUSE, or without a program, such tests are skipped, with the reason.
+`litefs_cluster` (`litefs_py.cluster.Cluster`) has three nodes, which all tests of a session share. It is healed
+before each test, and each test should use its own database (`litefs_database` provides a name). `litefs_node` is the
+leader of a single-node cluster. `litefs_primary_cluster` has three nodes with LiteFS as the engine, where only the
+primary writes. Without FUSE or the program, these tests are skipped with the reason.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ Engine = Literal["embedded", "litefs"]
 
 
 def why_not(engine: Engine = "embedded") -> str | None:
-    """Why there can be no cluster here; none if there can."""
+    """Returns why no cluster can run on this machine, or None if one can."""
     from litefs_py.adapters.binary import find_litefs, find_program
     from litefs_py.domain.errors import BinaryNotFound
 
@@ -61,13 +61,13 @@ def _start(folder: Path, nodes: int, engine: Engine = "embedded") -> Iterator[Cl
 
 @pytest.fixture(scope="session")
 def litefs_shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """The cluster behind `litefs_cluster`; for fixtures of a longer life, which leave it whole."""
+    """The cluster behind `litefs_cluster`, for fixtures with a wider scope. They must leave it healthy."""
     yield from _start(tmp_path_factory.mktemp("litefs") / "three", 3)
 
 
 @pytest.fixture
 def litefs_cluster(litefs_shared_cluster: Cluster) -> Iterator[Cluster]:
-    """Three nodes, all of them well, before each test and after it."""
+    """Three nodes, which are healed before and after each test."""
     litefs_shared_cluster.heal()
     yield litefs_shared_cluster
     litefs_shared_cluster.heal()
@@ -95,13 +95,13 @@ def litefs_shared_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clu
 
 @pytest.fixture
 def litefs_node(litefs_shared_node: Cluster) -> ClusterNode:
-    """The one node of a cluster of one: quick to start, and enough where nothing fails."""
+    """The node of a single-node cluster. It starts quickly, and suffices for tests without failures."""
     litefs_shared_node.heal()
     return litefs_shared_node.leader()
 
 
 @pytest.fixture
 def litefs_database(request: pytest.FixtureRequest) -> str:
-    """A name of this test's own, so that tests of one cluster do not meet."""
+    """A database name that is unique to this test, so that tests can share a cluster."""
     digest = hashlib.sha256(request.node.nodeid.encode()).hexdigest()[:8]
     return re.sub(r"[^A-Za-z0-9_-]+", "-", request.node.name)[:80] + f"-{digest}.db"

@@ -17,7 +17,7 @@ def write(node, name, *statements):
     return token
 
 
-def test_answers(litefs_cluster, litefs_database):
+def test_answers_are_parsed(litefs_cluster, litefs_database):
     leader, follower = litefs_cluster.leader(), litefs_cluster.followers()[0]
     token = write(follower, litefs_database, "CREATE TABLE t(a)", "INSERT INTO t VALUES (1)")
     status = follower.client.status()
@@ -42,12 +42,12 @@ def test_switchover(litefs_cluster):
     assert litefs_cluster.leader() is follower
     with pytest.raises(Refused):
         follower.client.switchover(follower.name)
-    # Over TCP it takes a token, which these nodes have none of.
+    # Over TCP it needs a token, and these nodes have none.
     with Client(follower.api) as client, pytest.raises(NotAllowed):
         client.switchover()
 
 
-def test_another_endpoint_stands_in(litefs_cluster):
+def test_the_client_fails_over_to_another_endpoint(litefs_cluster):
     leader, other = litefs_cluster.leader(), litefs_cluster.followers()[0]
     with Client([leader.api, other.api], timeout=3) as client:
         assert client.status().name == leader.name
@@ -66,7 +66,7 @@ def test_another_endpoint_stands_in(litefs_cluster):
             client.node_status()
 
 
-def test_without_a_majority(litefs_cluster, litefs_database):
+def test_writes_fail_without_a_quorum(litefs_cluster, litefs_database):
     alone = litefs_cluster.leader()
     token = write(alone, litefs_database, "CREATE TABLE t(a)")
     for node in litefs_cluster.followers():
@@ -81,7 +81,7 @@ def test_without_a_majority(litefs_cluster, litefs_database):
         alone.mount.wait({litefs_database: token[litefs_database] + 1}, 0.2)
 
 
-def test_async(litefs_cluster, litefs_database):
+def test_the_async_client_works_on_a_cluster(litefs_cluster, litefs_database):
     leader, follower = litefs_cluster.leader(), litefs_cluster.followers()[0]
     token = write(leader, litefs_database, "CREATE TABLE t(a)")
 
@@ -102,7 +102,7 @@ def test_async(litefs_cluster, litefs_database):
     asyncio.run(ask())
 
 
-def test_events_go_on_at_another_node(litefs_cluster, litefs_database):
+def test_events_resume_at_another_node(litefs_cluster, litefs_database):
     leader, other = litefs_cluster.leader(), litefs_cluster.followers()[0]
     first = write(leader, litefs_database, "CREATE TABLE t(a)")[litefs_database]
 

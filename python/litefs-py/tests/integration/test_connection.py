@@ -17,7 +17,7 @@ def one(connection, statement):
 
 
 def isolate(cluster, alone):
-    """The leader last, or this one would lead for a moment."""
+    """Kill the leader last, or this node would briefly become the leader."""
     for node in sorted(cluster.nodes, key=lambda node: node.check("primary")):
         if node is not alone:
             cluster.kill(node)
@@ -46,7 +46,7 @@ def test_every_node_writes_and_all_read(litefs_cluster, table):
         connection.close()
 
 
-def test_it_is_opened_anew_after_a_restart(litefs_cluster, table):
+def test_a_connection_is_reopened_after_a_restart(litefs_cluster, table):
     node = litefs_cluster.followers()[0]
     connection = node.connect(table, busy_timeout=1)
     assert one(connection, "SELECT count(*) FROM t") == 0
@@ -80,7 +80,7 @@ def test_a_transaction_ends_with_the_daemon(litefs_cluster, table):
     connection.close()
 
 
-def test_without_a_majority_writers_are_told_and_readers_go_on(litefs_cluster, table):
+def test_without_a_quorum_writes_fail_and_reads_continue(litefs_cluster, table):
     alone = litefs_cluster.followers()[0]
     connection = alone.connect(table, busy_timeout=0.5)
     isolate(litefs_cluster, alone)
@@ -97,7 +97,7 @@ def test_without_a_majority_writers_are_told_and_readers_go_on(litefs_cluster, t
     connection.close()
 
 
-def test_a_busy_database_is_only_busy(litefs_cluster, table):
+def test_a_locked_database_raises_the_plain_sqlite_error(litefs_cluster, table):
     one_node, other_node = litefs_cluster.nodes[:2]
     holder, waiter = one_node.connect(table), other_node.connect(table, busy_timeout=0.3)
     holder.begin()
@@ -111,7 +111,7 @@ def test_a_busy_database_is_only_busy(litefs_cluster, table):
 
 
 def test_increments_through_failovers(litefs_cluster, table):
-    """Each that returned is there once: nothing lost, nothing done twice."""
+    """Each increment that returned is applied exactly once."""
     with litefs_cluster.leader().connect(table) as connection:
         connection.execute("INSERT INTO t VALUES (1, '0')")
     connection.close()
@@ -162,7 +162,7 @@ def insert_in_child(mount, name, number):
     connection.close()
 
 
-def test_forks(litefs_cluster, table):
+def test_forked_children_use_their_own_connections(litefs_cluster, table):
     """Children that inherit a connection and a client each use their own."""
     node = litefs_cluster.followers()[0]
     node.mount.client.barrier(5)
@@ -186,7 +186,7 @@ def test_forks(litefs_cluster, table):
 
 @pytest.fixture
 def hasty(tmp_path):
-    """A cluster whose commits do not wait for long."""
+    """A cluster with a short commit timeout."""
     if reason := why_not():
         pytest.skip(reason)
     with Cluster(tmp_path / "hasty", settings={"write": {"commit_timeout": "2s"}}) as cluster:
@@ -194,7 +194,7 @@ def hasty(tmp_path):
         cluster.heal()
 
 
-def test_an_outcome_that_is_open_is_said_to_be(hasty, litefs_database):
+def test_an_unknown_commit_outcome_is_reported(hasty, litefs_database):
     leader = hasty.leader()
     connection = leader.connect(litefs_database)
     with connection:
@@ -217,7 +217,7 @@ def test_an_outcome_that_is_open_is_said_to_be(hasty, litefs_database):
     leader.client.barrier(10)
     assert one(connection, "SELECT count(*) FROM t") == (1 if outcome == "committed" else 0)
 
-    # Or the daemon is gone, and cannot tell.
+    # The outcome is also unknown if the daemon is gone.
     connection.execute("INSERT INTO t VALUES (2)")
     victims = hasty.followers()
     for node in victims:

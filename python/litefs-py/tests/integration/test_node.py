@@ -1,4 +1,4 @@
-"""The daemon, run and supervised from Python; its configuration held against the daemon's own."""
+"""Supervising the daemon from Python, and comparing the configuration models with its schema."""
 
 import json
 import logging
@@ -47,7 +47,7 @@ def config(tmp_path):
     return path
 
 
-def test_models_are_the_daemons_own():
+def test_the_models_match_the_daemons_schema():
     said = subprocess.run([find_program(), "config", "schema"], capture_output=True, check=True)
     scope = {"__name__": "tool", "__file__": str(TOOLS / "settings.py")}
     exec((TOOLS / "settings.py").read_text(), scope)
@@ -62,7 +62,7 @@ def test_the_daemon_checks_more_than_types(config):
         settings.check(wrong)
 
 
-def test_it_runs_and_is_started_again(config, caplog):
+def test_the_daemon_is_restarted_when_it_dies(config, caplog):
     caplog.set_level(logging.INFO)
     with Node(config) as node:
         connection = connect(node.mount.file("app.db"), mount=node.mount)
@@ -80,7 +80,7 @@ def test_it_runs_and_is_started_again(config, caplog):
     assert not os.path.ismount(node.mount.path)
 
 
-def test_it_ends_with_its_parent(config, tmp_path):
+def test_the_daemon_ends_with_its_parent(config, tmp_path):
     program = (
         "import sys, time; from litefs_py.node import Node\n"
         f"node = Node({str(config)!r}).start(); print(node.pid, flush=True); time.sleep(60)"
@@ -92,7 +92,7 @@ def test_it_ends_with_its_parent(config, tmp_path):
     assert not os.path.ismount(tmp_path / "mount")
 
 
-def test_a_start_that_cannot_be(config, tmp_path):
+def test_a_failed_start_raises(config, tmp_path):
     text = config.read_text()
     config.write_text(text.replace("cluster: app", "cluster: NOT A NAME"))
     with pytest.raises(LitefsError, match="ended with 78"):

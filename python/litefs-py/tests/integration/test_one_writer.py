@@ -1,4 +1,4 @@
-"""`connect` with LiteFS as the engine, a real one: only the primary writes."""
+"""`connect` on real LiteFS, where only the primary writes."""
 
 import os
 import sqlite3
@@ -12,7 +12,7 @@ from litefs_py import NotPrimaryError
 from litefs_py.cluster import wait_for
 from litefs_py.testing import why_not
 
-# Python 3.10 tells no code of SQLite's: there a write that was refused may be any `disk I/O error`.
+# Python 3.10 provides no SQLite error code, so a refused write looks like any other `disk I/O error`.
 CODES = sys.version_info >= (3, 11)
 
 
@@ -34,7 +34,7 @@ def table(cluster, litefs_database):
 
 
 def switch_over(cluster):
-    """Returns the node that was primary, and the one that is."""
+    """Returns the previous primary and the new one."""
     before = cluster.leader()
     attached = [node for node in cluster.nodes if node is not before and node.mount.is_replica()]
     before.client.switchover(attached[0].name)
@@ -43,7 +43,7 @@ def switch_over(cluster):
     return before, attached[0]
 
 
-def test_roles(cluster, litefs_cluster):
+def test_the_mount_reports_each_nodes_role(cluster, litefs_cluster):
     leader = cluster.leader()
     for node in cluster.nodes:
         assert node.mount.has_one_writer()
@@ -92,7 +92,7 @@ def test_without_query_only_wal_refuses_at_commit(cluster, table):
 
 
 @pytest.mark.parametrize("query_only", [True, False])
-def test_a_rollback_journal(cluster, litefs_database, query_only):
+def test_a_replica_refuses_writes_with_a_rollback_journal(cluster, litefs_database, query_only):
     leader, replica = cluster.leader(), cluster.followers()[0]
     with closing(sqlite3.connect(leader.mount.file(litefs_database))) as plain:
         plain.execute("PRAGMA journal_mode = delete")
@@ -105,7 +105,7 @@ def test_a_rollback_journal(cluster, litefs_database, query_only):
         assert caught.value.primary == leader.name
 
 
-def test_a_database_that_is_not_there(cluster, litefs_database):
+def test_a_replica_does_not_create_a_database(cluster, litefs_database):
     replica = cluster.followers()[0]
     with pytest.raises(NotPrimaryError):
         replica.connect(litefs_database)
@@ -171,7 +171,7 @@ def test_writers_on_every_node_through_switchovers(cluster, table):
     assert refused
 
 
-def test_a_node_for_development(tmp_path):
+def test_dev_starts_a_development_node(tmp_path):
     """`dev` with this engine; it ends with the process that started it."""
     if reason := why_not("litefs"):
         pytest.skip(reason)

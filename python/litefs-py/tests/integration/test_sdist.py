@@ -1,4 +1,4 @@
-"""The sdist has all that it takes to build the wheel of it."""
+"""The sdist contains everything that building the wheel needs."""
 
 import os
 import shutil
@@ -15,7 +15,7 @@ REPOSITORY = PACKAGE.parents[1]
 
 @pytest.fixture(scope="module")
 def sdist(tmp_path_factory):
-    """The file."""
+    """The sdist's file."""
     folder = tmp_path_factory.mktemp("sdist")
     command = [sys.executable, "-m", "hatchling", "build", "-t", "sdist", "-d", folder]
     subprocess.run(command, cwd=PACKAGE, check=True, capture_output=True)
@@ -25,13 +25,13 @@ def sdist(tmp_path_factory):
 
 @pytest.fixture
 def unpacked(sdist, tmp_path):
-    """Its folder, away from the repository."""
+    """The unpacked sdist, outside the repository."""
     subprocess.run(["tar", "-xf", sdist, "-C", tmp_path], check=True)
     (folder,) = tmp_path.iterdir()
     return folder
 
 
-def test_it_has_the_sources(unpacked):
+def test_the_sdist_has_the_rust_sources(unpacked):
     listed = subprocess.run(
         ["git", "ls-files", "-z", "--", "src", "native", "stand-in", "Cargo.toml", "Cargo.lock"],
         cwd=REPOSITORY,
@@ -46,10 +46,11 @@ def test_it_has_the_sources(unpacked):
         assert (unpacked / name).exists()
 
 
-def test_cargo_has_what_it_needs(unpacked):
+def test_cargo_resolves_all_dependencies_in_the_sdist(unpacked):
     if shutil.which("cargo") is None:
         pytest.skip("no cargo")
-    # Every package of the lock file, those in folders too; without the network: cargo has them from the build.
+    # Resolves every package of the lock file, including path dependencies. cargo has them from the build, so it works
+    # offline.
     done = subprocess.run(
         ["cargo", "metadata", "--locked", "--offline", "--format-version", "1"],
         cwd=unpacked / "rust",
@@ -68,7 +69,7 @@ def test_a_wheel_is_built_of_it(sdist, tmp_path):
         pytest.skip("no cargo")
     environment = {key: value for key, value in os.environ.items() if key != "LITEFS_PY_BINARY"}
     environment["LITEFS_PY_PROFILE"] = "dev"
-    # Kept, so that the dependencies are compiled once; the program of the repository is left alone.
+    # This directory is reused, so that dependencies compile only once. The repository's own program is not touched.
     environment["CARGO_TARGET_DIR"] = str(REPOSITORY / "target/sdist")
     command = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--no-build-isolation"]
     command += ["--wheel-dir", tmp_path / "wheels", sdist]

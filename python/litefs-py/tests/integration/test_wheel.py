@@ -49,7 +49,7 @@ def program(request):
 
 @pytest.fixture
 def wheel(program, tmp_path):
-    """Its wheel."""
+    """The wheel with that program."""
     environment = {**os.environ, "LITEFS_PY_BINARY": str(program)}
     command = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", tmp_path / "dist"]
     done = subprocess.run(command, cwd=PACKAGE, env=environment, capture_output=True, text=True)
@@ -69,7 +69,7 @@ def fresh(wheel, tmp_path):
 
 
 def own_environment():
-    """Without what names another program."""
+    """Remove the variables that point to another program."""
     return {key: value for key, value in os.environ.items() if key != "LITEFS_PY"}
 
 
@@ -96,7 +96,7 @@ def test_the_wheel(wheel, program, fresh, tmp_path):
 
 
 def wants_libraries(program):
-    """By the system's own tools, and not by what names the wheel."""
+    """Checks with the system's tools, independently of the code that tags the wheel."""
     if shutil.which("readelf") is None:
         pytest.skip("no readelf (binutils)")
     said = subprocess.run(["readelf", "-lWd", program], capture_output=True, text=True, check=True)
@@ -163,7 +163,7 @@ def test_the_program_of_aarch64_runs(tmp_path):
 STUBS = {
     "id": "echo 0",
     "sleep": "true",
-    # Twice another one has the lock; then it is installed.
+    # Another process holds the lock twice, and then the installation succeeds.
     "apt-get": """
 [ "$1" = install ] || exit 0
 echo x >>"$STUBS/tries"
@@ -173,8 +173,8 @@ printf '#!/bin/sh\\n' >"$STUBS/musl-gcc"; chmod +x "$STUBS/musl-gcc"
 }
 
 
-def test_another_apt_is_waited_for(tmp_path):
-    """Else the wheel would have a program that wants a new glibc."""
+def test_installation_waits_for_the_apt_lock(tmp_path):
+    """Otherwise the wheel's program would need a recent glibc."""
     for name, script in STUBS.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
         (tmp_path / name).chmod(0o755)

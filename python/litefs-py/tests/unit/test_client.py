@@ -1,4 +1,4 @@
-"""Both clients against a node that is played here, on loopback."""
+"""Both clients against a fake node on loopback."""
 
 import asyncio
 import http.server
@@ -85,7 +85,7 @@ WRITER = {"node": "n2", "pid": 1234, "program": "python3", "held_ms": 5300}
         ((404, {"error": "no"}), ""),
     ],
 )  # fmt: skip
-def test_who_keeps_a_database_locked(play, tmp_path, answer, said):
+def test_the_locked_error_names_the_lock_holder(play, tmp_path, answer, said):
     node = play(cluster=(200, STATUS), databases=answer)
     mount, error = Mount(tmp_path, node.url), sqlite3.OperationalError("database is locked")
     assert mount.explain(error, "app.db", mount.device(), time.time(), False) is None
@@ -117,7 +117,7 @@ DOWN = "http://127.0.0.1:1"
 
 
 @both
-def test_answers(make, play):
+def test_answers_are_parsed(make, play):
     position = "000000000000001f/00000000000000aa"
     node = play(
         cluster=(200, STATUS),
@@ -162,7 +162,7 @@ def test_no_cookie_is_kept(make, play):
 
 
 @both
-def test_fail_over(make, play):
+def test_the_client_fails_over_to_another_endpoint(make, play):
     well = play(cluster=(200, STATUS), switchover=(200, {"state": "done", "leader": "n1"}))
     with make([DOWN, well.url]) as client:
         assert client.status().name == "n1"
@@ -188,7 +188,7 @@ def test_fail_over(make, play):
         (500, errors.ApiError),
     ],
 )
-def test_errors(make, play, code, kind):
+def test_http_errors_become_exceptions(make, play, code, kind):
     node = play(cluster=(code, {"error": "because"}), databases=(code, b"<html>"))
     with make(node.url) as client:
         with pytest.raises(kind, match="because") as caught:
@@ -211,7 +211,7 @@ def test_a_barrier_says_why_it_failed(make, play):
 
 @both
 @pytest.mark.parametrize("body", [b"", b"[]", b"{", b'{"cluster": 1}', b"\xff"])
-def test_answers_of_another_kind(make, play, body):
+def test_malformed_answers_raise(make, play, body):
     node = play(cluster=(200, body), databases=(200, b'[{"position": "x"}]'))
     with make(node.url) as client:
         with pytest.raises(errors.ApiError):
@@ -221,12 +221,12 @@ def test_answers_of_another_kind(make, play, body):
 
 
 @pytest.mark.parametrize("url", ["", "localhost:8008", "ftp://x", "unix:run/x", "http://"])
-def test_what_is_no_endpoint(url):
+def test_invalid_endpoints_are_refused(url):
     with pytest.raises(errors.SettingsError, match="endpoint"):
         Client(url)
 
 
-def test_the_token_of_a_file(play, tmp_path):
+def test_the_token_is_read_from_a_file(play, tmp_path):
     (tmp_path / "token").write_text("secret\n")
     node = play(cluster=(200, STATUS))
     with Client(node.url, token_file=tmp_path / "token") as client:
@@ -244,7 +244,7 @@ def test_both_clients_have_the_same_methods():
     assert methods(Client) == methods(AsyncClient)
 
 
-def test_the_async_client_is_made_of_the_other():
+def test_the_generated_async_client_is_up_to_date():
     tools = Path(__file__).parents[3] / "tools"
     scope = {"__name__": "tool", "__file__": str(tools / "async_client.py")}
     exec((tools / "async_client.py").read_text(), scope)
@@ -252,7 +252,7 @@ def test_the_async_client_is_made_of_the_other():
     assert made == (scope["HTTP"] / "async_client.py").read_text()
 
 
-def test_a_cancelled_question_leaves_no_connection(play):
+def test_a_cancelled_request_leaves_no_connection(play):
     node = play(cluster=(200, STATUS))
     node.silent.set()
 

@@ -29,7 +29,7 @@ def one(connection, statement):
     return connection.execute(statement).fetchone()[0]
 
 
-def test_settings(connection):
+def test_connections_get_the_standard_pragmas(connection):
     assert one(connection, "PRAGMA journal_mode") == "wal"
     assert one(connection, "PRAGMA foreign_keys") == 1
     assert one(connection, "PRAGMA synchronous") == 1
@@ -48,7 +48,7 @@ def test_a_write_begins_immediately(connection, path):
     other.close()
 
 
-def test_as_pep_249_has_it(connection):
+def test_cursors_follow_pep_249(connection):
     cursor = connection.cursor()
     assert cursor.executemany("INSERT INTO t VALUES (?)", [(1,), (2,), (3,)]).rowcount == 3
     assert cursor.execute("SELECT a FROM t ORDER BY a").fetchmany(2) == [(1,), (2,)]
@@ -62,7 +62,7 @@ def test_as_pep_249_has_it(connection):
     assert connection.execute("SELECT 1 AS x").fetchone()["x"] == 1
 
 
-def test_it_has_what_that_of_sqlite3_has(connection, path, tmp_path):
+def test_the_connection_has_the_methods_of_sqlite3(connection, path, tmp_path):
     missing = {name for name in dir(sqlite3.Connection) if name[0] != "_"} - set(dir(connection))
     # A database on a mount is not replaced by bytes; `isolation_level` says what `autocommit` does.
     assert missing <= {"deserialize", "autocommit"}
@@ -127,14 +127,14 @@ def test_a_deferred_transaction_that_writes(connection, path):
     other.close()
 
 
-def test_closed(connection):
+def test_a_closed_connection_raises(connection):
     connection.close()
     with pytest.raises(sqlite3.ProgrammingError, match="closed"):
         connection.execute("SELECT 1")
 
 
-def test_a_child_opens_its_own(connection):
-    """To use, or to close, the parent's could damage the database."""
+def test_a_forked_child_opens_its_own_connection(connection):
+    """Using or closing the parent's connection could corrupt the database."""
     connection.execute("INSERT INTO t VALUES (1)")
     before = connection._raw
     reading, writing = os.pipe()
@@ -152,7 +152,7 @@ def test_a_child_opens_its_own(connection):
     assert one(connection, "SELECT count(*) FROM t") == 1
 
 
-def test_no_descriptor_stays(path):
+def test_no_file_descriptor_leaks(path):
     def descriptors():
         gc.collect()
         return len(os.listdir("/proc/self/fd"))
@@ -165,7 +165,7 @@ def test_no_descriptor_stays(path):
     assert descriptors() == before
 
 
-def test_who_watches_is_told_what_was_written(connection):
+def test_writes_are_reported_to_watchers(connection):
     with writes.watching() as names:
         connection.execute("SELECT * FROM t").fetchall()
         assert not names
@@ -183,7 +183,7 @@ def test_who_watches_is_told_what_was_written(connection):
 @pytest.mark.parametrize(
     "name", ["{}/other/x.db", "../x.db", "sub/x.db", "sqlite:///x.db", "..", ":memory:"]
 )
-def test_a_database_elsewhere_is_refused(tmp_path, name):
+def test_a_database_outside_the_mount_is_refused(tmp_path, name):
     """No other node would have it."""
     mount = Mount(tmp_path / "mount")
     with pytest.raises(SettingsError, match="not a database on the mount"):
@@ -191,8 +191,8 @@ def test_a_database_elsewhere_is_refused(tmp_path, name):
     assert mount.name_of("app.db") == mount.name_of(mount.path / "app.db") == "app.db"
 
 
-def test_another_file_system_is_no_mount_of_a_node():
-    """/dev/shm, say, is mounted, and only here."""
+def test_another_file_system_is_not_taken_for_a_node():
+    """/dev/shm is a mount too, but it is not replicated."""
     if os.stat("/dev/shm").st_dev == os.stat("/dev").st_dev:
         pytest.skip("/dev/shm is no file system of its own")
     with pytest.raises(NodeDown, match="another file system"):
@@ -200,20 +200,20 @@ def test_another_file_system_is_no_mount_of_a_node():
     assert not os.path.exists("/dev/shm/litefs-py-test.db")
 
 
-def test_nothing_is_made_beneath_a_mount_that_is_not_there(tmp_path):
+def test_no_database_is_created_while_nothing_is_mounted(tmp_path):
     with pytest.raises(NodeDown, match="nothing is mounted"):
         connect(tmp_path / "app.db")
     assert not (tmp_path / "app.db").exists()
 
 
 @pytest.mark.parametrize("mode", ["", "IMMEDIATE; DROP TABLE t", "SOON"])
-def test_no_other_modes(connection, mode):
+def test_an_invalid_begin_mode_is_refused(connection, mode):
     with pytest.raises(ValueError, match="BEGIN"):
         connection.begin(mode)
 
 
 def test_a_change_to_wal_beside_another_connection(path):
-    """SQLite does not wait there as it was told: who is refused tries again."""
+    """SQLite ignores the busy timeout here, so the refused connection has to retry."""
     other = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
     other.execute("CREATE TABLE t(a)")
     other.execute("BEGIN IMMEDIATE")

@@ -12,7 +12,7 @@ tokens = st.dictionaries(names, st.integers(0, 2**63), min_size=1, max_size=12).
 
 
 @given(tokens)
-def test_what_is_signed_is_read_and_stays_short(token):
+def test_a_cookie_round_trips_and_stays_short(token):
     value = cookie.sign(token, KEY, NOW)
     assert len(value) <= cookie.LONGEST
     assert set(value) <= set(
@@ -27,7 +27,7 @@ def test_what_is_signed_is_read_and_stays_short(token):
 
 
 @given(tokens, st.data())
-def test_a_changed_character_is_no_token(token, data):
+def test_a_tampered_cookie_is_rejected(token, data):
     value = cookie.sign(token, KEY, NOW)
     if not value:
         return
@@ -38,11 +38,11 @@ def test_a_changed_character_is_no_token(token, data):
 
 
 @given(st.text(max_size=2000))
-def test_anything_else_is_no_token(text):
+def test_arbitrary_text_is_rejected(text):
     assert cookie.read(text, [KEY], NOW) is None
 
 
-def test_signed_but_of_another_shape_is_no_token():
+def test_a_signed_but_malformed_cookie_is_rejected():
     for text in ("1.x.a:1", "1.5.a", "2.1800000000.a:1", "1.1800000000.a:zz", "1.1800000000"):
         value = f"{text}.{cookie._signature(text, KEY)}"
         assert cookie.read(value, [KEY], NOW) is None, text
@@ -51,10 +51,10 @@ def test_signed_but_of_another_shape_is_no_token():
 @pytest.mark.parametrize(
     ("age", "good"), [(0, True), (60, True), (91, False), (-29, True), (-31, False)]
 )
-def test_age(age, good):
+def test_a_cookie_is_valid_only_within_its_age_limits(age, good):
     value = cookie.sign(Token({"app.db": 7}), KEY, NOW)
     assert (cookie.read(value, [KEY], NOW + age) is not None) == good
 
 
-def test_another_key():
+def test_a_cookie_signed_with_another_key_is_rejected():
     assert cookie.read(cookie.sign(Token({"app.db": 7}), OTHER, NOW), [KEY], NOW) is None

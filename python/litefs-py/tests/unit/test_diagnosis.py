@@ -104,7 +104,7 @@ def failed(message, extended=None, **more):
         (failed("no such table: t", committing=False), REPLICA, None),
     ],
 )
-def test_where_only_the_primary_writes(failure, status, expected):
+def test_diagnosis_with_litefs(failure, status, expected):
     found = diagnose(failure, status, False)
     assert (type(found) if found else None) is expected
     if expected is NotPrimaryError and status is REPLICA:
@@ -112,7 +112,7 @@ def test_where_only_the_primary_writes(failure, status, expected):
 
 
 @pytest.mark.parametrize("status", [PRIMARY, PROMOTED])
-def test_who_became_primary_meanwhile_may_try_again(status):
+def test_a_node_that_became_primary_may_retry(status):
     found = diagnose(failed(READONLY, committing=False, replica=True), status, False)
     assert isinstance(found, NotPrimaryError)
     assert found.passed
@@ -123,7 +123,7 @@ def test_without_an_answer_the_mount_says_who_is_primary():
     assert (found.primary, found.passed) == ("n3", False)
 
 
-def test_a_readonly_database_is_asked_about_only_there():
+def test_a_readonly_error_needs_the_status_only_with_litefs():
     error = sqlite3.OperationalError(READONLY)
     assert needs_status(error, one_writer=True)
     assert not needs_status(error)

@@ -6,7 +6,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[4]
 
 
-def test_the_page_of_settings():
+def test_the_settings_page_is_up_to_date():
     made = runpy.run_path(str(ROOT / "python/tools/settings_docs.py"), run_name="tool")[
         "document"
     ]()

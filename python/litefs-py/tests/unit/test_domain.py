@@ -1,4 +1,4 @@
-"""Positions, codes, spelling, and that the types are those of the API's description."""
+"""Positions, error codes, spelling suggestions, and the match between the types and the OpenAPI description."""
 
 import dataclasses
 import json
@@ -23,7 +23,7 @@ def test_positions_are_read_as_they_are_written(txid, checksum):
 
 
 @pytest.mark.parametrize("text", ["", "1/2", "x" * 33, "0" * 16 + "/" + "G" * 16, "0" * 33])
-def test_what_is_no_position(text):
+def test_invalid_positions_are_rejected(text):
     with pytest.raises(ValueError, match="not a position"):
         Position.parse(text)
 
@@ -32,7 +32,7 @@ tokens = st.dictionaries(st.sampled_from("abc"), st.integers(0, 99)).map(Token)
 
 
 @given(tokens, tokens)
-def test_tokens_join_to_the_further(one, other):
+def test_joined_tokens_keep_the_higher_position(one, other):
     joined = one.joined(other)
     assert joined == other.joined(one)
     assert set(joined) == set(one) | set(other)
@@ -58,11 +58,11 @@ def test_tokens_join_to_the_further(one, other):
         (status.Checked, "CheckedDatabase"),
     ],
 )
-def test_fields_are_those_of_the_description(kind, schema):
+def test_fields_match_the_openapi_description(kind, schema):
     described = json.loads(OPENAPI.read_text())["components"]["schemas"][schema]["properties"]
     fields = {field.name: field for field in dataclasses.fields(kind)}
     assert set(described) <= set(fields)
-    # What only some versions tell has a default.
+    # A field that only some versions report has a default.
     told = {name for name in fields if name not in described}
     assert all(fields[name].default is None for name in told)
 
@@ -78,7 +78,7 @@ def test_codes_by_number_and_by_message(tmp_path):
     with pytest.raises(sqlite3.OperationalError) as caught:
         sqlite3.connect(tmp_path / "x.db")
     assert sqlite_codes.code_of(caught.value) is sqlite_codes.Code.CANTOPEN
-    # As Python 3.10 has it: the message alone.
+    # Python 3.10 provides only the message.
     plain = sqlite3.OperationalError("database is locked")
     assert sqlite_codes.code_of(plain) is sqlite_codes.Code.BUSY
     assert sqlite_codes.code_of(sqlite3.OperationalError("no such table: t")) is None
@@ -92,9 +92,9 @@ def test_codes_by_number_and_by_message(tmp_path):
      ("PRAGMA incremental_vacuum", False), ("ROLLBACK;", True), ("CREATE TABLE t(a)", False),
      ("WITH a AS (SELECT 1) INSERT INTO t SELECT * FROM a", False), ("", False), ("COMMIT", False)],
 )  # fmt: skip
-def test_what_commits_nothing(statement, reads):
+def test_statements_are_classified_as_reads_or_writes(statement, reads):
     assert sqlite_codes.is_read(statement) == reads
-    # Before what only reads, nobody has to look whether this node may write. A COMMIT is of what began before.
+    # A read needs no check of the node's role. Neither does COMMIT, whose transaction began earlier.
     assert sqlite_codes.may_write(statement) is (not reads and statement != "COMMIT")
 
 
@@ -109,21 +109,23 @@ def test_what_commits_nothing(statement, reads):
      ('DROP TABLE "a ""b"', False, False, False, 'a "b'), ("drop table if exists main.t", False, False, False, "t"),
      ("DROP TABLE [a b]", False, False, False, "a b"), ("DROP INDEX t", False, False, False, None)],
 )  # fmt: skip
-def test_what_a_statement_is_to_a_transaction(statement, reads, ends, outside, dropped):
+def test_statements_are_classified_by_their_effect_on_a_transaction(
+    statement, reads, ends, outside, dropped
+):
     assert sqlite_codes.only_reads(statement) is reads
     assert sqlite_codes.ends_transaction(statement) is ends
     assert sqlite_codes.belongs_outside(statement) is outside
     assert sqlite_codes.dropped_table(statement) == dropped
 
 
-def test_the_nearest_word():
+def test_the_closest_word_is_suggested():
     assert spelling.nearest("MUONT", ["MOUNT", "API"]) == "MOUNT"
     assert spelling.nearest("api", ["MOUNT", "API"]) == "API"
     assert spelling.nearest("xyz", ["MOUNT", "API"]) is None
     assert "did you mean MOUNT?" in spelling.unknown("MONT", ["MOUNT", "API"])
 
 
-def test_who_catches_sqlite_errors_catches_ours():
+def test_our_errors_are_sqlite_errors():
     for kind in (errors.NodeDown, errors.QuorumLost, errors.NotPrimaryError):
         assert issubclass(kind, sqlite3.OperationalError)
         assert issubclass(kind, errors.LitefsError)

@@ -25,7 +25,7 @@ def drive(endpoints, reach, answers, seconds=6.0):
             return asked, over.value
 
 
-def test_reads_go_on_and_stay():
+def test_reads_fail_over_and_stay_with_the_new_endpoint():
     endpoints = Endpoints(3)
     assert drive(endpoints, Reach.ANY_NODE, [REFUSED, CUT, GOOD]) == ([0, 1, 2], GOOD)
     assert drive(endpoints, Reach.ANY_NODE, [GOOD, GOOD, GOOD]) == ([2], GOOD)
@@ -35,13 +35,13 @@ def test_a_silent_node_leaves_time_for_the_others():
     assert drive(Endpoints(3), Reach.ANY_NODE, [SILENT, SILENT, GOOD]) == ([0, 1, 2], GOOD)
 
 
-def test_a_change_goes_on_only_if_nothing_was_sent():
+def test_a_change_fails_over_only_if_nothing_was_sent():
     assert drive(Endpoints(2), Reach.ANY_NODE_ONCE, [REFUSED, GOOD]) == ([0, 1], GOOD)
     with pytest.raises(NodeDown, match="cut off"):
         drive(Endpoints(2), Reach.ANY_NODE_ONCE, [CUT, GOOD])
 
 
-def test_this_node_is_the_first():
+def test_requests_about_this_node_use_only_the_first_endpoint():
     endpoints = Endpoints(2)
     endpoints.last_good = 1
     with pytest.raises(NodeDown, match="refused"):

@@ -1,4 +1,4 @@
-"""Which requests go to the primary, and what of them."""
+"""Which requests are forwarded to the primary, and with which target and headers."""
 
 import pytest
 from hypothesis import given
@@ -38,25 +38,25 @@ TO_N1 = Forward("http://n1:8000")
         ("n1", [], Rules(URL), TO_N1),
         ("n1", [], Rules(URL, refuse=True), TO_N1),
         ("n1", HOPPED, Rules(URL), 503),
-        # The primary, or nobody is known to be it: a write says so itself.
+        # This node is the primary, or none is known. A write then reports the problem itself.
         (None, [], Rules(URL), None),
         (None, HOPPED, Rules(URL, refuse=True), None),
         ("n1", [], Rules(refuse=True), 503),
         ("n1", [], Rules(refuse=True, not_primary_status=421), 421),
         ("n1", [], Rules({"n1": "http://a"}), Forward("http://a")),
         ("n1", [], Rules({"n3": "http://a"}), 503),
-        # From the mount, into a URL.
+        # The name comes from the mount and goes into a URL.
         ("n1@evil/", [], Rules(URL), 503),
         ("n1:80", [], Rules(URL), 503),
     ],
 )
-def test_before(primary, headers, rules, expected):
+def test_the_decision_before_the_application_runs(primary, headers, rules, expected):
     step = rules.before(headers, primary)
     assert (step.status if isinstance(step, Answer) else step) == expected
 
 
 @given(st.text(), st.booleans(), st.booleans())
-def test_nothing_goes_on_twice_or_to_nowhere(primary, refuse, hopped):
+def test_nothing_is_forwarded_twice_or_without_a_url(primary, refuse, hopped):
     rules = Rules(URL, refuse)
     step = rules.before(HOPPED if hopped else [], primary)
     if isinstance(step, Forward):
@@ -75,7 +75,7 @@ ELSEWHERE = NotPrimaryError("it writes", "n1")
     [
         ("GET", "/x", [], ELSEWHERE, Forward("http://n1:8000", body=False)),
         ("HEAD", "/x", [(b"content-length", b"0")], ELSEWHERE, Forward("http://n1:8000", body=False)),
-        # It may have been done in part, by what is no database.
+        # It may have had side effects outside the database.
         ("POST", "/x", [], ELSEWHERE, 503),
         ("GET", "/here/x", [], ELSEWHERE, 503),
         ("GET", "/x", HOPPED, ELSEWHERE, 503),
@@ -88,10 +88,10 @@ ELSEWHERE = NotPrimaryError("it writes", "n1")
         ("GET", "/x", [], QuorumLost("lost"), 503),
     ],
 )  # fmt: skip
-def test_after(method, path, headers, error, expected):
+def test_the_decision_after_the_application_failed(method, path, headers, error, expected):
     step = Rules(URL, local_paths=("/here",)).after(method, path, headers, error)
     assert (step.status if isinstance(step, Answer) else step) == expected
-    # Without a place to send it, it stays.
+    # Without a URL, nothing is forwarded.
     assert isinstance(Rules().after(method, path, headers, error), Answer)
 
 
@@ -108,13 +108,13 @@ def said(answer):
     return answer.status, dict(answer.headers)
 
 
-def test_what_is_answered():
+def test_refusals_have_the_right_status_and_headers():
     rules = Rules(retry_after=7)
     status, headers = said(rules.unavailable())
     assert (status, headers[b"retry-after"], headers[b"cache-control"]) == (503, b"7", b"no-store")
     status, headers = said(rules.not_here("n1"))
     assert (status, headers[b"retry-after"], headers[b"litefs-primary"]) == (503, b"7", b"n1")
-    # 421: another node is to be asked, now.
+    # 421 tells the client to try another node at once.
     status, headers = said(Rules(not_primary_status=421).not_here(None))
     assert status == 421
     assert not {b"retry-after", b"litefs-primary"} & set(headers)
@@ -130,7 +130,7 @@ def test_what_is_answered():
         ([(b"Content-Length", b"12")], False, 12),
         ([], True, 0),
         ([(b"transfer-encoding", b"chunked")], True, None),
-        # Nobody could say where it ends.
+        # The server does not signal the end of the body.
         ([(b"transfer-encoding", b"chunked")], False, 0),
     ],
 )
@@ -154,16 +154,16 @@ def test_how_much_of_a_body_is_read(headers, endless, expected):
         ("GET", "/here/login", False),
     ],
 )
-def test_what_is_of_concern(method, path, expected):
+def test_which_requests_a_replica_has_to_decide_on(method, path, expected):
     paths = {"write_paths": ("/login", "/here/login"), "local_paths": ("/here/",)}
     assert Rules(URL, **paths).concern(method, path) is expected
     assert Rules(refuse=True, **paths).concern(method, path) is expected
     assert not Rules(**paths).concern(method, path)
-    # What is answered here may write all the same, on the primary.
+    # A request on a local path still counts as a write.
     assert Rules(**paths).is_write(method, path) is (expected or path.startswith("/here"))
 
 
-def test_headers_that_go_on():
+def test_headers_of_a_forwarded_request():
     given_headers = [
         (b"Host", b"app.example"),
         (b"Connection", b"close, X-Mine"),
@@ -214,7 +214,7 @@ words = st.binary(min_size=1, max_size=12)
 
 
 @given(st.lists(st.tuples(words, words), max_size=8), st.sampled_from([b"close", b"x, TE", b""]))
-def test_of_a_connection_nothing_goes_on(headers, connection):
+def test_hop_by_hop_headers_are_not_forwarded(headers, connection):
     sent = outward([*headers, (b"Connection", connection), (b"X", b"1"), (b"te", b"x")], HERE)
     names = [name for name, _ in sent]
     assert not {b"connection", b"te", b"transfer-encoding", b"content-length"} & set(names)
@@ -223,9 +223,9 @@ def test_of_a_connection_nothing_goes_on(headers, connection):
     assert names.count(HOP) == 1
 
 
-def test_a_target_without_what_a_proxy_took_away():
-    """The primary's server puts it there again."""
-    # As uvicorn has it with --root-path /api, as it is without, and beneath a Mount of Starlette.
+def test_the_root_path_is_removed_from_the_target():
+    """The primary's server prepends the prefix again."""
+    # The cases are uvicorn with and without --root-path /api, and a Starlette Mount.
     for path, root, more in [
         ("/api/notes", "/api", {}), ("/notes", "/api", {}), ("/notes", "", {}),
         ("/notes", "/notes", {"app_root_path": ""}),
@@ -247,18 +247,18 @@ def test_paths_of_the_settings_are_found_with_and_without_the_prefix():
 
 
 @given(st.binary(), st.binary())
-def test_a_target_is_one_word(path, query):
+def test_a_target_cannot_break_the_request_line(path, query):
     made = target(b"/" + path, query)
     assert made.startswith(b"/")
     assert not set(made) & set(b" \r\n\t\x00#")
     assert made.isascii()
 
 
-def test_what_is_escaped_stays_so():
+def test_existing_escapes_are_preserved():
     assert target(b"/a%2Fb/\xc3\xa9", b"q=1%202&r[]=3") == b"/a%2Fb/%C3%A9?q=1%202&r[]=3"
 
 
-def test_headers_of_cgi():
+def test_headers_are_read_from_cgi_variables():
     environ = {
         "HTTP_X_Y": "1", "HTTP_HOST": "h", "CONTENT_TYPE": "text/plain", "CONTENT_LENGTH": "3",
         "wsgi.input": object(), "PATH_INFO": "/",
@@ -269,7 +269,7 @@ def test_headers_of_cgi():
     assert of_environ({"CONTENT_LENGTH": "", "CONTENT_TYPE": ""}) == []
 
 
-def test_bodies():
+def test_the_body_length_is_read_from_the_headers():
     assert length([(b"Content-Length", b"12")]) == 12
     assert length([(b"content-length", b"-1")]) is None
     assert length([]) is None
@@ -285,7 +285,7 @@ def test_bodies():
         ({"forward": "http://{nam}:8000"}, "{name} is all"),
         ({"forward": {"n1": URL}}, "{name} is all"),
         ({"forward": "n1:8000"}, "expected http://HOST:PORT"),
-        ({"forward": "http://{name}:8000/app"}, "the path is the request's own"),
+        ({"forward": "http://{name}:8000/app"}, "must have no path"),
         ({"forward": "http://{name}:80000"}, "Port"),
         ({"forward": "ftp://{name}"}, "expected http://HOST:PORT"),
         ({"write_paths": ["login"]}, "begins with /"),
@@ -300,7 +300,7 @@ def test_mistakes_in_settings(given_settings, said):
     assert said in str(caught.value)
 
 
-def test_settings_of_the_environment():
+def test_settings_are_read_from_the_environment():
     settings = AppSettings.from_environment(
         {
             "LITEFS_FORWARD": "n1=http://a:1, n2=https://b:2",

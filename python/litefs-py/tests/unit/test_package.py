@@ -16,7 +16,7 @@ def test_an_import_loads_little():
     assert said.stdout.strip() == "[]"
 
 
-def test_every_name_is_there():
+def test_every_exported_name_exists():
     assert all(getattr(litefs_py, name) is not None for name in litefs_py.__all__)
     assert set(litefs_py.__all__) <= set(dir(litefs_py))
     with pytest.raises(AttributeError):
@@ -24,17 +24,17 @@ def test_every_name_is_there():
 
 
 @pytest.mark.parametrize("adapter", ["litefs-django", "litefs-fastapi"])
-def test_an_adapter_requires_this_very_version(adapter):
-    """The adapters use internal modules, which may change with each version."""
+def test_an_adapter_requires_exactly_this_version(adapter):
+    """The three packages are released together, and tested only with each other."""
     project = (Path(__file__).parents[3] / adapter / "pyproject.toml").read_text()
     assert f'"litefs-py=={litefs_py.__version__}"' in project
 
 
-def test_the_program_that_is_named(monkeypatch, tmp_path):
+def test_the_environment_variable_names_the_program(monkeypatch, tmp_path):
     program = tmp_path / "litefs-py"
     program.write_text("#!/bin/sh\n")
     monkeypatch.setenv("LITEFS_PY", str(program))
-    with pytest.raises(BinaryNotFound, match="no program"):
+    with pytest.raises(BinaryNotFound, match="not an executable file"):
         find_program()
     program.chmod(0o755)
     assert find_program() == program
@@ -52,7 +52,7 @@ def test_without_a_program_it_says_what_to_do(monkeypatch, tmp_path):
         main()
 
 
-def test_litefs_of_the_wheel_or_of_the_machine(monkeypatch, tmp_path):
+def test_litefs_is_found_in_the_wheel_or_on_path(monkeypatch, tmp_path):
     monkeypatch.delenv("LITEFS_PY_TEST_LITEFS", raising=False)
     monkeypatch.setenv("PATH", str(tmp_path / "path"))
     monkeypatch.setattr(binary, "__file__", str(tmp_path / "litefs_py/adapters/binary.py"))
@@ -63,5 +63,5 @@ def test_litefs_of_the_wheel_or_of_the_machine(monkeypatch, tmp_path):
         program.parent.mkdir(parents=True)
         program.write_text("#!/bin/sh\n")
         program.chmod(0o755)
-        # What came with the wheel goes with it.
+        # The LiteFS in the wheel takes precedence.
         assert binary.find_litefs() == program

@@ -40,7 +40,7 @@ def connection(mount):
     connection.close()
 
 
-def test_who_it_is(mount):
+def test_the_mount_reports_the_role(mount):
     assert mount.has_one_writer()
     assert mount.is_primary()
     assert (mount.is_replica(), mount.primary()) == (False, None)
@@ -49,15 +49,15 @@ def test_who_it_is(mount):
     assert (mount.is_replica(), mount.primary()) == (True, "n2")
 
 
-def test_cut_off_it_is_neither(mount):
+def test_a_partitioned_node_is_neither_primary_nor_replica(mount):
     (mount.path / ".lag").write_text(NEVER)
     assert not mount.is_primary()
     assert not mount.is_replica()
 
 
 @pytest.mark.parametrize("lag", ["0\n", "1234\n", None])
-def test_the_other_engine_has_no_such_roles(tmp_path, lag):
-    """There, too, is a file with the leader's name."""
+def test_the_built_in_engine_has_no_roles(tmp_path, lag):
+    """The built-in engine also has a file with the leader's name."""
     if lag:
         (tmp_path / ".lag").write_text(lag)
     mount = PlayedMount(tmp_path)
@@ -103,7 +103,7 @@ def test_a_connection_follows_the_role(connection, mount):
         connection.begin()
 
 
-def test_one_that_is_opened_on_a_replica(connection, mount):
+def test_a_connection_opened_on_a_replica_is_read_only(connection, mount):
     mount.follow("n2")
     other = connect("app.db", mount=mount)
     with pytest.raises(NotPrimaryError):
@@ -115,7 +115,7 @@ def test_one_that_is_opened_on_a_replica(connection, mount):
 
 
 def test_a_rollback_journal_stays_one_on_a_replica(mount):
-    """To turn it to WAL is a write."""
+    """Switching to WAL mode is a write."""
     sqlite3.connect(mount.file("old.db")).execute("CREATE TABLE t(a)").connection.close()
     mount.follow("n2")
     connection = connect("old.db", mount=mount)
@@ -123,7 +123,7 @@ def test_a_rollback_journal_stays_one_on_a_replica(mount):
     connection.close()
 
 
-def test_a_database_that_is_not_there(mount):
+def test_a_replica_does_not_create_a_database(mount):
     mount.follow("n2")
     with pytest.raises(NotPrimaryError, match=r"new\.db is not there"):
         connect("new.db", mount=mount)
@@ -141,7 +141,7 @@ def test_reading_does_not_look_at_the_role(connection, mount, monkeypatch):
     assert len(looked) == 1
 
 
-def test_it_can_be_switched_off(mount, connection):
+def test_query_only_can_be_disabled(mount, connection):
     other = connect("app.db", mount=mount, query_only=False)
     mount.follow("n2")
     with other:

@@ -10,7 +10,7 @@ GOOD = {
 }
 
 
-def test_what_is_rendered_is_read(tmp_path):
+def test_a_configuration_round_trips(tmp_path):
     config = settings.parse({**GOOD, "write": {"lock_wait": "20ms"}})
     assert config.write.lock_wait == "20ms"
     assert config.write.commit_timeout == "15s"
@@ -31,13 +31,13 @@ def test_what_is_rendered_is_read(tmp_path):
         ({"cluster": None}, "cluster: "),
     ],
 )
-def test_mistakes(change, said):
+def test_invalid_settings_are_named(change, said):
     with pytest.raises(SettingsError) as caught:
         settings.parse({**GOOD, **change})
     assert said in str(caught.value)
 
 
-def test_every_problem_is_told(tmp_path):
+def test_every_problem_is_reported(tmp_path):
     path = tmp_path / "config.yml"
     path.write_text("cluster: app\nx: 1\ny: 2\n")
     with pytest.raises(SettingsError) as caught:
@@ -48,7 +48,7 @@ def test_every_problem_is_told(tmp_path):
 
 
 @pytest.mark.parametrize("text", ["a: [", "", "- 1", "\x00"])
-def test_no_configuration(tmp_path, text):
+def test_a_missing_or_invalid_file_raises(tmp_path, text):
     (tmp_path / "config.yml").write_text(text)
     with pytest.raises(SettingsError):
         settings.load(tmp_path / "config.yml")

@@ -24,7 +24,7 @@ def subscription(after=None):
     return Subscription([FIRST, SECOND], None, [NAME, "b*"], "position", after)
 
 
-def test_it_goes_on_after_the_last_whole_event_wherever_the_stream_broke():
+def test_the_stream_resumes_after_the_last_complete_event():
     whole = [b"retry: 1000\n\n" + frame(5), frame(6), b":\n\nid: 9\n\n"]
     stream = b"".join(whole)
     for end in range(1, len(stream) + 1):
@@ -43,7 +43,7 @@ def test_names_stay_text_in_the_query():
     assert subscription(AT).request().url.params.multi_items() == expected
 
 
-def test_it_gives_up_only_before_its_first_answer():
+def test_the_stream_gives_up_only_before_the_first_answer():
     never, once = subscription(), subscription()
     for _ in range(2):
         never.next_try()

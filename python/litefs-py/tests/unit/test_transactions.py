@@ -52,13 +52,13 @@ BUSY = sqlite3.OperationalError("database is locked")
 @pytest.mark.parametrize(
     "error", [BUSY, QuorumLost("x"), NodeDown("x"), NotPrimaryError("x", "n1", passed=True)]
 )
-def test_what_committed_nothing_is_tried_again(error):
+def test_failures_that_committed_nothing_are_retried(error):
     connection = Connection(error, error)
     assert run(connection) == 7
     assert connection.said == ["begin", "commit", "rollback"] * 2 + ["begin", "commit"]
 
 
-def test_an_unknown_outcome_is_raised_unless_told():
+def test_an_unknown_outcome_is_retried_only_on_request():
     connection = Connection(CommitOutcomeUnknown("x"))
     with pytest.raises(CommitOutcomeUnknown):
         run(connection)
@@ -77,7 +77,7 @@ def test_other_errors_are_raised():
     assert connection.said == ["begin", "commit", "rollback"]
 
 
-def test_not_for_ever():
+def test_retries_end_at_the_timeout():
     with pytest.raises(sqlite3.OperationalError, match="locked"):
         run(Connection(*[BUSY] * 10_000), timeout=3)
 

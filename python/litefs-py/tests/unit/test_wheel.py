@@ -1,4 +1,4 @@
-"""What platforms a program's wheel is for."""
+"""The platform tag of the wheel for a given program."""
 
 import importlib.util
 import struct
@@ -14,7 +14,7 @@ spec.loader.exec_module(hook)
 
 
 def elf(machine, kinds, symbols=b""):
-    """As much of a program as is looked at."""
+    """Returns the parts of an ELF file that the hook reads."""
     head = b"\x7fELF\x02\x01\x01" + bytes(9) + struct.pack("<HH", 2, machine)
     head = head.ljust(32, b"\0") + struct.pack("<Q", 64)
     head = head.ljust(54, b"\0") + struct.pack("<HH", 56, len(kinds))
@@ -34,17 +34,17 @@ def elf(machine, kinds, symbols=b""):
         (elf(62, [3]), "linux_x86_64"),
     ],
 )
-def test_platforms(tmp_path, program, expected):
+def test_the_platform_tag_matches_the_program(tmp_path, program, expected):
     (tmp_path / "p").write_bytes(program)
     assert hook.tag(tmp_path / "p") == expected
 
 
 @pytest.mark.parametrize("program", [b"", b"#!/bin/sh", elf(8, [1])])
-def test_no_program(tmp_path, program):
+def test_a_file_that_is_not_a_program_is_refused(tmp_path, program):
     (tmp_path / "p").write_bytes(program)
     with pytest.raises(RuntimeError):
         hook.tag(tmp_path / "p")
 
 
-def test_this_interpreter():
+def test_this_interpreter_is_detected_as_dynamic():
     assert hook.is_dynamic(Path(sys.executable).resolve().read_bytes())

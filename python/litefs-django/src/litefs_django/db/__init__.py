@@ -1,1 +1,1 @@
-"""Where Django looks for engines."""
+"""The database backend and its transaction modes."""

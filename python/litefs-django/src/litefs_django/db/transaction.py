@@ -1,12 +1,12 @@
-"""How transactions begin. By default IMMEDIATE: with the write lock of the whole cluster, on the latest state.
+"""Chooses how transactions begin. The default, IMMEDIATE, takes the cluster's write lock and sees the latest state.
 
-What only reads needs none of that:
+A transaction that only reads needs no lock:
 
     with deferred():
         with transaction.atomic():
             …one snapshot for several queries…
 
-Under the middleware requests by GET, HEAD and OPTIONS begin so.
+The middleware does this for GET, HEAD and OPTIONS requests.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ _mode: ContextVar[str | None] = ContextVar("litefs_django_mode", default=None)
 
 
 def mode_of_this_context() -> str | None:
-    """None: as the settings say."""
+    """Returns the mode that `mode` has set, or None if the settings apply."""
     return _mode.get()
 
 
 @contextmanager
 def deferred() -> Iterator[None]:
-    """Transactions that begin within take no write lock before they write. A context manager, and a decorator."""
+    """Transactions inside this block take no write lock until they write. It also works as a decorator."""
     with mode("DEFERRED"):
         yield
 
 
 @contextmanager
 def mode(name: str | None) -> Iterator[None]:
-    """Transactions that begin within begin so; None: as the settings say."""
+    """Transactions inside this block begin in the given mode. With None, the settings apply."""
     before = _mode.set(name)
     try:
         yield

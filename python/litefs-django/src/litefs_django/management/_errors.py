@@ -7,8 +7,8 @@ from litefs_py import LitefsError, NotAllowed
 
 
 def command_error(error: LitefsError) -> CommandError:
-    """For a request that needs the token. Says how to give it, if that is what failed."""
+    """Converts the error of a request that needs the token, with a hint if the token was the problem."""
     if isinstance(error, NotAllowed):
-        hint = "give LITEFS['TOKEN_FILE'], or the Unix socket as LITEFS['API']"
+        hint = "set LITEFS['TOKEN_FILE'], or set LITEFS['API'] to the Unix socket"
         return CommandError(f"{error}; {hint}")
     return CommandError(str(error))

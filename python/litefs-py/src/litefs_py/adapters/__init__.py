@@ -1,1 +1,1 @@
-"""The means: HTTP, SQLite, files, processes, configuration. Knows use cases and the domain."""
+"""I/O: HTTP, SQLite, files, processes and configuration. It imports the use cases and the domain."""

@@ -1,4 +1,4 @@
-"""Where the `litefs-py` program is: where the wheel's installer put it, or on PATH."""
+"""Finds the `litefs-py` program, where the wheel's installer put it or on PATH."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from pathlib import Path
 from litefs_py.domain.errors import BinaryNotFound
 
 NAME = "litefs-py"
-# Names a program to use instead.
+# This variable overrides the search.
 VARIABLE = "LITEFS_PY"
-# Names LiteFS, for tests of that engine.
+# This variable names the LiteFS program, for tests of that engine.
 LITEFS_VARIABLE = "LITEFS_PY_TEST_LITEFS"
 
 
 def find_program() -> Path:
-    """Raises `BinaryNotFound` that says where it was looked for."""
+    """Returns the program's path, or raises `BinaryNotFound` with the places that were searched."""
     named = os.environ.get(VARIABLE)
     if named:
         if not _is_program(Path(named)):
-            raise BinaryNotFound(f"{VARIABLE} names {named}, which is no program")
+            raise BinaryNotFound(f"{VARIABLE} names {named}, which is not an executable file")
         return Path(named)
     places = _folders()
     for folder in places:
@@ -36,16 +36,18 @@ def find_program() -> Path:
     raise BinaryNotFound(
         f"there is no {NAME} program for {sys.platform} {platform.machine()} here: not in {looked}, "
         f"nor on PATH. Wheels carry it for Linux on x86_64 and aarch64; elsewhere build it with cargo, "
-        f"and name it by {VARIABLE}. Clients, settings and plain SQLite work without."
+        f"and set {VARIABLE} to its path. Clients, settings and plain SQLite work without it."
     )
 
 
 def find_litefs() -> Path:
-    """LiteFS itself: the one that is named, that was put into the wheel, or that is on PATH."""
+    """Returns the LiteFS program that the variable names, or else the one in the wheel or on PATH."""
     named = os.environ.get(LITEFS_VARIABLE)
     if named:
         if not _is_program(Path(named)):
-            raise BinaryNotFound(f"{LITEFS_VARIABLE} names {named}, which is no program")
+            raise BinaryNotFound(
+                f"{LITEFS_VARIABLE} names {named}, which is not an executable file"
+            )
         return Path(named)
     within = Path(__file__).resolve().parents[1] / "bin" / "litefs"
     found = str(within) if _is_program(within) else shutil.which("litefs")
@@ -55,7 +57,7 @@ def find_litefs() -> Path:
 
 
 def _folders() -> list[Path]:
-    """As installers lay it: the environment's scripts, those beside a `pip install --target`, the user's."""
+    """Returns where installers put scripts: in the environment, beside a `pip install --target`, or for the user."""
     user = sysconfig.get_preferred_scheme("user")
     folders = [
         Path(sysconfig.get_path("scripts")),

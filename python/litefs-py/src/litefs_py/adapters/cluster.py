@@ -1,6 +1,6 @@
-"""A whole cluster on this machine, by `litefs-py dev`: for tests, and to develop with.
+"""Runs a whole cluster on this machine with `litefs-py dev`, for tests and development.
 
-Its nodes are real processes with real mounts. Killing and pausing is done by signals.
+Its nodes are real processes with real mounts, and signals kill or pause them.
 """
 
 from __future__ import annotations
@@ -31,17 +31,17 @@ _STEP = 0.02
 
 
 def wait_for(condition: Callable[[], T], timeout: float, what: str) -> T:
-    """What `condition` returns, once that is true; `WaitTimeout` when it is not in time."""
+    """Polls `condition` and returns its first true result, or raises `WaitTimeout`."""
     end = time.monotonic() + timeout
     while not (result := condition()):
         if time.monotonic() > end:
-            raise WaitTimeout(f"not within {timeout:g} s: {what}")
+            raise WaitTimeout(f"timed out after {timeout:g} s waiting for: {what}")
         time.sleep(_STEP)
     return result
 
 
 class ConnectOptions(TypedDict, total=False):
-    """Of `litefs_py.connect`. A node knows its `api` itself, and is always `enabled`."""
+    """The options of `litefs_py.connect`. A node supplies its own `api`, and is always `enabled`."""
 
     api: str | Iterable[str]
     enabled: bool
@@ -52,15 +52,15 @@ class ConnectOptions(TypedDict, total=False):
 
 
 class ClusterNode:
-    """One node. Its process changes with each restart, the rest stays."""
+    """One node of the cluster. A restart changes only its `pid`."""
 
-    def __init__(self, folder: Path, told: Mapping[str, Any]) -> None:
-        self.name: str = told["name"]
-        self.pid: int = told["pid"]
-        self.api: str = told["api"]
+    def __init__(self, folder: Path, info: Mapping[str, Any]) -> None:
+        self.name: str = info["name"]
+        self.pid: int = info["pid"]
+        self.api: str = info["api"]
         self.socket = f"unix:{folder / self.name / 'api.sock'}"
-        self.mount = Mount(told["mount"], self.api)
-        # By the Unix socket, which needs no token.
+        self.mount = Mount(info["mount"], self.api)
+        # The Unix socket needs no token.
         self.client = Client(self.socket)
         self.paused = False
 
@@ -80,7 +80,7 @@ class ClusterNode:
         return stat.rpartition(")")[2].split()[0] not in "ZX"
 
     def check(self, which: str) -> bool:
-        """A health check: `primary`, `readiness`, …"""
+        """Returns whether a health check such as `primary` or `readiness` passes."""
         try:
             return self.client.health(which).ok
         except (NodeDown, WaitTimeout, ApiError):
@@ -88,7 +88,7 @@ class ClusterNode:
 
 
 class Cluster:
-    """`with Cluster(folder) as cluster:` starts it, or goes on with what is in the folder."""
+    """`with Cluster(folder) as cluster:` creates a cluster, or starts the one that the directory already holds."""
 
     def __init__(
         self,
@@ -100,9 +100,9 @@ class Cluster:
         settings: Mapping[str, Any] | None = None,
         timeout: float = 60.0,
     ) -> None:
-        """`settings`: changes to each node's configuration, as `{"write": {"commit_timeout": "1s"}}`.
+        """`settings` overrides each node's configuration, for example `{"write": {"commit_timeout": "1s"}}`.
 
-        `engine="litefs"`: with a LiteFS that `LITEFS_PY_TEST_LITEFS` names, or that is on PATH.
+        `engine="litefs"` uses the LiteFS that `LITEFS_PY_TEST_LITEFS` names, or the one on PATH.
         """
         self.folder, self.engine = Path(folder).resolve(), engine
         self.count, self.settings, self.timeout = nodes, settings, timeout
@@ -111,16 +111,16 @@ class Cluster:
         self.nodes: list[ClusterNode] = []
 
     def start(self) -> Cluster:
-        """Returns when all nodes serve."""
+        """Starts the nodes and waits until all of them serve."""
         if self.settings:
             self._configure(self.settings)
         self._spawn()
         wait_for(self._is_ready, self.timeout, f"a cluster in {self.folder}: {self.output()}")
-        self.nodes = [ClusterNode(self.folder, told) for told in self._told()]
+        self.nodes = [ClusterNode(self.folder, info) for info in self._node_infos()]
         return self
 
     def stop(self) -> None:
-        """All nodes, in order. No mount and no process stays."""
+        """Stops all nodes cleanly, and leaves no mount or process behind."""
         for node in self.nodes:
             self.resume(node)
             node.client.close()
@@ -130,7 +130,7 @@ class Cluster:
             raise LitefsError(f"litefs-py dev ended with {code}: {self.output()}")
 
     def output(self) -> str:
-        """The last of what `litefs-py dev` said."""
+        """Returns the end of the output of `litefs-py dev`."""
         try:
             return self._log.read_text(errors="replace")[-2000:].strip()
         except OSError:
@@ -150,11 +150,11 @@ class Cluster:
     # Nodes
 
     def node(self, name: str) -> ClusterNode:
-        """By its name."""
+        """Returns the node with this name."""
         return next(node for node in self.nodes if node.name == name)
 
     def leader(self, timeout: float = 15.0) -> ClusterNode:
-        """The node that leads; waits until there is one."""
+        """Waits until there is a leader, and returns it."""
 
         def leading() -> list[ClusterNode]:
             return [n for n in self.nodes if not n.paused and n.is_alive() and n.check("primary")]
@@ -169,24 +169,24 @@ class Cluster:
     # Faults
 
     def kill(self, node: ClusterNode, how: int = signal.SIGKILL) -> None:
-        """Returns when the process is gone."""
+        """Sends a signal to the node, and waits until its process is gone."""
         os.kill(node.pid, how)
         wait_for(lambda: not node.is_alive(), 30, f"the end of {node.name}")
 
     def pause(self, node: ClusterNode) -> None:
-        """SIGSTOP: it is there, and does nothing. Whoever touches its mount waits."""
+        """Freezes the node with SIGSTOP. Any access to its mount blocks."""
         os.kill(node.pid, signal.SIGSTOP)
         node.paused = True
 
     def resume(self, node: ClusterNode) -> None:
-        """SIGCONT."""
+        """Resumes a paused node with SIGCONT."""
         if node.paused:
             with suppress(ProcessLookupError):
                 os.kill(node.pid, signal.SIGCONT)
             node.paused = False
 
     def restart(self, node: ClusterNode, timeout: float = 60.0) -> None:
-        """Starts it again, and waits until it is ready."""
+        """Restarts the node, and waits until it is ready."""
         self.resume(node)
         command = [self.program, "dev", "--dir", self.folder, "restart", node.name]
         done = subprocess.run(
@@ -198,10 +198,10 @@ class Cluster:
         )
         if done.returncode:
             raise LitefsError(f"restart of {node.name}: {done.stderr.strip()}")
-        node.pid = next(told["pid"] for told in self._told() if told["name"] == node.name)
+        node.pid = next(info["pid"] for info in self._node_infos() if info["name"] == node.name)
 
     def heal(self, timeout: float = 60.0) -> None:
-        """Everybody runs, there is a leader, all are ready."""
+        """Resumes or restarts nodes as needed, and waits until all are ready and there is a leader."""
         for node in self.nodes:
             self.resume(node)
         for node in self.nodes:
@@ -211,7 +211,7 @@ class Cluster:
         self.leader()
 
     def settle(self, database: str, timeout: float = 20.0) -> None:
-        """Waits until all nodes that run are at the same position (converges)."""
+        """Waits until all running nodes have the same position in the database."""
 
         def same() -> bool:
             running = [n for n in self.nodes if not n.paused and n.is_alive()]
@@ -220,11 +220,11 @@ class Cluster:
 
         wait_for(same, timeout, f"one position of {database} on all nodes")
 
-    # Within
+    # Internals
 
     @property
     def program(self) -> Path:
-        """`litefs-py`."""
+        """The path of the `litefs-py` program."""
         return Path(self._program or find_program())
 
     @property
@@ -242,7 +242,7 @@ class Cluster:
             self._dev = spawn([str(part) for part in command], output, path)
 
     def _folder_with_litefs(self) -> Path:
-        """The nodes look for `litefs` on PATH; ours may have another name."""
+        """Returns a directory with a link named `litefs`, which is the name that the nodes look for on PATH."""
         path = self.folder.with_name(f"{self.folder.name}.bin")
         path.mkdir(exist_ok=True)
         link = path / "litefs"
@@ -259,12 +259,12 @@ class Cluster:
             raise LitefsError(f"litefs-py dev ended: {self.output()}")
         return (self.folder / "ready.json").exists()
 
-    def _told(self) -> list[dict[str, Any]]:
-        told = json.loads((self.folder / "ready.json").read_text())
-        return list(told["nodes"])
+    def _node_infos(self) -> list[dict[str, Any]]:
+        info = json.loads((self.folder / "ready.json").read_text())
+        return list(info["nodes"])
 
     def _configure(self, settings: Mapping[str, Any]) -> None:
-        """The configurations are made by a first start."""
+        """Edits each node's configuration. A new cluster is started once first, to create those files."""
         from litefs_py.adapters.config import files
 
         made = self.folder / "dev.json"

@@ -1,11 +1,11 @@
-"""A DB-API connection (PEP 249) with what production needs.
+"""A DB-API connection (PEP 249) with settings for production.
 
-- WAL; a busy timeout above the time of a failover; foreign keys; BEGIN IMMEDIATE before the first write, so that
-  a transaction never finds out in its middle that another one was first.
-- Opened anew when the daemon was restarted, or the process forked, as soon as no transaction is under way.
-- Where only the primary writes (`engine: litefs`), a write on a replica fails at the statement: `PRAGMA query_only`
-  follows the node's role.
-- Errors that say what happened: `NodeDown`, `QuorumLost`, `CommitOutcomeUnknown`, `NotPrimaryError`.
+- It uses WAL mode, foreign keys and a busy timeout that outlasts a failover. It runs BEGIN IMMEDIATE before the first
+  write, so that a transaction never fails halfway because another one wrote first.
+- After a restart of the daemon or a fork, it reopens itself as soon as no transaction is open.
+- With `engine: litefs`, a write on a replica fails at the statement, because `PRAGMA query_only` follows the node's
+  role.
+- It raises specific errors: `NodeDown`, `QuorumLost`, `CommitOutcomeUnknown` and `NotPrimaryError`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 
 from litefs_py.adapters.http.client import DEFAULT_ENDPOINT
 from litefs_py.adapters.mount import Mount, mount_above
-from litefs_py.domain.errors import LitefsError
+from litefs_py.adapters.reconnection import catch_up, reason_to_reopen, retain_if_inherited
 from litefs_py.domain.position import Token
 from litefs_py.domain.sqlite_codes import (
     Code,
@@ -38,25 +38,17 @@ from litefs_py.usecases.transactions import run_in_transaction
 T = TypeVar("T")
 Parameters = Sequence[Any] | Mapping[str, Any]
 
-# A failover takes less than a second by the defaults; this leaves room for other writers.
+# With the default settings, a failover takes less than a second. The rest leaves time for other writers.
 BUSY_TIMEOUT = 5.0
 
-# How long a connection that is opened anew waits, to show what it had shown before.
-_CATCH_UP = 2.0
-
-# Seconds until a change to WAL is tried again.
-_WAL_AGAIN = 0.01
-
-# Connections that a parent opened. To close one in a child could remove files that the parent uses, so they are
-# kept until the child ends.
-_inherited: list[sqlite3.Connection] = []
+_WAL_RETRY_SECONDS = 0.01
 
 
 def into_wal(execute: Callable[[str], object], busy_timeout: float = BUSY_TIMEOUT) -> None:
-    """Changes a database to WAL, if it is not.
+    """Switches a database to WAL mode.
 
-    Where two connections do so at once SQLite tells one of them that the database is locked, without waiting as
-    long as it was told: that one had begun to read, and the other waits for it.
+    If two connections do so at once, SQLite fails one of them with "database is locked" and ignores its busy timeout,
+    because it holds a read lock that the other one waits for. This function therefore retries.
     """
     end = time.monotonic() + busy_timeout
     while True:
@@ -65,18 +57,18 @@ def into_wal(execute: Callable[[str], object], busy_timeout: float = BUSY_TIMEOU
         except sqlite3.OperationalError as error:
             if code_of(error) is not Code.BUSY or time.monotonic() > end:
                 raise
-            time.sleep(_WAL_AGAIN)
+            time.sleep(_WAL_RETRY_SECONDS)
         else:
             return
 
 
 def prepare(raw: sqlite3.Connection, *, synchronous: str = "NORMAL", wal: bool = True) -> None:
-    """The settings of a new connection, in autocommit mode."""
+    """Applies the standard pragmas to a new connection, which must not be in a transaction."""
     if wal:
         (milliseconds,) = raw.execute("PRAGMA busy_timeout").fetchone()
         into_wal(raw.execute, milliseconds / 1000)
     if synchronous.upper() not in ("OFF", "NORMAL", "FULL", "EXTRA"):
-        raise ValueError(f"synchronous: there is no {synchronous!r}")
+        raise ValueError(f"synchronous must be OFF, NORMAL, FULL or EXTRA, not {synchronous!r}")
     raw.execute(f"PRAGMA synchronous = {synchronous}")
     raw.execute("PRAGMA foreign_keys = ON")
 
@@ -92,10 +84,11 @@ def connect(
     check_same_thread: bool = True,
     query_only: bool = True,
 ) -> Connection:
-    """Opens a database: its whole path on the mount, or its name with `mount`. `SettingsError` for one elsewhere.
+    """Opens a database by its full path, or by its name if `mount` is given.
 
-    `enabled=False`: plain SQLite in a plain folder, with the same settings. `query_only=False`: the node's role is
-    not looked at when a transaction begins; with LiteFS a write on a replica then fails as late as at COMMIT.
+    Raises `SettingsError` for a path outside the mount. `enabled=False` opens plain SQLite with the same settings. With
+    `query_only=False`, the node's role is not checked when a transaction begins, so a write on a LiteFS replica may
+    fail only at COMMIT.
     """
     path = Path(database)
     if mount is None:
@@ -107,13 +100,13 @@ def connect(
 
 
 class Connection:
-    """Made by `connect`. Begins a transaction before the first write, as `sqlite3` does by default.
+    """The connection that `connect` returns. Like `sqlite3`, it begins a transaction before the first write.
 
-    It has the methods and attributes of `sqlite3.Connection`. Functions, collations and the like are there again when
-    the connection was opened anew.
+    It has the methods and attributes of `sqlite3.Connection`. Functions, collations and callbacks are registered again
+    whenever the connection is reopened.
     """
 
-    # PEP 249 has them here too.
+    # PEP 249 also exposes the exceptions as attributes of the connection.
     Warning, Error = sqlite3.Warning, sqlite3.Error
     InterfaceError, DatabaseError = sqlite3.InterfaceError, sqlite3.DatabaseError
     DataError, OperationalError = sqlite3.DataError, sqlite3.OperationalError
@@ -131,48 +124,48 @@ class Connection:
     ) -> None:
         self.mount, self.name = mount, name
         self._query_only = query_only
-        # Whether the role matters, and whether the node was a replica when the last transaction began.
-        self._follows = self._replica = False
+        # Whether to track the node's role, and whether the node was a replica when the last transaction began.
+        self._tracks_role = self._replica = False
         self._options = (busy_timeout, synchronous, check_same_thread)
         self._row_factory: Any = None
         self._text_factory: Any = str
         self._isolation: str | None = "IMMEDIATE"
-        # What was registered on the connection, by what it takes the place of.
+        # The registrations to repeat after reopening. A later one with the same key replaces the earlier one.
         self._registered: dict[tuple[Any, ...], Callable[[sqlite3.Connection], object]] = {}
         self._raw: sqlite3.Connection | None = None
         self._device, self._process, self._changes = 0, 0, 0
         self._closed = False
-        # What the transaction has read, where it began without the write lock.
+        # The reads of a transaction that began without the write lock.
         self._reads: Reads | None = None
         self._ready()
 
     # PEP 249
 
     def cursor(self) -> Cursor:
-        """A cursor, which outlives a reopening of the connection."""
+        """Returns a cursor, which stays usable when the connection is reopened."""
         return Cursor(self)
 
     def execute(self, statement: str, parameters: Parameters = ()) -> Cursor:
-        """A statement on a cursor of its own."""
+        """Executes a statement on a new cursor."""
         return self.cursor().execute(statement, parameters)
 
     def executemany(self, statement: str, parameters: Iterable[Parameters]) -> Cursor:
-        """A statement once for each of the parameters."""
+        """Executes a statement on a new cursor, once for each set of parameters."""
         return self.cursor().executemany(statement, parameters)
 
     def executescript(self, script: str) -> Cursor:
-        """Several statements on a cursor of their own; commits first, as `sqlite3` does."""
+        """Executes a script on a new cursor. Like `sqlite3`, it commits first."""
         return self.cursor().executescript(script)
 
     def commit(self) -> None:
-        """COMMIT; nothing where there is no transaction."""
+        """Commits the open transaction, if there is one."""
         self._reads = None
         if self._raw is not None:
             with self._explained(committing=True):
                 self._raw.commit()
 
     def rollback(self) -> None:
-        """ROLLBACK. Never fails: what cannot be rolled back any more is dropped with its connection."""
+        """Rolls back. It never fails: if the rollback does, the underlying connection is discarded."""
         self._reads = None
         if self._raw is None:
             return
@@ -182,20 +175,22 @@ class Connection:
             self._drop()
 
     def close(self) -> None:
-        """Rolls back what is not committed."""
+        """Closes the connection, which rolls back an open transaction."""
         self._closed = True
         self._drop()
 
-    # Beyond it
+    # Extensions
 
     def begin(self, mode: str = "IMMEDIATE") -> None:
-        """BEGIN IMMEDIATE: the write lock at once, on the latest state. DEFERRED for what only reads.
+        """Begins a transaction. IMMEDIATE takes the write lock at once, and sees the latest state.
 
-        One that writes all the same takes the lock then, and waits for it; where another transaction has changed what it
-        had read, it ends with `SerializationFailure`.
+        Use DEFERRED for reading. If such a transaction writes anyway, it waits for the lock then. It fails with
+        `SerializationFailure` if another transaction has changed what it read.
         """
         if mode.upper() not in ("IMMEDIATE", "DEFERRED", "EXCLUSIVE"):
-            raise ValueError(f"there is no BEGIN {mode!r}")
+            raise ValueError(
+                f"the mode of BEGIN must be IMMEDIATE, DEFERRED or EXCLUSIVE, not {mode!r}"
+            )
         self._reads = None
         self.execute(f"BEGIN {mode}")
         if mode.upper() == "DEFERRED":
@@ -210,23 +205,23 @@ class Connection:
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], None] = time.sleep,
     ) -> T:
-        """`work(connection)` in one transaction, repeated as long as that is safe."""
+        """Runs `work(connection)` in one transaction, and retries as long as that is safe."""
         return run_in_transaction(
             self, work, timeout=timeout, retry_unknown=retry_unknown, clock=clock, sleep=sleep
         )
 
     def token(self) -> Token:
-        """What to wait for on another node, to see there what was written here."""
+        """Returns a token. Another node that waits for it sees what was written here."""
         return self.mount.token(self.name)
 
     @property
     def in_transaction(self) -> bool:
-        """Whether a transaction is under way."""
+        """Whether a transaction is open."""
         return self._raw is not None and self._raw.in_transaction
 
     @property
     def row_factory(self) -> Any:
-        """As that of `sqlite3`."""
+        """See `sqlite3.Connection.row_factory`."""
         return self._row_factory
 
     @row_factory.setter
@@ -237,14 +232,14 @@ class Connection:
 
     @property
     def raw(self) -> sqlite3.Connection:
-        """The connection of `sqlite3` as of now; another one after a restart of the daemon."""
+        """The current `sqlite3` connection. It is replaced after a restart of the daemon."""
         return self._ready()
 
-    # As `sqlite3.Connection` has them
+    # The interface of `sqlite3.Connection`
 
     @property
     def text_factory(self) -> Any:
-        """What makes Python's objects of TEXT."""
+        """The function that converts TEXT values to Python objects."""
         return self._text_factory
 
     @text_factory.setter
@@ -255,7 +250,7 @@ class Connection:
 
     @property
     def isolation_level(self) -> str | None:
-        """How a transaction is begun before the first write; None: each statement commits by itself."""
+        """The mode of implicit transactions. None means autocommit."""
         return self._isolation
 
     @isolation_level.setter
@@ -277,100 +272,100 @@ class Connection:
         name: str = "main",
         sleep: float = 0.25,
     ) -> None:
-        """Copies the database into another connection's, while it is used."""
+        """Copies the database into another connection's database. It can be used meanwhile."""
         into = target._ready() if isinstance(target, Connection) else target
         self._ready().backup(into, pages=pages, progress=progress, name=name, sleep=sleep)
 
     def iterdump(self) -> Iterator[str]:
-        """The database as SQL."""
+        """Returns the database as SQL statements."""
         return self._ready().iterdump()
 
     def interrupt(self) -> None:
-        """Ends what runs on this connection; for another thread."""
+        """Aborts the running statement. Call it from another thread."""
         if self._raw is not None:
             self._raw.interrupt()
 
     def create_function(
         self, name: str, narg: int, func: Callable[..., Any] | None, *, deterministic: bool = False
     ) -> None:
-        """A function for SQL; None removes it."""
+        """Registers an SQL function. None removes it."""
         self._register(
             ("function", name.lower(), narg),
             lambda raw: raw.create_function(name, narg, func, deterministic=deterministic),
         )
 
     def create_aggregate(self, name: str, n_arg: int, aggregate_class: Any) -> None:
-        """An aggregate for SQL: a class with `step` and `finalize`."""
+        """Registers an aggregate function, given as a class with `step` and `finalize`."""
         self._register(
             ("function", name.lower(), n_arg),
             lambda raw: raw.create_aggregate(name, n_arg, aggregate_class),
         )
 
     def create_window_function(self, name: str, num_params: int, aggregate_class: Any) -> None:
-        """An aggregate that can be used as a window function; from Python 3.11."""
+        """Registers an aggregate window function. Needs Python 3.11."""
         self._register(
             ("function", name.lower(), num_params),
             lambda raw: _newer(raw, "create_window_function")(name, num_params, aggregate_class),
         )
 
     def create_collation(self, name: str, callback: Callable[[str, str], int] | None) -> None:
-        """An order of texts; None removes it."""
+        """Registers a collation. None removes it."""
         self._register(
             ("collation", name.lower()), lambda raw: raw.create_collation(name, callback)
         )
 
     def set_authorizer(self, authorizer_callback: Callable[..., int] | None) -> None:
-        """Is asked whether a statement may do what it does."""
+        """Sets the callback that allows or denies each access of a statement."""
         self._register(("authorizer",), lambda raw: raw.set_authorizer(authorizer_callback))
 
     def set_progress_handler(self, progress_handler: Callable[[], Any] | None, n: int) -> None:
-        """Is called after each so many instructions of SQLite; what is true ends the statement."""
+        """Sets a callback for every `n` SQLite instructions. A true result aborts the statement."""
         self._register(("progress",), lambda raw: raw.set_progress_handler(progress_handler, n))
 
     def set_trace_callback(self, trace_callback: Callable[[str], object] | None) -> None:
-        """Is told each statement that runs."""
+        """Sets a callback that receives each executed statement."""
         self._register(("trace",), lambda raw: raw.set_trace_callback(trace_callback))
 
     def enable_load_extension(self, enable: bool) -> None:
-        """Whether extensions may be loaded."""
+        """Allows or forbids loading extensions."""
         self._register(("extensions",), lambda raw: raw.enable_load_extension(enable))
 
     def load_extension(self, name: str, *, entrypoint: str | None = None) -> None:
-        """Loads a library; `entrypoint` from Python 3.12."""
+        """Loads an extension. `entrypoint` needs Python 3.12."""
         more = {} if entrypoint is None else {"entrypoint": entrypoint}
         self._register(("extension", name), lambda raw: _newer(raw, "load_extension")(name, **more))
 
     def getlimit(self, category: int) -> int:
-        """One of SQLite's limits; from Python 3.11."""
+        """Returns one of SQLite's limits. Needs Python 3.11."""
         return int(_newer(self._ready(), "getlimit")(category))
 
     def setlimit(self, category: int, limit: int) -> int:
-        """Sets it, and gives what it was; from Python 3.11."""
+        """Sets a limit and returns its previous value. Needs Python 3.11."""
         before = self.getlimit(category)
         self._register(("limit", category), lambda raw: _newer(raw, "setlimit")(category, limit))
         return before
 
     def getconfig(self, op: int) -> bool:
-        """A switch of the connection; from Python 3.12."""
+        """Returns a boolean option of the connection. Needs Python 3.12."""
         return bool(_newer(self._ready(), "getconfig")(op))
 
     def setconfig(self, op: int, enable: bool = True) -> None:
-        """Sets it; from Python 3.12."""
+        """Sets a boolean option of the connection. Needs Python 3.12."""
         self._register(("config", op), lambda raw: _newer(raw, "setconfig")(op, enable))
 
     def blobopen(
         self, table: str, column: str, row: int, /, *, readonly: bool = False, name: str = "main"
     ) -> Any:
-        """A BLOB to read and write in parts; from Python 3.11."""
+        """Opens a BLOB for incremental I/O. Needs Python 3.11."""
         open_blob = _newer(self._ready("BEGIN" if not readonly else "SELECT"), "blobopen")
         return open_blob(table, column, row, readonly=readonly, name=name)
 
     def serialize(self, *, name: str = "main") -> bytes:
-        """The database as the bytes of a file; from Python 3.11."""
+        """Returns the content of the database file. Needs Python 3.11."""
         return bytes(_newer(self._ready("SELECT"), "serialize")(name=name))
 
     def _register(self, place: tuple[Any, ...], do: Callable[[sqlite3.Connection], object]) -> None:
-        """Now, and each time that the connection is opened anew."""
+        """Calls `do` now, and again whenever the connection is reopened."""
         do(self._ready("SELECT"))
         self._registered.pop(place, None)
         self._registered[place] = do
@@ -384,7 +379,7 @@ class Connection:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """Commits, or rolls back after an error; as `sqlite3`, it does not close."""
+        """Commits, or rolls back after an error. Like `sqlite3`, it does not close the connection."""
         if kind is not None:
             self.rollback()
             return
@@ -394,41 +389,27 @@ class Connection:
             self.rollback()
             raise
 
-    # Within
+    # Internals
 
     def _ready(self, statement: str = "BEGIN") -> sqlite3.Connection:
-        """The connection, opened anew where it has to be for this statement."""
+        """Returns the underlying connection, after reopening it if this statement requires that."""
         if self._closed:
             raise sqlite3.ProgrammingError("Cannot operate on a closed database.")
-        if self._raw is not None and self._process != os.getpid():
-            _inherited.append(self._raw)
+        if self._raw is not None and retain_if_inherited(self._raw, self._process):
             self._raw = None
-        idle = self._raw is not None and not self._raw.in_transaction
-        if idle and self.mount.enabled and self.mount.stale(self._device):
-            self._drop()
-        if idle and self._raw is not None and self._follows and may_write(statement):
-            self._follow_role(self._raw)
+        if self._raw is not None and not self._raw.in_transaction:
+            role_matters = self._tracks_role and may_write(statement)
+            if reason_to_reopen(self.mount, self._device, role_matters and self._replica):
+                self._drop()
+            elif role_matters and not self._replica and self.mount.is_replica():
+                # On a replica, a write should fail at the statement rather than at COMMIT.
+                self._raw.execute("PRAGMA query_only = ON")
+                self._replica = True
         if self._raw is None:
-            before = self._device
+            previous_device = self._device
             self._raw = self._open()
-            if before and before != self._device:
-                self._catch_up()
+            catch_up(self.mount, previous_device, self._device)
         return self._raw
-
-    def _follow_role(self, raw: sqlite3.Connection) -> None:
-        """On a replica a write is to fail at the statement, and not at COMMIT."""
-        replica = self.mount.is_replica()
-        if replica and not self._replica:
-            raw.execute("PRAGMA query_only = ON")
-            self._replica = True
-        elif not replica and self._replica:
-            # Opened anew: a file that was opened on a replica may be open for reading alone.
-            self._drop()
-
-    def _catch_up(self) -> None:
-        """A daemon that has just started may show less than it did before. Without a majority it has to do."""
-        with suppress(LitefsError):
-            self.mount.barrier(_CATCH_UP)
 
     def _open(self) -> sqlite3.Connection:
         busy_timeout, synchronous, check_same_thread = self._options
@@ -436,8 +417,8 @@ class Connection:
         self.mount.require_database(self.name)
         began = time.time()
         raw = None
-        self._follows = self._query_only and self.mount.has_one_writer()
-        self._replica = self._follows and self.mount.is_replica()
+        self._tracks_role = self._query_only and self.mount.has_one_writer()
+        self._replica = self._tracks_role and self.mount.is_replica()
         try:
             raw = sqlite3.connect(
                 self.mount.file(self.name),
@@ -445,7 +426,7 @@ class Connection:
                 isolation_level="IMMEDIATE",
                 check_same_thread=check_same_thread,
             )
-            # To turn a database to WAL is a write.
+            # Switching to WAL mode is a write.
             prepare(raw, synchronous=synchronous, wal=not self.mount.is_replica())
             if self._replica:
                 raw.execute("PRAGMA query_only = ON")
@@ -498,19 +479,19 @@ class Cursor:
         self._raw: sqlite3.Cursor | None = None
 
     def execute(self, statement: str, parameters: Parameters = ()) -> Cursor:
-        """One statement."""
+        """Executes one statement."""
         return self._run(
             statement, lambda cursor: cursor.execute(statement, parameters), parameters
         )
 
     def executemany(self, statement: str, parameters: Iterable[Parameters]) -> Cursor:
-        """One statement, once for each of the parameters."""
-        # They may be needed a second time.
+        """Executes one statement once for each set of parameters."""
+        # A retry needs the parameters again.
         rows = parameters if self.connection._reads is None else list(parameters)
         return self._run(statement, lambda cursor: cursor.executemany(statement, rows))
 
     def executescript(self, script: str) -> Cursor:
-        """Several statements; commits first, as `sqlite3` does."""
+        """Executes a script. Like `sqlite3`, it commits first."""
         return self._run("COMMIT", lambda cursor: cursor.executescript(script))
 
     def _run(
@@ -534,15 +515,15 @@ class Cursor:
         return self
 
     def fetchone(self) -> Any:
-        """The next row, or none."""
+        """Returns the next row, or None."""
         return self._raw.fetchone() if self._raw else None
 
     def fetchmany(self, size: int | None = None) -> list[Any]:
-        """So many rows at most."""
+        """Returns at most `size` rows."""
         return self._raw.fetchmany(size or self.arraysize) if self._raw else []
 
     def fetchall(self) -> list[Any]:
-        """All that are left."""
+        """Returns the remaining rows."""
         return self._raw.fetchall() if self._raw else []
 
     def __iter__(self) -> Iterator[Any]:
@@ -550,41 +531,41 @@ class Cursor:
 
     @property
     def description(self) -> Any:
-        """The columns."""
+        """The columns of the last query."""
         return self._raw.description if self._raw else None
 
     @property
     def rowcount(self) -> int:
-        """Rows that were changed; -1 of what changes none."""
+        """The number of changed rows, or -1 for other statements."""
         return self._raw.rowcount if self._raw else -1
 
     @property
     def lastrowid(self) -> int | None:
-        """The row that was inserted last."""
+        """The rowid of the last inserted row."""
         return self._raw.lastrowid if self._raw else None
 
     def setinputsizes(self, sizes: Any) -> None:
-        """Of no effect, as PEP 249 allows."""
+        """Does nothing, as PEP 249 allows."""
 
     def setoutputsize(self, size: int, column: int | None = None) -> None:
-        """Of no effect, as PEP 249 allows."""
+        """Does nothing, as PEP 249 allows."""
 
     def close(self) -> None:
-        """Its rows are dropped."""
+        """Discards the remaining rows."""
         if self._raw is not None:
             self._raw.close()
             self._raw = None
 
 
 def _newer(raw: sqlite3.Connection, method: str) -> Callable[..., Any]:
-    """A method that not every Python has; AttributeError where it lacks it."""
+    """Returns a method that only newer Python versions have. Older ones raise `AttributeError`."""
     found: Callable[..., Any] = getattr(raw, method)
     return found
 
 
 def _commits(statement: str, in_transaction: bool) -> bool:
-    """Whether this statement ends with a COMMIT: said, or because there is no transaction around it."""
+    """Returns whether the statement commits, either explicitly or in autocommit mode."""
     if in_transaction:
         return first_word(statement) in ("COMMIT", "END")
-    # A transaction is begun before what changes rows.
+    # `sqlite3` begins a transaction before a statement that changes rows.
     return not changes_rows(statement) and not is_read(statement)

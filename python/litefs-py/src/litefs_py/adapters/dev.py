@@ -1,4 +1,4 @@
-"""A cluster of one node to develop with, shared by all processes of a project that find it running."""
+"""A single-node cluster for development, which all processes of a project share."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from litefs_py.adapters.http.client import Client
 from litefs_py.adapters.mount import Mount
 from litefs_py.domain.errors import ApiError, LitefsError, NodeDown, WaitTimeout
 
-_START = 60.0
+_START_TIMEOUT = 60.0
 
 Engine = Literal["embedded", "litefs"]
 
 
 def one_node(folder: str | os.PathLike[str], engine: Engine = "embedded") -> Mount:
-    """The mount of the node in this folder, which is started when it does not run."""
+    """Returns the mount of the node in this directory, and starts the node if it is not running."""
     folder = Path(folder).absolute()
     make_folder(folder)
-    # What one engine keeps the other cannot read.
+    # One engine cannot read the other's data.
     cluster = folder / ("cluster" if engine == "embedded" else f"cluster-{engine}")
     with open(folder / ".lock", "w") as lock:
-        # Two processes at once: the second finds what the first started.
+        # If two processes start at once, the second one finds the node of the first.
         fcntl.flock(lock, fcntl.LOCK_EX)
         mount = _running(cluster)
         if mount is not None:
@@ -57,8 +57,8 @@ def _running(cluster: Path) -> Mount | None:
 
 
 def _start(folder: Path, engine: Engine) -> None:
-    """By a thread that lives as long as this process: the node is told to end when its starter does."""
-    cluster = Cluster(folder, 1, program=find_program(), engine=engine, timeout=_START)
+    """Starts the node from a thread that lives as long as this process, because the node exits with that thread."""
+    cluster = Cluster(folder, 1, program=find_program(), engine=engine, timeout=_START_TIMEOUT)
     started, problem = threading.Event(), []
 
     def run() -> None:
@@ -74,6 +74,6 @@ def _start(folder: Path, engine: Engine) -> None:
             dev.wait()
 
     threading.Thread(target=run, name="litefs-py dev", daemon=True).start()
-    wait_for(started.is_set, _START + 5, "the development node")
+    wait_for(started.is_set, _START_TIMEOUT + 5, "the development node")
     if problem:
         raise problem[0]

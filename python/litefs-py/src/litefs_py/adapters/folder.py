@@ -1,4 +1,4 @@
-"""The folder of a developer's databases, which git passes over."""
+"""The directory of development databases, which git ignores."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ USUAL = ".litefs"
 
 
 def make_folder(path: Path) -> None:
-    """Makes it, if it is not there. One that was there with another name may hold a project: git goes on seeing it."""
+    """Creates the directory and hides it from git.
+
+    An existing directory is hidden only if it is named `.litefs`, because any other one may hold a project.
+    """
     is_new = not path.exists()
     path.mkdir(parents=True, exist_ok=True)
     if is_new or path.name == USUAL:
@@ -17,6 +20,6 @@ def make_folder(path: Path) -> None:
 
 
 def hide_from_git(path: Path) -> None:
-    """Its databases, and the keys of a cluster, are nobody else's."""
+    """Adds a .gitignore, so that databases and the cluster's keys are not committed."""
     with suppress(OSError), open(path / ".gitignore", "x") as file:
         file.write("*\n")

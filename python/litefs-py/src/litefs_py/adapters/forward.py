@@ -1,7 +1,7 @@
-"""Sends a request on to the application on the primary's machine: bodies as they come, in both directions.
+"""Forwards a request to the application on the primary's machine, and streams both bodies.
 
-By httpx's transports, one connection for each request: no cookie of one user meets the next one's, and no request goes
-down a connection that the other side is about to close. What was sent is never sent again.
+It uses httpx's transports directly, with one connection per request. That way no cookie leaks between users, and no
+request is sent on a connection that the peer is about to close. A request is never sent twice.
 """
 
 from __future__ import annotations
@@ -18,22 +18,22 @@ from litefs_py.adapters.http.wire import bounded
 from litefs_py.usecases.forwarding import Headers, inward
 
 _PIECE = 65536
-# No connection is kept.
+# Connections are not reused.
 _LIMITS = httpx.Limits(max_connections=1, max_keepalive_connections=0)
 _NEVER_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
 
 
 class NotSent(Exception):
-    """Nobody is there: nothing was done, so another try does no harm."""
+    """The connection could not be made. Nothing was sent, so a retry is safe."""
 
 
 class NoAnswer(Exception):
-    """It was sent, at least in part, and there is no answer: it may have been done."""
+    """The request was sent at least in part, but got no response. It may have been executed."""
 
 
 @dataclass(frozen=True)
 class Outgoing:
-    """A request as it goes on. `length`: of its body; none where that is not known, 0 where there is none."""
+    """A request to forward. `length` is the size of its body, or None if that is unknown."""
 
     url: str
     target: bytes
@@ -44,7 +44,7 @@ class Outgoing:
 
 
 class Incoming:
-    """An answer, whose body is read as it comes. To be closed, also where nobody reads it."""
+    """A response with a streamed body. It must be closed even if it is not read."""
 
     def __init__(self, response: httpx.Response, transport: httpx.HTTPTransport) -> None:
         self.status = response.status_code
@@ -59,13 +59,13 @@ class Incoming:
             self.close()
 
     def close(self) -> None:
-        """Ends the connection."""
+        """Closes the connection."""
         self._response.close()
         self._transport.close()
 
 
 class AsyncIncoming:
-    """The same for asyncio."""
+    """Like `Incoming`, for asyncio."""
 
     def __init__(self, response: httpx.Response, transport: httpx.AsyncHTTPTransport) -> None:
         self.status = response.status_code
@@ -81,13 +81,13 @@ class AsyncIncoming:
             await self.aclose()
 
     async def aclose(self) -> None:
-        """Ends the connection."""
+        """Closes the connection."""
         await self._response.aclose()
         await self._transport.aclose()
 
 
 def pieces(file: object, length: int | None) -> Iterator[bytes]:
-    """A body from something with `read`: as much of it as was announced, or until its end."""
+    """Yields chunks from an object with `read`, up to `length` bytes or, with None, until it ends."""
     left = length
     while left is None or left > 0:
         size = _PIECE if left is None else min(_PIECE, left)
@@ -99,12 +99,12 @@ def pieces(file: object, length: int | None) -> Iterator[bytes]:
 
 
 def send(request: Outgoing, body: Iterable[bytes]) -> Incoming:
-    """Raises `NotSent` or `NoAnswer`."""
+    """Sends the request and returns the response. Raises `NotSent` or `NoAnswer`."""
     transport = httpx.HTTPTransport(verify=_tls(request.url), limits=_LIMITS)
     answer = None
     try:
-        with _named(request):
-            answer = transport.handle_request(_made(request, _Body(body)))
+        with _translated_errors(request):
+            answer = transport.handle_request(_httpx_request(request, _Body(body)))
     finally:
         if answer is None:
             transport.close()
@@ -112,12 +112,12 @@ def send(request: Outgoing, body: Iterable[bytes]) -> Incoming:
 
 
 async def send_async(request: Outgoing, body: AsyncIterator[bytes]) -> AsyncIncoming:
-    """The same for asyncio."""
+    """Like `send`, for asyncio."""
     transport = httpx.AsyncHTTPTransport(verify=_tls(request.url), limits=_LIMITS)
     answer = None
     try:
-        with _named(request):
-            answer = await transport.handle_async_request(_made(request, _AsyncBody(body)))
+        with _translated_errors(request):
+            answer = await transport.handle_async_request(_httpx_request(request, _AsyncBody(body)))
     finally:
         if answer is None:
             await transport.aclose()
@@ -125,7 +125,7 @@ async def send_async(request: Outgoing, body: AsyncIterator[bytes]) -> AsyncInco
 
 
 @contextmanager
-def _named(request: Outgoing) -> Iterator[None]:
+def _translated_errors(request: Outgoing) -> Iterator[None]:
     try:
         yield
     except _NEVER_SENT as error:
@@ -150,7 +150,9 @@ class _AsyncBody(httpx.AsyncByteStream):
         return self._body
 
 
-def _made(request: Outgoing, stream: httpx.SyncByteStream | httpx.AsyncByteStream) -> httpx.Request:
+def _httpx_request(
+    request: Outgoing, stream: httpx.SyncByteStream | httpx.AsyncByteStream
+) -> httpx.Request:
     url = httpx.URL(request.url)
     headers = list(request.headers)
     if not any(name == b"host" for name, _ in headers):
@@ -169,7 +171,7 @@ def _made(request: Outgoing, stream: httpx.SyncByteStream | httpx.AsyncByteStrea
 
 
 def _tls(url: str) -> ssl.SSLContext | bool:
-    """Without https, no certificates are loaded: that takes longer than all the rest."""
+    """Loads certificates only for https, because that takes longer than the rest of the request."""
     return _context() if url.startswith("https") else False
 
 

@@ -1,7 +1,7 @@
-"""The mount of this machine's node, and the node's API beside it.
+"""The mount of this machine's node, together with the node's API.
 
-All an adapter of a framework needs: files, positions, waits, and what an error means. With `enabled=False`
-it is a plain folder of plain SQLite files: nothing is waited for, no error has another meaning.
+It provides file paths, positions, waiting and the diagnosis of errors. With `enabled=False` it is an ordinary directory
+of SQLite files: nothing waits, and errors stay as SQLite raised them.
 """
 
 from __future__ import annotations
@@ -32,23 +32,23 @@ from litefs_py.usecases.diagnosis import Failure, diagnose, needs_status
 from litefs_py.usecases.waiting import wait_plan
 
 DEFAULT_MOUNT = "/litefs"
-# An error is explained within this time; the statement has waited already.
-_EXPLAINED_IN = 1.5
-# Seconds in which the node may say who has the write lock; without that the error is as SQLite has it.
-_WRITER_IN = 0.3
-# Seconds in which a dead daemon is not noticed before a statement is sent to it.
-_ASKED_EVERY = 0.01
+# Diagnosing an error must be quick, because the statement has already waited.
+_DIAGNOSIS_TIMEOUT = 1.5
+# If the node does not name the holder of the write lock in this time, SQLite's message stays as it is.
+_WRITER_LOOKUP_TIMEOUT = 0.3
+# For this long, a statement may be sent to a dead daemon without a check.
+_LIVENESS_CHECK_SECONDS = 0.01
 
 
 def mount_above(database: Path) -> Path:
-    """The mount that a database lies in; its own folder if there is none."""
+    """Returns the mount that contains a database, or the database's own directory if there is none."""
     above = Path(os.path.realpath(database.parent)).parents
     mounts = (one for one in above if os.path.ismount(one) and os.path.exists(one / ".lag"))
     return next(mounts, database.parent)
 
 
 class Mount:
-    """A folder of databases. `client`: of the node that serves it, the first of the endpoints."""
+    """A directory of databases. `client` talks to the node that serves it, which is the first endpoint."""
 
     def __init__(
         self,
@@ -61,23 +61,25 @@ class Mount:
     ) -> None:
         self.path = Path(path)
         self.enabled = enabled
-        self._asked = 0.0
-        # Which life of the mount was looked at, and whether LiteFS is behind it.
-        self._looked: tuple[int, bool] = (0, False)
+        self._last_liveness_check = 0.0
+        # The device number of the mount that was last examined, and whether its engine is LiteFS.
+        self._engine_cache: tuple[int, bool] = (0, False)
         self.api = [api] if isinstance(api, str) else list(api)
-        self.client = Client(self.api, timeout=_EXPLAINED_IN, token=token, token_file=token_file)
+        self.client = Client(
+            self.api, timeout=_DIAGNOSIS_TIMEOUT, token=token, token_file=token_file
+        )
 
     def __repr__(self) -> str:
         return f"Mount({str(self.path)!r})"
 
     def file(self, name: str) -> Path:
-        """A database's file: `app.db`, or its whole path on the mount."""
+        """Returns the file of a database, given its name or its full path on the mount."""
         return self.path / name
 
     def name_of(self, database: str | os.PathLike[str]) -> str:
-        """The name of a database on the mount, which may be given by its whole path.
+        """Returns a database's name on the mount, given its name or its full path.
 
-        Raises `SettingsError` for any other place: what is written there is on this machine alone.
+        Raises `SettingsError` for a path outside the mount, because it would not be replicated.
         """
         path = Path(database)
         if not self.enabled:
@@ -91,11 +93,11 @@ class Mount:
             return str(folder.relative_to(top) / path.name)
         raise SettingsError(
             f"{database}: not a database on the mount {self.path}, so no other node would have it; "
-            f'expected a name alone, as "app.db", or a path in one of its folders'
+            f'use a name such as "app.db", or a path inside the mount'
         )
 
     def _is_folder(self, path: Path) -> bool:
-        """Whether it is the mount, perhaps by another name."""
+        """Returns whether the path is the mount, possibly under another name."""
         if os.path.abspath(path) == os.path.abspath(self.path):
             return True
         try:
@@ -104,14 +106,17 @@ class Mount:
             return False
 
     def device(self) -> int:
-        """Another number after each restart of the daemon, for as long as a connection of before is open."""
+        """Returns the mount's device number, which differs after a remount while an old connection is still open."""
         try:
             return os.stat(self.path).st_dev
         except OSError as error:
             raise NodeDown(f"{self.path}: {error.strerror}") from error
 
     def require(self) -> int:
-        """The device, if something is mounted. Else SQLite would make a database beneath the mount."""
+        """Returns the device number, or raises `NodeDown` if no node is mounted.
+
+        Without this check, SQLite would create a database in the directory underneath the mount point.
+        """
         device = self.device()
         try:
             os.statvfs(self.path)
@@ -120,38 +125,40 @@ class Mount:
         if self.enabled and os.stat(self.path.parent).st_dev == device:
             raise NodeDown(f"{self.path}: nothing is mounted; is the node running?")
         if self.enabled and not os.path.exists(self.path / ".lag"):
-            raise NodeDown(f"{self.path}: another file system than a node's is mounted there")
+            raise NodeDown(
+                f"{self.path}: another file system is mounted there instead of a node's mount"
+            )
         return device
 
     def before_connecting(self) -> int:
-        """Like `require`, and switches the native library on."""
+        """Like `require`, and also loads the native library."""
         device = self.require()
         if self.enabled and not self.has_one_writer():
             use_native_library()
         return device
 
-    # Who may write
+    # Roles
 
     def has_one_writer(self) -> bool:
-        """Whether LiteFS is behind it, where only the primary may write. Looked at once in a mount's life."""
+        """Returns whether the engine is LiteFS, where only the primary may write. The result is cached per mount."""
         if not self.enabled:
             return False
         try:
             device = os.stat(self.path).st_dev
-            if device != self._looked[0]:
+            if device != self._engine_cache[0]:
                 # LiteFS writes its lag with a sign, the other engine without.
-                self._looked = (device, _read(self.path / ".lag")[:1] in ("+", "-"))
+                self._engine_cache = (device, _read(self.path / ".lag")[:1] in ("+", "-"))
         except OSError:
-            # A mount that is gone is still what it was.
+            # If the mount is gone, the cached result still applies.
             pass
-        return self._looked[1]
+        return self._engine_cache[1]
 
     def is_replica(self) -> bool:
-        """Whether LiteFS follows another node at this moment, so that nothing can be written here."""
+        """Returns whether this node is currently a LiteFS replica, which cannot write."""
         return self.has_one_writer() and os.path.exists(self.path / ".primary")
 
     def primary(self) -> str | None:
-        """The name of the node that LiteFS follows; none on the primary, and where nobody is known to be it."""
+        """Returns the name of the node that LiteFS follows, or None on the primary or if no primary is known."""
         if not self.has_one_writer():
             return None
         try:
@@ -160,14 +167,17 @@ class Mount:
             return None
 
     def require_database(self, name: str) -> None:
-        """LiteFS lets a replica make an empty database, which stays there alone, and in the way."""
+        """Raises `NotPrimaryError` on a replica that does not have the database.
+
+        LiteFS would let the replica create an empty database, which is not replicated and conflicts with the real one.
+        """
         if self.is_replica() and not os.path.exists(self.file(name)):
             primary = self.primary()
-            message = f"{name} is not there: only the primary, {primary}, makes databases"
+            message = f"{name} is not there: only the primary, {primary}, can create databases"
             raise NotPrimaryError(message, primary)
 
     def is_primary(self) -> bool:
-        """Whether LiteFS is primary here. That it follows nobody is not enough: it may be cut off."""
+        """Returns whether this node is the LiteFS primary. Following no node is not enough, as in a network partition."""
         if not self.has_one_writer() or self.is_replica():
             return False
         try:
@@ -175,10 +185,10 @@ class Mount:
         except (OSError, ValueError):
             return False
 
-    # How far it is
+    # Positions
 
     def position(self, name: str) -> Position | None:
-        """Where this node is with a database; none where it has none."""
+        """Returns this node's position in a database, or None if it does not have the database."""
         try:
             return Position.parse(_read(f"{self.file(name)}-pos"))
         except FileNotFoundError:
@@ -187,14 +197,14 @@ class Mount:
             raise NodeDown(f"{name}-pos: {error}") from error
 
     def token(self, *names: str) -> Token:
-        """How far this node is with these databases: what was written here is in it."""
+        """Returns a token with this node's positions in these databases. It covers everything written here."""
         if not self.enabled:
             return Token()
         found = {name: self.position(name) for name in names}
         return Token({name: p.txid for name, p in found.items() if p is not None})
 
     def wait(self, token: Mapping[str, int], timeout: float = 10.0) -> None:
-        """Waits until a new reader here sees what the token tells of, or raises `WaitTimeout`."""
+        """Waits until a new reader on this node has reached the token, or raises `WaitTimeout`."""
         if not self.enabled or not token:
             return
         plan = wait_plan(token, timeout, time.monotonic)
@@ -208,7 +218,7 @@ class Mount:
                 return
 
     async def wait_async(self, token: Mapping[str, int], timeout: float = 10.0) -> None:
-        """The same for asyncio; the mount is read in a thread, for a daemon that hangs."""
+        """Like `wait`, for asyncio. It reads the mount in a thread, in case the daemon hangs."""
         if not self.enabled or not token:
             return
         plan = wait_plan(token, timeout, time.monotonic)
@@ -231,26 +241,26 @@ class Mount:
         if self.enabled:
             self.client.barrier(timeout)
 
-    # What an error means
+    # Diagnosis of errors
 
     def status(self) -> Status | None:
-        """What the node says of itself; none when it does not answer."""
+        """Returns the node's status, or None if it does not answer."""
         try:
             return self.client.node_status()
         except (NodeDown, WaitTimeout, ApiError):
             return None
 
     def stale(self, device: int) -> bool:
-        """Whether a connection of that device is of a mount that is gone.
+        """Returns whether a connection with this device number belongs to a mount that is gone.
 
-        The kernel keeps what a folder is for a while, also when its daemon is dead; the size of the file system
-        it has to ask for. That takes a way to the daemon, so it is done now and then.
+        The kernel caches a directory's attributes even after the daemon has died, but it always passes `statvfs` on.
+        That costs a round trip to the daemon, so it is rate-limited.
         """
         try:
             now = time.monotonic()
-            if now - self._asked > _ASKED_EVERY:
+            if now - self._last_liveness_check > _LIVENESS_CHECK_SECONDS:
                 os.statvfs(self.path)
-                self._asked = now
+                self._last_liveness_check = now
             return self.device() != device
         except (NodeDown, OSError):
             return True
@@ -264,9 +274,10 @@ class Mount:
         committing: bool,
         replica: bool = False,
     ) -> LitefsError | None:
-        """The exception to raise in place of SQLite's, if there is a better one.
+        """Returns a more specific exception to raise instead of SQLite's, or None.
 
-        `replica`: `is_replica()` when the transaction began.
+        `device` comes from `before_connecting`, and `began` is `time.time()` at the start of the statement. `replica`
+        is the result of `is_replica()` when the transaction began.
         """
         if not self.enabled:
             return None
@@ -281,11 +292,11 @@ class Mount:
         return better
 
     def _name_writer(self, error: sqlite3.Error, database: str) -> None:
-        """Adds to SQLite's "database is locked" who has the lock, where the node knows."""
+        """Appends the holder of the write lock to "database is locked", if the node knows it."""
         if getattr(error, "sqlite_errorcode", None) == BUSY_SNAPSHOT:
             return
         with suppress(NodeDown, WaitTimeout, ApiError):
-            with Client(self.api[0], timeout=_WRITER_IN) as client:
+            with Client(self.api[0], timeout=_WRITER_LOOKUP_TIMEOUT) as client:
                 found = next((d for d in client.databases() if d.name == database), None)
             if found and (found.writer or found.write_lock):
                 writer = found.writer or f"the write lock is on {found.write_lock}"
@@ -293,7 +304,7 @@ class Mount:
 
 
 def _read(path: str | os.PathLike[str]) -> str:
-    """A small file of the mount, by half as many questions to the daemon as a file object asks."""
+    """Reads a small file on the mount, with half as many requests to the daemon as a file object makes."""
     file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         return os.read(file, 4096).decode()

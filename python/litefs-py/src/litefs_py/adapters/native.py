@@ -14,12 +14,12 @@ from litefs_py.adapters.binary import find_program
 from litefs_py.domain.errors import BinaryNotFound
 
 _PROGRAM_SECONDS = 5.0
-# The first thread takes it for good. The others go on, and have the library a moment later.
+# The first thread acquires this lock and never releases it. Other threads continue, and get the library a moment later.
 _FIRST = threading.Lock()
 
 
 def use_native_library() -> None:
-    """Without the library everything works, too, only slower."""
+    """Loads the library once. If that fails, everything still works, but reads are slower."""
     if os.environ.get("LITEFS_PY_NATIVE") == "0" or not _FIRST.acquire(blocking=False):
         return
     try:
@@ -36,7 +36,10 @@ def use_native_library() -> None:
 
 
 def _library() -> str:
-    """A file in memory, since a service may have no folder to write to. It stays open: the loader knows it by its path."""
+    """Returns the path of an in-memory copy of the library, because a service may have no writable directory.
+
+    The file stays open, because the dynamic loader identifies it by its path.
+    """
     command = [str(find_program()), "native", "--to", "-"]
     done = subprocess.run(command, capture_output=True, check=True, timeout=_PROGRAM_SECONDS)
     file = os.memfd_create("litefs-py-native")

@@ -1,7 +1,7 @@
-"""Runs a node from Python: for containers where the application's process is the only one that is started.
+"""Runs a node from Python, for containers that start only the application's process.
 
-The daemon is a child process. It is started again when it ends by itself, with pauses that grow; it is stopped in
-order when the block ends, and gets SIGTERM when this process ends in whatever way.
+The daemon is a child process, and is restarted with backoff if it exits. It is stopped cleanly at the end of the `with`
+block, and gets SIGTERM if this process ends in any other way.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ log = logging.getLogger("litefs_py.node")
 
 _FIRST_PAUSE = 0.1
 _LONGEST_PAUSE = 10.0
-# Who ran for this long has its mistakes forgiven.
+# The backoff is reset after the daemon has run for this many seconds.
 _HEALTHY = 60.0
 # A clean stop waits for write transactions to end, and hands the leadership over.
 _GRACE = 30.0
-# sysexits: the command line or the configuration is wrong, and will be at the next start as well.
-_HOPELESS = {64, 77, 78}
+# These sysexits codes (usage, permission, configuration) would recur at the next start.
+_PERMANENT_FAILURES = {64, 77, 78}
 
 
 class Node:
@@ -57,11 +57,11 @@ class Node:
         self._problem: queue.Queue[LitefsError] = queue.Queue()
 
     def start(self) -> Node:
-        """Returns when it is ready for work; `WaitTimeout` when it is not in time, with what it said."""
+        """Starts the daemon and waits until it is ready, or raises `WaitTimeout`."""
         if self._thread is not None:
-            raise LitefsError("it was started already")
+            raise LitefsError("the node has already been started")
         program = Path(self._program or find_program())
-        # PR_SET_PDEATHSIG goes by the thread that started the child, so one thread lives as long as it.
+        # PR_SET_PDEATHSIG fires when the thread that started the child ends, so that thread must outlive the child.
         self._thread = threading.Thread(
             target=self._supervise, args=(program,), name="litefs-py node", daemon=True
         )
@@ -74,7 +74,7 @@ class Node:
         return self
 
     def stop(self) -> None:
-        """SIGTERM: it hands over and unmounts."""
+        """Stops the daemon with SIGTERM. It hands the leadership over and unmounts."""
         self._stopping.set()
         if self._thread is not None:
             self._thread.join()
@@ -82,7 +82,7 @@ class Node:
 
     @property
     def pid(self) -> int | None:
-        """Of the daemon that runs now."""
+        """The process ID of the running daemon, or None."""
         process = self._process
         return process.pid if process is not None and process.poll() is None else None
 
@@ -109,7 +109,7 @@ class Node:
         pause = _FIRST_PAUSE
         while not self._stopping.is_set():
             began = time.monotonic()
-            # Its messages go where ours go: standard error, or the journal by itself.
+            # The daemon logs to our standard error, or directly to the journal.
             try:
                 process = self._process = spawn([program, "node", "--config", self.file], 2)
             except OSError as error:
@@ -121,14 +121,18 @@ class Node:
                 code = stop(process, _GRACE)
                 log.info("the node ended with %s", code)
                 return
-            if process.returncode in _HOPELESS:
+            if process.returncode in _PERMANENT_FAILURES:
                 self._problem.put(
-                    LitefsError(f"the node ended with {process.returncode}; see what it said")
+                    LitefsError(
+                        f"the node ended with {process.returncode}; its log gives the reason"
+                    )
                 )
                 return
             if time.monotonic() - began > _HEALTHY:
                 pause = _FIRST_PAUSE
-            log.warning("the node ended with %s; again in %.1f s", process.returncode, pause)
+            log.warning(
+                "the node ended with %s; restarting it in %.1f s", process.returncode, pause
+            )
             self.restarts += 1
             self._stopping.wait(pause)
             pause = min(pause * 2, _LONGEST_PAUSE)

@@ -1,4 +1,4 @@
-"""Child processes that do not outlive whoever started them."""
+"""Child processes that do not outlive their parent."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from typing import IO
 _PR_SET_PDEATHSIG = 1
 _libc = ctypes.CDLL(None)
 
-# What a service manager tells its own child only.
+# The service manager sets these variables for its direct child only.
 _PRIVATE = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID")
 
 
 def spawn(
     command: Sequence[str | Path], output: IO[bytes] | int, path: Path | None = None
 ) -> subprocess.Popen[bytes]:
-    """Starts a program that gets SIGTERM when the thread that called this ends. `path`: a folder to put before PATH.
+    """Starts a program that gets SIGTERM when the calling thread ends. `path` is prepended to PATH.
 
-    In a process group of its own: a Ctrl-C at the terminal is its parent's matter, who stops it in order.
+    It runs in its own process group, so that Ctrl-C reaches only the parent, which then stops it cleanly.
     """
     environment = {key: value for key, value in os.environ.items() if key not in _PRIVATE}
     if path is not None:
@@ -43,7 +43,7 @@ def _with_parent() -> None:
 
 
 def stop(process: subprocess.Popen[bytes], grace: float) -> int:
-    """SIGTERM, and SIGKILL to its group after `grace` seconds. Answers its exit code."""
+    """Sends SIGTERM, and SIGKILL to the process group after `grace` seconds. Returns the exit code."""
     if process.poll() is None:
         process.terminate()
         try:

@@ -30,11 +30,11 @@ def restore(
     api: str | None = None,
     token_file: str | Path | None = None,
 ) -> Restored:
-    """Restores a database, a file or a folder: into `file`, in place, or under a new name. Raises `RestoreFailed`.
+    """Restores a database, a file or a directory: into `file`, in place, or under a new name.
 
-    `database` is its path on the mount. The target is `url`, or the first one of this machine's node, which answers at
-    `api`. This process has to be able to read the target. A `datetime` without a zone is local time. A text is read as
-    by `--at`.
+    `database` is its path on the mount. The backup target is `url`, or else the first target of the node at `api`. This
+    process must be able to read the target. A naive `datetime` is local time, and a string is parsed like `--at`.
+    Raises `RestoreFailed`.
     """
     if [file is not None, in_place, new_name is not None].count(True) != 1:
         raise ValueError("give one of file, in_place and new_name")
@@ -71,7 +71,9 @@ def list_backup(
     api: str | None = None,
     token_file: str | Path | None = None,
 ) -> BackupContents:
-    """What a path of the mount held at some time. The arguments are those of `restore`. Raises `RestoreFailed`."""
+    """Lists a path of the mount as it was at some time. It takes the arguments of `restore`, and raises
+    `RestoreFailed`.
+    """
     options = {
         "at": at or "now",
         "from": url,
@@ -87,7 +89,7 @@ def list_backup(
 
 
 def _run(words: list[str], options: dict[str, Any], *paths: str) -> Any:
-    """The JSON that the command prints."""
+    """Runs the command and returns its JSON output."""
     command = [str(find_program()), *words, "--json"]
     for name, value in options.items():
         if value is not None:

@@ -1,4 +1,4 @@
-"""An SQLite file into the cluster, by pieces: what broke off goes on where it was."""
+"""Imports an SQLite file into the cluster in chunks. An interrupted upload can be resumed."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ def import_file(
     name: str,
     progress: Callable[[int, int], None] = lambda done, size: None,
 ) -> Imported:
-    """Makes a database of a file, on all nodes; checked here and there, whole or not at all.
+    """Atomically creates a database on all nodes from a file, which is checked both here and on the node.
 
-    The file is copied first by SQLite's own backup, with what lies in its WAL, so that programs may have it
-    open. The same bytes under the same name go on where an earlier try ended.
+    The file is first copied with SQLite's backup API, including its WAL, so other programs may have it open. Importing
+    the same content under the same name resumes an earlier attempt.
     """
     with tempfile.TemporaryDirectory() as folder:
         copy = Path(folder) / "copy.db"
@@ -47,7 +47,9 @@ def import_file(
         body = client.ask(calls.finish_import(name, upload, 10.0))
         if "position" in body:
             return calls.imported(body)
-    raise WaitTimeout(f"{name} is still being imported; ask again with the same file")
+    raise WaitTimeout(
+        f"{name} is still being imported; repeat the import with the same file to keep waiting"
+    )
 
 
 def _copy(source: Path, copy: Path) -> None:

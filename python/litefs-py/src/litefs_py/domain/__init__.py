@@ -1,1 +1,1 @@
-"""What things are called here, and what they mean. Knows nothing but Python itself."""
+"""Data types, errors and pure functions. They import only the standard library."""

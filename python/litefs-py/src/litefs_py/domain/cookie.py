@@ -1,7 +1,7 @@
-"""A token as a cookie: signed, short-lived, bounded. What is not ours, too old or too long is no token.
+"""Encodes a token as a signed, short-lived cookie of bounded size. A forged, expired or oversized one is ignored.
 
-`1.<made, seconds since 1970>.<database>:<transaction, hex>&….<signature>`. The signature keeps users from
-making a node wait for transactions that will never be; the age and the bounds keep a stale cookie cheap.
+The format is `1.<Unix time>.<database>:<hex transaction number>&….<signature>`. The signature prevents users from
+making a node wait for transactions that will never exist. The age and size limits keep a stale cookie cheap.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ from urllib.parse import quote, unquote
 from litefs_py.domain.position import Token
 
 VERSION = "1"
-# What a browser keeps of one cookie is 4096 bytes; a token of more databases than this drops the rest.
+# Browsers store up to 4096 bytes per cookie. Databases beyond these limits are left out.
 LONGEST = 1024
 MOST_DATABASES = 8
-# A follower is milliseconds behind; one that was away for this long says so in its health check.
+# A follower normally lags by milliseconds. One that lags by this many seconds reports it in its health check.
 MAX_AGE = 60
 # Clocks of nodes may differ by this much.
 CLOCK_SKEW = 30
 
 
 def sign(token: Token, key: bytes, now: float) -> str:
-    """The cookie's value; empty when it would hold nothing."""
+    """Returns the cookie's value, or an empty string if the token has nothing to store."""
     parts: list[str] = []
     for name, txid in sorted(token.items()):
         part = f"{quote(name, safe='').replace('.', '%2E')}:{txid:x}"
@@ -37,7 +37,7 @@ def sign(token: Token, key: bytes, now: float) -> str:
 
 
 def read(value: str, keys: list[bytes], now: float) -> Token | None:
-    """The token of a cookie that one of the keys has signed; none of any other."""
+    """Returns the token of an unexpired cookie that one of the keys has signed, and otherwise None."""
     if len(value) > LONGEST or not value.isascii():
         return None
     text, _, signature = value.rpartition(".")

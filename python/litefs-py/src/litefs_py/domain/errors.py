@@ -1,7 +1,6 @@
-"""The exceptions, in one tree.
+"""The exception hierarchy.
 
-Those that an SQL statement can end with are `sqlite3.OperationalError` as well: a program that catches
-that one goes on working.
+Those that an SQL statement can raise also inherit from `sqlite3.OperationalError`, so existing handlers keep working.
 """
 
 from __future__ import annotations
@@ -10,19 +9,19 @@ import sqlite3
 
 
 class LitefsError(Exception):
-    """The root: whatever this package raises of its own is one."""
+    """The base class of all exceptions of this package."""
 
 
 class SettingsError(LitefsError, ValueError):
-    """A setting is wrong. The message names the key and, for an unknown one, the nearest that there is."""
+    """A setting is invalid. The message names it and, if it is unknown, suggests the closest known one."""
 
 
 class BinaryNotFound(LitefsError):
-    """There is no `litefs-py` program for this platform here. What needs none goes on working."""
+    """The `litefs-py` program was not found. Features that do not need it still work."""
 
 
 class RestoreFailed(LitefsError):
-    """Something could not be restored from the backup, or be listed."""
+    """Restoring from the backup, or listing it, failed."""
 
 
 class NodeDown(LitefsError, sqlite3.OperationalError):
@@ -30,14 +29,14 @@ class NodeDown(LitefsError, sqlite3.OperationalError):
 
 
 class QuorumLost(LitefsError, sqlite3.OperationalError):
-    """There is no leader with a majority behind it, so nobody can write. Nothing was committed."""
+    """There is no leader with a quorum, so no node can write. Nothing was committed."""
 
 
 class NotPrimaryError(LitefsError, sqlite3.OperationalError):
     """This node must not write. Nothing was committed.
 
-    `primary`: the name of the node that may write, and `address` that of its mesh, where they are known.
-    `passed`: this node has become that one meanwhile, so that a second try may go well.
+    `primary` is the name of the node that may write, and `address` is its mesh address, if they are known. `passed` is
+    true if this node has become the primary since, so that a retry may succeed.
     """
 
     def __init__(
@@ -54,7 +53,7 @@ class NotPrimaryError(LitefsError, sqlite3.OperationalError):
 class SerializationFailure(LitefsError, sqlite3.OperationalError):
     """Another transaction changed what this one had read, before its first write. Nothing was committed.
 
-    Run the transaction again. One that reads first and then writes has no such trouble when it begins IMMEDIATE.
+    Retry the transaction. Beginning it with BEGIN IMMEDIATE avoids this error.
     """
 
 
@@ -62,15 +61,15 @@ class UnsafeMigration(LitefsError, sqlite3.OperationalError):
     """A statement of a migration was refused: it would have deleted rows of other tables."""
 
 
-# What ends with one of these was not committed: the same request may be sent to another node.
+# After these errors nothing was committed, so the request may be retried on another node.
 SAFE_TO_REPEAT = (NodeDown, QuorumLost, NotPrimaryError, SerializationFailure)
 
 
 class CommitOutcomeUnknown(LitefsError, sqlite3.OperationalError):
-    """A COMMIT failed after it was sent to the other nodes: it may have been committed all the same.
+    """A COMMIT failed after it was sent to the other nodes, so it may have been committed anyway.
 
-    Repeat it only if a second time does no harm. `transactions` are the daemon's names of it, by which
-    `/cluster` and the log say what became of it.
+    Retry only if running it twice is harmless. `transactions` holds the daemon's IDs for it, under which `/cluster` and
+    the log report the outcome.
     """
 
     def __init__(self, message: str, transactions: tuple[str, ...] = ()) -> None:
@@ -79,11 +78,11 @@ class CommitOutcomeUnknown(LitefsError, sqlite3.OperationalError):
 
 
 class WaitTimeout(LitefsError, TimeoutError):
-    """What was waited for did not come within its time: a position, a barrier, a node."""
+    """Waiting for a position, a barrier or a node timed out."""
 
 
 class ApiError(LitefsError):
-    """A node answered a request with an error. `code` is that of HTTP."""
+    """A node answered a request with an error. `code` is the HTTP status."""
 
     def __init__(self, code: int, message: str) -> None:
         super().__init__(f"{message} ({code})")
@@ -92,11 +91,11 @@ class ApiError(LitefsError):
 
 
 class NotAllowed(ApiError):
-    """401 or 403: it needs the token, or the Unix socket."""
+    """401 or 403: the request needs the token or the Unix socket."""
 
 
 class NotFound(ApiError):
-    """404: there is none of that name."""
+    """404: nothing has that name."""
 
 
 class Conflict(ApiError):
@@ -104,15 +103,15 @@ class Conflict(ApiError):
 
 
 class Refused(ApiError):
-    """400, 412 or 422: the request is wrong, or not as things are."""
+    """400, 412 or 422: the request is invalid, or does not fit the current state."""
 
 
 class Unavailable(ApiError):
-    """503: not now, or not within the time."""
+    """503: the node cannot serve the request now, or it timed out."""
 
 
 def of_code(code: int, message: str) -> ApiError:
-    """The class for an HTTP code."""
+    """Returns the exception for an HTTP status."""
     kinds: dict[int, type[ApiError]] = {
         400: Refused, 401: NotAllowed, 403: NotAllowed, 404: NotFound,
         409: Conflict, 412: Refused, 422: Refused, 503: Unavailable,

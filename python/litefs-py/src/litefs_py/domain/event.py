@@ -11,10 +11,10 @@ from litefs_py.domain.position import Position
 
 @dataclass(frozen=True)
 class Event:
-    """`type` is state, position, deleted, leader, members, application or health; a later version may add others.
+    """One event. `type` is state, position, deleted, leader, members, application or health.
 
-    `id` grows with each event and is the same on all nodes; health has none. `database` and `position` are set
-    for the types that have them. `data` is the whole JSON.
+    A later version may add other types. `id` increases with each event and is the same on all nodes; health events have
+    none. `database` and `position` are set for the types that have them. `data` is the complete JSON object.
     """
 
     type: str
@@ -31,12 +31,12 @@ class Event:
 
     @property
     def missed(self) -> bool:
-        """Whether this is a state that stands in for events which no node has any more."""
+        """Whether this is a state event that replaces events which no node retains any more."""
         return bool(self.data.get("missed"))
 
     @property
     def databases(self) -> dict[str, Position | None]:
-        """The databases that it reports, each with its position; none for a deleted one."""
+        """The reported databases with their positions. A deleted database maps to None."""
         if self.database is not None:
             return {self.database: self.position}
         listed = self.data.get("databases", ())

@@ -11,14 +11,14 @@ _WRITTEN = re.compile(r"([0-9a-f]{16})/([0-9a-f]{16})\n?")
 
 @dataclass(frozen=True)
 class Position:
-    """Of a database: its last transaction, and the checksum of all its pages."""
+    """A database's last transaction number, and the checksum of all its pages."""
 
     txid: int
     checksum: int
 
     @classmethod
     def parse(cls, text: str) -> Position:
-        """As nodes write it: `000000000000001f/d431d64c31ba84c7`."""
+        """Parses a position such as `000000000000001f/d431d64c31ba84c7`."""
         found = _WRITTEN.fullmatch(text)
         if not found:
             raise ValueError(f"not a position: {text[:60]!r}")
@@ -29,10 +29,10 @@ class Position:
 
 
 class Token(Mapping[str, int]):
-    """How far somebody has seen each database: its name, and the number of a transaction.
+    """Maps database names to the last transaction number that a client has seen.
 
-    Numbers of transactions never go back within a database's life, so a node has what the token tells
-    of when it is there or further.
+    Transaction numbers never decrease during a database's life, so a node satisfies a token once it has reached or
+    passed each number.
     """
 
     def __init__(self, positions: Mapping[str, int] | None = None) -> None:
@@ -51,6 +51,6 @@ class Token(Mapping[str, int]):
         return f"Token({self._positions!r})"
 
     def joined(self, other: Mapping[str, int]) -> Token:
-        """The further one of both, for each database."""
+        """Returns a token with the higher transaction number of the two for each database."""
         both = self._positions | dict(other)
         return Token({name: max(txid, self.get(name, 0)) for name, txid in both.items()})

@@ -1,4 +1,4 @@
-"""What an error of SQLite is about. Python 3.10 tells no code, only the message."""
+"""Classifies SQLite's errors and statements. Python 3.10 provides no error code, only the message."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from enum import IntEnum
 
 
 class Code(IntEnum):
-    """SQLite's primary result codes that mean something here."""
+    """The primary result codes of SQLite that this package handles."""
 
     BUSY = 5
     LOCKED = 6
@@ -34,10 +34,10 @@ _MESSAGES = {
 
 
 def code_of(error: BaseException) -> Code | None:
-    """The primary code, where it is one of those above."""
+    """Returns the error's primary result code if `Code` has it."""
     extended = getattr(error, "sqlite_errorcode", None)
     if extended is None:
-        # The holder of a lock may be named behind it.
+        # The holder of the lock may have been appended to the message.
         message = str(error).partition(": ")[0]
         return _MESSAGES.get(message) if isinstance(error, sqlite3.Error) else None
     try:
@@ -47,12 +47,12 @@ def code_of(error: BaseException) -> Code | None:
 
 
 def could_not_write(error: BaseException) -> bool:
-    """A write to a file was refused, and not a read, a sync or a removal. Python 3.10 cannot tell."""
+    """Returns whether a file write failed, rather than a read, sync or delete. Always false on Python 3.10."""
     return getattr(error, "sqlite_errorcode", None) == IOERR_WRITE
 
 
 def first_word(statement: str) -> str:
-    """The statement's first word, in capitals."""
+    """Returns the statement's first word in upper case."""
     words = statement.lstrip().split(None, 1)
     return words[0].upper().rstrip(";") if words else ""
 
@@ -63,20 +63,20 @@ def is_read(statement: str) -> bool:
 
 
 def changes_rows(statement: str) -> bool:
-    """Whether it is one of those before which `sqlite3` begins a transaction.
+    """Returns whether `sqlite3` implicitly begins a transaction before this statement.
 
-    The count of changes does not tell in time: with RETURNING it goes up when the last row was fetched.
+    `total_changes` cannot be used instead, because with RETURNING it increases only after the last row was fetched.
     """
     return first_word(statement) in _WRITES
 
 
 def may_write(statement: str) -> bool:
-    """Whether it may write, or begins what may."""
+    """Returns whether the statement may write, or begins a transaction that may."""
     return first_word(statement) not in _ONLY_READS or _pragma_writes(statement)
 
 
 def only_reads(statement: str) -> bool:
-    """Whether it needs no write lock within a transaction. Where that is not plain it is said to need one."""
+    """Returns whether the statement needs no write lock inside a transaction. In doubt, it returns false."""
     word = first_word(statement)
     if word == "WITH":
         return _CHANGES.search(statement) is None
@@ -84,19 +84,19 @@ def only_reads(statement: str) -> bool:
 
 
 def sets_pragma(statement: str) -> str | None:
-    """The name of the PRAGMA that a statement sets, in small letters; none of any other statement."""
+    """Returns the lower-case name of the PRAGMA that the statement sets, or None."""
     found = _PRAGMA.match(statement)
     return found[1].lower() if found and found[2] is not None else None
 
 
 def ends_transaction(statement: str) -> bool:
-    """Whether it is a COMMIT or a ROLLBACK, and not one to a savepoint."""
+    """Returns whether the statement is COMMIT or ROLLBACK, other than ROLLBACK TO a savepoint."""
     words = statement.upper().replace(";", " ").split()
     return bool(words) and words[0] in ("COMMIT", "END", "ROLLBACK") and "TO" not in words
 
 
 def belongs_outside(statement: str) -> bool:
-    """Whether it fails within a transaction, or does nothing there."""
+    """Returns whether the statement fails or has no effect inside a transaction."""
     word = first_word(statement)
     if word != "PRAGMA":
         return word in ("VACUUM", "ATTACH", "DETACH")
@@ -105,7 +105,7 @@ def belongs_outside(statement: str) -> bool:
 
 
 def dropped_table(statement: str) -> str | None:
-    """The name of the table that a statement drops; none of any other statement."""
+    """Returns the name of the table that the statement drops, or None."""
     found = _DROP_TABLE.match(statement)
     if found is None:
         return None

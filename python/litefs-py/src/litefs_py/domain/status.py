@@ -1,4 +1,4 @@
-"""What nodes tell about themselves. The fields are those of docs/openapi.json, which a test compares."""
+"""The status that nodes report. A test compares the fields with docs/openapi.json."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from litefs_py.domain.position import Position
 
 @dataclass(frozen=True)
 class Quorum:
-    """Whether a majority answers; `age_ms`: since when it last did."""
+    """Whether a quorum answers. `age_ms` is the time since it last did."""
 
     ok: bool
     age_ms: int | None
@@ -42,7 +42,7 @@ class Indeterminate:
 
 @dataclass(frozen=True)
 class Snapshot:
-    """A database on its way from one node to another."""
+    """A database that is being transferred from one node to another."""
 
     database: str
     node: str
@@ -55,7 +55,7 @@ class Snapshot:
 
 @dataclass(frozen=True)
 class Backup:
-    """A target of the backup, as the leader reports it. `*_ms`: since 1970; `behind_ms`: for how long."""
+    """A backup target, as the leader reports it. `behind_ms` is a duration, and the other `*_ms` are Unix times."""
 
     url: str
     behind_ms: int
@@ -73,7 +73,7 @@ class Backup:
 
     @property
     def proven(self) -> datetime | None:
-        """When a drill last restored all databases from there."""
+        """The time when a drill last restored all databases from this target."""
         return _time(self.proven_ms)
 
 
@@ -83,7 +83,7 @@ def _time(ms: int | None) -> datetime | None:
 
 @dataclass(frozen=True)
 class Restored:
-    """A state from the backup. A restore to `undo_position`, or else to `undo_at`, brings back what it has replaced."""
+    """The result of a restore. To undo it, restore to `undo_position` or, if that is None, to `undo_at`."""
 
     database: str
     position: Position
@@ -109,7 +109,7 @@ class BackupEntry:
 
 @dataclass(frozen=True)
 class BackupContents:
-    """What a path held at `time_ms`, which was at the entry `index` of the log."""
+    """The contents of a path at `time_ms`, which corresponds to entry `index` of the Raft log."""
 
     time_ms: int
     index: int | None
@@ -127,7 +127,7 @@ class Webhook:
 
 @dataclass(frozen=True)
 class ConfigDifference:
-    """A setting that has to be equal on all nodes, and the nodes whose value is not that of most."""
+    """A setting that must be equal on all nodes, and the nodes whose value differs from the most common one."""
 
     key: str
     nodes: list[str]
@@ -143,7 +143,7 @@ class CatchUpFailure:
 
 @dataclass(frozen=True)
 class Blocks:
-    """The content of large files. `missing_bytes` is what this node lacks of it."""
+    """The blocks of large files. `missing_bytes` counts those that this node does not have."""
 
     format: int = 0
     bytes: int = 0
@@ -217,13 +217,13 @@ class Status:
 
     @property
     def can_write(self) -> bool:
-        """There is a leader, and a majority behind it."""
+        """Whether there is a leader with a quorum."""
         return self.leader is not None and self.quorum.ok
 
 
 @dataclass(frozen=True)
 class Writer:
-    """A program that has the write lock of a database: on which node, and for how long."""
+    """The program that holds a database's write lock, with its node and how long it has held it."""
 
     node: str
     held_ms: int
@@ -252,13 +252,13 @@ class Database:
     write_lock: str | None
     waiting: int
     behind: int = 0
-    # Nodes of version 0.1 do not tell.
+    # Nodes of version 0.1 do not report this.
     writer: Writer | None = None
 
 
 @dataclass(frozen=True)
 class Health:
-    """What a health endpoint says. `ok`: 200, and not 503."""
+    """The result of a health check. `ok` is true for status 200, and false for 503."""
 
     ok: bool
     state: str
@@ -269,7 +269,7 @@ class Health:
 
 @dataclass(frozen=True)
 class Switchover:
-    """`done`: `leader` leads now. `accepted`: it was asked to, and had not taken over in time."""
+    """The result of a switchover. `leader` now leads if `state` is `done`; `accepted` means that it timed out first."""
 
     state: Literal["done", "accepted"]
     leader: str
@@ -277,7 +277,7 @@ class Switchover:
 
 @dataclass(frozen=True)
 class Copy:
-    """What one node has of a database; `why` it was found damaged, or not read."""
+    """One node's copy of a database. `why` explains the states `damaged` and `unread`."""
 
     state: Literal["sound", "missing", "damaged", "unread"]
     incarnation: int | None = None
@@ -288,21 +288,21 @@ class Copy:
 
 @dataclass(frozen=True)
 class Checked:
-    """A database as it was found on each node, by the node's name."""
+    """The result of checking a database. `copies` is keyed by node name."""
 
     name: str
     copies: dict[str, Copy]
 
     @property
     def sound(self) -> bool:
-        """Every node has it, whole, and in the same incarnation."""
+        """Whether every node has an intact copy of the same incarnation."""
         copies = list(self.copies.values())
         return all(c.state == "sound" for c in copies) and len({c.incarnation for c in copies}) == 1
 
 
 @dataclass(frozen=True)
 class Imported:
-    """A database that was taken in."""
+    """An imported database."""
 
     database: str
     incarnation: int

@@ -1,1 +1,1 @@
-"""What is done with a cluster, without saying by what means. Knows the domain alone."""
+"""Logic that is independent of I/O. It imports only the domain."""

@@ -1,10 +1,10 @@
-"""What an error of SQLite on the mount means: is the node gone, the majority, or is the outcome open?
+"""Finds the cause of an SQLite error on the mount: a node that is down, a lost quorum, or an unknown outcome.
 
-SQLite has one word, `disk I/O error` or `database is locked`, for several things. The node knows more, and is
-asked once, for as short a time as a health check may take.
+SQLite reports several causes as `disk I/O error` or `database is locked`. The node knows more, so it is asked once,
+with a timeout as short as that of a health check.
 
-With LiteFS as the engine only the primary writes. There a refused write is `disk I/O error` at COMMIT in WAL mode, and
-`attempt to write a readonly database` with a rollback journal, or by `PRAGMA query_only`.
+With LiteFS as the engine, only the primary writes. A refused write is then `disk I/O error` at COMMIT in WAL mode, and
+`attempt to write a readonly database` with a rollback journal or `PRAGMA query_only`.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ from litefs_py.domain.errors import (
 from litefs_py.domain.sqlite_codes import Code, code_of, could_not_write
 from litefs_py.domain.status import Status
 
-# The wall clock may be set back a little meanwhile, seconds.
-_CLOCKS = 1.0
-_ASKED = {Code.BUSY, Code.IOERR, Code.CANTOPEN, Code.PROTOCOL, Code.CORRUPT}
+# The wall clock may be set back a little while a statement runs.
+_CLOCK_TOLERANCE_SECONDS = 1.0
+_AMBIGUOUS_CODES = {Code.BUSY, Code.IOERR, Code.CANTOPEN, Code.PROTOCOL, Code.CORRUPT}
 
 
 @dataclass(frozen=True)
 class Failure:
-    """A statement that failed. `began`: when the statement did, by the wall clock.
+    """A statement that failed. `began` is its start time by the wall clock.
 
-    `one_writer`: only the primary may write there. `replica`: this node was none when the transaction began.
-    `primary`: who the mount says it is.
+    `one_writer` says that only the primary may write. `replica` says that this node was a replica when the transaction
+    began. `primary` is the primary's name according to the mount.
     """
 
     error: sqlite3.Error
@@ -47,44 +47,45 @@ class Failure:
 def needs_status(error: BaseException, one_writer: bool = False) -> bool:
     """Whether asking the node tells more than the error itself."""
     code = code_of(error)
-    return code in _ASKED or (one_writer and code is Code.READONLY)
+    return code in _AMBIGUOUS_CODES or (one_writer and code is Code.READONLY)
 
 
 def diagnose(failure: Failure, status: Status | None, stale: bool) -> LitefsError | None:
-    """The exception in place of SQLite's; none when SQLite's says all there is.
+    """Returns the exception to raise instead of SQLite's, or None if there is nothing to add.
 
-    `status`: what the node says, none when it does not answer. `stale`: the connection is one of a mount
-    that is gone.
+    `status` is None if the node does not answer. `stale` says that the connection belongs to a mount that is gone.
     """
     code = code_of(failure.error)
     if failure.one_writer and _was_refused(failure):
         return _not_primary(failure, status)
     if code is Code.READONLY:
         return NotPrimaryError(f"{failure.error}: this node must not write {failure.database}")
-    if code not in _ASKED:
+    if code not in _AMBIGUOUS_CODES:
         return None
     if failure.committing and code is Code.IOERR:
-        return _of_commit(failure, status, stale)
+        return _diagnose_commit(failure, status, stale)
     if status is None or not status.serving:
         return NodeDown(f"{failure.error}: the node's daemon does not answer")
     if stale:
-        return NodeDown(f"{failure.error}: the daemon was restarted; this connection is of before")
+        return NodeDown(
+            f"{failure.error}: the daemon was restarted after this connection was opened"
+        )
     if code in (Code.BUSY, Code.IOERR) and not status.can_write:
         return QuorumLost(f"{failure.error}: there is no leader with a majority")
     return None
 
 
-def _of_commit(failure: Failure, status: Status | None, stale: bool) -> LitefsError | None:
+def _diagnose_commit(failure: Failure, status: Status | None, stale: bool) -> LitefsError | None:
     if status is None or stale:
         return CommitOutcomeUnknown(
-            f"{failure.error}: the daemon ended while {failure.database} committed"
+            f"{failure.error}: the daemon ended during a commit to {failure.database}"
         )
     if failure.one_writer and status.role == "replica":
-        # It was primary when this began. LiteFS may have sent the transaction, or not.
+        # The node was the primary when the transaction began. LiteFS may or may not have replicated it.
         return CommitOutcomeUnknown(
-            f"{failure.error}: {status.name} ceased to be primary while {failure.database} committed"
+            f"{failure.error}: {status.name} stopped being the primary during a commit to {failure.database}"
         )
-    since = (failure.began - _CLOCKS) * 1000
+    since = (failure.began - _CLOCK_TOLERANCE_SECONDS) * 1000
     listed = [
         entry
         for entry in status.indeterminate
@@ -95,7 +96,7 @@ def _of_commit(failure: Failure, status: Status | None, stale: bool) -> LitefsEr
     if listed:
         names = tuple(entry.transaction for entry in listed)
         return CommitOutcomeUnknown(
-            f"{failure.error}: {failure.database} may have been committed all the same "
+            f"{failure.error}: {failure.database} may have been committed anyway "
             f"({', '.join(names)})",
             names,
         )
@@ -105,33 +106,33 @@ def _of_commit(failure: Failure, status: Status | None, stale: bool) -> LitefsEr
 
 
 def _was_refused(failure: Failure) -> bool:
-    """Whether the engine did not let this node write: nothing of the transaction is anywhere."""
+    """Returns whether the engine refused the write, so that no node has any of the transaction."""
     code = code_of(failure.error)
     if code is Code.IOERR:
-        # Of what a primary began only a write that was refused is certain: without the frame of its commit, or
-        # with the rollback journal still there, a transaction did not happen.
+        # If the transaction began on the primary, only a refused write is conclusive: without its commit frame, or with
+        # the rollback journal still in place, it is not committed.
         return (failure.committing and failure.replica) or could_not_write(failure.error)
     return code is Code.READONLY
 
 
 def _not_primary(failure: Failure, status: Status | None) -> LitefsError | None:
     if status is None:
-        return _unasked(failure)
+        return _without_status(failure)
     if status.role == "primary" or status.leader == status.name:
         if code_of(failure.error) is Code.READONLY or failure.replica:
-            message = f"{failure.error}: {status.name} has become primary only meanwhile"
+            message = f"{failure.error}: {status.name} became the primary only after the transaction began"
             return NotPrimaryError(message, status.name, passed=True)
-        # A disk that is full, or broken: SQLite says so.
+        # The disk is full or broken, and SQLite's error says so.
         return None
     if status.leader is None:
-        return QuorumLost(f"{failure.error}: nobody is primary at this moment")
+        return QuorumLost(f"{failure.error}: there is no primary at the moment")
     address = next((m.address for m in status.members if m.name == status.leader), None)
     message = f"{failure.error}: only the primary, {status.leader}, writes {failure.database}"
     return NotPrimaryError(message, status.leader, address)
 
 
-def _unasked(failure: Failure) -> LitefsError:
-    """The node's daemon does not answer, which may be why the write failed."""
+def _without_status(failure: Failure) -> LitefsError:
+    """Diagnoses a refused write while the daemon does not answer, which may itself be the cause."""
     code = code_of(failure.error)
     if code is Code.READONLY or failure.replica:
         who = failure.primary or "another node"
@@ -139,6 +140,6 @@ def _unasked(failure: Failure) -> LitefsError:
         return NotPrimaryError(message, failure.primary)
     if code is Code.IOERR and failure.committing:
         return CommitOutcomeUnknown(
-            f"{failure.error}: the daemon ended while {failure.database} committed"
+            f"{failure.error}: the daemon ended during a commit to {failure.database}"
         )
     return NodeDown(f"{failure.error}: the node's daemon does not answer")

@@ -1,12 +1,11 @@
-"""Which endpoint is asked, and which next: one plan for the client that waits and the one that awaits.
+"""Chooses which endpoint to try next, for both the synchronous and the asynchronous client.
 
-A *plan* is a generator: it yields what to send where, and is told the answer or that nobody was there.
+A *plan* is a generator. It yields the endpoint to try, and receives the answer or the failure.
 
-- What concerns one node (its health, its positions, a barrier on it) goes to the first endpoint only: what
-  another one says of itself is no answer.
-- What only reads goes on to the next endpoint when one is down, and stays with the one that answered.
-- What changes something goes on only while nothing was sent: a second try could do it twice.
-- All tries together have one deadline.
+- A request about one node (health, positions, a barrier) goes only to the first endpoint.
+- A read-only request fails over to the next endpoint, and later ones start with the endpoint that answered.
+- A request that changes something fails over only if nothing was sent, because it could otherwise run twice.
+- All attempts share one deadline.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ T = TypeVar("T")
 
 
 class Reach(Enum):
-    """Who may answer."""
+    """Which endpoints may answer a request."""
 
     THIS_NODE = "the first endpoint"
     ANY_NODE = "the next one if one is down"
@@ -31,7 +30,7 @@ class Reach(Enum):
 
 @dataclass(frozen=True)
 class Call(Generic[T]):
-    """A question to a node: the request, and how to read its answer."""
+    """A request to a node, and the function that parses its answer."""
 
     method: str
     path: str
@@ -40,8 +39,8 @@ class Call(Generic[T]):
     query: dict[str, str] = field(default_factory=dict)
     body: Any = None
     content: bytes | None = None
-    # Seconds that the node itself may take, above what any answer takes.
-    patience: float = 0.0
+    # The seconds that the node may spend on this request, which are added to the client's timeout.
+    extra_timeout: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -55,7 +54,7 @@ class Answer:
 
 @dataclass(frozen=True)
 class Unreached:
-    """There was none. `sent`: the request may have arrived."""
+    """An attempt that got no answer. `sent` says that the request may have arrived."""
 
     why: str
     sent: bool
@@ -64,14 +63,14 @@ class Unreached:
 
 @dataclass(frozen=True)
 class Try:
-    """What to send where, and for how long to wait."""
+    """One attempt: the index of the endpoint, and the timeout."""
 
     endpoint: int
     seconds: float
 
 
 class Endpoints:
-    """How many there are, and which answered last."""
+    """The number of endpoints, and the one that answered last."""
 
     def __init__(self, number: int) -> None:
         self.number = number
@@ -80,7 +79,7 @@ class Endpoints:
     def plan(
         self, reach: Reach, seconds: float, clock: Callable[[], float]
     ) -> Generator[Try, Answer | Unreached, Answer]:
-        """Yields tries; returns the answer, or raises `NodeDown` or `WaitTimeout`."""
+        """Yields attempts and returns the answer, or raises `NodeDown` or `WaitTimeout`."""
         end = clock() + seconds
         order = [0] if reach is Reach.THIS_NODE else self._order()
         problems: list[Unreached] = []

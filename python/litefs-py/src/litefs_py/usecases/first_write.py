@@ -1,9 +1,9 @@
-"""The first write of a transaction that has only read until then.
+"""Handles the first write of a transaction that has only read so far.
 
-SQLite does not wait there: "database is locked" at once, where another transaction has the write lock or has committed
-since the first read (sqlite3BtreeBeginTrans calls the busy handler only where no transaction is under way). So the
-transaction begins again with the write lock, for which SQLite does wait, and reads all once more. Where that gives the
-same, nobody can tell the difference and it goes on; else it ends with `SerializationFailure`.
+SQLite does not wait in that case. It fails at once with "database is locked" if another transaction holds the write
+lock or has committed since the first read (sqlite3BtreeBeginTrans calls the busy handler only outside a transaction).
+So the transaction is restarted with the write lock, for which SQLite does wait, and its reads are repeated. If they
+return the same rows, it continues. Otherwise it fails with `SerializationFailure`.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from litefs_py.domain.sqlite_codes import Code, code_of, ends_transaction, only_
 
 T = TypeVar("T")
 
-# Executes a statement in the transaction, and gives its rows.
+# Executes a statement in the transaction, and returns its rows.
 Run = Callable[[str, Any], Iterable[Any]]
 
-# What is more than this is not read again: all others wait meanwhile.
-_MOST_STATEMENTS = 100
-_MOST_ROWS = 10_000
+# Larger reads are not repeated, because all other writers wait meanwhile.
+_MAX_STATEMENTS = 100
+_MAX_ROWS = 10_000
 
 _CHANGED = (
     "database is locked: another transaction changed what this one had read, before its first write. "
@@ -33,23 +33,23 @@ _CHANGED = (
 
 
 class Reads:
-    """What a transaction has read. `run` executes on its connection."""
+    """Records the reads of a transaction. `run` executes a statement on its connection."""
 
     def __init__(self, run: Run) -> None:
         self._run = run
         self._statements: list[tuple[str, Any]] = []
-        # Of a snapshot that is gone, after a try that failed.
+        # After a failed restart, this is the digest of the reads in the original snapshot.
         self._before: bytes | None = None
 
     def add(self, statement: str, parameters: Any) -> None:
-        """A statement that has run and wrote nothing; savepoints too."""
+        """Records a statement that ran without writing. That includes savepoints."""
         if ends_transaction(statement):
             self._statements = []
-        elif len(self._statements) <= _MOST_STATEMENTS:
+        elif len(self._statements) <= _MAX_STATEMENTS:
             self._statements.append((statement, parameters))
 
     def run(self, statement: str, parameters: Any, attempt: Callable[[], T]) -> T:
-        """What `attempt()` returns, which executes the statement."""
+        """Executes any statement by calling `attempt`, and returns its result."""
         if not only_reads(statement):
             return self.write(attempt)
         result = attempt()
@@ -57,7 +57,7 @@ class Reads:
         return result
 
     def write(self, attempt: Callable[[], T]) -> T:
-        """What `attempt()` returns, which executes a statement that writes."""
+        """Executes a write by calling `attempt`, and restarts the transaction first if necessary."""
         if self._before is None:
             try:
                 return attempt()
@@ -75,7 +75,8 @@ class Reads:
             if self._digest() != before:
                 raise SerializationFailure(_CHANGED)
         except BaseException:
-            # Whoever goes on all the same is still in a transaction, and its next write is held against what it had read.
+            # A caller that ignores the error stays in a transaction, and its next write is checked against the original
+            # reads.
             with suppress(sqlite3.Error):
                 self._run("ROLLBACK", ())
             self._run("BEGIN", ())
@@ -84,7 +85,7 @@ class Reads:
         self._before = None
 
     def _digest(self) -> bytes:
-        if len(self._statements) > _MOST_STATEMENTS:
+        if len(self._statements) > _MAX_STATEMENTS:
             raise SerializationFailure(_CHANGED)
         digest, rows = hashlib.sha256(), 0
         for statement, parameters in self._statements:
@@ -93,6 +94,6 @@ class Reads:
                 plain = tuple(row) if isinstance(row, sqlite3.Row) else row
                 digest.update(repr(plain).encode("utf-8", "surrogateescape"))
                 rows += 1
-                if rows > _MOST_ROWS:
+                if rows > _MAX_ROWS:
                     raise SerializationFailure(_CHANGED)
         return digest.digest()

@@ -1,11 +1,11 @@
-"""Requests that write, on a node that must not: which they are, where they go, and what of them goes there.
+"""Decides which requests a replica forwards to the primary, and with which target and headers.
 
-Where only the primary writes (`engine: litefs`), the middleware of a replica sends them on to the application on the
-primary's machine, or answers at once that it cannot. A request goes on once at most: roles may change meanwhile, and
-two nodes that each take the other for the primary would send it to and fro.
+With `engine: litefs`, only the primary writes. A replica's middleware forwards writing requests to the application on
+the primary's machine, or refuses them at once. A request is forwarded at most once, because during a change of roles
+two nodes could each take the other for the primary.
 
-All that is decided about it is decided here. An adapter asks `concern`, and only if so who the primary is, and then
-`before`; after a failure by which nothing was committed it asks `after`. What it is told it does: send on, answer, serve.
+An adapter calls `Rules.concern` first. Only if that is true does it look up the primary and call `before`. After a
+failure that committed nothing, it calls `after`. The result tells it to forward, to answer, or to serve the request.
 """
 
 from __future__ import annotations
@@ -20,27 +20,27 @@ from litefs_py.domain.errors import NotPrimaryError
 
 Headers = list[tuple[bytes, bytes]]
 
-# The node that sent a request on.
+# This header names the node that forwarded a request.
 HOP = b"litefs-forwarded-by"
-# Who may write, in answers that say that this node must not.
+# This header names the primary in a refusal.
 PRIMARY = "Litefs-Primary"
 
 # A name from the mount becomes part of a URL.
 _NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,251}[A-Za-z0-9])?")
-# RFC 9110, 7.6.1, and what older programs send. `Expect` was answered by this node's own server.
-_OF_ONE_CONNECTION = {
+# The hop-by-hop headers of RFC 9110, 7.6.1, and some legacy ones. This node's server has already answered `Expect`.
+_HOP_BY_HOP = {
     b"connection", b"keep-alive", b"proxy-authenticate", b"proxy-authorization", b"proxy-connection", b"te",
     b"trailer", b"trailers", b"transfer-encoding", b"upgrade", b"http2-settings", b"expect",
 }  # fmt: skip
-# This node's own server says these, once.
-_OF_A_SERVER = {b"date", b"server"}
-# What stays as it is in the target of a request: all of RFC 3986, with what is escaped already.
+# This node's server adds these headers itself.
+_SERVER_HEADERS = {b"date", b"server"}
+# The characters that stay unescaped in a request target: those of RFC 3986, and `%` for existing escapes.
 _TARGET = "/?:@!$&'()*+,;=-._~%[]"
 
 
 @dataclass(frozen=True)
 class Answer:
-    """What the middleware itself answers, in place of the application."""
+    """A response that the middleware sends instead of the application."""
 
     status: int
     headers: Headers
@@ -49,7 +49,7 @@ class Answer:
 
 @dataclass(frozen=True)
 class Forward:
-    """It goes to the primary's application. `body`: with its body, which nobody has read yet."""
+    """The decision to forward a request to `url`. `body` says whether its unread body is sent too."""
 
     url: str
     body: bool = True
@@ -57,7 +57,7 @@ class Forward:
 
 @dataclass(frozen=True)
 class Rules:
-    """Of the settings. `to`: a URL with `{name}` in it, or one for each node's name."""
+    """The forwarding settings. `to` is a URL that contains `{name}`, or a URL for each node name."""
 
     to: str | Mapping[str, str] | None = None
     refuse: bool = False
@@ -68,27 +68,29 @@ class Rules:
     not_primary_status: int = 503
 
     def path_of(self, path: str, root: str) -> str:
-        """A request's path as the settings name it: with the prefix that a proxy took away, or without."""
+        """Returns the path to match against the settings, with or without the prefix that a proxy stripped."""
         if _beneath(path, (*self.write_paths, *self.local_paths)):
             return path
         return without_root(path, root)
 
-    # Before the application is asked
+    # Before the application runs
 
     def is_write(self, method: str, path: str) -> bool:
         """Whether a request may be expected to write."""
         return method not in self.safe_methods or _beneath(path, self.write_paths)
 
     def concern(self, method: str, path: str) -> bool:
-        """Whether a replica does not simply serve such a request: then `before` says what becomes of it."""
+        """Returns whether a replica has to call `before` for this request instead of simply serving it."""
         on = self.to is not None or self.refuse
         return on and self.is_write(method, path) and not _beneath(path, self.local_paths)
 
     def before(
         self, headers: Iterable[tuple[bytes, bytes]], primary: str | None
     ) -> Forward | Answer | None:
-        """For a request that is of concern, on a node that follows this primary; none if it follows nobody. The
-        application here serves it where nothing is returned."""
+        """Decides on a request for which `concern` is true. None means that the local application serves it.
+
+        `primary` is the node that this one follows, or None if it follows none.
+        """
         if primary is None:
             return None
         url = self._url(primary)
@@ -97,12 +99,12 @@ class Rules:
         return self.not_here(primary)
 
     def of_socket(self, path: str, primary: str | None) -> Answer | None:
-        """For a WebSocket, which begins with a GET and cannot be sent on: one that writes is refused at once."""
+        """Returns the refusal for a WebSocket on a writing path, or None. A WebSocket cannot be forwarded."""
         if primary is None or not self.concern("GET", path):
             return None
         return self.not_here(primary)
 
-    # After it failed
+    # After the application failed
 
     def after(
         self,
@@ -111,8 +113,11 @@ class Rules:
         headers: Iterable[tuple[bytes, bytes]],
         error: BaseException,
     ) -> Forward | Answer:
-        """For a request that ended with an error by which nothing was committed (`SAFE_TO_REPEAT`): what only seemed to
-        read can be done on the primary, once, and without a body, which was read here."""
+        """Decides on a request that failed with an error in `SAFE_TO_REPEAT`.
+
+        A request with a safe method that turned out to write is forwarded once, unless it has a body, which was
+        consumed here.
+        """
         if isinstance(error, NotPrimaryError):
             headers = list(headers)
             url = self._url(error.primary)
@@ -122,33 +127,35 @@ class Rules:
         return self.failed(error)
 
     def failed(self, error: BaseException) -> Answer:
-        """Of such an error, where it goes nowhere."""
+        """Returns the response for such an error if the request is not forwarded."""
         if isinstance(error, NotPrimaryError):
             return self.not_here(error.primary)
         return self.unavailable()
 
-    # What is answered
+    # Responses
 
     def unavailable(self) -> Answer:
-        """503: nothing was committed, another node may be asked the same."""
-        return _answer(503, b"The database is not available at this moment.\n", self._later())
+        """Returns 503: nothing was committed, and the request may be retried on another node."""
+        return _answer(
+            503, b"The database is not available at this moment.\n", self._retry_after_header()
+        )
 
     def not_here(self, primary: str | None) -> Answer:
-        """Nothing was committed; who may write is in a header."""
-        more = self._later() if self.not_primary_status == 503 else []
-        # From the mount, into a header.
+        """Returns the refusal of a write, with the primary's name in a header."""
+        more = self._retry_after_header() if self.not_primary_status == 503 else []
+        # The name comes from the mount, so it is validated before it goes into a header.
         if primary is not None and primary.isprintable():
             more.append((PRIMARY.lower().encode(), primary.encode("latin-1", "replace")))
         return _answer(self.not_primary_status, b"This node must not write.\n", more)
 
-    def _later(self) -> Headers:
+    def _retry_after_header(self) -> Headers:
         return [(b"retry-after", str(self.retry_after).encode())]
 
     def _may_run_twice(self, method: str, path: str) -> bool:
         return method in self.safe_methods and not _beneath(path, self.local_paths)
 
     def _url(self, primary: str | None) -> str | None:
-        """Where the primary's application is; none where that is not known."""
+        """Returns the URL of the primary's application, or None if it is unknown."""
         if primary is None or self.to is None:
             return None
         if isinstance(self.to, str):
@@ -157,7 +164,7 @@ class Rules:
 
 
 def no_answer() -> Answer:
-    """504, and not 502: a load balancer that tries a 502 again would do it twice."""
+    """Returns 504 rather than 502, which a load balancer might retry, so that the request would run twice."""
     return _answer(
         504, b"The node that writes did not answer; it may have done what was asked.\n", []
     )
@@ -179,7 +186,7 @@ def _beneath(path: str, places: Iterable[str]) -> bool:
 
 @dataclass(frozen=True)
 class Hop:
-    """Who sends a request on, and how it came here."""
+    """The node that forwards a request, with the client's address and scheme."""
 
     node: str
     client: str | None
@@ -187,17 +194,19 @@ class Hop:
 
 
 def outward(headers: Iterable[tuple[bytes, bytes]], hop: Hop) -> Headers:
-    """The headers of a request as they go on: `Host` stays, what belongs to one connection does not, nor does the
-    body's length, which the sender knows."""
+    """Returns the headers of a forwarded request.
+
+    `Host` is kept. Hop-by-hop headers are removed, and so is `Content-Length`, which `send` sets.
+    """
     found = _lower(headers)
-    kept = _of_all_hops(found, {b"content-length", b"x-forwarded-for", HOP})
+    kept = _end_to_end(found, {b"content-length", b"x-forwarded-for", HOP})
     before = [value for name, value in found if name == b"x-forwarded-for"]
     if hop.client:
         before.append(hop.client.encode("latin-1", "replace"))
     if before:
         kept.append((b"x-forwarded-for", b", ".join(before)))
     names = {name for name, _ in kept}
-    # A proxy before this node knows better how the client came.
+    # A proxy in front of this node knows the client's scheme better.
     if b"x-forwarded-proto" not in names:
         kept.append((b"x-forwarded-proto", hop.scheme.encode("latin-1", "replace")))
     host = next((value for name, value in kept if name == b"host"), None)
@@ -208,48 +217,54 @@ def outward(headers: Iterable[tuple[bytes, bytes]], hop: Hop) -> Headers:
 
 
 def inward(headers: Iterable[tuple[bytes, bytes]]) -> Headers:
-    """The headers of an answer as they go to the client, several of one name too."""
-    return _of_all_hops(_lower(headers), _OF_A_SERVER)
+    """Returns the response headers to relay to the client, including repeated ones."""
+    return _end_to_end(_lower(headers), _SERVER_HEADERS)
 
 
 def length(headers: Iterable[tuple[bytes, bytes]]) -> int | None:
-    """Of a request's body, if it is told."""
+    """Returns the request's `Content-Length`, if it has a valid one."""
     told = [value for name, value in _lower(headers) if name == b"content-length"]
     return int(told[0]) if told and told[0].isdigit() else None
 
 
 def is_chunked(headers: Iterable[tuple[bytes, bytes]]) -> bool:
-    """Whether its body's length is not told."""
+    """Returns whether the body is sent without a length."""
     return any(name == b"transfer-encoding" for name, _ in _lower(headers))
 
 
 def announced(headers: Iterable[tuple[bytes, bytes]], endless: bool) -> int | None:
-    """How much of a body to read and send; none: until it ends, which only some servers let one see (`endless`).
-    Without a length, where the server does not say where the body ends, there is none (PEP 3333)."""
+    """Returns how many bytes of the body to forward, or None to read until it ends.
+
+    `endless` says that the server signals the end of the body. Otherwise a request without a length has no body (PEP
+    3333).
+    """
     headers = list(headers)
     told = length(headers)
     return None if told is None and endless and is_chunked(headers) else told or 0
 
 
 def has_body(headers: Iterable[tuple[bytes, bytes]]) -> bool:
-    """Whether a request by a safe method has one."""
+    """Returns whether the headers announce a body."""
     return is_chunked(headers) or bool(length(headers))
 
 
 def has_hopped(headers: Iterable[tuple[bytes, bytes]]) -> bool:
-    """Whether another node sent it on already."""
+    """Returns whether another node has already forwarded the request."""
     return any(name == HOP for name, _ in _lower(headers))
 
 
 def target(path: bytes, query: bytes) -> bytes:
-    """A request's target, with nothing in it that could end its line."""
+    """Returns the request target, escaped so that it cannot break the request line."""
     whole = path + (b"?" + query if query else b"")
     return quote(whole, safe=_TARGET).encode()
 
 
 def target_of_scope(scope: Mapping[str, Any]) -> bytes:
-    """A request's target as it came to this server, of ASGI. With `--root-path` the server puts a prefix before it that
-    a proxy took away; the primary's server does the same."""
+    """Returns the original request target of an ASGI scope.
+
+    With `--root-path`, the server prepends the prefix that a proxy stripped. It is removed here, because the primary's
+    server prepends it again.
+    """
     path = scope.get("raw_path") or quote(scope["path"]).encode()
     # Beneath Starlette's Mount, `root_path` is longer than the server's.
     root = scope.get("app_root_path", scope.get("root_path", ""))
@@ -260,7 +275,7 @@ def target_of_scope(scope: Mapping[str, Any]) -> bytes:
 
 
 def target_of_environ(environ: Mapping[str, Any]) -> bytes:
-    """The same of WSGI, where many servers tell it as it came."""
+    """Returns the original request target of a WSGI environment. Many servers provide it unchanged."""
     for name in ("RAW_URI", "REQUEST_URI"):
         path, _, query = str(environ.get(name, "")).partition("?")
         if path.startswith("/"):
@@ -271,13 +286,13 @@ def target_of_environ(environ: Mapping[str, Any]) -> bytes:
 
 
 def without_root(path: str, root: str) -> str:
-    """A path without a prefix, where it has that."""
+    """Removes the prefix `root` from a path that has it."""
     root = root.rstrip("/")
     return path[len(root) :] or "/" if root and f"{path}/".startswith(f"{root}/") else path
 
 
 def of_environ(environ: Mapping[str, object]) -> Headers:
-    """A request's headers from those of CGI, as WSGI and Django have them."""
+    """Returns the request headers from the CGI variables of WSGI or Django."""
     found: Headers = []
     for key, value in environ.items():
         if key.startswith("HTTP_"):
@@ -295,12 +310,12 @@ def _lower(headers: Iterable[tuple[bytes, bytes]]) -> Headers:
     return [(name.lower(), value) for name, value in headers]
 
 
-def _of_all_hops(headers: Headers, without: set[bytes]) -> Headers:
+def _end_to_end(headers: Headers, without: set[bytes]) -> Headers:
     named = {
         word.strip().lower()
         for name, value in headers
         if name == b"connection"
         for word in value.split(b",")
     }
-    dropped = _OF_ONE_CONNECTION | named | without
+    dropped = _HOP_BY_HOP | named | without
     return [(name, value) for name, value in headers if name not in dropped]

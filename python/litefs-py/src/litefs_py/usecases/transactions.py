@@ -1,4 +1,4 @@
-"""A function as one transaction, repeated as long as that is safe."""
+"""Runs a function as one transaction, and retries as long as that is safe."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _LONGEST_PAUSE = 0.25
 
 
 class Transactional(Protocol):
-    """What a connection has to offer. `begin` reopens it when its mount is of before a restart."""
+    """The methods that a connection needs. `begin` must reopen it after a restart of the daemon."""
 
     def begin(self) -> None:
         """BEGIN IMMEDIATE."""
@@ -33,7 +33,7 @@ class Transactional(Protocol):
         """COMMIT."""
 
     def rollback(self) -> None:
-        """ROLLBACK; nothing where there is no transaction."""
+        """Rolls back the open transaction, if there is one."""
 
 
 def run_in_transaction(
@@ -45,12 +45,11 @@ def run_in_transaction(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> T:
-    """What `work(connection)` returns, committed.
+    """Runs `work(connection)` in a transaction, commits it, and returns the result.
 
-    All of it is done again while the database is busy, while there is no leader, and while the node's daemon
-    starts anew, for at most `timeout` seconds: in each of these nothing was committed. A COMMIT whose outcome
-    is unknown is raised, unless `retry_unknown` says that a second time does no harm. So is `NotPrimaryError`,
-    unless this node has become primary meanwhile: another try here would end the same way.
+    It retries for up to `timeout` seconds while the database is busy, there is no leader, or the daemon is restarting.
+    In those cases nothing was committed. `CommitOutcomeUnknown` is retried only with `retry_unknown`, which declares
+    that running twice is harmless. `NotPrimaryError` is retried only if this node has become the primary since.
     """
     end = clock() + timeout
     pause = _FIRST_PAUSE
@@ -58,7 +57,7 @@ def run_in_transaction(
         try:
             return _once(connection, work)
         except Exception as error:
-            if not _again(error, retry_unknown) or clock() + pause > end:
+            if not _should_retry(error, retry_unknown) or clock() + pause > end:
                 raise
         sleep(pause * random.uniform(0.5, 1.0))
         pause = min(pause * 2, _LONGEST_PAUSE)
@@ -75,7 +74,7 @@ def _once(connection: C, work: Callable[[C], T]) -> T:
     return result
 
 
-def _again(error: Exception, retry_unknown: bool) -> bool:
+def _should_retry(error: Exception, retry_unknown: bool) -> bool:
     if isinstance(error, CommitOutcomeUnknown):
         return retry_unknown
     if isinstance(error, NotPrimaryError):

@@ -1,4 +1,4 @@
-"""Waits until a node shows what a token tells of. The plan is shared by who sleeps and who awaits."""
+"""Waits until a node has reached a token. Synchronous and asynchronous callers share this plan."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Callable, Generator, Mapping
 from litefs_py.domain.errors import WaitTimeout
 from litefs_py.domain.position import Position, Token
 
-# A follower shows a commit within a fraction of a millisecond, mostly.
+# A follower usually shows a commit within a fraction of a millisecond.
 FIRST_PAUSE = 0.0005
 LONGEST_PAUSE = 0.02
 
@@ -15,7 +15,7 @@ LONGEST_PAUSE = 0.02
 def wait_plan(
     token: Mapping[str, int], seconds: float, clock: Callable[[], float]
 ) -> Generator[tuple[list[str], float], Mapping[str, Position], None]:
-    """Yields which databases to look at, and how long to sleep before; is sent their positions."""
+    """Yields the databases to check and the time to sleep first, and receives their positions."""
     end = clock() + seconds
     missing = dict(token)
     pause = 0.0
@@ -29,5 +29,5 @@ def wait_plan(
         if not missing:
             return
         if clock() >= end:
-            raise WaitTimeout(f"not reached within {seconds:g} s: {Token(missing)!r}")
+            raise WaitTimeout(f"the node did not reach {Token(missing)!r} within {seconds:g} s")
         pause = min(max(pause * 2, FIRST_PAUSE), LONGEST_PAUSE, max(0.0, end - clock()))

@@ -1,7 +1,7 @@
-"""Notices what was written on behalf of a request: who sets the cookie asks here, adapters of databases tell.
+"""Tracks which databases a request wrote. Database backends report writes, and the middleware sets the cookie.
 
-A context variable holds a set that is shared by all threads and tasks which the request starts: what a
-worker thread adds, the request's own task sees.
+A context variable holds a set that all threads and tasks of the request share, so the request's own task sees what a
+worker thread adds.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ _written: ContextVar[set[str] | None] = ContextVar("litefs_py_written", default=
 
 @contextmanager
 def watching() -> Iterator[set[str]]:
-    """The names of the databases that are written within."""
+    """Yields a set that collects the names of the databases written inside the block."""
     names: set[str] = set()
     before = _written.set(names)
     try:
@@ -25,14 +25,14 @@ def watching() -> Iterator[set[str]]:
 
 
 def begin() -> set[str]:
-    """The same for the rest of this context, where no block spans it."""
+    """Like `watching`, but for the rest of the current context."""
     names: set[str] = set()
     _written.set(names)
     return names
 
 
 def wrote(database: str) -> None:
-    """A database was written; it may still be rolled back, which only costs a wait for nothing."""
+    """Reports a write. If it is rolled back later, the only cost is an unnecessary wait."""
     names = _written.get()
     if names is not None:
         names.add(database)

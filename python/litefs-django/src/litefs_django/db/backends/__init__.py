@@ -1,1 +1,1 @@
-"""Engines."""
+"""Database backends."""

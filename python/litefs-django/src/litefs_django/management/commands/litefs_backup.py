@@ -18,12 +18,16 @@ class Command(BaseCommand):
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """How long it waits, if at all."""
-        parser.add_argument("--status", action="store_true", help="only show how far it is")
-        parser.add_argument("--timeout", type=float, default=60.0, help="seconds, 60 at most")
+        """Adds --status and --timeout."""
+        parser.add_argument(
+            "--status", action="store_true", help="only show the state of the backup"
+        )
+        parser.add_argument(
+            "--timeout", type=float, default=60.0, help="seconds to wait, at most 60"
+        )
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Prints a line for each target. Fails if one is not in order."""
+        """Prints a line for each target, and fails if one reports a failure."""
         try:
             client = conf.mount().client
             only_looks = options["status"]

@@ -17,16 +17,20 @@ class Command(BaseCommand):
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Which, and for how long."""
-        parser.add_argument("--database", help="an alias; else all")
-        parser.add_argument("--timeout", type=float, default=60.0, help="seconds for each")
+        """Adds --database and --timeout."""
+        parser.add_argument("--database", help="the alias to check (default: all)")
+        parser.add_argument(
+            "--timeout", type=float, default=60.0, help="seconds to wait for each database"
+        )
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Exit code 1 when a copy is not sound."""
+        """Exits with 1 if a copy is not sound."""
         names = conf.database_names()
         if options["database"]:
             if options["database"] not in names:
-                raise CommandError(f"{options['database']} is no alias of a database on the mount")
+                raise CommandError(
+                    f"{options['database']} is not the alias of a database on the mount"
+                )
             names = {options["database"]: names[options["database"]]}
         bad = 0
         for alias, name in names.items():

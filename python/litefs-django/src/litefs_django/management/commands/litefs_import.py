@@ -7,31 +7,31 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from litefs_py import Conflict, LitefsError
-from litefs_py.adapters.upload import import_file
+from litefs_py.framework import import_file
 
 from litefs_django import conf
 from litefs_django.management._errors import command_error
 
 
 class Command(BaseCommand):
-    """An existing file into the cluster."""
+    """Imports an existing file into the cluster."""
 
     help = (
-        "Brings an existing SQLite file into the cluster as one of DATABASES. It is checked, and is there whole "
-        "or not at all; one that broke off goes on where it was."
+        "Imports an existing SQLite file into the cluster as one of DATABASES. The import is checked and atomic. "
+        "If it is interrupted, run it again to resume."
     )
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """The file, and the alias."""
+        """Adds the file and --database."""
         parser.add_argument("file", type=Path)
-        parser.add_argument("--database", default="default", help="the alias that it becomes")
+        parser.add_argument("--database", default="default", help="the alias to import into")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Says what there is then."""
+        """Imports the file, and prints its size and position."""
         names = conf.database_names()
         if options["database"] not in names:
-            raise CommandError(f"{options['database']} is no alias of a database on the mount")
+            raise CommandError(f"{options['database']} is not the alias of a database on the mount")
         name = names[options["database"]]
 
         def progress(done: int, size: int) -> None:

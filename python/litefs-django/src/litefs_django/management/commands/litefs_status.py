@@ -19,11 +19,11 @@ class Command(BaseCommand):
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """--json."""
-        parser.add_argument("--json", action="store_true", help="for programs")
+        """Adds --json."""
+        parser.add_argument("--json", action="store_true", help="print JSON")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Exit code 1 when the node is down."""
+        """Exits with 1 if the node is down."""
         if not conf.litefs().enabled:
             self.stdout.write("LITEFS['ENABLED'] is False: plain SQLite, no node.")
             return

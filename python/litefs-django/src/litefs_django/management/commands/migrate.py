@@ -1,7 +1,7 @@
-"""`manage.py migrate`, safe against a second one on another node at the same time.
+"""`manage.py migrate`, made safe against a concurrent run on another node.
 
-All of it runs under a lock of the whole cluster: the write lock of a database of its own on the mount. It needs no
-clean-up: who dies lets go of it. Whoever comes second waits, then sees what the first did, and finds nothing to do.
+It holds a cluster-wide lock, which is the write lock of a dedicated database on the mount. The lock needs no cleanup,
+because it is released when its holder dies. A second run waits, and then finds nothing left to do.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 from django.core.management.commands import migrate
 from litefs_py import connect
-from litefs_py.domain.sqlite_codes import Code, code_of
+from litefs_py.framework.sql import Code, code_of
 
 from litefs_django import conf
 
@@ -23,10 +23,10 @@ LOCK_DATABASE = "litefs-django-migrate.db"
 
 
 class Command(migrate.Command):
-    """Django's, one at a time."""
+    """Django's command, run by one process at a time."""
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """How long to wait for another one."""
+        """Adds --lock-timeout."""
         super().add_arguments(parser)
         parser.add_argument(
             "--lock-timeout",
@@ -36,22 +36,22 @@ class Command(migrate.Command):
         )
 
     def handle(self, *args: Any, **options: Any) -> Any:
-        """As Django's, under the lock."""
+        """Runs Django's command while holding the lock."""
         timeout = options.pop("lock_timeout", 300.0)
         if options["database"] not in conf.database_names():
             return super().handle(*args, **options)
-        with self._alone(timeout, options["verbosity"]):
+        with self._cluster_lock(timeout, options["verbosity"]):
             return super().handle(*args, **options)
 
     @contextmanager
-    def _alone(self, timeout: float, verbosity: int) -> Iterator[None]:
+    def _cluster_lock(self, timeout: float, verbosity: int) -> Iterator[None]:
         mount = conf.mount()
         if mount.is_replica():
             raise CommandError(f"migrate has to run on the primary, {mount.primary()}")
         connection = connect(mount.file(LOCK_DATABASE), mount=mount, busy_timeout=1.0)
         try:
             self._wait(connection, timeout, verbosity)
-            # What the one before did is committed; it has to be seen here before anything is looked up.
+            # This node must show what the previous run committed before Django reads the migration history.
             mount.barrier(30)
             yield
         finally:
@@ -62,7 +62,7 @@ class Command(migrate.Command):
         end, told = time.monotonic() + timeout, False
         while True:
             try:
-                # A database is there for other nodes when something was committed to it.
+                # Other nodes see a database only after its first commit.
                 if not connection.execute("SELECT 1 FROM sqlite_master").fetchone():
                     connection.execute("CREATE TABLE IF NOT EXISTS held(by)")
                 connection.begin()

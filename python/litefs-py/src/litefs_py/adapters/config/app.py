@@ -1,7 +1,7 @@
-"""The settings of an application, the same for every framework.
+"""The settings of an application, which are the same for every framework.
 
-Django has them in capitals, `LITEFS = {"MOUNT": "/litefs"}`; other programs as arguments, or by variables of the
-environment, `LITEFS_MOUNT=/litefs`. docs/python-settings.md is made of the descriptions here.
+Django takes them in upper case, as in `LITEFS = {"MOUNT": "/litefs"}`. Other programs pass them as arguments, or as
+environment variables such as `LITEFS_MOUNT`. docs/python-settings.md is generated from the descriptions here.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ Seconds = Annotated[float, Field(gt=0, le=3600)]
 
 
 class AppSettings(BaseModel):
-    """An unknown name is an error."""
+    """The settings of an application. An unknown name is an error."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
@@ -73,7 +73,7 @@ class AppSettings(BaseModel):
     )
     synchronous: Literal["OFF", "NORMAL", "FULL", "EXTRA"] = Field(
         default="NORMAL",
-        description="SQLite's setting. On a node it means nothing: a COMMIT is durable on a majority.",
+        description="SQLite's setting. It has no effect on a node, where a COMMIT is durable on a quorum.",
     )
     read_your_writes: bool = Field(
         default=True,
@@ -81,14 +81,14 @@ class AppSettings(BaseModel):
     )
     wait_timeout: Seconds = Field(
         default=1.0,
-        description="How long a request waits for the position of its cookie. Then it is served all the same, "
+        description="How long a request waits for the position of its cookie. After that it is served anyway, "
         "and a warning is logged.",
     )
     secret: str | None = Field(
         default=None,
         repr=False,
         description="Signs the cookie: the same on every node, and secret. Django uses `SECRET_KEY` and "
-        "`SECRET_KEY_FALLBACKS`. With `dev` one is made up.",
+        "`SECRET_KEY_FALLBACKS`. With `dev`, a random one is generated.",
     )
     cookie_name: Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]{1,64}$")] = Field(
         default="litefs_position", description="The cookie's name."
@@ -126,17 +126,17 @@ class AppSettings(BaseModel):
     )
     safe_methods: list[str] = Field(
         default=["GET", "HEAD", "OPTIONS"],
-        description="Requests by other methods write. If one of these writes too, it goes on to the primary, as long as"
+        description="Requests with other methods count as writes. If one with these methods writes, it is forwarded to the primary, as long as"
         " it has no body.",
     )
     write_paths: list[str] = Field(
         default=[],
-        description="Paths, with all beneath them, whose requests write whatever their method. A replica refuses "
+        description="Path prefixes whose requests write whatever their method. A replica refuses "
         "WebSockets there.",
     )
     local_paths: list[str] = Field(
         default=[],
-        description="Paths, with all beneath them, whose requests are always answered here.",
+        description="Path prefixes whose requests are always answered here.",
     )
 
     @field_validator("forward")
@@ -163,18 +163,18 @@ class AppSettings(BaseModel):
         return value
 
     @model_validator(mode="after")
-    def _one_of_both(self) -> AppSettings:
+    def _dev_requires_enabled(self) -> AppSettings:
         if self.dev and not self.enabled:
             raise ValueError("dev and enabled=False contradict each other")
         return self
 
     @classmethod
     def parse(cls, given: Mapping[str, Any], spell: Callable[[str], str] = str) -> AppSettings:
-        """Raises `SettingsError`. `spell`: how a name is written where they come from."""
+        """Validates settings, or raises `SettingsError`. `spell` maps a field name to its spelling in `given`."""
         names = {spell(name): name for name in cls.model_fields}
-        strange = [name for name in given if name not in names]
-        if strange:
-            raise SettingsError("\n".join(unknown(str(name), names) for name in strange))
+        unknown_names = [name for name in given if name not in names]
+        if unknown_names:
+            raise SettingsError("\n".join(unknown(str(name), names) for name in unknown_names))
         try:
             return cls.model_validate({names[key]: value for key, value in given.items()})
         except ValidationError as error:
@@ -186,11 +186,11 @@ class AppSettings(BaseModel):
 
     @classmethod
     def from_environment(cls, environment: Mapping[str, str] = os.environ) -> AppSettings:
-        """Of `LITEFS_MOUNT`, `LITEFS_API` (several with commas between) and so on; others are not looked at."""
+        """Reads `LITEFS_MOUNT`, `LITEFS_API` (comma-separated) and so on. Unknown variables are ignored."""
         given: dict[str, Any] = {}
         for name in cls.model_fields:
             if (value := environment.get(spell_variable(name))) is not None:
-                given[spell_variable(name)] = _of_text(name, value)
+                given[spell_variable(name)] = _parse_variable(name, value)
         return cls.parse(given, spell_variable)
 
     @cached_property
@@ -207,7 +207,7 @@ class AppSettings(BaseModel):
         )
 
     def open_mount(self) -> Mount:
-        """The mount that these settings name; with `dev` its cluster is started, if it does not run."""
+        """Returns the configured mount. With `dev`, it first starts the node if that is not running."""
         if self.dev:
             from litefs_py.adapters.dev import one_node
 
@@ -219,15 +219,15 @@ class AppSettings(BaseModel):
 
 
 def spell_variable(name: str) -> str:
-    """As a variable of the environment."""
+    """Returns the environment variable for a setting."""
     return f"LITEFS_{name.upper()}"
 
 
 _LISTS = {"api", "safe_methods", "write_paths", "local_paths"}
 
 
-def _of_text(name: str, value: str) -> Any:
-    """A variable's value: several with commas between, `forward` with names before them."""
+def _parse_variable(name: str, value: str) -> Any:
+    """Parses an environment variable. Lists are comma-separated, and `forward` may hold `name=url` pairs."""
     if name in _LISTS:
         return value.split(",")
     if name == "forward" and "=" in value.partition("://")[0]:
@@ -242,13 +242,15 @@ def _check_url(url: str, named: bool) -> None:
     filled = url.replace("{name}", "n1") if named else url
     if "{" in filled or "}" in filled:
         raise ValueError(
-            f"{url!r}: {{name}} is all that can stand in braces, where one URL is for all"
+            f"{url!r}: the only placeholder is {{name}}, and only in a single URL for all nodes"
         )
     parts = urlsplit(filled)
     if parts.scheme not in ("http", "https") or not parts.hostname:
         raise ValueError(f"{url!r}: expected http://HOST:PORT")
     if parts.path not in ("", "/") or parts.query or parts.fragment or parts.username:
-        raise ValueError(f"{url!r}: the path is the request's own; expected http://HOST:PORT")
+        raise ValueError(
+            f"{url!r}: the URL must have no path, query or user name; expected http://HOST:PORT"
+        )
     try:
         _ = parts.port
     except ValueError as error:

@@ -20,16 +20,16 @@ DEFAULT_FILE = "/etc/litefs-py/config.yml"
 
 
 def parse(data: Any) -> Config:
-    """A configuration from what YAML, or a program, made; raises `SettingsError` with a line a problem."""
+    """Validates parsed YAML or a dict. Raises `SettingsError` with one line for each problem."""
     try:
         return Config.model_validate(data)
     except ValidationError as error:
-        problems = [_told(problem) for problem in error.errors()]
+        problems = [_describe(problem) for problem in error.errors()]
         raise SettingsError("\n".join(problems)) from error
 
 
 def load(path: str | Path = DEFAULT_FILE) -> Config:
-    """A configuration file."""
+    """Reads and validates a configuration file."""
     try:
         return parse(yaml.safe_load(Path(path).read_text()))
     except OSError as error:
@@ -43,12 +43,12 @@ def load(path: str | Path = DEFAULT_FILE) -> Config:
 
 
 def render(config: Config) -> str:
-    """The file's text: what differs from the defaults."""
+    """Returns YAML with the values that differ from the defaults."""
     return yaml.safe_dump(config.model_dump(exclude_defaults=True), sort_keys=False)
 
 
 def save(config: Config, path: str | Path) -> None:
-    """Writes the file, whole or not at all."""
+    """Writes the file atomically."""
     path = Path(path)
     handle, name = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
     try:
@@ -64,7 +64,7 @@ def save(config: Config, path: str | Path) -> None:
 
 
 def check(config: Config, program: str | Path | None = None) -> None:
-    """Lets the daemon's own program look at it: it knows more than types."""
+    """Runs `litefs-py config check`, which checks more than the types."""
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "config.yml"
         save(config, path)
@@ -80,7 +80,7 @@ def check(config: Config, program: str | Path | None = None) -> None:
         raise SettingsError(lines.removeprefix("litefs-py: "))
 
 
-def _told(problem: Any) -> str:
+def _describe(problem: Any) -> str:
     place = [str(part) for part in problem["loc"]]
     if problem["type"] == "extra_forbidden":
         return unknown(".".join(place), _siblings(place))
@@ -88,7 +88,7 @@ def _told(problem: Any) -> str:
 
 
 def _siblings(place: list[str]) -> list[str]:
-    """The keys that there are beside an unknown one, with their path."""
+    """Returns the full names of the valid keys in the section of an unknown key."""
     model: Any = Config
     for part in place[:-1]:
         if part.isdigit():

@@ -1,5 +1,5 @@
 """The client of the HTTP API.
 
-`calls` says what can be asked, `decode` reads the answers, `wire` sends one request to one endpoint; `client`
-and `async_client` drive the same plan (`usecases.endpoints`), one waiting, one awaiting.
+`calls` describes the requests, `decode` parses the answers, and `wire` builds one request for one endpoint. `client`
+and `async_client` both follow the plan of `usecases.endpoints`.
 """

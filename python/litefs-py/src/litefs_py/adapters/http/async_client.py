@@ -1,4 +1,4 @@
-"""The client that awaits. Made of `client.py` by tools/async_client.py."""
+"""The asynchronous client. Generated from `client.py` by tools/async_client.py."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ T = TypeVar("T")
 
 
 class AsyncClient:
-    """Asks nodes, the first of the endpoints above all: that is *this node*, the others stand in for it.
+    """A client of the HTTP API. The first endpoint is *this node*, and the others are fallbacks.
 
-    `timeout`: seconds for an answer, all endpoints together. For one event loop at a time; a forked
-    child makes connections of its own.
+    `timeout` is the time in seconds for an answer, across all endpoints.
+    Use it from one event loop at a time. A forked child opens its own connections.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class AsyncClient:
         names = [endpoints] if isinstance(endpoints, str) else list(endpoints)
         self._endpoints = [wire.Endpoint.parse(name) for name in names]
         if not self._endpoints:
-            raise ValueError("there must be one endpoint at least")
+            raise ValueError("at least one endpoint is required")
         self._plan = Endpoints(len(self._endpoints))
         self._timeout, self._tls = timeout, tls
         self._token = wire.token_of(token, token_file)
@@ -64,7 +64,7 @@ class AsyncClient:
     # This node
 
     async def health(self, check: str = "readiness", *, lag: str | None = None) -> Health:
-        """A health check of this node: `primary`, `replica` (with `lag`), `readiness`, …"""
+        """Runs a health check of this node, such as `primary`, `replica` (with `lag`) or `readiness`."""
         return await self.ask(calls.health(check, lag))
 
     async def databases(self) -> list[Database]:
@@ -72,7 +72,7 @@ class AsyncClient:
         return await self.ask(calls.databases())
 
     async def node_status(self) -> Status:
-        """This node; `NodeDown` when it does not answer, whoever else would."""
+        """Returns this node's status. Raises `NodeDown` if it does not answer, even if another endpoint would."""
         return await self.ask(calls.status(Reach.THIS_NODE))
 
     async def barrier(self, timeout: float = 10.0) -> int:
@@ -86,12 +86,12 @@ class AsyncClient:
             raise WaitTimeout(f"barrier on {status.name}: {error.message}") from error
 
     async def position(self, database: str) -> Position | None:
-        """Where this node is with a database; none where it has none."""
+        """Returns this node's position in a database, or None if it does not have the database."""
         found = [d.position for d in await self.databases() if d.name == database]
         return found[0] if found else None
 
     async def token(self, *names: str) -> Token:
-        """How far this node is: with all databases, or with those named."""
+        """Returns a token with this node's positions in the named databases, or in all of them."""
         return Token(
             {
                 d.name: d.position.txid
@@ -101,7 +101,7 @@ class AsyncClient:
         )
 
     async def wait(self, token: Mapping[str, int], timeout: float = 10.0) -> None:
-        """Waits until this node shows what the token tells of, or raises `WaitTimeout`."""
+        """Waits until this node has reached the token, or raises `WaitTimeout`."""
         plan = wait_plan(token, timeout, time.monotonic)
         look = next(plan)
         while True:
@@ -119,7 +119,7 @@ class AsyncClient:
         return await self.ask(calls.status())
 
     async def switchover(self, to: str | None = None, timeout: float = 10.0) -> Switchover:
-        """Hands the leadership over; nothing fails. Needs the token, or the Unix socket."""
+        """Hands the leadership over without failing transactions. Needs the token or the Unix socket."""
         try:
             return await self.ask(calls.switchover(to, timeout))
         except Unavailable as error:
@@ -134,7 +134,7 @@ class AsyncClient:
         return await self.ask(calls.backup(timeout))
 
     async def history(self) -> list[dict[str, Any]]:
-        """Who led when, and why that changed; the newest last."""
+        """Returns the changes of leader with their times and causes, oldest first."""
         return await self.ask(calls.history())
 
     async def events(
@@ -144,10 +144,11 @@ class AsyncClient:
         types: str | Iterable[str] = (),
         after: int | Position | None = None,
     ) -> AsyncGenerator[Event, None]:
-        """Follows the cluster, for ever: from its present state on, or after the id of an event.
+        """Yields events forever, starting with the current state or after the event ID `after`.
 
-        `databases` may have `*` for any characters. With one database, `after` may be a position of it. When a
-        node fails, this goes on at any endpoint and loses nothing. Raises `NodeDown` only if none answers at first.
+        Names in `databases` may contain the wildcard `*`. With one database, `after` may also be a position in it. If a
+        node fails, the stream resumes at any endpoint without losing events. `NodeDown` is raised only if no endpoint
+        answers at the start.
         """
         subscription = Subscription(self._endpoints, self._token, databases, types, after)
         while True:
@@ -156,7 +157,7 @@ class AsyncClient:
             if subscription.is_refused():
                 continue
             try:
-                # A connection of its own: streams must not use up those of other requests.
+                # A stream gets its own connection, so that it does not exhaust the pool of other requests.
                 async with wire.async_transport(endpoint, self._tls) as own:
                     response = await own.handle_async_request(subscription.request())
                     if response.status_code != httpx.codes.OK:
@@ -177,11 +178,11 @@ class AsyncClient:
     async def move_application(
         self, name: str, to: str | None = None, timeout: float = 60.0
     ) -> Application:
-        """Moves an application. Returns its status when it runs again, has failed, or the time is over."""
+        """Moves an application. Returns its status when it runs again, has failed, or the timeout expires."""
         return await self.ask(calls.steer_application(name, "move", {"to": to}, timeout))
 
     async def stop_application(self, name: str, timeout: float = 60.0) -> Application:
-        """Stops an application until it is started. Returns its status when it has stopped, or the time is over."""
+        """Stops an application until it is started. Returns its status when it has stopped, or the timeout expires."""
         return await self.ask(calls.steer_application(name, "stop", None, timeout))
 
     async def start_application(
@@ -203,11 +204,11 @@ class AsyncClient:
         """Lets a drained machine run applications again."""
         return await self.ask(calls.drain(node, False, timeout))
 
-    # The ways there
+    # Transport
 
     async def ask(self, call: Call[T]) -> T:
-        """Any call of `litefs_py.adapters.http.calls`."""
-        plan = self._plan.plan(call.reach, self._timeout + call.patience, time.monotonic)
+        """Sends a request of `litefs_py.adapters.http.calls`, and returns its parsed answer."""
+        plan = self._plan.plan(call.reach, self._timeout + call.extra_timeout, time.monotonic)
         turn = next(plan)
         while True:
             try:
@@ -239,7 +240,7 @@ class AsyncClient:
         return self._transports[number]
 
     async def close(self) -> None:
-        """Closes its connections; the next question opens others."""
+        """Closes the connections. The next request opens new ones."""
         transports, self._transports = self._transports, {}
         for transport in transports.values():
             await transport.aclose()

@@ -1,4 +1,4 @@
-"""What can be asked of a node. Each function describes one request and how to read its answer."""
+"""The requests of the HTTP API. Each function describes one request and how to parse its answer."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def health(check: str, lag: str | None) -> Call[Health]:
     """One of the health checks, of the first endpoint."""
     if check not in HEALTH_CHECKS:
         raise ValueError(
-            f"there is no health check {check!r}; there are {', '.join(HEALTH_CHECKS)}"
+            f"there is no health check {check!r}; the checks are {', '.join(HEALTH_CHECKS)}"
         )
     query = {} if lag is None else {"lag": lag}
     return Call("GET", f"/{check}", decode.health, Reach.THIS_NODE, query)
@@ -45,7 +45,7 @@ def health(check: str, lag: str | None) -> Call[Health]:
 def barrier(seconds: float) -> Call[int]:
     """POST /barrier, on the first endpoint."""
     query = {"timeout": duration(seconds)}
-    return Call("POST", "/barrier", decode.barrier, Reach.THIS_NODE, query, patience=seconds)
+    return Call("POST", "/barrier", decode.barrier, Reach.THIS_NODE, query, extra_timeout=seconds)
 
 
 def switchover(to: str | None, seconds: float) -> Call[Switchover]:
@@ -53,19 +53,19 @@ def switchover(to: str | None, seconds: float) -> Call[Switchover]:
     query = {"timeout": duration(seconds)}
     body = {} if to is None else {"to": to}
     reach = Reach.ANY_NODE_ONCE
-    return Call("POST", "/switchover", decode.switchover, reach, query, body, patience=seconds)
+    return Call("POST", "/switchover", decode.switchover, reach, query, body, extra_timeout=seconds)
 
 
 def check(database: str, seconds: float) -> Call[Checked]:
     """POST /check."""
     query, body = {"timeout": duration(seconds)}, {"database": database}
-    return Call("POST", "/check", decode.check, Reach.ANY_NODE, query, body, patience=seconds)
+    return Call("POST", "/check", decode.check, Reach.ANY_NODE, query, body, extra_timeout=seconds)
 
 
 def backup(seconds: float) -> Call[list[Backup]]:
     """POST /backup."""
     query = {"timeout": duration(seconds)}
-    return Call("POST", "/backup", decode.backups, Reach.ANY_NODE, query, patience=seconds)
+    return Call("POST", "/backup", decode.backups, Reach.ANY_NODE, query, extra_timeout=seconds)
 
 
 def applications() -> Call[list[Application]]:
@@ -79,7 +79,7 @@ def steer_application(
     """POST /applications/NAME/move, /stop or /start."""
     path, query = f"/applications/{quote(name, safe='')}/{verb}", {"timeout": duration(seconds)}
     reach = Reach.ANY_NODE_ONCE
-    return Call("POST", path, decode.application, reach, query, body, patience=seconds)
+    return Call("POST", path, decode.application, reach, query, body, extra_timeout=seconds)
 
 
 def forget_application(name: str) -> Call[None]:
@@ -92,7 +92,9 @@ def drain(member: str, is_drained: bool, seconds: float) -> Call[list[Applicatio
     """POST or DELETE /members/NAME/drain."""
     path, query = f"/members/{quote(member, safe='')}/drain", {"timeout": duration(seconds)}
     method = "POST" if is_drained else "DELETE"
-    return Call(method, path, decode.applications, Reach.ANY_NODE_ONCE, query, patience=seconds)
+    return Call(
+        method, path, decode.applications, Reach.ANY_NODE_ONCE, query, extra_timeout=seconds
+    )
 
 
 def history() -> Call[list[dict[str, Any]]]:
@@ -116,21 +118,23 @@ def import_piece(name: str, upload: str, offset: int, piece: bytes) -> Call[dict
     """PUT /databases/NAME/import/UPLOAD."""
     path = f"/databases/{quote(name, safe='')}/import/{quote(upload, safe='')}"
     query = {"offset": str(offset)}
-    return Call("PUT", path, decode.anything, Reach.THIS_NODE, query, content=piece, patience=20)
+    return Call(
+        "PUT", path, decode.anything, Reach.THIS_NODE, query, content=piece, extra_timeout=20
+    )
 
 
 def finish_import(name: str, upload: str, seconds: float) -> Call[dict[str, Any]]:
-    """POST /databases/NAME/import/UPLOAD: 200 it is imported, 202 it is still at work."""
+    """POST /databases/NAME/import/UPLOAD, which answers 200 when the import is complete and 202 until then."""
     path = f"/databases/{quote(name, safe='')}/import/{quote(upload, safe='')}"
     query = {"timeout": duration(seconds)}
-    return Call("POST", path, decode.anything, Reach.THIS_NODE, query, patience=seconds)
+    return Call("POST", path, decode.anything, Reach.THIS_NODE, query, extra_timeout=seconds)
 
 
 def imported(body: dict[str, Any]) -> Imported:
-    """The answer of an import that is over."""
+    """Parses the answer of a completed import."""
     return Imported(**{**body, "position": decode._position(body["position"])})
 
 
 def duration(seconds: float) -> str:
-    """As nodes read it; they refuse more than a minute."""
+    """Formats a duration for a node, which accepts at most one minute."""
     return f"{max(1, math.ceil(min(seconds, 60.0) * 1000))}ms"

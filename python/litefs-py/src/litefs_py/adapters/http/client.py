@@ -1,4 +1,4 @@
-"""The client that waits."""
+"""The synchronous client."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ DEFAULT_ENDPOINT = "http://127.0.0.1:8008"
 
 
 class Client:
-    """Asks nodes, the first of the endpoints above all: that is *this node*, the others stand in for it.
+    """A client of the HTTP API. The first endpoint is *this node*, and the others are fallbacks.
 
-    `timeout`: seconds for an answer, all endpoints together. May be used by several threads; a forked child
-    makes connections of its own.
+    `timeout` is the time in seconds for an answer, across all endpoints.
+    Threads may share a client. A forked child opens its own connections.
     """
 
     def __init__(
@@ -54,7 +54,7 @@ class Client:
         names = [endpoints] if isinstance(endpoints, str) else list(endpoints)
         self._endpoints = [wire.Endpoint.parse(name) for name in names]
         if not self._endpoints:
-            raise ValueError("there must be one endpoint at least")
+            raise ValueError("at least one endpoint is required")
         self._plan = Endpoints(len(self._endpoints))
         self._timeout, self._tls = timeout, tls
         self._token = wire.token_of(token, token_file)
@@ -65,7 +65,7 @@ class Client:
     # This node
 
     def health(self, check: str = "readiness", *, lag: str | None = None) -> Health:
-        """A health check of this node: `primary`, `replica` (with `lag`), `readiness`, …"""
+        """Runs a health check of this node, such as `primary`, `replica` (with `lag`) or `readiness`."""
         return self.ask(calls.health(check, lag))
 
     def databases(self) -> list[Database]:
@@ -73,7 +73,7 @@ class Client:
         return self.ask(calls.databases())
 
     def node_status(self) -> Status:
-        """This node; `NodeDown` when it does not answer, whoever else would."""
+        """Returns this node's status. Raises `NodeDown` if it does not answer, even if another endpoint would."""
         return self.ask(calls.status(Reach.THIS_NODE))
 
     def barrier(self, timeout: float = 10.0) -> int:
@@ -87,18 +87,18 @@ class Client:
             raise WaitTimeout(f"barrier on {status.name}: {error.message}") from error
 
     def position(self, database: str) -> Position | None:
-        """Where this node is with a database; none where it has none."""
+        """Returns this node's position in a database, or None if it does not have the database."""
         found = [d.position for d in self.databases() if d.name == database]
         return found[0] if found else None
 
     def token(self, *names: str) -> Token:
-        """How far this node is: with all databases, or with those named."""
+        """Returns a token with this node's positions in the named databases, or in all of them."""
         return Token(
             {d.name: d.position.txid for d in self.databases() if not names or d.name in names}
         )
 
     def wait(self, token: Mapping[str, int], timeout: float = 10.0) -> None:
-        """Waits until this node shows what the token tells of, or raises `WaitTimeout`."""
+        """Waits until this node has reached the token, or raises `WaitTimeout`."""
         plan = wait_plan(token, timeout, time.monotonic)
         look = next(plan)
         while True:
@@ -116,7 +116,7 @@ class Client:
         return self.ask(calls.status())
 
     def switchover(self, to: str | None = None, timeout: float = 10.0) -> Switchover:
-        """Hands the leadership over; nothing fails. Needs the token, or the Unix socket."""
+        """Hands the leadership over without failing transactions. Needs the token or the Unix socket."""
         try:
             return self.ask(calls.switchover(to, timeout))
         except Unavailable as error:
@@ -131,7 +131,7 @@ class Client:
         return self.ask(calls.backup(timeout))
 
     def history(self) -> list[dict[str, Any]]:
-        """Who led when, and why that changed; the newest last."""
+        """Returns the changes of leader with their times and causes, oldest first."""
         return self.ask(calls.history())
 
     def events(
@@ -141,10 +141,11 @@ class Client:
         types: str | Iterable[str] = (),
         after: int | Position | None = None,
     ) -> Generator[Event, None, None]:
-        """Follows the cluster, for ever: from its present state on, or after the id of an event.
+        """Yields events forever, starting with the current state or after the event ID `after`.
 
-        `databases` may have `*` for any characters. With one database, `after` may be a position of it. When a
-        node fails, this goes on at any endpoint and loses nothing. Raises `NodeDown` only if none answers at first.
+        Names in `databases` may contain the wildcard `*`. With one database, `after` may also be a position in it. If a
+        node fails, the stream resumes at any endpoint without losing events. `NodeDown` is raised only if no endpoint
+        answers at the start.
         """
         subscription = Subscription(self._endpoints, self._token, databases, types, after)
         while True:
@@ -153,7 +154,7 @@ class Client:
             if subscription.is_refused():
                 continue
             try:
-                # A connection of its own: streams must not use up those of other requests.
+                # A stream gets its own connection, so that it does not exhaust the pool of other requests.
                 with wire.transport(endpoint, self._tls) as own:
                     response = own.handle_request(subscription.request())
                     if response.status_code != httpx.codes.OK:
@@ -173,11 +174,11 @@ class Client:
     def move_application(
         self, name: str, to: str | None = None, timeout: float = 60.0
     ) -> Application:
-        """Moves an application. Returns its status when it runs again, has failed, or the time is over."""
+        """Moves an application. Returns its status when it runs again, has failed, or the timeout expires."""
         return self.ask(calls.steer_application(name, "move", {"to": to}, timeout))
 
     def stop_application(self, name: str, timeout: float = 60.0) -> Application:
-        """Stops an application until it is started. Returns its status when it has stopped, or the time is over."""
+        """Stops an application until it is started. Returns its status when it has stopped, or the timeout expires."""
         return self.ask(calls.steer_application(name, "stop", None, timeout))
 
     def start_application(
@@ -199,11 +200,11 @@ class Client:
         """Lets a drained machine run applications again."""
         return self.ask(calls.drain(node, False, timeout))
 
-    # The ways there
+    # Transport
 
     def ask(self, call: Call[T]) -> T:
-        """Any call of `litefs_py.adapters.http.calls`."""
-        plan = self._plan.plan(call.reach, self._timeout + call.patience, time.monotonic)
+        """Sends a request of `litefs_py.adapters.http.calls`, and returns its parsed answer."""
+        plan = self._plan.plan(call.reach, self._timeout + call.extra_timeout, time.monotonic)
         turn = next(plan)
         while True:
             try:
@@ -228,14 +229,14 @@ class Client:
     def _transport(self, number: int) -> httpx.HTTPTransport:
         with self._lock:
             if self._process != os.getpid():
-                # They are the parent's; to close them here would not hurt it, to use them would.
+                # These connections belong to the parent process, so the child must not use them.
                 self._transports, self._process = {}, os.getpid()
             if number not in self._transports:
                 self._transports[number] = wire.transport(self._endpoints[number], self._tls)
             return self._transports[number]
 
     def close(self) -> None:
-        """Closes its connections; the next question opens others."""
+        """Closes the connections. The next request opens new ones."""
         with self._lock:
             transports, self._transports = self._transports, {}
         for transport in transports.values():

@@ -1,4 +1,4 @@
-"""Answers of nodes into the domain's types. Fields that a newer node adds are passed over."""
+"""Parses the answers of nodes into domain types. Fields that a newer node adds are ignored."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ T = TypeVar("T")
 
 
 def checked(answer: Answer, *good: int) -> Any:
-    """The JSON of an answer with one of the good codes; raises what the node says otherwise."""
+    """Returns the JSON of an answer whose status is in `good`, and otherwise raises the node's error."""
     if answer.code not in good:
-        raise of_code(answer.code, _said(answer))
+        raise of_code(answer.code, _error_message(answer))
     return _json(answer)
 
 
-def _said(answer: Answer) -> str:
+def _error_message(answer: Answer) -> str:
     try:
         body = json.loads(answer.body)
     except ValueError:
@@ -56,13 +56,13 @@ def _reader(kind: Any, *good: int) -> Callable[[Answer], Any]:
         try:
             return adapter.validate_python(body)
         except ValidationError as error:
-            raise ApiError(answer.code, f"an answer of another kind: {error}") from error
+            raise ApiError(answer.code, f"the answer has an unexpected format: {error}") from error
 
     return read
 
 
 def _with_positions(value: Any) -> Any:
-    """Positions are written as text, wherever they stand."""
+    """Parses every `position` field, at any depth."""
     if isinstance(value, list):
         return [_with_positions(item) for item in value]
     if not isinstance(value, dict):
@@ -92,10 +92,10 @@ imported: Callable[[Answer], Imported] = _reader(Imported, 200)
 
 
 def health(answer: Answer) -> Health:
-    """Both codes are answers."""
+    """Parses a health check, for which both 200 and 503 are valid answers."""
     body = checked(answer, 200, 503)
     if not isinstance(body, dict) or "state" not in body:
-        raise of_code(answer.code, _said(answer))
+        raise of_code(answer.code, _error_message(answer))
     read = _reader(Health, 200, 503)
     return read(  # type: ignore[no-any-return]
         Answer(answer.code, json.dumps({**body, "ok": answer.code == 200}).encode())
@@ -103,16 +103,16 @@ def health(answer: Answer) -> Health:
 
 
 def switchover(answer: Answer) -> Switchover:
-    """Who leads now, or who was asked to."""
+    """Parses the new leader, or the node that was asked to lead."""
     body = checked(answer, 200, 202)
     return Switchover(body["state"], body.get("leader") or body["to"])
 
 
 def barrier(answer: Answer) -> int:
-    """The index of the entry up to which all is visible."""
+    """Returns the index of the log entry up to which everything is visible."""
     return int(checked(answer, 200)["index"])
 
 
 def anything(answer: Answer) -> Any:
-    """JSON as it is."""
+    """Returns the JSON unchanged."""
     return checked(answer, 200, 202)

@@ -13,14 +13,14 @@ from litefs_py.domain.event import Event
 from litefs_py.domain.position import Position
 from litefs_py.usecases.endpoints import Answer, Call, Try
 
-# A node says something every 2 s. One that is silent for this long is frozen or cut off.
+# A node sends something every 2 s. One that is silent for this long is frozen or partitioned.
 _SILENCE_SECONDS_MAX = 6.0
-# After each round over all endpoints.
+# The pause after each round over all endpoints.
 _PAUSE_SECONDS = 0.25
 
 
 class Subscription:
-    """Knows the id to go on after, and which endpoint to try next."""
+    """Tracks the event ID to resume after, and the endpoint to try next."""
 
     def __init__(
         self,
@@ -61,7 +61,7 @@ class Subscription:
         return refused is not None
 
     def request(self) -> httpx.Request:
-        """Asks for what comes after the last event."""
+        """Returns the request for the events after the last one received."""
         call = Call("GET", "/events", decode.anything)
         request = wire.request(call, self._endpoint, self._token, Try(0, _SILENCE_SECONDS_MAX))
         after = () if self._after is None else (("after", self._after),)
@@ -73,10 +73,10 @@ class Subscription:
         """Raises the node's error, unless another try may work."""
         if answer.code < httpx.codes.INTERNAL_SERVER_ERROR:
             decode.checked(answer)
-        self._note(f"{self._endpoint}: it answers {answer.code}")
+        self._note(f"{self._endpoint}: it answered with status {answer.code}")
 
     def note_error(self, error: Exception) -> None:
-        """The connection was not made, or broke."""
+        """Records that the connection failed or broke."""
         self._note(wire.unreached(error, self._endpoint).why)
 
     def _note(self, why: str) -> None:

@@ -1,6 +1,6 @@
-"""One request to one endpoint, by httpx's transports: no cookie jar, no redirect, no proxy of the environment.
+"""Builds requests for httpx's transports, which use no cookies, redirects or proxies from the environment.
 
-An endpoint is `http://host:port`, `https://…`, or `unix:/run/litefs-py/api.sock`.
+An endpoint is `http://host:port`, `https://…` or `unix:/run/litefs-py/api.sock`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import httpx
 from litefs_py.domain.errors import SettingsError
 from litefs_py.usecases.endpoints import Answer, Call, Try, Unreached
 
-# A database may be exported by other means; what is asked here is small.
+# Answers to these requests are small. Databases are exported by other means.
 LONGEST_ANSWER = 64 << 20
 _CONNECT = 2.0
 _LIMITS = httpx.Limits(max_connections=20, max_keepalive_connections=5, keepalive_expiry=5.0)
@@ -25,14 +25,14 @@ _LIMITS = httpx.Limits(max_connections=20, max_keepalive_connections=5, keepaliv
 
 @dataclass(frozen=True)
 class Endpoint:
-    """Where a node's API is."""
+    """The address of a node's API."""
 
     url: str
     socket: str | None
 
     @classmethod
     def parse(cls, text: str) -> Endpoint:
-        """Raises `SettingsError` for what is no endpoint."""
+        """Parses an endpoint, or raises `SettingsError`."""
         if text.startswith("unix:"):
             path = text[len("unix:") :]
             if not path.startswith("/"):
@@ -50,7 +50,7 @@ class Endpoint:
 
 
 def token_of(token: str | None, token_file: str | Path | None) -> str | None:
-    """The bearer token, which may stand in a file."""
+    """Returns the bearer token, from `token_file` if that is given."""
     if token_file is None:
         return token
     try:
@@ -60,13 +60,13 @@ def token_of(token: str | None, token_file: str | Path | None) -> str | None:
 
 
 def bounded(seconds: float) -> dict[str, dict[str, float]]:
-    """The extensions of a request of httpx that takes no longer; to connect, less."""
+    """Returns the httpx extensions that set a request's timeouts. The connect timeout may be shorter."""
     limits = dict.fromkeys(("read", "write", "pool"), seconds)
     return {"timeout": {"connect": min(_CONNECT, seconds), **limits}}
 
 
 def request(call: Call[object], endpoint: Endpoint, token: str | None, turn: Try) -> httpx.Request:
-    """The request as it goes out."""
+    """Builds the HTTP request for a call."""
     url = httpx.URL(endpoint.url + call.path, params=call.query or None)
     headers = {"accept": "application/json", "user-agent": "litefs-py-python"}
     content = call.content
@@ -81,40 +81,40 @@ def request(call: Call[object], endpoint: Endpoint, token: str | None, turn: Try
 
 
 def nobody_there(endpoint: Endpoint) -> Unreached | None:
-    """Whether a Unix socket refuses. httpx would find out as well, but leaves its own socket to be collected."""
+    """Returns the failure if a Unix socket refuses connections. httpx would notice too, but would leak its socket."""
     if endpoint.socket is None:
         return None
     try:
-        with socket.socket(socket.AF_UNIX) as knocking:
-            knocking.settimeout(_CONNECT)
-            knocking.connect(endpoint.socket)
+        with socket.socket(socket.AF_UNIX) as probe:
+            probe.settimeout(_CONNECT)
+            probe.connect(endpoint.socket)
     except OSError as error:
         return Unreached(f"{endpoint}: {error}", sent=False)
     return None
 
 
 def answer(response: httpx.Response, body: bytes) -> Answer:
-    """What the plan is told."""
+    """Converts a response for the plan."""
     return Answer(response.status_code, body, response.headers.get("content-type", ""))
 
 
 def unreached(error: Exception, endpoint: Endpoint) -> Unreached:
-    """What the plan is told of an error: a connection that was never made has sent nothing."""
+    """Converts an error for the plan. If no connection was made, nothing was sent."""
     never = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
     why = f"{endpoint}: {error or type(error).__name__}"
     return Unreached(why, not isinstance(error, never), isinstance(error, httpx.TimeoutException))
 
 
 def transport(endpoint: Endpoint, tls: ssl.SSLContext | bool) -> httpx.HTTPTransport:
-    """For a client that waits."""
+    """Returns a transport for the synchronous client."""
     return httpx.HTTPTransport(verify=_tls(endpoint, tls), limits=_LIMITS, uds=endpoint.socket)
 
 
 def async_transport(endpoint: Endpoint, tls: ssl.SSLContext | bool) -> httpx.AsyncHTTPTransport:
-    """For a client that awaits."""
+    """Returns a transport for the asynchronous client."""
     return httpx.AsyncHTTPTransport(verify=_tls(endpoint, tls), limits=_LIMITS, uds=endpoint.socket)
 
 
 def _tls(endpoint: Endpoint, tls: ssl.SSLContext | bool) -> ssl.SSLContext | bool:
-    """Without https, no certificates are loaded: that takes longer than all the rest."""
+    """Loads certificates only for https, because that takes longer than the rest of the request."""
     return tls if endpoint.url.startswith("https") else False

@@ -1,12 +1,11 @@
-"""Django's SQLite engine with what a node's mount asks for.
+"""Django's SQLite backend, adapted to a node's mount.
 
-- A relative NAME is a database on the mount (or, without a node, in the folder of the settings).
-- WAL, a busy timeout above the time of a failover, foreign keys, and BEGIN IMMEDIATE: what ends "database is
+- A relative NAME is a database on the mount or, without a node, in the configured directory.
+- It uses WAL mode, foreign keys and a busy timeout that outlasts a failover. BEGIN IMMEDIATE prevents "database is
   locked" in the middle of a transaction.
-- A connection is opened anew when the daemon was restarted, or the process forked, as soon as no transaction is
-  under way.
-- Where only the primary writes (`engine: litefs`), transactions on a replica begin DEFERRED and read-only.
-- Errors say what happened; see `litefs_django.errors`.
+- After a restart of the daemon or a fork, a connection is reopened as soon as no transaction is open.
+- With `engine: litefs`, transactions on a replica are DEFERRED and read-only.
+- It raises the specific errors of `litefs_django.errors`.
 """
 
 from __future__ import annotations
@@ -24,8 +23,8 @@ from django.db.backends.sqlite3 import base
 from django.db.utils import DatabaseError, DatabaseErrorWrapper
 from django.utils.functional import cached_property
 from litefs_py import LitefsError
-from litefs_py.adapters.connection import prepare
-from litefs_py.adapters.folder import make_folder
+from litefs_py.framework import make_folder
+from litefs_py.framework.sql import catch_up, prepare, reason_to_reopen, retain_if_inherited
 
 from litefs_django import conf
 from litefs_django.db.backends.litefs.client import DatabaseClient
@@ -34,24 +33,19 @@ from litefs_django.db.backends.litefs.creation import DatabaseCreation
 from litefs_django.db.transaction import mode_of_this_context
 from litefs_django.errors import of_django, raised
 
-# Connections of a parent process: to close one in a child could remove files that the parent uses.
-_inherited: list[sqlite3.Connection] = []
-# How long a connection that is opened anew waits, to show what it had shown before.
-_CATCH_UP = 2.0
-
 
 class DatabaseWrapper(base.DatabaseWrapper):
     """One alias of DATABASES."""
 
     client_class = DatabaseClient
     creation_class = DatabaseCreation
-    _device_before = 0
+    _previous_device = 0
 
-    # What it is called
+    # Names and paths
 
     @property
     def litefs_name(self) -> str | None:
-        """Its name on the mount; none of a database that is not there (in memory, elsewhere, no node)."""
+        """The database's name on the mount, or None if it is in memory or elsewhere, or if there is no node."""
         name = str(self.settings_dict["NAME"])
         if not conf.litefs().enabled or self.is_in_memory_db():
             return None
@@ -61,7 +55,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         return conf.name_within(self._folder(), path)
 
     def file_of(self, name: Any) -> Any:
-        """The file behind a NAME."""
+        """Returns the file that a NAME refers to."""
         text = str(name)
         if not text or self.creation.is_in_memory_db(name) or text.startswith("file:"):
             return name
@@ -74,12 +68,12 @@ class DatabaseWrapper(base.DatabaseWrapper):
     # Opening and closing
 
     def get_connection_params(self) -> Any:
-        """As Django's, with the file on the mount."""
+        """Returns Django's parameters, with the file on the mount."""
         params = super().get_connection_params()
-        # Django before 5.1 leaves these to sqlite3, which does not know them.
+        # Django before 5.1 passes these options to sqlite3, which rejects them.
         mode = params.pop("transaction_mode", None) or getattr(self, "transaction_mode", None)
         self.transaction_mode = (mode or "IMMEDIATE").upper()
-        # Django from 5.1 on runs them before what is set here; older ones not at all.
+        # Django 5.1 and later would run these commands before our pragmas, and older versions not at all.
         init = params.pop("init_command", None) or ";".join(getattr(self, "init_commands", []))
         self._last_commands: list[str] = init.split(";")
         self.init_commands: list[str] = []
@@ -89,7 +83,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         return params
 
     def get_new_connection(self, conn_params: Any) -> Any:
-        """As Django's, if there is something mounted."""
+        """Opens and prepares a connection, after checking that the node is mounted."""
         name = self.litefs_name
         if name is None:
             self._require_place()
@@ -109,7 +103,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
             raw.opened(name or str(self.settings_dict["NAME"]), device)
             if not self.is_in_memory_db():
                 isolation, raw.isolation_level = raw.isolation_level, None
-                # To turn a database to WAL is a write.
+                # Switching to WAL mode is a write.
                 prepare(raw, synchronous=conf.litefs().synchronous, wal=not replica)
                 raw.isolation_level = isolation
             for command in self._last_commands:
@@ -117,10 +111,9 @@ class DatabaseWrapper(base.DatabaseWrapper):
                     raw.execute(command)
             if follows:
                 raw.follow_role(replica)
-                raw.look = conf.mount().is_replica
-            if self._device_before not in (0, device):
-                with suppress(LitefsError):
-                    conf.mount().barrier(_CATCH_UP)
+                raw.is_replica = conf.mount().is_replica
+            if name is not None:
+                catch_up(conf.mount(), self._previous_device, device)
         except BaseException as error:
             if raw is not None:
                 raw.close()
@@ -129,13 +122,13 @@ class DatabaseWrapper(base.DatabaseWrapper):
                 if better is not None:
                     raise better from error
             raise
-        self._device_before = device
+        self._previous_device = device
         return raw
 
     def _require_place(self) -> None:
-        """`check` refuses a database that no other node has, but a server runs no checks."""
+        """Refuses a database outside the mount. The system checks do so too, but a server does not run them."""
         name = str(self.settings_dict["NAME"])
-        # Test databases may be where they are told to be, with the copies of the parallel runner beside them.
+        # Test databases, and the parallel runner's copies beside them, may be anywhere.
         test = os.path.splitext(str(self.settings_dict.get("TEST", {}).get("NAME") or "file:"))[0]
         local = name.startswith(("file:", test)) or self.is_in_memory_db()
         if (
@@ -145,12 +138,12 @@ class DatabaseWrapper(base.DatabaseWrapper):
         ):
             raise ImproperlyConfigured(
                 f"DATABASES[{self.alias!r}]: {name} is not on the mount {self._folder()}, so no other node "
-                f"would have it. Give the name alone, {Path(name).name!r}."
+                f"would have it. Use only the name, {Path(name).name!r}."
             )
 
     def _cursor(self, name: Any = None) -> Any:
         raw = self.connection
-        if raw is not None and not self._in_transaction(raw) and not self._is_of_now(raw):
+        if raw is not None and not self._in_transaction(raw) and not self._is_current(raw):
             autocommit = self.autocommit
             self.close()
             self.ensure_connection()
@@ -159,52 +152,47 @@ class DatabaseWrapper(base.DatabaseWrapper):
         return super()._cursor(name)
 
     def _in_transaction(self, raw: Connection) -> bool:
-        """Also one without `atomic`, after `set_autocommit(False)`. What a parent process began is not ours."""
+        """Includes transactions after `set_autocommit(False)`, but not those that a parent process began."""
         if self.in_atomic_block:
             return True
         try:
             return raw.process == os.getpid() and raw.in_transaction
         except sqlite3.ProgrammingError:
-            # Somebody closed it.
+            # The connection is closed.
             return False
 
-    def _is_of_now(self, raw: Connection) -> bool:
+    def _is_current(self, raw: Connection) -> bool:
         if raw.process != os.getpid():
             return False
         try:
-            # Of a connection that somebody closed it cannot be asked.
+            # This raises if the connection is closed.
             _ = raw.total_changes
         except sqlite3.ProgrammingError:
             return False
-        if raw.replica and not conf.mount().is_replica():
-            # A file that was opened on a replica may be open for reading alone.
-            return False
-        return not raw.device or not conf.mount().stale(raw.device)
+        return not raw.device or reason_to_reopen(conf.mount(), raw.device, raw.replica) is None
 
     def is_usable(self) -> bool:
-        """Whether it may be used by the next request."""
-        return self.connection is not None and self._is_of_now(self.connection)
+        """Returns whether the next request may use the connection."""
+        return self.connection is not None and self._is_current(self.connection)
 
     def _close(self) -> None:
         raw = self.connection
-        if raw is not None and raw.process != os.getpid():
-            _inherited.append(raw)
-        elif raw is not None:
-            # Of a mount that is gone it may fail, and is closed all the same.
+        if raw is not None and not retain_if_inherited(raw, raw.process):
+            # If the mount is gone, this may fail, but it still closes the connection.
             with suppress(sqlite3.Error):
                 raw.close()
 
     # Statements
 
     def create_cursor(self, name: Any = None) -> Any:
-        """Ours."""
+        """Returns a cursor that reports its statements to the connection."""
         return self.connection.cursor(factory=Cursor)
 
     def _start_transaction_under_autocommit(self) -> None:
         mode = mode_of_this_context() or self.transaction_mode
         raw = self.connection
-        if raw is not None and raw.look is not None and raw.look():
-            # The write lock of a replica is good for nothing, and stops replication while it is held.
+        if raw is not None and raw.is_replica is not None and raw.is_replica():
+            # On a replica the write lock is useless, and holding it stops replication.
             mode = "DEFERRED"
         self.cursor().execute(f"BEGIN {mode}")
         if mode == "DEFERRED":
@@ -224,21 +212,21 @@ class DatabaseWrapper(base.DatabaseWrapper):
             raw = self.connection
             if not raw.device or not conf.mount().stale(raw.device):
                 raise
-            # Of a mount that is gone nothing was committed; the next statement opens another connection.
+            # The mount is gone, so nothing was committed. The next statement opens a new connection.
             with suppress(sqlite3.Error):
                 raw.close()
 
     @cached_property
     def wrap_database_errors(self) -> Any:
-        """Django's exceptions for SQLite's, and ours where the node knows better."""
+        """Translates SQLite's exceptions to Django's, or to ours if the node knows the cause."""
         return ErrorWrapper(self)
 
 
 class ErrorWrapper(DatabaseErrorWrapper):
-    """Asks the node what an error means, before Django gives it its own name."""
+    """Asks the node for the cause of an error before Django translates it."""
 
     def __exit__(self, exc_type: Any, exc_value: Any, traceback: Any) -> None:
-        """Raises another exception in its place."""
+        """Raises the translated exception."""
         better = self._better(exc_value) if exc_value is not None else None
         if better is not None:
             self.wrapper.errors_occurred = True

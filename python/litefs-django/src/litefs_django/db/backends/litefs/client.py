@@ -17,7 +17,7 @@ class DatabaseClient(client.DatabaseClient):
     """The `sqlite3` program."""
 
     def runshell(self, parameters: Any) -> None:
-        """As Django's, with the file behind NAME, and a busy timeout: the program has none by itself."""
+        """Runs the shell on the file that NAME refers to, and sets a busy timeout, because it has none by default."""
         options = self.connection.settings_dict.get("OPTIONS", {})
         timeout = options.get("timeout", conf.litefs().busy_timeout)
         name = self.connection.settings_dict["NAME"]

@@ -1,4 +1,4 @@
-"""The connection and cursor of `sqlite3` beneath Django's: they know what a statement was about when it fails."""
+"""The `sqlite3` connection and cursor underneath Django's. They record what is needed to diagnose a failure."""
 
 from __future__ import annotations
 
@@ -9,47 +9,48 @@ from collections.abc import Callable
 from typing import Any
 
 from django.db.backends.sqlite3.base import SQLiteCursorWrapper
-from litefs_py.domain.sqlite_codes import (
+from litefs_py.framework import writes
+from litefs_py.framework.sql import (
+    Reads,
     changes_rows,
     first_word,
     is_read,
     may_write,
     only_reads,
 )
-from litefs_py.usecases import writes
-from litefs_py.usecases.first_write import Reads
 
 
 class Connection(sqlite3.Connection):
-    """One to a database on the mount. `device`: which life of the mount it is of."""
+    """A connection to a database on the mount. `device` is the mount's device number when it was opened."""
 
     name: str
     device: int
     process: int
     began = 0.0
     committing = False
-    # Asked for the node's role, where that matters, and whether it was a replica when the last transaction began.
-    look: Callable[[], bool] | None = None
+    # If the role matters, `is_replica` looks it up. `replica` is its result when the last transaction began.
+    is_replica: Callable[[], bool] | None = None
     replica = False
-    # What the transaction has read, where it began without the write lock.
+    # The reads of a transaction that began without the write lock.
     reads: Reads | None = None
     _changes = 0
 
     def opened(self, name: str, device: int) -> None:
-        """Told once."""
+        """Records the database, the mount and the process of a new connection."""
         self.name, self.device, self.process = name, device, os.getpid()
 
     def before(self, statement: str) -> None:
         """A statement is about to run."""
-        if self.look is not None and not self.in_transaction and may_write(statement):
-            self.follow_role(self.look())
-        # With RETURNING the count goes up when the last row was fetched: that was the statement before.
+        if self.is_replica is not None and not self.in_transaction and may_write(statement):
+            self.follow_role(self.is_replica())
+        # With RETURNING, the count increases only after the last row is fetched. That belongs to the previous
+        # statement.
         self._changes = self.total_changes
         self.began = time.time()
         self.committing = not self.in_transaction and not is_read(statement)
 
     def follow_role(self, replica: bool) -> None:
-        """On a replica a write is to fail at the statement, and not at COMMIT."""
+        """Makes a write on a replica fail at the statement rather than at COMMIT."""
         if replica != self.replica:
             super().execute(f"PRAGMA query_only = {'ON' if replica else 'OFF'}")
             self.replica = replica
@@ -65,18 +66,18 @@ class Connection(sqlite3.Connection):
         )
 
     def rollback(self) -> None:
-        """As that of `sqlite3`."""
+        """Rolls back, and forgets the recorded reads."""
         self.reads = None
         super().rollback()
 
     def run(self, statement: str, parameters: Any, attempt: Callable[[], Any]) -> Any:
-        """What `attempt()` returns, which executes the statement."""
+        """Executes the statement by calling `attempt`, and returns its result."""
         if self.reads is None or not self.in_transaction:
             return attempt()
         return self.reads.run(statement, parameters, attempt)
 
     def after(self, statement: str) -> None:
-        """A statement has run: who watches is told of a write."""
+        """Reports a write after a statement has run."""
         changes = changes_rows(statement) or (
             first_word(statement) == "WITH" and not only_reads(statement)
         )
@@ -85,12 +86,12 @@ class Connection(sqlite3.Connection):
 
 
 class Cursor(SQLiteCursorWrapper):
-    """Tells its connection."""
+    """A cursor that reports each statement to its connection."""
 
     connection: Connection
 
     def execute(self, query: str, params: Any = None) -> Any:
-        """As Django's."""
+        """Executes the query, and reports it to the connection."""
         self.connection.before(query)
         execute = super().execute
         result = self.connection.run(query, params, lambda: execute(query, params))
@@ -98,9 +99,9 @@ class Cursor(SQLiteCursorWrapper):
         return result
 
     def executemany(self, query: str, param_list: Any) -> Any:
-        """As Django's."""
+        """Executes the query, and reports it to the connection."""
         self.connection.before(query)
-        # They may be needed a second time.
+        # A retry needs the parameters again.
         rows = param_list if self.connection.reads is None else list(param_list)
         execute = super().executemany
         result = self.connection.run(query, rows, lambda: execute(query, rows))

@@ -1,4 +1,4 @@
-"""Test databases on the mount, where a database is no file to be copied."""
+"""Test databases on the mount, where a database cannot be copied as a file."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from django.db.backends.sqlite3 import creation
 
 
 class DatabaseCreation(creation.DatabaseCreation):
-    """Without a TEST NAME they are in memory, as Django's. With one they are on the mount."""
+    """Test databases are in memory, as usual in Django, unless a TEST NAME puts them on the mount."""
 
     def _get_test_db_name(self) -> Any:
         return self.connection.file_of(super()._get_test_db_name())
 
     def _clone_test_db(self, suffix: Any, verbosity: int, keepdb: bool = False) -> None:
-        """For each of the parallel runner's processes: by SQLite's backup, since the mount takes no copies."""
+        """Clones the database for a process of the parallel runner, with SQLite's backup API instead of a file copy."""
         source = self.connection.settings_dict["NAME"]
         target = self.get_test_db_clone_settings(suffix)["NAME"]
         if self.is_in_memory_db(source):

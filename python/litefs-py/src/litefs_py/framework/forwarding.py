@@ -1,0 +1,51 @@
+"""For middleware: `Rules` decides what happens to a request, and `send` forwards it to the primary."""
+
+from litefs_py.adapters.forward import (
+    AsyncIncoming,
+    Incoming,
+    NoAnswer,
+    NotSent,
+    Outgoing,
+    pieces,
+    send,
+    send_async,
+)
+from litefs_py.usecases.forwarding import (
+    Answer,
+    Forward,
+    Headers,
+    Hop,
+    Rules,
+    announced,
+    has_body,
+    length,
+    no_answer,
+    of_environ,
+    outward,
+    target_of_environ,
+    target_of_scope,
+)
+
+__all__ = [
+    "Answer",
+    "AsyncIncoming",
+    "Forward",
+    "Headers",
+    "Hop",
+    "Incoming",
+    "NoAnswer",
+    "NotSent",
+    "Outgoing",
+    "Rules",
+    "announced",
+    "has_body",
+    "length",
+    "no_answer",
+    "of_environ",
+    "outward",
+    "pieces",
+    "send",
+    "send_async",
+    "target_of_environ",
+    "target_of_scope",
+]
