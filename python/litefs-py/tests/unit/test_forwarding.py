@@ -282,8 +282,8 @@ def test_the_body_length_is_read_from_the_headers():
     ("given_settings", "said"),
     [
         ({"forwrd": URL}, "did you mean forward?"),
-        ({"forward": "http://{nam}:8000"}, "{name} is all"),
-        ({"forward": {"n1": URL}}, "{name} is all"),
+        ({"forward": "http://{nam}:8000"}, "the only placeholder is {name}"),
+        ({"forward": {"n1": URL}}, "the only placeholder is {name}"),
         ({"forward": "n1:8000"}, "expected http://HOST:PORT"),
         ({"forward": "http://{name}:8000/app"}, "must have no path"),
         ({"forward": "http://{name}:80000"}, "Port"),

@@ -54,12 +54,12 @@ class ConnectOptions(TypedDict, total=False):
 class ClusterNode:
     """One node of the cluster. A restart changes only its `pid`."""
 
-    def __init__(self, folder: Path, info: Mapping[str, Any]) -> None:
-        self.name: str = info["name"]
-        self.pid: int = info["pid"]
-        self.api: str = info["api"]
+    def __init__(self, folder: Path, told: Mapping[str, Any]) -> None:
+        self.name: str = told["name"]
+        self.pid: int = told["pid"]
+        self.api: str = told["api"]
         self.socket = f"unix:{folder / self.name / 'api.sock'}"
-        self.mount = Mount(info["mount"], self.api)
+        self.mount = Mount(told["mount"], self.api)
         # The Unix socket needs no token.
         self.client = Client(self.socket)
         self.paused = False
