@@ -36,17 +36,18 @@ def choose(names, rng):
 
 
 def torment(world, seed, seconds, names, stopping, faults_min=0, first=()):
-    """Faults for so many seconds, and at least `faults_min` of them. The same seed picks the same faults in the
-    same order, after those in `first`. Answers whether all of them could be undone: if not, there is no going on."""
+    """Injects faults for this many seconds, and at least `faults_min` of them. The same seed picks the same faults
+    in the same order, after those in `first`. Returns whether all could be undone, without which the run cannot
+    continue."""
     rng, first = random.Random(seed), list(first)
     end, whole = time.monotonic() + seconds, True
     while whole and (time.monotonic() < end or faults_min > 0) and not stopping():
         faults_min -= 1
         name = first.pop(0) if first else choose(names, rng)
         own = random.Random(rng.getrandbits(64))
-        rest, patient = rng.uniform(0.3, 1.5), rng.random() < 0.7
+        rest, waits_for_recovery = rng.uniform(0.3, 1.5), rng.random() < 0.7
         whole = one_fault(world, name, own)
-        if whole and patient:
+        if whole and waits_for_recovery:
             recover(world, name)
         time.sleep(rest)
     world.daemons.heal()

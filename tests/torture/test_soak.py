@@ -1,4 +1,4 @@
-"""The soak's verdict on made-up samples: it must see what grows, and nothing where nothing does."""
+"""The soak test's verdict on synthetic samples must detect growth, and nothing else."""
 
 import random
 import sys
@@ -24,12 +24,12 @@ def noisy(value, noise, seed=1):
     return value + random.Random(seed * 1000 + int(value)).uniform(-noise, noise)
 
 
-def test_what_is_level_is_bounded():
+def test_a_constant_series_is_bounded():
     assert bounded("memory", (noisy(120 * MIB + i, 10 * MIB) for i in range(COUNT)))
     assert bounded("files", [40 + i % 5 for i in range(COUNT)])
 
 
-def test_what_fills_at_first_is_bounded():
+def test_growth_that_levels_off_is_bounded():
     """A cache that has its size after a third of the run."""
     assert bounded("memory", (min(20 + i, 200) * MIB for i in range(COUNT)))
 
@@ -61,11 +61,11 @@ def test_a_saw_tooth_is_bounded_and_a_rising_one_is_not():
 
 
 def test_a_wal_that_never_shrinks_again_is_seen():
-    """The reader's last time but one kept it for good."""
+    """The reader's second to last transaction has kept the WAL from ever shrinking."""
     assert not bounded("wal", (i * MIB // 4 for i in range(COUNT)))
 
 
-def test_too_few_samples_are_no_verdict():
+def test_too_few_samples_give_no_verdict():
     with pytest.raises(ValueError):
         bounded("memory", range(8))
 

@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from harness import isolation
-from harness.processes import PATIENCE
+from harness.processes import TIMEOUT_FACTOR
 from harness.programs import newest_build
 
 HERE = Path(__file__).parent
 # The longest that a round may take beyond its faults: setting up, healing, checking.
 BEYOND = 240
-# Of the members and of the disks: each takes longer than a kill, and there are fewer of them in a round.
+# Faults of members and disks take longer than a kill, so a round has fewer of them.
 MEMBERS_AND_DISKS = "guest,demoted,removed,wiped,rot-while-stopped,rot-while-running,disk-full"
 
 
@@ -44,7 +44,7 @@ def test_the_promises_hold_under_a_nemesis(tmp_path, seed, nodes, seconds, which
         env={**os.environ, "PYTHONUNBUFFERED": "1"},
     )
     try:
-        said, _ = process.communicate(timeout=seconds + BEYOND * PATIENCE)
+        said, _ = process.communicate(timeout=seconds + BEYOND * TIMEOUT_FACTOR)
     finally:
         # Its namespaces end with it, and all that is in them.
         process.kill()
