@@ -1,4 +1,4 @@
-//! The program `litefs-py`: reads the command line, does what it says, answers with an exit code.
+//! The program `litefs-py`, which parses the command line and runs the subcommand.
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -10,9 +10,9 @@ fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(answer) => {
-            // Help and the version are asked for, and go to standard output.
+            // clap also returns help and the version as errors. They go to standard output, and are a success.
             let wrong = answer.use_stderr();
-            // A closed terminal has no use for it.
+            // Printing fails only if the terminal is closed.
             let _ = answer.print();
             return if wrong { ExitCode::from(Exit::Usage as u8) } else { ExitCode::SUCCESS };
         }
@@ -20,7 +20,7 @@ fn main() -> ExitCode {
     match cli.run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            // Where nobody reads it any more, the exit code is what is left to say.
+            // If standard error is closed, the exit code still reports the failure.
             let _ = writeln!(std::io::stderr(), "{failure}");
             failure.code()
         }

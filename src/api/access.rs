@@ -14,28 +14,43 @@ use sha2::{Digest, Sha256};
 
 use super::answer::error;
 use super::logins::Logins;
-use crate::core::text;
+use crate::core::text::{self, TokenTextError};
 
 /// The longest token, in bytes.
 const TOKEN_BYTES_MAX: u64 = 4096;
 
-/// Where a request came in.
+/// Why the token file cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum TokenFileError {
+    #[error(transparent)]
+    Read(#[from] std::io::Error),
+    #[error("any user can open it; take that away with chmod o-rwx")]
+    OpenToOthers,
+    #[error("it is longer than {TOKEN_BYTES_MAX} bytes")]
+    TooLong,
+    #[error(transparent)]
+    Content(#[from] TokenTextError),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
+/// The kind of listener on which a request arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Door {
-    /// The Unix socket: only root and the service's group open it.
+pub(super) enum ListenerKind {
+    /// The Unix socket, which only root and the service's group can open.
     Socket,
     /// A listener on a loopback address.
     Loopback,
-    /// A listener on any other.
+    /// A listener on any other address.
     Network,
 }
 
-impl Door {
-    /// For the history of leaders: how a switchover was asked for.
-    pub fn words(self) -> &'static str {
+impl ListenerKind {
+    /// Describes the interface, for the history of switchovers.
+    pub fn description(self) -> &'static str {
         match self {
-            Door::Socket => "the Unix socket",
-            Door::Loopback | Door::Network => "the HTTP API",
+            ListenerKind::Socket => "the Unix socket",
+            ListenerKind::Loopback | ListenerKind::Network => "the HTTP API",
         }
     }
 }
@@ -48,14 +63,14 @@ pub(super) enum Access {
     Metrics,
     /// The node's state, and barriers, which change nothing.
     Read,
-    /// What changes something, or gives out the data of a database.
+    /// Requests that change something, or return the data of a database.
     Change,
 }
 
-/// What the decision depends on.
+/// The state on which access to one listener depends.
 #[derive(Debug, Clone)]
 pub(super) struct Guard {
-    pub door: Door,
+    pub listener: ListenerKind,
     pub expose_metrics: Arc<AtomicBool>,
     pub token_file: Option<Arc<PathBuf>>,
     pub logins: Arc<Logins>,
@@ -78,9 +93,9 @@ fn is_for_this_machine(headers: &HeaderMap) -> bool {
 impl Guard {
     /// Whether a request is allowed without a token.
     fn is_open(&self, access: Access, headers: &HeaderMap) -> bool {
-        match (self.door, access) {
-            (Door::Socket, _) | (_, Access::Health) => true,
-            (Door::Loopback, _) if is_for_this_machine(headers) => access != Access::Change,
+        match (self.listener, access) {
+            (ListenerKind::Socket, _) | (_, Access::Health) => true,
+            (ListenerKind::Loopback, _) if is_for_this_machine(headers) => access != Access::Change,
             _ => access == Access::Metrics && self.expose_metrics.load(Ordering::Relaxed),
         }
     }
@@ -98,7 +113,7 @@ impl Guard {
         let Some(given) = bearer(headers) else {
             return Some(unauthorized("this needs the header \"Authorization: Bearer <token>\""));
         };
-        // Read at each question, so that a token can be changed without a restart.
+        // The file is read for each request, so that the token can be changed without a restart.
         match read_token(file).await {
             Ok(token) if same(given.as_bytes(), token.as_bytes()) => None,
             Ok(_) => Some(unauthorized("this is not the token")),
@@ -121,11 +136,11 @@ pub(super) async fn guard(
         return refusal;
     }
     let is_operator = access == Access::Change
-        || guard.door == Door::Socket
+        || guard.listener == ListenerKind::Socket
         || (bearer(request.headers()).is_some()
             && guard.refuse(Access::Change, request.headers()).await.is_none());
     request.extensions_mut().insert(IsOperator(is_operator));
-    request.extensions_mut().insert(guard.door);
+    request.extensions_mut().insert(guard.listener);
     next.run(request).await
 }
 
@@ -138,7 +153,7 @@ fn unauthorized(why: &str) -> Response {
 /// RFC 6750, 2.1; the scheme's case does not matter (RFC 9110, 11.1).
 fn bearer(headers: &HeaderMap) -> Option<String> {
     let (scheme, token) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
-    // With quotes, where a script took them out of the file with the token.
+    // A script may have copied quotes from the token file, which are removed here.
     let token = text::token(token.as_bytes()).unwrap_or_default();
     scheme.eq_ignore_ascii_case("bearer").then_some(token)
 }
@@ -147,32 +162,28 @@ fn bearer(headers: &HeaderMap) -> Option<String> {
 ///
 /// # Errors
 /// It cannot be read, holds no token, is too long, or any user may read it.
-pub(super) async fn read_token(file: &Path) -> Result<String, String> {
+pub(super) async fn read_token(file: &Path) -> Result<String, TokenFileError> {
     let file = file.to_owned();
-    tokio::task::spawn_blocking(move || read_token_now(&file))
-        .await
-        .map_err(|error| error.to_string())?
+    tokio::task::spawn_blocking(move || read_token_now(&file)).await?
 }
 
-/// The same, for a caller that may block.
-pub fn read_token_now(file: &Path) -> Result<String, String> {
+/// Like [`read_token`], but blocking.
+pub fn read_token_now(file: &Path) -> Result<String, TokenFileError> {
     use std::os::unix::fs::MetadataExt;
 
-    let failed = |error: std::io::Error| error.to_string();
-    let file = std::fs::File::open(file).map_err(failed)?;
-    if file.metadata().map_err(failed)?.mode() & 0o007 != 0 {
-        return Err("any user can open it; take that away with chmod o-rwx".to_owned());
+    let file = std::fs::File::open(file)?;
+    if file.metadata()?.mode() & 0o007 != 0 {
+        return Err(TokenFileError::OpenToOthers);
     }
     let mut bytes = Vec::new();
-    file.take(TOKEN_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(failed)?;
+    file.take(TOKEN_BYTES_MAX + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > TOKEN_BYTES_MAX {
-        return Err(format!("it is longer than {TOKEN_BYTES_MAX} bytes"));
+        return Err(TokenFileError::TooLong);
     }
-    text::token(&bytes).map_err(|error| error.to_string())
+    Ok(text::token(&bytes)?)
 }
 
-/// Whether both are the same. How long that takes does not show where they differ: all bytes of their digests are
-/// compared.
+/// Compares in constant time, by comparing all bytes of the two digests.
 fn same(a: &[u8], b: &[u8]) -> bool {
     let (a, b) = (Sha256::digest(a), Sha256::digest(b));
     std::hint::black_box(a.iter().zip(b.iter()).fold(0, |all, (a, b)| all | (a ^ b))) == 0

@@ -10,16 +10,16 @@ use axum::response::{IntoResponse, Response};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::access::Door;
+use super::access::ListenerKind;
 use super::answer::error;
-use super::request::{Asked, TimeoutQuery, read};
+use super::request::{QueryParams, TimeoutQuery, read};
 use crate::core::DatabaseName;
 use crate::core::engine::{BackupRefusal, BackupRequest, Engine, Switchover, SwitchoverError};
 
 /// `POST /barrier?timeout=5s`: 200 when all that was committed before is visible here.
 pub(super) async fn barrier(
     State(engine): State<Arc<dyn Engine>>,
-    Asked(query): Asked<TimeoutQuery>,
+    QueryParams(query): QueryParams<TimeoutQuery>,
 ) -> Response {
     let timeout = match query.read() {
         Ok(timeout) => timeout,
@@ -34,22 +34,22 @@ pub(super) async fn barrier(
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct SwitchoverBody {
-    /// The node that shall lead; without it, the one that is furthest.
+    /// The node that should become the leader. By default, it is the one that is most up to date.
     to: Option<String>,
 }
 
 /// `POST /switchover` with `{"to": "n2"}` or nothing: 200 done, 202 under way, 412 refused, 503 impossible now.
 pub(super) async fn switchover(
     State(engine): State<Arc<dyn Engine>>,
-    Extension(door): Extension<Door>,
-    Asked(query): Asked<TimeoutQuery>,
+    Extension(listener): Extension<ListenerKind>,
+    QueryParams(query): QueryParams<TimeoutQuery>,
     body: Body,
 ) -> Response {
     let (timeout, body) = match read::<SwitchoverBody>(&query, body).await {
         Ok(asked) => asked,
         Err((code, why)) => return error(code, &why),
     };
-    match engine.switchover(body.to, door.words(), timeout).await {
+    match engine.switchover(body.to, listener.description(), timeout).await {
         Ok(done @ Switchover::Done { .. }) => Json(done).into_response(),
         Ok(accepted @ Switchover::Accepted { .. }) => {
             (StatusCode::ACCEPTED, Json(accepted)).into_response()
@@ -65,27 +65,25 @@ pub(super) struct CheckBody {
     database: DatabaseName,
 }
 
-/// `POST /check` with `{"database": "app.db"}`: what every node has of it, read byte by byte.
+/// `POST /check` with `{"database": "app.db"}`: reads and compares the copies on all nodes.
 pub(super) async fn check(
     State(engine): State<Arc<dyn Engine>>,
-    Asked(query): Asked<TimeoutQuery>,
+    QueryParams(query): QueryParams<TimeoutQuery>,
     body: Body,
 ) -> Response {
     match read::<Option<CheckBody>>(&query, body).await {
         Ok((timeout, Some(body))) => {
             Json(engine.check(body.database, timeout).await).into_response()
         }
-        Ok((_, None)) => {
-            error(StatusCode::BAD_REQUEST, "the body: which database is to be checked?")
-        }
+        Ok((_, None)) => error(StatusCode::BAD_REQUEST, "the body names no database"),
         Err((code, why)) => error(code, &why),
     }
 }
 
-/// `POST /backup`: 200 when every target has all that was committed before, 412 if one fails, 503 not yet.
+/// `POST /backup`: 200 when every target is up to date, 412 if one fails, 503 if the backup is still running.
 pub(super) async fn backup(
     State(engine): State<Arc<dyn Engine>>,
-    Asked(query): Asked<TimeoutQuery>,
+    QueryParams(query): QueryParams<TimeoutQuery>,
     body: Body,
 ) -> Response {
     let (timeout, body) = match read::<BackupRequest>(&query, body).await {

@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
 use tokio::sync::Semaphore;
 
 use super::answer::error;
-use super::request::{Asked, Named, TimeoutQuery, read_body};
+use super::request::{PathParams, QueryParams, TimeoutQuery, read_body};
 use crate::core::applications::{
     ApplicationAction, ApplicationError, ApplicationStatus, GuardAnswer, GuardReport,
 };
@@ -24,7 +24,7 @@ use crate::core::engine::{BoxedFuture, Engine};
 /// How long a request waits for a change of an application.
 const WATCH_TIME: Duration = Duration::from_secs(5);
 
-/// The connections of clients must not use up the node's file descriptors.
+/// This limit keeps the connections of clients from using up the node's file descriptors.
 const TUNNELS_MAX: usize = 8192;
 static TUNNELS: Semaphore = Semaphore::const_new(TUNNELS_MAX);
 
@@ -45,7 +45,7 @@ pub trait Applications: Send + Sync {
         time: Duration,
     ) -> Outcome<'a, ApplicationStatus>;
 
-    /// Waits until the application has settled. `None`: it was forgotten.
+    /// Performs the action, and waits until the application has settled. Returns `None` if it was forgotten.
     fn act<'a>(
         &'a self,
         name: &'a str,
@@ -116,8 +116,8 @@ pub(super) struct WatchQuery {
 
 pub(super) async fn watch(
     service: Service,
-    Named(name): Named<String>,
-    Asked(query): Asked<WatchQuery>,
+    PathParams(name): PathParams<String>,
+    QueryParams(query): QueryParams<WatchQuery>,
 ) -> Answer<ApplicationStatus> {
     Ok(Json(supported(service)?.watch(&name, query.after, WATCH_TIME).await?))
 }
@@ -148,8 +148,8 @@ async fn act(
 
 pub(super) async fn move_to(
     service: Service,
-    Named(name): Named<String>,
-    Asked(query): Asked<TimeoutQuery>,
+    PathParams(name): PathParams<String>,
+    QueryParams(query): QueryParams<TimeoutQuery>,
     body: Body,
 ) -> Answer<Option<ApplicationStatus>> {
     let MoveBody { to } = read_body(body).await?;
@@ -158,8 +158,8 @@ pub(super) async fn move_to(
 
 pub(super) async fn start(
     service: Service,
-    Named(name): Named<String>,
-    Asked(query): Asked<TimeoutQuery>,
+    PathParams(name): PathParams<String>,
+    QueryParams(query): QueryParams<TimeoutQuery>,
     body: Body,
 ) -> Answer<Option<ApplicationStatus>> {
     let StartBody { reset_version } = read_body(body).await?;
@@ -168,24 +168,24 @@ pub(super) async fn start(
 
 pub(super) async fn stop(
     service: Service,
-    Named(name): Named<String>,
-    Asked(query): Asked<TimeoutQuery>,
+    PathParams(name): PathParams<String>,
+    QueryParams(query): QueryParams<TimeoutQuery>,
 ) -> Answer<Option<ApplicationStatus>> {
     act(service, &name, ApplicationAction::Stop, &query).await
 }
 
 pub(super) async fn forget(
     service: Service,
-    Named(name): Named<String>,
-    Asked(query): Asked<TimeoutQuery>,
+    PathParams(name): PathParams<String>,
+    QueryParams(query): QueryParams<TimeoutQuery>,
 ) -> Answer<Option<ApplicationStatus>> {
     act(service, &name, ApplicationAction::Forget, &query).await
 }
 
 pub(super) async fn drain(
     service: Service,
-    Named(member): Named<String>,
-    Asked(query): Asked<TimeoutQuery>,
+    PathParams(member): PathParams<String>,
+    QueryParams(query): QueryParams<TimeoutQuery>,
 ) -> Answer<Vec<ApplicationStatus>> {
     let time = query.read()?;
     Ok(Json(supported(service)?.drain(&member, true, time).await?))
@@ -193,8 +193,8 @@ pub(super) async fn drain(
 
 pub(super) async fn undrain(
     service: Service,
-    Named(member): Named<String>,
-    Asked(query): Asked<TimeoutQuery>,
+    PathParams(member): PathParams<String>,
+    QueryParams(query): QueryParams<TimeoutQuery>,
 ) -> Answer<Vec<ApplicationStatus>> {
     let time = query.read()?;
     Ok(Json(supported(service)?.drain(&member, false, time).await?))
@@ -202,7 +202,7 @@ pub(super) async fn undrain(
 
 pub(super) async fn report(
     service: Service,
-    Named(name): Named<String>,
+    PathParams(name): PathParams<String>,
     body: Body,
 ) -> Answer<GuardAnswer> {
     let bad = |why: &str| Rejection(StatusCode::BAD_REQUEST, why.to_owned());
@@ -221,8 +221,8 @@ pub(super) struct ConnectQuery {
 /// Turns the connection into a tunnel to the instance, by an HTTP upgrade (RFC 9110, 7.8).
 pub(super) async fn connect(
     service: Service,
-    Named(name): Named<String>,
-    Asked(query): Asked<ConnectQuery>,
+    PathParams(name): PathParams<String>,
+    QueryParams(query): QueryParams<ConnectQuery>,
     request: Request,
 ) -> Result<Response, Rejection> {
     if !request.headers().contains_key(header::UPGRADE) {
@@ -240,7 +240,7 @@ pub(super) async fn connect(
     let mut instance = supported(service)?.connect(&name, query.epoch).await?;
     tokio::spawn(async move {
         if let Ok(client) = hyper::upgrade::on(request).await {
-            // Either side sees the end of its connection.
+            // An error needs no report, because both sides see their connection end.
             let _ = copy_bidirectional(&mut TokioIo::new(client), &mut instance).await;
         }
         drop(place);

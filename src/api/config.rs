@@ -11,7 +11,7 @@ use serde::Deserialize;
 
 use super::access::IsOperator;
 use super::answer::error;
-use super::request::{Asked, read_body};
+use super::request::{QueryParams, read_body};
 use crate::core::config::{ChangeError, ConfigView};
 use crate::core::engine::Engine;
 
@@ -29,7 +29,7 @@ pub(super) async fn config(
 
 #[derive(Debug, Deserialize)]
 pub(super) struct Scope {
-    /// The settings of the backup and the webhooks change on all nodes.
+    /// Whether backup and webhook settings change on all nodes.
     #[serde(default)]
     everywhere: bool,
 }
@@ -38,7 +38,7 @@ pub(super) struct Scope {
 /// restart, 422 if a key or a value is wrong. Only 200 changes anything.
 pub(super) async fn change(
     State(engine): State<Arc<dyn Engine>>,
-    Asked(scope): Asked<Scope>,
+    QueryParams(scope): QueryParams<Scope>,
     body: Body,
 ) -> Response {
     let patch = match read_body::<serde_json::Value>(body).await {

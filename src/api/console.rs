@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 
 use super::answer::error;
-use super::request::{Asked, TimeoutQuery, read};
+use super::request::{QueryParams, TimeoutQuery, read};
 use crate::core::console::{Console, ContentsRequest, ReportedNode, RestoreRequest, RestoreStatus};
 
 type Shared = Extension<Arc<dyn Console>>;
@@ -28,7 +28,7 @@ pub(super) async fn doctor(Extension(console): Shared) -> Response {
 /// `POST /restore` with `{"database": "app.db", "at": "…"}`: 200 done, 202 under way, 409 another one is, 412 failed.
 pub(super) async fn restore(
     Extension(console): Shared,
-    Asked(query): Asked<TimeoutQuery>,
+    QueryParams(query): QueryParams<TimeoutQuery>,
     body: Body,
 ) -> Response {
     let (timeout, request) = match read::<Option<RestoreRequest>>(&query, body).await {
@@ -49,7 +49,7 @@ pub(super) async fn restore(
 /// `GET /backup/contents?path=shop&at=1h`: 412 if the backup has nothing there, or cannot be read.
 pub(super) async fn backup_contents(
     Extension(console): Shared,
-    Asked(request): Asked<ContentsRequest>,
+    QueryParams(request): QueryParams<ContentsRequest>,
 ) -> Response {
     match console.backup_contents(request).await {
         Ok(contents) => Json(contents).into_response(),

@@ -1,4 +1,4 @@
-//! An engine for tests: what it says is set, what it is asked is kept.
+//! A fake engine for tests, which returns preset answers and records its requests.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -30,17 +30,17 @@ pub(crate) struct FakeEngine {
     pub switchover: Mutex<Result<Switchover, SwitchoverError>>,
     /// What the nodes have of any database.
     pub copies: Mutex<BTreeMap<String, Copy>>,
-    /// What was changed of the example configuration.
+    /// The changes to the example configuration.
     pub changed: Mutex<Overlay>,
     /// How long barriers and switchovers take.
     pub takes: Mutex<Duration>,
-    /// Barriers begun.
+    /// How many barriers have begun.
     pub begun: AtomicU32,
-    /// Whoever exported has let go of the database.
+    /// Whether the export has released the database.
     pub export_over: Arc<AtomicBool>,
     /// The switchovers asked for.
     pub asked: Mutex<Vec<(Option<String>, Duration)>>,
-    /// By which way the last was.
+    /// The interface through which the last switchover was requested.
     pub asked_by: Mutex<Option<&'static str>>,
     /// The last subscription to events.
     pub subscribed: Mutex<Option<(EventStart, EventFilter)>>,
@@ -288,7 +288,7 @@ impl Console for FakeEngine {
     }
 }
 
-/// Databases in and out have nothing to move here: `tests/cluster` has real ones.
+/// Imports and exports move no real data here. `tests/cluster` tests real ones.
 impl Transfers for FakeEngine {
     fn begin_upload(&self, upload: Upload) -> BoxedFuture<'_, Result<Uploaded, TransferError>> {
         let missing = TransferError::Missing(format!("no import of {}", upload.database));
@@ -316,7 +316,7 @@ impl Transfers for FakeEngine {
         Box::pin(async move { Ok(Uploaded { upload, received: 0 }) })
     }
 
-    /// Endless: of as many bytes as can be announced.
+    /// Returns an endless file, with the largest size that can be announced.
     fn export(
         &self,
         _: DatabaseName,
@@ -344,7 +344,7 @@ impl Transfers for FakeEngine {
     }
 }
 
-/// A file without end, which says when it is let go.
+/// An endless file that records when it is dropped.
 struct Endless(Arc<AtomicBool>);
 
 impl std::io::Read for Endless {

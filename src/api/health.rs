@@ -15,13 +15,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::answer::error;
-use super::request::{Asked, Refusal};
+use super::request::{QueryParams, Refusal};
 use crate::core::config::parse_duration;
 use crate::core::engine::{Engine, Role, Status};
 
 type Shared = State<Arc<dyn Engine>>;
 
-/// What a health endpoint says.
+/// The response of a health check.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(super) struct Health<'a> {
     /// `running`, `starting` or `stuck`.
@@ -32,7 +32,7 @@ pub(super) struct Health<'a> {
     /// Why the code is 503.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<&'a str>,
-    /// What in the question may be meant otherwise than it is taken.
+    /// A warning about a parameter that was probably meant differently.
     #[serde(skip_serializing_if = "Option::is_none")]
     note: Option<String>,
 }
@@ -57,7 +57,7 @@ fn not_serving(status: &Status) -> Option<&'static str> {
     (!status.serving).then_some("the databases are not being served")
 }
 
-/// 200 on the primary, if a majority answers it.
+/// 200 on the primary, if it has a quorum.
 pub(super) async fn primary(State(engine): Shared) -> Response {
     let status = engine.status();
     let reason = not_serving(&status)
@@ -68,14 +68,14 @@ pub(super) async fn primary(State(engine): Shared) -> Response {
 
 #[derive(Debug, Deserialize)]
 pub(super) struct LagQuery {
-    /// How far behind it may be: a duration such as `100ms`; a number alone is milliseconds.
+    /// The largest acceptable lag, such as `100ms`. A number without a unit means milliseconds.
     lag: Option<String>,
 }
 
 /// A larger `lag` without a unit was probably meant in bytes, as in Patroni: no reader wants data that is so old.
 const LAG_PLAUSIBLE_MAX: Duration = Duration::from_mins(1);
 
-/// Whether the log has a warning of such a `lag` already.
+/// Whether such a `lag` has been logged already.
 static WARNED: AtomicBool = AtomicBool::new(false);
 
 /// How far behind a node may be.
@@ -99,13 +99,13 @@ impl LagQuery {
             if let Some(note) = &note
                 && !WARNED.swap(true, Ordering::Relaxed)
             {
-                tracing::warn!("a health check allows more than it may mean: {note}");
+                tracing::warn!("a health check allows an implausibly large lag: {note}");
             }
             return Ok(Allowed { lag: Some(lag), note });
         }
         let lag = parse_duration(text).map_err(|_| {
             let why = if text.to_ascii_uppercase().ends_with('B') {
-                "a size is Patroni's; here it is a time, such as lag=100ms"
+                "Patroni takes a size, but litefs-py takes a duration, such as lag=100ms"
             } else {
                 "write a duration, such as lag=100ms or lag=2s"
             };
@@ -121,13 +121,16 @@ impl Allowed {
         match (self.lag?, status.lag_ms) {
             (allowed, Some(lag)) if u128::from(lag) <= allowed.as_millis() => None,
             (_, Some(_)) => Some("this node is further behind than asked for"),
-            (_, None) => Some("how far behind this node is cannot be known: it knows of no leader"),
+            (_, None) => Some("the lag of this node is unknown, because it knows of no leader"),
         }
     }
 }
 
 /// 200 on a replica that serves reads; with `lag`, only if it is at most that far behind.
-pub(super) async fn replica(State(engine): Shared, Asked(query): Asked<LagQuery>) -> Response {
+pub(super) async fn replica(
+    State(engine): Shared,
+    QueryParams(query): QueryParams<LagQuery>,
+) -> Response {
     let allowed = match query.read() {
         Ok(allowed) => allowed,
         Err((code, why)) => return error(code, &why),
@@ -140,7 +143,10 @@ pub(super) async fn replica(State(engine): Shared, Asked(query): Asked<LagQuery>
 }
 
 /// 200 on any node that serves reads; with `lag`, only if it is at most that far behind.
-pub(super) async fn read_only(State(engine): Shared, Asked(query): Asked<LagQuery>) -> Response {
+pub(super) async fn read_only(
+    State(engine): Shared,
+    QueryParams(query): QueryParams<LagQuery>,
+) -> Response {
     let allowed = match query.read() {
         Ok(allowed) => allowed,
         Err((code, why)) => return error(code, &why),
@@ -164,7 +170,10 @@ pub(super) async fn liveness(State(engine): Shared) -> Response {
 }
 
 /// 200 if the node should get work; with `lag`, only if it is at most that far behind.
-pub(super) async fn readiness(State(engine): Shared, Asked(query): Asked<LagQuery>) -> Response {
+pub(super) async fn readiness(
+    State(engine): Shared,
+    QueryParams(query): QueryParams<LagQuery>,
+) -> Response {
     let allowed = match query.read() {
         Ok(allowed) => allowed,
         Err((code, why)) => return error(code, &why),

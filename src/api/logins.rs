@@ -1,4 +1,5 @@
-//! Tokens for the page that `litefs-py login` asks for. They need no `api.token_file`, and end with this process.
+//! The tokens that `litefs-py login` creates for the web page. They need no `api.token_file`, and end with this
+//! process.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use crate::core::hex;
 
 const VALIDITY: Duration = Duration::from_hours(12);
 
-/// A further login ends the oldest one.
+/// Beyond this number, a new login invalidates the oldest one.
 const LOGINS_MAX: usize = 64;
 
 /// The hash of each token, and when it was made.

@@ -11,7 +11,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::answer::error;
-use super::request::{Asked, Named, TimeoutQuery, read};
+use super::request::{PathParams, QueryParams, TimeoutQuery, read};
 use crate::core::config::{DurationText, parse_duration};
 use crate::core::engine::Engine;
 use crate::core::members::{NotDone, Told, Wish};
@@ -35,8 +35,12 @@ pub(super) struct AddBody {
     learner: bool,
 }
 
-/// `POST /members` with `{"name": "n4", "address": "10.0.0.4:4321"}`: a node that has a certificate.
-pub(super) async fn add(engine: Shared, Asked(query): Asked<TimeoutQuery>, body: Body) -> Response {
+/// `POST /members` with `{"name": "n4", "address": "10.0.0.4:4321"}`: adds a node that has a certificate.
+pub(super) async fn add(
+    engine: Shared,
+    QueryParams(query): QueryParams<TimeoutQuery>,
+    body: Body,
+) -> Response {
     match read::<AddBody>(&query, body).await {
         Ok((_, AddBody { name, address, learner })) => {
             ask(engine, &query, Wish::Add { name, address, learner }).await
@@ -48,26 +52,26 @@ pub(super) async fn add(engine: Shared, Asked(query): Asked<TimeoutQuery>, body:
 /// `DELETE /members/n4`.
 pub(super) async fn remove(
     engine: Shared,
-    Named(name): Named<String>,
-    Asked(query): Asked<TimeoutQuery>,
+    PathParams(name): PathParams<String>,
+    QueryParams(query): QueryParams<TimeoutQuery>,
 ) -> Response {
     ask(engine, &query, Wish::Remove { name }).await
 }
 
-/// `POST /members/n4/promote`: it is to vote.
+/// `POST /members/n4/promote`: makes a learner a voter.
 pub(super) async fn promote(
     engine: Shared,
-    Named(name): Named<String>,
-    Asked(query): Asked<TimeoutQuery>,
+    PathParams(name): PathParams<String>,
+    QueryParams(query): QueryParams<TimeoutQuery>,
 ) -> Response {
     ask(engine, &query, Wish::Promote { name }).await
 }
 
-/// `POST /members/n4/demote`: it is to replicate only.
+/// `POST /members/n4/demote`: makes a voter a learner.
 pub(super) async fn demote(
     engine: Shared,
-    Named(name): Named<String>,
-    Asked(query): Asked<TimeoutQuery>,
+    PathParams(name): PathParams<String>,
+    QueryParams(query): QueryParams<TimeoutQuery>,
 ) -> Response {
     ask(engine, &query, Wish::Demote { name }).await
 }
@@ -78,11 +82,11 @@ pub(super) struct AddressBody {
     address: String,
 }
 
-/// `POST /members/n4/address` with `{"address": "10.0.0.5:4321"}`: it is reached there from now on.
+/// `POST /members/n4/address` with `{"address": "10.0.0.5:4321"}`: changes a member's address.
 pub(super) async fn set_address(
     engine: Shared,
-    Named(name): Named<String>,
-    Asked(query): Asked<TimeoutQuery>,
+    PathParams(name): PathParams<String>,
+    QueryParams(query): QueryParams<TimeoutQuery>,
     body: Body,
 ) -> Response {
     match read::<AddressBody>(&query, body).await {
@@ -93,8 +97,11 @@ pub(super) async fn set_address(
     }
 }
 
-/// `GET /tokens`: without their secrets.
-pub(super) async fn tokens(engine: Shared, Asked(query): Asked<TimeoutQuery>) -> Response {
+/// `GET /tokens`: lists the tokens without their secrets.
+pub(super) async fn tokens(
+    engine: Shared,
+    QueryParams(query): QueryParams<TimeoutQuery>,
+) -> Response {
     ask(engine, &query, Wish::ListTokens).await
 }
 
@@ -103,7 +110,7 @@ pub(super) async fn tokens(engine: Shared, Asked(query): Asked<TimeoutQuery>) ->
 pub(super) struct TokenBody {
     #[serde(default)]
     learner: bool,
-    /// A duration such as `2h`.
+    /// How long the token is valid, such as `2h`.
     #[schemars(with = "Option<DurationText>")]
     ttl: Option<String>,
 }
@@ -111,7 +118,7 @@ pub(super) struct TokenBody {
 /// `POST /tokens` with `{"ttl": "2h", "learner": false}` or nothing.
 pub(super) async fn create_token(
     engine: Shared,
-    Asked(query): Asked<TimeoutQuery>,
+    QueryParams(query): QueryParams<TimeoutQuery>,
     body: Body,
 ) -> Response {
     let body = match read::<TokenBody>(&query, body).await {
@@ -129,28 +136,35 @@ pub(super) async fn create_token(
 /// `DELETE /tokens/0123456789abcdef`.
 pub(super) async fn revoke_token(
     engine: Shared,
-    Named(id): Named<String>,
-    Asked(query): Asked<TimeoutQuery>,
+    PathParams(id): PathParams<String>,
+    QueryParams(query): QueryParams<TimeoutQuery>,
 ) -> Response {
     ask(engine, &query, Wish::RevokeToken { id }).await
 }
 
-/// `POST /ca/rotate`: a new CA in place of the present one, while the cluster runs.
-pub(super) async fn rotate_ca(engine: Shared, Asked(query): Asked<TimeoutQuery>) -> Response {
+/// `POST /ca/rotate`: replaces the CA while the cluster runs.
+pub(super) async fn rotate_ca(
+    engine: Shared,
+    QueryParams(query): QueryParams<TimeoutQuery>,
+) -> Response {
     ask(engine, &query, Wish::RotateCa).await
 }
 
-/// `GET /ca`: how far a rotation is, and whom it waits for.
-pub(super) async fn ca(engine: Shared, Asked(query): Asked<TimeoutQuery>) -> Response {
+/// `GET /ca`: the progress of a rotation, and the members that it waits for.
+pub(super) async fn ca(engine: Shared, QueryParams(query): QueryParams<TimeoutQuery>) -> Response {
     ask(engine, &query, Wish::CaStatus).await
 }
 
 /// `POST /files/upgrade`: takes the next step towards format 2 of the tree. It is repeated until it answers `done`.
-pub(super) async fn upgrade_files(engine: Shared, Asked(query): Asked<TimeoutQuery>) -> Response {
+pub(super) async fn upgrade_files(
+    engine: Shared,
+    QueryParams(query): QueryParams<TimeoutQuery>,
+) -> Response {
     ask(engine, &query, Wish::UpgradeFiles).await
 }
 
-/// 200 done, 202 under way, 404 nothing of that name, 409 there already, 412 would do harm, 503 impossible now.
+/// Answers 200 if done, 202 if in progress, 404 for an unknown name, 409 on a conflict, 412 if the change is unsafe,
+/// and 503 if it is not possible now.
 async fn ask(State(engine): Shared, query: &TimeoutQuery, wish: Wish) -> Response {
     let timeout = match query.read() {
         Ok(timeout) => timeout,

@@ -1,6 +1,6 @@
-//! `/metrics`: the engine's numbers as Prometheus reads them. docs/monitoring.md says what each means.
+//! `/metrics`: the engine's metrics for Prometheus. docs/monitoring.md explains each of them.
 //!
-//! Names end in their unit, a base unit; counters in `_total`; no label takes values without bound.
+//! Names end in a base unit, and counters in `_total`. No label has an unbounded number of values.
 
 use std::fmt::{self, Debug};
 use std::sync::Arc;
@@ -55,7 +55,7 @@ fn encode(engine: Arc<dyn Engine>) -> Result<String, fmt::Error> {
     Ok(text)
 }
 
-/// The text format 0.0.4 names a counter as its samples are named, and has no end mark.
+/// Converts to the text format 0.0.4, which has `_total` in the names of counters, and no end mark.
 fn older(text: &str) -> String {
     let mut counters = Vec::new();
     let mut lines = Vec::new();
@@ -103,12 +103,12 @@ fn numbers(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
     family(
         to,
         "transactions",
-        "Transactions of this node's applications, by what became of them",
+        "Transactions of this node's applications, by outcome",
         MetricType::Counter,
         outcomes.map(|(outcome, number)| ([("outcome", outcome)], number)),
     )?;
     counter(to, "committed_bytes", "Bytes of the transactions committed", m.committed_bytes)?;
-    histogram(to, "commit_seconds", "From a commit point to its answer", &m.commit_latency)?;
+    histogram(to, "commit_seconds", "Time from a commit point to its answer", &m.commit_latency)?;
     counter(to, "applied_transactions", "Transactions of other nodes applied here", m.applied)?;
     counter(
         to,
@@ -116,25 +116,35 @@ fn numbers(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
         "Write locks this node's applications got",
         m.locks_granted,
     )?;
-    counter(to, "write_locks_busy", "Requests for one answered busy", m.locks_busy)?;
-    counter(to, "write_locks_doomed", "Holds that lost the cluster's lock", m.locks_doomed)?;
+    counter(
+        to,
+        "write_locks_busy",
+        "Requests for a write lock that were answered busy",
+        m.locks_busy,
+    )?;
+    counter(
+        to,
+        "write_locks_doomed",
+        "Write locks of applications that lost the cluster's lock",
+        m.locks_doomed,
+    )?;
     counter(to, "leader_changes", "Changes of the leader seen", m.leader_changes)?;
     counter(to, "checkpoints", "Checkpoints made", m.checkpoints)?;
     counter(to, "snapshots_sent", "Snapshots sent to other nodes", m.snapshots_sent)?;
     counter(to, "snapshots_received", "Snapshots received", m.snapshots_received)?;
     counter(to, "set_aside", "Databases set aside before their history was replaced", m.set_aside)?;
-    counter(to, "rotten_pages", "Pages that were found changed by the disk", m.rotten)?;
-    counter(to, "mended_pages", "Rotten pages that were put right from another node", m.mended)?;
+    counter(to, "rotten_pages", "Corrupt pages that were found on the disk", m.rotten)?;
+    counter(to, "mended_pages", "Corrupt pages that were repaired from another node", m.mended)?;
     gauge(to, "log_bytes", "Size of the replicated log", m.log_bytes)?;
     if let Some(disk) = m.machine.disk {
-        gauge(to, "disk_bytes", "Size of the disk with the data folder", disk.bytes)?;
-        gauge(to, "disk_free_bytes", "What of it the node may still use", disk.free)?;
+        gauge(to, "disk_bytes", "Size of the disk that holds the data directory", disk.bytes)?;
+        gauge(to, "disk_free_bytes", "Free space that the node can use on that disk", disk.free)?;
     }
     let certificates = m.machine.certificates.iter();
     family(
         to,
         "certificate_expiry_timestamp_seconds",
-        "When a certificate of the mesh runs out, since 1970",
+        "When a certificate of the mesh expires, as a Unix time",
         MetricType::Gauge,
         certificates.map(|(what, seconds)| ([("certificate", *what)], *seconds)),
     )
@@ -143,13 +153,13 @@ fn numbers(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
 fn cluster(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
     let s = engine.status();
     let primary = s.role == Role::Primary && s.quorum.ok;
-    gauge(to, "primary", "1 when this node leads with a majority", u64::from(primary))?;
-    gauge(to, "quorum", "1 when a majority answers", u64::from(s.quorum.ok))?;
+    gauge(to, "primary", "1 when this node is the leader and has a quorum", u64::from(primary))?;
+    gauge(to, "quorum", "1 when a quorum answers", u64::from(s.quorum.ok))?;
     if let Some(age) = s.quorum.age_ms {
-        seconds(to, "quorum_age_seconds", "Since a majority last answered", age)?;
+        seconds(to, "quorum_age_seconds", "Time since a quorum last answered", age)?;
     }
     gauge(to, "serving", "1 when the databases are served", u64::from(s.serving))?;
-    gauge(to, "ready", "1 when the node should get work", u64::from(s.not_ready.is_empty()))?;
+    gauge(to, "ready", "1 when the node is ready for requests", u64::from(s.not_ready.is_empty()))?;
     let roles = [
         ("leader", RaftRole::Leader),
         ("follower", RaftRole::Follower),
@@ -159,7 +169,7 @@ fn cluster(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
     family(
         to,
         "raft_role",
-        "1 for the part that this node has in its Raft group, 0 for the others",
+        "1 for this node's role in its Raft group, 0 for the others",
         MetricType::Gauge,
         roles.map(|(name, role)| ([("role", name)], u64::from(role == s.raft_role))),
     )?;
@@ -167,7 +177,7 @@ fn cluster(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
     gauge(to, "applied_index", "The last entry applied here", s.applied_index)?;
     gauge(to, "committed_index", "The last entry known as committed", s.committed_index)?;
     if let Some(lag) = s.lag_ms {
-        seconds(to, "lag_seconds", "How old what this node shows may be", lag)?;
+        seconds(to, "lag_seconds", "How stale this node's data may be", lag)?;
     }
     let help = "The age of the oldest write to a file that only this node has";
     seconds(to, "unpublished_age_seconds", help, s.unpublished_age_ms)?;
@@ -179,7 +189,7 @@ fn cluster(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
     family(
         to,
         "member_lag_entries",
-        "Entries a member lacks, as the leader knows",
+        "Log entries that a member is missing, according to the leader",
         MetricType::Gauge,
         lags,
     )?;
@@ -201,7 +211,13 @@ fn cluster(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
     let help = "For how long a webhook has not acknowledged its next events";
     family(to, "webhook_behind_seconds", help, MetricType::Gauge, behind)?;
     let build = [([("version", s.version.as_str())], 1)];
-    family(to, "build_info", "The program; always 1", MetricType::Gauge, build)
+    family(
+        to,
+        "build_info",
+        "Always 1, with the program's version as a label",
+        MetricType::Gauge,
+        build,
+    )
 }
 
 fn backups(to: &mut DescriptorEncoder, targets: &[BackupStatus]) -> fmt::Result {
@@ -210,12 +226,12 @@ fn backups(to: &mut DescriptorEncoder, targets: &[BackupStatus]) -> fmt::Result 
             targets.iter().map(|target| ([("target", target.url.as_str())], value(target)));
         family(to, name, help, MetricType::Gauge, series)
     };
-    each("backup_behind_seconds", "For how long a target has lacked something", |target| {
+    each("backup_behind_seconds", "How long a backup target has been behind", |target| {
         target.behind_ms / 1000
     })?;
     each(
         "backup_proven_timestamp_seconds",
-        "When a drill last restored all databases, since 1970",
+        "When a drill last restored all databases, as a Unix time",
         |target| target.proven_ms.unwrap_or_default().unsigned_abs() / 1000,
     )?;
     each("backup_drill_failed", "1 if the last drill found something wrong", |target| {
@@ -237,31 +253,34 @@ fn applications(to: &mut DescriptorEncoder, node: &str, all: &[ApplicationStatus
     let gauge = MetricType::Gauge;
     each(
         "application_running",
-        "1 if it runs and is healthy",
+        "1 if the application runs and is healthy",
         gauge,
         &is(ApplicationState::Running),
     )?;
     each(
         "application_stopped",
-        "1 if an operator has stopped it",
+        "1 if an operator has stopped the application",
         gauge,
         &is(ApplicationState::Stopped),
     )?;
     each(
         "application_failed",
-        "1 if it has failed on every machine",
+        "1 if the application has failed on every machine",
         gauge,
         &is(ApplicationState::Failed),
     )?;
-    each("application_here", "1 if this node has its grant", gauge, &|one| {
+    each("application_here", "1 if this node has the application's grant", gauge, &|one| {
         u64::from(one.node.as_deref() == Some(node))
     })?;
-    each("application_standbys", "Machines that could take it over", gauge, &|one| {
+    each("application_standbys", "Machines that could take the application over", gauge, &|one| {
         one.standbys.len() as u64
     })?;
-    each("application_grants", "How often a machine has got it", MetricType::Counter, &|one| {
-        one.grants
-    })
+    each(
+        "application_grants",
+        "How often the application was granted to a machine",
+        MetricType::Counter,
+        &|one| one.grants,
+    )
 }
 
 fn databases(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
@@ -282,7 +301,11 @@ fn databases(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
         u64::from(d.pages) * u64::from(d.page_size)
     })?;
     each("database_wal_bytes", "Size of the database's local WAL", |d| d.wal_bytes)?;
-    each("database_lag_transactions", "Transactions decided and not shown here yet", |d| d.behind)?;
+    each(
+        "database_lag_transactions",
+        "Committed transactions that are not visible here yet",
+        |d| d.behind,
+    )?;
     each("database_lock_waiting", "Nodes that wait for the write lock", |d| u64::from(d.waiting))
 }
 
@@ -296,12 +319,17 @@ impl Collector for Standard {
         let process = Process::read();
         if let Some(seconds) = process.cpu_seconds {
             let metric = ConstCounter::new(seconds);
-            let help = "Processor time, of user and system";
+            let help = "User and system CPU time";
             let kind = metric.metric_type();
             metric.encode(to.encode_descriptor("process_cpu_seconds", help, None, kind)?)?;
         }
         if let Some(start) = process.start_seconds {
-            float(to, "process_start_time_seconds", "When the process began, since 1970", start)?;
+            float(
+                to,
+                "process_start_time_seconds",
+                "When the process started, as a Unix time",
+                start,
+            )?;
         }
         let gauges = [
             ("process_resident_memory_bytes", "Memory in use", process.resident_bytes),

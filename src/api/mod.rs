@@ -1,4 +1,4 @@
-//! The HTTP API: health checks, metrics, administration, as Patroni's users know it.
+//! The HTTP API: health checks, metrics and administration, modelled on Patroni's.
 //!
 //! Promises:
 //! - authenticated-access: from other machines, only the health endpoints and the empty page can be used without the bearer token, and
@@ -36,7 +36,7 @@ pub(crate) mod fake;
 #[cfg(test)]
 mod tests;
 
-pub use access::read_token_now;
+pub use access::{TokenFileError, read_token_now};
 pub use applications::{Applications, ByteStream};
 pub use openapi::document;
 pub use server::{ApiError, Options, Serving, serve};

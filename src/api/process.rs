@@ -2,11 +2,11 @@
 
 use std::fs;
 
-/// `None`: that number cannot be read.
+/// A field is `None` if it cannot be read.
 #[derive(Debug, Default)]
 pub(super) struct Process {
     pub cpu_seconds: Option<f64>,
-    /// Since 1970.
+    /// The start time in seconds since 1970.
     pub start_seconds: Option<f64>,
     pub resident_bytes: Option<u64>,
     pub virtual_bytes: Option<u64>,
@@ -15,8 +15,8 @@ pub(super) struct Process {
     pub max_files: Option<u64>,
 }
 
-/// The fields of `/proc/self/stat` after the name, which is in parentheses; their numbers in proc(5)
-/// are greater by 3.
+/// The indexes of fields in `/proc/self/stat`, counted after the name in parentheses. Their numbers in proc(5) are
+/// greater by 3.
 const UTIME: usize = 11;
 const STIME: usize = 12;
 const THREADS: usize = 17;
@@ -55,7 +55,7 @@ fn booted() -> Option<u64> {
     stat.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()
 }
 
-/// Metrics are floats; what is exact up to 2^53 is exact enough.
+/// Metrics are floats, which are exact up to 2^53.
 #[allow(clippy::cast_precision_loss)]
 pub(super) fn to_float(number: u64) -> f64 {
     number as f64
@@ -67,7 +67,7 @@ mod tests {
     use std::time::{SystemTime, UNIX_EPOCH};
 
     #[test]
-    fn this_process_is_seen() {
+    fn the_metrics_of_this_process_are_plausible() {
         let process = Process::read();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs_f64();
         let age = now - process.start_seconds.unwrap();

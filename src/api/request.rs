@@ -27,7 +27,7 @@ const BODY_MAX: usize = 64 << 10;
 /// How long a body may take to arrive. Tests wait less.
 pub(super) const BODY_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 2 } else { 10 });
 
-/// How long, and how many bytes, a body that is too long is still read.
+/// The limits for reading and discarding a body that is too long.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 const DISCARD_MAX: usize = 1 << 20;
 
@@ -39,9 +39,9 @@ fn bad_request(why: String) -> Refusal {
 }
 
 /// The query of a request. If it cannot be read, the answer is an error in JSON.
-pub(super) struct Asked<T>(pub T);
+pub(super) struct QueryParams<T>(pub T);
 
-impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Asked<T> {
+impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for QueryParams<T> {
     type Rejection = Response;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Response> {
@@ -52,9 +52,9 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Asked<T> {
 }
 
 /// The parameters in a request's path. If they cannot be read, the answer is an error in JSON.
-pub(super) struct Named<T>(pub T);
+pub(super) struct PathParams<T>(pub T);
 
-impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for Named<T> {
+impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for PathParams<T> {
     type Rejection = Response;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Response> {
@@ -115,8 +115,8 @@ pub(super) async fn read_body<T: Default + DeserializeOwned>(body: Body) -> Resu
     serde_json::from_slice(&bytes).map_err(|why| bad_request(format!("the body: {why}")))
 }
 
-/// Reads what the client has already sent, up to a bound. If the connection were closed on it, the client would
-/// see an error before it read the answer.
+/// Reads what the client has already sent, up to a limit. If the connection were closed with unread data, the client
+/// would get an error before it read the response.
 async fn discard(mut body: Body) {
     let mut discarded = 0;
     while let Some(Ok(frame)) = body.frame().await {

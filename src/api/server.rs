@@ -20,7 +20,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::access::{Access, Door, Guard, guard};
+use super::access::{Access, Guard, ListenerKind, guard};
 use super::applications::{Applications, ByteStream};
 use super::events::{STREAMS_MAX, Streams};
 use super::socket::bind_socket;
@@ -38,21 +38,20 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 3 } else { 30
 /// How long a request may take that changes nothing.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long any request may take: the longest timeout it can name, the time for its body, and some room.
+/// How long any request may take: the longest timeout that it can name, the time for its body, and a margin.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// The largest head of a request, in bytes, and its header lines.
 const HEAD_BYTES_MAX: usize = 16 << 10;
 const HEADERS_MAX: usize = 64;
 
-/// How many connections a listener has at once. Each counts its own, so that the network cannot shut out the
-/// socket.
+/// The connection limit of each listener. It is separate for each, so that network clients cannot block the socket.
 const CONNECTIONS_MAX: usize = 2 * STREAMS_MAX;
 
 /// How long accepting pauses when it fails, as it does without free file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Between two warnings of that in the log.
+/// The shortest time between two warnings about failed accepts.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Where to listen, and who may ask.
@@ -63,14 +62,14 @@ pub struct Options {
     /// The group of the socket; by default that of the process.
     pub socket_group: Option<u32>,
     pub token_file: Option<PathBuf>,
-    /// May change while it serves.
+    /// This setting can change while the API is running.
     pub expose_metrics: Arc<AtomicBool>,
     /// `None`: this node cannot run applications.
     pub applications: Option<Arc<dyn Applications>>,
 }
 
 impl Options {
-    /// As the configuration says; the group's number is looked up by the caller
+    /// Takes the options from the configuration. The caller looks up the group's id
     /// ([`number_of`](crate::core::config::number_of)).
     #[must_use]
     pub fn new(settings: &ApiSettings, socket_group: Option<u32>) -> Self {
@@ -94,7 +93,7 @@ pub enum ApiError {
     Socket { path: PathBuf, source: io::Error },
 }
 
-/// The running API. Dropping it ends the API at once, [`Serving::stop`] in order.
+/// The running API. Dropping it stops the API at once, while [`Serving::stop`] stops it gracefully.
 pub struct Serving {
     local_addr: Option<SocketAddr>,
     socket: Option<PathBuf>,
@@ -152,7 +151,7 @@ pub async fn serve(
     let stop = CancellationToken::new();
     let mut listeners = JoinSet::new();
     let mut guard = Guard {
-        door: Door::Socket,
+        listener: ListenerKind::Socket,
         expose_metrics: options.expose_metrics,
         token_file: options.token_file.map(Arc::new),
         logins: Arc::default(),
@@ -167,7 +166,7 @@ pub async fn serve(
         local_addr = listener.local_addr().ok();
         // An address that is not known is not trusted.
         let loopback = local_addr.is_some_and(|address| address.ip().is_loopback());
-        guard.door = if loopback { Door::Loopback } else { Door::Network };
+        guard.listener = if loopback { ListenerKind::Loopback } else { ListenerKind::Network };
         let router = router(&engine, &console, &guard, &stop).layer(applications.clone());
         listeners.spawn(accept_loop(Listener::Tcp(listener), router, stop.clone()));
     }

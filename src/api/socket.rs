@@ -21,15 +21,15 @@ const BACKLOG: i32 = 128;
 /// A path that fits into the address of a Unix socket, and leads to the same place.
 pub struct ShortPath {
     path: PathBuf,
-    /// The short path leads through this open folder.
+    /// The short path leads through this open directory.
     _folder: Option<File>,
 }
 
 impl ShortPath {
-    /// Shortens `path` by way of an open folder, when it is too long.
+    /// Shortens `path`, if it is too long, by going through its open directory in `/proc/self/fd`.
     ///
     /// # Errors
-    /// Its folder cannot be opened.
+    /// The directory cannot be opened.
     pub fn of(path: &Path) -> io::Result<Self> {
         let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "the path names no socket"));
@@ -51,12 +51,11 @@ impl ShortPath {
     }
 }
 
-/// Listens on a Unix socket of mode 0660 (authenticated-access). A socket that was left there by an earlier
-/// process is replaced in one step. Its folder is made if it is not there: /run is empty after each boot.
-/// Non-blocking.
+/// Listens on a non-blocking Unix socket of mode 0660 (authenticated-access). A socket left by an earlier process is
+/// replaced atomically. The directory is created if it is missing, because /run is empty after each boot.
 ///
 /// # Errors
-/// The folder cannot be made, or not be written to; the group may not be given.
+/// The directory cannot be created or written to, or the group cannot be set.
 pub fn bind_socket(path: &Path, group: Option<u32>) -> io::Result<UnixListener> {
     let Some(name) = path.file_name() else {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "the path names no socket"));

@@ -9,7 +9,7 @@ use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 
 use super::answer::error;
-use super::request::Asked;
+use super::request::QueryParams;
 use crate::core::engine::{Engine, Status};
 use crate::core::history::LeaderChange;
 
@@ -26,9 +26,9 @@ pub(super) struct DatabasesQuery {
 
 pub(super) async fn databases(
     State(engine): State<Arc<dyn Engine>>,
-    Asked(query): Asked<DatabasesQuery>,
+    QueryParams(query): QueryParams<DatabasesQuery>,
 ) -> Response {
-    // Thousands of databases take longer than Raft can wait for this thread.
+    // Listing thousands of databases would block this thread for longer than Raft can wait.
     let listed = tokio::task::spawn_blocking(move || {
         let mut databases = engine.databases();
         databases.retain(|database| query.tree || !database.name.is_tree());

@@ -1,4 +1,4 @@
-//! Through real sockets: what a client sends, byte for byte, and what it gets.
+//! Tests the API through real sockets, with the exact bytes that a client sends and receives.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -136,7 +136,7 @@ async fn health_follows_the_role() {
     assert_eq!(codes(&api).await, [503, 200, 200, 200, 200, 200]);
     assert_eq!(api.get("/primary").await.reason(), "this node is a replica");
 
-    // one-primary, seen from outside: a leader that lost its majority is none.
+    // one-primary, seen from outside: a leader that has lost its quorum is not the primary.
     api.engine.change(|s| {
         s.role = Role::Primary;
         s.quorum.ok = false;
@@ -180,7 +180,7 @@ async fn replicas_are_asked_for_their_lag() {
             assert_eq!(api.get(&format!("{path}?lag={lag}")).await.code, code, "{path} {lag}");
         }
     }
-    // Patroni counts bytes there: what is taken goes on working, and says what it is taken for.
+    // Patroni takes bytes here. Such a number is accepted, with a note that it means milliseconds.
     let patroni = api.get("/replica?lag=1048576").await;
     let note = patroni.json()["note"].as_str().unwrap_or_default().to_owned();
     assert!(patroni.code == 200 && note.contains("is 1048 s here"), "{note}");
@@ -206,7 +206,7 @@ async fn a_load_balancer_that_knows_patroni_finds_the_primary() {
     }
 }
 
-/// Each route, asked wrongly: in its path, its parameters, its body, its method.
+/// Sends each route a request with a wrong path, parameter, body or method.
 #[tokio::test]
 async fn every_error_is_json() {
     let api = Api::loopback().await;
@@ -325,7 +325,7 @@ async fn data_and_metrics() {
 }
 
 #[tokio::test]
-async fn no_open_door_on_the_network() {
+async fn requests_from_the_network_need_the_token() {
     let api = Api::new("0.0.0.0:0", true, false).await;
     for path in HEALTH {
         assert_ne!(api.get(path).await.code, 401, "{path}");
@@ -444,7 +444,7 @@ async fn a_long_path_and_a_stale_socket() {
 }
 
 #[tokio::test]
-async fn a_taken_port_is_told() {
+async fn a_port_in_use_is_reported() {
     let api = Api::loopback().await;
     let options = Options {
         applications: None,
@@ -519,7 +519,7 @@ async fn requests_are_bounded() {
 }
 
 #[tokio::test]
-async fn a_slow_sender_is_left() {
+async fn a_slow_sender_is_disconnected() {
     let api = Api::loopback().await;
     let mut stream = api.tcp().await;
     let answer = exchange(&mut stream, b"GET /health HTTP/1.1\r\nhost").await;
@@ -552,7 +552,7 @@ async fn stopping_lets_the_last_request_be_answered() {
 }
 
 #[tokio::test]
-async fn a_check_says_what_each_node_has_to_who_may_ask() {
+async fn a_check_needs_the_token_and_reports_each_node() {
     let api = Api::loopback().await;
     let copies =
         [("n1".to_owned(), Copy::Missing), ("n2".to_owned(), Copy::Damaged { why: "x".into() })];
@@ -569,7 +569,7 @@ async fn a_check_says_what_each_node_has_to_who_may_ask() {
 }
 
 #[tokio::test]
-async fn members_are_changed_by_who_may() {
+async fn changing_members_needs_authorization() {
     const BEARER: &str = "Bearer correct-horse";
     let api = Api::loopback().await;
     assert_eq!(api.get("/members").await.json()[1]["name"], "n2");
@@ -625,7 +625,7 @@ async fn the_configuration_is_shown_and_changed() {
     assert_eq!(api.get("/config").await.json()["changed"].as_object().unwrap().len(), 1);
 }
 
-/// bounded-answer: before a byte of it has come.
+/// bounded-answer: the body is refused before any of it has arrived.
 #[tokio::test]
 async fn a_body_that_will_be_too_long_is_refused_at_once() {
     let api = Api::loopback().await;

@@ -30,18 +30,18 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use super::answer::error;
-use super::request::{Asked, Named, Refusal, TimeoutQuery, read_body};
+use super::request::{PathParams, QueryParams, Refusal, TimeoutQuery, read_body};
 use crate::core::DatabaseName;
 use crate::core::engine::Engine;
 use crate::core::transfer::{Export, PIECE_MAX, TransferError, Upload, UploadId};
 
-/// The header that says as of which position an export is.
+/// The header with the position of an export.
 pub const POSITION: &str = "litefs-position";
 
 /// How long a piece may take to arrive: 8 MiB over a slow line. Tests wait less.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 2 } else { 60 });
 
-/// How long a client may take no bytes of an export. Until it ends, the database's WAL cannot be reset.
+/// How long a client may stall during an export. The database's WAL cannot be reset until the export ends.
 const STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 2 } else { 30 });
 
 /// Some bytes of a file.
@@ -74,7 +74,7 @@ pub(super) struct BeginBody {
 
 async fn begin(
     State(engine): State<Arc<dyn Engine>>,
-    Named(name): Named<String>,
+    PathParams(name): PathParams<String>,
     body: Body,
 ) -> Response {
     let asked = read_body::<BeginBody>(body).await;
@@ -91,14 +91,14 @@ async fn begin(
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct PieceQuery {
-    /// Where it begins.
+    /// The offset of the piece in the file.
     offset: u64,
 }
 
 async fn piece(
     State(engine): State<Arc<dyn Engine>>,
-    Named((_, upload)): Named<(String, UploadId)>,
-    Asked(query): Asked<PieceQuery>,
+    PathParams((_, upload)): PathParams<(String, UploadId)>,
+    QueryParams(query): QueryParams<PieceQuery>,
     body: Body,
 ) -> Response {
     match tokio::time::timeout(PIECE_TIMEOUT, to_bytes(body, PIECE_MAX)).await {
@@ -111,7 +111,7 @@ async fn piece(
     }
 }
 
-/// An import that is not over.
+/// An import that is still running.
 #[derive(Serialize, JsonSchema)]
 pub(super) struct AtWork {
     state: &'static str,
@@ -119,8 +119,8 @@ pub(super) struct AtWork {
 
 async fn finish(
     State(engine): State<Arc<dyn Engine>>,
-    Named((_, upload)): Named<(String, UploadId)>,
-    Asked(query): Asked<TimeoutQuery>,
+    PathParams((_, upload)): PathParams<(String, UploadId)>,
+    QueryParams(query): QueryParams<TimeoutQuery>,
 ) -> Response {
     let timeout = match query.read() {
         Ok(timeout) => timeout,
@@ -135,15 +135,15 @@ async fn finish(
 
 async fn forget(
     State(engine): State<Arc<dyn Engine>>,
-    Named((_, upload)): Named<(String, UploadId)>,
+    PathParams((_, upload)): PathParams<(String, UploadId)>,
 ) -> Response {
     answer(engine.drop_upload(upload).await)
 }
 
 async fn export(
     State(engine): State<Arc<dyn Engine>>,
-    Named(name): Named<String>,
-    Asked(query): Asked<TimeoutQuery>,
+    PathParams(name): PathParams<String>,
+    QueryParams(query): QueryParams<TimeoutQuery>,
 ) -> Response {
     let asked = database(name).and_then(|name| Ok((name, query.read()?)));
     match asked {
@@ -162,14 +162,14 @@ pub(super) async fn diverged(State(engine): State<Arc<dyn Engine>>) -> Response 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct DivergedQuery {
-    /// Which of its databases, if there are several.
+    /// The database to export, if there are several under this id.
     database: Option<DatabaseName>,
 }
 
 async fn export_diverged(
     State(engine): State<Arc<dyn Engine>>,
-    Named(id): Named<String>,
-    Asked(query): Asked<DivergedQuery>,
+    PathParams(id): PathParams<String>,
+    QueryParams(query): QueryParams<DivergedQuery>,
 ) -> Response {
     match engine.export_diverged(id, query.database).await {
         Ok(export) => streamed(export),
@@ -179,7 +179,7 @@ async fn export_diverged(
 
 async fn drop_diverged(
     State(engine): State<Arc<dyn Engine>>,
-    Named(id): Named<String>,
+    PathParams(id): PathParams<String>,
 ) -> Response {
     answer(engine.drop_diverged(id).await)
 }
@@ -191,7 +191,7 @@ fn streamed(export: Export) -> Response {
     let (read, ready) = mpsc::channel(PARTS_AHEAD);
     tokio::task::spawn_blocking(move || read_all(file, &read));
     let (give, parts) = mpsc::channel(1);
-    tokio::spawn(give_away(ready, give));
+    tokio::spawn(forward_parts(ready, give));
     let parts = futures::stream::unfold(parts, async |mut parts| {
         parts.recv().await.map(|part| (part, parts))
     });
@@ -225,8 +225,8 @@ fn read_all(mut file: Box<dyn Read + Send>, read: &mpsc::Sender<Part>) {
     }
 }
 
-/// Passes on what was read. Gives up when the client takes nothing for a while.
-async fn give_away(mut ready: mpsc::Receiver<Part>, give: mpsc::Sender<Part>) {
+/// Forwards the parts that were read, and gives up when the client stalls.
+async fn forward_parts(mut ready: mpsc::Receiver<Part>, give: mpsc::Sender<Part>) {
     while let Some(part) = ready.recv().await {
         if !matches!(tokio::time::timeout(STALL_TIMEOUT, give.send(part)).await, Ok(Ok(()))) {
             return;

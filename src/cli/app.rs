@@ -1,14 +1,15 @@
-//! `litefs-py app`: lists and steers the applications that `litefs-py run` has registered.
+//! `litefs-py app`: lists and controls the applications that `litefs-py run` has registered.
 
 use hyper::Method;
 use serde_json::{Value, json as to_json};
 
-use super::client::{Client, in_path};
+use super::client::Client;
 use super::output::{json, print};
 use super::target::Target;
 use super::{Exit, Failure, block_on, views};
 use crate::core::applications::{ApplicationState, ApplicationStatus};
 use crate::core::engine::Status;
+use crate::mesh::http::percent_encode;
 
 /// The longest time that the API allows.
 const WAIT: &str = "timeout=60s";
@@ -38,7 +39,7 @@ struct Named {
 
 #[derive(Debug, clap::Args)]
 struct Member {
-    /// The name of the node. By default, it is the node that is asked.
+    /// The name of the node. By default, it is the node that this command connects to.
     #[arg(value_name = "NODE")]
     member: Option<String>,
     #[command(flatten)]
@@ -80,17 +81,17 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         match &args.action {
             Action::List(common) => list(common, &common.target.client().await?).await,
             Action::Move { named, to } => {
-                let status = steer(named, "move", &to_json!({ "to": to })).await?;
+                let status = control(named, "move", &to_json!({ "to": to })).await?;
                 let is_elsewhere = to.is_some() && status.node != *to;
                 report(named, &status, status.state == ApplicationState::Running && !is_elsewhere)
             }
             Action::Stop(named) => {
-                let status = steer(named, "stop", &Value::Null).await?;
+                let status = control(named, "stop", &Value::Null).await?;
                 report(named, &status, status.state == ApplicationState::Stopped)
             }
             Action::Start { named, reset_version } => {
                 let status =
-                    steer(named, "start", &to_json!({ "reset_version": reset_version })).await?;
+                    control(named, "start", &to_json!({ "reset_version": reset_version })).await?;
                 report(named, &status, status.state == ApplicationState::Running)
             }
             Action::Forget(Named { name, common }) => {
@@ -98,7 +99,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
                     .target
                     .client()
                     .await?
-                    .delete(&format!("/applications/{}", in_path(name)))
+                    .delete(&format!("/applications/{}", percent_encode(name)))
                     .await?;
                 if common.json {
                     json(&Value::Null)
@@ -125,12 +126,12 @@ async fn list(common: &Common, client: &Client) -> Result<String, Failure> {
     })
 }
 
-async fn steer(named: &Named, verb: &str, body: &Value) -> Result<ApplicationStatus, Failure> {
-    let path = format!("/applications/{}/{verb}?{WAIT}", in_path(&named.name));
+async fn control(named: &Named, verb: &str, body: &Value) -> Result<ApplicationStatus, Failure> {
+    let path = format!("/applications/{}/{verb}?{WAIT}", percent_encode(&named.name));
     named.common.target.client().await?.post(&path, Some(body)).await
 }
 
-/// It is a failure if the application is not where it was asked to be.
+/// Fails if the application has not reached the requested state.
 fn report(named: &Named, status: &ApplicationStatus, is_done: bool) -> Result<String, Failure> {
     let place = status.node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
     let line = format!("{} is {}{place}", status.name, status.state.word());
@@ -148,7 +149,8 @@ async fn drain(Member { member, common }: &Member, method: Method) -> Result<Str
         Some(member) => member.clone(),
         None => client.get::<Status>("/cluster").await?.name,
     };
-    let _: Value =
-        client.change(method, &format!("/members/{}/drain?{WAIT}", in_path(&member)), None).await?;
+    let _: Value = client
+        .change(method, &format!("/members/{}/drain?{WAIT}", percent_encode(&member)), None)
+        .await?;
     list(common, &client).await
 }

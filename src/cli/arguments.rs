@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use crate::core::DatabaseName;
 use crate::core::config::{UnitError, parse_duration};
+use crate::core::{DatabaseName, NameError};
 
 pub fn duration(text: &str) -> Result<Duration, UnitError> {
     parse_duration(text)
 }
 
-pub fn database_name(text: &str) -> Result<DatabaseName, String> {
-    DatabaseName::of_path(text).map_err(|error| error.to_string())
+pub fn database_name(text: &str) -> Result<DatabaseName, NameError> {
+    DatabaseName::of_path(text)
 }

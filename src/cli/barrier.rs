@@ -13,7 +13,7 @@ use crate::core::engine::BarrierPassed;
 pub struct Args {
     #[command(flatten)]
     target: Target,
-    /// How long to wait at most: a duration such as 5s, up to 60s.
+    /// How long to wait, such as 5s. The maximum is 60s.
     #[arg(long, default_value = "10s", value_parser = duration)]
     timeout: Duration,
     /// Print JSON.

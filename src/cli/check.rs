@@ -12,7 +12,7 @@ use crate::core::engine::{CheckedDatabase, Copy, DatabaseStatus, MemberStatus};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Which databases; without a name, all.
+    /// The databases to check. By default, all are checked.
     #[arg(value_name = "NAME", value_parser = database_name)]
     names: Vec<DatabaseName>,
     #[command(flatten)]
@@ -23,16 +23,16 @@ pub struct Args {
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
-    let checked = block_on(look(args))?;
+    let checked = block_on(check_all(args))?;
     print(&if args.json { json(&checked)? } else { shown(&checked) })?;
-    told(&checked)
+    outcome(&checked)
 }
 
 /// How long a member that is being restarted may take to connect.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-async fn look(args: &Args) -> Result<Vec<CheckedDatabase>, Failure> {
+async fn check_all(args: &Args) -> Result<Vec<CheckedDatabase>, Failure> {
     let client = args.target.client().await?;
     let mut names = args.names.clone();
     if names.is_empty() {
@@ -42,13 +42,13 @@ async fn look(args: &Args) -> Result<Vec<CheckedDatabase>, Failure> {
     let away = unreachable_members(&client).await?;
     if !away.is_empty() {
         let away = away.join(", ");
-        tell(&format!("litefs-py: cannot be reached, and will not be read: {away}"));
+        tell(&format!("litefs-py: these nodes cannot be reached, and will not be read: {away}"));
     }
     let mut checked = Vec::new();
     for (done, name) in names.iter().enumerate() {
         show_progress(&format!("reading {name} on every node, {} of {}", done + 1, names.len()));
-        let wish = serde_json::json!({ "database": name });
-        let answer = client.post("/check?timeout=60s", Some(&wish)).await;
+        let body = serde_json::json!({ "database": name });
+        let answer = client.post("/check?timeout=60s", Some(&body)).await;
         show_progress("");
         checked.push(answer?);
     }
@@ -94,7 +94,7 @@ pub fn shown(checked: &[CheckedDatabase]) -> String {
 }
 
 /// The exit code: 70 if a copy is damaged or differs, 75 if one could not be read.
-pub fn told(checked: &[CheckedDatabase]) -> Result<(), Failure> {
+pub fn outcome(checked: &[CheckedDatabase]) -> Result<(), Failure> {
     let bad: Vec<_> = checked.iter().filter(|database| !database.is_sound()).collect();
     if let Some(first) = bad.first() {
         let why =

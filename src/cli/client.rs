@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HOST, HeaderMap, UPGRADE};
 use hyper::http::request::Builder;
@@ -17,6 +17,7 @@ use tokio::net::{TcpStream, UnixStream};
 
 use super::{Exit, Failure};
 use crate::api::{ByteStream, ShortPath};
+use crate::mesh::http;
 
 /// How long connecting may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -26,9 +27,6 @@ pub const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long a request may take that changes something, or waits for the cluster.
 pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(80);
-
-/// The largest answer, in bytes: enough for many thousands of databases.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
 
 /// Where a node's API is.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,7 +57,7 @@ impl Address {
         match uri.scheme_str() {
             Some("http") => {}
             Some("https") => {
-                return Err(wrong("a node speaks http:// alone; write http://host:port"));
+                return Err(wrong("a node supports only http://; write http://host:port"));
             }
             _ if url.starts_with('/') => {
                 return Err(wrong("this is a path; --config names the node of this machine"));
@@ -195,8 +193,8 @@ impl Client {
 
     async fn whole(&self, response: Response<Incoming>) -> Result<Answer, Failure> {
         let code = response.status();
-        let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
-        Ok(Answer { code, body: body.map_err(|error| self.broken(&error))?.to_bytes() })
+        let body = http::read_body(response.into_body()).await;
+        Ok(Answer { code, body: body.map_err(|error| self.broken(&error))? })
     }
 
     fn request(&self, method: Method, path: &str) -> Builder {
@@ -214,11 +212,7 @@ impl Client {
         body: Option<(Bytes, &'static str)>,
     ) -> Result<Response<Incoming>, Failure> {
         let stream = self.connect().await?;
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-            .await
-            .map_err(|error| self.broken(&error))?;
-        // If the connection fails, so does reading the answer.
-        tokio::spawn(connection.with_upgrades());
+        let mut sender = http::handshake(stream).await.map_err(|error| self.broken(&error))?;
         if let Some(token) = &self.token {
             request = request.header(AUTHORIZATION, format!("Bearer {token}"));
         }
@@ -264,9 +258,10 @@ impl Client {
 
     fn unreachable(&self, error: &io::Error) -> Failure {
         let (exit, hint) = match error.kind() {
-            io::ErrorKind::PermissionDenied => {
-                (Exit::NoPermission, "be root, or of the socket's group (api.socket_group)")
-            }
+            io::ErrorKind::PermissionDenied => (
+                Exit::NoPermission,
+                "run this as root, or as a member of the socket's group (api.socket_group)",
+            ),
             _ => (Exit::Unavailable, "is it running there? (--config, --dir or --api say where)"),
         };
         Failure::new(exit, format!("cannot reach the node at {}: {error}; {hint}", self.address))
@@ -299,29 +294,15 @@ impl Answer {
             StatusCode::INSUFFICIENT_STORAGE => Exit::Io,
             _ => Exit::Software,
         };
-        Failure::new(exit, format!("the node at {address} says: {}", self.words()))
+        Failure::new(exit, format!("the node at {address} says: {}", self.message()))
     }
 
     /// The node's message, from `{"error": …}` or a health endpoint's `{"reason": …}`.
-    pub fn words(&self) -> String {
+    pub fn message(&self) -> String {
         let json: Option<serde_json::Value> = serde_json::from_slice(&self.body).ok();
         let words = json.as_ref().and_then(|json| {
             json.get("error").or_else(|| json.get("reason")).and_then(serde_json::Value::as_str)
         });
         words.map_or_else(|| self.code.to_string(), str::to_owned)
     }
-}
-
-/// Escapes a name for use in a path.
-pub fn in_path(name: &str) -> String {
-    use std::fmt::Write as _;
-    name.bytes().fold(String::new(), |mut text, byte| {
-        if byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~') {
-            text.push(char::from(byte));
-        } else {
-            // Writing to a String cannot fail.
-            let _ = write!(text, "%{byte:02X}");
-        }
-        text
-    })
 }

@@ -25,15 +25,15 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum What {
-    /// Check a file and the secrets that it names: one line for each problem, and exit code 78.
+    /// Check a file and the secrets that it names. Each problem is printed on one line, and the exit code is then 78.
     Check {
         #[arg(default_value = CONFIG_PATH)]
         file: PathBuf,
-        /// Check only the text, as on a machine that does not have the secrets.
+        /// Check only the file itself, for example on a machine that does not have the secrets.
         #[arg(long)]
         text_only: bool,
     },
-    /// Print a file with every default.
+    /// Print a configuration file with all defaults filled in.
     Show {
         #[arg(default_value = CONFIG_PATH)]
         file: PathBuf,
@@ -45,7 +45,7 @@ enum What {
         target: Target,
         /// The setting, such as `write.lock_wait`.
         key: String,
-        /// Its value, such as 20ms. Write a list in JSON; one URL may stand by itself.
+        /// The new value, such as 20ms. Write a list in JSON. A single URL needs no list.
         value: String,
         /// Change only this node.
         #[arg(long)]
@@ -70,13 +70,13 @@ enum What {
 
 #[derive(Debug, clap::Args)]
 struct ImportLitefs {
-    /// The `litefs.yml`.
+    /// The path of the `litefs.yml`.
     #[arg(default_value = "/etc/litefs.yml")]
     file: PathBuf,
     /// The cluster's name: lower-case letters, digits and hyphens.
     #[arg(long, default_value = "app")]
     cluster: String,
-    /// This node's number, from 1.
+    /// This node's id, 1 or higher.
     #[arg(long, default_value_t = 1)]
     id: u64,
     /// Leave `$NAME` and `${NAME}` as they are, as LiteFS does with the option of this name.
@@ -119,7 +119,7 @@ fn check(file: &Path, text_only: bool) -> Result<(), Failure> {
     if !wrong.is_empty() {
         return Err(Failure::new(Exit::Config, wrong.join("\n")));
     }
-    // What the running node reports is no fault of the file, so it changes no exit code.
+    // A problem that the running node reports is not the file's fault, so it does not change the exit code.
     let client = Client { address: Address::Socket(config.api.socket), token: None };
     let status = block_on(client.get::<Status>("/cluster")).ok();
     let running =
@@ -144,8 +144,9 @@ fn import_litefs(args: &ImportLitefs) -> Result<(), Failure> {
             error.0.iter().map(|problem| format!("{}: {problem}", args.file.display())).collect();
         Failure::new(Exit::Config, lines.join("\n"))
     })?;
-    let shown = config::show_changed(&made.config)
-        .map_err(|error| Failure::new(Exit::Software, format!("cannot write it: {error}")))?;
+    let shown = config::show_changed(&made.config).map_err(|error| {
+        Failure::new(Exit::Software, format!("cannot write the configuration: {error}"))
+    })?;
     for (key, why) in &made.notes {
         tell(&format!("litefs-py: {key}: {why}"));
     }
@@ -227,14 +228,14 @@ async fn diff(target: &Target, as_json: bool) -> Result<String, Failure> {
             },
         })
         .filter(|one| one.file != one.running)
-        // The node decides that by itself if the file does not.
+        // If the file does not set `mount.files`, the node chooses the value.
         .filter(|one| one.key != "mount.files" || !one.file.is_null())
         .collect();
     if as_json {
         return json(&differing);
     }
     if differing.is_empty() {
-        return Ok("the node runs by its file\n".to_owned());
+        return Ok("the running settings match the file\n".to_owned());
     }
     let shown = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let rows: Vec<_> = differing

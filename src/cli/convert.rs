@@ -12,22 +12,22 @@ use crate::node::{Conversion, ConvertError, Converted, DataFolderError, Part, co
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The engine that the node is to have.
+    /// The engine to convert to.
     #[arg(long, value_name = "ENGINE")]
     to: Engine,
-    /// The node's configuration, with the one engine or the other. It must be stopped.
+    /// The node's configuration file, which may name either engine. The node must be stopped.
     #[arg(long, value_name = "FILE", default_value = CONFIG_PATH, env = "LITEFS_PY_CONFIG")]
     config: PathBuf,
-    /// The folder to read; without it, the one that the configuration names, if that has the old engine:
-    /// of litefs, LiteFS's data folder; of embedded, the node's.
+    /// The data directory to read. If the configuration names the old engine, the default is that engine's data
+    /// directory.
     #[arg(long, value_name = "DIR")]
     from: Option<PathBuf>,
-    /// The folder to fill; without it, the one that the configuration names, if that has the new engine.
-    /// It must be empty.
+    /// The data directory to write, which must be empty. If the configuration names the new engine, the default is that
+    /// engine's data directory.
     #[arg(long, value_name = "DIR")]
     into: Option<PathBuf>,
-    /// Do not let SQLite look through the databases, for one with a collation that only the application
-    /// has. The checksums are compared all the same.
+    /// Skip SQLite's quick check, which fails on a collation that only the application has. The checksums are still
+    /// compared.
     #[arg(long)]
     no_quick_check: bool,
     /// Print JSON.
@@ -37,9 +37,9 @@ pub struct Args {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Engine {
-    /// The daemon's own.
+    /// The built-in engine.
     Embedded,
-    /// A supervised LiteFS.
+    /// LiteFS, run by the daemon.
     Litefs,
 }
 
@@ -57,12 +57,14 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let converted = convert(&conversion).map_err(|error| failure(&error))?;
     converted.databases.iter().filter(|one| one.cut).for_each(|one| tell_of_cut(&one.name));
     if to == EngineKind::Litefs && config.mount.files == Some(true) {
-        tell("LiteFS takes databases only: folders and ordinary files stay in the old data folder");
+        tell(
+            "LiteFS holds only databases, so directories and ordinary files stay in the old data directory",
+        );
     }
     print(&if args.json { json(&converted)? } else { shown(to, &converted) })
 }
 
-/// The folder on the command line, or the one in which the configured engine keeps its data.
+/// Returns the directory given on the command line, or else the data directory of the configured engine.
 fn folder(
     option: &str,
     said: Option<&Path>,
@@ -84,7 +86,7 @@ fn folder(
                 EngineKind::Litefs => "litefs",
             };
             let why = format!(
-                "{} has engine: {engine}, and names the other folder only; say this one with {option} DIR",
+                "{} has engine: {engine}, and names only the other directory; give this one with {option} DIR",
                 file.display()
             );
             Err(Failure::new(Exit::Usage, why))
@@ -137,7 +139,7 @@ fn shown(to: EngineKind, converted: &Converted) -> String {
     };
     let next = match converted.part {
         Some(Part::Founder) => {
-            "The cluster begins with what this node has: start it first, or with the others.\n"
+            "The cluster begins with this node's data: start it first, or with the others.\n"
         }
         Some(Part::Newcomer) => {
             "The node takes what the founder has (bootstrap: true), and keeps the pages that are the same.\n"

@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use serde::Serialize;
 
 use super::arguments::database_name;
-use super::client::in_path;
 use super::export::{NewFile, fetch};
 use super::output::{json, print, size, table, time};
 use super::target::Target;
@@ -14,6 +13,7 @@ use super::{Failure, block_on};
 use crate::core::DatabaseName;
 use crate::core::clock::unix_seconds;
 use crate::core::transfer::Diverged;
+use crate::mesh::http::percent_encode;
 use crate::store::quick_check;
 
 #[derive(Debug, clap::Args)]
@@ -24,11 +24,11 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// List it.
+    /// List the data that was set aside.
     List(ListArgs),
-    /// Write a database of it to a file.
+    /// Export a database that was set aside to a file.
     Export(ExportArgs),
-    /// Remove it for good.
+    /// Permanently delete data that was set aside.
     Drop(DropArgs),
 }
 
@@ -43,16 +43,16 @@ struct ListArgs {
 
 #[derive(Debug, clap::Args)]
 struct ExportArgs {
-    /// What it is called in the list.
+    /// The id that `diverged list` shows.
     #[arg(value_name = "ID")]
     id: String,
     /// The file to write.
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Which of its databases, if there are several.
+    /// The database to export, if there are several under this id.
     #[arg(long, value_name = "NAME", value_parser = database_name)]
     database: Option<DatabaseName>,
-    /// Replace a file that is there.
+    /// Overwrite an existing file.
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -64,7 +64,7 @@ struct ExportArgs {
 
 #[derive(Debug, clap::Args)]
 struct DropArgs {
-    /// What it is called in the list: all of it.
+    /// The id that `diverged list` shows. All databases under it are deleted.
     #[arg(value_name = "ID")]
     id: String,
     #[command(flatten)]
@@ -78,7 +78,7 @@ struct Exported {
     file: PathBuf,
     /// SQLite checked it and found no problem.
     sound: bool,
-    /// What it found.
+    /// The problem that SQLite found.
     why: Option<String>,
 }
 
@@ -119,8 +119,10 @@ fn shown(diverged: &[Diverged], now: u64) -> String {
 async fn export(args: &ExportArgs) -> Result<String, Failure> {
     NewFile::check_name(&args.file, args.force)?;
     let client = args.target.client().await?;
-    let which = args.database.as_ref().map(|name| format!("?database={}", in_path(name.as_str())));
-    let path = format!("/diverged/{}/export{}", in_path(&args.id), which.unwrap_or_default());
+    let which =
+        args.database.as_ref().map(|name| format!("?database={}", percent_encode(name.as_str())));
+    let path =
+        format!("/diverged/{}/export{}", percent_encode(&args.id), which.unwrap_or_default());
     let (new, _) = fetch(&client, &path, &args.file, args.force).await?;
     new.finish()?;
     let why = quick_check(&args.file).err().map(|error| error.to_string());
@@ -137,7 +139,7 @@ async fn export(args: &ExportArgs) -> Result<String, Failure> {
 }
 
 async fn remove(args: &DropArgs) -> Result<String, Failure> {
-    let path = format!("/diverged/{}", in_path(&args.id));
+    let path = format!("/diverged/{}", percent_encode(&args.id));
     let dropped: Diverged = args.target.client().await?.delete(&path).await?;
     Ok(format!("{} is gone: {}\n", dropped.id, size(dropped.bytes)))
 }
@@ -148,7 +150,7 @@ mod tests {
     use crate::core::transfer::DivergedDatabase;
 
     #[test]
-    fn one_line_each() {
+    fn each_entry_is_listed_on_one_line() {
         let name = DatabaseName::new("app.db").ok();
         let database = |name| DivergedDatabase { name, position: None, bytes: 9 };
         let one = Diverged {

@@ -12,22 +12,23 @@ use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::arguments::database_name;
-use super::client::{Client, in_path};
+use super::client::Client;
 use super::output::{json, print, size};
 use super::target::Target;
 use super::{Exit, Failure, block_on};
 use crate::core::DatabaseName;
+use crate::mesh::http::percent_encode;
 use crate::store::{beside, durable};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Which database.
+    /// The database to export.
     #[arg(value_name = "NAME", value_parser = database_name)]
     database: DatabaseName,
     /// The file to write.
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Replace a file that is there.
+    /// Overwrite an existing file.
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -58,7 +59,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 async fn ask(args: &Args) -> Result<Exported, Failure> {
     NewFile::check_name(&args.file, args.force)?;
     let client = args.target.client().await?;
-    let path = format!("/databases/{}/export?timeout=30s", in_path(args.database.as_str()));
+    let path = format!("/databases/{}/export?timeout=30s", percent_encode(args.database.as_str()));
     let (new, position) = fetch(&client, &path, &args.file, args.force).await?;
     let bytes = new.bytes;
     new.finish()?;
@@ -84,7 +85,7 @@ pub async fn fetch(
     let head = tokio::select! {
         head = fetched => head?,
         _ = interrupt.recv() => {
-            return Err(Failure::new(Exit::TryAgain, "ended; nothing was written"));
+            return Err(Failure::new(Exit::TryAgain, "interrupted; nothing was written"));
         }
     };
     let position = head.get(crate::api::POSITION).and_then(|position| position.to_str().ok());
@@ -94,20 +95,20 @@ pub async fn fetch(
 /// A file that gets its name when it is complete. If this is dropped before, it is removed.
 pub struct NewFile {
     path: PathBuf,
-    making: PathBuf,
+    temporary: PathBuf,
     file: File,
     force: bool,
     bytes: u64,
-    kept: bool,
+    is_finished: bool,
 }
 
 impl NewFile {
-    /// Fails if a database cannot have this name.
+    /// Fails if the path cannot be used for a new database.
     pub fn check_name(path: &Path, force: bool) -> Result<(), Failure> {
         if !force && path.exists() {
             return Err(taken(path));
         }
-        // SQLite would apply it to the new database.
+        // SQLite would apply a leftover journal to the new database.
         for suffix in ["-wal", "-journal"] {
             let other = beside(path, suffix);
             if other.exists() {
@@ -125,18 +126,18 @@ impl NewFile {
     /// The name is taken, or a file cannot be made there.
     fn begin(path: &Path, force: bool) -> Result<Self, Failure> {
         Self::check_name(path, force)?;
-        let making = beside(path, &format!(".{}.part", std::process::id()));
-        let file = File::options().read(true).write(true).create_new(true).open(&making);
-        let file = file.map_err(|error| cannot(Exit::CannotCreate, "make", &making, &error))?;
+        let temporary = beside(path, &format!(".{}.part", std::process::id()));
+        let file = File::options().read(true).write(true).create_new(true).open(&temporary);
+        let file = file.map_err(|error| cannot(Exit::CannotCreate, "make", &temporary, &error))?;
         let path = path.to_owned();
-        Ok(Self { path, making, file, force, bytes: 0, kept: false })
+        Ok(Self { path, temporary, file, force, bytes: 0, is_finished: false })
     }
 
-    /// For a file that was written under another name.
-    pub fn adopt(making: PathBuf, path: &Path, force: bool) -> Result<Self, Failure> {
+    /// Takes over a file that was written under a temporary name.
+    pub fn adopt(temporary: PathBuf, path: &Path, force: bool) -> Result<Self, Failure> {
         let file =
-            File::open(&making).map_err(|error| cannot(Exit::Io, "open", &making, &error))?;
-        Ok(Self { path: path.to_owned(), making, file, force, bytes: 0, kept: false })
+            File::open(&temporary).map_err(|error| cannot(Exit::Io, "open", &temporary, &error))?;
+        Ok(Self { path: path.to_owned(), temporary, file, force, bytes: 0, is_finished: false })
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
@@ -151,16 +152,16 @@ impl NewFile {
     pub fn finish(mut self) -> Result<(), Failure> {
         self.file.sync_all().map_err(|error| self.cannot_write(&error))?;
         let flags = if self.force { RenameFlags::empty() } else { RenameFlags::NOREPLACE };
-        let named = match renameat_with(CWD, &self.making, CWD, &self.path, flags) {
+        let named = match renameat_with(CWD, &self.temporary, CWD, &self.path, flags) {
             Err(rustix::io::Errno::EXIST) => return Err(taken(&self.path)),
-            // This file system has no such rename. The name was free a moment ago.
+            // This file system does not support `RENAME_NOREPLACE`. The name was free a moment ago.
             Err(rustix::io::Errno::INVAL) if !self.path.exists() => {
-                std::fs::rename(&self.making, &self.path)
+                std::fs::rename(&self.temporary, &self.path)
             }
             named => named.map_err(io::Error::from),
         };
         let named = named.and_then(|()| {
-            self.kept = true;
+            self.is_finished = true;
             durable::sync_parent(&self.path)
         });
         named.map_err(|error| cannot(Exit::CannotCreate, "make", &self.path, &error))
@@ -173,9 +174,9 @@ impl NewFile {
 
 impl Drop for NewFile {
     fn drop(&mut self) {
-        if !self.kept {
+        if !self.is_finished {
             // Best effort: the failure is reported already.
-            let _ = std::fs::remove_file(&self.making);
+            let _ = std::fs::remove_file(&self.temporary);
         }
     }
 }

@@ -9,23 +9,23 @@ use std::process::ExitCode;
 pub enum Exit {
     /// `EX_USAGE`: the command line is wrong.
     Usage = 64,
-    /// `EX_DATAERR`: what was given is not what it has to be.
+    /// `EX_DATAERR`: the input data is invalid.
     Data = 65,
-    /// `EX_NOINPUT`: what is to be read is not there.
+    /// `EX_NOINPUT`: the input does not exist.
     NoInput = 66,
     /// `EX_UNAVAILABLE`: the node cannot be reached, or refuses.
     Unavailable = 69,
-    /// `EX_SOFTWARE`: something answered as it should not.
+    /// `EX_SOFTWARE`: an internal error, or an unexpected answer.
     Software = 70,
-    /// `EX_OSERR`: the system refuses something it should not.
+    /// `EX_OSERR`: a system call failed unexpectedly.
     OsError = 71,
-    /// `EX_CANTCREAT`: the name is taken, or cannot be made.
+    /// `EX_CANTCREAT`: the output exists already, or cannot be created.
     CannotCreate = 73,
     /// `EX_IOERR`: a file cannot be read or written.
     Io = 74,
-    /// `EX_TEMPFAIL`: not now; try again.
+    /// `EX_TEMPFAIL`: a temporary failure; a retry may succeed.
     TryAgain = 75,
-    /// `EX_NOPERM`: not allowed.
+    /// `EX_NOPERM`: permission is denied.
     NoPermission = 77,
     /// `EX_CONFIG`: the configuration is wrong.
     Config = 78,
@@ -35,7 +35,7 @@ pub enum Exit {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub struct Failure {
     pub exit: Exit,
-    /// One line each: what failed, on what, what to do.
+    /// One line for each problem. It says what failed, on what, and what to do.
     pub message: String,
 }
 
@@ -50,12 +50,12 @@ impl Failure {
     }
 }
 
-/// Something cannot be done with a file or a folder.
+/// The failure of an operation on a file or a directory.
 pub fn file_failure(what: &str, path: &Path, error: &dyn fmt::Display) -> Failure {
     Failure::new(Exit::Io, format!("cannot {what} {}: {error}", path.display()))
 }
 
-/// Each line with the program's name before it.
+/// Prefixes each line with the program's name.
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut lines = self.message.lines();

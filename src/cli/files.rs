@@ -5,7 +5,7 @@ use std::time::Duration;
 use hyper::Method;
 
 use super::Failure;
-use super::member::{Shown, ask};
+use super::member::{CommonArgs, ask};
 use super::output::{json, print, show_progress};
 use crate::core::members::{FilesUpgrade, Told};
 
@@ -19,15 +19,15 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Move the files of version 0.1.0 to format 2, while the cluster runs. You can interrupt it and run it again.
-    /// Afterwards, no node can be downgraded.
-    Upgrade(Shown),
+    /// Convert files written by version 0.1.0 to format 2 while the cluster runs. You can interrupt the command and run
+    /// it again. Afterwards, no node can be downgraded.
+    Upgrade(CommonArgs),
 }
 
-pub fn run(Args { command: Command::Upgrade(shown) }: &Args) -> Result<(), Failure> {
+pub fn run(Args { command: Command::Upgrade(common) }: &Args) -> Result<(), Failure> {
     loop {
         let told =
-            ask(shown, Method::POST, "/files/upgrade", None).inspect_err(|_| show_progress(""))?;
+            ask(common, Method::POST, "/files/upgrade", None).inspect_err(|_| show_progress(""))?;
         let (is_done, text) = match &told {
             Told::Files { upgrade: FilesUpgrade::Done } => (true, "The files have format 2.".to_owned()),
             Told::Files { upgrade: FilesUpgrade::DoneWithoutRebuild } => (
@@ -44,7 +44,7 @@ pub fn run(Args { command: Command::Upgrade(shown) }: &Args) -> Result<(), Failu
         };
         if is_done {
             show_progress("");
-            return print(&if shown.json { json(&told)? } else { text + "\n" });
+            return print(&if common.json { json(&told)? } else { text + "\n" });
         }
         show_progress(&text);
         std::thread::sleep(POLL_INTERVAL);

@@ -1,4 +1,4 @@
-//! Takes the whole terminal, and gives it back as it was.
+//! Switches the terminal to a full-screen view, and restores it afterwards.
 
 use std::io::{Read, stdin};
 
@@ -13,7 +13,7 @@ const ENTER: &str = "\x1b[?1049h\x1b[?25l";
 const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
 
 pub struct FullScreen {
-    /// The modes of before, if standard input is a terminal.
+    /// The original terminal modes, if standard input is a terminal.
     modes: Option<Termios>,
     quit: Receiver<()>,
 }
@@ -26,7 +26,7 @@ impl FullScreen {
             modes.local_modes -= LocalModes::ICANON | LocalModes::ECHO;
             // If that fails, `q` needs Enter.
             let _ = tcsetattr(stdin(), OptionalActions::Now, &modes);
-            // Not one of tokio's threads: the end of the runtime would wait for the next key.
+            // This is not one of tokio's threads, because the runtime's shutdown would wait for the next key.
             std::thread::spawn(move || {
                 if stdin().lock().bytes().map_while(Result::ok).any(|key| key == b'q') {
                     let _ = pressed.try_send(());
@@ -45,7 +45,7 @@ impl FullScreen {
 }
 
 impl Drop for FullScreen {
-    /// The terminal may be gone, so errors mean nothing.
+    /// Ignores errors, because the terminal may be gone.
     fn drop(&mut self) {
         let _ = print(LEAVE);
         if let Some(modes) = &self.modes {

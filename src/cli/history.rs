@@ -15,10 +15,10 @@ pub struct Args {
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
-    print(&block_on(look(args))?)
+    print(&block_on(report(args))?)
 }
 
-pub async fn look(args: &Args) -> Result<String, Failure> {
+pub async fn report(args: &Args) -> Result<String, Failure> {
     let history: Vec<LeaderChange> = args.target.client().await?.get("/history").await?;
     if args.json {
         return json(&history);

@@ -12,7 +12,7 @@ use hyper::{Method, StatusCode};
 use sha2::{Digest, Sha256};
 
 use super::arguments::database_name;
-use super::client::{CHANGE_TIMEOUT, Client, in_path};
+use super::client::{CHANGE_TIMEOUT, Client};
 use super::output::{json, print, size, tell};
 use super::target::Target;
 use super::{Exit, Failure, block_on};
@@ -20,6 +20,7 @@ use crate::core::DatabaseName;
 use crate::core::text;
 use crate::core::transfer::{Imported, Uploaded};
 use crate::litefs::LitefsDatabase;
+use crate::mesh::http::percent_encode;
 use crate::store::{SqliteFile, SqliteFileError};
 
 /// How many bytes are sent in one request.
@@ -27,13 +28,13 @@ const PIECE_BYTES: usize = 4 << 20;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The SQLite file; or the data folder of a LiteFS that was stopped, for all of its databases.
+    /// An SQLite file, or the data directory of a stopped LiteFS to import all its databases.
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// What the database is to be called.
+    /// The name of the new database.
     #[arg(value_name = "NAME", value_parser = database_name)]
     name: Option<DatabaseName>,
-    /// Of a data folder of LiteFS: this database only.
+    /// Import only this database from a LiteFS data directory.
     #[arg(long, value_name = "NAME", value_parser = database_name, conflicts_with = "name")]
     database: Option<DatabaseName>,
     #[command(flatten)]
@@ -46,12 +47,12 @@ pub struct Args {
 pub fn run(args: &Args) -> Result<(), Failure> {
     match (&args.name, args.file.is_dir()) {
         (Some(name), false) if args.database.is_none() => {
-            let imported = block_on(bring_in(args, name))?;
+            let imported = block_on(import_file(args, name))?;
             print(&if args.json { json(&imported)? } else { shown(&imported) })
         }
-        (None, true) => block_on(bring_folder_in(args)),
+        (None, true) => block_on(import_directory(args)),
         (Some(_), true) => {
-            let why = "is a folder: its databases keep their names; --database chooses one";
+            let why = "is a directory: its databases keep their names; --database chooses one";
             Err(Failure::new(Exit::Usage, format!("{} {why}", args.file.display())))
         }
         (_, false) => {
@@ -61,14 +62,14 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     }
 }
 
-async fn bring_in(args: &Args, name: &DatabaseName) -> Result<Imported, Failure> {
+async fn import_file(args: &Args, name: &DatabaseName) -> Result<Imported, Failure> {
     let outside = SqliteFile::open(&args.file).map_err(|error| unusable(&error))?;
     let client = args.target.client().await?;
     send(&client, &args.file, &outside, name).await
 }
 
 /// Checks all databases of a folder, then imports them one by one.
-async fn bring_folder_in(args: &Args) -> Result<(), Failure> {
+async fn import_directory(args: &Args) -> Result<(), Failure> {
     let mut databases = LitefsDatabase::list(&args.file).map_err(|error| unusable(&error))?;
     if let Some(wanted) = &args.database {
         databases.retain(|database| database.name == *wanted);
@@ -122,9 +123,9 @@ async fn send(
     std::io::copy(&mut std::io::BufReader::with_capacity(PIECE_BYTES, outside.reader()), &mut hash)
         .map_err(unread)?;
     let sha256 = format!("{:x}", hash.finalize());
-    let begin = format!("/databases/{}/import", in_path(name.as_str()));
-    let wish = serde_json::json!({ "bytes": outside.bytes(), "sha256": sha256 });
-    let Uploaded { upload, mut received } = client.post(&begin, Some(&wish)).await?;
+    let begin = format!("/databases/{}/import", percent_encode(name.as_str()));
+    let body = serde_json::json!({ "bytes": outside.bytes(), "sha256": sha256 });
+    let Uploaded { upload, mut received } = client.post(&begin, Some(&body)).await?;
     let upload = format!("{begin}/{}", upload.as_str());
     while received < outside.bytes() {
         let mut piece = vec![0; PIECE_BYTES];
@@ -138,7 +139,7 @@ async fn send(
         // The node can discard what it received.
         let _: Result<Uploaded, Failure> = client.delete(&upload).await;
         let why = format!(
-            "{} was written while it was read; stop who writes it, or import a copy: \
+            "{} was written while it was read; stop the program that writes it, or import a copy: \
              sqlite3 FILE '.backup COPY'",
             path.display()
         );
@@ -160,7 +161,7 @@ async fn finish(client: &Client, upload: &str) -> Result<Imported, Failure> {
 
 fn broke(failure: &Failure, received: u64) -> Failure {
     let message = format!(
-        "{} ({} of it are there: the same command goes on from there)",
+        "{} ({} have been uploaded; run the same command again to resume)",
         failure.message,
         size(received)
     );
@@ -183,14 +184,14 @@ const OTHERS: [(&[u8], &str); 7] = [
     (b"\xfd7zXZ", "it is compressed by xz; unpack it first: unxz -k FILE"),
     (b"BZh", "it is compressed by bzip2; unpack it first: bunzip2 -k FILE"),
     (b"PK\x03\x04", "it is a ZIP archive; unpack it first: unzip FILE"),
-    (b"\x37\x7f\x06", "it is the WAL of a database; give the database that it lies beside"),
-    (b"LTX1", "it is a transaction of LiteFS; give the data folder that it is from"),
+    (b"\x37\x7f\x06", "it is the WAL of a database; give the database file instead"),
+    (b"LTX1", "it is a transaction of LiteFS; give the data directory that it is from"),
 ];
 
 /// How many bytes are searched for the signs of a dump.
 const DUMP_LEN: u64 = 16 << 10;
 
-/// What kind of file it is, if it is a known one that is no database.
+/// Describes the file if it has a known format that is not a database.
 fn other_kind(path: &Path) -> Option<&'static str> {
     let mut first = Vec::new();
     std::fs::File::open(path).ok()?.take(DUMP_LEN).read_to_end(&mut first).ok()?;
@@ -237,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_taken_for_a_database_is_named() {
+    fn the_error_names_the_format_of_a_file_that_is_not_a_database() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("app.db");
         let dump =

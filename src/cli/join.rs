@@ -19,7 +19,7 @@ use crate::mesh::{
 };
 use crate::node::{DataFolder, DataFolderError, founding_file};
 
-/// At most this many bytes of a file are read for a token, which has some 150.
+/// The size limit of a file with a token. A token has about 150 bytes.
 const TOKEN_FILE_BYTES_MAX: u64 = 64 * 1024;
 
 #[derive(Debug, clap::Args)]
@@ -27,21 +27,20 @@ pub struct Place {
     /// This node's name: lower-case letters, digits and hyphens.
     #[arg(long)]
     name: String,
-    /// Where the other nodes reach this one's mesh: `host:port`.
+    /// The address at which the other nodes reach this node's mesh port.
     #[arg(long, value_name = "HOST:PORT")]
     address: String,
-    /// The configuration to write.
+    /// The configuration file to write.
     #[arg(long, value_name = "FILE", default_value = CONFIG_PATH, env = "LITEFS_PY_CONFIG")]
     config: PathBuf,
-    /// Where the node keeps everything.
+    /// The directory in which the node stores its data.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Where applications find the databases.
+    /// The mount point, where applications find the databases.
     #[arg(long, value_name = "DIR")]
     mount: Option<PathBuf>,
-    /// Make this machine a new node, although it is set up already: it leaves its present cluster, and other
-    /// settings of its configuration stay. The old file is kept as FILE.old, old certificates and keys in a folder
-    /// beside the new ones.
+    /// Set up a machine again that already has a node. It leaves its present cluster, but keeps its other settings. The
+    /// old configuration is saved as FILE.old, and the old certificates and keys in a directory beside the new ones.
     #[arg(long)]
     replace: bool,
 }
@@ -51,7 +50,7 @@ pub struct InitArgs {
     /// The cluster's name: lower-case letters, digits and hyphens.
     #[arg(long)]
     cluster: String,
-    /// Let the mount take databases only, in one folder.
+    /// Use a flat mount, which holds only databases in one directory.
     #[arg(long)]
     flat: bool,
     #[command(flatten)]
@@ -62,9 +61,9 @@ pub struct InitArgs {
 
 #[derive(Debug, clap::Args)]
 pub struct JoinArgs {
-    /// The token, as `litefs-py token create` showed it; `-` reads it from standard input.
+    /// The token that `litefs-py token create` printed. `-` reads it from standard input.
     token: String,
-    /// Nodes of the cluster to ask, one after the other: `host:port` of the mesh.
+    /// The mesh addresses of nodes in the cluster. They are tried in order.
     #[arg(long = "server", value_name = "HOST:PORT", required = true, value_delimiter = ',')]
     servers: Vec<String>,
     #[command(flatten)]
@@ -87,7 +86,7 @@ pub fn init(args: &InitArgs) -> Result<(), Failure> {
         && !place.replace
     {
         let why = format!(
-            "{} holds the data of node {node} of the cluster {cluster:?}; nothing was changed. To go on with \
+            "{} holds the data of node {node} of the cluster {cluster:?}; nothing was changed. To continue with \
              it, put back the configuration and the certificates of that node; --replace sets the data aside",
             data_dir.display()
         );
@@ -98,7 +97,7 @@ pub fn init(args: &InitArgs) -> Result<(), Failure> {
     let ca = Ca::create(&args.cluster).map_err(|error| certificate(&error))?;
     let identity = ca.issue(&place.name).map_err(|error| certificate(&error))?;
     let restored = args.backup.download(&config)?;
-    // Last: from here on, only the disk can fail.
+    // This comes last, because from here on only the disk can fail.
     let kept = DataFolder::vacate(data_dir).map_err(failed)?;
     if let Some(kept) = kept {
         tell(&format!("the old data is kept in {}", kept.display()));
@@ -126,7 +125,7 @@ pub fn init(args: &InitArgs) -> Result<(), Failure> {
     print(&format!(
         "{} is written. Start the node (systemctl start litefs-py, or litefs-py node), then let others \
          in with litefs-py token create.\nThe CA's key is in {}: once the node has run, move it to a \
-         safe place and take mesh.tls.ca_key away.\n",
+         safe place and remove the setting mesh.tls.ca_key.\n",
         place.config.display(),
         ca_key.display(),
     ))

@@ -11,10 +11,10 @@ pub struct Args {
     /// How long the daemon may be silent, in milliseconds.
     #[arg(long)]
     silence_ms: u64,
-    /// The file that the process's number is written to.
+    /// The file to which the process id is written.
     #[arg(long)]
     pid_file: PathBuf,
-    /// What to run.
+    /// The command to run.
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
     command: Vec<OsString>,
 }
@@ -26,7 +26,8 @@ pub struct Args {
 pub fn run(args: &Args) -> Result<(), Failure> {
     let silence = Duration::from_millis(args.silence_ms);
     let code = crate::node::run_litefs_guard(&args.command, &args.pid_file, silence);
-    let code =
-        code.map_err(|error| Failure::new(Exit::OsError, format!("cannot guard: {error}")))?;
+    let code = code.map_err(|error| {
+        Failure::new(Exit::OsError, format!("cannot run LiteFS under its guard: {error}"))
+    })?;
     std::process::exit(code)
 }

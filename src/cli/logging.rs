@@ -20,7 +20,7 @@ pub fn init(settings: &LogSettings) -> Result<(), Failure> {
     let (filter, handle) = reload::Layer::new(targets(settings.level));
     let registry = tracing_subscriber::registry().with(filter);
     let _ = FILTER.set(handle);
-    // Errors of writing are not reported: to a closed terminal, that would panic.
+    // Write errors are not reported, because reporting them to a closed terminal would panic.
     let text = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
         .with_ansi(false)

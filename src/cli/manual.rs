@@ -11,13 +11,13 @@ use super::{Exit, Failure};
 
 #[derive(Debug, clap::Args)]
 pub struct CompletionsArgs {
-    /// For which shell.
+    /// The shell to generate completions for.
     shell: Shell,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct ManArgs {
-    /// The folder that the pages are written into; it is made if it is missing.
+    /// The directory to write the pages into. It is created if it is missing.
     #[arg(value_name = "DIR")]
     folder: PathBuf,
 }

@@ -17,32 +17,32 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// List the members, as the node that is asked sees them.
-    List(Shown),
-    /// Add a node that has a certificate of this cluster already (others use `join`).
+    /// List the members of the cluster.
+    List(CommonArgs),
+    /// Add a node that already has a certificate of this cluster. Other nodes use `join`.
     Add {
-        /// The name in its certificate.
+        /// The name in the node's certificate.
         name: String,
-        /// Where the others reach its mesh: `host:port`.
+        /// The address at which the other nodes reach its mesh port, as `host:port`.
         address: String,
-        /// It replicates only: it does not vote, and its mount is read-only.
+        /// Add the node as a learner, which replicates but does not vote and has a read-only mount.
         #[arg(long)]
         learner: bool,
         #[command(flatten)]
-        shown: Shown,
+        common: CommonArgs,
     },
-    /// Change a node's address. A node announces it by itself once its own configuration has a new one.
+    /// Change a node's address. A node also announces a new address by itself when its own configuration has one.
     Address {
-        /// The member.
+        /// The name of the member.
         name: String,
-        /// Where the others reach its mesh from now on: `host:port`.
+        /// The new address of its mesh port, as `host:port`.
         address: String,
         #[command(flatten)]
-        shown: Shown,
+        common: CommonArgs,
     },
-    /// Remove a node, dead or alive. It is refused from then on; its data is set aside.
+    /// Remove a node, whether it is running or not. The cluster refuses it from then on, and its data is set aside.
     Remove(Named),
-    /// Let a learner vote.
+    /// Make a learner a voter.
     Promote(Named),
     /// Make a voter a learner.
     Demote(Named),
@@ -50,41 +50,41 @@ enum Command {
 
 #[derive(Debug, clap::Args)]
 struct Named {
-    /// The member.
+    /// The name of the member.
     name: String,
     #[command(flatten)]
-    shown: Shown,
+    common: CommonArgs,
 }
 
 #[derive(Debug, clap::Args)]
-pub struct Shown {
+pub struct CommonArgs {
     #[command(flatten)]
     pub target: Target,
-    /// Answer in JSON.
+    /// Print JSON.
     #[arg(long)]
     pub json: bool,
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
     let text = match &args.command {
-        Command::List(shown) => list(shown)?,
-        Command::Add { name, address, learner, shown } => {
+        Command::List(common) => list(common)?,
+        Command::Add { name, address, learner, common } => {
             let body = serde_json::json!({"name": name, "address": address, "learner": learner});
-            change(shown, Method::POST, "/members", Some(&body), "was added")?
+            change(common, Method::POST, "/members", Some(&body), "was added")?
         }
-        Command::Address { name, address, shown } => {
+        Command::Address { name, address, common } => {
             let body = serde_json::json!({"address": address});
             let path = format!("/members/{name}/address");
-            change(shown, Method::POST, &path, Some(&body), &format!("is reached at {address}"))?
+            change(common, Method::POST, &path, Some(&body), &format!("is reached at {address}"))?
         }
-        Command::Remove(Named { name, shown }) => {
-            change(shown, Method::DELETE, &format!("/members/{name}"), None, "was removed")?
+        Command::Remove(Named { name, common }) => {
+            change(common, Method::DELETE, &format!("/members/{name}"), None, "was removed")?
         }
-        Command::Promote(Named { name, shown }) => {
-            change(shown, Method::POST, &format!("/members/{name}/promote"), None, "votes now")?
+        Command::Promote(Named { name, common }) => {
+            change(common, Method::POST, &format!("/members/{name}/promote"), None, "votes now")?
         }
-        Command::Demote(Named { name, shown }) => change(
-            shown,
+        Command::Demote(Named { name, common }) => change(
+            common,
             Method::POST,
             &format!("/members/{name}/demote"),
             None,
@@ -94,10 +94,10 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     print(&text)
 }
 
-fn list(shown: &Shown) -> Result<String, Failure> {
+fn list(common: &CommonArgs) -> Result<String, Failure> {
     let members: Vec<MemberStatus> =
-        block_on(async { shown.target.client().await?.get("/members").await })?;
-    if shown.json {
+        block_on(async { common.target.client().await?.get("/members").await })?;
+    if common.json {
         return json(&members);
     }
     let rows: Vec<[String; 6]> = members
@@ -117,14 +117,14 @@ fn list(shown: &Shown) -> Result<String, Failure> {
 }
 
 fn change(
-    shown: &Shown,
+    common: &CommonArgs,
     method: Method,
     path: &str,
     body: Option<&serde_json::Value>,
     done: &str,
 ) -> Result<String, Failure> {
-    let told = ask(shown, method, path, body)?;
-    if shown.json {
+    let told = ask(common, method, path, body)?;
+    if common.json {
         return json(&told);
     }
     Ok(match told {
@@ -135,13 +135,13 @@ fn change(
 }
 
 pub fn ask(
-    shown: &Shown,
+    common: &CommonArgs,
     method: Method,
     path: &str,
     body: Option<&serde_json::Value>,
 ) -> Result<Told, Failure> {
     block_on(async {
-        let client: Client = shown.target.client().await?;
+        let client: Client = common.target.client().await?;
         client.change(method, path, body).await
     })
 }

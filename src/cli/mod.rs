@@ -70,17 +70,17 @@ pub struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a node, until it is told to stop (SIGTERM, Ctrl-C, or its terminal is closed).
+    /// Run a node until it gets SIGTERM or Ctrl-C, or its terminal is closed.
     Node(node::Args),
     /// Set up the first node of a new cluster.
     Init(join::InitArgs),
-    /// Set up another node of a cluster, with a token.
+    /// Set up a node that joins an existing cluster with a token.
     Join(join::JoinArgs),
-    /// Make, list and revoke the tokens that let nodes join.
+    /// Create, list and revoke the tokens that let nodes join.
     Token(token::Args),
-    /// List, add, move, remove, promote and demote the members.
+    /// List, add, remove, promote and demote members, or change their addresses.
     Member(member::Args),
-    /// Let the cluster continue from one node, when the majority is lost for good.
+    /// Recover the cluster from one node after the quorum is permanently lost.
     Recover(recover::Args),
     /// Replace the cluster's certificate authority, and show the progress.
     Ca(token::CaArgs),
@@ -90,51 +90,51 @@ enum Command {
     Run(Box<run::Args>),
     /// List, move, stop and start the applications, or drain a machine.
     App(app::Args),
-    /// Show this node, and the cluster as it sees it.
+    /// Show the status of this node and of the cluster.
     Status(status::Args),
-    /// Follow the cluster on the whole terminal, with the busy databases first; q ends it.
+    /// Watch the cluster in a full-screen view, with the busiest databases first. Press q to quit.
     Top(top::Args),
-    /// Print a link to the page of the cluster, with which its buttons work.
+    /// Print a link to the cluster's web page that allows you to make changes.
     Login(login::Args),
     /// List the databases with their positions.
     Databases(databases::Args),
-    /// Show who led when, and why that changed.
+    /// Show the history of leaders, with the reason for each change.
     History(history::Args),
-    /// Hand the leadership over to another node; nothing fails.
+    /// Hand the leadership over to another node without failing any transaction.
     Switchover(switchover::Args),
     /// Wait until this node shows everything that was committed so far.
     Barrier(barrier::Args),
-    /// Compare a database on all nodes, byte by byte, while it is used.
+    /// Compare the copies of a database on all nodes, byte by byte, while it is in use.
     Check(check::Args),
     /// Import an SQLite file as a database, on all nodes.
     Import(import::Args),
-    /// Write a database to an SQLite file, while it is used.
+    /// Export a database to an SQLite file while it is in use.
     Export(export::Args),
-    /// Show the backup, bring it up to date, or prove that it can be restored.
+    /// Show the state of the backup, bring it up to date, list it or test it.
     Backup(backup::commands::Args),
-    /// Restore a database, a file or a folder from the backup, to a new place or into the cluster.
+    /// Restore a database, a file or a directory from the backup, to a new place or into the cluster.
     Restore(backup::restore::Args),
-    /// Write the folders and ordinary files of an export or a restore to a plain folder.
+    /// Extract the directories and ordinary files from an exported or restored tree.
     Unpack(unpack::Args),
-    /// Upgrade the format of the folders and ordinary files.
+    /// Upgrade the storage format of directories and ordinary files.
     Files(files::Args),
-    /// Convert a stopped node's data from one engine to the other; the original is kept.
+    /// Convert a stopped node's data from one engine to the other. The original data stays unchanged.
     Convert(convert::Args),
     /// List, export and remove data that was set aside on a node because another history replaced it.
     Diverged(diverged::Args),
     /// Check this machine for problems that keep a node from running, or from running well.
     Doctor(doctor::Args),
-    /// End the mount of a daemon that was killed or hangs, by force.
+    /// Force the unmount after a daemon was killed or has hung.
     Unmount(unmount::Args),
     /// Print the path of the library with which programs read at native speed.
     Native(native::Args),
-    /// Check or show a configuration file.
+    /// Check and show configuration files, or change the settings of a running node.
     Config(config::Args),
     /// Print the description of the HTTP API, as `OpenAPI` 3.1.
     Openapi,
-    /// Print the completions of a shell.
+    /// Print the completion script for a shell.
     Completions(manual::CompletionsArgs),
-    /// Write the manual pages into a folder.
+    /// Write the manual pages into a directory.
     Man(manual::ManArgs),
     /// Runs a node, LiteFS or an application, so that it dies with its parent.
     #[command(name = "dev-child", hide = true)]

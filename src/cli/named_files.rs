@@ -1,10 +1,12 @@
 //! Opens the secrets that a configuration names, as the node will: for `config check` and `doctor`.
 
+use std::convert::Infallible;
+use std::fmt::Display;
 use std::fs::File;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use crate::api::read_token_now;
+use crate::api::{TokenFileError, read_token_now};
 use crate::backup::{BackupError, Target};
 use crate::core::config::{BackupTarget, Config};
 use crate::core::engine::{BackupStatus, ConfigDifference};
@@ -20,11 +22,11 @@ pub fn secrets(config: &Config) -> Vec<Check> {
         let open = |settings: BackupTarget| match Target::open(&settings) {
             // The node's environment may have them.
             Ok(_) | Err(BackupError::NoCredentials { .. }) => Ok(()),
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(error),
         };
         let plain = || BackupTarget::at(&target.url);
         if let Err(why) = open(plain()) {
-            checks.push(Check::wrong("backup.targets", why, "correct the URL"));
+            checks.push(Check::wrong("backup.targets", why.to_string(), "correct the URL"));
             continue;
         }
         checks.extend(target.credentials.iter().map(|path| {
@@ -39,13 +41,13 @@ pub fn secrets(config: &Config) -> Vec<Check> {
         }));
     }
     for path in config.webhooks.iter().filter_map(|webhook| webhook.secret_file.as_deref()) {
-        let read = || {
-            let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
-            text::token(&bytes).map(drop).map_err(|error| error.to_string())
+        let read = || -> Result<(), TokenFileError> {
+            text::token(&std::fs::read(path)?)?;
+            Ok(())
         };
         checks.push(file("webhooks: secret_file", path, read));
     }
-    checks.extend(config.litefs.binary.iter().map(|path| file("litefs.binary", path, || Ok(()))));
+    checks.extend(config.litefs.binary.iter().map(|path| readable("litefs.binary", path)));
     checks
 }
 
@@ -58,11 +60,15 @@ pub fn certificates(config: &Config) -> Vec<Check> {
         let found = format!("{} and the other certificates are not there yet", tls.cert.display());
         return vec![Check::warning("mesh.tls", found, "litefs-py init or join writes them")];
     }
-    files.map(|(key, path)| file(key, path, || Ok(()))).into()
+    files.map(|(key, path)| readable(key, path)).into()
 }
 
-/// `read` says what is wrong with the content.
-fn file(key: &'static str, path: &Path, read: impl FnOnce() -> Result<(), String>) -> Check {
+fn readable(key: &'static str, path: &Path) -> Check {
+    file(key, path, || Ok::<(), Infallible>(()))
+}
+
+/// Checks that a file can be opened, and that `read` accepts its content.
+fn file<E: Display>(key: &'static str, path: &Path, read: impl FnOnce() -> Result<(), E>) -> Check {
     let shown = path.display();
     match File::open(path) {
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {

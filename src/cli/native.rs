@@ -14,13 +14,13 @@ use crate::core::hex;
 
 const LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/native.so"));
 
-/// Where packages have it, from the folder above the program's.
+/// The library's path in packages, relative to the parent of the program's directory.
 const PACKAGED: &str = "lib/litefs-py/native.so";
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Write the library to this file; `-` is standard output. By default the package's own is used, or one in the user's
-    /// cache folder.
+    /// Write the library to this file, or to standard output with `-`. By default, the package's copy is used, or else
+    /// one in the user's cache directory.
     #[arg(long, value_name = "FILE")]
     to: Option<PathBuf>,
 }
@@ -37,7 +37,8 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     if let Some(folder) = whole.parent().and_then(open_to_others) {
         let why = format!("another user could replace the library through {}", folder.display());
         if args.to.is_none() {
-            let advice = "take that right away, or name a file in a folder of your own with --to";
+            let advice =
+                "remove that permission, or name a file in a directory of your own with --to";
             return Err(Failure::new(Exit::NoPermission, format!("{why}; {advice}")));
         }
         tell(&format!("warning: {why}"));
@@ -52,8 +53,8 @@ fn is_library(path: &Path) -> bool {
     fs::read(path).is_ok_and(|bytes| bytes == LIBRARY)
 }
 
-/// The first part of a path that somebody else could change. Programs run whatever lies there, with their own rights.
-/// Whoever could replace this program is trusted anyway.
+/// Returns the first component of a path that another user could change. Programs would run whatever is there with
+/// their own rights. A user who could replace this program is trusted anyway.
 fn open_to_others(path: &Path) -> Option<PathBuf> {
     let (user, group) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
     let program = env::current_exe().unwrap_or_default();
@@ -82,7 +83,7 @@ fn cached() -> Option<PathBuf> {
     Some(folder.join(format!("litefs-py/native-{}.so", hex(&Sha256::digest(LIBRARY)[..8]))))
 }
 
-/// By a rename, since programs may have the old file mapped.
+/// Writes by renaming, because programs may have the old file mapped.
 fn write(path: &Path) -> io::Result<()> {
     path.parent().map_or(Ok(()), |folder| {
         fs::DirBuilder::new().recursive(true).mode(0o755).create(folder)

@@ -15,11 +15,11 @@ use crate::node::{Blame, NodeError};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The node's configuration.
+    /// The node's configuration file.
     #[arg(long, value_name = "FILE", default_value = CONFIG_PATH, env = "LITEFS_PY_CONFIG")]
     pub config: PathBuf,
-    /// Stay as a small parent process that starts the node again when it ends, and keeps its mount until then, so that
-    /// applications go on. For containers; elsewhere systemd does that. SIGUSR2 restarts the node.
+    /// Run a small parent process that restarts the node when it exits, and holds the mount meanwhile, so that
+    /// applications keep running. Use it in containers, where systemd does not do that. SIGUSR2 restarts the node.
     #[arg(long)]
     pub restart: bool,
 }

@@ -50,12 +50,12 @@ pub struct Size {
     pub lines: usize,
 }
 
-/// The size of the terminal that `out` is. `None`: it is a file or a pipe.
+/// Returns the size of the terminal, or `None` if `out` is a file or a pipe.
 pub fn terminal(out: &(impl IsTerminal + AsFd)) -> Option<Size> {
     if !out.is_terminal() {
         return None;
     }
-    // A terminal that does not know its size says 0 (TIOCGWINSZ(2const)). Then it gets the traditional one.
+    // A terminal that does not know its size reports 0 (TIOCGWINSZ(2const)). It is then taken as 80 by 24.
     let size = rustix::termios::tcgetwinsize(out).ok();
     let known = |number: u16| (number > 0).then_some(usize::from(number));
     Some(Size {

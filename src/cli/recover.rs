@@ -1,4 +1,4 @@
-//! `litefs-py recover`: lets a cluster continue from one survivor, when its majority is lost for good.
+//! `litefs-py recover`: lets a cluster continue from one surviving node after its quorum is permanently lost.
 //!
 //! This breaks the rules of Raft, so an operator has to ask for it explicitly. Without that, the command only
 //! shows what the survivor holds. A record of the recovery stays in the data folder.
@@ -14,10 +14,10 @@ use crate::node::{DataFolder, Recovered, recover, who_answers};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The configuration of the node that goes on. It must be stopped.
+    /// The configuration file of the surviving node. The node must be stopped.
     #[arg(long, value_name = "FILE", default_value = CONFIG_PATH, env = "LITEFS_PY_CONFIG")]
     config: PathBuf,
-    /// Do it: what only the lost nodes held is lost, and they can never come back as they are.
+    /// Perform the recovery. Data that only the lost nodes had is lost, and those nodes can only return as new members.
     #[arg(long)]
     i_accept_data_loss: bool,
     /// Print JSON.
@@ -53,7 +53,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     }
     Err(Failure::new(
         Exit::Usage,
-        "nothing was changed; with --i-accept-data-loss this node goes on alone from what it holds",
+        "nothing was changed; with --i-accept-data-loss this node continues alone with the data that it has",
     ))
 }
 

@@ -27,7 +27,7 @@ use crate::guard::{
 pub struct Args {
     /// The name of the application.
     name: String,
-    /// Its directory on the mount. Only the machine that runs the application can write there.
+    /// The application's directory on the mount. Only the machine that runs the application can write there.
     #[arg(long, value_name = "DIRECTORY")]
     data: PathBuf,
     /// Accept clients here, such as :3000, and forward them to wherever the application runs.
@@ -212,11 +212,11 @@ impl ApiNode {
     ) -> Result<T, ApplicationError> {
         let answer = answer.map_err(|failure| ApplicationError::Unavailable(failure.message))?;
         answer.read(&self.client.address).map_err(|failure| match failure.exit {
-            Exit::TryAgain | Exit::Software => ApplicationError::Unavailable(answer.words()),
+            Exit::TryAgain | Exit::Software => ApplicationError::Unavailable(answer.message()),
             Exit::NoInput => ApplicationError::Refused(
                 "this node runs a version of litefs-py that has no applications; upgrade all members first".into(),
             ),
-            _ => ApplicationError::Refused(answer.words()),
+            _ => ApplicationError::Refused(answer.message()),
         })
     }
 }

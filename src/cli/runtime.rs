@@ -1,4 +1,4 @@
-//! Runs what a subcommand asks of a node, which is asynchronous.
+//! Runs the asynchronous part of a subcommand.
 
 use super::{Exit, Failure};
 

@@ -9,20 +9,20 @@ use super::views::{applications, members, progress, summary};
 use crate::core::engine::{DatabaseStatus, Status};
 use crate::core::history::LeaderChange;
 
-/// ECMA-48: to the top left (CUP); from here to the end of the line (EL); from here to the end of the
-/// page (ED). What does not change is written over by itself, so that nothing flickers.
+/// ECMA-48 sequences: move to the top left (CUP), erase the rest of the line (EL), and erase the rest of the page (ED).
+/// The screen is overwritten instead of cleared, so that it does not flicker.
 const HOME: &str = "\x1b[H";
 const END_OF_LINE: &str = "\x1b[K";
 const REST: &str = "\x1b[J";
 
-/// What is shown.
-pub struct Look {
+/// The state of the cluster that is shown.
+pub struct ClusterView {
     pub status: Status,
     pub databases: Vec<DatabaseStatus>,
     pub history: Vec<LeaderChange>,
 }
 
-impl Look {
+impl ClusterView {
     pub async fn of(target: &Target) -> Result<Self, Failure> {
         let client = target.client().await?;
         Ok(Self {
@@ -33,37 +33,36 @@ impl Look {
     }
 }
 
-/// The cursor stays on the last line: one more would push the first out of sight.
+/// The cursor stays on the last line, because another line would scroll the first one away.
 pub fn drawing(lines: &[String]) -> String {
     let lines: Vec<String> = lines.iter().map(|line| format!("{line}{END_OF_LINE}")).collect();
     HOME.to_owned() + &lines.join("\n") + REST
 }
 
-/// What there is, as much as the terminal has room for: no more lines, and none longer. `databases`: their table.
-pub fn page(look: &Look, databases: &str, size: Size) -> Vec<String> {
+/// Lays out as much as fits into the terminal's width and height. `databases` is the table of the databases.
+pub fn page(view: &ClusterView, databases: &str, size: Size) -> Vec<String> {
     let Size { columns, lines } = size;
-    let change = look.history.last().map(change).unwrap_or_default();
+    let change = view.history.last().map(change).unwrap_or_default();
     let moving: Vec<String> =
-        look.status.snapshots.iter().map(|snapshot| cut(&progress(snapshot), columns)).collect();
-    let mut page = wrapped(&summary(&look.status), columns, lines);
+        view.status.snapshots.iter().map(|snapshot| cut(&progress(snapshot), columns)).collect();
+    let mut page = wrapped(&summary(&view.status), columns, lines);
     let below = |lines: &[String]| if lines.is_empty() { 0 } else { lines.len() + 1 };
-    // Of many databases at least one has a place beside the members: with an empty line, a title, and one
-    // that says how many more there are.
-    let one_database = if look.databases.is_empty() { 0 } else { 4 };
+    // Reserves room for at least one database: an empty line, the title, one row, and the count of further rows.
+    let one_database = if view.databases.is_empty() { 0 } else { 4 };
     // The members matter more than the last change of the leader, which gets the lines that they leave.
-    let needed = page.len() + 2 + look.status.members.len() + one_database + below(&moving);
+    let needed = page.len() + 2 + view.status.members.len() + one_database + below(&moving);
     let change = wrapped(&change, columns, lines.saturating_sub(needed + 1));
     let room = |page: &[String]| lines.saturating_sub(page.len() + below(&change) + 1);
     let for_members = room(&page).saturating_sub(one_database + below(&moving));
-    page.extend(spaced(fitting(&members(&look.status), columns, for_members, "members")));
+    page.extend(spaced(fitting(&members(&view.status), columns, for_members, "members")));
     let (applications, for_applications) =
-        (applications(&look.status), room(&page).saturating_sub(one_database));
+        (applications(&view.status), room(&page).saturating_sub(one_database));
     if for_applications > 1 {
         page.extend(spaced(fitting(&applications, columns, for_applications, "lines")));
     }
     let for_moving = room(&page).saturating_sub(one_database);
     page.extend(spaced(moving.into_iter().take(for_moving).collect()));
-    if !look.databases.is_empty() {
+    if !view.databases.is_empty() {
         let for_databases = room(&page);
         page.extend(spaced(fitting(databases, columns, for_databases, "databases")));
     }
@@ -72,13 +71,13 @@ pub fn page(look: &Look, databases: &str, size: Size) -> Vec<String> {
     page
 }
 
-/// With an empty line before it.
+/// Puts an empty line before the lines, if there are any.
 fn spaced(lines: Vec<String>) -> impl Iterator<Item = String> {
     let before = (!lines.is_empty()).then(String::new);
     before.into_iter().chain(lines)
 }
 
-/// A table with as many of its rows as there is room for; the last line says how many there are besides.
+/// Cuts a table to the available lines. The last line says how many rows were left out.
 fn fitting(table: &str, columns: usize, room: usize, what: &str) -> Vec<String> {
     let mut lines: Vec<String> = table.lines().map(|line| cut(line, columns)).collect();
     if lines.len() > room {
@@ -90,7 +89,7 @@ fn fitting(table: &str, columns: usize, room: usize, what: &str) -> Vec<String> 
     lines
 }
 
-/// Broken between words; no more than so many lines.
+/// Wraps a text between words, into at most `most` lines.
 pub fn wrapped(text: &str, columns: usize, most: usize) -> Vec<String> {
     let mut lines = Vec::new();
     for long in text.lines() {

@@ -9,11 +9,11 @@ use crate::core::engine::{DatabaseStatus, Status};
 pub struct Args {
     #[command(flatten)]
     pub target: Target,
-    /// Print JSON; with --watch, one line each second.
+    /// Print JSON. With --watch, print one line each second.
     #[arg(long)]
     pub json: bool,
-    /// Look again every second, with databases and the last change of the leader, until interrupted;
-    /// one line a second, unless the output is a terminal.
+    /// Refresh every second until interrupted, and also show the databases and the last change of leader. If the output
+    /// is not a terminal, print one line each second.
     #[arg(long)]
     watch: bool,
 }
@@ -22,10 +22,10 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     if args.watch {
         return block_on(watch::watch(&args.target, args.json));
     }
-    print(&block_on(look(args))?)
+    print(&block_on(report(args))?)
 }
 
-pub async fn look(args: &Args) -> Result<String, Failure> {
+pub async fn report(args: &Args) -> Result<String, Failure> {
     let client = args.target.client().await?;
     let status: Status = client.get("/cluster").await?;
     if args.json {

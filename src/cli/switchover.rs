@@ -9,7 +9,7 @@ use crate::core::engine::Switchover;
 pub struct Args {
     #[command(flatten)]
     target: Target,
-    /// The node that shall lead; without it, the one that is furthest.
+    /// The node that should become the leader. By default, it is the one that is most up to date.
     #[arg(long, value_name = "NAME")]
     to: Option<String>,
     /// Print JSON.
@@ -22,8 +22,8 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 }
 
 pub async fn ask(args: &Args) -> Result<String, Failure> {
-    let wish = serde_json::json!({ "to": args.to });
-    let done: Switchover = args.target.client().await?.post("/switchover", Some(&wish)).await?;
+    let body = serde_json::json!({ "to": args.to });
+    let done: Switchover = args.target.client().await?.post("/switchover", Some(&body)).await?;
     if args.json {
         return json(&done);
     }

@@ -12,19 +12,19 @@ use crate::core::text;
 /// Which node to ask.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Target {
-    /// The node's configuration, which names its Unix socket.
+    /// The node's configuration file, which names its Unix socket.
     #[arg(long, value_name = "FILE", default_value = CONFIG_PATH, env = "LITEFS_PY_CONFIG")]
     pub config: PathBuf,
-    /// Ask at this URL instead, such as `http://10.0.0.1:8008` or `unix:/run/litefs-py/api.sock`.
+    /// Connect to this URL instead, such as `http://10.0.0.1:8008` or `unix:/run/litefs-py/api.sock`.
     #[arg(long, value_name = "URL", conflicts_with = "dir")]
     pub api: Option<String>,
-    /// File of the bearer token, for --api.
+    /// The file with the bearer token for --api.
     #[arg(long, value_name = "FILE", env = "LITEFS_PY_TOKEN_FILE")]
     pub token_file: Option<PathBuf>,
-    /// Ask a node of the `dev` cluster in this folder: the first that runs.
+    /// Connect to the first running node of the `dev` cluster in this directory.
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// Which node of the `dev` cluster.
+    /// Connect to this node of the `dev` cluster.
     #[arg(long, value_name = "NAME", requires = "dir")]
     pub node: Option<String>,
 }

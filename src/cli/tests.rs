@@ -1,4 +1,4 @@
-//! The client subcommands, against the API with a pretended engine behind it.
+//! Tests the client subcommands against the API with a fake engine.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -56,9 +56,9 @@ fn write_private(path: &Path, text: &str) -> PathBuf {
 async fn says(line: &[&str]) -> Result<String, Failure> {
     let cli = Cli::try_parse_from([&["litefs-py"], line].concat()).expect("command line");
     match &cli.command {
-        Command::Status(args) => status::look(args).await,
-        Command::Databases(args) => databases::look(args).await,
-        Command::History(args) => history::look(args).await,
+        Command::Status(args) => status::report(args).await,
+        Command::Databases(args) => databases::report(args).await,
+        Command::History(args) => history::report(args).await,
         Command::Switchover(args) => switchover::ask(args).await,
         Command::Barrier(args) => barrier::ask(args).await,
         _ => unreachable!("not a client"),
@@ -138,7 +138,7 @@ async fn settings_of_a_running_node() {
         config::ask(&target(&[&["set", key, value], &by[..]].concat())).await
     };
     let diff = async || config::ask(&target(&[&["diff"], &by[..]].concat())).await.unwrap();
-    assert_eq!(diff().await, "the node runs by its file\n");
+    assert_eq!(diff().await, "the running settings match the file\n");
     let text = set("write.lock_wait", "20ms").await.unwrap();
     assert_eq!(
         text,
@@ -158,7 +158,7 @@ async fn settings_of_a_running_node() {
     assert_eq!(failure.exit, Exit::Unavailable);
     assert!(failure.message.contains("restart the node"), "{failure}");
     set("api.expose_metrics", "null").await.unwrap();
-    assert_eq!(set("write", "null").await.unwrap(), "the node runs by its file\n");
+    assert_eq!(set("write", "null").await.unwrap(), "the running settings match the file\n");
 }
 
 #[tokio::test]
@@ -187,7 +187,7 @@ async fn switchover_and_barrier() {
 }
 
 #[tokio::test]
-async fn the_token_opens_what_the_url_does_not() {
+async fn changes_over_a_url_need_the_token() {
     let node = Node::new().await;
     let token = node.folder.path().join("token").display().to_string();
     let failure = says(&["switchover", "--api", &node.url()]).await.unwrap_err();
@@ -200,7 +200,7 @@ async fn the_token_opens_what_the_url_does_not() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_reached_is_told() {
+async fn an_unreachable_node_is_reported() {
     let node = Node::new().await;
     let (config, url) = (node.config(), node.url());
     node.serving.stop(Duration::from_secs(5)).await;
@@ -223,7 +223,7 @@ async fn what_cannot_be_reached_is_told() {
 }
 
 #[tokio::test]
-async fn another_server_is_not_believed() {
+async fn the_answer_of_another_server_is_rejected() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     for answer in ["HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{}", "nonsense\r\n\r\n", ""] {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -256,13 +256,7 @@ fn urls() {
 }
 
 #[test]
-fn names_in_paths() {
-    assert_eq!(super::client::in_path("app-1_b~.db"), "app-1_b~.db");
-    assert_eq!(super::client::in_path("a b/ü%?#.db"), "a%20b%2F%C3%BC%25%3F%23.db");
-}
-
-#[test]
-fn units_that_people_read() {
+fn sizes_and_times_are_formatted() {
     let sizes = [0, 1023, 1024, 1536, 1 << 20, u64::MAX].map(size);
     assert_eq!(sizes[..5], ["0 B", "1023 B", "1.0 KiB", "1.5 KiB", "1.0 MiB"]);
     let times = [59, 60, 3600, 90_000].map(time);
@@ -294,7 +288,7 @@ fn a_node_gets_a_checked_configuration() {
     let failure = node::run(&args, |_| async { Ok::<(), String>(()) }).unwrap_err();
     assert_eq!(failure.exit, Exit::Config);
     fs::write(&path, show(&example()).unwrap()).unwrap();
-    // It does not wait for what blocks (Rule 7): the supervisor is to start it again.
+    // The exit does not wait for blocked threads (Rule 7), so that the supervisor can restart the node.
     let failure = node::run(&args, |config| async move {
         tokio::task::spawn_blocking(std::thread::park);
         tokio::task::yield_now().await;
@@ -303,7 +297,7 @@ fn a_node_gets_a_checked_configuration() {
     assert_eq!(failure.unwrap_err().to_string(), "litefs-py: the node ended: app");
 }
 
-/// Every command that people are shown has a page, and is completed.
+/// Every visible command has a manual page and completions.
 #[test]
 fn the_manual_and_the_completions_know_every_command() {
     use clap::CommandFactory;
@@ -325,16 +319,16 @@ fn the_manual_and_the_completions_know_every_command() {
 }
 
 #[test]
-fn a_check_fails_by_what_it_finds() {
+fn the_exit_code_of_check_follows_its_findings() {
     use crate::core::engine::{CheckedDatabase, Copy};
     let checked = |copy: Copy| {
         let copies = [("n1".to_owned(), Copy::Missing), ("n2".to_owned(), copy)].into();
         vec![CheckedDatabase { name: DatabaseName::new("app.db").unwrap(), copies }]
     };
     let damaged = checked(Copy::Damaged { why: "page 7".into() });
-    assert_eq!(check::told(&damaged).unwrap_err().exit, Exit::Software);
+    assert_eq!(check::outcome(&damaged).unwrap_err().exit, Exit::Software);
     assert!(check::shown(&damaged).contains("DAMAGED: page 7"));
     let unread = checked(Copy::Unread { why: "not there".into() });
-    assert_eq!(check::told(&unread).unwrap_err().exit, Exit::TryAgain);
-    assert!(check::told(&checked(Copy::Missing)).is_ok());
+    assert_eq!(check::outcome(&unread).unwrap_err().exit, Exit::TryAgain);
+    assert!(check::outcome(&checked(Copy::Missing)).is_ok());
 }

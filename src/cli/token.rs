@@ -2,7 +2,7 @@
 
 use hyper::Method;
 
-use super::member::{Shown, ask};
+use super::member::{CommonArgs, ask};
 use super::output::{json, or_dash, print, table, time};
 use super::{Exit, Failure};
 use crate::core::clock::unix_seconds;
@@ -16,25 +16,25 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Make a token that lets one node join. It is shown once: treat it as a password.
+    /// Create a token that lets one node join. It is shown only once. Treat it as a password.
     Create {
-        /// How long it may be used: a duration, at most 744h.
+        /// How long the token is valid. The maximum is 744h.
         #[arg(long, default_value = "24h", value_name = "DURATION")]
         ttl: String,
-        /// The node is to replicate only: it does not vote, and its mount is read-only.
+        /// Let the node join as a learner, which replicates but does not vote and has a read-only mount.
         #[arg(long)]
         learner: bool,
         #[command(flatten)]
-        shown: Shown,
+        common: CommonArgs,
     },
     /// List the tokens, without their secrets.
-    List(Shown),
+    List(CommonArgs),
     /// Revoke a token.
     Revoke {
         /// The token's id, as `list` shows it.
         id: String,
         #[command(flatten)]
-        shown: Shown,
+        common: CommonArgs,
     },
 }
 
@@ -47,57 +47,59 @@ pub struct CaArgs {
 #[derive(Debug, clap::Subcommand)]
 enum CaCommand {
     /// Replace the cluster's CA while the cluster runs. Older tokens cannot be used afterwards.
-    Rotate(Shown),
-    /// Show how far a rotation is, and which members it waits for.
-    Status(Shown),
+    Rotate(CommonArgs),
+    /// Show the progress of a rotation, and which members it waits for.
+    Status(CommonArgs),
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
     match &args.command {
-        Command::Create { ttl, learner, shown } => {
+        Command::Create { ttl, learner, common } => {
             let body = serde_json::json!({"ttl": ttl, "learner": learner});
-            let told = ask(shown, Method::POST, "/tokens", Some(&body))?;
-            if shown.json {
+            let told = ask(common, Method::POST, "/tokens", Some(&body))?;
+            if common.json {
                 return print(&json(&told)?);
             }
             let Told::Token { token, .. } = told else { return Err(unexpected()) };
             print(&format!("{token}\n"))
         }
-        Command::List(shown) => list(shown),
-        Command::Revoke { id, shown } => {
-            let told = ask(shown, Method::DELETE, &format!("/tokens/{id}"), None)?;
-            if shown.json {
+        Command::List(common) => list(common),
+        Command::Revoke { id, common } => {
+            let told = ask(common, Method::DELETE, &format!("/tokens/{id}"), None)?;
+            if common.json {
                 return print(&json(&told)?);
             }
-            print(&format!("token {id} is of no use any more\n"))
+            print(&format!("token {id} is revoked\n"))
         }
     }
 }
 
 pub fn run_ca(args: &CaArgs) -> Result<(), Failure> {
-    let shown = match &args.command {
-        CaCommand::Rotate(shown) => shown,
-        CaCommand::Status(shown) => return ca_status(shown),
+    let common = match &args.command {
+        CaCommand::Rotate(common) => common,
+        CaCommand::Status(common) => return ca_status(common),
     };
-    let told = ask(shown, Method::POST, "/ca/rotate", None)?;
-    if shown.json {
+    let told = ask(common, Method::POST, "/ca/rotate", None)?;
+    if common.json {
         return print(&json(&told)?);
     }
     let Told::Accepted { what } = told else { return Err(unexpected()) };
     print(&format!("{what}\n"))
 }
 
-fn ca_status(shown: &Shown) -> Result<(), Failure> {
-    let told = ask(shown, Method::GET, "/ca", None)?;
-    if shown.json {
+fn ca_status(common: &CommonArgs) -> Result<(), Failure> {
+    let told = ask(common, Method::GET, "/ca", None)?;
+    if common.json {
         return print(&json(&told)?);
     }
     let Told::Ca { sha256, step, waits_for } = told else { return Err(unexpected()) };
     let far = match step {
         CaStep::Done => "No rotation is under way: all members trust this CA alone.",
-        CaStep::Spreading => "A new CA is spread: it signs once every member trusts it.",
+        CaStep::Spreading => {
+            "A new CA is being distributed. It starts to sign when every member trusts it."
+        }
         CaStep::Renewing => {
-            "The new CA signs: the old one goes once every member shows a certificate of the new one."
+            "The new CA signs. The old one is removed when every member has a certificate from the new one."
         }
     };
     let mut text = format!("The CA's certificate has the SHA-256 {sha256}.\n{far}\n");
@@ -110,12 +112,15 @@ fn ca_status(shown: &Shown) -> Result<(), Failure> {
 }
 
 fn unexpected() -> Failure {
-    Failure::new(Exit::Software, "the node answered something else; is it of another version?")
+    Failure::new(
+        Exit::Software,
+        "the node gave an unexpected answer; check that it runs the same version",
+    )
 }
 
-fn list(shown: &Shown) -> Result<(), Failure> {
-    let told = ask(shown, Method::GET, "/tokens", None)?;
-    if shown.json {
+fn list(common: &CommonArgs) -> Result<(), Failure> {
+    let told = ask(common, Method::GET, "/tokens", None)?;
+    if common.json {
         return print(&json(&told)?);
     }
     let Told::Tokens { tokens } = told else { return Err(unexpected()) };

@@ -10,7 +10,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::full_screen::FullScreen;
 use super::output::{Size, cut, or_dash, print, size, table, terminal};
-use super::screen::{Look, drawing, page, wrapped};
+use super::screen::{ClusterView, drawing, page, wrapped};
 use super::target::Target;
 use super::views::{fits, long_holder};
 use super::{Exit, Failure, block_on};
@@ -28,11 +28,11 @@ pub struct Args {
     target: Target,
 }
 
-/// The cluster at one moment, and what its databases did since the one before.
+/// The cluster at one moment, and the activity of its databases since the previous sample.
 struct Sample {
-    look: Look,
+    view: ClusterView,
     at: Instant,
-    /// The busy ones first.
+    /// The busiest databases come first.
     activity: Vec<Activity>,
 }
 
@@ -91,20 +91,20 @@ fn listen(kind: SignalKind) -> Result<Signal, Failure> {
         .map_err(|error| Failure::new(Exit::OsError, format!("cannot handle signals: {error}")))
 }
 
-/// Waits for a second after the sample before, if there is one.
+/// Takes a sample. If there is a previous one, it waits for a second first.
 async fn sample(target: &Target, before: Option<&Sample>) -> Result<Sample, Failure> {
     if before.is_some() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let (mut look, at) = (Look::of(target).await?, Instant::now());
+    let (mut view, at) = (ClusterView::of(target).await?, Instant::now());
     // Earlier versions have no such route.
     let nodes: Vec<ReportedNode> = target.client().await?.get("/nodes").await.unwrap_or_default();
-    add_locks(&mut look.databases, &nodes);
+    add_locks(&mut view.databases, &nodes);
     let activity = match before {
-        Some(before) => activity(&look.databases, &before.look.databases, at - before.at),
-        None => activity(&look.databases, &[], POLL_INTERVAL),
+        Some(before) => activity(&view.databases, &before.view.databases, at - before.at),
+        None => activity(&view.databases, &[], POLL_INTERVAL),
     };
-    Ok(Sample { look, at, activity })
+    Ok(Sample { view, at, activity })
 }
 
 /// Only the leader knows who waits, and only a writer's node knows the program.
@@ -137,7 +137,7 @@ fn activity(now: &[DatabaseStatus], before: &[DatabaseStatus], elapsed: Duration
 
 impl Sample {
     fn page(&self, size: Size) -> Vec<String> {
-        page(&self.look, &activity_table(&self.activity, size.columns), size)
+        page(&self.view, &activity_table(&self.activity, size.columns), size)
     }
 }
 
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_waited_for_comes_first_and_then_what_commits_most() {
+    fn databases_are_sorted_by_waiting_nodes_and_then_by_commits() {
         let before = ["a", "b", "c", "d"].map(|name| database(name, 10, 0));
         let now = [("a", 10, 0), ("b", 11, 0), ("c", 410, 0), ("d", 10, 2), ("new", 900, 0)];
         let now = now.map(|(name, txid, waiting)| database(name, txid, waiting));
@@ -209,8 +209,8 @@ mod tests {
         let names = ["顧客".repeat(30), "🙂.db".into(), "عميل.db".into(), "e\u{301}.db".into()];
         let databases = names.map(|name| database(&name, 1, 0)).to_vec();
         let activity = activity(&databases, &[], POLL_INTERVAL);
-        let look = Look { status: engine.status(), databases, history: engine.history() };
-        let sample = Sample { look, at: Instant::now(), activity };
+        let view = ClusterView { status: engine.status(), databases, history: engine.history() };
+        let sample = Sample { view, at: Instant::now(), activity };
         for columns in [1, 2, 7, 40, 80, 132, 300] {
             for lines in [1, 5, 12, 24, 200] {
                 let page = sample.page(Size { columns, lines });

@@ -11,7 +11,7 @@ use crate::node::{clear_litefs, clear_mount, is_followed};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The node's configuration, which names the mount point.
+    /// The node's configuration file, which names the mount point.
     #[arg(long, value_name = "FILE", default_value = CONFIG_PATH, env = "LITEFS_PY_CONFIG")]
     config: PathBuf,
     /// Leave the mount to the next daemon, if systemd is about to start one.

@@ -1,4 +1,4 @@
-//! `litefs-py unpack`: turns an export or a restore of the tree into a plain folder.
+//! `litefs-py unpack`: extracts an exported or restored tree into a plain directory.
 
 use std::cell::OnceCell;
 use std::path::PathBuf;
@@ -12,10 +12,10 @@ use crate::node::BLOCKS;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// An export or a restore of the database .litefs-files.
+    /// An exported or restored copy of the database .litefs-files.
     #[arg(value_name = "FILE")]
     tree: PathBuf,
-    /// The folder to make.
+    /// The directory to create.
     #[arg(value_name = "FOLDER")]
     folder: PathBuf,
     #[command(flatten)]
@@ -54,7 +54,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
             format!("large files are stored beside {tree}; name a node with --config, or a backup with --from: {error}"),
         ),
         error => {
-            Failure::new(Exit::Data, format!("{tree} is no usable copy of .litefs-files: {error}"))
+            Failure::new(Exit::Data, format!("{tree} is not a usable copy of .litefs-files: {error}"))
         }
     })?;
     print(&format!(

@@ -215,7 +215,7 @@ pub fn databases(databases: &[DatabaseStatus]) -> String {
     table(["NAME", "POSITION", ">SIZE", "JOURNAL", ">WAL", "WRITER", ">WAITING"], &rows)
 }
 
-/// A paragraph with a line for each database whose write lock a program has held for long.
+/// Returns a paragraph with a line for each database whose write lock has been held for a long time.
 pub fn long_holds(databases: &[DatabaseStatus]) -> String {
     let line = |database: &DatabaseStatus| {
         Some(format!("{} is locked by {}\n", database.name, long_holder(database)?))
@@ -232,8 +232,8 @@ pub fn long_holder(database: &DatabaseStatus) -> Option<String> {
     Some(format!("{}: {program}{pid}, for {} s", writer.node, writer.held_ms / 1000))
 }
 
-/// The same, no wider than a terminal if possible: first without the columns that seldom matter, then with only
-/// the transaction number of each position.
+/// Like [`databases`], but tries to fit the terminal. It first drops the less important columns, and then shortens each
+/// position to its transaction number.
 pub fn databases_within(databases: &[DatabaseStatus], columns: usize) -> String {
     let wide = self::databases(databases);
     if fits(&wide, columns) {

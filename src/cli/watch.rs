@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::Failure;
 use super::output::{Size, or_dash, terminal, utc, write_out};
-use super::screen::{self, Look, drawing, wrapped};
+use super::screen::{self, ClusterView, drawing, wrapped};
 use super::target::Target;
 use super::views::{databases_within, progress, role};
 use crate::core::clock::signed_unix_ms;
@@ -21,16 +21,16 @@ pub async fn watch(target: &Target, json: bool) -> Result<(), Failure> {
     let interrupted = tokio::signal::ctrl_c();
     tokio::pin!(interrupted);
     loop {
-        let looked = tokio::select! {
-            looked = Look::of(target) => looked,
+        let fetched = tokio::select! {
+            fetched = ClusterView::of(target) => fetched,
             _ = &mut interrupted => break,
         };
-        // Asked for each time: the window may be made larger or smaller.
-        let shown = match (&looked, size()) {
-            (Ok(look), None) if json => as_json(look)?,
-            (Ok(look), Some(size)) => drawing(&page(look, size)),
-            (Ok(look), None) => line(look),
-            // Whoever watches wants to see it come back.
+        // The size is read each time, because the window may be resized.
+        let shown = match (&fetched, size()) {
+            (Ok(view), None) if json => as_json(view)?,
+            (Ok(view), Some(size)) => drawing(&page(view, size)),
+            (Ok(view), None) => line(view),
+            // The watch continues, so that the user sees the node come back.
             (Err(failure), Some(size)) => {
                 drawing(&wrapped(&failure.to_string(), size.columns, size.lines))
             }
@@ -47,17 +47,17 @@ pub async fn watch(target: &Target, json: bool) -> Result<(), Failure> {
             _ = &mut interrupted => break,
         }
     }
-    // The shell's prompt begins a line.
+    // The shell's prompt should start on a new line.
     if drawn { write_out("\n").map(drop) } else { Ok(()) }
 }
 
-fn page(look: &Look, size: Size) -> Vec<String> {
-    screen::page(look, &databases_within(&look.databases, size.columns), size)
+fn page(view: &ClusterView, size: Size) -> Vec<String> {
+    screen::page(view, &databases_within(&view.databases, size.columns), size)
 }
 
 /// `2026-11-28 22:43:37.123Z n1 primary, term 7, leader n1, quorum ok, 3 of 3 up, lag 0 ms; app.db 1f`
-fn line(look: &Look) -> String {
-    let status = &look.status;
+fn line(view: &ClusterView) -> String {
+    let status = &view.status;
     let up = status.members.iter().filter(|member| member.reachable).count();
     let mut line = format!(
         "{} {} {}, term {}, leader {}, {}, {up} of {} up, lag {}",
@@ -70,7 +70,7 @@ fn line(look: &Look) -> String {
         status.members.len(),
         or_dash(status.lag_ms.map(|ms| format!("{ms} ms"))),
     );
-    for (number, database) in look.databases.iter().enumerate() {
+    for (number, database) in view.databases.iter().enumerate() {
         let before = if number == 0 { ';' } else { ',' };
         let _ = write!(line, "{before} {} {:x}", database.name, database.position.txid.0);
         if let Some(writer) = &database.write_lock {
@@ -88,11 +88,11 @@ fn line(look: &Look) -> String {
     line
 }
 
-fn as_json(look: &Look) -> Result<String, Failure> {
+fn as_json(view: &ClusterView) -> Result<String, Failure> {
     let all = serde_json::json!({
-        "cluster": look.status,
-        "databases": look.databases,
-        "last_change": look.history.last(),
+        "cluster": view.status,
+        "databases": view.databases,
+        "last_change": view.history.last(),
     });
     super::output::json_line(&all)
 }
@@ -108,7 +108,7 @@ mod tests {
     use crate::core::DatabaseName;
     use crate::core::engine::{DatabaseStatus, Engine};
 
-    fn look_of(databases: usize, members: usize) -> Look {
+    fn view_of(databases: usize, members: usize) -> ClusterView {
         let engine = FakeEngine::default();
         let mut status = engine.status();
         let member = status.members[1].clone();
@@ -118,16 +118,16 @@ mod tests {
             let name = DatabaseName::new(format!("a-customer-{number:05}.db")).unwrap();
             DatabaseStatus { name, ..one.clone() }
         });
-        Look { status, databases: databases.collect(), history: engine.history() }
+        ClusterView { status, databases: databases.collect(), history: engine.history() }
     }
 
     #[test]
     fn it_fits_a_terminal_of_any_size() {
         for (databases, members) in [(0, 3), (1, 3), (1200, 3), (1200, 60)] {
-            let look = look_of(databases, members);
+            let view = view_of(databases, members);
             for columns in [1, 7, 40, 80, 132, 300] {
                 for lines in [1, 5, 12, 24, 50, 200] {
-                    let page = page(&look, Size { columns, lines });
+                    let page = page(&view, Size { columns, lines });
                     let told = format!("{columns}x{lines}: {page:#?}");
                     assert!(page.len() <= lines, "{told}");
                     assert!(page.iter().all(|line| line.chars().count() <= columns), "{told}");
@@ -138,8 +138,8 @@ mod tests {
     }
 
     #[test]
-    fn on_the_usual_terminal_all_that_matters_is_there() {
-        let page = page(&look_of(5000, 3), Size { columns: 80, lines: 24 });
+    fn an_80_by_24_terminal_shows_all_sections() {
+        let page = page(&view_of(5000, 3), Size { columns: 80, lines: 24 });
         let text = page.join("\n");
         for part in [
             "cluster app, node n1: primary",
@@ -152,7 +152,7 @@ mod tests {
             assert!(text.contains(part), "{part} is not in\n{text}");
         }
         assert_eq!(page.len(), 24, "{text}");
-        let few = super::page(&look_of(1, 3), Size { columns: 132, lines: 50 }).join("\n");
+        let few = super::page(&view_of(1, 3), Size { columns: 132, lines: 50 }).join("\n");
         assert!(
             few.contains("WRITER") && few.contains("JOURNAL") && !few.contains(" more "),
             "{few}"

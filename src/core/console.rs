@@ -1,4 +1,4 @@
-//! What the API offers on top of either engine: events, and what the page of the cluster shows and does.
+//! What the API offers with either engine: events, and the reports and actions of the web page.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ pub use super::report::restore::*;
 
 /// The room `node` implements it. Every method returns within a few seconds, or its `timeout` (bounded-answer).
 pub trait Console: Send + Sync {
-    /// The stream has every change that comes after this has returned.
+    /// Returns a stream with every change that happens after this call has returned.
     fn events(&self, start: EventStart, filter: EventFilter) -> BoxedFuture<'_, EventStream>;
 
     /// Asks every member for its report.
@@ -20,14 +20,14 @@ pub trait Console: Send + Sync {
     /// What `litefs-py doctor` finds on this machine.
     fn doctor(&self) -> BoxedFuture<'_, Result<Vec<Check>, Unavailable>>;
 
-    /// Begins a restore, and waits for its end. After `timeout` it goes on by itself.
+    /// Begins a restore, and waits for its end. After `timeout`, the restore continues in the background.
     fn restore(
         &self,
         request: RestoreRequest,
         timeout: Duration,
     ) -> BoxedFuture<'_, Result<RestoreStatus, RestoreUnderWay>>;
 
-    /// What a path held at some time. An error is what `litefs-py backup list` says.
+    /// Lists what a path held at some time. An error has the message of `litefs-py backup list`.
     fn backup_contents(
         &self,
         request: ContentsRequest,

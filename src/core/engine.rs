@@ -60,8 +60,7 @@ pub trait Engine: Transfers {
     /// Changes the members of the cluster. Any node can do this.
     fn administer(&self, wish: Wish, timeout: Duration) -> BoxedFuture<'_, Result<Told, NotDone>>;
 
-    /// Waits until every target of the backup has all that was committed before the call. `takes_over`: also a target
-    /// that belongs to another cluster or history.
+    /// Waits until every backup target has everything that was committed before the call.
     fn back_up(
         &self,
         request: BackupRequest,

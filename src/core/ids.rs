@@ -5,7 +5,7 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// A node's number in the Raft group. Never used again for another node.
+/// A node's id in the Raft group. It is never reused for another node.
 #[derive(
     Debug,
     Clone,
@@ -28,8 +28,7 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// One run of a node's process: a counter in its data folder, which is incremented and synced at
-/// every start.
+/// One run of a node's process: a counter in its data directory, which is incremented and synced at every start.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -116,12 +115,12 @@ pub enum NameError {
     TooLong(usize),
     #[error("the database name {0:?} holds a slash, a NUL or a control character")]
     Character(String),
-    #[error("the database name {0:?} begins with a dot; such names are the mount's own")]
+    #[error("the database name {0:?} begins with a dot; such names are reserved for the mount")]
     Dot(String),
     #[error("the database name {0:?} ends in {1:?}, which belongs to SQLite or to the mount")]
     Suffix(String, &'static str),
     #[error(
-        "the database name {0:?} is no path within the mount: write it as folder/file, in at most 512 bytes"
+        "the database name {0:?} is not a path within the mount: write it as directory/file, in at most 512 bytes"
     )]
     Path(String),
 }
@@ -133,7 +132,7 @@ impl DatabaseName {
     /// Suffixes of files that accompany a database.
     pub const SUFFIXES: [&'static str; 5] = ["-journal", "-wal", "-shm", "-pos", "-lock"];
 
-    /// The database that has the folders and the ordinary files.
+    /// The database that stores the directories and the ordinary files.
     pub const TREE: &'static str = ".litefs-files";
 
     /// SQLite opens no longer path (`MAX_PATHNAME`, `os_unix.c`).
@@ -151,7 +150,7 @@ impl DatabaseName {
         }
     }
 
-    /// Checks a name that may lie in a folder.
+    /// Checks a name that may be a path with directories.
     pub fn of_path(path: impl Into<String>) -> Result<Self, NameError> {
         let name = Self(path.into());
         let (len, Self(name)) = (name.split().1.len(), name);
@@ -169,7 +168,7 @@ impl DatabaseName {
         {
             return Err(NameError::Path(name));
         }
-        // The backup has its catalog beside the folders of the databases.
+        // The backup has its catalog beside the directories of the databases.
         if matches!(name.split('/').next(), Some(".primary" | ".lag" | ".catalog" | Self::TREE))
             && name != Self::TREE
         {
@@ -194,7 +193,7 @@ impl DatabaseName {
         !self.0.contains('/') && !self.0.starts_with('.')
     }
 
-    /// Its folder, and its name in that.
+    /// Splits the name into its directory and its file name.
     pub fn split(&self) -> (&str, &str) {
         self.0.rsplit_once('/').unwrap_or(("", &self.0))
     }

@@ -1,6 +1,6 @@
-//! Names with `*` in them, which stands for any characters.
+//! Patterns for names, in which `*` matches any characters.
 
-/// Whether a name fits a pattern.
+/// Whether a name matches a pattern.
 pub fn fits(pattern: &str, name: &str) -> bool {
     let mut parts = pattern.split('*');
     let first = parts.next().unwrap_or_default();

@@ -21,7 +21,7 @@ pub struct Txid(pub u64);
 pub struct Checksum(pub u64);
 
 impl Checksum {
-    /// The top bit, set in every checksum that is one (LTX spec: `ChecksumFlag`).
+    /// The top bit, which is set in every valid checksum (LTX spec: `ChecksumFlag`).
     pub const FLAG: u64 = 1 << 63;
 
     /// Adds a page's checksum to that of the database, or removes it.

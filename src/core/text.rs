@@ -1,24 +1,24 @@
 //! Decodes text files that users have edited: with a byte-order mark, or in UTF-16.
 
-/// Why a file is no text.
+/// Why a file cannot be read as text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
     #[error("line {line} is not in UTF-8 (byte {byte:#04x}); save the file as UTF-8")]
     NotUtf8 { line: usize, byte: u8 },
     #[error("the file begins in UTF-16, but has invalid characters; save it as UTF-8")]
     NotUtf16,
-    #[error("the file is no text: it has zero bytes")]
+    #[error("the file is not text: it contains NUL bytes")]
     Binary,
 }
 
-/// Why a text is no valid API token.
+/// Why a text is not a valid API token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenTextError {
     #[error(transparent)]
     Text(#[from] TextError),
     #[error("it is empty")]
     Empty,
-    #[error("it goes over several lines, and a token is one: was it broken on its way, by a mail?")]
+    #[error("it has several lines, but a token has only one; a mail program may have wrapped it")]
     Lines,
     #[error("it holds {0:?}, which no HTTP header can carry")]
     Character(char),
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_text_is_told_with_its_line() {
+    fn invalid_text_is_reported_with_its_line() {
         let latin = decode(b"cluster: app\n# B\xfcro\n");
         assert_eq!(latin, Err(TextError::NotUtf8 { line: 2, byte: 0xfc }));
         assert_eq!(decode(b"\xff\xfea\0b"), Err(TextError::NotUtf16));

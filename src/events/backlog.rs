@@ -1,4 +1,4 @@
-//! The newest events of a node, without a hole. No I/O.
+//! The newest events of a node, without gaps. This module does no I/O.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ pub struct Records {
 }
 
 impl Records {
-    /// Leaves out what comes after this index.
+    /// Removes the records after this index.
     pub fn end_at(&mut self, index: u64) {
         self.until = self.until.min(index);
         self.records.truncate(self.records.partition_point(|record| record.index <= index));
@@ -29,7 +29,7 @@ impl Records {
 
 #[derive(Debug, Default)]
 pub struct Backlog {
-    /// It has all events of the entries after this index, up to `until`.
+    /// The backlog has all events of the entries after this index, up to `until`.
     after: u64,
     until: EntryId,
     records: VecDeque<Record>,
@@ -38,7 +38,8 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    /// The backlog of a node whose log goes on after `entry`. Earlier records count only if they reach that entry.
+    /// Creates the backlog of a node whose log continues after `entry`. Earlier records are used only if they reach
+    /// that entry.
     pub fn begin(entry: EntryId, earlier: Option<Records>) -> Self {
         // Pages that are not written to take no memory, and the queue never has to be copied.
         let records = VecDeque::with_capacity(RECORDS_MAX);
@@ -79,12 +80,12 @@ impl Backlog {
         self.records.push_back(record);
     }
 
-    /// The index of the last entry that it knows of.
+    /// The index of the last entry that was applied.
     pub fn until(&self) -> u64 {
         self.until.index
     }
 
-    /// The events after an index, `count` at most. `None`: it does not reach back that far.
+    /// Returns at most `count` events after an index, or `None` if the backlog does not reach back that far.
     pub fn records_after(&self, after: u64, count: usize) -> Option<Records> {
         if after < self.after {
             return None;
@@ -146,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_read_in_parts_that_follow_each_other() {
+    fn the_backlog_is_read_in_consecutive_parts() {
         let backlog = example();
         let first = backlog.records_after(0, 3).unwrap();
         assert_eq!((indexes(&first), first.until), (vec![1, 2, 4], 4));
@@ -159,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_dropped_out_is_never_passed_over() {
+    fn evicted_events_are_never_skipped_silently() {
         let mut backlog = Backlog::begin(entry(1, 0), None);
         for index in 1..=RECORDS_MAX as u64 + 2 {
             backlog.apply(entry(1, index), Some(commit(index)));

@@ -1,4 +1,4 @@
-//! The file in which the backlog outlives the process. The log replays what came after it.
+//! Stores the backlog in a file across restarts. Later events are replayed from the Raft log.
 //!
 //! Format: eight bytes of magic, the last of which is the version; the CRC-32C of the rest, big-endian; [`Records`] by
 //! postcard.
@@ -17,7 +17,7 @@ pub fn write_backlog(path: &Path, records: &Records) -> io::Result<()> {
     durable::write(path, &[MAGIC.as_slice(), &crc, &body].concat())
 }
 
-/// `None`: the file is missing or cannot be used. The other nodes have the same events.
+/// Returns `None` if the file is missing or damaged. That is harmless, because the other nodes have the same events.
 pub fn read_backlog(path: &Path) -> Option<Records> {
     let bytes = std::fs::read(path).ok()?;
     let (crc, body) = bytes.strip_prefix(MAGIC)?.split_first_chunk()?;
@@ -35,7 +35,7 @@ mod tests {
     use crate::events::record::{Fact, Record};
 
     #[test]
-    fn the_first_format_stays_and_damage_is_seen() {
+    fn the_format_is_stable_and_damage_is_detected() {
         let (database, incarnation) = (Arc::new(DatabaseName::new("a").unwrap()), Incarnation(2));
         let position = Position { txid: Txid(1), checksum: Checksum(7) };
         let member = EventMember { name: "n".into(), address: "h:1".into(), voter: true };

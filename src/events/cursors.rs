@@ -1,7 +1,7 @@
 //! How far each webhook has acknowledged its events.
 //!
-//! Only a leader moves a cursor, and only after the acknowledgement. So every cursor that any node has is safe to go on
-//! from, and an old one only repeats events. The file is JSON.
+//! Only a leader moves a cursor, and only after the acknowledgement. So it is safe to resume from any node's cursor,
+//! and an old one only repeats events. The file is JSON.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,20 +11,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::store::durable;
 
-/// That of the later term counts, even with a lower id: `litefs-py recover` may have shortened the log.
+/// The cursor of the later term wins, even with a lower id, because `litefs-py recover` may have shortened the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Cursor {
-    /// Of the leader that moved it.
+    /// The term of the leader that moved the cursor.
     pub term: u64,
     pub id: u64,
 }
 
-/// By URL.
+/// The cursors by the URLs of their webhooks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursors(BTreeMap<String, Cursor>);
 
 impl Cursors {
-    /// Without a file that can be read there are none. The other nodes have them, too.
+    /// Returns no cursors if the file cannot be read. The other nodes have them too.
     pub fn read(path: &Path) -> Self {
         let bytes = std::fs::read(path).unwrap_or_default();
         serde_json::from_slice(&bytes).unwrap_or_default()

@@ -12,7 +12,7 @@ use crate::core::{DatabaseName, Incarnation, NodeId, Position};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// Of its entry in the log.
+    /// The index of the event's log entry.
     pub index: u64,
     pub fact: Fact,
 }
@@ -31,7 +31,7 @@ pub enum Fact {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
     pub name: String,
-    /// `None`: it was forgotten.
+    /// It is `None` if the application was forgotten.
     pub state: Option<ApplicationState>,
     /// The node and the epoch of its grant.
     pub grant: Option<(NodeId, u64)>,
@@ -53,7 +53,7 @@ impl Placement {
 }
 
 impl Fact {
-    /// `None`: the command changed no database.
+    /// Returns `None` if the command changed no database.
     pub fn of(command: &Command, effect: Effect) -> Option<Self> {
         let Effect::Accepted { incarnation, .. } = effect else { return None };
         match command {

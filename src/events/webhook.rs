@@ -16,7 +16,7 @@ use crate::core::console::Event;
 use crate::core::{hex, text};
 use crate::mesh::{agent_for, certificate_advice};
 
-/// For a whole request, up to the head of its answer.
+/// The timeout of a whole request, up to the head of its response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 const SIGNATURE_HEADER: &str = "litefs-signature";
@@ -28,11 +28,22 @@ const BATCH_BYTES_MAX: usize = 64 << 10;
 #[derive(Debug, thiserror::Error)]
 pub enum WebhookError {
     #[error("cannot use the secret in {}: {why}; see secret_file", .path.display())]
-    Secret { path: PathBuf, why: String },
+    Secret { path: PathBuf, why: SecretError },
     #[error("the request failed: {0}{advice}", advice = certificate_advice(.0))]
     Request(#[from] ureq::Error),
     #[error("it answered {0}; only a code from 200 to 299 acknowledges the events")]
     Refused(StatusCode),
+}
+
+/// Why a request cannot be signed with the secret file.
+#[derive(Debug, thiserror::Error)]
+pub enum SecretError {
+    #[error(transparent)]
+    Read(#[from] std::io::Error),
+    #[error(transparent)]
+    Content(#[from] text::TokenTextError),
+    #[error(transparent)]
+    Key(#[from] hmac::digest::InvalidLength),
 }
 
 #[derive(Clone)]
@@ -83,12 +94,12 @@ impl Webhook {
 
 /// Our own header, and those of Standard Webhooks 1.0. The file is read each time, so that the secret can change without a
 /// restart.
-fn signatures(secret_file: &Path, body: &str) -> Result<[(&'static str, String); 4], String> {
-    let bytes = std::fs::read(secret_file).map_err(|error| error.to_string())?;
-    let secret = text::token(&bytes).map_err(|error| error.to_string())?;
+fn signatures(secret_file: &Path, body: &str) -> Result<[(&'static str, String); 4], SecretError> {
+    let bytes = std::fs::read(secret_file)?;
+    let secret = text::token(&bytes)?;
     let sign = |key: &[u8], text: &str| {
-        let mac = Hmac::<Sha256>::new_from_slice(key).map_err(|error| error.to_string())?;
-        Ok::<_, String>(mac.chain_update(text).finalize().into_bytes())
+        let mac = Hmac::<Sha256>::new_from_slice(key)?;
+        Ok::<_, SecretError>(mac.chain_update(text).finalize().into_bytes())
     };
     // The same request keeps its id when it is repeated.
     let (id, seconds) = (format!("msg_{}", hex(&Sha256::digest(body)[..16])), unix_seconds());

@@ -5,12 +5,11 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited, StreamBody};
-use hyper::body::{Body, Frame, Incoming};
-use hyper::client::conn::http1::{SendRequest, handshake};
+use http_body_util::{Full, StreamBody};
+use hyper::body::{Frame, Incoming};
+use hyper::client::conn::http1::SendRequest;
 use hyper::header::{HOST, HeaderValue};
 use hyper::{HeaderMap, Method, Request, Response, StatusCode};
-use hyper_util::rt::TokioIo;
 use serde::Deserialize;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
@@ -18,9 +17,7 @@ use tokio::time::timeout;
 
 use super::positions::{LitefsStatus, Positions, position};
 use crate::core::Position;
-
-/// The largest answer, in bytes. It is enough for many thousands of databases.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+use crate::mesh::http::{self, RequestBody, percent_encode};
 
 /// The header with the id of the LiteFS that sends a request or an answer: 16 hexadecimal digits.
 const ID_HEADER: &str = "Litefs-Id";
@@ -82,7 +79,8 @@ impl Client {
     pub async fn lag(self, within: Duration) -> Result<Duration, ClientError> {
         let asked = async {
             let metrics = self.whole(self.request(Method::GET, "/metrics")?).await?;
-            let odd = || ClientError::Odd { what: "/metrics".into(), why: "no lag in it".into() };
+            let odd =
+                || ClientError::Odd { what: "/metrics".into(), why: "it has no lag metric".into() };
             lag(&String::from_utf8_lossy(&metrics)).ok_or_else(odd)
         };
         self.within("a request for its lag", within, asked).await
@@ -110,7 +108,7 @@ impl Client {
             #[serde(rename = "PostApplyChecksum")]
             checksum: String,
         }
-        let path = format!("/halt?name={}&id={lock}", escape(database));
+        let path = format!("/halt?name={}&id={lock}", percent_encode(database));
         let what = format!("HALT of {database}");
         let asked = async {
             let body = self.whole(self.foreign(Method::POST, &path)?).await?;
@@ -133,7 +131,7 @@ impl Client {
         lock: i64,
         within: Duration,
     ) -> Result<(), ClientError> {
-        let path = format!("/halt?name={}&id={lock}", escape(database));
+        let path = format!("/halt?name={}&id={lock}", percent_encode(database));
         let asked = async { self.whole(self.foreign(Method::DELETE, &path)?).await };
         self.within("the release of a HALT lock", within, asked).await.map(|_| ())
     }
@@ -153,7 +151,7 @@ impl Client {
     /// # Errors
     /// The database does not exist, or LiteFS does not answer.
     pub async fn export(self, database: &str, within: Duration) -> Result<Incoming, ClientError> {
-        let path = format!("/export?name={}", escape(database));
+        let path = format!("/export?name={}", percent_encode(database));
         let asked = async {
             let response = self.send(self.request(Method::GET, &path)?).await?;
             Ok(response.into_body())
@@ -172,7 +170,7 @@ impl Client {
         pieces: Pieces,
         within: Duration,
     ) -> Result<(), ClientError> {
-        let path = format!("/import?name={}", escape(database));
+        let path = format!("/import?name={}", percent_encode(database));
         let next = |mut pieces: Pieces| async move {
             pieces.recv().await.map(|piece| (piece.map(Frame::data), pieces))
         };
@@ -216,13 +214,12 @@ impl Client {
     }
 
     /// Sends a request and reads the body of the answer.
-    async fn whole<B: Sent>(self, request: Request<B>) -> Result<Bytes, ClientError> {
+    async fn whole<B: RequestBody>(self, request: Request<B>) -> Result<Bytes, ClientError> {
         self.body(self.send(request).await?.into_body()).await
     }
 
     async fn body(self, body: Incoming) -> Result<Bytes, ClientError> {
-        let collected = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
-        collected.map(http_body_util::Collected::to_bytes).map_err(|why| self.unreachable(&why))
+        http::read_body(body).await.map_err(|why| self.unreachable(&why))
     }
 
     fn unreachable(self, why: &impl ToString) -> ClientError {
@@ -230,20 +227,20 @@ impl Client {
     }
 
     /// Sends a request on a new connection.
-    async fn send<B: Sent>(self, request: Request<B>) -> Result<Response<Incoming>, ClientError> {
+    async fn send<B: RequestBody>(
+        self,
+        request: Request<B>,
+    ) -> Result<Response<Incoming>, ClientError> {
         self.ask(&mut self.connect().await?, request).await
     }
 
-    async fn connect<B: Sent>(self) -> Result<SendRequest<B>, ClientError> {
+    async fn connect<B: RequestBody>(self) -> Result<SendRequest<B>, ClientError> {
         let stream =
             TcpStream::connect(self.address()).await.map_err(|error| self.unreachable(&error))?;
-        let (requests, connection) =
-            handshake(TokioIo::new(stream)).await.map_err(|error| self.unreachable(&error))?;
-        tokio::spawn(connection);
-        Ok(requests)
+        http::handshake(stream).await.map_err(|error| self.unreachable(&error))
     }
 
-    async fn ask<B: Sent>(
+    async fn ask<B: RequestBody>(
         self,
         requests: &mut SendRequest<B>,
         request: Request<B>,
@@ -262,37 +259,9 @@ impl Client {
     }
 }
 
-/// The body of a request.
-trait Sent:
-    Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + Unpin + 'static
-{
-}
-
-impl<B> Sent for B where
-    B: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>>
-        + Send
-        + Unpin
-        + 'static
-{
-}
-
 /// An id that no LiteFS has. With it, the daemon can send requests that LiteFS accepts only from
 /// others.
 const FOREIGN_ID: &str = "00000000006C6670";
-
-/// Percent-encodes a name for a URL (RFC 3986, 2.1).
-fn escape(name: &str) -> String {
-    name.bytes().fold(String::with_capacity(name.len()), |mut text, byte| {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            text.push(char::from(byte));
-        } else {
-            use std::fmt::Write;
-            // Into memory: it cannot fail.
-            let _ = write!(text, "%{byte:02X}");
-        }
-        text
-    })
-}
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -372,7 +341,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_litefs_says_is_read() {
+    fn the_status_of_litefs_is_parsed() {
         let mut headers = HeaderMap::new();
         headers.insert(ID_HEADER, "0123456789ABCDEF".parse().unwrap());
         let info = br#"{"clusterID": "LFSC1", "isPrimary": false, "candidate": true,
@@ -399,10 +368,5 @@ mod tests {
         assert_eq!(lag(metrics), Some(Duration::from_millis(1250)));
         assert_eq!(lag("litefs_lag_seconds -0.001\n"), Some(Duration::ZERO));
         assert_eq!(lag(""), None);
-    }
-
-    #[test]
-    fn names_are_written_so_that_they_arrive() {
-        assert_eq!(escape("a b&c=d.db"), "a%20b%26c%3Dd.db");
     }
 }

@@ -14,7 +14,7 @@ fn add(paths: &mut Paths, mut operation: Operation) {
     operation.parameters.extend(path_parameters(operation.path));
     operation.answers.extend([
         (404, "There is no such application.", Some(error.clone())),
-        (412, "It is refused, and the text says why.", Some(error)),
+        (412, "The request is refused. The error says why.", Some(error)),
     ]);
     paths.add(operation);
 }
@@ -34,7 +34,7 @@ pub fn describe(paths: &mut Paths) {
         access: Access::Read,
         parameters: Vec::new(),
         body: None,
-        answers: vec![(200, "Here they are.", Some(all))],
+        answers: vec![(200, "The applications.", Some(all))],
     });
     let operation = Operation {
         path: "/applications/{name}",
@@ -44,11 +44,11 @@ pub fn describe(paths: &mut Paths) {
         access: Access::Read,
         parameters: vec![number(
             "after",
-            "Wait for up to 5 s until its index is above this one.",
+            "Wait for up to 5 s until the application's index is above this value.",
             false,
         )],
         body: None,
-        answers: vec![(200, "Here it is.", Some(one))],
+        answers: vec![(200, "The application's status.", Some(one))],
     };
     add(paths, operation);
     actions(paths);
@@ -58,11 +58,10 @@ pub fn describe(paths: &mut Paths) {
 fn actions(paths: &mut Paths) {
     let (to, start) = (Some(paths.schema::<MoveBody>()), Some(paths.schema::<StartBody>()));
     let one = (
-        "Its status when it has settled, or when the time is up. Null if it was forgotten.",
+        "The application's status once it has settled or the timeout has passed, or null if it was forgotten.",
         paths.schema::<Option<ApplicationStatus>>(),
     );
-    let all =
-        ("It is done. These are the applications now.", paths.schema::<Vec<ApplicationStatus>>());
+    let all = ("The applications after the change.", paths.schema::<Vec<ApplicationStatus>>());
     for (path, method, id, summary, body, (meaning, answer)) in [
         (
             "/applications/{name}/move",

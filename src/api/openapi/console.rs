@@ -1,4 +1,4 @@
-//! Describes the page of the cluster, what it asks for, and the stream of events.
+//! Describes the web page, the routes that it uses, and the stream of events.
 
 use serde_json::{Value, json};
 
@@ -13,8 +13,8 @@ pub fn describe(paths: &mut Paths) {
     let (nodes, checks) = (paths.schema::<Vec<ReportedNode>>(), paths.schema::<Vec<Check>>());
     let (last, page) = (paths.schema::<Option<RestoreStatus>>(), json!({"text": "text/html"}));
     for (path, id, summary, access, schema) in [
-        ("/ui", "ui", "The page of the cluster, without any data", Access::Health, page),
-        ("/nodes", "nodes", "What each member says of itself", Access::Read, nodes),
+        ("/ui", "ui", "The cluster's web page, which contains no data", Access::Health, page),
+        ("/nodes", "nodes", "The report of each member about itself", Access::Read, nodes),
         ("/doctor", "doctor", "What litefs-py doctor finds on this machine", Access::Read, checks),
         ("/restore", "last_restore", "The last restore that this node began", Access::Read, last),
     ] {
@@ -26,7 +26,7 @@ pub fn describe(paths: &mut Paths) {
             access,
             parameters: Vec::new(),
             body: None,
-            answers: vec![(200, "Here it is.", Some(schema))],
+            answers: vec![(200, "The requested information.", Some(schema))],
         });
     }
     restore(paths);
@@ -42,15 +42,15 @@ fn restore(paths: &mut Paths) {
         path: "/restore",
         method: "post",
         id: "restore".to_owned(),
-        summary: "Restore a database, a file or a folder from the backup into the cluster",
+        summary: "Restore a database, a file or a directory from the backup into the cluster",
         access: Access::Change,
         parameters: vec![timeout()],
         body: Some(request),
         answers: vec![
-            (200, "It is restored.", Some(status.clone())),
-            (202, "It goes on. GET /restore has its outcome.", Some(status)),
+            (200, "The restore is complete.", Some(status.clone())),
+            (202, "The restore is still running. GET /restore reports its outcome.", Some(status)),
             (409, "This node runs another restore.", Some(error.clone())),
-            (412, "It has failed.", Some(error)),
+            (412, "The restore has failed.", Some(error)),
         ],
     });
 }
@@ -66,12 +66,15 @@ fn backup_contents(paths: &mut Paths) {
         summary: "List what a path held at some time",
         access: Access::Change,
         parameters: vec![
-            parameter("path", "A database, a file or a folder. Without it, the whole mount."),
-            parameter("at", "Such as 2026-11-29T12:00:00Z or 10m. Without it, the newest state."),
+            parameter("path", "A database, a file or a directory. The default is the whole mount."),
+            parameter(
+                "at",
+                "A time such as 2026-11-29T12:00:00Z or 10m. The default is the newest state.",
+            ),
         ],
         body: None,
         answers: vec![
-            (200, "Here it is.", Some(contents)),
+            (200, "The contents of the path.", Some(contents)),
             (412, "The backup has nothing there, or cannot be read.", Some(error)),
         ],
     });
@@ -83,11 +86,11 @@ fn logins(paths: &mut Paths) {
         path: "/logins",
         method: "post",
         id: "create_login".to_owned(),
-        summary: "Make a token for this node that ends by itself",
+        summary: "Create a temporary token for this node",
         access: Access::Change,
         parameters: Vec::new(),
         body: None,
-        answers: vec![(200, "Here it is.", Some(login))],
+        answers: vec![(200, "The new token.", Some(login))],
     });
 }
 
@@ -97,18 +100,22 @@ fn events(paths: &mut Paths) {
     let parameter = |name: &str, place: &str, description: &str, schema: Value| json!({"name": name, "in": place, "required": false, "description": description, "schema": schema});
     let (text, event_type) = (json!({"type": "string"}), paths.schema::<EventType>());
     let list = |items: &Value| json!({"type": "array", "items": items});
-    let after =
-        "The id of the last event that the client has. With one database also a position of it.";
+    let after = "The id of the last event that the client has. If exactly one database is selected, it may also be a position.";
     let parameters = vec![
         parameter(
             "database",
             "query",
-            "Only these databases; * stands for any characters.",
+            "Send only the events of these databases. * matches any characters.",
             list(&text),
         ),
-        parameter("type", "query", "Only events of these types, and state.", list(&event_type)),
+        parameter(
+            "type",
+            "query",
+            "Send only events of these types. A state event is always sent.",
+            list(&event_type),
+        ),
         parameter("after", "query", after, text.clone()),
-        parameter("Last-Event-ID", "header", "Takes the place of after.", text),
+        parameter("Last-Event-ID", "header", "Overrides the parameter after.", text),
     ];
     let stream = json!({"text": "text/event-stream"});
     paths.add(Operation {

@@ -1,5 +1,4 @@
-//! The whole document: what all of the API has in common, and the health checks and other small groups of
-//! operations.
+//! Builds the whole document, and describes the health checks and other small groups of operations.
 
 use axum::Json;
 use schemars::generate::SchemaSettings;
@@ -28,7 +27,7 @@ pub fn document() -> Value {
     settings.meta_schema = None;
     let mut paths = Paths { schemas: settings.into_generator(), paths: Map::new() };
     health(&mut paths);
-    looking(&mut paths);
+    reading(&mut paths);
     changing(&mut paths);
     members::describe(&mut paths);
     transfers::describe(&mut paths);
@@ -48,9 +47,9 @@ pub fn document() -> Value {
         },
         "servers": [{"url": "http://127.0.0.1:8008", "description": "api.listen of the configuration"}],
         "tags": [
-            {"name": "health", "description": "For load balancers: anyone may ask; they tell no data."},
-            {"name": "look", "description": "What changes nothing."},
-            {"name": "change", "description": "What changes something."},
+            {"name": "health", "description": "Health checks for load balancers. They need no token and reveal no data."},
+            {"name": "look", "description": "Operations that change nothing."},
+            {"name": "change", "description": "Operations that change something or return stored data."},
         ],
         "paths": paths,
         "components": {
@@ -59,7 +58,7 @@ pub fn document() -> Value {
                 "token": {
                     "type": "http",
                     "scheme": "bearer",
-                    "description": "What api.token_file holds.",
+                    "description": "The token in api.token_file, or one from litefs-py login.",
                 },
             },
         },
@@ -100,23 +99,24 @@ fn plain_choices(schema: &mut Value) {
     }
 }
 
-const ABOUT: &str = "The same API is on the Unix socket of the node (api.socket), which only root and the \
-service's group open: there nothing needs a token. On a loopback address what changes nothing needs \
-none. On any other, all but the health checks needs it, and /metrics by the setting api.expose_metrics.\n\n\
-Durations are written as 50ms, 5s, 1m. Errors are {\"error\": \"…\"}: one line, what failed and what to do.";
+const ABOUT: &str = "The node serves the same API on its Unix socket (api.socket), which only root and the \
+    service's group can open, and which needs no token. On a loopback address, requests that change nothing \
+    need no token. On any other address, everything but the health checks needs one. The setting \
+    api.expose_metrics also exempts /metrics.\n\n\
+    Durations are written as 50ms, 5s, 1m. Errors are {\"error\": \"…\"}, with one line that says what failed and what to do.";
 
 fn health(paths: &mut Paths) {
     let checks = [
-        ("/", "root", "The same as /primary, as Patroni has it; a browser is sent to /ui"),
-        ("/primary", "primary", "Whether this node leads, and has a majority behind it"),
-        ("/master", "master", "The same as /primary, as Patroni had it"),
-        ("/leader", "leader", "The same as /primary, as Patroni has it"),
-        ("/read-write", "read_write", "The same as /primary, as Patroni has it"),
-        ("/replica", "replica", "Whether this node serves reads, and does not lead"),
+        ("/", "root", "The same as /primary, as in Patroni; a browser is redirected to /ui"),
+        ("/primary", "primary", "Whether this node is the leader and has a quorum"),
+        ("/master", "master", "The same as /primary, as in older versions of Patroni"),
+        ("/leader", "leader", "The same as /primary, as in Patroni"),
+        ("/read-write", "read_write", "The same as /primary, as in Patroni"),
+        ("/replica", "replica", "Whether this node serves reads and is not the leader"),
         ("/read-only", "read_only", "Whether this node serves reads, in any role"),
         ("/health", "health", "Whether this node's mount is up"),
-        ("/liveness", "liveness", "Whether this process is to be left alone; 503: start it again"),
-        ("/readiness", "readiness", "Whether this node should get work"),
+        ("/liveness", "liveness", "Whether this process works; restart it on 503"),
+        ("/readiness", "readiness", "Whether this node is ready for requests"),
     ];
     for (path, id, summary) in checks {
         let schema = paths.schema::<Health<'static>>();
@@ -129,7 +129,7 @@ fn health(paths: &mut Paths) {
             let parameters = if matches!(path, "/replica" | "/read-only" | "/readiness") {
                 vec![json!({
                     "name": "lag", "in": "query", "required": false,
-                    "description": "How far behind it may be: a duration; a number alone is milliseconds.",
+                    "description": "The largest acceptable lag, as a duration. A number without a unit means milliseconds.",
                     "schema": {
                         "type": "string", "pattern": "^[0-9]+( ?(us|ms|s|m|h))?$",
                         "examples": ["100ms", "2s"],
@@ -146,13 +146,16 @@ fn health(paths: &mut Paths) {
                 access: Access::Health,
                 parameters,
                 body: None,
-                answers: vec![(200, "It is so.", schema.clone()), (503, "It is not so.", schema)],
+                answers: vec![
+                    (200, "The check passed.", schema.clone()),
+                    (503, "The check failed.", schema),
+                ],
             });
         }
     }
 }
 
-fn looking(paths: &mut Paths) {
+fn reading(paths: &mut Paths) {
     let text = json!({"text": "text/plain"});
     let list = |schema: Value| json!({"type": "array", "items": schema});
     let status = paths.schema::<Status>();
@@ -172,14 +175,14 @@ fn looking(paths: &mut Paths) {
         (
             "/history",
             "history",
-            "Who led when, and why that changed; the newest last",
+            "The changes of leader with their causes, oldest first",
             Access::Read,
             history,
         ),
         (
             "/config",
             "config",
-            "The configuration that runs, and where it comes from",
+            "The running configuration, and where its values come from",
             Access::Read,
             config,
         ),
@@ -187,14 +190,14 @@ fn looking(paths: &mut Paths) {
         (
             "/metrics",
             "metrics",
-            "For Prometheus; OpenMetrics for who accepts it",
+            "Metrics for Prometheus, in OpenMetrics if the client accepts it",
             Access::Metrics,
             text,
         ),
     ];
     let tree = json!({
         "name": "tree", "in": "query", "required": false,
-        "description": "Also list .litefs-files, the database that has the folders and ordinary files.",
+        "description": "Also list .litefs-files, the database that stores the directories and ordinary files.",
         "schema": {"type": "boolean", "default": false},
     });
     for (path, id, summary, access, schema) in looks {
@@ -206,7 +209,7 @@ fn looking(paths: &mut Paths) {
             access,
             parameters: Vec::from_iter((path == "/databases").then(|| tree.clone())),
             body: None,
-            answers: vec![(200, "It is told.", Some(schema))],
+            answers: vec![(200, "The requested information.", Some(schema))],
         });
     }
     let error = paths.schema::<ErrorBody<'static>>();
@@ -215,13 +218,13 @@ fn looking(paths: &mut Paths) {
         path: "/barrier",
         method: "post",
         id: "barrier".to_owned(),
-        summary: "Wait until this node shows all that was committed before the question",
+        summary: "Wait until this node shows everything that was committed before the request",
         access: Access::Read,
         parameters: vec![timeout()],
         body: None,
         answers: vec![
-            (200, "A read here now is linearizable.", Some(passed)),
-            (503, "Not within the time, or there is no leader to ask.", Some(error)),
+            (200, "A read on this node is now linearizable.", Some(passed)),
+            (503, "The timeout has passed, or there is no leader.", Some(error)),
         ],
     });
 }
@@ -235,15 +238,19 @@ fn changing(paths: &mut Paths) {
         path: "/switchover",
         method: "post",
         id: "switchover".to_owned(),
-        summary: "Hand the leadership over, to the named node or to the one that is furthest",
+        summary: "Hand the leadership over to the named node, or to the most up-to-date one",
         access: Access::Change,
         parameters: vec![timeout()],
         body: Some(wanted),
         answers: vec![
-            (200, "It leads now.", Some(done.clone())),
-            (202, "It was asked to; it had not taken over when the time was up.", Some(done)),
-            told(412, "Not as things are: no such member, or it leads already."),
-            told(503, "Nobody can now: no leader, or no majority."),
+            (200, "The node is the leader now.", Some(done.clone())),
+            (
+                202,
+                "The node was asked to take over, but had not done so within the timeout.",
+                Some(done),
+            ),
+            told(412, "There is no such member, or it is already the leader."),
+            told(503, "There is no leader or no quorum."),
         ],
     });
     let (asked, checked) = (paths.schema::<CheckBody>(), paths.schema::<CheckedDatabase>());
@@ -251,23 +258,23 @@ fn changing(paths: &mut Paths) {
         path: "/check",
         method: "post",
         id: "check".to_owned(),
-        summary: "Read a database byte by byte on every node, beside its writers",
+        summary: "Compare a database on all nodes, byte by byte, while it is in use",
         access: Access::Change,
         parameters: vec![timeout()],
         body: Some(asked),
-        answers: vec![(200, "What each node has.", Some(checked))],
+        answers: vec![(200, "The result for each node.", Some(checked))],
     });
     let (asked, targets) = (paths.schema::<BackupRequest>(), paths.schema::<Vec<BackupStatus>>());
     paths.add(Operation {
         path: "/backup",
         method: "post",
         id: "backup".to_owned(),
-        summary: "Wait until every target of the backup has all that is committed",
+        summary: "Wait until every backup target has everything that is committed",
         access: Access::Change,
         parameters: vec![timeout()],
         body: Some(asked),
         answers: vec![
-            (200, "They have it.", Some(targets)),
+            (200, "The targets are up to date.", Some(targets)),
             told(412, "There is no target, or one fails."),
             told(503, "The backup is still under way, or there is no leader."),
         ],
@@ -275,14 +282,14 @@ fn changing(paths: &mut Paths) {
     let view = paths.schema::<ConfigView>();
     let patch = json!({
         "type": "object",
-        "description": "A JSON merge patch of the configuration; null takes a change back.",
+        "description": "A JSON merge patch of the configuration. The value null undoes an earlier change.",
         "examples": [{"log": {"level": "debug"}}],
     });
     paths.add(Operation {
         path: "/config",
         method: "patch",
         id: "change_config".to_owned(),
-        summary: "Change settings while the node runs: all of them, or nothing",
+        summary: "Change settings while the node runs; either all changes apply or none",
         access: Access::Change,
         parameters: vec![json!({
             "name": "everywhere", "in": "query", "required": false,
@@ -291,7 +298,7 @@ fn changing(paths: &mut Paths) {
         })],
         body: Some(patch),
         answers: vec![
-            (200, "What runs now.", Some(view)),
+            (200, "The new configuration.", Some(view)),
             told(412, "A setting needs a restart; nothing was changed."),
             told(422, "A key is unknown, or a value is wrong; nothing was changed."),
         ],

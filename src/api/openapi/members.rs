@@ -9,7 +9,7 @@ use crate::api::members::{AddBody, AddressBody, TokenBody};
 use crate::core::engine::MemberStatus;
 use crate::core::members::Told;
 
-/// Method, path, name, what it does, its body.
+/// The method, path, operation id, summary and body of an operation.
 type Change = (&'static str, &'static str, &'static str, &'static str, Option<Value>);
 
 pub fn describe(paths: &mut Paths) {
@@ -22,32 +22,44 @@ pub fn describe(paths: &mut Paths) {
         access: Access::Read,
         parameters: Vec::new(),
         body: None,
-        answers: vec![(200, "It is told.", Some(json!({"type": "array", "items": members})))],
+        answers: vec![(200, "The members.", Some(json!({"type": "array", "items": members})))],
     });
     let (add, token) = (paths.schema::<AddBody>(), paths.schema::<TokenBody>());
     let address = paths.schema::<AddressBody>();
     let changes: [Change; 11] = [
         ("post", "/members", "add_member", "Add a node that has a certificate already", Some(add)),
-        ("delete", "/members/{name}", "remove_member", "Remove a node, dead or alive", None),
-        ("post", "/members/{name}/promote", "promote_member", "Let a learner vote", None),
+        (
+            "delete",
+            "/members/{name}",
+            "remove_member",
+            "Remove a node, whether it is running or not",
+            None,
+        ),
+        ("post", "/members/{name}/promote", "promote_member", "Make a learner a voter", None),
         ("post", "/members/{name}/demote", "demote_member", "Make a voter a learner", None),
         (
             "post",
             "/members/{name}/address",
             "set_member_address",
-            "Change where a node is reached",
+            "Change a node's address",
             Some(address),
         ),
         ("get", "/tokens", "tokens", "The tokens, without their secrets", None),
-        ("post", "/tokens", "create_token", "Make a token that lets one node join", Some(token)),
-        ("delete", "/tokens/{id}", "revoke_token", "Make a token of no use", None),
-        ("get", "/ca", "ca", "How far a rotation of the CA is, and whom it waits for", None),
+        ("post", "/tokens", "create_token", "Create a token that lets one node join", Some(token)),
+        ("delete", "/tokens/{id}", "revoke_token", "Revoke a token", None),
+        (
+            "get",
+            "/ca",
+            "ca",
+            "The progress of a CA rotation, and the members that it waits for",
+            None,
+        ),
         ("post", "/ca/rotate", "rotate_ca", "Replace the CA while the cluster runs", None),
         (
             "post",
             "/files/upgrade",
             "upgrade_files",
-            "Raise the tree to format 2; repeat it until it is done",
+            "Upgrade the tree to format 2; repeat the request until it answers done",
             None,
         ),
     ];
@@ -64,12 +76,12 @@ pub fn describe(paths: &mut Paths) {
             parameters: path_parameters(path).into_iter().chain([timeout()]).collect(),
             body,
             answers: vec![
-                (200, "It is done.", Some(told.clone())),
-                (202, "It is decided, and goes on by itself.", Some(told)),
-                refused(404, "There is nothing of that name."),
-                refused(409, "It is there already, or is so already."),
-                refused(412, "It would do harm as things are; nothing was changed."),
-                refused(503, "Nobody can now: no leader, or no majority."),
+                (200, "The request is complete.", Some(told.clone())),
+                (202, "The change was accepted, and continues in the background.", Some(told)),
+                refused(404, "There is no such member or token."),
+                refused(409, "The name exists already, the change was made before, or another change is in progress."),
+                refused(412, "The change is unsafe in the cluster's present state; nothing was changed."),
+                refused(503, "There is no leader or no quorum."),
             ],
         });
     }

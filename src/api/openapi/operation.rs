@@ -36,11 +36,14 @@ impl Paths {
         let error = self.schema::<ErrorBody<'static>>();
         let mut failing = |code, why| answers.push((code, why, Some(error.clone())));
         if access != Access::Health {
-            failing(401, "The token is missing, or it is another.");
-            failing(403, "This needs a token, and the node has none: ask through its Unix socket.");
-            failing(500, "The node cannot do it; its log says why.");
+            failing(401, "The token is missing or wrong.");
+            failing(
+                403,
+                "This needs a token, but the node has no token file. Use its Unix socket.",
+            );
+            failing(500, "The request failed. The node's log says why.");
             if !answers.iter().any(|(code, ..)| *code == 503) {
-                answers.push((503, "It was not answered in time.", Some(error.clone())));
+                answers.push((503, "The request timed out.", Some(error.clone())));
             }
         }
         if body.is_some() {
@@ -49,7 +52,7 @@ impl Paths {
             failing(413, "The body is longer than 64 KiB.");
         }
         if body.is_some() || !parameters.is_empty() {
-            answers.push((400, "A parameter, or the body, cannot be read.", Some(error)));
+            answers.push((400, "A parameter or the body is invalid.", Some(error)));
         }
         answers.sort_by_key(|(code, ..)| *code);
         let answers: Map<String, Value> = answers
@@ -89,7 +92,7 @@ impl Paths {
 pub fn timeout() -> Value {
     json!({
         "name": "timeout", "in": "query", "required": false,
-        "description": "How long it may take: a duration, at most 60s.",
+        "description": "How long the request may take. The maximum is 60s.",
         "schema": {"type": "string", "default": "10s", "pattern": DURATION_PATTERN},
     })
 }

@@ -9,16 +9,19 @@ use crate::api::transfer::{AtWork, BeginBody};
 use crate::core::transfer::{Diverged, Imported, Uploaded};
 
 pub fn describe(paths: &mut Paths) {
-    let kept = paths.schema::<Diverged>();
-    let list = json!({"type": "array", "items": kept});
+    let diverged = paths.schema::<Diverged>();
+    let list = json!({"type": "array", "items": diverged});
     add(
         paths,
         "get",
         "/diverged",
         "diverged",
-        "What was set aside on this node",
+        "The databases that were set aside on this node",
         Access::Read,
-        Told { good: vec![(200, "It is told.", Some(list))], ..Told::default() },
+        Details {
+            successes: vec![(200, "The sets of databases.", Some(list))],
+            ..Details::default()
+        },
     );
     let (begin, uploaded) = (paths.schema::<BeginBody>(), paths.schema::<Uploaded>());
     add(
@@ -26,18 +29,22 @@ pub fn describe(paths: &mut Paths) {
         "post",
         "/databases/{name}/import",
         "begin_import",
-        "Begin an upload of a database, or go on with the one of the same bytes",
+        "Begin an upload of a database, or resume one with the same content",
         Access::Change,
-        Told {
+        Details {
             body: Some(begin),
-            good: vec![(200, "The next piece begins where it says.", Some(uploaded.clone()))],
-            ..Told::default()
+            successes: vec![(
+                200,
+                "The upload. Its field received is the offset of the next piece.",
+                Some(uploaded.clone()),
+            )],
+            ..Details::default()
         },
     );
     let upload = "/databases/{name}/import/{upload}";
     let offset = json!({
         "name": "offset", "in": "query", "required": true,
-        "description": "Where in the file the piece begins.",
+        "description": "The offset of the piece in the file.",
         "schema": {"type": "integer", "minimum": 0},
     });
     add(
@@ -45,16 +52,16 @@ pub fn describe(paths: &mut Paths) {
         "put",
         upload,
         "import_piece",
-        "The next piece, at most 8 MiB",
+        "Upload the next piece, of at most 8 MiB",
         Access::Change,
-        Told {
+        Details {
             parameters: vec![offset],
-            good: vec![(200, "It is here.", Some(uploaded.clone()))],
-            ..Told::default()
+            successes: vec![(200, "The piece was received.", Some(uploaded.clone()))],
+            ..Details::default()
         },
     );
     let (done, at_work) = (paths.schema::<Imported>(), paths.schema::<AtWork>());
-    let summary = "All is here: check it, and make it a database on all nodes";
+    let summary = "Check a complete upload, and create the database on all nodes";
     add(
         paths,
         "post",
@@ -62,13 +69,13 @@ pub fn describe(paths: &mut Paths) {
         "finish_import",
         summary,
         Access::Change,
-        Told {
+        Details {
             parameters: vec![timeout()],
-            good: vec![
-                (200, "It is a database now.", Some(done)),
-                (202, "It is still at work; ask again.", Some(at_work)),
+            successes: vec![
+                (200, "The database was imported.", Some(done)),
+                (202, "The import is still running. Repeat the request.", Some(at_work)),
             ],
-            ..Told::default()
+            ..Details::default()
         },
     );
     add(
@@ -76,37 +83,40 @@ pub fn describe(paths: &mut Paths) {
         "delete",
         upload,
         "forget_import",
-        "Forget what came so far",
+        "Discard an upload",
         Access::Change,
-        Told { good: vec![(200, "It is gone.", Some(uploaded))], ..Told::default() },
+        Details {
+            successes: vec![(200, "The upload was discarded.", Some(uploaded))],
+            ..Details::default()
+        },
     );
-    outwards(paths);
+    exports(paths);
 }
 
-fn outwards(paths: &mut Paths) {
+fn exports(paths: &mut Paths) {
     let file = json!({"text": "application/vnd.sqlite3"});
-    let exported = |parameters| Told {
+    let exported = |parameters| Details {
         parameters,
-        good: vec![(
+        successes: vec![(
             200,
-            "The file; litefs-position says as of which position.",
+            "The SQLite file. The header litefs-position has its position.",
             Some(file.clone()),
         )],
-        ..Told::default()
+        ..Details::default()
     };
     let path = "/databases/{name}/export";
-    let summary = "A database as a file, as of one position";
+    let summary = "Export a database as an SQLite file, as of one position";
     add(paths, "get", path, "export", summary, Access::Change, exported(vec![timeout()]));
     let which = json!({
         "name": "database", "in": "query", "required": false,
-        "description": "Which of its databases, if there are several.",
+        "description": "The database to export, if there are several under this id.",
         "schema": {"type": "string"},
     });
     let path = "/diverged/{id}/export";
-    let summary = "A database that was set aside, as a file";
+    let summary = "Export a database that was set aside";
     add(paths, "get", path, "export_diverged", summary, Access::Change, exported(vec![which]));
-    let kept = paths.schema::<Diverged>();
-    let summary = "Remove for good what was set aside";
+    let diverged = paths.schema::<Diverged>();
+    let summary = "Permanently delete databases that were set aside";
     add(
         paths,
         "delete",
@@ -114,15 +124,18 @@ fn outwards(paths: &mut Paths) {
         "drop_diverged",
         summary,
         Access::Change,
-        Told { good: vec![(200, "It is gone.", Some(kept))], ..Told::default() },
+        Details {
+            successes: vec![(200, "The databases were deleted.", Some(diverged))],
+            ..Details::default()
+        },
     );
 }
 
 #[derive(Default)]
-struct Told {
+struct Details {
     parameters: Vec<Value>,
     body: Option<Value>,
-    good: Vec<(u16, &'static str, Option<Value>)>,
+    successes: Vec<(u16, &'static str, Option<Value>)>,
 }
 
 fn add(
@@ -132,22 +145,22 @@ fn add(
     id: &str,
     summary: &'static str,
     access: Access,
-    told: Told,
+    details: Details,
 ) {
     let error = paths.schema::<ErrorBody<'static>>();
     let refusals = [
-        (404, "There is none of that name."),
+        (404, "There is no such database or upload."),
         (409, "The name is taken; nothing was changed."),
-        (412, "It does not follow what is here."),
-        (422, "It is no sound database, or not the bytes that were announced."),
-        (503, "Not now; to be tried again."),
+        (412, "The piece does not begin where the previous one ended."),
+        (422, "The upload is not a valid database, or its hash is not the announced one."),
+        (503, "The request is not possible at the moment. Retry later."),
         (507, "The node's disk is full."),
     ];
     let refused = refusals.map(|(code, why)| (code, why, Some(error.clone())));
     let answers = if path == "/diverged" {
-        told.good
+        details.successes
     } else {
-        told.good.into_iter().chain(refused).collect()
+        details.successes.into_iter().chain(refused).collect()
     };
     paths.add(Operation {
         path,
@@ -155,8 +168,8 @@ fn add(
         id: id.to_owned(),
         summary,
         access,
-        parameters: path_parameters(path).into_iter().chain(told.parameters).collect(),
-        body: told.body,
+        parameters: path_parameters(path).into_iter().chain(details.parameters).collect(),
+        body: details.body,
         answers,
     });
 }

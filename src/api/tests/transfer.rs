@@ -1,4 +1,4 @@
-//! Databases in and out: who may, and what is bounded.
+//! Tests the access rules and the limits of imports and exports.
 
 use std::sync::atomic::Ordering;
 
@@ -10,9 +10,9 @@ fn with_token(more: &str) -> String {
     format!("authorization: Bearer {TOKEN}\r\n{more}")
 }
 
-/// authenticated-access: what is in a database is for who has the token, on loopback, too.
+/// authenticated-access: the content of a database needs the token, even on loopback.
 #[tokio::test]
-async fn no_open_door_to_what_is_in_a_database() {
+async fn imports_and_exports_need_the_token() {
     let api = Api::loopback().await;
     let piece = format!("{UPLOAD}?offset=0");
     for (method, path) in [
@@ -38,7 +38,7 @@ async fn no_open_door_to_what_is_in_a_database() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_asked_is_told() {
+async fn invalid_requests_are_rejected() {
     let api = Api::loopback().await;
     let nothing = with_token("content-length: 0\r\n\r\n");
     for (method, path, code) in [
@@ -54,9 +54,9 @@ async fn what_cannot_be_asked_is_told() {
     }
 }
 
-/// bounded-answer: a piece has a size, and a time.
+/// bounded-answer: a piece is limited in size and time.
 #[tokio::test]
-async fn a_piece_without_end_is_not_taken() {
+async fn an_unbounded_piece_is_refused() {
     let api = Api::loopback().await;
     let piece = format!("{UPLOAD}?offset=0");
     let chunk = format!("100000\r\n{}\r\n", " ".repeat(1 << 20));
@@ -66,9 +66,9 @@ async fn a_piece_without_end_is_not_taken() {
     assert_eq!(api.send("PUT", &piece, &slow).await.code, 408);
 }
 
-/// bounded-answer: an export holds a place in the database's WAL.
+/// bounded-answer: a stalled export would keep the database's WAL from being reset.
 #[tokio::test]
-async fn an_export_that_nobody_takes_is_cut_off() {
+async fn a_stalled_export_is_cut_off() {
     let api = Api::loopback().await;
     let mut stream = api.tcp().await;
     let head = with_token("host: x\r\n\r\n");
@@ -80,7 +80,7 @@ async fn an_export_that_nobody_takes_is_cut_off() {
         }
     };
     tokio::time::timeout(Duration::from_secs(20), let_go).await.expect("it is held for ever");
-    // What came before is there, and then the end: never as much as was announced.
+    // The client gets the buffered bytes and then the end, but fewer bytes than were announced.
     let mut got = Vec::new();
     let _ = stream.read_to_end(&mut got).await;
     let text = String::from_utf8_lossy(&got[..500]).to_lowercase();

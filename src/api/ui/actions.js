@@ -42,7 +42,7 @@ const ACTIONS = {
     text: "Writes pause for a moment, and none fails.",
     fields: () => {
       const voters = view.status.members.filter((member) => member.role === "voter" && member.reachable);
-      return [select("To", "to", [["", "the member that is furthest"], ...voters.map(({ name }) => [name, name])])];
+      return [select("To", "to", [["", "the most up-to-date member"], ...voters.map(({ name }) => [name, name])])];
     },
     async run({ to }) {
       const done = await askAsOperator("switchover", to ? { to } : {});
@@ -52,7 +52,7 @@ const ACTIONS = {
 
   backup: {
     title: "Back up now?",
-    text: "Every target gets all that is committed. Writers go on.",
+    text: "Every target gets everything that is committed. Writes continue meanwhile.",
     fields: () => [],
     async run() {
       const targets = await askAsOperator("backup?timeout=60s", {});
@@ -61,9 +61,9 @@ const ACTIONS = {
   },
 
   restore: {
-    title: "Restore a database, a file or a folder?",
-    text: "Without a new name, it is replaced on all nodes, and a folder loses what was made in it later. " +
-      "It is backed up first, so you can take that back.",
+    title: "Restore a database, a file or a directory?",
+    text: "Without a new name, it is replaced on all nodes, and a directory loses the files that were created in it later. " +
+      "It is backed up first, so you can undo the restore.",
     fields: () => [
       databaseInput("Path", true),
       input("Time or position (empty: the newest state)", "state", { placeholder: TIME_EXAMPLES }),
@@ -99,14 +99,14 @@ const ACTIONS = {
       const query = new URLSearchParams({ path: path || ".", at: withZone(at.trim()) || "now" });
       const { time_ms, entries } = await askAsOperator(`backup/contents?${query}`);
       const line = ({ path, kind, bytes }) => (kind === "folder" ? `${isolated(path)}/` : `${isolated(path)}  (${kind}, ${size(bytes)})`);
-      const more = entries.length > ENTRIES_SHOWN ? [`and ${entries.length - ENTRIES_SHOWN} more; name a folder`] : [];
+      const more = entries.length > ENTRIES_SHOWN ? [`and ${entries.length - ENTRIES_SHOWN} more; name a directory`] : [];
       return [`As of ${utc(time_ms)}:`, ...entries.slice(0, ENTRIES_SHOWN).map(line), ...more].join("\n");
     },
   },
 
   check: {
     title: "Check the databases?",
-    text: "Every node reads each page and compares it with its checksum. Writers go on.",
+    text: "Every node reads each page and compares it with its checksum. Writes continue meanwhile.",
     fields: () => [databaseInput("Database (empty: all)", false)],
     async run({ database }, say) {
       const names = database ? [database] : view.databases.map(({ name }) => name);
@@ -122,7 +122,7 @@ const ACTIONS = {
 
   member: {
     title: "Add a member?",
-    text: "This makes a token with which one machine can join within a day. Treat it as a password.",
+    text: "This creates a token with which one machine can join within a day. Treat it as a password.",
     fields: () => [
       input("Name", "name", { required: true, pattern: "[a-z0-9][a-z0-9\\-]{0,62}", title: "Lower-case letters, digits and hyphens" }),
       input("Address", "address", { required: true, pattern: "\\S+:[0-9]+", title: "host:port", placeholder: "10.0.0.4:4321" }),
@@ -148,7 +148,7 @@ function askQuestion(action, label) {
   outcome.hidden = true;
 
   let isOpen = true;
-  // Returns whether anybody still looks.
+  // Returns whether the dialog is still open.
   const say = (text, tone = "") => {
     if (!isOpen) return false;
     outcome.hidden = false;

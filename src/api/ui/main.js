@@ -1,4 +1,4 @@
-// Asks the node again and again, for as long as somebody looks.
+// Polls the node while the page is visible.
 
 const REFRESH_INTERVAL_MS = 1e3;
 // A frozen node does not refuse requests. The page says so after this time.

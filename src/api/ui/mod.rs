@@ -1,4 +1,4 @@
-//! The page of the cluster: one HTML file with its style and its script.
+//! The cluster's web page: one HTML file with its style and its script.
 //!
 //! The file has no data, so anyone may load it. Its script asks the API like any other client, with the token that the
 //! operator has typed (authenticated-access). There is no cookie, so no other site can make the browser change anything.
@@ -27,8 +27,8 @@ static PAGE: LazyLock<String> = LazyLock::new(|| {
     include_str!("page.html").replace("/* style */", STYLE).replace("/* script */", SCRIPT)
 });
 
-/// The browser runs this script and style alone, asks this node alone, and turns no text into HTML (Content Security
-/// Policy Level 3; Trusted Types).
+/// The browser may run only this script and style, connect only to this node, and turn no text into HTML (Content
+/// Security Policy Level 3; Trusted Types).
 static POLICY: LazyLock<String> = LazyLock::new(|| {
     let hash = |text: &str| BASE64_STANDARD.encode(Sha256::digest(text));
     format!(

@@ -50,7 +50,7 @@ function findProblems() {
     add(state === "waiting", `${name} is not running on any machine`);
   }
   for (const node of view.status.drained) problems.push(`${node} is drained, and runs no applications`);
-  add(!view.status.backups.length, "There is no backup, so nothing brings back what is deleted. Set backup.targets.");
+  add(!view.status.backups.length, "There is no backup, so deleted data cannot be restored. Set backup.targets.");
   return problems;
 }
 
@@ -148,8 +148,8 @@ function showFiles() {
   byId("files-section").hidden = !view.tree;
   if (!view.tree) return;
   const ageMs = Math.max(0, ...reports().map((report) => report.status.unpublished_age_ms));
-  const unpublished = ageMs ? `The oldest write that only one node has is ${duration(ageMs)} old.` : "A majority has all of them.";
-  setText(byId("files"), `Folders and ordinary files take ${size(bytes(view.tree) + view.status.blocks.bytes)} on each node. ${unpublished}`);
+  const unpublished = ageMs ? `The oldest write that only one node has is ${duration(ageMs)} old.` : "A quorum has all of them.";
+  setText(byId("files"), `Directories and ordinary files take ${size(bytes(view.tree) + view.status.blocks.bytes)} on each node. ${unpublished}`);
 }
 
 function describeRestore({ request, restored, failure }) {

@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
-use crate::cli::client::in_path;
 use crate::cli::output::tell;
 use crate::cli::target::Target;
 use crate::cli::{Exit, Failure, block_on};
 use crate::core::applications::{ApplicationState, ApplicationStatus};
 use crate::core::engine::Status;
+use crate::mesh::http::percent_encode;
 
 /// The applications that were stopped for a restore.
 pub struct Stopped<'a> {
@@ -28,7 +28,7 @@ impl<'a> Stopped<'a> {
                 continue;
             }
             tell(&format!("stopping {} for the restore", application.name));
-            let outcome = stopped.steer(&application.name, "stop").and_then(|status| {
+            let outcome = stopped.control(&application.name, "stop").and_then(|status| {
                 let late = || {
                     Failure::new(Exit::TryAgain, format!("{} has not stopped in time", status.name))
                 };
@@ -42,14 +42,14 @@ impl<'a> Stopped<'a> {
         Ok(stopped)
     }
 
-    fn steer(&self, name: &str, verb: &str) -> Result<ApplicationStatus, Failure> {
-        let path = format!("/applications/{}/{verb}?timeout=60s", in_path(name));
+    fn control(&self, name: &str, verb: &str) -> Result<ApplicationStatus, Failure> {
+        let path = format!("/applications/{}/{verb}?timeout=60s", percent_encode(name));
         block_on(async { self.node.client().await?.post(&path, None).await })
     }
 
     pub fn start(&self) -> Result<(), Failure> {
         for name in &self.names {
-            tell(&format!("{name} is {}", self.steer(name, "start")?.state.word()));
+            tell(&format!("{name} is {}", self.control(name, "start")?.state.word()));
         }
         Ok(())
     }

@@ -34,10 +34,10 @@ enum Command {
         #[command(flatten)]
         node: Target,
     },
-    /// Wait until every target has all that is committed.
+    /// Wait until every target has everything that is committed.
     Now {
-        /// Go on in a target that has the backup of another cluster, or transactions that this one lacks. What is there
-        /// stays for backup.keep, and the other cluster is refused from now on.
+        /// Continue in a target that holds another cluster's backup, or transactions that this cluster does not have.
+        /// The existing backup stays for backup.keep, and the other cluster is refused from now on.
         #[arg(long)]
         take_over: bool,
         /// How long to wait.
@@ -46,9 +46,10 @@ enum Command {
         #[command(flatten)]
         node: Target,
     },
-    /// List what a path held at some time, or for which times a target has each database. No node has to run.
+    /// List what a path held at some time, or the times to which each database can be restored. This needs no running
+    /// node.
     List {
-        /// A database, a file or a folder of the mount. A dot is the whole mount.
+        /// A database, a file or a directory on the mount. A dot means the whole mount.
         #[arg(value_name = "PATH")]
         path: Option<PathBuf>,
         #[arg(long, value_name = "TIME", help = time::HELP, allow_hyphen_values = true)]
@@ -56,7 +57,8 @@ enum Command {
         #[command(flatten)]
         source: SourceArgs,
     },
-    /// Restore every database and read every block from each target, check it, and throw it away. No node has to run.
+    /// Test the backup by restoring every database and reading every block from each target. The copies are discarded.
+    /// This needs no running node.
     Drill {
         #[command(flatten)]
         source: SourceArgs,

@@ -16,18 +16,19 @@ use crate::store::beside;
 /// The files that SQLite keeps beside a database, and that have a part of its content.
 pub const JOURNALS: [&str; 2] = ["-wal", "-journal"];
 
-/// A restore of one database reads the tree, for its owner and its mode, if the tree is no larger than this or than it.
+/// The restore of one database reads its owner and mode from the tree, unless the tree is larger than both this limit
+/// and the database.
 const SMALL_TREE_BYTES: u64 = 256 << 20;
 
-/// A later state of one database is worth a warning if it is later by this much.
+/// A restore warns if the backup has a state of one database that is this much newer.
 const LATER_STATE_MS: i64 = 60_000;
 
 pub enum Item {
     /// The tree has no entry for a database that was imported, or is on a flat mount.
     Database(DatabaseName, Plan, Option<Entry>),
-    /// A file, a symbolic link, or a folder.
+    /// A file, a symbolic link, or a directory.
     Entry(Entry),
-    /// A folder that is only there because a database lies in it.
+    /// A directory that exists only because it contains a database.
     ImpliedFolder,
 }
 
@@ -54,12 +55,12 @@ impl Item {
     }
 }
 
-pub struct Tree {
+pub struct DownloadedTree {
     pub copy: TreeCopy,
     _file: Scratch,
 }
 
-impl Tree {
+impl DownloadedTree {
     fn download(source: &Source, joint: &JointPlan) -> Result<Option<Self>, Failure> {
         let name = DatabaseName::of_tree();
         let Some(plan) = joint.plans.get(&name) else { return Ok(None) };
@@ -72,30 +73,34 @@ impl Tree {
 
 #[expect(clippy::needless_pass_by_value, reason = "for map_err")]
 pub fn unreadable(error: FileError) -> Failure {
-    Failure::new(Exit::Data, format!("the backup of the folders and files cannot be read: {error}"))
+    Failure::new(
+        Exit::Data,
+        format!("the backup of the directories and files cannot be read: {error}"),
+    )
 }
 
 pub struct Contents {
-    /// Relative to the mount. It is empty for the top folder.
+    /// The path relative to the mount. It is empty for the top directory.
     pub root: PathBuf,
-    /// By their paths on the mount, each folder before its content. It has the root, unless that is the top folder.
+    /// The items by their paths on the mount, each directory before its content. The root is included, unless it is the
+    /// top directory.
     pub items: BTreeMap<PathBuf, Item>,
-    /// The folders above the root that the tree has.
+    /// The tree's entries for the directories above the root.
     pub parents: BTreeMap<PathBuf, Entry>,
     /// `None`: the backup has no ordinary files.
-    pub tree: Option<Tree>,
+    pub tree: Option<DownloadedTree>,
     pub joint: JointPlan,
 }
 
 impl Contents {
-    /// Everything as of one moment. There are no items if nothing was at this path.
+    /// Reads everything as of one moment. There are no items if the path did not exist.
     pub fn read(source: &Source, root: &Path, at_ms: Option<i64>) -> Result<Self, Failure> {
         let is_needed = |name: &DatabaseName| is_needed_for(root, name);
         let mut joint = JointPlan::new(&source.target, &source.catalog, at_ms, &is_needed)?;
         if joint.index.is_none() {
             joint.exclude.clone_from(&source.exclude);
         }
-        let tree = Tree::download(source, &joint)?;
+        let tree = DownloadedTree::download(source, &joint)?;
         let mut contents = Self::new(root, tree, joint)?;
         contents.add_entries().map_err(unreadable)?;
         for (name, plan) in contents.joint.plans.clone() {
@@ -106,8 +111,8 @@ impl Contents {
         Ok(contents)
     }
 
-    /// One state of one database. `at_ms` says from when its owner and its mode are. `needs_owner`: a large tree is read
-    /// for them, too.
+    /// One state of one database, with its owner and mode as of `at_ms`. With `needs_owner`, even a large tree is
+    /// downloaded for them.
     pub fn of_database(
         source: &Source,
         name: &DatabaseName,
@@ -122,7 +127,7 @@ impl Contents {
             if !needs_owner && bytes > SMALL_TREE_BYTES.max(plan.bytes()) {
                 return Err(Failure::new(Exit::Data, "that would download all ordinary files"));
             }
-            Tree::download(source, &joint)
+            DownloadedTree::download(source, &joint)
         };
         let tree = if name.is_tree() { Ok(None) } else { read_tree() }.unwrap_or_else(|failure| {
             tell(&format!(
@@ -140,7 +145,7 @@ impl Contents {
         Ok(contents)
     }
 
-    fn new(root: &Path, tree: Option<Tree>, joint: JointPlan) -> Result<Self, Failure> {
+    fn new(root: &Path, tree: Option<DownloadedTree>, joint: JointPlan) -> Result<Self, Failure> {
         let mut parents = BTreeMap::new();
         for folder in root.ancestors().skip(1) {
             let entry = tree.as_ref().map(|tree| tree.copy.entry(folder)).transpose();
@@ -151,7 +156,7 @@ impl Contents {
     }
 
     fn add_entries(&mut self) -> Result<(), FileError> {
-        let Some(Tree { copy, .. }) = &self.tree else { return Ok(()) };
+        let Some(DownloadedTree { copy, .. }) = &self.tree else { return Ok(()) };
         let mut entries = copy.below(&self.root)?;
         if let Some(entry) = copy.entry(&self.root)? {
             // A database that was copied onto the mount is an ordinary file until SQLite uses it.
@@ -194,7 +199,7 @@ impl Contents {
         self.items.insert(path, Item::Database(name, plan, entry));
     }
 
-    /// Gives everything the place that it would have if the root had this path.
+    /// Moves all items to the paths that they would have below a new root.
     pub fn move_to(&mut self, root: PathBuf) {
         let moved = |path: PathBuf| match path.strip_prefix(&self.root) {
             Ok(within) => root.iter().chain(within).collect(),
@@ -206,7 +211,7 @@ impl Contents {
         self.root = root;
     }
 
-    /// For each further name of a file among the items, the first one.
+    /// Maps each additional name of a hard-linked file to its first name.
     pub fn hard_links(&self) -> BTreeMap<&Path, &Path> {
         let (mut first_names, mut links) = (BTreeMap::new(), BTreeMap::new());
         for (path, item) in &self.items {
@@ -228,9 +233,9 @@ impl Contents {
         self.items.get(&self.root).is_none_or(Item::is_folder)
     }
 
-    /// An item that is an entry comes from the tree.
+    /// Returns the tree, from which every `Item::Entry` comes.
     pub fn tree_copy(&self) -> Result<&TreeCopy, Failure> {
-        let missing = || Failure::new(Exit::Software, "the backup has no folders and files");
+        let missing = || Failure::new(Exit::Software, "the backup has no directories and files");
         self.tree.as_ref().map(|tree| &tree.copy).ok_or_else(missing)
     }
 
@@ -245,7 +250,7 @@ pub fn as_of(joint: &JointPlan) -> String {
     format!("as of {}{}", utc(joint.time_ms), index.unwrap_or_default())
 }
 
-/// Says so if the databases do not fit together, or one of them has a much later state.
+/// Warns if the databases are not from one moment, or if the backup has a much newer state of one of them.
 pub fn warn_of_time(source: &Source, joint: &JointPlan, at_ms: Option<i64>) {
     if joint.index.is_none() && joint.plans.len() > 1 {
         return tell(
@@ -273,7 +278,7 @@ pub fn warn_of_time(source: &Source, joint: &JointPlan, at_ms: Option<i64>) {
     }
 }
 
-/// Whether this database has a part of what lies at `root`.
+/// Whether this database stores any of the content at `root`.
 pub fn is_needed_for(root: &Path, name: &DatabaseName) -> bool {
     name.is_tree() || Path::new(name.as_str()).starts_with(root)
 }

@@ -1,4 +1,4 @@
-//! Writes what a path held to a new file or folder. It gets its name only when it is whole.
+//! Restores a path to a new file or directory, which gets its final name only when it is complete.
 
 use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt;
@@ -13,14 +13,14 @@ use crate::cli::{Exit, Failure, file_failure};
 use crate::files::{set_attributes, set_permissions, set_xattrs, unpack_entry};
 use crate::store::{beside, durable};
 
-/// Returns how many bytes an earlier try had restored. `force` replaces a file, and never a folder.
+/// Returns how many bytes an earlier attempt had restored. `force` replaces a file, but never a directory.
 pub fn copy_out(
     source: &Source,
     contents: &Contents,
     to: &Path,
     force: bool,
 ) -> Result<u64, Failure> {
-    // Without a slash at its end.
+    // This removes a trailing slash.
     let to: PathBuf = to.components().collect();
     if let Some(Item::Database(name, plan, entry)) = contents.items.get(&contents.root) {
         NewFile::check_name(&to, force)?;
@@ -38,7 +38,7 @@ pub fn copy_out(
     } else if to.symlink_metadata().is_ok()
         && !fs::read_dir(&to).is_ok_and(|mut names| names.next().is_none())
     {
-        let why = format!("{} is there already; name a new or an empty folder", to.display());
+        let why = format!("{} is there already; name a new or an empty directory", to.display());
         return Err(Failure::new(Exit::CannotCreate, why));
     }
     let parent =
@@ -52,7 +52,7 @@ pub fn copy_out(
     let copy = staging.join("copy");
     let written = write_all(source, contents, &copy).and_then(|()| give_name(contents, &copy, &to));
     show_progress("");
-    // Best effort: what matters is done, or reported.
+    // Errors are ignored, because the restore is already complete or reported as failed.
     let _ = fs::remove_dir_all(&staging);
     written.map(|()| 0)
 }
@@ -94,7 +94,7 @@ fn write_all(source: &Source, contents: &Contents, copy: &Path) -> Result<(), Fa
             }
         }
     }
-    // A folder that may not be written can be filled no more, and not be moved, so the root comes after its rename.
+    // A read-only directory can be neither filled nor moved. So modes are set last, and the root's after its rename.
     for (path, item) in contents.items.iter().rev().filter(|(path, _)| **path != contents.root) {
         finish_folder(item, &place(path))?;
     }

@@ -1,8 +1,8 @@
-//! Makes a path of the mount what it was, with the calls that any program would make.
+//! Restores a path on the mount, using ordinary file operations.
 //!
 //! Everything is downloaded before anything changes. Then files are written, databases after them, and what did not
-//! exist is removed last. So a row never names a file that is missing. Each step is atomic, but the whole is not; after
-//! a break, the same command does the rest.
+//! exist is removed last. So a row never names a file that is missing. Each step is atomic, but the whole is not. After
+//! an interruption, the same command does the rest.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,32 +22,32 @@ use crate::cli::{Exit, Failure, file_failure};
 use crate::files::{Entry, set_attributes, set_permissions, set_xattrs, unpack_entry};
 use crate::store::{beside, replace};
 
-/// How long programs may keep a database from being replaced.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// How long a restore waits for programs to release a database's lock.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Names in the top folder that belong to the mount, and to no application.
+/// Names in the top directory that belong to the mount itself.
 const OWN_NAMES: [&str; 3] = [".primary", ".lag", "lost+found"];
 
 #[derive(Clone, Copy)]
 pub struct Options {
-    /// Goes on if what is replaced cannot be backed up.
+    /// Whether to continue if the present content cannot be backed up.
     pub force: bool,
-    /// Removes what was made later.
+    /// Whether to remove files that were created after the restored state.
     pub removes: bool,
-    /// What is restored must not exist yet.
+    /// Whether the destination must not exist yet.
     pub is_new: bool,
 }
 
 #[derive(Default)]
 pub struct Outcome {
-    /// A restore to this time takes this one back.
+    /// A restore to this time undoes this one.
     pub undo_ms: Option<i64>,
     /// The positions that databases had, if the backup has them.
     pub undo_positions: BTreeMap<PathBuf, String>,
     pub resumed_bytes: u64,
     /// How many files and databases were written.
     pub written: usize,
-    /// How many were made later. They are removed if the options say so.
+    /// How many files and databases were created after the restored state. They are removed if the options say so.
     pub later: usize,
 }
 
@@ -64,7 +64,7 @@ pub struct InPlace<'a> {
 #[derive(Default)]
 struct Work<'a> {
     files: Vec<(&'a Path, &'a Entry)>,
-    /// Each with its copy. It has none if the mount has the same content already.
+    /// Each database with its downloaded copy, or `None` if the mount has the same content already.
     databases: Vec<(&'a Path, Option<Scratch>)>,
     /// Journals that went into one of these copies.
     absorbed: BTreeSet<PathBuf>,
@@ -145,7 +145,7 @@ impl<'a> InPlace<'a> {
             Some(path) => Err(Failure::new(
                 Exit::CannotCreate,
                 format!(
-                    "{} is no folder now; move it away, or restore it as a whole",
+                    "{} is not a directory any more; move it away, or restore it as a whole",
                     self.place(path).display()
                 ),
             )),
@@ -246,7 +246,7 @@ impl<'a> InPlace<'a> {
         };
         let Some(found) = self.found(path).filter(is_alike) else { return Ok(false) };
         let (tree, place) = (self.contents.tree_copy()?, self.place(path));
-        // No program can set this time.
+        // No program can set the ctime, so an equal one proves that the file is unchanged.
         if found.ctime() * 1_000_000_000 + found.ctime_nsec() == entry.ctime_ns {
             return Ok(true);
         }
@@ -336,7 +336,7 @@ impl<'a> InPlace<'a> {
                 if !self.options.is_new {
                     self.remove_journals(path).and_then(|()| remove(&place))?;
                 }
-                // Nobody else may read it meanwhile, if nobody could before.
+                // The permissions are set before the content is written, so that it is never readable by others.
                 File::options().append(true).create(true).open(&place)?;
                 if self.mount.config.has_files() {
                     set_permissions(permissions, &place)
@@ -361,11 +361,11 @@ impl<'a> InPlace<'a> {
             }
             _ => Ok(None),
         };
-        replace(copy.path(), &place, PATIENCE, before)
+        replace(copy.path(), &place, LOCK_TIMEOUT, before)
             .map_err(|error| Failure::new(Exit::TryAgain, error.to_string()))?
     }
 
-    /// Counts the files and databases in this folder that were made later, and removes them if it is told to.
+    /// Counts the files and databases in this directory that were created later, and removes them if `removes` is set.
     fn visit_later(&self, folder: &Path, removes: bool) -> Result<usize, Failure> {
         let failed = |error| file_failure("read", &self.place(folder), &error);
         let listed: io::Result<Vec<_>> =
@@ -414,7 +414,7 @@ impl<'a> InPlace<'a> {
         JOURNALS.into_iter().chain(["-shm", "-pos"]).filter_map(base).any(is_database)
     }
 
-    /// Folders come after their content, whose changes set their time.
+    /// Directories come after their content, because changing the content updates their times.
     fn set_all_attributes(&self, absorbed: &BTreeSet<PathBuf>) -> Result<(), Failure> {
         let is_written = |path: &Path| {
             !absorbed.contains(path) && (!self.is_excluded(path) || path == self.contents.root)
@@ -433,7 +433,7 @@ impl<'a> InPlace<'a> {
                 _ => Ok(()),
             };
             match set {
-                // Only the owner may do that, and the content is right.
+                // Only the owner may set attributes. The content is correct anyway, so this is not a failure.
                 Err(error)
                     if error.kind() == io::ErrorKind::PermissionDenied
                         && !rustix::process::geteuid().is_root() => {}

@@ -1,4 +1,4 @@
-//! `litefs-py backup list`: the lines of the databases, or what a path held at some time.
+//! `litefs-py backup list`: lists the restorable periods of the databases, or what a path held at some time.
 
 use std::path::Path;
 
@@ -12,13 +12,13 @@ use crate::cli::output::{json, or_dash, print, size, table, utc};
 use crate::core::DatabaseName;
 use crate::core::console::{BackupContents, BackupEntry, EntryKind};
 
-/// A line of a database.
+/// A line of a database, which is one continuous history in the backup.
 #[derive(Serialize)]
 struct Listed<'a> {
     database: &'a DatabaseName,
-    /// From when on it counts: milliseconds since 1970.
+    /// The start of the line, in milliseconds since 1970.
     from_ms: i64,
-    /// Up to when. Null: it has the newest state.
+    /// The end of the line, or null if it has the newest state.
     until_ms: Option<i64>,
     /// Whether the database was deleted or excluded then.
     deleted: bool,
@@ -46,7 +46,7 @@ pub fn list(
     let contents = Contents::read(&source, &root, at_ms)?;
     match at_ms {
         _ if !contents.items.is_empty() => list_contents(&contents, as_json),
-        // Programs ask like this whether a database has a backup.
+        // Programs use this form to ask whether a database has a backup.
         None if as_json => list_lines(&source, |_| false, true),
         _ => Err(source.lacks(&root, at_ms)),
     }
@@ -105,7 +105,7 @@ fn list_contents(contents: &Contents, as_json: bool) -> Result<(), Failure> {
         return print(&json(&BackupContents { time_ms, index, entries: entries.collect() })?);
     }
     let rows = entries.map(|entry| {
-        // A name may have characters that a terminal would obey.
+        // A name may contain control characters, which a terminal would interpret.
         let path = entry.path.chars().map(|c| if c.is_control() { '?' } else { c }).collect();
         [
             format!("{:?}", entry.kind).to_lowercase(),

@@ -29,7 +29,7 @@ pub struct LiveMount<'a> {
     args: &'a SourceArgs,
     pub config: Config,
     pub path: PathBuf,
-    /// By their paths on the mount.
+    /// The positions of the databases, by their paths on the mount.
     pub databases: BTreeMap<PathBuf, Position>,
 }
 
@@ -67,7 +67,7 @@ impl<'a> LiveMount<'a> {
         Ok(self)
     }
 
-    /// What the settings give to a database or a folder that has no entry in the tree.
+    /// The permissions from the settings, for a database or a directory that has no entry in the tree.
     pub fn default_permissions(&self, is_folder: bool) -> Result<Permissions, Failure> {
         let top =
             fs::metadata(&self.path).map_err(|error| file_failure("read", &self.path, &error))?;
@@ -83,7 +83,7 @@ impl<'a> LiveMount<'a> {
         back_up(&self.args.node, BackupRequest { any_target, take_over: false }, BACKUP_TIMEOUT)
     }
 
-    /// Backs up what lies at a path, and returns the time that restores it.
+    /// Backs up the present content of a path, and returns the time that restores it.
     pub fn back_up_moment(&self, root: &Path) -> Result<i64, Failure> {
         let deadline = Instant::now() + BACKUP_TIMEOUT;
         while Instant::now() < deadline {

@@ -18,7 +18,8 @@ use crate::store::durable;
 
 #[derive(Debug, clap::Args)]
 pub struct RestoreArgs {
-    /// Begin with all databases and files of this backup, such as `file:///mnt/backup`. The backup is only read.
+    /// Start the cluster with all databases and files of this backup, such as `file:///mnt/backup`. The backup is not
+    /// changed.
     #[arg(long, value_name = "URL")]
     restore: Option<String>,
     #[arg(long, value_name = "TIME", help = time::HELP, requires = "restore", allow_hyphen_values = true)]
@@ -27,7 +28,7 @@ pub struct RestoreArgs {
     secrets: Secrets,
 }
 
-/// The databases, in a folder of their own within the data folder.
+/// The downloaded databases, in a subdirectory of the data directory.
 pub struct Downloaded {
     folder: PathBuf,
     databases: Vec<FirstDatabase>,
@@ -35,7 +36,7 @@ pub struct Downloaded {
 }
 
 impl RestoreArgs {
-    /// Changes nothing else, so that the same command can go on after a break.
+    /// Downloads the backup and changes nothing else, so that the same command can resume after an interruption.
     pub fn download(&self, config: &Config) -> Result<Option<Downloaded>, Failure> {
         let Some(url) = &self.restore else { return Ok(None) };
         if config.engine != EngineKind::Embedded {
@@ -124,7 +125,7 @@ fn download_blocks(source: &Source, tree: &Path, folder: &Path) -> Result<(), Fa
 }
 
 impl Downloaded {
-    /// Makes them the databases of the new cluster, which may go on with the same target.
+    /// Makes the downloads the databases of the new cluster, which may continue to back up to the same target.
     pub fn found(self, config: &Config) -> Result<(), Failure> {
         let (downloaded, blocks) = (self.folder.join(BLOCKS), config.data_dir.join(BLOCKS));
         if downloaded.exists() {

@@ -1,4 +1,4 @@
-//! Has the cluster back up what is new, and waits for that.
+//! Asks the cluster to bring the backup up to date, and waits for that.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use crate::cli::target::Target;
 use crate::cli::{Failure, block_on};
 use crate::core::engine::{BackupRequest, BackupStatus};
 
-/// How long one request waits. The first copy of a large database takes many.
+/// How long one request waits. The first copy of a large database takes many requests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -31,7 +31,7 @@ pub fn back_up(
             if answer.code != StatusCode::SERVICE_UNAVAILABLE || began.elapsed() >= timeout {
                 return answer.read(&client.address);
             }
-            show_progress(&format!("{} s: {}", began.elapsed().as_secs(), answer.words()));
+            show_progress(&format!("{} s: {}", began.elapsed().as_secs(), answer.message()));
             tokio::time::sleep(RETRY_DELAY).await;
         }
     })

@@ -1,4 +1,4 @@
-//! `litefs-py restore`: brings back what a file, a database or a folder was, to a new place or into the cluster.
+//! `litefs-py restore`: restores a file, a database or a directory, to a new place or into the cluster.
 
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
@@ -21,30 +21,30 @@ use crate::core::{Checksum, DatabaseName, Position, Txid};
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("into").required(true))]
 pub struct Args {
-    /// A database, a file or a folder of the mount. A dot is the whole mount.
+    /// A database, a file or a directory on the mount. A dot means the whole mount.
     #[arg(value_name = "PATH", required_unless_present = "all")]
     path: Option<PathBuf>,
-    /// The file or the folder to write.
+    /// The file or directory to write.
     #[arg(value_name = "DESTINATION", group = "into")]
     destination: Option<PathBuf>,
-    /// Replace it in the cluster, and remove what was made in a folder later. Programs may have the databases open. What
-    /// it holds is backed up first.
+    /// Replace the path in the cluster, after backing up its present content. Files that were created later in a
+    /// directory are removed. Programs may keep the databases open.
     #[arg(long, group = "into")]
     in_place: bool,
-    /// Put it beside the original: at this path of the mount.
+    /// Restore to this path on the mount, and leave the original unchanged.
     #[arg(long = "as", value_name = "PATH", group = "into")]
     new_name: Option<PathBuf>,
-    /// Restore all databases and files in place. What was made later stays.
+    /// Restore all databases and files in place. Files that were created later are not removed.
     #[arg(long, group = "into", conflicts_with_all = ["path", "position"])]
     all: bool,
     #[arg(long, value_name = "TIME", help = time::HELP, allow_hyphen_values = true)]
     at: Option<String>,
-    /// Restore exactly this state of a database: a transaction in hexadecimal, with or without /CHECKSUM.
+    /// Restore a database to exactly this position: a transaction number in hexadecimal, with or without /CHECKSUM.
     #[arg(long, value_name = "POSITION", value_parser = position, conflicts_with = "at")]
     position: Option<Wanted>,
     #[command(flatten)]
     source: SourceArgs,
-    /// Replace a file that is there, or something in the cluster that cannot be backed up first.
+    /// Overwrite an existing file, or replace data in the cluster even if it cannot be backed up first.
     #[arg(long)]
     force: bool,
     /// Print JSON.
@@ -56,7 +56,7 @@ pub struct Args {
 struct Restored {
     /// The path on the mount.
     database: String,
-    /// For a file or a folder, that of the tree.
+    /// The restored position. For a file or a directory, it is that of the tree.
     position: String,
     /// When the cluster had this state: milliseconds since 1970.
     time_ms: i64,
@@ -65,19 +65,21 @@ struct Restored {
     /// How `--at` was read.
     at_ms: Option<i64>,
     bytes: u64,
-    /// What an earlier try had restored.
+    /// How many bytes an earlier attempt had restored.
     resumed_bytes: u64,
     file: String,
-    /// The position of a database that was replaced. A restore to it takes this one back.
+    /// The position of a database that was replaced. A restore to it undoes this one.
     undo_position: Option<String>,
-    /// A restore to this time takes back that of a file or a folder.
+    /// A restore to this time undoes the restore of a file or a directory.
     undo_at: Option<String>,
 }
 
-fn position(text: &str) -> Result<Wanted, String> {
-    let number = |digits| {
-        u64::from_str_radix(digits, 16).map_err(|_| "write it as litefs-py databases shows it")
-    };
+#[derive(Debug, thiserror::Error)]
+#[error("write it as litefs-py databases shows it")]
+struct InvalidPosition;
+
+fn position(text: &str) -> Result<Wanted, InvalidPosition> {
+    let number = |digits| u64::from_str_radix(digits, 16).map_err(|_| InvalidPosition);
     Ok(match text.trim().split_once('/') {
         Some((txid, checksum)) => {
             Wanted::Position(Txid(number(txid)?), Some(Checksum(number(checksum)?)))
@@ -110,7 +112,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     })
 }
 
-/// What the path held. A path that was a database at that time needs no moment, and has more states.
+/// Finds what the path held. A single database needs no recorded moment, so more of its states can be restored.
 fn find(
     source: &Source,
     root: &Path,
@@ -130,7 +132,7 @@ fn find(
             }
         }
     } else if position.is_some() {
-        let why = "--position is for one database; restore a file or a folder with --at";
+        let why = "--position is for one database; restore a file or a directory with --at";
         return Err(Failure::new(Exit::Usage, why));
     }
     let contents = Contents::read(source, root, at_ms)?;
@@ -151,7 +153,7 @@ fn find(
     }
 }
 
-/// Restores into the cluster, and returns where it is now.
+/// Restores into the cluster, and returns the path of the result.
 fn with_applications_stopped(
     source: &Source,
     contents: &mut Contents,
@@ -191,14 +193,13 @@ fn choose_place(
     args: &Args,
 ) -> Result<(), Failure> {
     if contents.root == Path::new(DatabaseName::TREE) {
-        let why = "is no database of an application; restore a folder by its path, or use --all";
+        let why = "is not an application's database; restore a directory by its path, or use --all";
         return Err(Failure::new(Exit::Usage, format!("{} {why}", DatabaseName::TREE)));
     }
     if !mount.config.has_files()
         && contents.items.values().any(|item| !matches!(item, Item::Database(..)))
     {
-        let why =
-            "this mount takes no folders and files; set mount.files, or restore to a plain folder";
+        let why = "this mount holds no directories and files; set mount.files, or restore to a plain directory";
         return Err(Failure::new(Exit::Config, why));
     }
     if let Some(new_name) = &args.new_name {

@@ -1,4 +1,4 @@
-//! Copies of databases on the local disk, on their way from the backup to somewhere else.
+//! Temporary copies of databases that were downloaded from the backup.
 
 use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -8,10 +8,10 @@ use crate::cli::Failure;
 use crate::cli::failure::file_failure;
 use crate::store::beside;
 
-/// A folder that only this user can read. The next command finds it again.
+/// Returns a directory that only this user can read. Its name is fixed, so the next command finds it again.
 pub fn private_folder() -> Result<PathBuf, Failure> {
     let user = rustix::process::geteuid().as_raw();
-    // /tmp is often memory.
+    // /tmp is often in memory.
     let on_disk = Path::new("/var/tmp");
     let is_chosen = std::env::var_os("TMPDIR").is_some() || !on_disk.is_dir();
     let parent = if is_chosen { std::env::temp_dir() } else { on_disk.to_owned() };
@@ -26,7 +26,7 @@ pub fn private_folder() -> Result<PathBuf, Failure> {
     Ok(folder)
 }
 
-/// A database in the private folder. It is removed when this is dropped.
+/// A database in the private directory. It is removed when this is dropped.
 pub struct Scratch(PathBuf);
 
 impl Scratch {
@@ -35,8 +35,8 @@ impl Scratch {
         Ok(Self(private_folder()?.join(format!("copy-{:016x}", rand::random::<u64>()))))
     }
 
-    /// `fill` writes the file under a name that depends on `key`, so that it can go on where an earlier command broke off.
-    /// Two commands with the same key take turns.
+    /// `fill` writes the file under a name that depends on `key`, so that it can resume an interrupted command. Two
+    /// commands with the same key take turns.
     pub fn resume<T>(
         key: u64,
         fill: impl FnOnce(&Path) -> Result<T, Failure>,
@@ -66,7 +66,7 @@ impl Scratch {
 impl Drop for Scratch {
     fn drop(&mut self) {
         for suffix in ["", "-wal", "-shm", "-journal"] {
-            // Best effort: what matters is done, or reported.
+            // Errors are ignored, because the restore is already complete or reported as failed.
             let _ = fs::remove_file(beside(&self.0, suffix));
         }
     }

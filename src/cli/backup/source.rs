@@ -13,13 +13,13 @@ use crate::core::DatabaseName;
 use crate::core::config::{BackupTarget, Config};
 use crate::core::engine::Status;
 
-/// What it takes to read a target.
+/// The secrets for reading a target.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Secrets {
-    /// For S3: a file with credentials; else they come from the environment.
+    /// A file with S3 credentials. By default, they come from the environment.
     #[arg(long, value_name = "FILE")]
     credentials: Option<PathBuf>,
-    /// The key of an encrypted backup.
+    /// The file with the key of an encrypted backup.
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
 }
@@ -27,7 +27,8 @@ pub struct Secrets {
 /// Where a backup is.
 #[derive(Debug, Clone, clap::Args)]
 pub struct SourceArgs {
-    /// The target, such as `file:///mnt/backup`; else the first one of the node's configuration that works.
+    /// The backup target, such as `file:///mnt/backup`. By default, it is the first working target in the node's
+    /// configuration.
     #[arg(long = "from", value_name = "URL")]
     url: Option<String>,
     #[command(flatten)]
@@ -73,7 +74,8 @@ impl SourceArgs {
         Ok(targets.into_iter().map(|target| target.url).collect())
     }
 
-    /// A target of the node has the node's credentials and key, unless it is the one that the options are about.
+    /// Opens a target with the node's credentials and key. The options override them, unless `--from` names another
+    /// target.
     pub fn open_at(&self, url: &str) -> Result<Source, Failure> {
         let settings = self.config().map(|config| config.backup).unwrap_or_default();
         let configured = settings.targets.into_iter().find(|target| target.url == url);
@@ -84,7 +86,7 @@ impl SourceArgs {
         Ok(Source { exclude: settings.exclude, ..source })
     }
 
-    /// A path as the backup has it: relative to the mount, and empty for the top folder.
+    /// Converts a path to the backup's form, which is relative to the mount and empty for the top directory.
     pub fn path_on_mount(&self, given: &Path) -> Result<PathBuf, Failure> {
         let wrong = |why: &str| {
             let advice = "write it as it is within the mount, such as shop/app.db";
@@ -108,7 +110,7 @@ impl SourceArgs {
         Ok(path.components().filter(|part| matches!(part, Component::Normal(_))).collect())
     }
 
-    /// The configuration of the running node, which has what `config set` changed; else that of its file.
+    /// The running node's configuration, including changes by `config set`. If no node runs, it is read from the file.
     pub fn config(&self) -> Result<Config, Failure> {
         let running = self.node.running_config();
         running.or_else(|failure| load_config(self.node.file().ok_or(failure)?))
@@ -134,7 +136,7 @@ impl Source {
         Plan::new(&self.target, &self.catalog, database, wanted)
     }
 
-    /// Nothing was at this path at that time.
+    /// The failure for a path that did not exist at that time.
     pub fn lacks(&self, path: &Path, at_ms: Option<i64>) -> Failure {
         let what =
             if path.as_os_str().is_empty() { "anything".into() } else { path.to_string_lossy() };
@@ -174,7 +176,7 @@ impl Source {
         done.map_err(|error| {
             let mut failure = Failure::from(error);
             if path.exists() {
-                failure.message += "; the same command goes on where this one ended";
+                failure.message += "; run the same command again to resume";
             }
             failure
         })

@@ -32,7 +32,7 @@ const MONTHS: [&str; 12] = [
 const WEEKDAYS: [&str; 7] =
     ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
 
-pub const HELP: &str = "As it was at this time: '10 minutes ago', 1h, 22:30, '2026-11-29 22:30 +01:00', @SECONDS, or \
+pub const HELP: &str = "Use the state at this time: '10 minutes ago', 1h, 22:30, '2026-11-29 22:30 +01:00', @SECONDS, or \
     the output of date. A time alone is local time, and a date without a zone is UTC";
 
 /// What a text can mean, in milliseconds since 1970.
@@ -48,7 +48,7 @@ pub fn read_time(text: &str, is_json: bool) -> Result<i64, Failure> {
     let (zone, now_ms) = (local_zone(), signed_unix_ms());
     let Reading { mut ms, mut local_ms } = parse(text, &zone, now_ms).ok_or_else(|| {
         let forms = "write '10 minutes ago', 22:30, '2026-11-29 22:30 +01:00' or @SECONDS";
-        Failure::new(Exit::Usage, format!("--at {text:?} is no time: {forms}"))
+        Failure::new(Exit::Usage, format!("--at {text:?} is not a time: {forms}"))
     })?;
     let is_attended = !is_json && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
     if let Some(local_ms) = local_ms.take_if(|_| is_attended) {
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_time() {
+    fn invalid_times_are_rejected() {
         for text in [
             "",
             "10",

@@ -1,4 +1,4 @@
-//! The Unix socket by which `dev restart` talks to the running `dev`: a line of JSON each way.
+//! The Unix socket through which `dev restart` talks to the running `dev`. Each side sends one line of JSON.
 
 use std::time::Duration;
 
@@ -33,26 +33,41 @@ enum Reply {
     Error(String),
 }
 
-/// A wish, and where its answer goes.
+/// Why a request on the socket failed.
+#[derive(Debug, thiserror::Error)]
+enum RequestError {
+    #[error("no request arrived")]
+    Timeout,
+    #[error(transparent)]
+    Read(#[from] std::io::Error),
+    #[error(transparent)]
+    Malformed(#[from] serde_json::Error),
+    #[error("litefs-py dev is stopping")]
+    Stopping,
+    #[error("{}", .0.message)]
+    Restart(Failure),
+}
+
+/// A request to restart a node, with the channel for its answer.
 pub struct Restart {
     pub name: String,
     pub reply: oneshot::Sender<Result<u32, Failure>>,
 }
 
-/// Begins to listen; wishes come through the channel, which ends with the receiver.
+/// Listens on the socket, and passes requests to the returned receiver until that is dropped.
 pub fn listen(layout: &Layout) -> Result<mpsc::Receiver<Restart>, Failure> {
     let path = layout.control_socket();
     let listener = bind_socket(&path, None)
         .and_then(UnixListener::from_std)
         .map_err(|error| file_failure("listen on", &path, &error))?;
-    let (wishes, receiver) = mpsc::channel(1);
+    let (requests, receiver) = mpsc::channel(1);
     tokio::spawn(async move {
         loop {
             tokio::select! {
-                () = wishes.closed() => return,
+                () = requests.closed() => return,
                 accepted = listener.accept() => {
                     if let Ok((stream, _)) = accepted {
-                        tokio::spawn(serve(stream, wishes.clone()));
+                        tokio::spawn(serve(stream, requests.clone()));
                     } else {
                         tokio::time::sleep(Duration::from_millis(50)).await;
                     }
@@ -63,27 +78,31 @@ pub fn listen(layout: &Layout) -> Result<mpsc::Receiver<Restart>, Failure> {
     Ok(receiver)
 }
 
-async fn serve(mut stream: UnixStream, wishes: mpsc::Sender<Restart>) {
-    let reply = match answer(&mut stream, wishes).await {
+async fn serve(mut stream: UnixStream, requests: mpsc::Sender<Restart>) {
+    let reply = match answer(&mut stream, requests).await {
         Ok(pid) => Reply::Pid(pid),
-        Err(why) => Reply::Error(why),
+        Err(error) => Reply::Error(error.to_string()),
     };
     if let Ok(line) = serde_json::to_string(&reply) {
-        // Whoever asked may have gone.
+        // The client may have disconnected.
         let _ = stream.write_all((line + "\n").as_bytes()).await;
     }
 }
 
-async fn answer(stream: &mut UnixStream, wishes: mpsc::Sender<Restart>) -> Result<u32, String> {
+async fn answer(
+    stream: &mut UnixStream,
+    requests: mpsc::Sender<Restart>,
+) -> Result<u32, RequestError> {
     let line = tokio::time::timeout(REQUEST_TIMEOUT, read_line(stream))
         .await
-        .map_err(|_| "no request arrived".to_owned())?
-        .map_err(|error| error.to_string())?;
-    let request: Request = serde_json::from_str(&line).map_err(|error| error.to_string())?;
+        .map_err(|_| RequestError::Timeout)??;
+    let request: Request = serde_json::from_str(&line)?;
     let (reply, done) = oneshot::channel();
-    let stopping = || "litefs-py dev is stopping".to_owned();
-    wishes.send(Restart { name: request.restart, reply }).await.map_err(|_| stopping())?;
-    done.await.map_err(|_| stopping())?.map_err(|failure| failure.message)
+    requests
+        .send(Restart { name: request.restart, reply })
+        .await
+        .map_err(|_| RequestError::Stopping)?;
+    done.await.map_err(|_| RequestError::Stopping)?.map_err(RequestError::Restart)
 }
 
 async fn read_line(stream: &mut UnixStream) -> std::io::Result<String> {
@@ -92,7 +111,7 @@ async fn read_line(stream: &mut UnixStream) -> std::io::Result<String> {
     Ok(line)
 }
 
-/// Asks the `dev` that runs in the folder to start a node again; answers its process.
+/// Asks the running `dev` to restart a node, and returns the new process id.
 pub async fn ask_restart(layout: &Layout, name: &str) -> Result<u32, Failure> {
     let path = layout.control_socket();
     let failed = |error: &dyn std::fmt::Display| {

@@ -1,4 +1,4 @@
-//! The folder of a `dev` cluster: what is where, and how it is made.
+//! The layout of a `dev` cluster's directory, and its creation.
 
 use std::fs::{self, File, TryLockError};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -14,30 +14,30 @@ use crate::mesh::Ca;
 
 const CLUSTER: &str = "dev";
 
-/// Nodes of a new cluster when nothing else is said.
+/// The default number of nodes in a new cluster.
 const NODES_DEFAULT: u8 = 3;
 
-/// Ports are taken from here: below what the kernel gives to outgoing connections
-/// (`ip_local_port_range`, from 32768), so that nobody has one while its node is down.
+/// The range of ports for the nodes. It is below the ports of outgoing connections (`ip_local_port_range`, from 32768),
+/// so that none is taken while its node is down.
 const PORTS: std::ops::Range<u16> = 15_000..32_000;
 
-/// What `DIR/dev.json` keeps: it is written last, so that a folder which has it is complete.
+/// The content of `DIR/dev.json`. It is written last, so a directory that has it is complete.
 #[derive(Debug, Serialize, Deserialize)]
-struct Kept {
-    nodes: Vec<KeptNode>,
+struct SavedLayout {
+    nodes: Vec<SavedNode>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct KeptNode {
+struct SavedNode {
     name: String,
     mesh_port: u16,
     api_port: u16,
-    /// Of LiteFS, where it is the engine.
+    /// LiteFS's port, with that engine.
     #[serde(default)]
     litefs_port: Option<u16>,
 }
 
-/// The folder of a cluster.
+/// The directory of a cluster.
 #[derive(Debug)]
 pub struct Layout {
     dir: PathBuf,
@@ -46,7 +46,7 @@ pub struct Layout {
     _lock: Option<File>,
 }
 
-/// A node's place in it.
+/// A node's directory and addresses.
 #[derive(Debug, Clone)]
 pub struct Node {
     pub name: String,
@@ -87,17 +87,17 @@ impl Node {
 }
 
 impl Layout {
-    /// A cluster's folder that was made before.
+    /// Opens the directory of an existing cluster.
     pub fn open(dir: &Path) -> Result<Self, Failure> {
         let dir = fs::canonicalize(dir).map_err(|error| file_failure("open", dir, &error))?;
-        let kept = read_kept(&dir)?.ok_or_else(|| {
+        let saved = read_saved(&dir)?.ok_or_else(|| {
             let why = "there is no cluster; litefs-py dev --dir makes one";
             Failure::new(Exit::Usage, format!("{}: {why}", dir.display()))
         })?;
-        Ok(Self { nodes: nodes(&dir, &kept), dir, _lock: None })
+        Ok(Self { nodes: nodes(&dir, &saved), dir, _lock: None })
     }
 
-    /// A cluster's folder, made if it is new, and locked against a second start.
+    /// Opens or creates a cluster's directory, and locks it against a second start.
     pub fn prepare(
         dir: &Path,
         count: Option<u8>,
@@ -107,21 +107,21 @@ impl Layout {
         fs::create_dir_all(dir).map_err(|error| file_failure("make", dir, &error))?;
         let dir = fs::canonicalize(dir).map_err(|error| file_failure("open", dir, &error))?;
         let lock = lock(&dir)?;
-        let kept = match read_kept(&dir)? {
-            Some(kept) => kept,
+        let saved = match read_saved(&dir)? {
+            Some(saved) => saved,
             None => make(&dir, count.unwrap_or(NODES_DEFAULT), engine, files)?,
         };
         if let Some(count) = count
-            && kept.nodes.len() != usize::from(count)
+            && saved.nodes.len() != usize::from(count)
         {
             let why = format!(
-                "{}: the cluster there has {} nodes; leave --nodes out, or use another folder",
+                "{}: the cluster there has {} nodes; leave --nodes out, or use another directory",
                 dir.display(),
-                kept.nodes.len()
+                saved.nodes.len()
             );
             return Err(Failure::new(Exit::Usage, why));
         }
-        Ok(Self { nodes: nodes(&dir, &kept), dir, _lock: Some(lock) })
+        Ok(Self { nodes: nodes(&dir, &saved), dir, _lock: Some(lock) })
     }
 
     pub fn dir(&self) -> &Path {
@@ -152,14 +152,14 @@ fn lock(dir: &Path) -> Result<File, Failure> {
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => {
-            let why = "a litefs-py dev runs there already; stop it first, or use another folder";
+            let why = "a litefs-py dev runs there already; stop it first, or use another directory";
             Err(Failure::new(Exit::TryAgain, format!("{}: {why}", dir.display())))
         }
         Err(TryLockError::Error(error)) => Err(file_failure("lock", &path, &error)),
     }
 }
 
-fn read_kept(dir: &Path) -> Result<Option<Kept>, Failure> {
+fn read_saved(dir: &Path) -> Result<Option<SavedLayout>, Failure> {
     let path = dir.join("dev.json");
     let text = match fs::read_to_string(&path) {
         Ok(text) => text,
@@ -169,9 +169,10 @@ fn read_kept(dir: &Path) -> Result<Option<Kept>, Failure> {
     serde_json::from_str(&text).map(Some).map_err(|error| file_failure("read", &path, &error))
 }
 
-fn nodes(dir: &Path, kept: &Kept) -> Vec<Node> {
+fn nodes(dir: &Path, saved: &SavedLayout) -> Vec<Node> {
     let at = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    kept.nodes
+    saved
+        .nodes
         .iter()
         .map(|node| Node {
             name: node.name.clone(),
@@ -183,13 +184,13 @@ fn nodes(dir: &Path, kept: &Kept) -> Vec<Node> {
         .collect()
 }
 
-fn make(dir: &Path, count: u8, engine: EngineKind, files: bool) -> Result<Kept, Failure> {
+fn make(dir: &Path, count: u8, engine: EngineKind, files: bool) -> Result<SavedLayout, Failure> {
     let each = if engine == EngineKind::Litefs { 3 } else { 2 };
     let ports = free_ports(each * usize::from(count))?;
-    let kept = Kept {
+    let saved = SavedLayout {
         nodes: (1..=count)
             .zip(ports.chunks_exact(each))
-            .map(|(number, ports)| KeptNode {
+            .map(|(number, ports)| SavedNode {
                 name: format!("n{number}"),
                 mesh_port: ports[0],
                 api_port: ports[1],
@@ -197,7 +198,7 @@ fn make(dir: &Path, count: u8, engine: EngineKind, files: bool) -> Result<Kept, 
             })
             .collect(),
     };
-    let nodes = nodes(dir, &kept);
+    let nodes = nodes(dir, &saved);
     let members: Vec<Member> = (1..)
         .zip(&nodes)
         .map(|(id, node)| Member { id, name: node.name.clone(), address: node.mesh.to_string() })
@@ -210,9 +211,9 @@ fn make(dir: &Path, count: u8, engine: EngineKind, files: bool) -> Result<Kept, 
         make_node(node, id, &members, &ca, engine, files)?;
     }
     let text =
-        serde_json::to_string_pretty(&kept).map_err(|error| file_failure("write", dir, &error))?;
+        serde_json::to_string_pretty(&saved).map_err(|error| file_failure("write", dir, &error))?;
     replace(&dir.join("dev.json"), &text)?;
-    Ok(kept)
+    Ok(saved)
 }
 
 fn make_node(
@@ -245,9 +246,9 @@ fn make_node(
     config.mount.path = node.mount();
     config.mount.owner = rustix::process::getuid().as_raw().to_string();
     config.mount.group = rustix::process::getgid().as_raw().to_string();
-    // Others may only be let in by root, or where /etc/fuse.conf says so (mount.fuse3(8)).
+    // Only root may allow other users, unless /etc/fuse.conf permits it (mount.fuse3(8)).
     config.mount.allow_other = rustix::process::getuid().is_root();
-    // Who made the folder is to be able to remove it.
+    // The user must be able to remove the directory.
     config.mount.immutable = Immutable::Off;
     config.mesh.listen = node.mesh;
     config.mesh.tls.ca = tls.join("ca.crt");
@@ -268,7 +269,7 @@ fn make_folder(path: &Path) -> Result<(), Failure> {
     fs::create_dir_all(path).map_err(|error| file_failure("make", path, &error))
 }
 
-/// Ports that nobody listens on, one after another from a random place.
+/// Finds free ports, counting up from a random one.
 fn free_ports(count: usize) -> Result<Vec<u16>, Failure> {
     let start = rand::random_range(PORTS);
     let free: Vec<u16> = (start..PORTS.end)

@@ -27,19 +27,19 @@ pub use layout::{Layout, Node};
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = false)]
 pub struct Args {
-    /// Folder of the cluster; made at the first start, kept for later ones.
+    /// The cluster's directory. It is created at the first start, and reused by later ones.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// How many nodes a new cluster has (default: 3).
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u8).range(1..=9))]
     nodes: Option<u8>,
-    /// Which engine a new cluster has.
+    /// The engine of a new cluster.
     #[arg(long, value_parser = engine, default_value = "embedded")]
     engine: EngineKind,
-    /// Let the mounts of a new cluster take databases only, in one folder.
+    /// Give a new cluster flat mounts, which hold only databases in one directory.
     #[arg(long)]
     flat: bool,
-    /// How long the nodes may take until they serve: a duration such as 60s.
+    /// How long to wait for the nodes to become ready, such as 60s.
     #[arg(long, default_value = "60s", value_parser = duration)]
     timeout: Duration,
     #[command(subcommand)]
@@ -48,23 +48,27 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Start a node again, of the cluster that runs in the folder.
+    /// Restart a node of the cluster that is running in the directory.
     Restart {
         /// The node, such as n1.
         name: String,
     },
 }
 
-fn engine(text: &str) -> Result<EngineKind, String> {
+#[derive(Debug, thiserror::Error)]
+#[error("the engines are: embedded, litefs")]
+struct UnknownEngine;
+
+fn engine(text: &str) -> Result<EngineKind, UnknownEngine> {
     match text {
         "embedded" => Ok(EngineKind::Embedded),
         "litefs" => Ok(EngineKind::Litefs),
-        _ => Err("the engines are: embedded, litefs".to_owned()),
+        _ => Err(UnknownEngine),
     }
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
-    // On the main thread: the nodes die with the thread that started them.
+    // This must be the main thread, because the nodes die with the thread that started them.
     block_on(async {
         match &args.command {
             None => {

@@ -15,7 +15,7 @@ pub fn detach(path: &Path) {
         Ok(points) => points,
         Err(error) => return say(&format!("cannot see what is mounted: {error}")),
     };
-    // The last mounted lies on top.
+    // The most recent mount is on top.
     for point in points.into_iter().rev() {
         if let Err(why) = crate::node::end_by_force(&point) {
             say(&format!("cannot unmount {}: {why}", point.display()));
@@ -28,8 +28,8 @@ pub fn at_or_below(path: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(below(&std::fs::read("/proc/self/mountinfo")?, path))
 }
 
-/// Those of a table. proc(5), `mountinfo`: the fifth
-/// field; blanks and backslashes in it are written as three octal digits.
+/// Finds the mount points below `path` in a `mountinfo` table (proc(5)). They are the fifth field, in which blanks and
+/// backslashes are escaped as three octal digits.
 fn below(table: &[u8], path: &Path) -> Vec<PathBuf> {
     table
         .split(|byte| *byte == b'\n')
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_escapes_stay() {
+    fn invalid_escapes_are_left_unchanged() {
         for text in ["\\", "\\0", "\\999", "\\zzz", "a\\04"] {
             assert_eq!(unescape(text.as_bytes()).as_os_str().as_bytes(), text.as_bytes());
         }

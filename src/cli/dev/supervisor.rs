@@ -14,7 +14,7 @@ use super::layout::{Layout, Node};
 use super::messages::say;
 use super::{mounts, ready};
 use crate::cli::client::{Address, Client};
-use crate::cli::supervision::{End, Keeper, Process};
+use crate::cli::supervision::{End, FdStore, Process};
 use crate::cli::{Exit, Failure, file_failure};
 use crate::node::{DataFolder, Hangup};
 
@@ -32,7 +32,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long programs wait for a node that has ended. Then they get errors.
 const KEEP_TIME: Duration = Duration::from_secs(10);
 
-/// Another time, in milliseconds: for tests that are about the errors.
+/// Overrides that time, in milliseconds, for tests of the errors.
 const KEEP_VARIABLE: &str = "LITEFS_PY_DEV_KEEP_MS";
 
 fn keep_time() -> Duration {
@@ -44,8 +44,8 @@ fn keep_time() -> Duration {
 struct Slot<'a> {
     node: &'a Node,
     process: Option<Process>,
-    /// Has its mount while it is down.
-    keeper: Keeper,
+    /// Holds the node's mount while it is down.
+    fd_store: FdStore,
     /// When its end was reported.
     ended: Option<Instant>,
 }
@@ -58,7 +58,7 @@ pub async fn run(layout: &Layout, timeout: Duration) -> Result<(), Failure> {
         Ok(Slot {
             node,
             process: None,
-            keeper: Keeper::start(node.dir()).map_err(failed)?,
+            fd_store: FdStore::start(node.dir()).map_err(failed)?,
             ended: None,
         })
     });
@@ -71,7 +71,7 @@ pub async fn run(layout: &Layout, timeout: Duration) -> Result<(), Failure> {
             say(&format!("{name}: stopping"));
             Ok(())
         }
-        failure = cluster.live() => Err(failure),
+        failure = cluster.run() => Err(failure),
     };
     let tidy = remove(&layout.ready_file());
     cluster.stop(&mut signals).await;
@@ -87,7 +87,7 @@ fn detach_all(layout: &Layout) {
     }
 }
 
-/// The signals that end it.
+/// The signals that stop the cluster.
 struct Signals {
     interrupt: tokio::signal::unix::Signal,
     terminate: tokio::signal::unix::Signal,
@@ -124,18 +124,18 @@ struct Cluster<'a> {
 
 impl Cluster<'_> {
     /// Starts all nodes and serves requests to restart one. Returns only if something fails.
-    async fn live(&mut self) -> Failure {
+    async fn run(&mut self) -> Failure {
         match self.begin().await {
-            Ok(mut wishes) => self.serve(&mut wishes).await,
+            Ok(mut requests) => self.serve(&mut requests).await,
             Err(failure) => failure,
         }
     }
 
     async fn begin(&mut self) -> Result<tokio::sync::mpsc::Receiver<Restart>, Failure> {
-        let wishes = control::listen(self.layout)?;
+        let requests = control::listen(self.layout)?;
         say(&format!("starting {} nodes in {}", self.slots.len(), self.layout.dir().display()));
         for slot in &mut self.slots {
-            slot.process = Some(Process::start(&slot.node.program(), &slot.keeper)?);
+            slot.process = Some(Process::start(&slot.node.program(), &slot.fd_store)?);
         }
         let all: Vec<usize> = (0..self.slots.len()).collect();
         self.until_ready(&all).await?;
@@ -149,13 +149,13 @@ impl Cluster<'_> {
             ));
         }
         say("all nodes serve; Ctrl-C stops them");
-        Ok(wishes)
+        Ok(requests)
     }
 
-    async fn serve(&mut self, wishes: &mut tokio::sync::mpsc::Receiver<Restart>) -> Failure {
+    async fn serve(&mut self, requests: &mut tokio::sync::mpsc::Receiver<Restart>) -> Failure {
         loop {
             tokio::select! {
-                wish = wishes.recv() => match wish {
+                request = requests.recv() => match request {
                     // An answer that nobody waits for any more is dropped.
                     Some(Restart { name, reply }) => drop(reply.send(self.restart(&name).await)),
                     None => return Failure::new(Exit::Software, "the control socket ended"),
@@ -171,7 +171,7 @@ impl Cluster<'_> {
     fn report_ends(&mut self) {
         for slot in &mut self.slots {
             if slot.ended.is_some_and(|ended| ended.elapsed() > self.keep_time) {
-                slot.keeper.give_up();
+                slot.fd_store.clear();
             }
             let end = slot.process.as_ref().and_then(Process::ended);
             if let (Some(End { how, .. }), None) = (end, slot.ended) {
@@ -192,25 +192,25 @@ impl Cluster<'_> {
         };
         say(&format!("starting {name} again"));
         let Some(slot) = self.slots.get_mut(index) else {
-            return Err(Failure::new(Exit::Software, "a node went missing"));
+            return Err(Failure::new(Exit::Software, "the node is not in the cluster's list"));
         };
         if let Some(process) = &mut slot.process {
-            // Told so, it leaves its mount to the next process.
-            let is_kept = slot.keeper.has_mount();
-            process.signal(if is_kept { Signal::USR2 } else { Signal::TERM });
+            // On SIGUSR2, the daemon leaves its mount to the next daemon.
+            let is_stored = slot.fd_store.has_mount();
+            process.signal(if is_stored { Signal::USR2 } else { Signal::TERM });
             let data = slot.node.data();
-            if !ends_by_itself(process, (!is_kept).then_some(&data)).await {
+            if !ends_by_itself(process, (!is_stored).then_some(&data)).await {
                 process.signal(Signal::KILL);
-                slot.keeper.give_up();
-                // Without that it may wait for its own answers for ever.
+                slot.fd_store.clear();
+                // Otherwise the process could wait forever for an answer from its own mount.
                 mounts::detach(&slot.node.mount());
                 process.wait().await;
             }
         }
-        if !slot.keeper.has_mount() {
+        if !slot.fd_store.has_mount() {
             mounts::detach(&slot.node.mount());
         }
-        let process = Process::start(&slot.node.program(), &slot.keeper)?;
+        let process = Process::start(&slot.node.program(), &slot.fd_store)?;
         let pid = process.pid;
         slot.process = Some(process);
         slot.ended = None;
@@ -230,8 +230,8 @@ impl Cluster<'_> {
         running * 2 > self.slots.len()
     }
 
-    /// Waits until these nodes are ready; fails when one of them ends, or the time is up. Without a majority a node is
-    /// never ready, and then it is enough that it answers.
+    /// Waits until these nodes are ready. Fails when one of them exits, or on timeout. Without a quorum a node is never
+    /// ready, so it is then enough that it answers.
     async fn until_ready(&mut self, indexes: &[usize]) -> Result<(), Failure> {
         let deadline = Instant::now() + self.timeout;
         let mut last = String::new();
@@ -253,7 +253,7 @@ impl Cluster<'_> {
                     );
                     return Err(Failure::new(Exit::Unavailable, format!("{why}\n{tail}")));
                 }
-                if let Err(why) = probe(slot.node, has_majority).await {
+                if let Some(why) = why_not_ready(slot.node, has_majority).await {
                     waiting.push(format!("{name} ({why})"));
                 }
             }
@@ -279,7 +279,7 @@ impl Cluster<'_> {
         ready::write(&self.layout.ready_file(), nodes)
     }
 
-    /// SIGTERM to all at once, then SIGKILL after the grace, or at a second signal.
+    /// Sends SIGTERM to all nodes at once, and SIGKILL after the timeout or a second signal.
     async fn stop(&mut self, signals: &mut Signals) {
         for process in self.processes() {
             process.signal(Signal::TERM);
@@ -312,8 +312,8 @@ impl Cluster<'_> {
     }
 }
 
-/// Waits until the process has ended, or will not by itself. `data`: its data folder, if nobody keeps its mount. A killed
-/// process may then wait for that mount, as `node::takeover` says.
+/// Waits for the process to exit, and returns false if it is stuck. `data` is its data directory if the fd store does
+/// not hold its mount, because a killed process may then wait forever for that mount.
 async fn ends_by_itself(process: &mut Process, data: Option<&Path>) -> bool {
     let deadline = Instant::now() + STOP_TIMEOUT;
     while Instant::now() < deadline {
@@ -327,12 +327,11 @@ async fn ends_by_itself(process: &mut Process, data: Option<&Path>) -> bool {
     false
 }
 
-/// Why a node is not ready, if so.
-async fn probe(node: &Node, has_majority: bool) -> Result<(), String> {
+async fn why_not_ready(node: &Node, has_majority: bool) -> Option<String> {
     let client = Client { address: Address::Tcp(node.api.to_string()), token: None };
     match client.ask(Method::GET, "/readiness", None, PROBE_TIMEOUT).await {
-        Ok(answer) if answer.code.is_success() || !has_majority => Ok(()),
-        Ok(answer) => Err(answer.words()),
-        Err(_) => Err("not up yet".to_owned()),
+        Ok(answer) if answer.code.is_success() || !has_majority => None,
+        Ok(answer) => Some(answer.message()),
+        Err(_) => Some("not up yet".to_owned()),
     }
 }

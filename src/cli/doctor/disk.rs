@@ -1,5 +1,4 @@
-//! Checks the data folder: whether it can be written to, its free space, its file system, and how fast the disk
-//! syncs.
+//! Checks the data directory: whether it is writable, its free space, its file system, and how fast the disk syncs.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -14,24 +13,23 @@ use crate::core::report::doctor::Check;
 /// A sync that takes longer is slow: each COMMIT waits for the disks of two nodes.
 const SYNC_TIME_MAX: Duration = Duration::from_millis(10);
 const SYNC_COUNT: usize = 20;
-/// What a write of the log is at least.
+/// The smallest write of the Raft log.
 const WRITTEN: [u8; 4096] = [0x5a; 4096];
 /// Less free space than this gets a warning: the log alone may take some hundred MiB.
 const FREE_BYTES_LOW: u64 = 1 << 30;
 /// With less than this the disk counts as full: files of the log grow by some MiB at a time.
 const FREE_BYTES_MIN: u64 = 4 << 20;
 
-/// File systems by their numbers (statfs(2), linux/magic.h; those of ZFS and bcachefs are in their sources).
-/// Kept in memory, and gone with the power.
+/// The magic number of tmpfs (statfs(2), linux/magic.h). Those of ZFS and bcachefs below are from their sources.
 const TMPFS: u32 = 0x0102_1994;
-/// What is overwritten goes to another place.
+/// The copy-on-write file systems.
 const COPY_ON_WRITE: [(u32, &str); 3] =
     [(0x9123_683e, "btrfs"), (0x2fc1_2fc1, "ZFS"), (0xca45_1a4e, "bcachefs")];
 
-pub fn look(data: &Path) -> Vec<Check> {
+pub fn inspect(data: &Path) -> Vec<Check> {
     let name = "data folder";
     let Some(folder) = existing(data) else {
-        let found = format!("{}: no folder above it exists", data.display());
+        let found = format!("{}: none of its parent directories exists", data.display());
         return vec![Check::wrong(name, found, "see data_dir in the configuration")];
     };
     let shown = if folder == data {
@@ -51,7 +49,7 @@ pub fn look(data: &Path) -> Vec<Check> {
     }
 }
 
-/// The folder, or the nearest above it.
+/// Returns the directory, or its nearest existing ancestor.
 fn existing(data: &Path) -> Option<PathBuf> {
     data.ancestors().find(|folder| folder.is_dir()).map(Path::to_owned)
 }
@@ -60,7 +58,7 @@ fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// What it is on. `reserves`: whether space can be had before it is written to.
+/// Checks the type of the file system. `reserves` says whether it supports `fallocate`.
 fn kind(folder: &Path, shown: String, reserves: bool) -> Check {
     // The number is 32 bits wide, in a field that is wider on most machines.
     let number =
@@ -68,7 +66,7 @@ fn kind(folder: &Path, shown: String, reserves: bool) -> Check {
     about_kind(number, is_overwritten(folder), shown, reserves)
 }
 
-/// Whether files here are overwritten in place, on a file system that else copies (`chattr +C`).
+/// Whether copy-on-write is turned off for this directory (`chattr +C`).
 fn is_overwritten(folder: &Path) -> bool {
     let opened = rustix::fs::open(folder, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty());
     opened.and_then(ioctl_getflags).is_ok_and(|flags| flags.contains(IFlags::NOCOW))
@@ -80,7 +78,7 @@ pub fn about_kind(number: u32, overwritten: bool, shown: String, reserves: bool)
         return Check::warning(
             name,
             format!("{shown} is in memory (tmpfs)"),
-            "its data is lost when the machine stops: choose a folder on a disk",
+            "its data is lost when the machine stops: choose a directory on a disk",
         );
     }
     let copies = COPY_ON_WRITE.iter().find(|(known, _)| *known == number);
@@ -90,7 +88,7 @@ pub fn about_kind(number: u32, overwritten: bool, shown: String, reserves: bool)
             format!("{shown} is on {system}, which copies what is overwritten"),
             "space that was reserved can be refused there: when the disk is full, programs that use a \
              database may be ended (SIGBUS). Keep a tenth of the disk free, or choose ext4 or XFS; on btrfs, \
-             chattr +C on the empty folder helps, too",
+             chattr +C on the empty directory helps, too",
         );
     }
     if !reserves {
@@ -106,7 +104,7 @@ pub fn about_kind(number: u32, overwritten: bool, shown: String, reserves: bool)
 
 fn space(folder: &Path) -> Check {
     let Ok(stat) = rustix::fs::statvfs(folder) else {
-        return Check::warning("disk space", "not known", "df");
+        return Check::warning("disk space", "not known", "check it with df");
     };
     let free = stat.f_bavail.saturating_mul(stat.f_frsize);
     let all = stat.f_blocks.saturating_mul(stat.f_frsize);
@@ -128,10 +126,10 @@ pub fn about_space(free: u64, all: u64, no_files: bool) -> Check {
     Check::fine(NAME, found)
 }
 
-const FULL: &str = "a full disk takes the node out of the cluster, until there is space again: it comes back by \
-                    itself then";
+const FULL: &str = "a full disk takes the node out of the cluster, until there is space again; then it comes back by \
+                    itself";
 
-/// The system refuses to write, whatever it says is free: a quota, or what is kept for root.
+/// The check for a write that failed although space seems free, because of a quota or the reserve for root.
 fn full(folder: &Path) -> Check {
     let told = space(folder);
     let found = told.found.trim_start_matches("the disk is full: ").to_owned();
@@ -150,16 +148,16 @@ fn speed(sync: Duration) -> Check {
 }
 
 struct Measured {
-    /// The time of a write with its sync, in the median of some.
+    /// The median time of a write with its sync.
     sync: Duration,
     reserves: bool,
 }
 
-/// By a file as the log's are: its space is reserved, then written to.
+/// Measures with a file that is used like those of the Raft log: its space is reserved first, and then written.
 fn measure(folder: &Path) -> io::Result<Measured> {
     let path = folder.join(format!(".doctor-{}", std::process::id()));
     let mut file = File::options().create_new(true).write(true).open(&path)?;
-    // It has no name any more, whatever happens here.
+    // The file is unlinked at once, so that nothing is left if this fails.
     std::fs::remove_file(&path)?;
     let len = (SYNC_COUNT * WRITTEN.len()) as u64;
     let reserves = match fallocate(&file, FallocateFlags::empty(), 0, len) {

@@ -14,7 +14,7 @@ const DAY_SECONDS: i64 = 86_400;
 /// A certificate that expires within this time gets a warning.
 const WARNING_SECONDS: i64 = 30 * DAY_SECONDS;
 
-pub fn look(config: &Config) -> Vec<Check> {
+pub fn inspect(config: &Config) -> Vec<Check> {
     let tls = &config.mesh.tls;
     vec![
         certificate("certificate", &tls.cert),
@@ -31,7 +31,7 @@ fn certificate(name: &'static str, path: &Path) -> Check {
     };
     let dates = decode(&pem).ok().and_then(|pem| certificate_dates(&pem).ok());
     let Some(dates) = dates else {
-        return Check::wrong(name, format!("{} is no certificate", path.display()), advice);
+        return Check::wrong(name, format!("{} is not a certificate", path.display()), advice);
     };
     if let Ok(early) = dates.start.duration_since(SystemTime::now()) {
         return Check::wrong(
@@ -71,7 +71,10 @@ fn key(path: &Path) -> Check {
         Ok(found) if found.permissions().mode() & 0o077 != 0 => Check::warning(
             name,
             format!("{} can be read by others", path.display()),
-            format!("chmod 600 {}: whoever has it is this node", path.display()),
+            format!(
+                "chmod 600 {}: anyone who has the key can impersonate this node",
+                path.display()
+            ),
         ),
         Ok(_) => Check::fine(name, path.display().to_string()),
     }

@@ -1,4 +1,4 @@
-//! `litefs-py doctor`: what keeps a node on this machine from running, or from running well.
+//! `litefs-py doctor`: finds problems that keep a node on this machine from running, or from running well.
 //!
 //! Each check prints a line: what was checked, what was found, and what to do about it. The checks ask the system,
 //! so that they also help when the node does not start or is not set up yet. A running node is asked for its
@@ -34,29 +34,29 @@ pub struct Args {
 }
 
 /// What the checks need to know.
-struct Known {
+struct Environment {
     config: Config,
-    /// The configuration, where there is none yet.
+    /// The path of the configuration file, if it does not exist yet.
     missing: Option<PathBuf>,
-    /// What the node says, where it runs: what is in use may be in use by itself.
+    /// The report of the node, if it is running. The node itself then uses the ports and the mount point.
     node: Option<Running>,
     /// The other members of the cluster: name and address.
     others: Vec<(String, String)>,
 }
 
-/// What a node that runs says of itself.
+/// What a running node reports about itself.
 #[derive(Debug, Default)]
 struct Running {
     members: Vec<MemberStatus>,
-    /// Files that it has open, and may have.
+    /// The number of its open files, and their limit.
     files: Option<(u64, u64)>,
     status: Option<Status>,
-    /// With what `config set` has changed.
+    /// The running configuration, including changes by `config set`.
     config: Option<Config>,
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
-    let checks = look(&Known::of(&args.target)?);
+    let checks = inspect(&Environment::of(&args.target)?);
     print(&if args.json { json(&checks)? } else { shown(&checks) })?;
     let wrong = checks.iter().filter(|check| check.state == State::Wrong).count();
     if wrong > 0 {
@@ -69,7 +69,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
-impl Known {
+impl Environment {
     fn of(target: &Target) -> Result<Self, Failure> {
         let path = file(target)?;
         // A node with a Unix socket is on this machine, and knows its configuration.
@@ -83,7 +83,7 @@ impl Known {
         };
         let client = Client { address: Address::Socket(config.api.socket.clone()), token: None };
         let node = block_on(async { Ok(Running::ask(&client).await) })?;
-        // The configuration has those who were there when it was written.
+        // The configuration file lists only the members from the time when it was written.
         let members: Vec<(String, String)> = match &node {
             Some(node) if !node.members.is_empty() => {
                 let told = node.members.iter();
@@ -96,7 +96,7 @@ impl Known {
     }
 }
 
-/// The configuration of the node that is meant.
+/// The configuration file of the node to check.
 fn file(target: &Target) -> Result<PathBuf, Failure> {
     let Some(dir) = &target.dir else { return Ok(target.config.clone()) };
     let layout = Layout::open(dir)?;
@@ -109,7 +109,7 @@ fn file(target: &Target) -> Result<PathBuf, Failure> {
 }
 
 impl Running {
-    /// None: nobody answers.
+    /// Returns `None` if no node answers.
     async fn ask(client: &Client) -> Option<Self> {
         client.reachable().await.ok()?;
         let members = client.get("/members").await.unwrap_or_default();
@@ -126,8 +126,8 @@ impl Running {
     }
 }
 
-fn look(known: &Known) -> Vec<Check> {
-    let Known { config, missing, node, others } = known;
+fn inspect(known: &Environment) -> Vec<Check> {
+    let Environment { config, missing, node, others } = known;
     let mut checks = Vec::new();
     checks.extend(missing.as_deref().map(not_set_up));
     checks.extend([
@@ -136,11 +136,11 @@ fn look(known: &Known) -> Vec<Check> {
         system::passthrough(config),
         system::open_files(node.as_ref().and_then(|node| node.files)),
         system::clock(),
-        mount_point::look(config, node.is_some()),
+        mount_point::inspect(config, node.is_some()),
     ]);
-    checks.extend(disk::look(&config.data_dir));
+    checks.extend(disk::inspect(&config.data_dir));
     if missing.is_none() {
-        checks.extend(identity::look(config));
+        checks.extend(identity::inspect(config));
     }
     checks.extend(named_files::secrets(
         node.as_ref().and_then(|node| node.config.as_ref()).unwrap_or(config),
@@ -148,7 +148,7 @@ fn look(known: &Known) -> Vec<Check> {
     if let Some(status) = node.as_ref().and_then(|node| node.status.as_ref()) {
         checks.extend(named_files::of_cluster(&status.backups, &status.config_differences));
     }
-    checks.extend(network::look(config, node.is_some(), others));
+    checks.extend(network::inspect(config, node.is_some(), others));
     checks
 }
 
@@ -176,7 +176,7 @@ fn shown(checks: &[Check]) -> String {
     for check in checks {
         let Some(what) = &check.advice else { continue };
         let line = format!("\n{}: {what}\n", check.name);
-        // For several members it is the same.
+        // Several members may get the same advice.
         if !advice.contains(&line) {
             advice.push(line);
         }

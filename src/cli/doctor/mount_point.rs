@@ -1,4 +1,4 @@
-//! Where the databases are mounted, or will be.
+//! Checks the mount point.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use crate::store::bare;
 
 const NAME: &str = "mount point";
 
-pub fn look(config: &Config, runs: bool) -> Check {
+pub fn inspect(config: &Config, runs: bool) -> Check {
     let path = &config.mount.path;
     if is_mounted(path) {
         return if runs {
@@ -34,7 +34,7 @@ pub fn look(config: &Config, runs: bool) -> Check {
             return Check::wrong(
                 NAME,
                 format!("{}: {error}", path.display()),
-                "it has to be a folder",
+                "it has to be a directory",
             );
         }
     };
@@ -43,19 +43,19 @@ pub fn look(config: &Config, runs: bool) -> Check {
             NAME,
             format!("{} holds {}", path.display(), bare.rest.join(", ")),
             "move it away: it would be hidden, and a database in it is not replicated \
-             (if the folder is immutable: chattr -i first)",
+             (if the directory is immutable: chattr -i first)",
         );
     }
     if let Some(file) = bare.nothing.first() {
         return Check::warning(
             NAME,
             format!("a program has opened {}, which holds nothing", file.display()),
-            "the node takes it away when it starts; let the program start after the node",
+            "the node removes it when it starts; let the program start after the node",
         );
     }
     match immutable(path) {
         Some(true) => Check::fine(NAME, format!("{} is empty, and immutable", path.display())),
-        // The node sees to it when it starts.
+        // The node makes it immutable when it starts.
         _ if config.mount.immutable == Immutable::Auto && geteuid().is_root() => {
             Check::fine(NAME, format!("{} is empty", path.display()))
         }
@@ -63,7 +63,7 @@ pub fn look(config: &Config, runs: bool) -> Check {
             NAME,
             format!("{} is empty, and programs may write into it", path.display()),
             "a program that runs while nothing is mounted makes a database that no other node has: \
-             chattr +i (mount.immutable does it for a node of root)",
+             chattr +i (mount.immutable does that if the node runs as root)",
         ),
     }
 }

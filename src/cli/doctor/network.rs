@@ -1,4 +1,4 @@
-//! The ports, and the other members.
+//! Checks the ports, and the connections to the other members.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
@@ -11,7 +11,7 @@ use crate::core::report::doctor::Check;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `others`: name and address of each other member.
-pub fn look(config: &Config, runs: bool, others: &[(String, String)]) -> Vec<Check> {
+pub fn inspect(config: &Config, runs: bool, others: &[(String, String)]) -> Vec<Check> {
     let mut checks = vec![port("port of the mesh", config.mesh.listen, runs)];
     checks.push(port("port of the API", config.api.listen, runs));
     checks.extend(others.iter().map(|(name, address)| reach(name, address)));
@@ -32,12 +32,12 @@ fn port(name: &'static str, address: SocketAddr, runs: bool) -> Check {
         Err(error) => Check::wrong(
             name,
             format!("{address}: {error}"),
-            "another program has it, or the address is none of this machine (ss -ltnp)",
+            "another program uses the port, or the address does not belong to this machine (ss -ltnp)",
         ),
     }
 }
 
-/// Only whether somebody accepts a connection there: who it is, the certificates say.
+/// Checks only that something accepts connections at the address, and not its certificate.
 fn reach(member: &str, address: &str) -> Check {
     let name = "member";
     let found = |what: &dyn std::fmt::Display| format!("{member} at {address}: {what}");
@@ -56,7 +56,7 @@ fn reach(member: &str, address: &str) -> Check {
         Err(error) => Check::warning(
             name,
             found(&error),
-            "it does not run, or a firewall is in between: all members have to reach each other",
+            "the member is down, or a firewall blocks it: all members have to reach each other",
         ),
     }
 }

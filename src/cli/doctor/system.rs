@@ -1,4 +1,4 @@
-//! The kernel, and what it lets a process have.
+//! Checks the kernel, the limits of a process, and the clock.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use rustix::process::{Resource, geteuid, getrlimit};
 use crate::core::config::{Config, Passthrough};
 use crate::core::report::doctor::Check;
 
-/// FUSE passthrough came with this Linux.
+/// The first version of Linux with FUSE passthrough.
 const PASSTHROUGH: (u32, u32) = (6, 9);
 /// How many open files a node needs for some hundred databases and their connections.
 const FILES_MIN: u64 = 4096;
@@ -58,7 +58,7 @@ pub fn passthrough(config: &Config) -> Check {
         _ if !geteuid().is_root() => Check::warning(
             name,
             format!("Linux {release}, but this user is not root"),
-            "the kernel wants CAP_SYS_ADMIN for it; without it programs share memory through the mount",
+            "the kernel requires CAP_SYS_ADMIN for it; without it programs share memory through the mount",
         ),
         _ => Check::fine(name, format!("Linux {release}")),
     }
@@ -73,11 +73,11 @@ pub fn version(release: &str) -> Option<(u32, u32)> {
     }
 }
 
-/// `node`: how many a node that runs has open, and may have; its service may have another limit than whoever
-/// asks here.
+/// `node` has the open files and the limit of a running node, whose service may have another limit than this process.
 pub fn open_files(node: Option<(u64, u64)>) -> Check {
     let name = "open files";
-    let more = format!("LimitNOFILE={FILES_MIN} or more in the service; a database takes some ten");
+    let more =
+        format!("LimitNOFILE={FILES_MIN} or more in the service; a database needs about ten");
     if let Some((open, most)) = node {
         let found = format!("the node has {open} open, and may have {most}");
         return if most < FILES_MIN || open > most / 5 * 4 {
@@ -97,8 +97,8 @@ pub fn open_files(node: Option<(u64, u64)>) -> Check {
     }
 }
 
-/// The kernel's patience with a FUSE daemon (Documentation/admin-guide/sysctl/fs.rst, "/proc/sys/fs/fuse"):
-/// past it, it ends the whole connection.
+/// Checks the kernel's timeout for FUSE requests, after which it aborts the whole connection
+/// (Documentation/admin-guide/sysctl/fs.rst, "/proc/sys/fs/fuse").
 pub fn request_timeout(config: &Config) -> Check {
     let read = |name: &str| std::fs::read_to_string(Path::new(FUSE_SETTINGS).join(name)).ok();
     let seconds = |name| read(name)?.trim().parse::<u64>().ok();
@@ -106,7 +106,8 @@ pub fn request_timeout(config: &Config) -> Check {
     check_request_timeout(limit, config.write.commit_timeout)
 }
 
-/// In seconds. 0 is none; the default is cut to the maximum, which counts where there is no default, too.
+/// The effective timeout in seconds. A setting of 0 means none. The maximum limits the default, and also applies if
+/// there is no default.
 pub fn request_limit(default: Option<u64>, most: Option<u64>) -> Option<u64> {
     let set = |limit: Option<u64>| limit.filter(|limit| *limit > 0);
     match (set(default), set(most)) {
@@ -130,7 +131,7 @@ pub fn check_request_timeout(limit: Option<u64>, commit: Duration) -> Check {
     )
 }
 
-/// Nothing here rests on clocks, but people compare logs, and certificates have dates.
+/// Replication does not depend on clocks, but certificates have dates and people compare logs.
 pub fn clock() -> Check {
     let name = "clock";
     let daemons = ["chronyd", "ntpd", "ntpd-rs", "systemd-timesyncd"];

@@ -12,7 +12,7 @@ fn of<'a>(checks: &'a [Check], name: &str) -> &'a Check {
     checks.iter().find(|check| check.name == name).unwrap()
 }
 
-/// A configuration whose files are in this folder, with a certificate of the name.
+/// A configuration whose files are in this directory, with a certificate for the node's name.
 fn config(folder: &Path) -> Config {
     let tls = folder.join("tls");
     fs::create_dir_all(&tls).unwrap();
@@ -32,15 +32,15 @@ fn config(folder: &Path) -> Config {
     config
 }
 
-fn known(config: &Config) -> Known {
-    Known { config: config.clone(), missing: None, node: None, others: Vec::new() }
+fn known(config: &Config) -> Environment {
+    Environment { config: config.clone(), missing: None, node: None, others: Vec::new() }
 }
 
 #[test]
-fn a_good_machine_has_nothing_wrong_of_its_own() {
+fn a_correct_setup_passes_the_checks() {
     let folder = tempfile::tempdir().unwrap();
     let config = config(folder.path());
-    let checks = look(&known(&config));
+    let checks = inspect(&known(&config));
     for name in ["data folder", "certificate", "private key", "port of the mesh"] {
         assert_ne!(of(&checks, name).state, State::Wrong, "{checks:?}");
     }
@@ -59,7 +59,7 @@ fn what_is_missing_is_named() {
     fs::write(&config.mesh.tls.ca, "no certificate").unwrap();
     fs::set_permissions(&config.mesh.tls.key, fs::Permissions::from_mode(0o644)).unwrap();
     config.data_dir = "/proc/nothing/there".into();
-    let checks = look(&known(&config));
+    let checks = inspect(&known(&config));
     assert_eq!(of(&checks, "certificate").state, State::Wrong);
     assert_eq!(of(&checks, "certificate of the CA").state, State::Wrong);
     assert_eq!(of(&checks, "private key").state, State::Warning);
@@ -70,14 +70,18 @@ fn what_is_missing_is_named() {
 fn a_database_in_the_bare_mount_point_is_named() {
     let folder = tempfile::tempdir().unwrap();
     let config = config(folder.path());
-    assert_eq!(mount_point::look(&config, false).state, State::Fine, "it will be made");
+    assert_eq!(mount_point::inspect(&config, false).state, State::Fine, "it will be made");
     fs::create_dir(&config.mount.path).unwrap();
-    assert_eq!(mount_point::look(&config, false).state, State::Warning, "anybody may write there");
+    assert_eq!(
+        mount_point::inspect(&config, false).state,
+        State::Warning,
+        "anybody may write there"
+    );
     fs::write(config.mount.path.join("app.db"), "").unwrap();
-    let found = mount_point::look(&config, false);
+    let found = mount_point::inspect(&config, false);
     assert_eq!(found.state, State::Warning, "the node takes it away");
     fs::write(config.mount.path.join("app.db"), "precious").unwrap();
-    let found = mount_point::look(&config, false);
+    let found = mount_point::inspect(&config, false);
     assert_eq!(found.state, State::Wrong);
     assert!(found.found.contains("app.db"), "{found:?}");
 }
@@ -92,25 +96,25 @@ fn ports_and_members() {
         ("there".to_owned(), taken.local_addr().unwrap().to_string()),
         ("nowhere".to_owned(), "no-such-machine.invalid:4321".to_owned()),
     ];
-    let checks = network::look(&config, false, &others);
+    let checks = network::inspect(&config, false, &others);
     assert_eq!(of(&checks, "port of the mesh").state, State::Wrong);
     let members: Vec<_> = checks.iter().filter(|check| check.name == "member").collect();
     assert_eq!(
         members.iter().map(|check| check.state).collect::<Vec<_>>(),
         [State::Fine, State::Wrong]
     );
-    assert_eq!(of(&network::look(&config, true, &[]), "port of the mesh").state, State::Fine);
+    assert_eq!(of(&network::inspect(&config, true, &[]), "port of the mesh").state, State::Fine);
 }
 
 #[test]
-fn a_kernel_s_release_is_read() {
+fn the_kernel_version_is_parsed() {
     assert_eq!(system::version("6.1.0-28-amd64"), Some((6, 1)));
     assert_eq!(system::version("6.18-rc1"), Some((6, 18)));
     assert_eq!(system::version("unknown"), None);
 }
 
 #[test]
-fn a_machine_is_looked_at_before_it_is_set_up() {
+fn a_machine_can_be_checked_before_it_is_set_up() {
     let folder = tempfile::tempdir().unwrap();
     let target = |config: std::path::PathBuf| Target {
         config,
@@ -119,17 +123,17 @@ fn a_machine_is_looked_at_before_it_is_set_up() {
         dir: None,
         node: None,
     };
-    let mut known = Known::of(&target(folder.path().join("config.yml"))).unwrap();
+    let mut known = Environment::of(&target(folder.path().join("config.yml"))).unwrap();
     known.config.data_dir = folder.path().join("data");
-    let checks = look(&known);
+    let checks = inspect(&known);
     assert!(of(&checks, "configuration").found.ends_with("config.yml is not there yet"));
     assert!(!checks.iter().any(|check| check.name.contains("certificate")), "{checks:?}");
     assert_eq!(of(&checks, "data folder").state, State::Fine, "{checks:?}");
 }
 
-/// The configuration has the members of the day when it was written.
+/// The configuration file has only the members from the time when it was written.
 #[test]
-fn the_members_are_the_cluster_s() {
+fn the_members_come_from_the_cluster() {
     let folder = tempfile::tempdir().unwrap();
     let mut config = config(folder.path());
     config.mesh.listen.set_port(1);
@@ -142,7 +146,7 @@ fn the_members_are_the_cluster_s() {
                       "voters": [1, 4], "index": 12}"#;
     fs::write(config.data_dir.join("members"), members).unwrap();
     let target = Target { config: path, api: None, token_file: None, dir: None, node: None };
-    let known = Known::of(&target).unwrap();
+    let known = Environment::of(&target).unwrap();
     assert_eq!(known.others, [("n4".to_owned(), "127.0.0.1:9".to_owned())]);
 }
 
@@ -163,7 +167,7 @@ fn the_kernels_timeout_for_fuse() {
 }
 
 #[test]
-fn file_systems_that_do_not_keep_what_they_reserve() {
+fn file_systems_without_reliable_reservation_get_a_warning() {
     let about = |number, overwritten, reserves| {
         disk::about_kind(number, overwritten, "/data".to_owned(), reserves)
     };
@@ -179,7 +183,7 @@ fn file_systems_that_do_not_keep_what_they_reserve() {
 }
 
 #[test]
-fn a_full_disk_is_wrong() {
+fn a_full_disk_fails_the_check() {
     let state = |free, no_files| disk::about_space(free, 100 << 30, no_files).state;
     assert_eq!(state(50 << 30, false), State::Fine);
     assert_eq!(state(2 << 30, false), State::Warning);

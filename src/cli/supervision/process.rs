@@ -1,4 +1,4 @@
-//! A node's process: started so that it dies with this one, signalled, awaited.
+//! Starts a node as a child process that dies with this one, signals it, and waits for it.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -13,18 +13,18 @@ use rustix::process::{Pid, Signal, getppid, kill_process, set_parent_process_dea
 use tokio::process::{Child, Command};
 use tokio::sync::{mpsc, watch};
 
-use super::keeper::{self, Keeper};
+use super::fd_store::{self, FdStore};
 use crate::cli::{Exit, Failure, file_failure};
 use crate::node::MOUNT_DESCRIPTOR;
 
 /// Another program to run as the nodes: for tests of this supervisor.
 const PROGRAM_VARIABLE: &str = "LITEFS_PY_DEV_NODE_PROGRAM";
 
-/// What systemd says to this process is not meant for the nodes (`sd_notify(3)`).
+/// These variables from systemd are meant for this process, and not for the nodes (`sd_notify(3)`).
 const NOT_INHERITED: [&str; 4] =
     ["NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC", "JOURNAL_STREAM"];
 
-/// Of a log's end, in bytes and lines.
+/// How much of the end of a log is shown, in bytes and lines.
 const TAIL_BYTES: u64 = 8 << 10;
 const TAIL_LINES: usize = 20;
 
@@ -33,10 +33,10 @@ pub struct ChildArgs {
     /// The process to die with.
     #[arg(long)]
     parent: i32,
-    /// How many descriptors standard input has for it.
+    /// How many descriptors to receive from standard input.
     #[arg(long, default_value_t = 0)]
     descriptors: usize,
-    /// What to become.
+    /// The command to execute.
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
     command: Vec<OsString>,
 }
@@ -45,12 +45,12 @@ pub struct ChildArgs {
 #[derive(Debug, Clone)]
 pub struct NodeProgram {
     pub config: PathBuf,
-    /// Where its output goes; `None`: to where that of this process goes.
+    /// The file for its output. With `None`, it inherits the output of this process.
     pub log: Option<PathBuf>,
 }
 
-/// Asks the kernel to be killed when the parent's thread ends, then becomes the node. By a process
-/// of its own, since between fork and exec no safe code can run. Returns only when it failed.
+/// Asks the kernel to kill this process when the parent's thread ends, and then executes the node. This is a separate
+/// command, because no safe code can run between fork and exec. It returns only on failure.
 pub fn run_child(args: &ChildArgs) -> Failure {
     let failed = |why: &dyn std::fmt::Display| {
         let program = args.command.first().cloned().unwrap_or_default();
@@ -59,45 +59,45 @@ pub fn run_child(args: &ChildArgs) -> Failure {
     if let Err(error) = set_parent_process_death_signal(Some(Signal::KILL)) {
         return failed(&error);
     }
-    // It may have died before the kernel was asked.
+    // The parent may have died before the signal was set.
     if getppid().map(Pid::as_raw_nonzero).map(i32::from) != Some(args.parent) {
         return failed(&"the parent is gone");
     }
     let Some((program, rest)) = args.command.split_first() else { return failed(&"no command") };
     let mut command = std::process::Command::new(program);
     command.args(rest);
-    let kept = match inherit(args.descriptors, &mut command) {
-        Ok(kept) => kept,
+    let stored = match inherit(args.descriptors, &mut command) {
+        Ok(stored) => stored,
         Err(error) => return failed(&error),
     };
     let failure = failed(&command.exec());
-    drop(kept);
+    drop(stored);
     failure
 }
 
-/// Takes the node's descriptors, and says so to the program (`sd_listen_fds(3)`).
+/// Receives the node's descriptors, and announces them in the environment (`sd_listen_fds(3)`).
 fn inherit(count: usize, command: &mut std::process::Command) -> std::io::Result<Vec<OwnedFd>> {
     if count == 0 {
         return Ok(Vec::new());
     }
-    let kept = keeper::take_from_stdin()?;
-    // The first numbers after the standard ones, as nothing else is open here.
-    if !kept.iter().map(AsRawFd::as_raw_fd).eq((3..).take(count)) {
+    let stored = fd_store::take_from_stdin()?;
+    // They must have the first numbers after the standard ones, which holds because nothing else is open here.
+    if !stored.iter().map(AsRawFd::as_raw_fd).eq((3..).take(count)) {
         return Err(std::io::Error::other("the descriptors of its mount have other numbers"));
     }
     command
         .env("LISTEN_PID", std::process::id().to_string())
         .env("LISTEN_FDS", count.to_string())
         .env("LISTEN_FDNAMES", vec![MOUNT_DESCRIPTOR; count].join(":"));
-    Ok(kept)
+    Ok(stored)
 }
 
 /// How a process ended.
 #[derive(Debug, Clone)]
 pub struct End {
-    /// As the system says it.
+    /// The exit status in words.
     pub how: String,
-    /// `None`: by a signal.
+    /// It is `None` if a signal ended the process.
     pub code: Option<i32>,
 }
 
@@ -115,15 +115,16 @@ pub struct Process {
 
 impl Process {
     /// Starts a node; what it prints goes to the end of its log.
-    pub fn start(node: &NodeProgram, keeper: &Keeper) -> Result<Self, Failure> {
+    pub fn start(node: &NodeProgram, fd_store: &FdStore) -> Result<Self, Failure> {
         let log = node.log.as_ref().map(|path| {
             let log = File::options().create(true).append(true).open(path);
             log.map_err(|error| file_failure("open", path, &error))
         });
         let log = log.transpose()?;
         let log_start = log.as_ref().and_then(|log| log.metadata().ok()).map_or(0, |m| m.len());
-        let me = std::env::current_exe()
-            .map_err(|error| Failure::new(Exit::OsError, format!("cannot find myself: {error}")))?;
+        let me = std::env::current_exe().map_err(|error| {
+            Failure::new(Exit::OsError, format!("cannot find the path of this program: {error}"))
+        })?;
         let program = std::env::var_os(PROGRAM_VARIABLE).unwrap_or_else(|| me.clone().into());
         let failed = |error: &std::io::Error| file_failure("start", &me, error);
         let output = || match &log {
@@ -131,9 +132,9 @@ impl Process {
             None => Ok(Stdio::inherit()),
         };
         let (out, errors) = (output(), output());
-        let (stdin, descriptors) = match keeper.hand_out().map_err(|error| failed(&error))? {
+        let (stdin, descriptors) = match fd_store.hand_out().map_err(|error| failed(&error))? {
             Some((socket, count)) => (Stdio::from(socket), count),
-            // Ends at once, as /dev/null does, which a container may lack.
+            // This reads as empty like /dev/null, which a container may not have.
             None => (Stdio::from(OwnedFd::from(nothing().map_err(|error| failed(&error))?)), 0),
         };
         let mut command = Command::new(&me);
@@ -148,20 +149,20 @@ impl Process {
             .stdin(stdin)
             .stdout(out.map_err(|error| failed(&error))?)
             .stderr(errors.map_err(|error| failed(&error))?)
-            // Its own group: Ctrl-C reaches this process alone, which then stops them in order.
+            // With its own process group, the node does not get Ctrl-C. This process then stops the nodes in order.
             .process_group(0)
             .kill_on_drop(true);
         for variable in NOT_INHERITED {
             command.env_remove(variable);
         }
         command
-            .env("NOTIFY_SOCKET", &keeper.address)
-            .env("FDSTORE", keeper::DESCRIPTORS_MAX.to_string());
+            .env("NOTIFY_SOCKET", &fd_store.address)
+            .env("FDSTORE", fd_store::DESCRIPTORS_MAX.to_string());
         let child = command.spawn().map_err(|error| failed(&error))?;
         let pid = child.id().unwrap_or_default();
         let (signals, wanted) = mpsc::unbounded_channel();
         let (over, ended) = watch::channel(None);
-        tokio::spawn(keep(child, wanted, over));
+        tokio::spawn(watch_child(child, wanted, over));
         Ok(Self { pid, signals, ended, log_start })
     }
 
@@ -175,9 +176,9 @@ impl Process {
         let _ = self.signals.send(signal);
     }
 
-    /// Until it has ended.
+    /// Waits until the process has exited.
     pub async fn wait(&mut self) {
-        // The keeper goes only after it has said so.
+        // The sender is dropped only after it has reported the end.
         let _ = self.ended.wait_for(Option::is_some).await;
     }
 
@@ -202,8 +203,8 @@ impl Process {
     }
 }
 
-/// Owns the child, so that no signal is sent to a number that another process has by now.
-async fn keep(
+/// Owns the child, so that no signal is sent to a process id that has been reused.
+async fn watch_child(
     mut child: Child,
     mut wanted: mpsc::UnboundedReceiver<Signal>,
     over: watch::Sender<Option<End>>,

@@ -1,4 +1,4 @@
-//! `litefs-py node --restart`: what systemd does for a node, where there is none.
+//! `litefs-py node --restart`: restarts a node as systemd would, on machines without systemd.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,18 +6,18 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::keeper::Keeper;
+use super::fd_store::FdStore;
 use super::process::{NodeProgram, Process};
 use crate::cli::config_file::load_config;
 use crate::cli::output::tell;
 use crate::cli::{Exit, Failure, block_on, file_failure};
 
-/// Before a node that ended by itself is started again (`RestartSec` in the unit).
+/// The delay before a node that exited by itself is restarted (`RestartSec` in the unit).
 const RESTART_DELAY: Duration = Duration::from_millis(100);
 
-/// What is to be done with the node.
+/// What a signal asks the supervisor to do with the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Wish {
+enum Request {
     Stop,
     Restart,
 }
@@ -29,14 +29,14 @@ enum Wish {
 pub fn run(config: &Path) -> Result<(), Failure> {
     let folder = load_config(config)?.data_dir;
     std::fs::create_dir_all(&folder).map_err(|error| file_failure("make", &folder, &error))?;
-    let keeper = Keeper::start(&folder).map_err(|error| {
+    let fd_store = FdStore::start(&folder).map_err(|error| {
         Failure::new(Exit::OsError, format!("cannot listen in {}: {error}", folder.display()))
     })?;
     let program = NodeProgram { config: config.to_owned(), log: None };
-    block_on(supervise(&program, &keeper))
+    block_on(supervise(&program, &fd_store))
 }
 
-async fn supervise(program: &NodeProgram, keeper: &Keeper) -> Result<(), Failure> {
+async fn supervise(program: &NodeProgram, fd_store: &FdStore) -> Result<(), Failure> {
     let listen = |kind| {
         signal(kind).map_err(|error| {
             Failure::new(Exit::OsError, format!("cannot listen for signals: {error}"))
@@ -45,27 +45,27 @@ async fn supervise(program: &NodeProgram, keeper: &Keeper) -> Result<(), Failure
     let (mut term, mut int) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
     let mut again = listen(SignalKind::user_defined2())?;
     loop {
-        let mut node = Process::start(program, keeper)?;
-        let wish = tokio::select! {
+        let mut node = Process::start(program, fd_store)?;
+        let request = tokio::select! {
             () = node.wait() => None,
-            _ = term.recv() => Some(Wish::Stop),
-            _ = int.recv() => Some(Wish::Stop),
-            _ = again.recv() => Some(Wish::Restart),
+            _ = term.recv() => Some(Request::Stop),
+            _ = int.recv() => Some(Request::Stop),
+            _ = again.recv() => Some(Request::Restart),
         };
-        match wish {
-            Some(Wish::Restart) if keeper.has_mount() => node.signal(Signal::USR2),
+        match request {
+            Some(Request::Restart) if fd_store.has_mount() => node.signal(Signal::USR2),
             Some(_) => node.signal(Signal::TERM),
             None => {}
         }
         node.wait().await;
         let Some(end) = node.ended() else { continue };
-        if wish == Some(Wish::Stop) || end.code == Some(Exit::Config as i32) {
+        if request == Some(Request::Stop) || end.code == Some(Exit::Config as i32) {
             return match end.code {
                 Some(0) => Ok(()),
                 code => std::process::exit(code.unwrap_or(Exit::Software as i32)),
             };
         }
-        if wish.is_none() {
+        if request.is_none() {
             tell(&format!("litefs-py: the node ended ({}); starting it again", end.how));
             tokio::time::sleep(RESTART_DELAY).await;
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::parse::{ConfigError, Problem};
 use super::{BackupTarget, Config, EngineKind};
+use crate::core::report::members::NotDone;
 
 /// The largest transaction that is sent in the log itself. It must fit into one message between
 /// nodes.
@@ -85,16 +86,16 @@ fn check_names(config: &Config, problems: &mut Problems) {
     const RULE: &str = "use lower-case letters, digits and hyphens, at most 63";
     problems.unless(
         is_label(&config.cluster),
-        format!("cluster: {:?} is no name: {RULE}", config.cluster),
+        format!("cluster: {:?} is not a valid name: {RULE}", config.cluster),
     );
     problems.unless(
         is_label(&config.node.name),
-        format!("node.name: {:?} is no name: {RULE}", config.node.name),
+        format!("node.name: {:?} is not a valid name: {RULE}", config.node.name),
     );
     for member in &config.members {
         problems.unless(
             is_label(&member.name),
-            format!("members: {:?} is no name: {RULE}", member.name),
+            format!("members: {:?} is not a valid name: {RULE}", member.name),
         );
     }
 }
@@ -109,14 +110,14 @@ fn check_members(config: &Config, problems: &mut Problems) {
     for member in &config.members {
         problems.unless(member.id > 0, "members: an id is 0; they begin at 1");
         problems
-            .unless(ids.insert(member.id), format!("members: the id {} is there twice", member.id));
+            .unless(ids.insert(member.id), format!("members: the id {} appears twice", member.id));
         problems.unless(
             names.insert(&member.name),
-            format!("members: the name {:?} is there twice", member.name),
+            format!("members: the name {:?} appears twice", member.name),
         );
         problems.unless(
             addresses.insert(&member.address),
-            format!("members: the address {:?} is there twice", member.address),
+            format!("members: the address {:?} appears twice", member.address),
         );
         if let Err(why) = check_address(&member.address) {
             problems.unless(false, format!("members: {why}"));
@@ -124,37 +125,44 @@ fn check_members(config: &Config, problems: &mut Problems) {
     }
 }
 
+/// Why the name or the address of a member is invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum MemberError {
+    #[error("{0:?} is not a valid name: use lower-case letters, digits and hyphens, at most 63")]
+    Name(String),
+    #[error("{address:?} is not a valid address: {why}")]
+    Address { address: String, why: String },
+}
+
+impl From<MemberError> for NotDone {
+    fn from(error: MemberError) -> Self {
+        Self::Refused(error.to_string())
+    }
+}
+
 /// Checks the name and the address of a member.
-///
-/// # Errors
-/// Says what is wrong.
-pub fn check_member(name: &str, address: &str) -> Result<(), String> {
+pub fn check_member(name: &str, address: &str) -> Result<(), MemberError> {
     if !is_label(name) {
-        return Err(format!(
-            "{name:?} is no name: use lower-case letters, digits and hyphens, at most 63"
-        ));
+        return Err(MemberError::Name(name.to_owned()));
     }
     check_address(address)
 }
 
 /// Checks that other nodes could reach this address.
-///
-/// # Errors
-/// Says what is wrong.
-pub fn check_address(address: &str) -> Result<(), String> {
+pub fn check_address(address: &str) -> Result<(), MemberError> {
     if is_address(address) {
         return Ok(());
     }
     let why = if let Some((_, rest)) = address.split_once("://") {
         format!("this is a URL; write {}", rest.trim_end_matches('/'))
     } else if address.parse::<std::net::Ipv6Addr>().is_ok() {
-        "an IPv6 address stands in brackets, with the port behind them: [IPv6]:port".to_owned()
+        "an IPv6 address goes in brackets, followed by the port: [IPv6]:port".to_owned()
     } else if is_address(&format!("{address}:1")) {
         format!("the port is missing; write {address}:4321, if it is the usual one")
     } else {
         "write host:port or [IPv6]:port".to_owned()
     };
-    Err(format!("{address:?} is no address: {why}"))
+    Err(MemberError::Address { address: address.to_owned(), why })
 }
 
 /// From where an address can be reached, judged by the address alone.
@@ -218,7 +226,7 @@ fn check_paths(config: &Config, problems: &mut Problems) {
     let mount = config.mount.path.as_path();
     problems
         .unless(mount.is_absolute(), format!("mount.path: {} is not absolute", mount.display()));
-    problems.unless(mount.parent().is_some(), "mount.path: the root folder cannot be the mount");
+    problems.unless(mount.parent().is_some(), "mount.path: the root directory cannot be the mount");
     problems.unless(
         !mount.starts_with(&config.data_dir),
         "mount.path: the mount cannot be inside data_dir",
@@ -256,7 +264,7 @@ fn check_backup(config: &Config, problems: &mut Problems) {
         problems.unless(
             is_bucket || path.is_some_and(Path::is_absolute),
             format!(
-                "backup.targets: {url:?} is no target: write file:// and the path of a folder, such as \
+                "backup.targets: {url:?} is not a valid target: write file:// and the path of a directory, such as \
                  file:///mnt/backup, or s3://BUCKET/FOLDER"
             ),
         );
@@ -264,7 +272,7 @@ fn check_backup(config: &Config, problems: &mut Problems) {
             path.is_none_or(|path| {
                 !path.starts_with(&config.mount.path) && !path.starts_with(&config.data_dir)
             }),
-            format!("backup.targets: {url} is inside the mount or the data folder"),
+            format!("backup.targets: {url} is inside the mount or the data directory"),
         );
     }
     problems
@@ -288,7 +296,7 @@ fn check_webhooks(config: &Config, problems: &mut Problems) {
         problems.unless(
             matches!(uri.scheme_str(), Some("http" | "https"))
                 && uri.host().is_some_and(|host| !host.is_empty()),
-            format!("webhooks: {url:?} is no URL: write http://HOST/PATH or https://HOST/PATH"),
+            format!("webhooks: {url:?} is not a URL: write http://HOST/PATH or https://HOST/PATH"),
         );
         problems.unless(urls.insert(url), format!("webhooks: {url} is named twice"));
     }
@@ -320,7 +328,7 @@ fn check_litefs(config: &Config, problems: &mut Problems) {
     );
     problems.unless(
         litefs.exec.first().is_none_or(|program| !program.is_empty()),
-        "litefs.exec: its first word is the program",
+        "litefs.exec: the first element must name the program",
     );
     let folder = config.litefs_dir();
     let parts = [("litefs.data_dir", Some(&folder)), ("litefs.binary", litefs.binary.as_ref())];
@@ -341,11 +349,11 @@ fn check_times(config: &Config, problems: &mut Problems) {
         .unless(raft.heartbeat >= Duration::from_millis(1), "raft.heartbeat must be at least 1ms");
     problems.unless(
         raft.election_timeout_min >= raft.heartbeat.saturating_mul(2),
-        "raft.election_timeout_min must be at least twice raft.heartbeat, or nodes campaign against a living leader",
+        "raft.election_timeout_min must be at least twice raft.heartbeat, or nodes start elections while the leader is alive",
     );
     problems.unless(
         raft.election_timeout_max > raft.election_timeout_min,
-        "raft.election_timeout_max must be more than raft.election_timeout_min, or all nodes campaign at once",
+        "raft.election_timeout_max must be more than raft.election_timeout_min, or all nodes start elections at once",
     );
     problems.unless(
         raft.election_timeout_max <= Duration::from_mins(1),
@@ -360,7 +368,7 @@ fn check_times(config: &Config, problems: &mut Problems) {
     problems.unless(write.lock_wait <= LOCK_WAIT_MAX, "write.lock_wait must be at most 1s");
     problems.unless(
         write.commit_timeout >= raft.election_timeout_max.saturating_mul(2),
-        "write.commit_timeout must be at least twice raft.election_timeout_max, or no commit outlives a failover",
+        "write.commit_timeout must be at least twice raft.election_timeout_max, or commits time out during a failover",
     );
     problems.unless(
         write.commit_timeout <= COMMIT_TIMEOUT_MAX,

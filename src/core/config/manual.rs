@@ -52,15 +52,15 @@ pub fn manual() -> String {
     let mut page = "# Configuration\n\n\
          <!-- Made by `litefs-py config docs` from the doc comments in src/core/config/types.rs. \
          Do not edit. -->\n\n\
-         `/etc/litefs-py/config.yml`, strict YAML. An unknown key is an error that names the nearest \
-         known one; with a wrong file, the node ends with exit code 78.\n\n\
+         The configuration is the YAML file `/etc/litefs-py/config.yml`. An unknown key is an error, which names the nearest \
+         known key. If the file is invalid, the node exits with code 78.\n\n\
          - `litefs-py config check` checks a file, and opens the secrets that it names.\n\
-         - `litefs-py config show` prints it with every default, `litefs-py config schema` its JSON schema.\n\
-         - `litefs-py config set KEY VALUE` changes a setting while the node runs. `null` takes the change back.\n  \
-         `backup.*` and `webhooks` change on all nodes, unless you say `--local`.\n\
+         - `litefs-py config show` prints it with all defaults, and `litefs-py config schema` prints its JSON schema.\n\
+         - `litefs-py config set KEY VALUE` changes a setting while the node runs. `null` undoes the change.\n  \
+         `backup.*` and `webhooks` change on all nodes, unless you add `--local`.\n\
          - `litefs-py config diff` shows what differs from the file.\n\n\
-         `config set` and `PATCH /config` can change LIVE. The data folder keeps such a change over \
-         restarts; the file stays as it is.\n\n\
+         `config set` and `PATCH /config` can change LIVE. Such a change is stored in the data directory and survives \
+         restarts. The configuration file is never rewritten.\n\n\
          A *duration* is made of numbers with the units `us`, `ms`, `s`, `m`, `h`, `d` and `w`: `50ms`, `1.5h`, `1h30m`, \
          `30 days`. A *size* is a number and one of `B`, `KiB`, `MiB`, `GiB`, `TiB`: `64MiB`. `M` means the same as `MiB`, \
          and `MB` is a million bytes.\n"

@@ -17,10 +17,10 @@ mod types;
 mod units;
 
 pub use accounts::number_of;
-pub use check::{LITEFS_TTL_MAX, LITEFS_TTL_MIN, Reach, check_address, check_member};
+pub use check::{LITEFS_TTL_MAX, LITEFS_TTL_MIN, MemberError, Reach, check_address, check_member};
 pub use manual::{example, manual, schema};
-pub use overlay::{ChangeError, ConfigView, LIVE, Overlay, flat};
-pub use parse::{ConfigError, Problem, parse, parse_yaml, show, show_changed};
+pub use overlay::{ChangeError, ConfigView, LIVE, Overlay, SettingError, flat};
+pub use parse::{ConfigError, Problem, ShowError, parse, parse_yaml, show, show_changed};
 pub use shared::{hide_tokens, is_shared, patch_of, shared_digests, without_tokens};
 pub use types::{
     ApiSettings, BackupSettings, BackupTarget, Config, EngineKind, Immutable, JournalPolicy,

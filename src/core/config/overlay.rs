@@ -70,8 +70,21 @@ pub enum ChangeError {
     Failed(String),
 }
 
+/// Why the settings cannot be listed, or one of them cannot be set.
+#[derive(Debug, thiserror::Error)]
+pub enum SettingError {
+    #[error("the configuration is not an object")]
+    NotAnObject,
+    #[error("the configuration cannot be shown: {0}")]
+    Serialize(serde_json::Error),
+    #[error("unknown key {0:?}")]
+    UnknownKey(String),
+    #[error("{key}: {why}")]
+    Invalid { key: String, why: String },
+}
+
 impl ConfigView {
-    /// For somebody who may look and not change anything.
+    /// Hides secrets from a client that has only read access.
     pub fn hide_tokens(&mut self) {
         hide_tokens(self.file.get_mut("webhooks"));
         hide_tokens(self.running.get_mut("webhooks"));
@@ -90,8 +103,8 @@ impl Overlay {
         for (key, value) in &self.0 {
             match set(&config, key, value.clone()) {
                 Ok(changed) if LIVE.contains(&key.as_str()) => config = changed,
-                Ok(_) => problems.push(format!("{key} is not changed while the node runs")),
-                Err(why) => problems.push(why),
+                Ok(_) => problems.push(format!("{key} cannot be changed while the node runs")),
+                Err(why) => problems.push(why.to_string()),
             }
         }
         if let Err(ConfigError(wrong)) = config.check() {
@@ -106,9 +119,9 @@ impl Overlay {
     /// A key is unknown, a value is invalid, or a setting cannot be changed while the node runs.
     pub fn patched(&self, file: &Config, patch: &Value) -> Result<(Self, Config), ChangeError> {
         let running = self.over(file)?;
-        let known = tree(&running).map_err(|why| ChangeError::Invalid(vec![why]))?;
+        let known = tree(&running).map_err(|why| ChangeError::Invalid(vec![why.to_string()]))?;
         let Value::Object(patch) = patch else {
-            let why = "the body is to be an object, such as {\"log\": {\"level\": \"debug\"}}";
+            let why = "the body must be an object, such as {\"log\": {\"level\": \"debug\"}}";
             return Err(ChangeError::Invalid(vec![why.to_owned()]));
         };
         let mut leaves = Leaves::default();
@@ -120,7 +133,7 @@ impl Overlay {
                 continue;
             }
             match set(&running, &key, value.clone()) {
-                Err(why) => leaves.problems.push(why),
+                Err(why) => leaves.problems.push(why.to_string()),
                 Ok(_) if LIVE.contains(&key.as_str()) => _ = overlay.0.insert(key, value),
                 // A client may send back the whole configuration. Equal values are no change.
                 Ok(same) if same == running => {}
@@ -142,7 +155,7 @@ impl Overlay {
     ///
     /// # Errors
     /// A path of the configuration is not UTF-8.
-    pub fn view(&self, file: &Config, running: &Config) -> Result<ConfigView, String> {
+    pub fn view(&self, file: &Config, running: &Config) -> Result<ConfigView, SettingError> {
         Ok(ConfigView {
             file: Value::Object(tree(file)?),
             changed: self.clone(),
@@ -179,11 +192,11 @@ fn join(name: &str, key: &str) -> String {
     if name.is_empty() { key.to_owned() } else { format!("{name}.{key}") }
 }
 
-fn tree(config: &Config) -> Result<Map<String, Value>, String> {
+fn tree(config: &Config) -> Result<Map<String, Value>, SettingError> {
     match serde_json::to_value(config) {
         Ok(Value::Object(tree)) => Ok(tree),
-        Ok(_) => Err("the configuration is no object".to_owned()),
-        Err(error) => Err(format!("the configuration cannot be shown: {error}")),
+        Ok(_) => Err(SettingError::NotAnObject),
+        Err(error) => Err(SettingError::Serialize(error)),
     }
 }
 
@@ -228,7 +241,7 @@ impl Leaves {
 }
 
 /// Sets one value in a configuration, and parses the result like a file.
-fn set(config: &Config, key: &str, value: Value) -> Result<Config, String> {
+fn set(config: &Config, key: &str, value: Value) -> Result<Config, SettingError> {
     let mut tree = tree(config)?;
     let mut here = &mut tree;
     let mut parts = key.split('.').peekable();
@@ -239,13 +252,14 @@ fn set(config: &Config, key: &str, value: Value) -> Result<Config, String> {
         }
         match here.get_mut(part) {
             Some(Value::Object(section)) => here = section,
-            _ => return Err(format!("unknown key {key:?}")),
+            _ => return Err(SettingError::UnknownKey(key.to_owned())),
         }
     }
-    let text = show(&tree).map_err(|error| format!("{key}: {error}"))?;
+    let invalid = |why| SettingError::Invalid { key: key.to_owned(), why };
+    let text = show(&tree).map_err(|error| invalid(error.to_string()))?;
     read(&text).map_err(|ConfigError(problems)| {
         let why = problems.into_iter().next().map(|problem| problem.message);
-        format!("{key}: {}", why.unwrap_or_default())
+        invalid(why.unwrap_or_default())
     })
 }
 
@@ -269,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_kept_shown_and_taken_back() {
+    fn a_change_is_stored_shown_and_undone() {
         let file = example();
         let patch = json!({"write": {"lock_wait": "20ms"}, "log": {"level": "debug"}});
         let (overlay, running) = patched(&patch).unwrap();
@@ -314,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn an_invalid_patch_names_its_problem() {
         assert_eq!(
             invalid(&json!({"write": {"lock_wiat": "1s"}})),
             "unknown key \"write.lock_wiat\"; did you mean \"write.lock_wait\"?"
@@ -324,7 +338,7 @@ mod tests {
             invalid(&json!({"log": {"level": "infoo"}})),
             "log.level: unknown value \"infoo\"; did you mean \"info\"?"
         );
-        assert!(invalid(&json!({"write": {"lock_wait": "5"}})).contains("is no duration"));
+        assert!(invalid(&json!({"write": {"lock_wait": "5"}})).contains("is not a duration"));
         assert!(invalid(&json!({"write": {"lock_wait": 5}})).starts_with("write.lock_wait: "));
         assert!(invalid(&json!({"write": {"lock_wait": {"a": 1}}})).contains("not a section"));
         assert!(invalid(&json!({"write": 1})).contains("a section, not a value"));
@@ -338,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn what_needs_a_restart_is_named_and_changes_nothing() {
+    fn a_setting_that_needs_a_restart_is_refused() {
         let patch = json!({"mount": {"path": "/x"}, "log": {"level": "warn"}, "members": []});
         let Err(ChangeError::NeedsRestart(keys)) = patched(&patch) else { panic!() };
         assert_eq!(keys, ["members", "mount.path"]);

@@ -35,8 +35,8 @@ impl fmt::Display for Problem {
 /// Parses a configuration and checks it.
 ///
 /// # Errors
-/// The text is no YAML, a key is unknown (the message has the nearest known one), a value has the
-/// wrong type, or [`Config::check`] finds a problem.
+/// The text is not YAML, a key is unknown (the message has the nearest known one), a value has the wrong type, or
+/// [`Config::check`] finds a problem.
 pub fn parse(text: &str) -> Result<Config, ConfigError> {
     let config = read(text)?;
     config.check()?;
@@ -69,9 +69,13 @@ fn pasted(line: &str) -> Option<&'static str> {
     let code = line.split(" #").next().unwrap_or(line);
     let indent = code.len() - code.trim_start().len();
     if line.trim_start().starts_with("```") {
-        Some("``` marks code on a page, and is no part of it: take such lines out")
+        Some(
+            "``` marks code on a web page, and is not part of the configuration: remove such lines",
+        )
     } else if code.contains('\u{a0}') {
-        Some("a no-break space stands in this line, which is a letter to YAML: write plain spaces")
+        Some(
+            "this line has a no-break space, which YAML does not treat as a space: write plain spaces",
+        )
     } else if code.get(..indent).is_some_and(|indent| indent.contains('\t')) {
         Some("this line begins with a tab: indent with spaces")
     } else {
@@ -91,12 +95,20 @@ pub fn show(config: &impl Serialize) -> Result<String, serde_saphyr::ser::Error>
 ///
 /// # Errors
 /// When a path is not UTF-8.
-pub fn show_changed(config: &Config) -> Result<String, String> {
-    let value = |config: &Config| serde_json::to_value(config).map_err(|error| error.to_string());
-    let plain = Config::new("", 0, Vec::new());
-    let mut changed = value(config)?;
-    without(&mut changed, &value(&plain)?);
-    serde_saphyr::to_string(&changed).map_err(|error| error.to_string())
+pub fn show_changed(config: &Config) -> Result<String, ShowError> {
+    let defaults = Config::new("", 0, Vec::new());
+    let mut changed = serde_json::to_value(config)?;
+    without(&mut changed, &serde_json::to_value(&defaults)?);
+    Ok(show(&changed)?)
+}
+
+/// Why a configuration cannot be written as text.
+#[derive(Debug, thiserror::Error)]
+pub enum ShowError {
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Yaml(#[from] serde_saphyr::ser::Error),
 }
 
 /// Removes values that are equal in both.
@@ -123,14 +135,14 @@ fn explain(error: &serde_saphyr::Error) -> String {
         }
         E::SerdeMissingField { field, .. } => format!("the key {field:?} is missing"),
         E::DuplicateMappingKey { key: Some(key), .. } => {
-            format!("the key {key:?} is there twice")
+            format!("the key {key:?} appears twice")
         }
         E::Message { msg, .. } => msg.clone(),
         E::SerdeInvalidType { unexpected, expected, .. }
         | E::SerdeInvalidValue { unexpected, expected, .. } => {
             format!("{unexpected} where {expected} is expected")
         }
-        E::InvalidScalar { ty, .. } => format!("this is no {ty}"),
+        E::InvalidScalar { ty, .. } => format!("this is not a valid {ty}"),
         E::Unexpected { expected: "mapping start", .. } => {
             "a section is expected here, with keys of its own".to_owned()
         }
@@ -139,11 +151,11 @@ fn explain(error: &serde_saphyr::Error) -> String {
         }
         E::Unexpected { expected, .. } => format!("expected {expected}"),
         E::NullIntoString { .. } => {
-            "a value is missing here; without the line it is the default".to_owned()
+            "a value is missing here; remove the line to use the default".to_owned()
         }
         E::Eof { .. } => "the configuration is empty, or ends too early".to_owned(),
         E::AliasError { error, .. } | E::WithSnippet { error, .. } => explain(error),
-        other => other.to_string().lines().next().unwrap_or("this is no YAML").to_owned(),
+        other => other.to_string().lines().next().unwrap_or("this is not YAML").to_owned(),
     }
 }
 

@@ -16,7 +16,7 @@ fn error(text: &str) -> String {
     parse(text).unwrap_err().to_string()
 }
 
-/// What is wrong with the example after a change.
+/// Returns the problems of the example after a change.
 fn refused(change: impl FnOnce(&mut Config)) -> String {
     let mut config = example();
     change(&mut config);
@@ -35,7 +35,7 @@ fn a_small_file_has_the_defaults() {
     assert_eq!(config.api.listen.to_string(), "127.0.0.1:8008");
 }
 
-/// Whoever takes the last line out of a section leaves its name.
+/// Removing the last key of a section leaves its name behind.
 #[test]
 fn an_empty_section_is_its_defaults() {
     let config = parse(SMALL).unwrap();
@@ -47,7 +47,7 @@ fn an_empty_section_is_its_defaults() {
     }
     let text = format!("{SMALL}mesh:\n  tls:\n  listen: 0.0.0.0:4321\n");
     assert_eq!(parse(&text), Ok(config));
-    // What a node cannot do without has no defaults.
+    // Required settings have no defaults.
     let said = error(&SMALL.replace(" {id: 1, name: n1}\n", "\n"));
     assert!(said.contains("line 2") && said.contains("a section is expected"), "{said}");
 }
@@ -85,20 +85,20 @@ fn wrong_values_are_named_with_their_line() {
     let cases = [
         ("bootstrap: maybe", "line 6, column 12"),
         ("members: 3", "line 6"),
-        ("raft: {heartbeat: 50}", "line 6, column 19: \"50\" is no duration"),
-        ("raft: {heartbeat: 5 lightyears}", "is no duration"),
-        ("raft: {staged_above: 1XB}", "line 6, column 22: \"1XB\" is no size"),
-        ("mount: {mode: 0999}", "is no file mode"),
+        ("raft: {heartbeat: 50}", "line 6, column 19: \"50\" is not a duration"),
+        ("raft: {heartbeat: 5 lightyears}", "is not a duration"),
+        ("raft: {staged_above: 1XB}", "line 6, column 22: \"1XB\" is not a size"),
+        ("mount: {mode: 0999}", "is not a file mode"),
         ("journal: wall", "unknown value \"wall\"; did you mean \"wal\"?"),
         ("engine: [embedded]", "line 6"),
         ("api: {listen: here}", "line 6, column 15"),
         (
             "api: {listen: 127.0.0.1}",
-            "line 6, column 15: \"127.0.0.1\" is nothing to listen on: the port is missing",
+            "line 6, column 15: \"127.0.0.1\" is not an address to listen on: the port is missing",
         ),
-        ("node: {id: 1, name: n1}", "the key \"node\" is there twice"),
+        ("node: {id: 1, name: n1}", "the key \"node\" appears twice"),
         ("a: [", "line "),
-        ("bootstrap:\u{a0}true", "a no-break space stands in this line"),
+        ("bootstrap:\u{a0}true", "this line has a no-break space"),
         ("raft:\n\theartbeat: 50ms", "begins with a tab"),
         ("```", "``` marks code"),
         ("data_dir:", "a value is missing"),
@@ -145,11 +145,14 @@ fn settings_must_fit_together() {
     assert!(refused(|c| c.cluster = "-a".into()).contains("cluster:"));
     assert!(refused(|c| c.node.name = "n9".into()).contains("no member has this node's id 1"));
     assert!(refused(|c| c.node.id = 2).contains("no member has this node's id 2"));
-    assert!(refused(|c| c.members[1].id = 1).contains("the id 1 is there twice"));
+    assert!(refused(|c| c.members[1].id = 1).contains("the id 1 appears twice"));
     assert!(refused(|c| c.members[2].id = 0).contains("an id is 0"));
-    assert!(refused(|c| c.members[1].name = "n3".into()).contains("\"n3\" is there twice"));
+    assert!(refused(|c| c.members[1].name = "n3".into()).contains("\"n3\" appears twice"));
     for bad in ["nowhere", ":1", "a:0", "a:65536", "a:+1", "[::1:1", "a b:1", "::1:4321"] {
-        assert!(refused(|c| c.members[1].address = bad.into()).contains("is no address"), "{bad}");
+        assert!(
+            refused(|c| c.members[1].address = bad.into()).contains("is not a valid address"),
+            "{bad}"
+        );
     }
     for (address, why) in [
         ("a.example", "the port is missing; write a.example:4321"),
@@ -160,23 +163,25 @@ fn settings_must_fit_together() {
         assert!(said.contains(why), "{said}");
     }
     let shared = example().members[2].address.clone();
-    assert!(refused(|c| c.members[1].address = shared).contains("is there twice"));
+    assert!(refused(|c| c.members[1].address = shared).contains("appears twice"));
     assert!(refused(|c| c.data_dir = "data".into()).contains("data_dir: data is not absolute"));
     assert!(refused(|c| c.data_dir = "/litefs/data".into()).contains("inside the mount"));
     assert!(refused(|c| c.data_dir = "/a/../litefs".into()).contains("write it out"));
     assert!(refused(|c| c.mount.path = "/var/lib/litefs-py/m".into()).contains("inside data_dir"));
-    assert!(refused(|c| c.mount.path = "/".into()).contains("root folder"));
+    assert!(refused(|c| c.mount.path = "/".into()).contains("root directory"));
     assert!(refused(|c| c.api.token_file = Some("/litefs/t".into())).contains("api.token_file"));
     assert!(refused(|c| c.api.listen = "0.0.0.0:4321".parse().unwrap()).contains("same port"));
     assert!(refused(|c| c.api.listen.set_port(0)).contains("port other than 0"));
     let ms = Duration::from_millis;
     assert!(refused(|c| c.raft.heartbeat = ms(80)).contains("twice raft.heartbeat"));
     assert!(refused(|c| c.raft.heartbeat = ms(0)).contains("at least 1ms"));
-    assert!(refused(|c| c.raft.election_timeout_max = ms(150)).contains("all nodes campaign"));
+    assert!(
+        refused(|c| c.raft.election_timeout_max = ms(150)).contains("all nodes start elections")
+    );
     assert!(refused(|c| c.raft.staged_above = 9 << 20).contains("at most 8MiB"));
     assert!(refused(|c| c.raft.log_purge_bytes = 1000).contains("log_purge_bytes"));
     assert!(refused(|c| c.write.lock_wait = ms(1001)).contains("lock_wait"));
-    assert!(refused(|c| c.write.commit_timeout = ms(500)).contains("outlives a failover"));
+    assert!(refused(|c| c.write.commit_timeout = ms(500)).contains("during a failover"));
     assert!(refused(|c| c.write.commit_timeout = ms(300_001)).contains("at most 5m"));
     assert!(refused(|c| c.write.unlink_timeout = ms(15_001)).contains("unlink_timeout"));
     let two = refused(|c| {

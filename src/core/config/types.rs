@@ -1,5 +1,4 @@
-//! What the configuration file can say. The doc comments are the manual: docs/configuration.md is
-//! made from them.
+//! The settings of the configuration file. docs/configuration.md is generated from the doc comments.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -17,40 +16,41 @@ use crate::core::report::events::EventType;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// Lower-case letters, digits and hyphens, at most 63. Part of every node's certificate, so
-    /// that nodes of different clusters never talk to each other.
+    /// The name of the cluster: at most 63 lower-case letters, digits and hyphens. It is part of every node's
+    /// certificate, so nodes of different clusters never talk to each other.
     pub cluster: String,
-    /// Which member this node is.
+    /// The identity of this node.
     pub node: NodeSettings,
-    /// All members of the cluster, this node included; the same list on every node.
+    /// All members of the cluster, including this node. Use the same list on every node.
     pub members: Vec<Member>,
-    /// Whether this node begins the cluster: true on one node of a new cluster. Without effect once
-    /// the node has data.
+    /// Whether this node creates the cluster. Set it on exactly one node of a new cluster. It has no effect once the
+    /// node has data.
     #[serde(default)]
     pub bootstrap: bool,
-    /// Which engine replicates.
+    /// The replication engine.
     #[serde(default)]
     pub engine: EngineKind,
-    /// The journal mode in which new databases begin.
+    /// The journal mode of new databases.
     #[serde(default)]
     pub journal: JournalPolicy,
-    /// Folder of everything the node keeps. Absolute, outside the mount.
+    /// The directory in which the node stores its data. It must be an absolute path outside the mount.
     #[serde(default = "default_data_dir")]
     pub data_dir: PathBuf,
-    /// A warning is logged when a reader holds a database's WAL above this size.
+    /// The node logs a warning when a reader keeps a database's WAL above this size.
     #[serde(default = "default_wal_warn_bytes", with = "units::size")]
     #[schemars(with = "SizeText")]
     pub wal_warn_bytes: u64,
-    /// How often the node reads all its databases and large files, to find what the disk has changed and repair it from
-    /// the other nodes. More large files than it can read in this time at 4 MB a second take up to 30 days. `0s`: never.
+    /// How often the node reads all its databases and large files to find corruption, which it repairs from the other
+    /// nodes. Large files are read at 4 MB a second, so a pass over many of them can take up to 30 days. `0s` turns the
+    /// scrub off.
     #[serde(default = "default_scrub_interval", with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub scrub_interval: Duration,
-    /// Where applications find the databases. At first only root may open them: set `group` to a
-    /// group that your application belongs to, such as `www-data`.
+    /// The mount, where applications find the databases. By default only root can open them, so set `group` to a group
+    /// that your application belongs to, such as `www-data`.
     #[serde(default, deserialize_with = "section")]
     pub mount: MountSettings,
-    /// How the nodes talk to each other.
+    /// The connections between the nodes.
     #[serde(default, deserialize_with = "section")]
     pub mesh: MeshSettings,
     /// Health checks, metrics and administration over HTTP.
@@ -59,30 +59,30 @@ pub struct Config {
     /// Heartbeats, elections and the replicated log.
     #[serde(default, deserialize_with = "section")]
     pub raft: RaftSettings,
-    /// How long a write may wait, and for what.
+    /// The timeouts of write locks and commits.
     #[serde(default, deserialize_with = "section")]
     pub write: WriteSettings,
-    /// LiteFS, where it is the engine.
+    /// The settings for `engine: litefs`.
     #[serde(default, deserialize_with = "section")]
     pub litefs: LitefsSettings,
     /// Continuous backup of all databases.
     #[serde(default, deserialize_with = "section")]
     pub backup: BackupSettings,
-    /// Where the leader posts [events](events.md#webhooks). The same on every node.
+    /// The URLs to which the leader posts [events](events.md#webhooks). Use the same list on every node.
     #[serde(default, deserialize_with = "section")]
     pub webhooks: Vec<WebhookSettings>,
-    /// What the node says about itself.
+    /// The node's log messages.
     #[serde(default, deserialize_with = "section")]
     pub log: LogSettings,
 }
 
-/// Which member this node is.
+/// The identity of this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NodeSettings {
-    /// From 1. Never used again for another node.
+    /// The node's id, 1 or higher. Never reuse it for another node.
     pub id: u64,
-    /// Lower-case letters, digits and hyphens, at most 63.
+    /// The node's name: at most 63 lower-case letters, digits and hyphens.
     pub name: String,
 }
 
@@ -90,34 +90,34 @@ pub struct NodeSettings {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Member {
-    /// The member's number, from 1.
+    /// The member's id, 1 or higher.
     pub id: u64,
     /// The member's name, as in its certificate.
     pub name: String,
-    /// Where the other nodes reach it: `host:port`, or `[IPv6]:port`.
+    /// The address at which the other nodes reach the member: `host:port` or `[IPv6]:port`.
     pub address: String,
 }
 
-/// Which engine replicates.
+/// The replication engine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum EngineKind {
-    /// The daemon's own: Raft and FUSE in one process.
+    /// The built-in engine, which runs Raft and FUSE in one process.
     #[default]
     Embedded,
-    /// An unmodified LiteFS under the daemon, which replicates asynchronously. All members must
-    /// have the same engine.
+    /// The daemon runs an unmodified LiteFS, which replicates asynchronously. All members must use the same engine.
     Litefs,
 }
 
-/// The journal mode in which new databases begin. Applications may change it at any time, each node for itself.
+/// The journal mode of new databases. Applications can change it at any time, on each node separately.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum JournalPolicy {
-    /// WAL mode, as soon as nobody uses a new one.
+    /// A new database is switched to WAL mode as soon as nobody uses it.
     #[default]
     Wal,
-    /// The mode in which the application made it. With a rollback journal, readers wait while a commit waits.
+    /// A database keeps the mode in which the application created it. With a rollback journal, a waiting commit blocks
+    /// readers.
     Any,
 }
 
@@ -125,38 +125,39 @@ pub enum JournalPolicy {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct MountSettings {
-    /// The mount point. Absolute; made when it is missing.
+    /// The mount point, as an absolute path. The node creates it if it is missing.
     pub path: PathBuf,
-    /// Owner of the files: a user's name or number.
+    /// The owner of the files, as a user name or id.
     pub owner: String,
-    /// Group of the files: a group's name or number.
+    /// The group of the files, as a group name or id.
     pub group: String,
-    /// Mode of the database files, in octal. The folder has the same, with search where there is
-    /// read permission.
+    /// The mode of the database files, in octal. The directory has the same mode, plus search permission for everyone
+    /// who may read.
     pub mode: Mode,
     /// Whether users other than the one that runs the node may use the mount.
     pub allow_other: bool,
     /// Whether the kernel may read shared memory files by itself (FUSE passthrough, Linux 6.9 and
     /// later).
     pub passthrough: Passthrough,
-    /// Whether the bare mount point is made immutable (`chattr +i`), so that no program makes a
-    /// database in it while nothing is mounted. Before you remove the folder: `chattr -i`.
+    /// Whether the directory under the mount is made immutable (`chattr +i`), so that no program creates a database in
+    /// it while nothing is mounted. Run `chattr -i` before you remove the directory.
     pub immutable: Immutable,
-    /// Whether the mount also takes folders and ordinary files. Without it, a new cluster takes them, and an
-    /// existing one keeps its mode. LiteFS ignores it.
+    /// Whether the mount also holds directories and ordinary files. If it is not set, a new cluster holds them, and an
+    /// existing cluster keeps its mode. LiteFS ignores this setting.
     pub files: Option<bool>,
-    /// Whether programs and libraries on the mount can be executed. Set-user-ID bits never count. LiteFS ignores it.
+    /// Whether programs and libraries on the mount can be executed. Set-user-ID bits never take effect. LiteFS ignores
+    /// this setting.
     pub exec: bool,
 }
 
-/// Whether the bare mount point is made immutable.
+/// Whether the directory under the mount is made immutable.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Immutable {
-    /// As root, on file systems that can.
+    /// It is made immutable if the node runs as root and the file system supports that.
     #[default]
     Auto,
-    /// Never.
+    /// It is never made immutable.
     Off,
 }
 
@@ -164,18 +165,18 @@ pub enum Immutable {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Passthrough {
-    /// Where the kernel has it and the node may use it.
+    /// It is used if the kernel supports it and the node has the permission.
     #[default]
     Auto,
-    /// Never.
+    /// It is never used.
     Off,
 }
 
-/// How the nodes talk to each other.
+/// The connections between the nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct MeshSettings {
-    /// Address and port. Only nodes with a certificate of this cluster get in.
+    /// The address and port to listen on. Only nodes with a certificate of this cluster can connect.
     #[serde(deserialize_with = "units::listen")]
     pub listen: SocketAddr,
     /// The certificates.
@@ -183,22 +184,22 @@ pub struct MeshSettings {
     pub tls: TlsSettings,
 }
 
-/// Files of the mutual TLS between nodes.
+/// The files for mutual TLS between the nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct TlsSettings {
-    /// Certificate of the cluster's CA, PEM.
+    /// The certificate of the cluster's CA, as a PEM file.
     pub ca: PathBuf,
-    /// This node's certificate, PEM.
+    /// This node's certificate, as a PEM file.
     pub cert: PathBuf,
-    /// This node's private key, PEM. Readable by the node alone.
+    /// This node's private key, as a PEM file. Only the node should be able to read it.
     pub key: PathBuf,
-    /// The CA's private key, PEM. A leader that finds it here gives it to the cluster, once: then
-    /// nodes can join by token, and certificates renew by themselves. Afterwards move the file to a
-    /// safe place.
+    /// The CA's private key, as a PEM file. A leader that finds it here stores it in the cluster, once. From then on,
+    /// nodes can join with a token and certificates are renewed automatically. Afterwards, move the file to a safe
+    /// place.
     pub ca_key: Option<PathBuf>,
-    /// How long the cluster's certificates are valid. A node renews its own when less than a third
-    /// of it is left.
+    /// How long the cluster's certificates are valid. A node renews its certificate when less than a third of this time
+    /// is left.
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub validity: Duration,
@@ -208,16 +209,18 @@ pub struct TlsSettings {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ApiSettings {
-    /// Address and port. Off loopback, only the health checks answer without a token.
+    /// The address and port to listen on. Unless it is a loopback address, only the health checks answer without a
+    /// token.
     #[serde(deserialize_with = "units::listen")]
     pub listen: SocketAddr,
-    /// Unix socket for the command line, without a token; mode 0660.
+    /// The Unix socket that the command line uses. It needs no token, and has mode 0660.
     pub socket: PathBuf,
-    /// A group's name or number. Without it, the node's own.
+    /// The group of the socket, as a name or id. The default is the node's own group.
     pub socket_group: Option<String>,
-    /// File that holds the bearer token. Without it, administration is by the Unix socket only.
+    /// The file that holds the bearer token. If it is not set, changes need the Unix socket or a token from `litefs-py
+    /// login`.
     pub token_file: Option<PathBuf>,
-    /// Whether `/metrics` answers without a token off loopback.
+    /// Whether `/metrics` answers without a token on addresses other than loopback.
     pub expose_metrics: bool,
 }
 
@@ -225,63 +228,61 @@ pub struct ApiSettings {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RaftSettings {
-    /// How often the leader says that it lives.
+    /// How often the leader sends a heartbeat.
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub heartbeat: Duration,
-    /// Shortest time without a leader before a node campaigns; at least twice `heartbeat`.
+    /// The shortest time without a leader before a node starts an election. It must be at least twice `heartbeat`.
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub election_timeout_min: Duration,
-    /// Longest time without a leader before a node campaigns.
+    /// The longest time without a leader before a node starts an election.
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub election_timeout_max: Duration,
-    /// The log is purged above this size. A node that was away for longer than it reaches back gets
-    /// whole databases.
+    /// The Raft log is purged when it exceeds this size. A node that needs purged entries gets a snapshot of the
+    /// databases instead.
     #[serde(with = "units::size")]
     #[schemars(with = "SizeText")]
     pub log_purge_bytes: u64,
-    /// Larger transactions travel beside the log, as files. At most 8MiB.
+    /// Transactions above this size are sent as separate files instead of in the Raft log. The maximum is 8MiB.
     #[serde(with = "units::size")]
     #[schemars(with = "SizeText")]
     pub staged_above: u64,
 }
 
-/// How long a write may wait, and for what.
+/// The timeouts of write locks and commits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct WriteSettings {
-    /// How long a request for a write lock is held before the application's busy timeout takes
-    /// over. At most 1s: meanwhile the process's other threads wait for that database too.
+    /// How long a request for a write lock waits before the application's busy timeout takes over. The maximum is 1s,
+    /// because the process's other threads cannot use that database meanwhile.
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub lock_wait: Duration,
-    /// How long a commit waits for a majority, since the last progress, before it fails with an I/O
-    /// error and an open outcome.
+    /// How long a commit waits for a quorum, counted from the last progress. Then it fails with an I/O error, although
+    /// the transaction may still be committed.
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub commit_timeout: Duration,
-    /// The same for a commit with a rollback journal, which blocks every open in the mount.
-    /// At most `commit_timeout`.
+    /// The timeout of a commit with a rollback journal, which blocks every open in the mount while it waits. It must
+    /// not exceed `commit_timeout`.
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub unlink_timeout: Duration,
 }
 
-/// LiteFS, where it is the engine (`engine: litefs`). What else LiteFS needs to know is taken from the other
-/// sections: the mount, the node's name, the log's level.
+/// The settings for `engine: litefs`. LiteFS gets the mount, the node's name and the log level from the other sections.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct LitefsSettings {
-    /// The program, version 0.5. Without it: `litefs` beside this program, else on PATH.
+    /// The path of LiteFS 0.5. By default, the node looks for `litefs` beside this program, and then on PATH.
     pub binary: Option<PathBuf>,
-    /// Folder of LiteFS's own data, also of one that ran here before. Without it: `litefs` in
-    /// `data_dir`.
+    /// LiteFS's data directory, which may be that of an earlier installation. The default is `litefs` in `data_dir`.
     pub data_dir: Option<PathBuf>,
-    /// Port of LiteFS's HTTP, which has no authentication: on loopback only.
+    /// The port of LiteFS's HTTP server. It has no authentication, so it listens on loopback only.
     pub port: u16,
-    /// How long a primary may be silent before its lease can go to another node; from 1s to 1m.
+    /// How long a primary may be silent before its lease can go to another node. The range is 1s to 1m.
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub ttl: Duration,
@@ -289,53 +290,52 @@ pub struct LitefsSettings {
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub reconnect_delay: Duration,
-    /// How long LiteFS keeps its transaction files. A node that was away for longer gets whole
-    /// databases.
+    /// How long LiteFS keeps its transaction files. A node that was down for longer gets whole databases.
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub retention: Duration,
-    /// How often it removes old transaction files.
+    /// How often LiteFS removes old transaction files.
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub retention_monitor_interval: Duration,
-    /// Whether it compresses its transaction files.
+    /// Whether LiteFS compresses its transaction files.
     pub compress: bool,
-    /// Whether it checks the whole database after each transaction: very slow, for tests.
+    /// Whether LiteFS verifies the whole database after each transaction. This is very slow, and meant for tests.
     pub strict_verify: bool,
-    /// How long one whole database may take to be sent. `0s`: as long as `retention`.
+    /// The timeout for sending one whole database. With `0s`, it equals `retention`.
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub snapshot_timeout: Duration,
-    /// File for a trace of every operation.
+    /// A file to which LiteFS writes a trace of every operation.
     pub trace: Option<PathBuf>,
-    /// A program with its arguments, started when the node is ready and stopped before LiteFS. It
-    /// gets the node's signals; when it ends, the node ends with its exit code.
+    /// A program and its arguments. The node starts it once it is ready, passes signals on to it, and stops it before
+    /// LiteFS. When the program exits, the node exits with the same code.
     pub exec: Vec<String>,
 }
 
-/// Continuous backup of all databases. The same on every node: the leader does it.
+/// Continuous backup of all databases. The leader makes the backup, so use the same settings on every node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct BackupSettings {
     /// Where the databases are backed up to. Without a target there is no backup.
     pub targets: Vec<BackupTarget>,
-    /// How often what is new is sent, at most.
+    /// The shortest time between two uploads of new changes.
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub interval: Duration,
-    /// How often a follower restores every database from each target, to prove that it can be done. `0s`: never.
+    /// How often a follower tests the backup by restoring every database from each target. `0s` turns these drills off.
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub drill_interval: Duration,
-    /// How often it restores, in between, those that have changed. `0s`: never.
+    /// How often the databases that have changed are tested between two full drills. `0s` turns these drills off.
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub drill_changed_interval: Duration,
-    /// For how long every state can be restored, also of databases that were deleted.
+    /// How long every state stays restorable, including the states of deleted databases.
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub keep: Duration,
-    /// Databases that are left out. `*` stands for any characters.
+    /// The databases that are not backed up. `*` matches any characters.
     pub exclude: Vec<String>,
 }
 
@@ -343,16 +343,16 @@ pub struct BackupSettings {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BackupTarget {
-    /// A folder on another disk, or one that is mounted over the network: `file:///mnt/backup`. Or a bucket of S3:
-    /// `s3://BUCKET/FOLDER?region=eu-central-1`; of another service that speaks S3, with its address:
-    /// `s3://BUCKET/FOLDER?endpoint=https://HOST:9000`. It belongs to this cluster alone.
+    /// The target, which no other cluster may use. Write `file:///mnt/backup` for a directory on another disk or a
+    /// network share, `s3://BUCKET/FOLDER?region=eu-central-1` for Amazon S3, and
+    /// `s3://BUCKET/FOLDER?endpoint=https://HOST:9000` for a compatible service.
     pub url: String,
-    /// For S3: a file as `~/.aws/credentials`, of which the section `default` counts. Without it:
-    /// `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY` in the node's environment.
+    /// A file with S3 credentials in the format of `~/.aws/credentials`, whose section `default` is used. If it is not
+    /// set, the node reads `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY` from its environment.
     #[serde(default)]
     pub credentials: Option<PathBuf>,
-    /// A file with one line of at least 32 random characters. Everything is encrypted with it before it leaves the
-    /// machine, and only litefs-py can restore it then.
+    /// A file with the encryption key: one line of at least 32 random characters. Everything is encrypted before it
+    /// leaves the machine. Only litefs-py can restore an encrypted backup.
     #[serde(default)]
     pub key_file: Option<PathBuf>,
 }
@@ -373,26 +373,27 @@ impl BackupTarget {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct WebhookSettings {
-    /// Begins with `http://` or `https://`. Logs, status and metrics show it without its query and long parts of its path.
+    /// An `http://` or `https://` URL. Logs, status and metrics hide its query and the long parts of its path.
     pub url: String,
-    /// Only events of these databases. `*` stands for any characters. Without any: of all.
+    /// Send only the events of these databases. `*` matches any characters. An empty list means all databases.
     #[serde(default, deserialize_with = "section")]
     pub databases: Vec<String>,
-    /// Only events of these types: `position`, `deleted`, `leader`, `members`, `health`, `application`. Without any: of all.
+    /// Send only events of these types: `position`, `deleted`, `leader`, `members`, `health`, `application`. An empty
+    /// list means all types.
     #[serde(default, deserialize_with = "section")]
     pub types: Vec<EventType>,
-    /// A file with one line, the key by which each request is signed.
+    /// A file whose only line is the key with which each request is signed.
     #[serde(default)]
     pub secret_file: Option<PathBuf>,
 }
 
-/// What the node says about itself.
+/// The node's log messages.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct LogSettings {
-    /// The least important messages that are written.
+    /// The lowest level of messages that are logged.
     pub level: LogLevel,
-    /// Where messages go, and how.
+    /// The destination and format of the messages.
     pub format: LogFormat,
 }
 
@@ -400,24 +401,24 @@ pub struct LogSettings {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum LogLevel {
-    /// What needs somebody's attention now.
+    /// Problems that need attention now.
     Error,
-    /// What may need it later.
+    /// Problems that may need attention later.
     Warn,
-    /// What happened.
+    /// Normal events.
     #[default]
     Info,
-    /// Why it happened.
+    /// Details for diagnosis.
     Debug,
     /// Every request.
     Trace,
 }
 
-/// Where messages go, and how.
+/// The destination and format of log messages.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// To the journal under systemd, else text.
+    /// The journal under systemd, and text otherwise.
     #[default]
     Auto,
     /// Lines of text on standard error.
@@ -426,7 +427,7 @@ pub enum LogFormat {
     Json,
 }
 
-/// A section, of which nothing may be left but its name: `tls:` is what it is without the line.
+/// Deserializes a section that may be empty. `tls:` without any keys means the same as no such line.
 fn section<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
     deserializer: D,
 ) -> Result<T, D::Error> {
@@ -446,7 +447,7 @@ const fn default_scrub_interval() -> Duration {
 }
 
 impl Config {
-    /// Whether the mount takes folders and ordinary files.
+    /// Whether the mount holds directories and ordinary files.
     pub fn has_files(&self) -> bool {
         self.mount.files == Some(true) && self.engine == EngineKind::Embedded
     }

@@ -36,12 +36,12 @@ pub(super) const MODE_PATTERN: &str = "^(0o)?0?[0-7]{3}$";
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnitError {
     #[error(
-        "{0:?} is no duration: write a number and one of us, ms, s, m, h, d, w, such as 50ms or 1h30m"
+        "{0:?} is not a duration: write a number and one of us, ms, s, m, h, d, w, such as 50ms or 1h30m"
     )]
     Duration(String),
-    #[error("{0:?} is no size: write a number and one of B, KiB, MiB, GiB, TiB, such as 64MiB")]
+    #[error("{0:?} is not a size: write a number and one of B, KiB, MiB, GiB, TiB, such as 64MiB")]
     Size(String),
-    #[error("{0:?} is no file mode: write three or four octal digits, such as 0660")]
+    #[error("{0:?} is not a file mode: write three or four octal digits, such as 0660")]
     Mode(String),
     #[error("{0:?} is too large")]
     TooLarge(String),
@@ -199,7 +199,7 @@ fn no_listener(text: &str) -> String {
         }
         _ => "write IP:port".to_owned(),
     };
-    format!("{text:?} is nothing to listen on: {why}, such as 127.0.0.1:8008 or [::]:4321")
+    format!("{text:?} is not an address to listen on: {why}, such as 127.0.0.1:8008 or [::]:4321")
 }
 
 /// For `#[serde(with)]`: a [`Duration`] as text.
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_address_to_listen_on_lacks_is_named() {
+    fn the_error_says_what_a_listen_address_is_missing() {
         for (text, why) in [
             ("127.0.0.1", "the port is missing"),
             ("::", "the port is missing"),
@@ -339,7 +339,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_shown_is_read_back(micros in any::<u64>(), bytes in any::<u64>()) {
+        fn formatted_values_parse_to_the_same_value(micros in any::<u64>(), bytes in any::<u64>()) {
             let duration = Duration::from_micros(micros);
             prop_assert_eq!(parse_duration(&show_duration(duration)), Ok(duration));
             prop_assert_eq!(parse_size(&show_size(bytes)), Ok(bytes));

@@ -1,4 +1,4 @@
-//! What an engine answers when it was asked to do something.
+//! The results of barriers and switchovers.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -90,9 +90,9 @@ pub fn is_within(path: &[u8], directory: &[u8]) -> bool {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ApplicationState {
-    /// It should run, but no machine has it.
+    /// The application should run, but no machine has its grant.
     Waiting,
-    /// A machine has it, but it is not ready for clients yet.
+    /// A machine has the grant, but the application is not ready for clients yet.
     Starting,
     Running,
     /// Its instance is being stopped, for a move or because an operator asked for that.
@@ -117,7 +117,7 @@ impl ApplicationState {
     }
 }
 
-/// An application, as the log of the node that answers has it.
+/// An application, according to the Raft log of the node that answers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ApplicationStatus {
     pub name: String,
@@ -134,10 +134,10 @@ pub struct ApplicationStatus {
     pub standbys: Vec<String>,
     /// The highest version that has been started, if the guards state one.
     pub version: Option<String>,
-    /// Why it last failed. It is cleared when the application has run for a minute.
+    /// The reason for the last failure. It is cleared when the application has run for a minute.
     pub failure: Option<String>,
     pub options: ApplicationOptions,
-    /// The entry of the log that changed any of this last.
+    /// The index of the last log entry that changed the application.
     pub index: u64,
 }
 
@@ -145,7 +145,7 @@ pub struct ApplicationStatus {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "type", rename_all = "lowercase")]
 pub enum InstanceReport {
-    /// Processes may be left of an earlier instance. This renews nothing, and releases nothing.
+    /// Processes of an earlier instance may still exist. This report neither renews nor releases a grant.
     Unknown,
     /// No process and no floating address is left, and the guard will never use an epoch up to `last_epoch`.
     Idle {
@@ -193,7 +193,7 @@ pub struct GuardAnswer {
     pub is_ending: bool,
     /// Why the instance cannot start yet.
     pub obstacle: Option<String>,
-    /// The entry of the log that changed the application last. No epoch so far is higher.
+    /// The index of the last log entry that changed the application. No epoch so far is higher.
     pub index: u64,
 }
 

@@ -1,46 +1,47 @@
-//! How the backup is doing, as `/cluster` reports it.
+//! The state of the backup, as `/cluster` reports it.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// A target of the backup. A follower reports what the leader said a second ago.
+/// The state of a backup target. A follower reports what the leader told it a second ago.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct BackupStatus {
     pub url: String,
-    /// For how long it has lacked something; 0 if it has everything.
+    /// How long the target has been behind the cluster, or 0 if it is up to date.
     pub behind_ms: u64,
-    /// Why something does not get there; null if it works.
+    /// Why uploads to the target fail, or null if they work.
     pub failure: Option<String>,
-    /// The time of its newest state: milliseconds since 1970; null if that is not known.
+    /// The time of the target's newest state, in milliseconds since 1970, or null if it is unknown.
     pub stored_ms: Option<i64>,
-    /// From when on all databases and files can be restored: milliseconds since 1970; null if that is not known.
+    /// The earliest time to which all databases and files can be restored, in milliseconds since 1970, or null if it is
+    /// unknown.
     #[serde(default)]
     pub restorable_from_ms: Option<i64>,
-    /// When a drill last restored all databases from there: milliseconds since 1970; null if never.
+    /// When a drill last restored all databases from the target, in milliseconds since 1970, or null if none has.
     pub proven_ms: Option<i64>,
     /// The node that did the last drill.
     pub drill_node: Option<String>,
-    /// What the last drill found wrong; null if nothing.
+    /// The problem that the last drill found, or null if it found none.
     pub drill_failure: Option<String>,
 }
 
-/// Why the backup does not have everything.
+/// Why the backup could not be brought up to date.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum BackupRefusal {
     /// There is no target, or one fails.
     #[error("{0}")]
     Failed(String),
-    /// Another try may succeed.
+    /// A retry may succeed.
     #[error("{0}")]
     Unavailable(String),
 }
 
-/// What `POST /backup` is asked for.
+/// The options of `POST /backup`.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 #[schemars(rename = "BackupBody")]
 pub struct BackupRequest {
-    /// Go on in a target that has the backup of another cluster, or transactions that this one lacks.
+    /// Continue in a target that holds another cluster's backup, or transactions that this cluster does not have.
     pub take_over: bool,
     /// Answer as soon as one target has everything, and only with that target.
     #[serde(skip_serializing_if = "std::ops::Not::not")]

@@ -12,7 +12,7 @@ use crate::core::{DatabaseName, Incarnation, Position};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct CheckedDatabase {
     pub name: DatabaseName,
-    /// By node name.
+    /// The copy on each node, by the node's name.
     pub copies: BTreeMap<String, Copy>,
 }
 
@@ -26,15 +26,14 @@ pub enum Copy {
         #[serde(with = "position_text")]
         #[schemars(with = "PositionText")]
         position: Position,
-        /// Pages that were read.
+        /// The number of pages that were read.
         pages: u32,
     },
     /// The node has no database of this name.
     Missing,
     /// Its checksum does not match its position.
     Damaged { why: String },
-    /// It could not be read completely: the node cannot be reached, or applications write all the
-    /// time.
+    /// The copy could not be read completely, because the node is unreachable or applications write without a pause.
     Unread { why: String },
 }
 
@@ -67,7 +66,7 @@ mod tests {
     use crate::core::{Checksum, Txid};
 
     #[test]
-    fn copies_are_compared_where_they_can_be() {
+    fn only_copies_at_the_same_transaction_are_compared() {
         let at = |txid, checksum| Copy::Sound {
             incarnation: Incarnation(3),
             position: Position { txid: Txid(txid), checksum: Checksum(Checksum::FLAG | checksum) },

@@ -14,21 +14,20 @@ pub struct DatabaseStatus {
     #[serde(with = "position_text")]
     #[schemars(with = "PositionText")]
     pub position: Position,
-    /// Bytes.
+    /// The page size in bytes.
     pub page_size: u32,
     pub pages: u32,
     pub journal: JournalMode,
-    /// Size of the local WAL.
+    /// The size of the local WAL.
     pub wal_bytes: u64,
     /// The node that has the write lock, even if no program there is writing.
     pub write_lock: Option<String>,
-    /// The program that is writing. A node knows its own programs, and those for which its programs
-    /// wait.
+    /// The program that is writing. A node knows only its own programs, and those that its programs are waiting for.
     #[serde(default)]
     pub writer: Option<Writer>,
     /// How many nodes wait for the write lock. Only the leader knows.
     pub waiting: u32,
-    /// Committed transactions that this node knows of, but does not show yet.
+    /// The number of committed transactions that this node knows of, but does not show yet.
     #[serde(default)]
     pub behind: u64,
 }
@@ -38,7 +37,7 @@ pub struct DatabaseStatus {
 pub struct Writer {
     /// The name of its node.
     pub node: String,
-    /// Its process id there. Unknown if the node cannot see it, for example in another container.
+    /// The process id on that node, or null if the node cannot see it, for example in another container.
     pub pid: Option<u32>,
     /// The first 15 bytes of its name.
     pub program: Option<String>,
@@ -52,7 +51,7 @@ mod tests {
     use crate::core::{Checksum, Txid};
 
     #[test]
-    fn a_database_is_read_back_as_it_is_told() {
+    fn a_database_status_survives_a_json_round_trip() {
         let database = DatabaseStatus {
             name: DatabaseName::new("app.db").unwrap(),
             incarnation: Incarnation(3),

@@ -21,7 +21,7 @@ pub struct Check {
     pub name: Cow<'static, str>,
     pub state: State,
     pub found: String,
-    /// What to do.
+    /// What to do about the problem.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advice: Option<String>,
 }

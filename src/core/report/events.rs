@@ -10,11 +10,11 @@ use super::status::{Role, Status};
 use crate::core::patterns::fits;
 use crate::core::{DatabaseName, Incarnation, Position};
 
-/// Something has changed.
+/// A change in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Event {
-    /// The index of its entry in the Raft log. It grows with each event, and is the same on all nodes. Null for
-    /// `health`, and with LiteFS as the engine.
+    /// The index of the event's entry in the Raft log. It grows with each event, and is the same on all nodes. It is
+    /// null for `health` events, and with LiteFS as the engine.
     pub id: Option<u64>,
     #[serde(flatten)]
     pub data: EventData,
@@ -31,7 +31,7 @@ pub enum EventData {
     Deleted { database: DatabaseName, incarnation: Incarnation },
     /// A term has begun. `leader` is null if this node cannot learn who led it.
     Leader { term: u64, leader: Option<String> },
-    /// The members have changed, and these are all of them.
+    /// The membership has changed. The event lists all members.
     Members { members: Vec<EventMember> },
     /// The health of the node that reports it.
     Health(NodeHealth),
@@ -51,7 +51,7 @@ pub struct ApplicationPlace {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ClusterState {
-    /// Whether it stands in for events that were asked for, and that no node has any more.
+    /// Whether this state replaces requested events that no node has any more.
     pub missed: bool,
     pub databases: Vec<DatabasePosition>,
     pub term: u64,
@@ -81,13 +81,13 @@ pub struct EventMember {
 pub struct NodeHealth {
     pub node: String,
     pub role: Role,
-    /// Whether it should get work.
+    /// Whether the node is ready for requests.
     pub ready: bool,
-    /// Why not.
+    /// The reasons why the node is not ready.
     pub not_ready: Vec<String>,
-    /// Whether a majority answers.
+    /// Whether a quorum is reachable.
     pub quorum: bool,
-    /// The members to which it has no connection.
+    /// The members to which the node has no connection.
     pub unreachable: Vec<String>,
 }
 
@@ -151,7 +151,7 @@ impl EventData {
 /// missed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EventFilter {
-    /// Names with `*` for any characters. The tree of files passes only by its own name.
+    /// Patterns in which `*` matches any characters. The tree of files matches only its exact name.
     pub databases: Vec<String>,
     pub types: Vec<EventType>,
 }
@@ -188,7 +188,7 @@ pub struct EventBatch {
     pub cursor: Option<u64>,
 }
 
-/// It ends with the node.
+/// A stream of events, which ends when the node stops.
 pub type EventStream = BoxStream<'static, EventBatch>;
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ pub struct LeaderChange {
     /// The name of the previous leader, if known.
     pub before: Option<String>,
     pub cause: Cause,
-    /// For a switchover: through which interface and on which node it was requested.
+    /// The interface and the node through which a switchover was requested.
     #[serde(default)]
     pub asked: Option<String>,
     /// How long there was no leader, as far as the reporting node noticed. Unknown if it was not
@@ -34,7 +34,7 @@ pub struct LeaderChange {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Cause {
-    /// The cluster began.
+    /// The cluster was created.
     First,
     /// The previous leader's process had died: nothing listened on its port any more.
     Died,
@@ -45,7 +45,7 @@ pub enum Cause {
     Switchover,
     /// The previous leader was stopped, and handed over.
     Stopped,
-    /// There was no majority before, and so no leader.
+    /// There was no quorum before, and therefore no leader.
     NoQuorum,
     /// No running node has seen the change.
     Unseen,
@@ -73,7 +73,7 @@ impl fmt::Display for LeaderChange {
             }
             Cause::Stopped => write!(f, "{before} was stopped"),
             Cause::NoQuorum => f.write_str("there had been no majority"),
-            Cause::Unseen => f.write_str("not seen by the nodes that tell this"),
+            Cause::Unseen => f.write_str("no running node saw it"),
         }
     }
 }
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_is_read_back_as_it_is_told() {
+    fn a_leader_change_survives_a_json_round_trip() {
         let change = LeaderChange {
             term: 4,
             leader: "n2".to_owned(),

@@ -42,9 +42,9 @@ pub enum Wish {
     },
     /// Replace the cluster's CA.
     RotateCa,
-    /// Report the progress of that.
+    /// Report the progress of the CA's replacement.
     CaStatus,
-    /// Raise the tree to format 2, and report the progress of that.
+    /// Upgrade the tree to format 2, and report the progress.
     UpgradeFiles,
 }
 
@@ -81,7 +81,7 @@ pub enum Told {
         /// The members for which the next step waits.
         waits_for: Vec<WaitsFor>,
     },
-    /// The tree has format 2, and its old content is this far on its way into blocks.
+    /// The tree has format 2. `upgrade` says how far its old content has been moved into blocks.
     Files {
         upgrade: FilesUpgrade,
     },
@@ -91,7 +91,7 @@ pub enum Told {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "step", rename_all = "snake_case")]
 pub enum FilesUpgrade {
-    /// The leader is moving large files into blocks. At least so many are left.
+    /// The leader is moving large files into blocks. At least `files` of them are left.
     Packing {
         files: u64,
     },
@@ -125,7 +125,7 @@ pub struct WaitsFor {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TokenStatus {
     pub id: String,
-    /// Seconds since 1970.
+    /// When the token expires, in seconds since 1970.
     pub expires_seconds: u64,
     /// `voter` or `learner`.
     pub role: String,
@@ -158,7 +158,7 @@ pub enum NotDone {
     /// There is no leader, or it has just changed. The request was not started.
     #[error("{0}")]
     NoLeader(String),
-    /// The change is not possible at the moment: there is no majority, or no answer.
+    /// The change is not possible at the moment, because there is no quorum or no answer.
     #[error("{0}")]
     Unavailable(String),
 }

@@ -39,7 +39,7 @@ pub struct Metrics {
 /// The disk and the certificates of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Machine {
-    /// The disk of the data folder.
+    /// The disk that holds the data directory.
     pub disk: Option<Disk>,
     /// When each certificate expires: its name, and seconds since 1970.
     pub certificates: Vec<(&'static str, u64)>,

@@ -18,22 +18,23 @@ pub struct ReportedNode {
     pub error: Option<String>,
 }
 
-/// What a node says of itself.
+/// A node's report about itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NodeReport {
     pub status: Status,
-    /// The size of the disk with the data folder.
+    /// The size of the disk that holds the data directory.
     pub disk_bytes: Option<u64>,
     pub disk_free_bytes: Option<u64>,
-    /// When its certificate (`node`) and that of the CA (`ca`) expire: seconds since 1970.
+    /// When the node's certificate (`node`) and the CA's (`ca`) expire, in seconds since 1970.
     pub certificates_expire_seconds: BTreeMap<String, u64>,
-    /// The databases whose write lock it knows to be held or waited for: a thousand at most, the busy ones first.
+    /// The databases whose write lock is held or waited for, as far as the node knows. The list has at most 1,000
+    /// entries, with the busy databases first.
     pub locked: Vec<DatabaseStatus>,
-    /// What it has set aside.
+    /// The databases that the node has set aside.
     pub diverged: Vec<Diverged>,
 }
 
-/// A bearer token for this node's API and page. It ends when the node restarts.
+/// A bearer token for this node's API and web page. It becomes invalid when the node restarts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Login {
     pub token: String,

@@ -30,7 +30,7 @@ pub fn serialize<S: Serializer>(position: &Position, serializer: S) -> Result<S:
 
 pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Position, D::Error> {
     let text = String::deserialize(deserializer)?;
-    let wrong = || de::Error::custom(format_args!("{text:?} is no position"));
+    let wrong = || de::Error::custom(format_args!("{text:?} is not a position"));
     let (txid, checksum) = text.split_once('/').ok_or_else(wrong)?;
     let number = |digits: &str| u64::from_str_radix(digits, 16).map_err(|_| wrong());
     Ok(Position { txid: Txid(number(txid)?), checksum: Checksum(number(checksum)?) })

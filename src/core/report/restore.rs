@@ -3,25 +3,25 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// What to restore into the cluster. Without `at` and `position` it is the newest state.
+/// What to restore into the cluster. Without `at` and `position`, the newest state is restored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreRequest {
-    /// The path of a database, a file or a folder. It may also be named `path`.
+    /// The path of a database, a file or a directory. This field may also be named `path`.
     #[serde(alias = "path")]
     pub database: String,
-    /// The last state before this time, such as 2026-11-29T12:00:00Z or 10m.
+    /// Restore the last state before this time, such as 2026-11-29T12:00:00Z or 10m.
     #[serde(default)]
     pub at: Option<String>,
-    /// Exactly this state of a database.
+    /// Restore a database to exactly this position.
     #[serde(default)]
     pub position: Option<String>,
-    /// Puts it at this path. Without it, what is there is backed up and then replaced.
+    /// Restore to this path. By default, the original path is backed up and then replaced.
     #[serde(default)]
     pub new_name: Option<String>,
 }
 
-/// A restore. It is under way for as long as `restored` and `failure` are both null.
+/// A restore. It is in progress while `restored` and `failure` are both null.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct RestoreStatus {
     pub request: RestoreRequest,
@@ -29,18 +29,18 @@ pub struct RestoreStatus {
     pub failure: Option<String>,
 }
 
-/// What a restore has brought back.
+/// The result of a restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RestoredState {
-    /// For a file or a folder, that of the database in which they are stored.
+    /// The restored position. For a file or a directory, it is the position of the tree that stores it.
     pub position: String,
-    /// When it was backed up: milliseconds since 1970.
+    /// When the state was backed up, in milliseconds since 1970.
     pub time_ms: i64,
-    /// The position that was replaced. A restore to it takes this one back.
+    /// The position that was replaced. Restore to it to undo this restore.
     pub undo_position: Option<String>,
-    /// The entry of the log as of which a file or a folder was restored.
+    /// The index of the log entry as of which a file or a directory was restored.
     pub index: Option<u64>,
-    /// A restore to this time takes back that of a file or a folder.
+    /// The time to restore to in order to undo the restore of a file or a directory.
     pub undo_at: Option<String>,
 }
 
@@ -49,23 +49,23 @@ pub struct RestoredState {
 pub struct BackupContents {
     /// When the cluster had this state: milliseconds since 1970.
     pub time_ms: i64,
-    /// The entry of the log; null if the backup has no common state of all databases for that time.
+    /// The index of the log entry, or null if the backup has no common state of all databases for that time.
     pub index: Option<u64>,
-    /// Each folder comes before its content.
+    /// The entries. Each directory comes before its content.
     pub entries: Vec<BackupEntry>,
 }
 
-/// A database, a file, a symbolic link or a folder in the backup.
+/// A database, a file, a symbolic link or a directory in the backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct BackupEntry {
     pub path: String,
     pub kind: EntryKind,
     pub bytes: u64,
-    /// The owner, the group and the mode are null where the settings of the mount give them.
+    /// The owner's id. The owner, the group and the mode are null if they come from the mount's settings.
     pub uid: Option<u32>,
     pub gid: Option<u32>,
     pub mode: Option<u32>,
-    /// Milliseconds since 1970; null for a database.
+    /// The modification time in milliseconds since 1970, or null for a database.
     pub modified_ms: Option<i64>,
 }
 

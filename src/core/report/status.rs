@@ -17,7 +17,7 @@ pub enum Role {
     Replica,
 }
 
-/// A node's part in its Raft group.
+/// A node's role in its Raft group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum RaftRole {
@@ -44,19 +44,19 @@ pub struct Status {
     pub quorum: Quorum,
     pub applied_index: u64,
     pub committed_index: u64,
-    /// How old the data on this node may be; 0 on the primary. Unknown without a leader.
+    /// How stale this node's data may be. It is 0 on the primary, and null without a leader.
     pub lag_ms: Option<u64>,
-    /// Whether applications can read the databases. They can without a quorum, too (readers-go-on).
+    /// Whether applications can read the databases. Reading needs no quorum (readers-go-on).
     pub serving: bool,
-    /// Why this node should get no requests yet; empty if it is ready. It never names a database,
-    /// because health checks show it to anyone.
+    /// The reasons why this node is not ready for requests, if any. They never name a database, because health checks
+    /// show them to anyone.
     pub not_ready: Vec<String>,
-    /// Why the process should be restarted; null if it works.
+    /// Why the process should be restarted, or null if it works.
     pub stuck: Option<String>,
     /// All members, including this node, sorted by id.
     pub members: Vec<MemberStatus>,
-    /// Transactions of this node's applications that got the error EIO although they may have been
-    /// committed (*indeterminate*). The last hundred at most, the newest one last.
+    /// Transactions of this node's applications that got the error EIO although they may have been committed
+    /// (*indeterminate*). The list has the last 100 at most, oldest first.
     pub indeterminate: Vec<Indeterminate>,
     /// Databases that are being sent from or to this node.
     #[serde(default)]
@@ -73,13 +73,13 @@ pub struct Status {
     /// The content of large files.
     #[serde(default)]
     pub blocks: BlockStatus,
-    /// The webhooks. Only the leader knows.
+    /// The state of the webhooks. Only the leader reports it.
     #[serde(default)]
     pub webhooks: Vec<WebhookStatus>,
     /// Settings that have to be equal on all nodes, and are not.
     #[serde(default)]
     pub config_differences: Vec<ConfigDifference>,
-    /// Nodes whose last snapshot failed. The leader knows of all, and a follower of itself.
+    /// The nodes whose last snapshot failed. The leader reports all of them, and a follower only itself.
     #[serde(default)]
     pub catch_up_failures: Vec<CatchUpFailure>,
     /// The applications that `litefs-py run` has registered, sorted by name.
@@ -97,13 +97,13 @@ pub struct BlockStatus {
     pub format: u32,
     /// The size of all blocks, including those of files that were removed in the last two minutes.
     pub bytes: u64,
-    /// How much of that this node lacks.
+    /// The size of the blocks that this node does not have.
     pub missing_bytes: u64,
-    /// How much of that neither a quorum of the nodes nor the backup has.
+    /// The size of the blocks that neither a quorum of the nodes nor the backup has.
     pub lost_bytes: u64,
-    /// How much the member lacks that lacks most. A member that cannot be reached lacks all of it.
+    /// The largest number of bytes that any member is missing. An unreachable member counts as missing all blocks.
     pub under_replicated_bytes: u64,
-    /// The members that lack something, with the number of bytes.
+    /// The number of missing bytes of each member that does not have all blocks.
     pub missing_bytes_by_member: BTreeMap<String, u64>,
 }
 
@@ -111,7 +111,7 @@ pub struct BlockStatus {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ConfigDifference {
     pub key: String,
-    /// The nodes whose value is not that of most.
+    /// The nodes whose value differs from the most common one.
     pub nodes: Vec<String>,
 }
 
@@ -142,9 +142,9 @@ pub struct CatchUpFailure {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct WebhookStatus {
     pub url: String,
-    /// For how long the leader has been trying to deliver the next events; 0 if none wait.
+    /// How long the leader has been trying to deliver the next events, or 0 if none are waiting.
     pub behind_ms: u64,
-    /// Why the last try failed; null if it worked.
+    /// Why the last attempt failed, or null if it succeeded.
     pub failure: Option<String>,
 }
 
@@ -155,13 +155,13 @@ pub struct SnapshotProgress {
     /// The other node's name.
     pub node: String,
     pub stage: SnapshotStage,
-    /// Bytes of the database.
+    /// The size of the database in bytes.
     pub bytes: u64,
     /// How many of these bytes the receiver has.
     pub done: u64,
-    /// How many of those it had before, so that they were not sent.
+    /// How many bytes the receiver had before the transfer, and which were therefore not sent.
     pub there_before: u64,
-    /// Milliseconds since it began.
+    /// Milliseconds since the transfer began.
     pub running_ms: u64,
 }
 
@@ -180,7 +180,7 @@ pub enum SnapshotStage {
 /// A COMMIT that got an error although the transaction was, or may have been, committed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Indeterminate {
-    /// Node, boot and sequence, as in the log.
+    /// The transaction's id in the Raft log, made of node, boot and sequence number.
     pub transaction: String,
     pub database: DatabaseName,
     /// When it got the error: milliseconds since 1970.
@@ -192,19 +192,18 @@ pub struct Indeterminate {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Outcome {
-    /// Not known yet; the log will say.
+    /// The Raft log has not decided the outcome yet.
     Open,
     Committed,
     Refused,
 }
 
-/// Whether a majority of the voters can be reached. A leader knows this from its followers, a
-/// follower from its leader. A leader without a majority still calls itself leader, so health
-/// checks use this instead.
+/// Whether a quorum of the voters is reachable. A leader knows this from its followers, and a follower from its leader.
+/// A leader without a quorum still calls itself leader, so health checks use this instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Quorum {
     pub ok: bool,
-    /// Milliseconds since a majority last answered; null if it never has.
+    /// Milliseconds since a quorum last answered, or null if none ever has.
     pub age_ms: Option<u64>,
 }
 
@@ -217,13 +216,13 @@ pub struct MemberStatus {
     pub role: MemberRole,
     /// Whether this node has a connection to it.
     pub reachable: bool,
-    /// The last log entry that it has. Only the leader knows.
+    /// The last log entry that the member has. Only the leader reports it.
     pub matched: Option<u64>,
-    /// How many log entries it does not have yet. Only the leader knows.
+    /// How many log entries the member does not have yet. Only the leader reports it.
     pub lag: Option<u64>,
 }
 
-/// A member's part. `Voter`: a voter that is not the leader.
+/// A member's role. `voter` means a voter that is not the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum MemberRole {

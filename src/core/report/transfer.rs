@@ -74,7 +74,7 @@ pub struct Upload {
     pub sha256: String,
 }
 
-/// The name of an upload: hexadecimal digits, the same for the same bytes under the same name.
+/// The id of an upload, in hexadecimal digits. The same content for the same database always gets the same id.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "String", into = "String")]
 pub struct UploadId(String);
@@ -89,15 +89,19 @@ impl UploadId {
     }
 }
 
-impl TryFrom<String> for UploadId {
-    type Error = String;
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("an upload's name is {} hexadecimal digits", UploadId::LEN)]
+pub struct InvalidUploadId;
 
-    /// Accepts only hexadecimal digits, because the id is the name of a folder.
-    fn try_from(text: String) -> Result<Self, String> {
+impl TryFrom<String> for UploadId {
+    type Error = InvalidUploadId;
+
+    /// Accepts only hexadecimal digits, because the id becomes the name of a directory.
+    fn try_from(text: String) -> Result<Self, Self::Error> {
         if text.len() == Self::LEN && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f')) {
             Ok(Self(text))
         } else {
-            Err(format!("an upload's name is {} hexadecimal digits", Self::LEN))
+            Err(InvalidUploadId)
         }
     }
 }
@@ -108,15 +112,15 @@ impl From<UploadId> for String {
     }
 }
 
-/// How far an upload is.
+/// The progress of an upload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Uploaded {
     pub upload: UploadId,
-    /// Bytes that are here: the next piece begins there.
+    /// The number of bytes received, which is the offset of the next piece.
     pub received: u64,
 }
 
-/// A database that was taken in.
+/// A database that was imported.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Imported {
     pub database: DatabaseName,
@@ -124,7 +128,7 @@ pub struct Imported {
     #[serde(with = "position_text")]
     #[schemars(with = "PositionText")]
     pub position: Position,
-    /// Bytes.
+    /// The page size in bytes.
     pub page_size: u32,
     pub pages: u32,
     pub journal: JournalMode,
@@ -133,22 +137,22 @@ pub struct Imported {
 /// Databases that were set aside together, before another history took their place.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Diverged {
-    /// What it is called by.
+    /// The id of this set of databases.
     pub id: String,
-    /// When: seconds since 1970.
+    /// When the databases were set aside, in seconds since 1970.
     pub set_aside: u64,
-    /// For people.
+    /// The reason, in words.
     pub why: String,
-    /// Of all its files.
+    /// The total size of their files.
     pub bytes: u64,
     pub databases: Vec<DivergedDatabase>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DivergedDatabase {
-    /// `None`: its record cannot be read.
+    /// The name of the database, or null if its record cannot be read.
     pub name: Option<DatabaseName>,
-    /// The last position that was recorded; its files may hold more.
+    /// The last recorded position. The files may hold later transactions.
     pub position: Option<String>,
     pub bytes: u64,
 }
@@ -169,7 +173,7 @@ pub enum TransferError {
     /// There is no such database or upload.
     #[error("{0}")]
     Missing(String),
-    /// This node's mount could not show it.
+    /// The name is not possible on this node's mount.
     #[error("{0}")]
     BadName(String),
     /// The name is taken. Nothing was changed.
@@ -178,7 +182,7 @@ pub enum TransferError {
     /// The piece does not begin where the previous one ended.
     #[error("{0}")]
     OutOfStep(String),
-    /// The upload is no valid database, or has another hash than announced.
+    /// The upload is not a valid database, or its hash is not the announced one.
     #[error("{0}")]
     Unfit(String),
     /// The node's disk is full.

@@ -1,5 +1,5 @@
-//! Keeps a node's mount while its daemon is down, as systemd does with a service's file descriptor store: the node
-//! sends the descriptors (`sd_pid_notify_with_fds(3)`), and its next process gets them back (`sd_listen_fds(3)`).
+//! Holds a node's mount while its daemon is down, as systemd's fd store does. The daemon sends the descriptors
+//! (`sd_pid_notify_with_fds(3)`), and the next daemon inherits them (`sd_listen_fds(3)`).
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -15,21 +15,22 @@ use rustix::net::{
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
 
-/// The most descriptors that a node may have kept. It has one for each thread that answers the kernel.
+/// The most descriptors that a node may store. It has one for each FUSE worker.
 pub const DESCRIPTORS_MAX: usize = 8;
 
 /// The longest message, in bytes.
 const MESSAGE_BYTES_MAX: usize = 4096;
 
-pub struct Keeper {
-    /// Where the node sends its descriptors. Leads through the open folder, because the path of a socket must be short.
+pub struct FdStore {
+    /// The socket to which the node sends its descriptors. The path leads through the open directory, because the path
+    /// of a socket must be short.
     pub address: PathBuf,
     _folder: std::fs::File,
-    kept: Arc<Mutex<Vec<OwnedFd>>>,
+    stored: Arc<Mutex<Vec<OwnedFd>>>,
 }
 
-impl Keeper {
-    /// `folder`: where its socket is to be.
+impl FdStore {
+    /// Creates the socket in `folder`, and listens on it.
     pub fn start(folder: &Path) -> io::Result<Self> {
         let options = libc::O_PATH | libc::O_DIRECTORY;
         let folder = std::fs::File::options().read(true).custom_flags(options).open(folder)?;
@@ -41,52 +42,53 @@ impl Keeper {
             _ => {}
         }
         let socket = UnixDatagram::bind(&address)?;
-        let kept = Arc::new(Mutex::new(Vec::new()));
-        let all = Arc::clone(&kept);
-        // It ends with this process.
-        std::thread::Builder::new().name("keeper".into()).spawn(move || {
+        let stored = Arc::new(Mutex::new(Vec::new()));
+        let all = Arc::clone(&stored);
+        // The thread ends with this process.
+        std::thread::Builder::new().name("fd-store".into()).spawn(move || {
             while let Ok((message, sent)) = receive(&socket) {
                 take(&message, sent, &mut all.lock());
             }
         })?;
-        Ok(Self { address, _folder: folder, kept })
+        Ok(Self { address, _folder: folder, stored })
     }
 
     pub fn has_mount(&self) -> bool {
-        !self.kept.lock().is_empty()
+        !self.stored.lock().is_empty()
     }
 
-    /// Programs that still wait for the mount get errors.
-    pub fn give_up(&self) {
-        self.kept.lock().clear();
+    /// Closes the stored descriptors. Programs that still wait for the mount get errors.
+    pub fn clear(&self) {
+        self.stored.lock().clear();
     }
 
-    /// What the node's next process reads its descriptors from, and how many they are. `None`: there are none.
+    /// Returns a socket from which the next daemon reads the descriptors, and their number, or `None` if there are
+    /// none.
     pub fn hand_out(&self) -> io::Result<Option<(OwnedFd, usize)>> {
-        let kept = self.kept.lock();
-        if kept.is_empty() {
+        let stored = self.stored.lock();
+        if stored.is_empty() {
             return Ok(None);
         }
         let (ours, its) = UnixStream::pair()?;
-        let descriptors: Vec<BorrowedFd<'_>> = kept.iter().map(AsFd::as_fd).collect();
+        let descriptors: Vec<BorrowedFd<'_>> = stored.iter().map(AsFd::as_fd).collect();
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
         let mut ancillary = SendAncillaryBuffer::new(&mut space);
         if !ancillary.push(SendAncillaryMessage::ScmRights(&descriptors)) {
             return Err(io::Error::other("there are too many descriptors"));
         }
         sendmsg(&ours, &[IoSlice::new(b"\n")], &mut ancillary, SendFlags::empty())?;
-        Ok(Some((its.into(), kept.len())))
+        Ok(Some((its.into(), stored.len())))
     }
 }
 
-/// Lines of `NAME=value`.
-fn take(message: &str, sent: Vec<OwnedFd>, kept: &mut Vec<OwnedFd>) {
+/// Applies a notification, which consists of lines of `NAME=value`.
+fn take(message: &str, sent: Vec<OwnedFd>, stored: &mut Vec<OwnedFd>) {
     let says = |line| message.lines().any(|said| said == line);
     if says("FDSTOREREMOVE=1") {
-        kept.clear();
+        stored.clear();
     }
-    if says("FDSTORE=1") && kept.len() + sent.len() <= DESCRIPTORS_MAX {
-        kept.extend(sent);
+    if says("FDSTORE=1") && stored.len() + sent.len() <= DESCRIPTORS_MAX {
+        stored.extend(sent);
     }
 }
 
@@ -97,8 +99,7 @@ fn receive(socket: &UnixDatagram) -> io::Result<(String, Vec<OwnedFd>)> {
     Ok((String::from_utf8_lossy(&message).into_owned(), sent))
 }
 
-/// Reads what [`Keeper::hand_out`] has sent to standard input. The descriptors stay open in the program that this process
-/// becomes.
+/// Reads what [`FdStore::hand_out`] has sent to standard input. The descriptors stay open across `exec`.
 pub fn take_from_stdin() -> io::Result<Vec<OwnedFd>> {
     Ok(receive_with(io::stdin(), &mut [0], RecvFlags::empty())?.1)
 }
@@ -125,15 +126,15 @@ mod tests {
     #[test]
     fn descriptors_are_kept_until_they_are_removed() {
         let file = || OwnedFd::from(tempfile::tempfile().unwrap());
-        let mut kept = Vec::new();
-        take("READY=1\n", vec![file()], &mut kept);
-        assert!(kept.is_empty());
-        take("FDSTORE=1\nFDNAME=a\n", vec![file(), file()], &mut kept);
-        take("STATUS=FDSTOREREMOVE=1\n", Vec::new(), &mut kept);
-        assert_eq!(kept.len(), 2);
-        take("FDSTORE=1\n", (0..DESCRIPTORS_MAX).map(|_| file()).collect(), &mut kept);
-        assert_eq!(kept.len(), 2, "too many");
-        take("FDSTOREREMOVE=1\n", Vec::new(), &mut kept);
-        assert!(kept.is_empty());
+        let mut stored = Vec::new();
+        take("READY=1\n", vec![file()], &mut stored);
+        assert!(stored.is_empty());
+        take("FDSTORE=1\nFDNAME=a\n", vec![file(), file()], &mut stored);
+        take("STATUS=FDSTOREREMOVE=1\n", Vec::new(), &mut stored);
+        assert_eq!(stored.len(), 2);
+        take("FDSTORE=1\n", (0..DESCRIPTORS_MAX).map(|_| file()).collect(), &mut stored);
+        assert_eq!(stored.len(), 2, "too many");
+        take("FDSTOREREMOVE=1\n", Vec::new(), &mut stored);
+        assert!(stored.is_empty());
     }
 }
