@@ -39,7 +39,7 @@ fn parse_without_zone(text: &str) -> Option<i64> {
     }
     let parts: Vec<&str> = text.split(|c: char| !c.is_ascii_digit()).collect();
     let [year, month, day, time @ ..] = &parts[..] else { return None };
-    let year = year.parse().ok().filter(|year| (1970..=9999).contains(year))?;
+    let year = year.parse::<i32>().ok().filter(|year| (1970..=9999).contains(year))?;
     let month = Month::try_from(month.parse::<u8>().ok()?).ok()?;
     let date = Date::from_calendar_date(year, month, day.parse().ok()?).ok()?;
     // An hour alone could be a zone.
