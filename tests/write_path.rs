@@ -86,7 +86,8 @@ fn a_commit_waits_for_the_log() {
         };
         eventually("it is proposed again and again", || cluster.refused() > before + 2);
         assert_eq!(reader.run("select count(*) from t"), "0");
-        // Also of one that comes now, as root: SQLite changes the owner of the WAL then, whose inode is locked.
+        // That includes a new reader that runs as root. SQLite then changes the owner of the WAL, whose inode is
+        // locked.
         assert_eq!(sqlite(&path, "select count(*) from t"), Ok("0".into()));
         assert!(!writer.is_finished());
         cluster.stop_log(false);
@@ -122,7 +123,7 @@ fn nothing_is_applied_beneath_a_holder() {
             let barrier = cluster.nodes[1].databases.barrier(Duration::from_millis(limit));
             tokio::runtime::Handle::current().block_on(barrier)
         };
-        let too_early = barrier(300).unwrap_err();
+        let too_early = barrier(300).unwrap_err().to_string();
         assert!(too_early.contains("does not show"), "{too_early}");
         let lag = cluster.nodes[1].databases.lag_ms();
         assert!(lag >= 300, "what readers do not see yet counts as lag: {lag}");
@@ -137,9 +138,9 @@ fn nothing_is_applied_beneath_a_holder() {
     });
 }
 
-/// One who has asked for long comes before one who writes without a rest: SQLite's own locks know no turns.
+/// A program that has waited long goes before one that writes without a pause. SQLite's own locks are not fair.
 #[test]
-fn who_waits_long_for_the_lock_comes_first() {
+fn the_longest_waiting_writer_gets_the_lock_first() {
     with_cluster(1, Settings::default(), |cluster| {
         let path = cluster.path(1, "app.db");
         assert_eq!(sqlite(&path, "create table t(a)"), Ok(String::new()));
@@ -148,7 +149,7 @@ fn who_waits_long_for_the_lock_comes_first() {
         });
         let mut restless = Client::open(&path);
         restless.run("pragma busy_timeout = 0");
-        // A machine that stands still for a moment lets the other one's next question come too late.
+        // If the machine stalls for a moment, the waiting program's next request comes too late.
         let gives_way = (0..5).any(|_| {
             assert_eq!(restless.run("begin immediate"), "");
             let began = Instant::now();
@@ -171,10 +172,10 @@ fn who_waits_long_for_the_lock_comes_first() {
     });
 }
 
-/// So does one who has waited for a lock that another node had: its request is answered "busy" meanwhile, and
-/// does not begin anew each time.
+/// A program that waits for another node's lock also goes first. Its requests are answered "busy" meanwhile, but its
+/// waiting time does not restart.
 #[test]
-fn who_waits_long_for_another_nodes_lock_comes_first() {
+fn the_longest_waiting_writer_gets_another_nodes_lock_first() {
     const ROUNDS: usize = 6;
     with_cluster(2, Settings::default(), |cluster| {
         let path = |node| cluster.path(node, "app.db");
@@ -191,10 +192,11 @@ fn who_waits_long_for_another_nodes_lock_comes_first() {
                 let path = path(2);
                 std::thread::spawn(move || sqlite(&path, "insert into t values(1)"))
             };
-            // By then SQLite pauses for 100 ms between two questions, each of which takes 50: this is in a pause.
+            // By then SQLite pauses for 100 ms between two requests, each of which takes 50 ms. This falls into a
+            // pause.
             eventually("it has asked for long", || began.elapsed() > Duration::from_millis(850));
             assert_eq!(holder.run("commit"), "");
-            // Without a pause: otherwise the patient one may come first by chance.
+            // It writes without a pause, or else the waiting program could come first by chance.
             while !restless.run("begin immediate").is_empty() {
                 assert!(began.elapsed() < Duration::from_secs(20), "it never gets the lock");
             }
@@ -203,15 +205,15 @@ fn who_waits_long_for_another_nodes_lock_comes_first() {
             assert_eq!(patient.join().unwrap(), Ok(String::new()));
             came_first
         });
-        // A machine that stands still for a moment lets its next question come too late.
+        // If the machine stalls for a moment, the next request comes too late.
         assert!(first.count() >= ROUNDS - 1);
     });
 }
 
-/// Whatever programs do first, on all nodes at once, waits and succeeds: each creates the database, sets its mode,
-/// makes the table, and writes; those beside it do the same.
+/// Programs on all nodes create the same database at once, set its mode, create the table and write. All of them
+/// succeed.
 #[test]
-fn many_begin_with_a_new_database_at_once() {
+fn many_programs_open_a_new_database_at_once() {
     const BEGINNERS: usize = 6;
     const ROUNDS: usize = 12;
     with_cluster(3, Settings::default(), |cluster| {
@@ -244,8 +246,8 @@ fn many_begin_with_a_new_database_at_once() {
 }
 
 /// A database that its writer did not turn to WAL is turned where it is read.
-/// caught-up: whoever gets the lock of a name that this leader does not know has to apply as much as the leader has. The
-/// end of an earlier database of that name may be in there.
+/// caught-up: a node that gets the lock of a name that the leader does not know must apply as much as the leader has,
+/// because that may include the deletion of an earlier database of that name.
 #[test]
 fn a_new_database_begins_after_all_that_was_applied() {
     with_cluster(1, Settings::default(), |cluster| {
@@ -262,7 +264,7 @@ fn a_new_database_begins_after_all_that_was_applied() {
 }
 
 #[test]
-fn a_new_database_does_not_stay_new() {
+fn a_new_database_is_switched_to_wal() {
     let journal = Settings { turn_to_wal: false, ..Settings::default() };
     with_cluster(2, journal, |cluster| {
         let path = |node| cluster.path(node, "app.db");
@@ -275,8 +277,8 @@ fn a_new_database_does_not_stay_new() {
     });
 }
 
-/// No COMMIT is acknowledged that reaches no node: of a database whose file alone is bound elsewhere, SQLite would
-/// keep the WAL there.
+/// No COMMIT is acknowledged that reaches no node. If only the database file is bound elsewhere, SQLite would create
+/// the WAL there.
 #[test]
 fn a_file_without_its_folder_is_refused() {
     with_cluster(2, Settings::default(), |cluster| {
@@ -366,7 +368,7 @@ fn a_restart_leaves_a_waiting_writer_to_the_next_daemon() {
 /// SQLite 3.7.0 to 3.51.2 loses a WAL that is begun anew beneath a checkpoint; also of threads of one process, which
 /// are one owner of locks.
 #[test]
-fn a_wal_is_not_begun_anew_beneath_a_checkpoint() {
+fn a_wal_is_not_restarted_beneath_a_checkpoint() {
     with_cluster(1, Settings::default(), |cluster| {
         let path = cluster.path(1, "app.db");
         assert_eq!(sqlite(&path, "create table t(a)"), Ok(String::new()));
@@ -397,7 +399,7 @@ fn a_wal_is_not_begun_anew_beneath_a_checkpoint() {
 
 /// bounded-answer: `F_SETLKW` waits until the lock is free, or as long as a COMMIT may take.
 #[test]
-fn who_wants_to_wait_for_a_lock_does() {
+fn a_blocking_lock_request_waits_for_the_lock() {
     let settings = Settings { commit_timeout: Duration::from_secs(1), ..Settings::default() };
     with_cluster(1, settings, |cluster| {
         assert_eq!(sqlite(&cluster.path(1, "app.db"), "create table t(a)"), Ok(String::new()));
@@ -500,7 +502,8 @@ fn a_large_transaction_is_not_forgotten_over_many_small_ones() {
 
 const RESERVED: ByteRange = ByteRange { start: locks::RESERVED, end: locks::RESERVED };
 
-/// A node that has got half of a log of so many rows: itself, its database, the half and the whole in entries.
+/// Returns a node that has applied half of a log of so many rows, its database, and the number of entries in the half
+/// and in the whole log.
 fn halfway(cluster: &Cluster, rows: usize) -> (Newcomer, Arc<Database>, usize, usize) {
     let path = cluster.path(1, "app.db");
     assert_eq!(sqlite(&path, "create table t(a)"), Ok(String::new()));
@@ -513,10 +516,10 @@ fn halfway(cluster: &Cluster, rows: usize) -> (Newcomer, Arc<Database>, usize, u
     (newcomer, database, half, all)
 }
 
-/// What the log held is replayed, and applications come; what comes meanwhile waits for that, and not they for a
-/// pause of the others, which there may be none of.
+/// Applications get access once the existing log is replayed. They do not wait for entries that arrive meanwhile,
+/// because the other nodes may never pause.
 #[test]
-fn applications_may_come_while_more_does() {
+fn serving_begins_while_entries_still_arrive() {
     with_cluster(1, Settings::default(), |cluster| {
         let (mut newcomer, database, half, all) = halfway(cluster, 500);
         let mut serves = database.begin_to_serve().unwrap();
@@ -571,10 +574,10 @@ fn install(cluster: &Cluster, state: State) -> std::thread::JoinHandle<()> {
     installs
 }
 
-/// nothing-discarded: what was queued of an earlier life of the name begins it while a snapshot waits. It
-/// gives way, and the snapshot is not put on top of it.
+/// nothing-discarded: queued entries create an earlier incarnation while a snapshot waits. That incarnation is set
+/// aside, and the snapshot is not installed on top of it.
 #[test]
-fn a_snapshot_is_not_installed_upon_another_life() {
+fn a_snapshot_is_not_installed_on_another_incarnation() {
     let settings = Settings { turn_to_wal: false, ..Settings::default() };
     let tried = |cluster: &Cluster| {
         let theirs = cluster.path(1, "app.db");
@@ -597,7 +600,7 @@ fn a_snapshot_is_not_installed_upon_another_life() {
         counters.set_aside.load(std::sync::atomic::Ordering::Relaxed)
     };
     let mut aside = 0;
-    // Now and then the snapshot looks first: then nothing of the earlier life comes into the files.
+    // Sometimes the snapshot comes first. Then nothing of the earlier incarnation reaches the files.
     for _ in 0..3 {
         with_cluster(2, settings, |cluster| aside += tried(cluster));
         if aside > 0 {
@@ -607,8 +610,8 @@ fn a_snapshot_is_not_installed_upon_another_life() {
     panic!("the earlier life was not set aside");
 }
 
-/// one-history: a snapshot waits for an application that has begun a database of that name, and then
-/// removes it. What comes is in the database that is there afterwards, not in the removed one's files.
+/// one-history: a snapshot waits for an application that has created a database of that name, and then removes it. The
+/// snapshot must end up in the new database, not in the removed one's files.
 #[test]
 fn a_snapshot_is_not_installed_into_files_that_are_gone() {
     with_cluster(2, Settings::default(), |cluster| {

@@ -15,7 +15,7 @@ use super::consensus::rpc::Request;
 use super::database::Shared;
 use crate::core::NodeId;
 
-/// How long a writer waits until another node has heard it. That node may have to wait until its kernel forgets a name.
+/// How long a writer waits for another node's answer. That node may have to wait until its kernel forgets a name.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(150);
 
 /// How long an announcement holds readers back (readers-go-on). Its change may never be committed.
@@ -27,19 +27,20 @@ struct Announcement {
     until: Instant,
 }
 
-/// Gets the keys of an announcement. Returns until when this node may still show what they stood for.
+/// Receives the keys of an announcement, and returns until when this node may still show their old values.
 pub type AnnouncementListener = Box<dyn Fn(&[u64]) -> Option<Instant> + Send + Sync>;
 
 #[derive(Default)]
 pub struct Announcements {
     pub on_hearing: OnceLock<AnnouncementListener>,
     heard: Mutex<Vec<Announcement>>,
-    /// The nodes that did not answer the last one in time. Nobody waits for them until they answer again.
+    /// The nodes that did not answer the last announcement in time. Nobody waits for them until they answer again.
     silent: Mutex<BTreeSet<NodeId>>,
 }
 
 impl Announcements {
-    /// The transaction `txid` of the tree will change what these keys stand for. `shown`: how far this node is.
+    /// Notes that the transaction `txid` of the tree will change these keys. `shown` is the last transaction that this
+    /// node shows.
     pub(super) fn hear(&self, txid: u64, keys: Vec<u64>, shown: u64, now: Instant) {
         let mut heard = self.heard.lock();
         heard.retain(|one| one.txid > shown && one.until > now);
@@ -53,7 +54,7 @@ impl Announcements {
         Some((last.txid, last.until.checked_duration_since(now)?))
     }
 
-    /// The task ends when all nodes have heard it that usually answer.
+    /// Sends an announcement. The task ends when all nodes that usually answer have received it.
     pub(super) fn send(
         self: &Arc<Self>,
         shared: &Shared,

@@ -7,10 +7,10 @@ use crate::core::engine::Latency;
 
 #[derive(Default)]
 pub struct Counters {
-    /// Transactions of this node's applications, by what became of them.
+    /// Transactions of this node's applications, by outcome.
     pub committed: AtomicU64,
     pub refused: AtomicU64,
-    /// As LTX.
+    /// The size of the proposed transactions as LTX files.
     pub committed_bytes: AtomicU64,
     /// Transactions of other nodes.
     pub applied: AtomicU64,
@@ -19,16 +19,15 @@ pub struct Counters {
     pub locks_busy: AtomicU64,
     pub checkpoints: AtomicU64,
     pub set_aside: AtomicU64,
-    /// Pages that the disk changed, and those that were put right.
+    /// Corrupt pages that were found, and those that were repaired.
     pub rotten: AtomicU64,
     pub mended: AtomicU64,
     pub snapshots_sent: AtomicU64,
     pub snapshots_received: AtomicU64,
-    /// From the withheld commit point to its answer.
+    /// The time from the withheld commit point to its answer.
     pub latency: LatencyCounter,
 }
 
-/// One more of what happened.
 pub(super) fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
@@ -57,7 +56,7 @@ impl LatencyCounter {
         }
     }
 
-    /// The numbers now. Those added meanwhile may be in one and not yet in another.
+    /// The current values. A concurrent addition may be in some of them and not yet in others.
     pub fn snapshot(&self) -> Latency {
         let seconds = |micros: u64| Duration::from_micros(micros).as_secs_f64();
         Latency {

@@ -16,14 +16,14 @@ use super::gate::{self, Queued};
 use crate::cluster::{Command, Effect, State, Ticket, Verdict};
 use crate::commit::consensus::arbiter::{Arbiter, Holder};
 use crate::commit::consensus::propose::Event;
-use crate::commit::database::state::{Database, Later, Names, Shared};
+use crate::commit::database::{Database, Names, Shared, Unshown};
 use crate::core::{Clock, DatabaseName, EntryId, Incarnation, NodeId};
 use crate::store::{self, Store, StoreError};
 
-/// While nobody can say what is committed.
+/// The delay before a barrier asks again for the committed index.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Told when a database comes or goes without the mount having asked.
+/// Is notified when a database appears or disappears without a request of the mount.
 pub trait Listener: Send + Sync {
     fn appeared(&self, name: &DatabaseName);
     fn gone(&self, name: &DatabaseName);
@@ -32,10 +32,27 @@ pub trait Listener: Send + Sync {
 /// Whether a program on this node writes an ordinary file of this path.
 type IsWritten = Box<dyn Fn(&DatabaseName) -> bool + Send + Sync>;
 
+/// Why a barrier was not reached in time.
+#[derive(Debug, thiserror::Error)]
+pub enum BarrierError {
+    /// No leader has said how far the log is committed.
+    #[error(transparent)]
+    NoReadIndex(Box<dyn std::error::Error + Send + Sync>),
+    #[error("the node is stopping")]
+    Stopping,
+    #[error("this node has not applied entry {index} in time")]
+    NotApplied { index: u64 },
+    #[error(
+        "{name} does not show entry {index} yet: it is being applied, or an application holds its write lock"
+    )]
+    NotShown { name: String, index: u64 },
+}
+
 pub struct AllDatabases {
     shared: Arc<Shared>,
     store: Store,
     by_name: RwLock<BTreeMap<DatabaseName, Arc<Database>>>,
+    unshown: Arc<Unshown>,
     /// The last entry that changed each database, as the log was applied.
     last_index: Mutex<HashMap<DatabaseName, u64>>,
     /// The last entry that deleted one.
@@ -48,7 +65,7 @@ pub struct AllDatabases {
 }
 
 impl AllDatabases {
-    /// `found`: what the start found in the store, to be served.
+    /// `found` has the databases that were in the store at the start.
     pub fn new(
         shared: &Arc<Shared>,
         store: Store,
@@ -60,6 +77,7 @@ impl AllDatabases {
             shared: Arc::clone(shared),
             store,
             by_name: RwLock::default(),
+            unshown: Arc::default(),
             last_index: Mutex::default(),
             last_deletion: AtomicU64::new(0),
             listener: RwLock::new(None),
@@ -71,25 +89,35 @@ impl AllDatabases {
         for store in found {
             let (name, incarnation) = (store.name().clone(), store.incarnation());
             let visible = store.applied().index;
-            all.adopt(Database::new(shared, store, name, incarnation, visible));
+            all.adopt(all.new_database(store, name, incarnation, visible));
         }
         Arc::new(all)
     }
 
-    /// Goes on with the applications that had databases open under the last daemon.
+    pub(super) fn new_database(
+        &self,
+        store: Arc<store::Database>,
+        name: DatabaseName,
+        incarnation: Option<Incarnation>,
+        visible: u64,
+    ) -> Arc<Database> {
+        Database::new(&self.shared, &self.unshown, store, name, incarnation, visible)
+    }
+
+    /// Resumes serving the applications that had databases open under the previous daemon.
     ///
     /// # Errors
-    /// What that one left of a database cannot be used.
+    /// The previous daemon's record of a database cannot be used.
     pub fn go_on(&self) -> Result<(), StoreError> {
         for database in self.all() {
             if let Some(left) = database.store().take_inherited() {
-                database.go_on(&left)?;
+                database.resume(&left)?;
             }
         }
         Ok(())
     }
 
-    /// The leader's side of the write locks, over these databases.
+    /// Creates the leader's side of the write locks for these databases.
     pub fn with_arbiter(self: &Arc<Self>, clock: Arc<dyn Clock>) -> Arc<Arbiter> {
         let holder: Weak<dyn Holder> = Arc::downgrade(self) as _;
         let last_index = {
@@ -137,8 +165,8 @@ impl AllDatabases {
         self.names().get(name).cloned()
     }
 
-    /// The last entry of the log that changed the database. If there is none of that name, all that was
-    /// applied here: a node that begins it anew must know of the end of the one before.
+    /// The last entry of the log that changed the database. For an unknown name it is the last applied entry, because a
+    /// node that creates the database again must have seen its deletion.
     pub fn last_index(&self, name: &DatabaseName) -> u64 {
         let known = self.last_index.lock().get(name).copied();
         known.unwrap_or_else(|| {
@@ -147,24 +175,24 @@ impl AllDatabases {
         })
     }
 
-    /// Takes note of an entry that changed the database.
+    /// Records an entry that changed the database.
     pub(super) fn knows(&self, name: &DatabaseName, index: u64) {
         let mut known = self.last_index.lock();
         let last = known.entry(name.clone()).or_default();
         *last = (*last).max(index);
     }
 
-    /// The log was applied up to this entry.
+    /// Records that the log was applied up to this entry.
     pub(super) fn passed(&self, entry: EntryId) {
         self.shared.applied.send_replace(entry);
     }
 
-    /// How far the log has been applied here; the databases follow.
+    /// The last entry of the log that this node has applied. The databases' files may lag behind it.
     pub fn applied(&self) -> watch::Receiver<EntryId> {
         self.shared.applied.subscribe()
     }
 
-    /// Puts a database of the data folder, or a new one, among those served.
+    /// Adds a database to those that are served.
     pub fn adopt(&self, database: Arc<Database>) {
         let name = database.name.clone();
         self.knows(&name, database.store().applied().index);
@@ -173,19 +201,19 @@ impl AllDatabases {
 
     fn make(&self, name: &DatabaseName) -> Result<Arc<Database>, Errno> {
         self.made(name).map_err(|error| {
-            tracing::error!(database = %name, %error, "the database's folder cannot be made");
+            tracing::error!(database = %name, %error, "cannot create the database's directory");
             Errno(libc::EIO)
         })
     }
 
-    /// The database of that name, begun if there is none.
+    /// Returns the database of that name, and creates it if there is none.
     pub(super) fn made(&self, name: &DatabaseName) -> Result<Arc<Database>, StoreError> {
         let mut names = self.by_name.write();
         if let Some(database) = names.get(name) {
             return Ok(Arc::clone(database));
         }
         let slot = self.store.create_slot(name)?;
-        let database = Database::new(&self.shared, slot, name.clone(), None, 0);
+        let database = self.new_database(slot, name.clone(), None, 0);
         if self.serving.load(Ordering::Acquire) {
             database.begin_to_serve()?;
         }
@@ -193,7 +221,7 @@ impl AllDatabases {
         Ok(database)
     }
 
-    /// Serves what came whole under a name that nobody has. `false`: somebody has it now.
+    /// Serves a database that arrived in a snapshot. Returns false if the name has been taken meanwhile.
     pub(super) fn adopt_new(
         &self,
         name: &DatabaseName,
@@ -206,7 +234,7 @@ impl AllDatabases {
             return Ok(false);
         }
         let (store, life) = (Arc::clone(store), Some(incarnation));
-        let database = Database::new(&self.shared, store, name.clone(), life, entry.index);
+        let database = self.new_database(store, name.clone(), life, entry.index);
         if self.serving.load(Ordering::Acquire) {
             database.begin_to_serve()?;
         }
@@ -214,7 +242,7 @@ impl AllDatabases {
         Ok(true)
     }
 
-    /// One entry of the log, in order. Never blocks: what takes time is queued.
+    /// Handles the next entry of the log. Slow work is queued, not done here.
     pub fn entry(&self, entry: EntryId, command: Option<&Command>, effect: Option<Effect>) {
         if let (Some(command), Some(effect)) = (command, effect) {
             self.command(entry, command, effect);
@@ -230,7 +258,7 @@ impl AllDatabases {
         {
             self.knows(&commit.database, entry.index);
             if let Some(database) = self.find(&commit.database) {
-                database.note_commit(entry.index, commit);
+                database.storage.note_commit(entry.index, commit);
             }
             if !self.shared.proposer.decide(commit.id, verdict, entry) {
                 self.enqueue(entry, commit, incarnation);
@@ -243,7 +271,7 @@ impl AllDatabases {
         {
             self.last_deletion.store(entry.index, Ordering::Release);
             self.last_index.lock().remove(database);
-            // Rule 10: a database's files go only when the log durably says so, also after a power loss.
+            // Rule 10: a database's files are removed only once the log's deletion would survive a power loss.
             if let Err(error) = self.shared.group.sync_committed_mark() {
                 tracing::error!(%database, %error, "the log's mark cannot be synced; stopping");
                 super::stop::stop_to_recover();
@@ -267,7 +295,7 @@ impl AllDatabases {
                 Err(_logged) => super::stop::stop_to_recover(),
             };
             if !known {
-                database.note_commit(entry.index, commit);
+                database.storage.note_commit(entry.index, commit);
             }
             // Recovery: files that already hold this entry are not changed by it again.
             if database.store().applied().index >= entry.index {
@@ -276,7 +304,7 @@ impl AllDatabases {
             if database.enqueue(&queued) {
                 break;
             }
-            // An application removed an empty file of this name just now; it will be gone at once.
+            // An application has just removed an empty file of this name. Its database is about to disappear.
             std::thread::yield_now();
         }
         if !known {
@@ -292,7 +320,7 @@ impl AllDatabases {
         database.let_go();
     }
 
-    /// Serves the name no longer. Programs that have it open get errors.
+    /// Stops serving the name. Programs that have the database open get errors.
     pub(super) fn withdraw(&self, name: &DatabaseName) -> Option<Arc<Database>> {
         let database = self.by_name.write().remove(name)?;
         self.last_index.lock().remove(name);
@@ -310,7 +338,7 @@ impl AllDatabases {
         &self.store
     }
 
-    /// A snapshot took the place of all entries up to the state's.
+    /// Records that a snapshot has replaced all entries up to that of `state`.
     pub(super) fn replica_is_at(&self, state: &State) {
         let mut last_index = self.last_index.lock();
         last_index.clear();
@@ -318,17 +346,16 @@ impl AllDatabases {
         self.passed(state.applied());
     }
 
-    /// The log up to the start was replayed into the files: from now on applications may come.
-    /// Those whose files are not what the log says are set aside, and stay closed until
-    /// [`AllDatabases::fetch_lost`] has fetched them (Rule 13).
+    /// Gives applications access once the log is replayed into the files. A database whose files do not match the log
+    /// is set aside, and stays closed until [`AllDatabases::fetch_lost`] has fetched it (Rule 13).
     ///
     /// # Errors
     /// The files cannot be read or moved.
     pub fn begin_to_serve(&self) -> Result<(), StoreError> {
-        // First: one that appears meanwhile serves by itself.
+        // This comes first, so that a database that appears meanwhile is served at once.
         self.serving.store(true, Ordering::Release);
         for database in self.all() {
-            // Nothing of it is here.
+            // This node has no files of it.
             if database.is_lost() && database.store().incarnation().is_none() {
                 self.tell_of_lost(&database.name, "its files are missing");
                 continue;
@@ -345,8 +372,8 @@ impl AllDatabases {
         Ok(())
     }
 
-    /// Since its start this node has not yet shown all that was committed then: a program that comes now may
-    /// see less than it saw here before.
+    /// While a node catches up, it does not yet show everything that was committed when it started. A program may then
+    /// see older data than it saw on this node before.
     pub fn set_catching_up(&self, catching_up: bool) {
         self.catching_up.store(catching_up, Ordering::Release);
     }
@@ -370,8 +397,8 @@ impl AllDatabases {
     /// (Rule 18). The answer is the index it waited for.
     ///
     /// # Errors
-    /// Says what was not reached within `timeout`.
-    pub async fn barrier(&self, timeout: Duration) -> Result<u64, String> {
+    /// The error names the step that did not finish within `timeout`.
+    pub async fn barrier(&self, timeout: Duration) -> Result<u64, BarrierError> {
         let deadline = Instant::now() + timeout;
         let index = self.until_applied(timeout).await?;
         if tokio::time::timeout_at(deadline, self.until_all_show(index)).await.is_ok() {
@@ -379,22 +406,21 @@ impl AllDatabases {
         }
         let late = self.unshown().into_iter().find(|database| !database.shows(index));
         let name = late.map_or_else(|| "a database".to_owned(), |late| late.name.to_string());
-        Err(format!(
-            "{name} does not show entry {index} yet: it is being applied, or an application holds its \
-             write lock"
-        ))
+        Err(BarrierError::NotShown { name, index })
     }
 
-    /// The first half of a barrier: it waits for this node's log, and not for the databases, of which a program may hold
-    /// one back.
-    pub async fn until_applied(&self, timeout: Duration) -> Result<u64, String> {
+    /// The first half of a barrier. It waits for this node's log but not for the databases, which a program may hold
+    /// back.
+    pub async fn until_applied(&self, timeout: Duration) -> Result<u64, BarrierError> {
         let deadline = Instant::now() + timeout;
-        // While there is no leader, or another one every moment, it is asked again.
+        // The request is retried while there is no leader, or the leader keeps changing.
         let index = loop {
             let left = deadline.saturating_duration_since(Instant::now());
             match self.shared.group.read_index(left).await {
                 Ok(index) => break index,
-                Err(why) if Instant::now() + RETRY_DELAY >= deadline => return Err(why),
+                Err(why) if Instant::now() + RETRY_DELAY >= deadline => {
+                    return Err(BarrierError::NoReadIndex(why.into()));
+                }
                 Err(_) => tokio::time::sleep(RETRY_DELAY).await,
             }
         };
@@ -402,8 +428,8 @@ impl AllDatabases {
         let reached = applied.wait_for(|entry| entry.index >= index);
         match tokio::time::timeout_at(deadline, reached).await {
             Ok(Ok(_)) => Ok(index),
-            Ok(Err(_)) => Err("the node is stopping".into()),
-            Err(_) => Err(format!("this node has not applied entry {index} in time")),
+            Ok(Err(_)) => Err(BarrierError::Stopping),
+            Err(_) => Err(BarrierError::NotApplied { index }),
         }
     }
 
@@ -414,27 +440,24 @@ impl AllDatabases {
         }
     }
 
-    /// For how long what the log has applied waits to be shown here, of the database that is furthest
-    /// behind.
+    /// How long the oldest applied entry of any database has been waiting to become visible.
     pub fn delay(&self) -> Duration {
         self.unshown().iter().map(|database| database.delay()).max().unwrap_or_default()
     }
 
-    /// Those that may not show yet all that the log has applied. All others do: a node may have thousands.
+    /// The databases that may lag behind the log. Looking only at these matters on a node with thousands.
     fn unshown(&self) -> Vec<Arc<Database>> {
-        self.shared.unshown.lock().values().cloned().collect()
+        self.unshown.lock().values().cloned().collect()
     }
 }
 
-/// Waits until all that is queued now is applied, and lets applications in.
+/// Waits until the current queue is applied, and gives applications access.
 pub(super) fn serve_when_ready(database: &Arc<Database>) -> Result<(), StoreError> {
     while !database.begin_to_serve()? {
         database.wait_until_replayed();
     }
-    // By another thread: it goes on for as long as more comes.
-    let mut later = Later::default();
-    later.apply = database.behind() > 0;
-    later.run(database);
+    // Applying goes on for as long as entries arrive, so this thread must not do it.
+    database.apply_in_background();
     Ok(())
 }
 
@@ -442,7 +465,7 @@ impl Holder for AllDatabases {
     fn recall(&self, term: u64, database: &DatabaseName, ticket: Ticket) {
         match self.find(database) {
             Some(database) => database.step(gate::Event::Recalled { ticket, term }),
-            // Deleted meanwhile: a node that makes the name anew must not wait for us.
+            // The database was deleted meanwhile. A node that creates it again must not wait for us.
             None => self.shared.tell_release(database, term, ticket),
         }
     }
@@ -486,7 +509,7 @@ impl file_api::Databases for AllDatabases {
             self.remove(name);
             return reply(Ok(()));
         }
-        // Its first commit is under way: whether it will be there is not known yet.
+        // Its first commit is in progress, so it is not yet known whether the database will exist.
         let Some(incarnation) = database.incarnation() else {
             return reply(Err(Errno(libc::EBUSY)));
         };

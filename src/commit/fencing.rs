@@ -1,7 +1,6 @@
 //! Prepares the databases in an application's directory for a new epoch.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use super::database::Database;
 use super::databases::AllDatabases;
@@ -17,10 +16,7 @@ impl AllDatabases {
     /// made through these handles. Blocks.
     pub fn fence_directory(&self, directory: &str) -> TransactionId {
         for database in self.databases_in(directory) {
-            let mut state = database.state.lock();
-            state.fenced = state.open.keys().copied().collect();
-            database.is_writer_fenced.store(true, Ordering::SeqCst);
-            database.keep_users(&mut state, false);
+            database.fence_open_handles();
         }
         self.shared().proposer.next_id()
     }

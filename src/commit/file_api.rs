@@ -1,7 +1,7 @@
 //! What the mount asks of the write path: the files of the databases, as operations.
 //!
-//! Every call returns at once, or answers later through its [`Reply`]; a reply is always given,
-//! within a configured time (bounded-answer).
+//! Every call either returns at once or answers later through its [`Reply`]. A reply always comes within a configured
+//! time (bounded-answer).
 
 use std::any::Any;
 use std::fs::File;
@@ -14,7 +14,7 @@ use crate::core::ports::{ByteRange, KernelCache};
 use crate::core::{DatabaseName, Position};
 use crate::sqlite::locks::{PENDING, SHARED_FIRST, SHARED_SIZE};
 
-/// An errno as the kernel takes it (positive). The reason was logged where it was made.
+/// A positive errno, as the kernel takes it. The code that creates one logs the reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Errno(pub i32);
 
@@ -30,16 +30,16 @@ pub enum FileKind {
     Shm,
 }
 
-/// Who writes. The kernel names the owner that the process's own locks have; a lock of an open file
-/// description (`F_OFD_SETLK`) has another.
+/// The origin of a write. The kernel names the owner of the process's own locks. A lock of an open file description
+/// (`F_OFD_SETLK`) has another owner.
 #[derive(Clone, Copy)]
 pub struct Writer<'a> {
     pub owner: Option<Owner>,
-    /// The process, as [`LockRequest::pid`] has it. Takes a look at /proc.
+    /// Returns the process id, as in [`LockRequest::pid`]. It reads /proc.
     pub pid: &'a dyn Fn() -> u32,
 }
 
-/// The file behind a shm: that one for as long as this lives.
+/// The file behind a shm. It is not replaced while this value exists.
 pub struct ShmBacking {
     pub file: File,
     pub keeps: Arc<dyn Any + Send + Sync>,
@@ -53,16 +53,16 @@ pub fn is_of_sqlite(range: ByteRange) -> bool {
 
 /// All databases of this node.
 pub trait Databases: Send + Sync {
-    /// In the order of their names. Those that nobody committed to yet are included.
+    /// Lists the databases by name, including those without a commit yet.
     fn list(&self) -> Vec<Arc<dyn DatabaseFiles>>;
 
     fn get(&self, name: &DatabaseName) -> Option<Arc<dyn DatabaseFiles>>;
 
-    /// Begins an empty database file, known to this node only until its first commit.
-    /// Returns the one that is there when it exists already.
+    /// Creates an empty database, which only this node knows until its first commit. Returns the existing one if there
+    /// is one.
     fn create(&self, name: &DatabaseName) -> Result<Arc<dyn DatabaseFiles>, Errno>;
 
-    /// Deletes a database on all nodes; answered when a majority holds the deletion.
+    /// Deletes a database on all nodes. The reply comes when a quorum has the deletion.
     fn unlink(&self, name: &DatabaseName, reply: Reply<()>);
 
     /// The primary's name, when it is known and another node: what `.primary` holds.
@@ -76,43 +76,42 @@ pub trait Databases: Send + Sync {
 pub trait DatabaseFiles: Send + Sync {
     fn name(&self) -> DatabaseName;
 
-    /// A number that this incarnation of the name has alone, while the daemon lives (Rule 17):
-    /// the mount derives the inode numbers from it.
+    /// A number that identifies this incarnation while the daemon runs (Rule 17). The mount derives inode numbers from
+    /// it.
     fn slot(&self) -> u64;
 
-    /// Of the last transaction that a new reader sees: what `<db>-pos` holds.
+    /// The position that a new reader sees, which is the content of `<db>-pos`.
     fn position(&self) -> Position;
 
     fn exists(&self, kind: FileKind) -> bool;
 
-    /// Bytes.
+    /// The size in bytes.
     fn size(&self, kind: FileKind) -> Result<u64, Errno>;
 
-    /// An application creates the journal, the WAL or the shm (which the daemon made already:
-    /// then nothing happens).
+    /// An application creates the journal, the WAL or the shm. The daemon has already made the last two.
     fn create_file(&self, kind: FileKind, pid: u32) -> Result<(), Errno>;
 
-    /// An application opened a file; `write`: not read-only.
+    /// An application has opened a file. `write` is false if it is read-only.
     fn open(&self, kind: FileKind, handle: Handle, write: bool) -> Result<(), Errno>;
 
-    /// This file was opened otherwise than by its name in the folder: perhaps it is bound to another place.
+    /// This file was not opened by its name in the directory. It may be bound to another place.
     fn opened_elsewhere(&self, _handle: Handle) {}
 
-    /// The last close of what `open` was called for. False: it was closed before.
+    /// Handles the last close of a handle. Returns false if the handle was closed before.
     fn release(&self, kind: FileKind, handle: Handle, owner: Option<Owner>) -> bool;
 
-    /// Some close of it by `owner`, whose POSIX locks on this file end with it.
+    /// Handles any close by `owner`, which ends that owner's POSIX locks on this file.
     fn flush(&self, kind: FileKind, handle: Handle, owner: Owner);
 
-    /// Up to `len` bytes from `offset`; fewer only at the end of the file. `EUCLEAN`: the disk changed a
-    /// page among them, and [`Self::read_mended`] may give the right one.
+    /// Reads `len` bytes from `offset`, or fewer at the end of the file. `EUCLEAN` means that a page is corrupt, and
+    /// that [`Self::read_mended`] may succeed.
     fn read(&self, kind: FileKind, handle: Handle, offset: u64, len: u32)
     -> Result<Vec<u8>, Errno>;
 
-    /// As [`Self::read`] of the database file, once what the disk changed is mended; else `EIO`.
+    /// Reads from the database file once its corrupt pages are repaired, or fails with `EIO`.
     fn read_mended(&self, offset: u64, len: u32, reply: Reply<Vec<u8>>);
 
-    /// Writes all of `data`; the answer is its length. Withheld at the commit point.
+    /// Writes all of `data` and answers with its length. A write that is the commit point is withheld.
     fn write(
         &self,
         kind: FileKind,
@@ -123,7 +122,7 @@ pub trait DatabaseFiles: Send + Sync {
         reply: Reply<u32>,
     );
 
-    /// `handle`: absent for truncate(2) by name.
+    /// `handle` is `None` for truncate(2) by name.
     fn truncate(&self, kind: FileKind, handle: Option<Handle>, len: u64, reply: Reply<()>);
 
     /// Removes the journal (a commit point in DELETE mode) or the WAL.
@@ -141,7 +140,7 @@ pub trait DatabaseFiles: Send + Sync {
     /// The file behind the shm, for FUSE passthrough.
     fn shm_backing(&self) -> Result<ShmBacking, Errno>;
 
-    /// The kernel knows that file by this number now; `None`: not any more.
+    /// Records the number by which the kernel knows that file, or `None` if it no longer does.
     fn set_backing_id(&self, _id: Option<u32>) {}
 
     /// Whether the WAL has transactions that the database file lacks.
@@ -177,13 +176,13 @@ pub trait DatabaseFiles: Send + Sync {
         None
     }
 
-    /// The number, and how many have the shm open, if that was so before this daemon was started.
+    /// The backing id and the number of open handles of the shm, as inherited from the previous daemon.
     fn inherited_backing(&self) -> Option<(u32, u64)> {
         None
     }
 
-    /// The shm as opened through the mount itself, where the kernel has no passthrough: from now
-    /// on the daemon maps this one. Called once, before the first application opens it.
+    /// Makes the daemon map the shm through the mount itself, for kernels without passthrough. It is called once,
+    /// before the first application opens the shm.
     fn use_shm(&self, through_mount: File) -> Result<(), Errno>;
 
     /// From now on the kernel may cache this database's file.

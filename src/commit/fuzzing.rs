@@ -1,4 +1,4 @@
-//! Any bytes as a question about writing, or as its answer.
+//! Fuzzes the decoding of the write path's requests and answers.
 
 #![allow(clippy::missing_panics_doc)] // a panic is what is looked for
 

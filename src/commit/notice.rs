@@ -1,4 +1,4 @@
-//! Refusals are logged with what to do, but a program that repeats itself is logged once.
+//! Logs refusals with advice, and limits how often the same kind is logged.
 
 use std::collections::HashMap;
 
@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 /// The same reason for the same database is logged again after this long.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Remembers what was logged.
+/// When each kind of message was last logged.
 #[derive(Default)]
 pub struct Notices(Mutex<HashMap<&'static str, Instant>>);
 
@@ -21,7 +21,7 @@ impl Notices {
         }
     }
 
-    /// Whether this kind was not said a moment ago; from now on it was.
+    /// Whether this kind may be logged now. If so, its interval starts again.
     pub fn is_due(&self, kind: &'static str) -> bool {
         let mut seen = self.0.lock();
         let now = Instant::now();

@@ -1,7 +1,7 @@
 //! A database that only daemons write, each with its own SQLite. Calls that are not `async` block.
 //!
-//! The log refuses a transaction whose base is not the last position, and that alone keeps the history one. The cluster's
-//! write lock only makes the nodes take turns: without it, the leader would win every race.
+//! The log refuses a transaction whose base is not the last position, and that alone ensures one history. The cluster's
+//! write lock only makes the nodes take turns. Without it, the leader would win every race.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -24,11 +24,11 @@ use crate::store::{OwnConnection, OwnTransaction, StoreError};
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 const READ_RETRY_DELAY: Duration = Duration::from_micros(100);
 
-/// Between two looks at what no step of the gate announces, such as a lost majority.
+/// The interval for polling conditions that no step of the gate announces, such as a lost quorum.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// readers-go-on: the kernel keeps a folder locked while a name in it is changed, and SQLite looks into the folder with
-/// each new connection. So a change fails when no majority has been heard for this long.
+/// readers-go-on: the kernel keeps a directory locked while a name in it is changed, and SQLite looks into the
+/// directory for each new connection. So a change fails when no quorum has answered for this long.
 const SILENCE_MAX: Duration = Duration::from_millis(2500);
 const SILENCE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -76,11 +76,11 @@ impl AllDatabases {
         }
     }
 
-    /// Returns whether the connection came upon a damaged page that is being mended now.
+    /// Returns whether the connection found a corrupt page that is now being repaired.
     pub fn end_own(&self, name: &DatabaseName, connection: &mut OwnConnection) -> bool {
-        connection
-            .end()
-            .is_some_and(|pgno| self.find(name).is_some_and(|database| database.report_rot(pgno)))
+        connection.end().is_some_and(|pgno| {
+            self.find(name).is_some_and(|database| database.storage.report_corrupt_page(pgno))
+        })
     }
 
     /// Whether a change of such a database may be tried.
@@ -136,7 +136,7 @@ impl AllDatabases {
             .await;
     }
 
-    /// Fails at once without a majority.
+    /// Waits until this node has the cluster's write lock and has caught up. Fails at once without a quorum.
     pub fn take_turn(&self, name: &DatabaseName, deadline: Instant) -> Result<Turn, TransferError> {
         let shared = self.shared();
         loop {
@@ -164,8 +164,9 @@ impl AllDatabases {
         }
     }
 
-    /// Returns when this node shows the transaction. False: another one came first. After an error it may still be
-    /// committed. `keys`: what it changes, for the other nodes' [`super::announcements`].
+    /// Commits a transaction, and returns when this node shows it. Returns false if another transaction came first.
+    /// After an error it may still be committed. `keys` names what it changes, for the other nodes'
+    /// [`super::announcements`].
     pub fn commit_own(
         &self,
         name: &DatabaseName,
@@ -182,7 +183,7 @@ impl AllDatabases {
         if let Some(staged) = StagedPayload::of(&payload) {
             let group = Arc::clone(&shared.group);
             if !self.wait_for(async move { staged.to_leader(&group, timeout).await })? {
-                return Err(unavailable("no leader has taken it in time"));
+                return Err(unavailable("no leader accepted the transaction in time"));
             }
         }
         let OwnTransaction { incarnation, base, new, pages, .. } = *transaction;
@@ -217,7 +218,7 @@ impl AllDatabases {
             }
             database.stepped.wait_for(&mut state, POLL_INTERVAL);
         }
-        Err(unavailable("it is committed, and this node does not show it yet"))
+        Err(unavailable("the change is committed, but this node does not show it yet"))
     }
 
     /// Proposes a command whose pages are not in this node's files.

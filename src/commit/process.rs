@@ -1,13 +1,13 @@
-//! What /proc says of the processes that use the databases.
+//! Information from /proc about the processes that use the databases.
 
-/// The name of its program (`proc_pid_comm(5)`: the first 15 bytes). `None`: it has ended, or lives where this
-/// daemon does not see it.
+/// The name of a process's program (`proc_pid_comm(5)`: the first 15 bytes). Returns `None` if the process has ended,
+/// or is not visible to this daemon.
 pub(super) fn program_of(pid: u32) -> Option<String> {
     let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;
     Some(name.trim_end().to_owned())
 }
 
-/// Whether a signal waits to be delivered to it.
+/// Whether the process has a pending signal that it does not block.
 pub(super) fn has_signal(pid: u32) -> bool {
     std::fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|status| is_signalled(&status))
 }

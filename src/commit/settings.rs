@@ -4,7 +4,7 @@ use parking_lot::RwLock;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long this room waits, and from which sizes on it does things differently.
+/// The timeouts and size thresholds of the write path.
 #[derive(Debug, Clone, Copy)]
 pub struct Settings {
     /// The longest that the kernel's lock request is held before it is answered EAGAIN: a held
@@ -12,15 +12,15 @@ pub struct Settings {
     pub lock_wait: Duration,
     /// The longest that a COMMIT waits for its verdict without any progress.
     pub commit_timeout: Duration,
-    /// The same for a held unlink, which blocks every open in the folder.
+    /// The same for a withheld unlink, which blocks every open in the directory.
     pub unlink_timeout: Duration,
     /// Bytes of pages above which a transaction travels as a staged file.
     pub staged_above: u64,
-    /// New databases turn to WAL by themselves.
+    /// Whether new databases are switched to WAL mode automatically.
     pub turn_to_wal: bool,
     /// Frames in a WAL after which the daemon checkpoints.
     pub checkpoint_frames: u32,
-    /// Bytes of a WAL above which a warning names the reader that keeps it.
+    /// The size of a WAL, in bytes, above which a warning names the reader that prevents its reuse.
     pub wal_warn_bytes: u64,
 }
 
@@ -53,7 +53,7 @@ impl LiveSettings {
         *self.0.read()
     }
 
-    /// For what begins from now on: what waits already, waits as long as it was going to.
+    /// Affects operations that begin from now on. Those that are waiting keep their deadlines.
     pub fn set(&self, settings: Settings) {
         *self.0.write() = settings;
     }
@@ -68,7 +68,7 @@ pub const CALL_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long a new leader waits for the other nodes to say which locks they hold (Rule 14).
 pub const RECLAIM_TIME: Duration = Duration::from_millis(150);
 
-/// A node not heard of for so long loses the locks it held.
+/// A node that is silent for this long loses its locks.
 pub const NODE_SILENT: Duration = Duration::from_secs(1);
 
 /// How long programs that write without a pause keep the cluster's lock from other nodes. Four turns are less than the

@@ -1,7 +1,7 @@
-//! The end of the process where nothing can be tidied up any more (Rule 7).
+//! Stops the process after a failure that only recovery can repair (Rule 7).
 //!
-//! Where the shm is mapped through the mount, the kernel waits for this process to answer while it
-//! takes the process apart, which it then never gets: the mount is ended first (bounded-answer).
+//! If the shm is mapped through the mount, the kernel waits for an answer from this process while it tears the process
+//! down, and never gets one. So the mount is ended first (bounded-answer).
 
 use parking_lot::Mutex;
 
@@ -12,12 +12,12 @@ type Action = Box<dyn FnOnce() + Send>;
 
 static LAST: Mutex<Option<Action>> = Mutex::new(None);
 
-/// Sets what is done right before this process stops to recover: the end of its mount.
+/// Sets the action that ends the mount right before this process stops to recover.
 pub fn before_stopping(action: impl FnOnce() + Send + 'static) {
     *LAST.lock() = Some(Box::new(action));
 }
 
-/// Stops; the next start recovers from the log.
+/// Exits the process. The next start recovers from the log.
 pub(super) fn stop_to_recover() -> ! {
     let last = LAST.lock().take();
     if let Some(last) = last {

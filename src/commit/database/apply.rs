@@ -1,96 +1,102 @@
-//! Puts into this node's files what other nodes committed, as the gate says when.
+//! Applies other nodes' transactions and snapshots to this node's files, when the gate allows it.
 
-use std::fs::File;
-use std::io::{BufReader, Cursor, Read};
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::lifecycle::Database;
 use super::lock_caches::READ_LOCKS;
-use super::state::{Database, Later, State};
-use crate::cluster::Payload;
+use super::state::State;
 use crate::commit::counters::count;
-use crate::commit::gate::{Event, Life, Queued, SnapshotLock};
-use crate::core::{EntryId, Incarnation};
+use crate::commit::gate::{Event, Hold, Life, Queued, SnapshotLock};
+use crate::core::{EntryId, Incarnation, Position};
+use crate::raft::{Content, IncomingDatabase};
 use crate::store::{JournalMode, StoreError};
 
-/// How often it is said that an application keeps a snapshot waiting.
+/// How often the log warns that an application delays a snapshot.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Transactions of other nodes that wait longer for a reader are worth a line.
+/// The log warns if transactions of other nodes wait longer than this for a reader.
 const LONG_READ: Duration = Duration::from_secs(5);
 
-/// The daemon's write lock is held for a snapshot.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Proof that the daemon holds the write lock to install a snapshot.
 pub struct Installing {
     /// Applications may have the database open.
     pub serving: bool,
 }
 
 impl Database {
-    /// The next entry of the log for this database, another's. Never waits. False: it was deleted a
-    /// moment ago, and the name stands for another, or for none.
+    /// Queues a transaction from the log without waiting. Returns false if the database was just deleted, so that its name
+    /// belongs to another database or to none.
     pub fn enqueue(self: &Arc<Self>, queued: &Queued) -> bool {
-        let mut later = Later::default();
-        let mut state = self.state.lock();
-        if state.gate.life == Life::Deleted {
-            return false;
-        }
-        self.step_in(&mut state, Event::Queued(queued.clone()), &mut later);
-        drop(state);
-        later.run(self);
-        true
+        self.with_state(|state, deferred| {
+            if state.gate.life == Life::Deleted {
+                return false;
+            }
+            self.step_in(state, Event::Queued(queued.clone()), deferred);
+            true
+        })
     }
 
-    /// Applies what is queued, if nobody is in the way. One thread at a time. What is in the way
-    /// calls this again when it is gone.
-    pub(in crate::commit) fn apply_queued(self: &Arc<Self>) {
+    /// Starts to apply the queue on another thread, if it is not empty.
+    pub(in crate::commit) fn apply_in_background(self: &Arc<Self>) {
+        if self.behind() > 0 {
+            let database = Arc::clone(self);
+            self.shared.runtime.spawn_blocking(move || database.apply_queued());
+        }
+    }
+
+    /// Applies the queue as far as the locks allow, on one thread at a time. The gate asks for another call when a blocking
+    /// lock is released.
+    pub(super) fn apply_queued(self: &Arc<Self>) {
         while let Some(queued) = self.next_to_apply() {
             if let Err(error) = self.apply_one(&queued) {
                 return self.failed_to_apply(&queued, &error);
             }
             count(&self.shared.counters.applied);
-            let mut later = Later::default();
-            let mut state = self.state.lock();
-            self.offer_read_mark(&state);
-            let (incarnation, index) = (queued.incarnation, queued.entry.index);
-            self.step_in(&mut state, Event::Applied { incarnation, index }, &mut later);
-            if !state.gate.is_open_to_applications() && state.gate.is_replayed() {
-                self.replayed.notify_all();
-            }
-            later.checkpoint |= self.wants_checkpoint();
-            // By this thread.
-            later.apply = false;
-            drop(state);
-            later.run(self);
+            self.with_state(|state, deferred| {
+                state.lock_caches.offer_read_mark(&self.storage, state.gate.locks());
+                let (incarnation, index) = (queued.incarnation, queued.entry.index);
+                self.step_in(state, Event::Applied { incarnation, index }, deferred);
+                if !state.gate.is_open_to_applications() && state.gate.is_replayed() {
+                    self.replayed.notify_all();
+                }
+                deferred.checkpoint |= self.checkpointer.is_due(&self.storage);
+                // This thread goes on with the queue.
+                deferred.apply = false;
+            });
         }
     }
 
     fn next_to_apply(self: &Arc<Self>) -> Option<Queued> {
-        self.with_state(|state, later| {
+        self.with_state(|state, deferred| {
             if self.shared.stopped.load(Ordering::Acquire) {
                 return None;
             }
             let page_size = self.store.page_size();
             let resizes = state.gate.next_resizes(page_size);
-            self.recall(state, |_| resizes.then_some(READ_LOCKS), later);
-            let next = state.gate.begin_to_apply(self.gate_mode(), page_size);
+            self.recall(state, |_| resizes.then_some(READ_LOCKS), deferred);
+            let next = state.gate.begin_to_apply(self.storage.gate_mode(), page_size);
             if next.is_none() {
-                self.name_who_is_in_the_way(state);
+                self.warn_of_blocking_readers(state);
             }
             next
         })
     }
 
-    /// With a rollback journal, this node is behind for as long as programs read.
-    fn name_who_is_in_the_way(&self, state: &State) {
+    /// With a rollback journal, this node lags for as long as programs read.
+    fn warn_of_blocking_readers(&self, state: &State) {
         let behind = state.gate.behind_since().map(|since| self.shared.now().saturating_sub(since));
         let Some(behind) = behind.filter(|behind| *behind >= LONG_READ) else { return };
         let behind_ms = behind.as_millis();
         let resizes = state.gate.next_resizes(self.store.page_size());
         if (self.is_wal() && !resizes)
-            || !self.notices.is_due("a read transaction that is in the way")
+            || !self.storage.notices.is_due("a read transaction that is in the way")
         {
             return;
         }
@@ -109,34 +115,34 @@ impl Database {
         }
     }
 
-    /// Rule 13: before anybody may open it, a database that an entry does not fit is lost, and
-    /// fetched anew. Rule 7 otherwise.
+    /// Rule 13: if an entry does not fit a database that is not served yet, the database is lost and fetched again.
+    /// Otherwise Rule 7 applies.
     fn failed_to_apply(&self, queued: &Queued, error: &StoreError) {
         let mut state = self.state.lock();
         if state.gate.life == Life::Deleted {
-            // Its files went while this was put into them.
+            // The files were removed while the entry was being applied.
             state.gate.stop_applying();
-            return tracing::debug!(database = %self.name, %error, "deleted while it was applied to");
+            return tracing::debug!(database = %self.name, %error, "the database was deleted while a transaction was being applied");
         }
         if state.gate.life == Life::Serving || !error.is_damage() {
             drop(state);
-            self.stop_after_quorum("applying", error);
+            self.storage.stop_after_quorum("applying", error);
         }
         tracing::error!(database = %self.name, %error, "its files are not what the log says");
-        // Also of one that this entry was to begin.
+        // The entry may be the database's first, so the incarnation may be unknown so far.
         state.gate.incarnation = Some(queued.incarnation);
         state.gate.lose(u64::from(self.store.pages()) * u64::from(self.store.page_size()));
         self.applied.notify_waiters();
     }
 
     fn apply_one(&self, queued: &Queued) -> Result<(), StoreError> {
-        let reader = self.open_payload(&queued.payload)?;
+        let reader = self.storage.open_payload(&queued.payload)?;
         let serving = self.state.lock().gate.is_open_to_applications();
-        let appends = serving && self.mode() == JournalMode::Wal;
+        let appends = serving && self.storage.mode() == JournalMode::Wal;
         if appends && queued.page_size == self.store.page_size() {
-            // An application's checkpoint is not let in while this goes on, so that one that is there
-            // was there before. Its SQLite may have the WAL-reset bug: nothing is begun anew beneath
-            // it. It may well be waiting for the very lock that this node has to catch up for.
+            // No application can begin a checkpoint during the append, but one may have begun earlier. Its SQLite
+            // may have the WAL-reset bug, so the WAL is not restarted beneath it. We cannot wait for it either: it may
+            // be waiting for the very lock that this node has to catch up for.
             let may_restart = !self.state.lock().gate.locks().app_checkpoints();
             self.store.append(reader, queued.entry, may_restart)?;
         } else {
@@ -145,7 +151,7 @@ impl Database {
                 self.store.end_wal()?;
             }
             self.store.apply_in_place(reader, queued.entry)?;
-            self.mode_may_have_changed()?;
+            self.storage.mode_may_have_changed()?;
         }
         let found = self.store.head();
         if found != queued.new {
@@ -159,30 +165,11 @@ impl Database {
         Ok(())
     }
 
-    /// The LTX file of a transaction, wherever it travels.
-    pub(in crate::commit) fn open_payload(
-        &self,
-        payload: &Payload,
-    ) -> Result<Box<dyn Read + Send>, StoreError> {
-        match payload {
-            Payload::Inline(bytes) => Ok(Box::new(Cursor::new(bytes.clone()))),
-            Payload::Staged { sha256, .. } => {
-                let path = self.shared.staged_path(sha256);
-                let file = File::open(&path).map_err(|source| StoreError::Io {
-                    what: "opening a staged transaction",
-                    path,
-                    source,
-                })?;
-                Ok(Box::new(BufReader::with_capacity(1 << 20, file)))
-            }
-        }
-    }
-
-    /// Takes the daemon's write lock for a snapshot, as soon as applications let go of theirs. However
-    /// long they take: readers go on meanwhile, and the node is not ready. `meanwhile` settles what they
-    /// wait for, as far as it is known. `None`: it was deleted meanwhile, or what was queued has begun
-    /// another life of the name than the snapshot is of.
-    /// `page_size`: of the snapshot, if known.
+    /// Takes the daemon's write lock for a snapshot, as soon as applications release theirs. There is no timeout: readers
+    /// go on meanwhile, and the node is not ready.
+    ///
+    /// `page_size` is the snapshot's, if known. `meanwhile` delivers the verdicts that applications wait for. Returns
+    /// `None` if the database was deleted, or the queue has begun another incarnation than the snapshot's.
     pub(in crate::commit) fn hold_to_apply(
         self: &Arc<Self>,
         incarnation: Incarnation,
@@ -192,10 +179,10 @@ impl Database {
         let mut told = Instant::now();
         loop {
             meanwhile();
-            let taken = self.with_state(|state, later| {
+            let taken = self.with_state(|state, deferred| {
                 let resizes = page_size.is_some_and(|size| size != self.store.page_size());
-                self.recall(state, |_| resizes.then_some(READ_LOCKS), later);
-                state.gate.lock_for_snapshot(incarnation, self.gate_mode(), resizes)
+                self.recall(state, |_| resizes.then_some(READ_LOCKS), deferred);
+                state.gate.lock_for_snapshot(incarnation, self.storage.gate_mode(), resizes)
             });
             let pid = match taken {
                 SnapshotLock::Gone => return None,
@@ -209,35 +196,130 @@ impl Database {
                     "this node cannot catch up: an application keeps the database's lock; end it"
                 );
             }
-            std::thread::sleep(Duration::from_millis(10));
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// A snapshot is in the files: what it holds is not applied again.
-    pub(in crate::commit) fn installed(
+    /// Replaces the content with a snapshot, beneath open applications if there are any.
+    pub(in crate::commit) fn install(
         self: &Arc<Self>,
-        _held: Installing,
-        incarnation: Incarnation,
+        held: Installing,
+        incoming: IncomingDatabase,
         entry: EntryId,
-    ) {
+    ) -> Result<(), StoreError> {
+        let IncomingDatabase { incarnation, index, content, .. } = incoming;
+        let already = {
+            let state = self.state.lock();
+            !matches!(state.gate.life, Life::Lost { .. })
+                && state.gate.incarnation == Some(incarnation)
+                && self.store().applied().index >= index
+        };
+        if !already {
+            let store = self.store();
+            let has_wal = held.serving && self.is_wal();
+            let resizes = content.page_size().is_some_and(|size| size != store.page_size());
+            let appends = has_wal && !resizes;
+            if has_wal && resizes {
+                store.end_wal()?;
+            }
+            match content {
+                Content::Ltx(reader) => {
+                    let reader = io::BufReader::with_capacity(1 << 20, reader);
+                    if appends {
+                        store.append_snapshot(reader, entry, incarnation)?;
+                    } else {
+                        store.install_in_place(reader, entry, incarnation)?;
+                    }
+                }
+                // Later entries have only advanced the database from there.
+                Content::Here(at) if store.head().txid >= at.txid => {}
+                Content::Here(_) => return Err(store.gone_back()),
+                Content::Pages(pages) if appends => {
+                    store.append_pages(pages.file(), entry, incarnation)?;
+                }
+                Content::Pages(pages) => {
+                    store.install_pages_in_place(pages.file(), entry, incarnation)?;
+                }
+            }
+            if !appends {
+                self.storage.mode_may_have_changed()?;
+            }
+        }
+        self.installed(held, incarnation, entry);
+        Ok(())
+    }
+
+    /// Tells the gate that the snapshot is in the files, so that the entries that it covers are not applied again.
+    fn installed(self: &Arc<Self>, _held: Installing, incarnation: Incarnation, entry: EntryId) {
         self.step(Event::Installed { incarnation, index: entry.index });
     }
 
-    /// Does something while nothing of the daemon's own is stored into the wal-index: no transaction is
-    /// applied and no checkpoint runs. No application has the wal-index open yet.
+    /// The base of the transaction that waits for its verdict, or is indeterminate.
+    pub(in crate::commit) fn committing_on(&self) -> Option<Position> {
+        let state = self.state.lock();
+        let is_undecided = state.gate.hold.as_ref().is_some_and(Hold::is_undecided);
+        state.transaction.as_ref().filter(|_| is_undecided).map(|transaction| transaction.base)
+    }
+
+    /// Rule 1: a writer's transaction fails if other nodes have committed while it held the lock.
+    pub(in crate::commit) fn doom_unless_on(self: &Arc<Self>, position: Option<Position>) {
+        let base = self.state.lock().transaction.as_ref().map(|transaction| transaction.base);
+        if position.is_some() && base.is_some() && position != base {
+            self.step(Event::Doom);
+        }
+    }
+
+    /// Drops the queue up to a snapshot that has no database of this name. Returns whether the files hold a committed
+    /// database. If they do not, an application here has just created it, and it stays.
+    pub(in crate::commit) fn ends_before(&self, snapshot: EntryId) -> bool {
+        loop {
+            let mut state = self.state.lock();
+            if !state.gate.is_applying() {
+                state.gate.forget_queued(snapshot.index);
+                self.applied.notify_waiters();
+                return state.gate.incarnation.is_some();
+            }
+            drop(state);
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Whether the files hold this incarnation at this position, and nothing is queued.
+    pub(in crate::commit) fn is_at(&self, position: Position, incarnation: Incarnation) -> bool {
+        let state = self.state.lock();
+        !matches!(state.gate.life, Life::Lost { .. })
+            && !state.gate.is_applying()
+            && state.gate.queue.is_empty()
+            && state.gate.incarnation == Some(incarnation)
+            && self.store().head() == position
+    }
+
+    /// Empties the queue of a lost database, and returns the incarnation to fetch. The caller must then ask for a copy that
+    /// covers all entries so far.
+    pub(in crate::commit) fn begin_fetch(&self) -> Option<Incarnation> {
+        let mut state = self.state.lock();
+        if !matches!(state.gate.life, Life::Lost { .. }) {
+            return None;
+        }
+        state.gate.queue.clear();
+        state.gate.incarnation
+    }
+
+    /// Runs `work` while the daemon does not write to the wal-index: it applies no transaction and runs no checkpoint. No
+    /// application has the wal-index open yet.
     ///
     /// # Errors
-    /// `Busy`: what runs does not end within `patience`; or as `work` says.
-    pub(in crate::commit) fn at_rest(
+    /// `Busy` if the transaction that is being applied does not end within `timeout`, or the error of `work`.
+    pub(super) fn while_quiescent(
         self: &Arc<Self>,
-        patience: Duration,
+        timeout: Duration,
         work: impl FnOnce() -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
-        let _no_checkpoint = self.checkpointing.lock();
-        let deadline = Instant::now() + patience;
-        while !self.state.lock().gate.lock_for_work(self.gate_mode()) {
+        let _no_checkpoint = self.checkpointer.lock();
+        let deadline = Instant::now() + timeout;
+        while !self.state.lock().gate.lock_for_work(self.storage.gate_mode()) {
             if Instant::now() >= deadline {
-                let what = "what is being applied to it does not end";
+                let what = "a transaction that is being applied did not finish in time";
                 return Err(StoreError::Busy { name: self.name.clone(), what });
             }
             std::thread::sleep(Duration::from_millis(1));
@@ -247,12 +329,12 @@ impl Database {
         done
     }
 
-    /// Keeps [`super::state::Shared::unshown`] right: whether a new reader sees all that was committed.
-    pub(in crate::commit) fn note_if_shown(self: &Arc<Self>, state: &mut State) {
+    /// Updates this database's entry in [`super::lifecycle::Unshown`].
+    pub(super) fn note_if_shown(self: &Arc<Self>, state: &mut State) {
         let is_unshown = !state.gate.shows(u64::MAX);
         if is_unshown != state.is_unshown {
             state.is_unshown = is_unshown;
-            let mut unshown = self.shared.unshown.lock();
+            let mut unshown = self.unshown.lock();
             if is_unshown {
                 unshown.insert(self.slot, Arc::clone(self));
             } else {
@@ -261,16 +343,11 @@ impl Database {
         }
     }
 
-    pub fn is_wal(&self) -> bool {
-        self.mode() == JournalMode::Wal
-    }
-
     /// Whether a new reader sees everything up to the entry of this index (Rule 18).
     pub fn shows(&self, index: u64) -> bool {
         self.state.lock().gate.shows(index)
     }
 
-    /// Waits until it [shows](Self::shows) this entry, which the log has applied.
     pub async fn until_shown(&self, index: u64) {
         loop {
             let changed = self.applied.notified();
@@ -283,7 +360,7 @@ impl Database {
         }
     }
 
-    /// For how long what the log has applied waits to be shown here.
+    /// How long the oldest entry that the log has applied has been waiting to become visible.
     pub fn delay(&self) -> Duration {
         let since = self.state.lock().gate.behind_since();
         since.map(|since| self.shared.now().saturating_sub(since)).unwrap_or_default()

@@ -1,8 +1,8 @@
-//! What follows a commit point: the transaction goes to the cluster, and the withheld operation is done and
-//! answered, or failed, by the verdict.
+//! What follows a commit point: the transaction is proposed to the cluster, and the verdict decides whether the withheld
+//! operation is performed or fails.
 //!
-//! Rule 7: everything that can fail came before the quorum (space was reserved, the pages were
-//! read); what fails after it all the same stops the process, and the next start recovers.
+//! Rule 7: everything that can fail, such as reserving space and reading the pages, happens before the proposal. If
+//! something fails after the quorum nevertheless, the process stops, and the next start recovers.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,10 +10,12 @@ use std::time::Instant;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-use super::kept;
-use super::state::{Database, Later, State};
-use super::transaction::{Built, is_large};
-use super::writing::{Follow, Withheld};
+use super::journal_choice::JournalChoice;
+use super::lifecycle::{Database, Deferred};
+use super::ltx_builder::{Built, LtxBuilder, is_large};
+use super::open_transaction::{Follow, Withheld};
+use super::state::State;
+use super::{exclusive_use, restart_state};
 use crate::capture::WalCapture;
 use crate::cluster::{Command, Payload, Verdict};
 use crate::commit::consensus::propose::Event;
@@ -22,79 +24,86 @@ use crate::commit::counters::count;
 use crate::commit::file_api::{Errno, FileKind};
 use crate::commit::gate;
 use crate::commit::stop::stop_to_recover;
-use crate::core::ports::KernelCache;
-use crate::core::{EntryId, Incarnation, TransactionId};
+use crate::core::{EntryId, Incarnation, Position, TransactionId};
 
 impl Database {
-    /// The operation that completes a transaction: its pages are gathered and put to the cluster.
-    pub(in crate::commit) fn commit(
+    /// Withholds the operation that completes a transaction, and proposes the transaction.
+    pub(super) fn commit(
         self: &Arc<Self>,
         state: &mut State,
         mut withheld: Withheld,
-        later: &mut Later,
+        deferred: &mut Deferred,
     ) {
-        let Some(base) = state.writing.as_ref().map(|writing| writing.base) else {
-            return withheld_failed(withheld, Errno(libc::EIO), later);
+        let Some(transaction) = &mut state.transaction else {
+            return deferred.fail(withheld, Errno(libc::EIO));
         };
+        let base = transaction.base;
         if let Withheld::Journal { commit, .. } = &mut withheld
-            && let Err(error) = self.prepare_first_page(state, commit)
+            && let Err(error) = transaction.prepare_first_page(&self.store, commit)
         {
-            return withheld_failed(withheld, self.errno(&error), later);
+            return deferred.fail(withheld, self.storage.errno(&error));
         }
-        self.step_in(state, gate::Event::CommitPoint, later);
+        self.step_in(state, gate::Event::CommitPoint, deferred);
         if let Some(inherited) =
-            state.writing.as_mut().and_then(|writing| writing.inherited.as_mut())
+            state.transaction.as_mut().and_then(|transaction| transaction.inherited.as_mut())
         {
             inherited.withheld = Some(withheld);
-            return self.finish_inherited(state, later);
+            return self.finish_inherited(state, deferred);
         }
         let settings = self.shared.settings.now();
         if !is_large(&withheld, &settings, self.store.page_size()) {
             let built = self.build(base, &withheld);
-            return self.propose(state, withheld, built, later);
+            return self.propose(state, withheld, built, deferred);
         }
-        // A large one is read and staged without the mutex that readers need.
-        later.task(self, move |database| {
+        // A large transaction is read and staged without the mutex, which readers need.
+        deferred.task(self, move |database| {
             let built = database.build(base, &withheld);
-            let mut later = Later::default();
-            let mut state = database.state.lock();
-            database.propose(&mut state, withheld, built, &mut later);
-            drop(state);
-            later.run(database);
+            database.with_state(|state, deferred| {
+                database.propose(state, withheld, built, deferred);
+            });
         });
     }
 
-    pub(in crate::commit) fn propose(
+    pub(super) fn build(
+        &self,
+        base: Position,
+        withheld: &Withheld,
+    ) -> Result<Option<Built>, Errno> {
+        let keeps_time = self.wal_switch.is_running();
+        LtxBuilder { storage: &self.storage, withheld, base, keeps_time }.build()
+    }
+
+    pub(super) fn propose(
         self: &Arc<Self>,
         state: &mut State,
         withheld: Withheld,
         built: Result<Option<Built>, Errno>,
-        later: &mut Later,
+        deferred: &mut Deferred,
     ) {
         let built = match built {
             Ok(Some(built)) => built,
-            // Nothing changed: the journal of a ROLLBACK, or the repeat of what is there (Rule 8).
+            // Nothing changed: it was a ROLLBACK, or it wrote the same pages again (Rule 8).
             Ok(None) => {
-                self.finish_unchanged(withheld, later);
-                self.step_in(state, gate::Event::NothingChanged, later);
-                return self.follow_anew(state, false);
+                self.finish_unchanged(withheld, deferred);
+                self.step_in(state, gate::Event::NothingChanged, deferred);
+                return exclusive_use::start_over(&self.storage, state, false);
             }
             Err(errno) => {
-                withheld_failed(withheld, errno, later);
-                self.step_in(state, gate::Event::Refused, later);
-                return self.follow_anew(state, true);
+                deferred.fail(withheld, errno);
+                self.step_in(state, gate::Event::Refused, deferred);
+                return exclusive_use::start_over(&self.storage, state, true);
             }
         };
-        let Some(writing) = state.writing.as_mut() else {
-            return withheld_failed(withheld, Errno(libc::EIO), later);
+        let Some(transaction) = state.transaction.as_mut() else {
+            return deferred.fail(withheld, Errno(libc::EIO));
         };
         let settings = self.shared.settings.now();
         let limit = match &withheld {
             Withheld::WalWrite { .. } => settings.commit_timeout,
-            // A held unlink blocks every open in the folder.
+            // A held unlink blocks every open in the directory.
             Withheld::Journal { .. } => settings.unlink_timeout,
         };
-        writing.withheld = Some((withheld, built.change));
+        transaction.withheld = Some((withheld, built.change));
         let bytes = match &built.payload {
             Payload::Inline(bytes) => bytes.len() as u64,
             Payload::Staged { len, .. } => *len,
@@ -104,8 +113,8 @@ impl Database {
         let (database, incarnation) = (self.name.clone(), state.gate.incarnation);
         let me = Arc::clone(self);
         let make = move |id| {
-            // Before it can be committed: the next daemon asks what became of it.
-            kept::keep_proposal(&me.store, id, built.new);
+            // This is recorded before it can be committed, so that the next daemon can ask for its verdict.
+            restart_state::record_proposal(&me.store, id, built.new);
             // Rule 54. This is checked after the id was taken. If the fence comes later, the log refuses that id.
             if me.is_writer_fenced.load(Ordering::SeqCst) {
                 return Command::Abandon { id };
@@ -130,28 +139,27 @@ impl Database {
         self.shared.proposer.submit(staged, make, limit, on_event);
     }
 
-    fn finish_unchanged(self: &Arc<Self>, withheld: Withheld, later: &mut Later) {
+    fn finish_unchanged(self: &Arc<Self>, withheld: Withheld, deferred: &mut Deferred) {
         match withheld {
             Withheld::WalWrite { offset, data, reply, .. } => {
                 let len = data.len() as u32;
-                let result = self.write_bytes(FileKind::Wal, offset, &data).map(|()| len);
-                later.answer(reply, result);
+                let result = self.storage.write_bytes(FileKind::Wal, offset, &data).map(|()| len);
+                deferred.answer(reply, result);
             }
             Withheld::Journal { end, answer, .. } => {
-                self.drop_and_end(end, answer, later);
+                self.drop_and_end(end, answer, deferred);
             }
         }
     }
 
     fn on_event(self: &Arc<Self>, id: TransactionId, event: Event) {
-        let mut later = Later::default();
-        let mut state = self.state.lock();
+        self.with_state(|state, deferred| {
         match event {
-            Event::TimedOut => self.outcome_open(&mut state, id, &mut later),
+            Event::TimedOut => self.outcome_open(state, id, deferred),
             Event::NotProposed => {
                 count(&self.shared.counters.refused);
                 tracing::info!(database = %self.name, "no leader took the transaction in time");
-                self.refused(&mut state, &mut later);
+                self.refused(state, deferred);
             }
             Event::Verdict {
                 verdict: Verdict::Accepted { incarnation, .. },
@@ -159,164 +167,162 @@ impl Database {
                 late: false,
                 ..
             } => {
-                self.accepted(&mut state, incarnation, entry, &mut later);
+                self.accepted(state, incarnation, entry, deferred);
             }
             Event::Verdict { verdict: Verdict::Refused(reason), late: false, .. } => {
                 count(&self.shared.counters.refused);
                 tracing::info!(database = %self.name, %id, %reason, "transaction refused");
-                self.refused(&mut state, &mut later);
+                self.refused(state, deferred);
             }
-            // The application was told EIO; accepted, it is applied like another node's.
+            // The application got EIO already. If the transaction was accepted, it is applied like another node's.
             Event::Verdict { verdict, late: true, .. } => {
                 tracing::warn!(database = %self.name, %id, ?verdict, "indeterminate transaction settled");
-                self.step_in(&mut state, gate::Event::Settled, &mut later);
-                self.follow_anew(&mut state, true);
+                self.step_in(state, gate::Event::Settled, deferred);
+                exclusive_use::start_over(&self.storage, state, true);
             }
         }
-        drop(state);
-        later.run(self);
+});
     }
 
-    pub(in crate::commit) fn accepted(
+    pub(super) fn accepted(
         self: &Arc<Self>,
         state: &mut State,
         incarnation: Incarnation,
         entry: EntryId,
-        later: &mut Later,
+        deferred: &mut Deferred,
     ) {
-        let withheld = state.writing.as_mut().and_then(|writing| writing.withheld.take());
+        let withheld =
+            state.transaction.as_mut().and_then(|transaction| transaction.withheld.take());
         let Some((withheld, change)) = withheld else { return };
         count(&self.shared.counters.committed);
         let large = is_large(&withheld, &self.shared.settings.now(), self.store.page_size());
         match withheld {
             Withheld::WalWrite { offset, data, transaction, reply } => {
-                if self.write_bytes(FileKind::Wal, offset, &data).is_err() {
-                    self.stop_after_quorum("writing the commit frame", &"see above");
+                if self.storage.write_bytes(FileKind::Wal, offset, &data).is_err() {
+                    self.storage.stop_after_quorum("writing the commit frame", &"see above");
                 }
                 let mut adopted = self.store.adopt(&change, entry, transaction.tip);
-                if state.writing.as_ref().is_some_and(|writing| writing.has_own_index) {
+                if state.transaction.as_ref().is_some_and(|transaction| transaction.has_own_index) {
                     let tip = Some(transaction.tip);
                     adopted = adopted.and_then(|()| self.store.index_for_application(tip));
                 }
                 if let Err(error) = adopted {
-                    self.stop_after_quorum("taking over a commit", &error);
+                    self.storage.stop_after_quorum("recording a commit", &error);
                 }
-                later.answer(reply, Ok(data.len() as u32));
+                deferred.answer(reply, Ok(data.len() as u32));
             }
             Withheld::Journal { end, answer, .. } => {
-                let leaves_wal = state.writing.as_ref().and_then(|writing| writing.leaves_wal);
+                let leaves_wal =
+                    state.transaction.as_ref().and_then(|transaction| transaction.leaves_wal);
                 if let Some(leaves) = leaves_wal {
-                    self.choose_journal(leaves);
+                    JournalChoice::save(&self.storage, leaves);
                 }
                 let write = || self.store.overlay_commit(&change, entry);
-                let written = if large { beside_tasks(write) } else { write() };
-                if let Err(error) = written.and_then(|()| self.read_on_without_wal(state)) {
-                    self.stop_after_quorum("writing the pages", &error);
+                let written = if large { run_blocking(write) } else { write() };
+                if let Err(error) = written.and_then(|()| state.read_on_without_wal(&self.storage))
+                {
+                    self.storage.stop_after_quorum("writing the pages", &error);
                 }
-                if self.end_journal(&end).is_err() {
-                    self.stop_after_quorum("ending the journal", &"see above");
+                if end.perform(&self.storage).is_err() {
+                    self.storage.stop_after_quorum("ending the journal", &"see above");
                 }
-                let is_next = state.writing.as_ref().is_some_and(|writing| writing.is_next);
+                let is_next =
+                    state.transaction.as_ref().is_some_and(|transaction| transaction.is_next);
                 if is_next || leaves_wal.is_some() {
                     // The kernel has the first page as the application wrote it.
-                    later.task(self, move |database| {
-                        database.kernel_cache().invalidate(0, 1);
+                    deferred.task(self, move |database| {
+                        database.storage.kernel_cache().invalidate(0, 1);
                         answer.give(Ok(()));
                     });
                 } else {
-                    later.reply(answer, Ok(()));
+                    deferred.reply(answer, Ok(()));
                 }
             }
         }
         let event = gate::Event::Committed { incarnation, index: entry.index };
-        self.step_in(state, event, later);
+        self.step_in(state, event, deferred);
     }
 
-    fn refused(self: &Arc<Self>, state: &mut State, later: &mut Later) {
-        let withheld = state.writing.as_mut().and_then(|writing| writing.withheld.take());
+    fn refused(self: &Arc<Self>, state: &mut State, deferred: &mut Deferred) {
+        let withheld =
+            state.transaction.as_mut().and_then(|transaction| transaction.withheld.take());
         if let Some((withheld, _)) = withheld {
-            withheld_failed(withheld, Errno(libc::EIO), later);
+            deferred.fail(withheld, Errno(libc::EIO));
         }
-        self.step_in(state, gate::Event::Refused, later);
-        self.follow_anew(state, true);
+        self.step_in(state, gate::Event::Refused, deferred);
+        exclusive_use::start_over(&self.storage, state, true);
     }
 
-    /// No verdict in time: EIO with the outcome open. The lock stays until the log says.
-    fn outcome_open(self: &Arc<Self>, state: &mut State, id: TransactionId, later: &mut Later) {
-        let withheld = state.writing.as_mut().and_then(|writing| writing.withheld.take());
+    /// Answers `EIO` when no verdict came in time. The outcome is indeterminate, and the lock stays until the log decides.
+    fn outcome_open(
+        self: &Arc<Self>,
+        state: &mut State,
+        id: TransactionId,
+        deferred: &mut Deferred,
+    ) {
+        let withheld =
+            state.transaction.as_mut().and_then(|transaction| transaction.withheld.take());
         if let Some((withheld, _)) = withheld {
             tracing::warn!(
                 database = %self.name, pid = state.gate.hold.as_ref().map(|hold| hold.pid), %id,
                 "COMMIT was answered with an error, its outcome open (indeterminate)"
             );
-            withheld_failed(withheld, Errno(libc::EIO), later);
+            deferred.fail(withheld, Errno(libc::EIO));
         }
-        self.step_in(state, gate::Event::OutcomeOpen, later);
+        self.step_in(state, gate::Event::OutcomeOpen, deferred);
     }
 
-    /// A writer with a rollback journal was told EIO with the outcome open, and has let go (or died): nobody
-    /// reads what it wrote (invisible-until-committed). Should it be committed after all, the log brings it.
-    pub(in crate::commit) fn hide_changes(self: &Arc<Self>) {
+    /// Hides the changes of a writer with a rollback journal that has unlocked or died after an indeterminate COMMIT
+    /// (invisible-until-committed). If the transaction is committed after all, it is applied from the log.
+    pub(super) fn hide_changes(self: &Arc<Self>) {
         if self.state.lock().gate.has_hidden_changes() {
-            self.drop_uncommitted();
+            self.storage.drop_uncommitted();
             self.step(gate::Event::ChangesHidden);
         }
     }
 
-    /// Of a writer that was killed, refused or rolled back half-way.
-    pub(in crate::commit) fn remove_changes(self: &Arc<Self>) {
-        self.drop_uncommitted();
-        let mut later = Later::default();
-        let mut state = self.state.lock();
-        state.writing = None;
-        self.step_in(&mut state, gate::Event::ChangesRemoved, &mut later);
-        drop(state);
-        later.run(self);
+    /// Removes the changes of a writer that was killed, was refused, or did not finish its rollback.
+    pub(super) fn remove_changes(self: &Arc<Self>) {
+        self.storage.drop_uncommitted();
+        self.with_state(|state, deferred| {
+            state.transaction = None;
+            self.step_in(state, gate::Event::ChangesRemoved, deferred);
+        });
     }
 
-    /// Rule 8: the overlay goes, the kernel forgets what it saw, and the journal goes, so that nobody
-    /// plays it back. Rule 16: never from a FUSE worker.
-    fn drop_uncommitted(&self) {
-        self.store.overlay_drop();
-        self.kernel_cache().invalidate(0, 0);
-        if let Err(error) = self.store.remove_journal() {
-            self.failed("removing a dead writer's journal", &error);
-        }
-    }
-
-    /// Rule 2: what was committed is made visible here, if its writer did not.
-    pub(in crate::commit) fn end_write(
+    /// Rule 2: makes the committed transaction visible, if its writer did not.
+    pub(super) fn end_write(
         &self,
         state: &mut State,
         pid: u32,
         committed: bool,
-        later: &mut Later,
+        deferred: &mut Deferred,
     ) {
-        let Some(writing) = state.writing.take() else { return };
-        let Follow::Wal(capture) = &writing.follow else { return };
+        let Some(transaction) = state.transaction.take() else { return };
+        let Follow::Wal(capture) = &transaction.follow else { return };
         if state.gate.life == gate::Life::Deleted {
             // Its files may be closed, and nobody reads it any more.
             return;
         }
         // Also repairs a header that a dying writer left half-written (Rule 3).
-        let published = if writing.has_own_index {
+        let published = if transaction.has_own_index {
             self.store.index_for_application(capture.tip())
         } else {
             self.store.publish_if_needed()
         };
         if let Err(error) = published {
-            self.stop_after_quorum("publishing a committed transaction", &error);
+            self.storage.stop_after_quorum("publishing a committed transaction", &error);
         }
-        self.nothing_got_by(pid, capture);
+        self.stop_if_uncommitted_is_visible(pid, capture);
         if committed {
-            later.checkpoint |= self.wants_checkpoint();
-            self.offer_read_mark(state);
+            deferred.checkpoint |= self.checkpointer.is_due(&self.storage);
+            state.lock_caches.offer_read_mark(&self.storage, state.gate.locks());
         }
     }
 
-    /// invisible-until-committed: what the writer put into the wal-index is what was committed. Else it
-    /// believes in a transaction that no other node will ever have; better that it hears of it.
-    fn nothing_got_by(&self, pid: u32, capture: &WalCapture) {
+    /// invisible-until-committed: stops the process if the writer has put a transaction into the wal-index that was not
+    /// committed. Otherwise the writer would rely on a transaction that no other node will ever have.
+    fn stop_if_uncommitted_is_visible(&self, pid: u32, capture: &WalCapture) {
         let missed = self.store.wal_tip().map(|live| capture.missed(live));
         if !matches!(missed, Ok(false)) {
             tracing::error!(
@@ -327,25 +333,13 @@ impl Database {
             stop_to_recover();
         }
     }
-
-    pub(in crate::commit) fn kernel_cache(&self) -> Arc<dyn KernelCache> {
-        Arc::clone(&self.cache.read())
-    }
 }
 
-/// Does what takes long on a thread of the runtime: its other tasks go on elsewhere meanwhile.
-fn beside_tasks<T>(work: impl FnOnce() -> T) -> T {
+/// Runs blocking work on a thread of the runtime, whose other tasks move to other threads meanwhile.
+fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     let flavor = Handle::try_current().map(|runtime| runtime.runtime_flavor());
     match flavor {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
         _ => work(),
-    }
-}
-
-/// Fails the withheld operation: SQLite rolls back.
-pub(in crate::commit) fn withheld_failed(withheld: Withheld, errno: Errno, later: &mut Later) {
-    match withheld {
-        Withheld::WalWrite { reply, .. } => later.answer(reply, Err(errno)),
-        Withheld::Journal { answer, .. } => later.reply(answer, Err(errno)),
     }
 }

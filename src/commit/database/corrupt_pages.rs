@@ -1,4 +1,4 @@
-//! Pages that the disk changed, until they are mended.
+//! The queue of pages that reads have found corrupt. The node takes pages from it and repairs them.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -8,51 +8,49 @@ use tokio::sync::Notify;
 
 use crate::core::{DatabaseName, Incarnation};
 
-/// After this, a page that no node could mend is asked for again.
+/// How long after a failed repair the other nodes are asked for the page again.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// A page, by its number, of one life of a database.
+/// A page number in one incarnation of a database.
 pub type CorruptPage = (DatabaseName, Incarnation, u32);
 
-/// What is done about one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Care {
-    Waits,
-    Mending,
-    /// No node had the right bytes at this time; for a while nobody is asked again.
+enum Repair {
+    Queued,
+    Running,
+    /// No node had the right bytes at this time.
     Failed(Instant),
 }
 
-/// Those that were found, until they are mended.
 #[derive(Default)]
 pub struct CorruptPages {
-    pages: Mutex<BTreeMap<CorruptPage, Care>>,
+    pages: Mutex<BTreeMap<CorruptPage, Repair>>,
     found: Notify,
 }
 
 impl CorruptPages {
-    /// Whether it is new, and whether there is hope.
+    /// Queues a page. Returns whether it was unknown so far, and whether a repair is queued or running.
     pub fn add(&self, page: CorruptPage) -> (bool, bool) {
         let mut pages = self.pages.lock();
         let known = pages.get(&page).copied();
         match known {
-            Some(Care::Failed(at)) if at.elapsed() < RETRY_DELAY => return (false, false),
-            Some(Care::Waits | Care::Mending) => return (false, true),
-            Some(Care::Failed(_)) | None => {}
+            Some(Repair::Failed(at)) if at.elapsed() < RETRY_DELAY => return (false, false),
+            Some(Repair::Queued | Repair::Running) => return (false, true),
+            Some(Repair::Failed(_)) | None => {}
         }
-        pages.insert(page, Care::Waits);
+        pages.insert(page, Repair::Queued);
         self.found.notify_one();
         (known.is_none(), true)
     }
 
-    /// Waits for one that nobody mends yet; [`CorruptPages::done`] says what came of it.
+    /// Waits for a queued page. The caller reports the result with [`CorruptPages::done`].
     pub async fn next(&self) -> CorruptPage {
         loop {
             let waiting = {
                 let mut pages = self.pages.lock();
-                let waiting = pages.iter_mut().find(|(_, care)| **care == Care::Waits);
-                waiting.map(|(page, care)| {
-                    *care = Care::Mending;
+                let waiting = pages.iter_mut().find(|(_, repair)| **repair == Repair::Queued);
+                waiting.map(|(page, repair)| {
+                    *repair = Repair::Running;
                     page.clone()
                 })
             };
@@ -63,13 +61,13 @@ impl CorruptPages {
         }
     }
 
-    /// It was mended, or cannot be now.
-    pub fn done(&self, page: &CorruptPage, mended: bool) {
+    /// Records whether the repair succeeded.
+    pub fn done(&self, page: &CorruptPage, repaired: bool) {
         let mut pages = self.pages.lock();
-        if mended {
+        if repaired {
             pages.remove(page);
-        } else if let Some(care) = pages.get_mut(page) {
-            *care = Care::Failed(Instant::now());
+        } else if let Some(repair) = pages.get_mut(page) {
+            *repair = Repair::Failed(Instant::now());
         }
     }
 }

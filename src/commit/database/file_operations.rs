@@ -1,26 +1,32 @@
-//! The file operations that the mount asks for, and where each of them goes.
+//! The entry point for the mount, which dispatches each file operation.
 
 use std::fs::File;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::state::{Database, Opened};
+use super::handles::{self, Opened};
+use super::lifecycle::Database;
+use super::{checkpoint, lock_caches};
 use crate::commit::file_api::{
     Conflict, DatabaseFiles, Errno, FileKind, Handle, LockRequest, Owner, Reply, ShmBacking, Writer,
 };
-use crate::commit::gate::{Event, Life};
-use crate::core::ports::{ByteRange, KernelCache, LockFile, LockKind};
+use crate::commit::gate::Life;
+use crate::core::ports::{KernelCache, LockFile, LockKind};
 use crate::core::{DatabaseName, Position};
 use crate::sqlite::wal;
 use crate::store::{JournalMode, StoreError};
 
-/// How long an application that is the first to open a wal-index waits for what is just being applied.
-pub(in crate::commit) const SHM_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the first application that opens a wal-index waits for a transaction that is being applied.
+pub(super) const SHM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What an empty WAL shows: no header yet. SQLite takes one without a byte for none (`unixAccess`, `os_unix.c`), and
-/// would read the first page before it opens the wal-index, as if it had another ([`super::bound_file`]).
-/// It is shorter than a header, which Litestream would find invalid.
+/// The content that an empty WAL shows. SQLite treats a WAL of zero bytes as missing (`unixAccess`, `os_unix.c`). It would
+/// then read the first page before it opens the wal-index, as if it used a foreign one ([`super::handles`]).
+/// This is shorter than a header, because Litestream would find a header of zeros invalid.
 const EMPTY_WAL: [u8; wal::HEADER_SIZE / 2] = [0; _];
+
+/// How long the end of a mount waits for a transaction that is being applied.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_millis(1);
 
 fn fill_empty_wal(mut read: Vec<u8>, offset: u64, len: u32) -> Vec<u8> {
     let end = (EMPTY_WAL.len() as u64).min(offset + u64::from(len)).saturating_sub(offset);
@@ -30,21 +36,24 @@ fn fill_empty_wal(mut read: Vec<u8>, offset: u64, len: u32) -> Vec<u8> {
     read
 }
 
-/// How long the end of a mount waits for a transaction that is being applied.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
-const RETRY_DELAY: Duration = Duration::from_millis(1);
+fn lock_file_of(kind: FileKind) -> Option<LockFile> {
+    match kind {
+        FileKind::Database => Some(LockFile::Database),
+        FileKind::Shm => Some(LockFile::Shm),
+        FileKind::Journal | FileKind::Wal => None,
+    }
+}
 
 impl Database {
-    /// The mount is gone: no application has anything open any more, though the kernel did not say so
-    /// of each, as it does when files are closed. Blocks.
+    /// Closes all handles and releases all locks after the mount has ended. The kernel sends no release for them. Blocks.
     pub fn everybody_left(self: &Arc<Self>) {
         self.end_lock_caches(|_| true);
         let (was_open, owners) = {
             let mut state = self.state.lock();
-            (!std::mem::take(&mut state.open).is_empty(), state.gate.locks().applications())
+            (!std::mem::take(&mut state.handles.open).is_empty(), state.gate.locks().applications())
         };
         if was_open && let Err(error) = self.replace_index() {
-            tracing::warn!(database = %self.name, %error, "programs that had it open may read old rows; restart them");
+            tracing::warn!(database = %self.name, %error, "programs that had the database open may read old rows; restart them");
         }
         for (file, owner) in owners {
             self.unlock_all(file, Handle(0), owner);
@@ -64,13 +73,24 @@ impl Database {
         }
     }
 
-    fn unlock_all(self: &Arc<Self>, file: LockFile, handle: Handle, owner: Owner) {
-        let request =
-            LockRequest::unlock(handle, owner, file, ByteRange { start: 0, end: u64::MAX });
-        self.with_state(|state, later| {
-            self.recall_for(state, request, later);
-            self.step_in(state, Event::Unlock(request), later);
-        });
+    /// The application that has exclusive use of the database, if it belongs to this process.
+    fn exclusive_user_in(&self, pid: u32) -> Option<Owner> {
+        let user = self.state.lock().gate.locks().exclusive_user();
+        user.filter(|(_, of)| *of == pid).map(|(owner, _)| owner)
+    }
+
+    fn refuse_reader_with_foreign_index(&self, handle: Handle) -> Result<(), Errno> {
+        if !self.is_wal() {
+            return Ok(());
+        }
+        let state = self.state.lock();
+        let is_foreign = state.handles.uses_foreign_index(state.gate.locks(), handle);
+        drop(state);
+        if is_foreign {
+            handles::log_foreign_index(&self.storage, 0);
+            return Err(Errno(libc::EIO));
+        }
+        Ok(())
     }
 }
 
@@ -90,8 +110,8 @@ impl DatabaseFiles for Database {
     fn exists(&self, kind: FileKind) -> bool {
         match kind {
             FileKind::Database => !self.is_deleted(),
-            FileKind::Journal => self.journal_exists(),
-            FileKind::Wal | FileKind::Shm => self.mode() == JournalMode::Wal,
+            FileKind::Journal => self.storage.journal_exists(),
+            FileKind::Wal | FileKind::Shm => self.storage.mode() == JournalMode::Wal,
         }
     }
 
@@ -99,17 +119,17 @@ impl DatabaseFiles for Database {
         // A lost database must not look empty. The size of the wal-index is asked for without the database's mutex:
         // the daemon itself may ask, through the mount, while it holds that.
         let lost = if kind == FileKind::Database { self.lost_bytes() } else { None };
-        let len = lost.map_or_else(|| self.len_of(kind), Ok)?;
+        let len = lost.map_or_else(|| self.storage.len_of(kind), Ok)?;
         Ok(if kind == FileKind::Wal { len.max(EMPTY_WAL.len() as u64) } else { len })
     }
 
     fn create_file(&self, kind: FileKind, pid: u32) -> Result<(), Errno> {
-        self.refuse_if_closed(&self.state.lock())?;
+        self.state.lock().refuse_if_closed(&self.storage)?;
         self.create_companion(kind, pid)
     }
 
     fn open(&self, kind: FileKind, handle: Handle, write: bool) -> Result<(), Errno> {
-        // SQLite then opens it to read only, and answers SQLITE_READONLY to writes.
+        // SQLite then opens the file read-only, and answers writes with SQLITE_READONLY.
         if write && kind == FileKind::Database && self.shared.is_read_only_for(&self.name) {
             return Err(Errno(libc::EROFS));
         }
@@ -117,56 +137,53 @@ impl DatabaseFiles for Database {
         if state.gate.life == Life::Deleted {
             return Err(Errno(libc::ENOENT));
         }
-        self.refuse_if_closed(&state)?;
-        let is_first = state.open.is_empty();
-        state.open.insert(handle, Opened::new(kind));
-        self.keep_users(&mut state, is_first);
+        state.refuse_if_closed(&self.storage)?;
+        let is_first = state.handles.open.is_empty();
+        state.handles.open.insert(handle, Opened::new(kind));
+        state.record_for_restart(&self.storage, is_first);
         Ok(())
     }
 
     fn opened_elsewhere(&self, handle: Handle) {
         let mut state = self.state.lock();
-        if let Some(opened) = state.open.get_mut(&handle) {
+        if let Some(opened) = state.handles.open.get_mut(&handle) {
             opened.elsewhere = true;
-            self.keep_users(&mut state, false);
+            state.record_for_restart(&self.storage, false);
         }
     }
 
     fn release(&self, kind: FileKind, handle: Handle, owner: Option<Owner>) -> bool {
         // The kernel names an owner here for flock(2) only.
-        let opened = self.state.lock().open.remove(&handle);
+        let opened = self.state.lock().handles.open.remove(&handle);
         let was_open = opened.is_some();
         let lockers = opened.map(|opened| opened.lockers).unwrap_or_default();
         let was_used = !lockers.is_empty() || owner.is_some();
-        if let (Some(file), Some(me)) = (Self::table_file(kind), self.me.upgrade()) {
+        if let (Some(file), Some(me)) = (lock_file_of(kind), self.me.upgrade()) {
             me.end_lock_caches(|cache| cache.handle == handle.0);
             for owner in lockers.into_iter().chain(owner) {
                 me.unlock_all(file, handle, owner);
             }
         }
         let mut state = self.state.lock();
-        state.fenced.remove(&handle);
-        self.keep_users(&mut state, false);
-        self.close_what_is_gone(&state);
+        state.handles.fenced.remove(&handle);
+        state.record_for_restart(&self.storage, false);
+        self.close_files_if_gone(&state);
         if was_used {
-            self.put_away_later(&mut state);
+            self.note_use(&mut state);
         } else {
-            self.watch_use(&mut state);
+            self.schedule_idle_check(&mut state);
         }
         was_open
     }
 
     fn flush(&self, kind: FileKind, handle: Handle, owner: Owner) {
-        let (Some(file), Some(me)) = (Self::table_file(kind), self.me.upgrade()) else { return };
+        let (Some(file), Some(me)) = (lock_file_of(kind), self.me.upgrade()) else { return };
         me.end_lock_caches(|cache| (cache.handle, cache.owner) == (handle.0, owner.0));
         let mut state = self.state.lock();
         let mut has_locked = state.gate.locks().has_any(file, owner);
-        if let Some(opened) = state.open.get_mut(&handle) {
-            has_locked |= opened.lockers.contains(&owner);
-            opened.lockers.retain(|locker| *locker != owner);
-        }
+        has_locked |= state.handles.remove_locker(handle, owner);
         if has_locked && file == LockFile::Shm {
-            state.note_closed_index(owner);
+            state.handles.note_closed_index(owner);
         }
         drop(state);
         if has_locked {
@@ -182,16 +199,19 @@ impl DatabaseFiles for Database {
         len: u32,
     ) -> Result<Vec<u8>, Errno> {
         if kind == FileKind::Database {
-            self.refuse_reader_without_index(handle)?;
+            self.refuse_reader_with_foreign_index(handle)?;
         } else if kind == FileKind::Wal {
             self.count_wal_read();
         }
-        let bytes = self.read_bytes(kind, offset, len)?;
+        let bytes = self.storage.read_bytes(kind, offset, len)?;
         Ok(if kind == FileKind::Wal { fill_empty_wal(bytes, offset, len) } else { bytes })
     }
 
     fn read_mended(&self, offset: u64, len: u32, reply: Reply<Vec<u8>>) {
-        Database::read_mended(self, offset, len, reply);
+        let Some(me) = self.me.upgrade() else { return reply(Err(Errno(libc::EIO))) };
+        self.shared
+            .runtime
+            .spawn_blocking(move || reply(me.storage.read_when_repaired(offset, len)));
     }
 
     fn write(
@@ -211,15 +231,15 @@ impl DatabaseFiles for Database {
             // Without passthrough the kernel brings the applications' pages of the shm here.
             FileKind::Shm => {
                 let len = data.len() as u32;
-                reply(self.write_bytes(FileKind::Shm, offset, &data).map(|()| len));
+                reply(self.storage.write_bytes(FileKind::Shm, offset, &data).map(|()| len));
             }
         }
     }
 
     fn truncate(&self, kind: FileKind, handle: Option<Handle>, len: u64, reply: Reply<()>) {
         let Some(me) = self.me.upgrade() else { return reply(Err(Errno(libc::EIO))) };
-        // By name, without having it open.
-        let closed = self.refuse_if_closed(&self.state.lock());
+        // A truncation by name does not pass the check in `open`.
+        let closed = self.state.lock().refuse_if_closed(&self.storage);
         if let Err(errno) = closed {
             return reply(Err(errno));
         }
@@ -240,8 +260,7 @@ impl DatabaseFiles for Database {
                 if kind == FileKind::Wal { me.end_wal(owner, reply) } else { reply(Ok(())) }
             }
             FileKind::Wal | FileKind::Shm | FileKind::Database => {
-                self.notices.refuse(
-                    self.name.as_str(),
+                self.storage.refuse(
                     "unlink",
                     pid,
                     "the WAL and shm of a database are the daemon's; they are not removed by hand. \
@@ -254,8 +273,8 @@ impl DatabaseFiles for Database {
 
     fn get_lock(&self, request: LockRequest) -> Option<Conflict> {
         let me = self.me.upgrade()?;
-        me.with_state(|state, later| {
-            me.recall_for(state, request, later);
+        me.with_state(|state, deferred| {
+            me.recall(state, lock_caches::affected_by(request), deferred);
             state.gate.locks().conflict(request)
         })
     }
@@ -274,15 +293,15 @@ impl DatabaseFiles for Database {
     }
 
     fn shm_backing(&self) -> Result<ShmBacking, Errno> {
-        let files = self.files()?;
-        let file = self.io(files.shm().try_clone())?;
+        let files = self.storage.files()?;
+        let file = self.storage.io(files.shm().try_clone())?;
         Ok(ShmBacking { file, keeps: files })
     }
 
     fn set_backing_id(&self, id: Option<u32>) {
         let mut state = self.state.lock();
-        state.backing_id = id;
-        self.keep_users(&mut state, false);
+        state.handles.backing_id = id;
+        state.record_for_restart(&self.storage, false);
     }
 
     fn has_frames(&self) -> bool {
@@ -292,12 +311,13 @@ impl DatabaseFiles for Database {
     }
 
     fn is_open(&self) -> bool {
-        !self.state.lock().open.is_empty()
+        !self.state.lock().handles.open.is_empty()
     }
 
     fn is_used(&self) -> bool {
         let state = self.state.lock();
         state
+            .handles
             .open
             .values()
             .any(|opened| opened.kind != FileKind::Database || !opened.lockers.is_empty())
@@ -305,7 +325,8 @@ impl DatabaseFiles for Database {
 
     fn main_handles(&self) -> Vec<Handle> {
         let state = self.state.lock();
-        let of_main = state.open.iter().filter(|(_, opened)| opened.kind == FileKind::Database);
+        let of_main =
+            state.handles.open.iter().filter(|(_, opened)| opened.kind == FileKind::Database);
         of_main.map(|(handle, _)| *handle).collect()
     }
 
@@ -314,9 +335,9 @@ impl DatabaseFiles for Database {
     }
 
     fn complete_main_file(&self) {
-        let _one = self.checkpointing.lock();
-        if let Err(error) = self.checkpoint_locked() {
-            self.checkpoint_failed(&error);
+        let lock = self.checkpointer.lock();
+        if let Err(error) = self.run_checkpoint(&lock) {
+            checkpoint::log_failure(&self.storage, &error);
         }
     }
 
@@ -326,20 +347,21 @@ impl DatabaseFiles for Database {
 
     fn inherited_backing(&self) -> Option<(u32, u64)> {
         let state = self.state.lock();
-        let open = state.open.values().filter(|opened| opened.kind == FileKind::Shm).count();
-        state.backing_id.filter(|_| open > 0).map(|id| (id, open as u64))
+        let open =
+            state.handles.open.values().filter(|opened| opened.kind == FileKind::Shm).count();
+        state.handles.backing_id.filter(|_| open > 0).map(|id| (id, open as u64))
     }
 
     fn use_shm(&self, through_mount: File) -> Result<(), Errno> {
         let Some(me) = self.me.upgrade() else { return Err(Errno(libc::EIO)) };
-        // one-history: what is stored into the old mapping after the new one was read would be seen by no
-        // application here. Its next transaction would be made on older pages than its position says.
-        let used = me.at_rest(SHM_TIMEOUT, || self.store.use_shm(through_mount));
-        used.map_err(|error| self.errno(&error))
+        // one-history: no application here would see what is written to the old mapping after the new one was read.
+        // Its next transaction would then be based on older pages than its position says.
+        let used = me.while_quiescent(SHM_TIMEOUT, || self.store.use_shm(through_mount));
+        used.map_err(|error| self.storage.errno(&error))
     }
 
     fn use_cache(&self, cache: Arc<dyn KernelCache>) {
-        *self.cache.write() = Arc::clone(&cache);
+        self.storage.set_kernel_cache(Arc::clone(&cache));
         self.store.connect(self.daemon_locks(), cache);
     }
 }

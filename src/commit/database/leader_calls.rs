@@ -1,89 +1,96 @@
-//! Asks the leader for the cluster's write lock, and gives it back.
+//! The calls to other nodes that concern the cluster's write lock of one database.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::timeout;
+use tokio::sync::watch;
 
-use super::state::{Database, Shared};
+use super::lock_holder::LockHolder;
+use super::shared::Shared;
 use crate::cluster::Ticket;
-use crate::commit::consensus::group::unless_changed;
+use crate::commit::consensus::group::{Leadership, unless_changed};
 use crate::commit::consensus::rpc::{Answer, Request};
-use crate::commit::gate::Event;
 use crate::commit::settings::{CALL_TIMEOUT, LOCK_CALL_TIME};
 use crate::core::{DatabaseName, NodeId};
 
-/// Between two calls when the leader of the day did not answer.
-const RETRY_DELAY: Duration = Duration::from_millis(15);
+/// The leader that did not answer this node's last request for the write lock.
+#[derive(Default)]
+pub struct SilentLeader(Option<NodeId>);
 
-impl Database {
-    /// Asks the leader of the day once.
-    pub(in crate::commit) async fn call_leader(self: Arc<Self>, ticket: Ticket) {
-        let group = &self.shared.group;
-        let mut leadership = group.leadership();
-        let now = *leadership.borrow_and_update();
-        let answer = match now.leader {
-            Some(leader) if !self.tell_of_waiting(now.term, leader).await => Answer::NotLeader,
-            Some(leader) if leader == group.me() => {
-                let arbiter = self.shared.arbiter();
-                arbiter.request(now.term, self.name.clone(), leader, ticket).await
-            }
-            Some(leader) => {
-                let database = self.name.clone();
-                let request = Request::Lock { term: now.term, database, ticket };
-                let ask = self.shared.ask(leader, &request, LOCK_CALL_TIME + CALL_TIMEOUT);
-                let ask = async { Ok(ask.await) };
-                unless_changed(&mut leadership, ask).await.unwrap_or(Answer::NotLeader)
-            }
-            None => Answer::NotLeader,
-        };
-        self.remember_who_died(now.leader, &answer);
+impl SilentLeader {
+    pub fn note_answer(&mut self, asked: Option<NodeId>, answer: &Answer) {
         match answer {
-            Answer::Granted { index } => {
-                return self.step(Event::Granted { ticket, term: now.term, index });
-            }
-            Answer::Waiting => self.learn_who_writes(now),
-            _ => {
-                let _either = timeout(RETRY_DELAY, leadership.changed()).await;
-            }
+            Answer::Granted { .. } | Answer::Waiting => self.0 = None,
+            _ => self.0 = self.0.or(asked),
         }
-        self.step(Event::NotGranted { ticket });
     }
 
-    /// If a leader died while this node waited for the lock, the next one has to know: an application of that node may
-    /// still hold it, and go on. Returns false if it does not lead yet.
-    async fn tell_of_waiting(&self, term: u64, leader: NodeId) -> bool {
-        let last = self.state.lock().unanswered_by;
-        let Some(last) = last.filter(|last| *last != leader) else { return true };
+    pub fn other_than(&self, leader: NodeId) -> Option<NodeId> {
+        self.0.filter(|silent| *silent != leader)
+    }
+}
+
+pub struct LeaderCalls<'a> {
+    pub shared: &'a Shared,
+    pub name: &'a DatabaseName,
+}
+
+impl LeaderCalls<'_> {
+    /// Asks the leader for the lock once. A call to another node is given up when `leadership` changes.
+    pub async fn request_lock(
+        &self,
+        leadership: &mut watch::Receiver<Leadership>,
+        term: u64,
+        leader: NodeId,
+        ticket: Ticket,
+    ) -> Answer {
+        let database = self.name.clone();
         if leader == self.shared.group.me() {
-            return self.shared.arbiter().was_waited_for(term, &self.name, last);
+            let arbiter = self.shared.arbiter();
+            return arbiter.request(term, database, leader, ticket).await;
         }
-        let request = Request::WaitedFor { term, database: self.name.clone(), leader: last };
+        let request = Request::Lock { term, database, ticket };
+        let ask = self.shared.ask(leader, &request, LOCK_CALL_TIME + CALL_TIMEOUT);
+        let ask = async { Ok(ask.await) };
+        unless_changed(leadership, ask).await.unwrap_or(Answer::NotLeader)
+    }
+
+    /// Tells the new leader that its predecessor `silent` died while this node waited for the lock. An application on that
+    /// node may still hold the lock and go on writing. Returns false if `leader` does not lead yet.
+    pub async fn report_silent_leader(&self, term: u64, leader: NodeId, silent: NodeId) -> bool {
+        if leader == self.shared.group.me() {
+            return self.shared.arbiter().was_waited_for(term, self.name, silent);
+        }
+        let request = Request::WaitedFor { term, database: self.name.clone(), leader: silent };
         self.shared.ask(leader, &request, CALL_TIMEOUT).await != Answer::Waiting
     }
 
-    fn remember_who_died(&self, asked: Option<NodeId>, answer: &Answer) {
-        let unanswered_by = &mut self.state.lock().unanswered_by;
-        match answer {
-            Answer::Granted { .. } | Answer::Waiting => *unanswered_by = None,
-            _ => *unanswered_by = unanswered_by.or(asked),
-        }
-    }
-
-    pub(in crate::commit) fn tell_when_applied(self: &Arc<Self>, index: u64) {
-        let database = Arc::clone(self);
-        let mut applied = self.shared.applied.subscribe();
-        self.shared.runtime.spawn(async move {
-            let reached = applied.wait_for(|entry| entry.index >= index);
-            if let Ok(Ok(_)) = timeout(database.shared.settings.now().lock_wait, reached).await {
-                database.step(Event::LogApplied);
+    /// Asks the leader which other node has the lock, and that node which program holds it.
+    pub async fn ask_who_writes(&self, leader: NodeId) -> Option<LockHolder> {
+        let request = Request::Writer { database: self.name.clone() };
+        let node = if leader == self.shared.group.me() {
+            self.shared.arbiter().holder(self.name)?
+        } else {
+            match self.shared.ask(leader, &request, CALL_TIMEOUT).await {
+                Answer::Writer { node: Some(node), program } if node == leader => {
+                    return Some(LockHolder::of(node, program?));
+                }
+                Answer::Writer { node: Some(node), .. } => node,
+                _ => return None,
             }
-        });
+        };
+        if node == self.shared.group.me() {
+            return None;
+        }
+        match self.shared.ask(node, &request, CALL_TIMEOUT).await {
+            Answer::Writer { program, .. } => Some(LockHolder::of(node, program?)),
+            _ => None,
+        }
     }
 }
 
 impl Shared {
-    /// Tells the leader of `term`, if it still leads, that this node has done with a lock.
+    /// Releases a lock at the leader of `term`, if that node still leads.
     pub(in crate::commit) fn tell_release(
         self: &Arc<Self>,
         name: &DatabaseName,
@@ -103,12 +110,7 @@ impl Shared {
         });
     }
 
-    pub(in crate::commit) async fn ask(
-        &self,
-        leader: NodeId,
-        request: &Request,
-        limit: Duration,
-    ) -> Answer {
+    async fn ask(&self, leader: NodeId, request: &Request, limit: Duration) -> Answer {
         let answer = match request.encode() {
             Ok(request) => self.group.call(leader, request, limit).await,
             Err(error) => Err(error.to_string()),
@@ -116,7 +118,7 @@ impl Shared {
         match answer.map(|bytes| Answer::decode(&bytes)) {
             Ok(Ok(answer)) => answer,
             Ok(Err(error)) => {
-                tracing::warn!(leader = leader.0, %error, "an answer that cannot be read");
+                tracing::warn!(leader = leader.0, %error, "another node's answer cannot be read");
                 Answer::NotLeader
             }
             Err(error) => {

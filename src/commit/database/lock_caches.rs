@@ -1,140 +1,112 @@
-//! Read locks that stay with programs that use the native library ([`CachedLock`]).
+//! Read locks that programs with the native library keep between their transactions ([`CachedLock`]).
 //!
-//! To the gate such a lock is held. So before anybody asks it for something that an idle lock would hinder, the lock is
-//! recalled here, and the gate gets the unlock that the program left out. A recall that is forgotten makes somebody wait,
-//! and lets nobody in.
+//! The gate regards such a lock as held. Before the gate gets a request that an idle lock would block, the lock is
+//! recalled, and the gate gets the unlock that the program left out. A missing recall makes somebody wait, but never
+//! grants a lock wrongly.
 
 use std::cell::RefCell;
 use std::fs::File;
-use std::sync::Arc;
 
-use super::state::{Database, Later, State};
-use crate::commit::gate::{Event, Handle, LockOwner, LockRequest, Owner};
+use super::storage::Storage;
+use crate::commit::file_api::{LockRequest, Owner};
+use crate::commit::gate::{FileLocks, LockOwner};
 use crate::core::ports::{ByteRange, LockFile, LockKind};
 use crate::locks::{CachedLock, common};
 use crate::sqlite::locks::{READ0, READERS};
-use crate::store::{JournalMode, LockCache};
+use crate::store::{self, JournalMode, LockCache, StoreError};
 
 pub const READ_LOCKS: ByteRange = ByteRange { start: READ0, end: READ0 + READERS as u64 - 1 };
 
-/// Each commit looks at all lock caches of its database. Further programs make requests.
+/// Each commit looks at all lock caches of its database, so their number is limited. Further programs send lock requests.
 const CACHES_MAX: usize = 256;
 
-fn lock_of(cache: &LockCache, byte: u64) -> Option<CachedLock<'_>> {
+pub fn lock_of(cache: &LockCache, byte: u64) -> Option<CachedLock<'_>> {
     cache.word(byte.checked_sub(READ0)? as usize).map(CachedLock)
 }
 
-fn is_of(cache: &LockCache, request: LockRequest) -> bool {
+pub fn is_of(cache: &LockCache, request: LockRequest) -> bool {
     (cache.handle, cache.owner) == (request.handle.0, request.owner.0)
 }
 
-impl State {
-    /// The request was granted.
-    pub(super) fn cache_lock(&self, request: LockRequest) {
+/// Says for each owner which cached locks must be recalled, so that the gate can answer this request correctly. Rule 39:
+/// that includes the requester's own locks, which the request may replace.
+pub fn affected_by(request: LockRequest) -> impl Fn(Owner) -> Option<ByteRange> {
+    let bytes = common(request.range, READ_LOCKS).filter(|_| request.file == LockFile::Shm);
+    let is_exclusive = bytes.is_some() && request.kind == LockKind::Exclusive;
+    // The gate infers from a program's read locks what the program is about to do.
+    let own =
+        if is_exclusive || request.is_for_whole_database() { Some(READ_LOCKS) } else { bytes };
+    let others = bytes.filter(|_| is_exclusive);
+    move |owner| if owner == request.owner { own } else { others }
+}
+
+/// The lock caches of one database, one for each handle and owner.
+#[derive(Default)]
+pub struct LockCaches(Vec<LockCache>);
+
+impl LockCaches {
+    /// Opens the caches that the previous daemon left.
+    pub fn inherit(store: &store::Database) -> Result<Self, StoreError> {
+        store.lock_caches().map(Self)
+    }
+
+    /// Returns the file that the program maps, or `None` if the program gets no cache.
+    pub fn create(
+        &mut self,
+        storage: &Storage,
+        locks: &FileLocks,
+        request: LockRequest,
+    ) -> Option<File> {
+        if self.0.len() >= CACHES_MAX || !locks.has_index_open(request.owner) {
+            return None;
+        }
+        let created = storage.store.create_lock_cache(request.handle.0, request.owner.0);
+        let failed = |error: &_| tracing::debug!(database = %storage.name, %error, "a program reads without a lock cache");
+        let (cache, file) = created.inspect_err(failed).ok()?;
+        self.0.push(cache);
+        Some(file)
+    }
+
+    pub fn take_matching(&mut self, matches: impl Fn(&LockCache) -> bool) -> Vec<LockCache> {
+        self.0.extract_if(.., |cache| matches(cache)).collect()
+    }
+
+    /// Lets the program keep a read lock that was just granted.
+    pub fn note_granted(&self, locks: &FileLocks, request: LockRequest) {
         let is_read_lock = request.file == LockFile::Shm
             && request.kind == LockKind::Shared
             && request.range.start == request.range.end;
         if is_read_lock
-            && let Some(cache) = self.lock_caches.iter().find(|cache| is_of(cache, request))
-            && !self.gate.locks().is_exclusive_user(request.owner)
+            && let Some(cache) = self.0.iter().find(|cache| is_of(cache, request))
+            && !locks.is_exclusive_user(request.owner)
             && let Some(lock) = lock_of(cache, request.range.start)
         {
             lock.grant();
         }
     }
-}
 
-impl Database {
-    pub(super) fn begin_lock_cache(self: &Arc<Self>, request: LockRequest) -> Option<File> {
-        // The kernel has asked again, or the program has loaded the library twice.
-        self.end_lock_caches(|cache| is_of(cache, request));
-        let mut state = self.state.lock();
-        if state.lock_caches.len() >= CACHES_MAX
-            || !state.gate.locks().has_index_open(request.owner)
-        {
-            return None;
-        }
-        let created = self.store.create_lock_cache(request.handle.0, request.owner.0);
-        let failed = |error: &_| tracing::debug!(database = %self.name, %error, "a program reads without a lock cache");
-        let (cache, file) = created.inspect_err(failed).ok()?;
-        state.lock_caches.push(cache);
-        Some(file)
-    }
-
-    pub(super) fn end_lock_caches(self: &Arc<Self>, ends: impl Fn(&LockCache) -> bool) {
-        self.with_state(|state, later| {
-            let ended: Vec<_> = state.lock_caches.extract_if(.., |cache| ends(cache)).collect();
-            for cache in ended {
-                self.recall_from(state, &cache, READ_LOCKS, later);
-                if let Err(error) = self.store.remove_lock_cache(&cache) {
-                    tracing::warn!(database = %self.name, %error, "a lock cache stays until the next start");
-                }
-            }
-        });
-    }
-
-    /// Makes the table exact as far as the answer to this request depends on it. Rule 39: that includes the asker's own
-    /// locks, which the request may replace.
-    pub(super) fn recall_for(
-        self: &Arc<Self>,
-        state: &mut State,
-        request: LockRequest,
-        later: &mut Later,
-    ) {
-        let bytes = common(request.range, READ_LOCKS).filter(|_| request.file == LockFile::Shm);
-        let is_exclusive = bytes.is_some() && request.kind == LockKind::Exclusive;
-        // The gate tells by a program's read locks what it is about to do.
-        let own =
-            if is_exclusive || request.is_for_whole_database() { Some(READ_LOCKS) } else { bytes };
-        let others = bytes.filter(|_| is_exclusive);
-        self.recall(state, |owner| if owner == request.owner { own } else { others }, later);
-    }
-
-    /// `bytes`: which locks of each owner.
-    pub(super) fn recall(
-        self: &Arc<Self>,
-        state: &mut State,
+    /// The caches for whose owner `bytes` names read locks, each with those locks.
+    pub fn select(
+        &self,
         bytes: impl Fn(Owner) -> Option<ByteRange>,
-        later: &mut Later,
-    ) {
+    ) -> Vec<(ByteRange, LockCache)> {
         let wanted = |cache: &LockCache| {
             Some((common(bytes(Owner(cache.owner))?, READ_LOCKS)?, cache.clone()))
         };
-        for (bytes, cache) in state.lock_caches.iter().filter_map(wanted).collect::<Vec<_>>() {
-            self.recall_from(state, &cache, bytes, later);
-        }
+        self.0.iter().filter_map(wanted).collect()
     }
 
-    fn recall_from(
-        self: &Arc<Self>,
-        state: &mut State,
-        cache: &LockCache,
-        bytes: ByteRange,
-        later: &mut Later,
-    ) {
-        for byte in bytes.start..=bytes.end {
-            let Some(lock) = lock_of(cache, byte).filter(|lock| lock.recall()) else { continue };
-            let range = ByteRange { start: byte, end: byte };
-            let unlock =
-                LockRequest::unlock(Handle(cache.handle), Owner(cache.owner), LockFile::Shm, range);
-            self.step_in(state, Event::Unlock(unlock), later);
-            lock.clear();
-        }
-    }
-
-    /// Spares the next reader two lock requests. With the state at hand nobody is granted a lock, and idle ones are
-    /// suspended meanwhile (Rule 38).
-    pub(super) fn offer_read_mark(&self, state: &State) {
-        if self.mode() != JournalMode::Wal {
+    /// Sets a read mark, which saves the next reader two lock requests. The caller holds the database's mutex, so no lock
+    /// is granted meanwhile, and idle cached locks are suspended (Rule 38).
+    pub fn offer_read_mark(&self, storage: &Storage, locks: &FileLocks) {
+        if storage.mode() != JournalMode::Wal {
             return;
         }
         let suspended = RefCell::new(Vec::new());
         let is_free = |mark| {
-            state.gate.locks().holders_of_read_mark(mark).all(|holder| {
-                let own = state
-                    .lock_caches
-                    .iter()
-                    .filter(|cache| holder == LockOwner::App(Owner(cache.owner)));
+            locks.holders_of_read_mark(mark).all(|holder| {
+                let own =
+                    self.0.iter().filter(|cache| holder == LockOwner::App(Owner(cache.owner)));
                 let idle = own
                     .filter_map(|cache| cache.word(mark).map(CachedLock))
                     .find(|lock| lock.suspend());
@@ -142,8 +114,8 @@ impl Database {
                 idle.is_some()
             })
         };
-        if let Err(error) = self.store.offer_read_mark(is_free) {
-            tracing::debug!(database = %self.name, %error, "no read mark was set");
+        if let Err(error) = storage.store.offer_read_mark(is_free) {
+            tracing::debug!(database = %storage.name, %error, "no read mark was set");
         }
         suspended.take().into_iter().for_each(CachedLock::resume);
     }

@@ -1,4 +1,4 @@
-//! Lock requests that are not answered yet: the gate knows them by their numbers.
+//! Lock requests that are not answered yet. The gate refers to them by id.
 
 use std::collections::HashMap;
 

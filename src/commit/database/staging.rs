@@ -1,5 +1,5 @@
-//! Where an LTX file goes while it is made: small ones into memory, for the entry itself; large ones
-//! into a staged file, named by its hash (Rule 19).
+//! The destination of an LTX file that is being built. A small one goes into memory, and travels in the log entry. A
+//! large one goes into a staged file that is named by its hash (Rule 19).
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use sha2::{Digest, Sha256};
 
-use super::state::Shared;
+use super::shared::Shared;
 use crate::cluster::Payload;
 
 /// Bytes that are written at once.
@@ -20,7 +20,7 @@ pub(in crate::commit) enum Target {
 }
 
 impl Target {
-    /// For about so many bytes of pages. `name`: of a file that nobody else makes now.
+    /// `bytes` is the approximate size of the pages. `name` must not be in use for another file that is being built.
     ///
     /// # Errors
     /// The file cannot be made.
@@ -36,7 +36,7 @@ impl Target {
     /// The file cannot be made durable.
     pub fn finish(self, shared: &Shared) -> io::Result<Payload> {
         match self {
-            // Without the room that compression left over: the log keeps it in memory for a while.
+            // The spare capacity is freed, because the log keeps the payload in memory for a while.
             Target::Memory(bytes) => Ok(Payload::Inline(bytes.into_boxed_slice().into())),
             Target::Staged(staged) => staged.finish(shared),
         }
@@ -59,7 +59,7 @@ impl Write for Target {
     }
 }
 
-/// A file that is being made. Dropped before it is finished, it is gone.
+/// A staged file that is being written. It is removed if it is dropped before it is finished.
 pub(in crate::commit) struct StagedWriter {
     file: BufWriter<File>,
     hash: Sha256,
@@ -67,7 +67,7 @@ pub(in crate::commit) struct StagedWriter {
     making: Making,
 }
 
-/// The name that it has until it is whole.
+/// The temporary name of an unfinished file.
 struct Making {
     path: PathBuf,
     kept: bool,
@@ -76,7 +76,7 @@ struct Making {
 impl Drop for Making {
     fn drop(&mut self) {
         if !self.kept {
-            // What stays is removed by the next start, or overwritten.
+            // If this fails, the file is overwritten or removed at the next start.
             let _ = std::fs::remove_file(&self.path);
         }
     }
@@ -90,7 +90,7 @@ impl StagedWriter {
         Ok(Self { file, hash: Sha256::new(), len: 0, making })
     }
 
-    /// Synced before it is named by an entry (Rule 19).
+    /// Syncs the file before an entry refers to it (Rule 19).
     fn finish(self, shared: &Shared) -> io::Result<Payload> {
         let Self { file, hash, len, mut making } = self;
         let sha256: [u8; 32] = hash.finalize().into();

@@ -20,8 +20,8 @@ use crate::locks::Lock;
 
 impl Gate {
     pub(super) fn enqueue(&mut self, queued: Queued, step: &mut Step<'_>) {
-        // Somebody else committed after this node was granted the lock: it does not hold it. What came before
-        // the grant is what it has to catch up with, and a grant that is still to come says itself with what.
+        // If another node committed after this node was granted the lock, this node no longer holds it. Earlier entries
+        // are only what it has to catch up with, and a future grant brings its own index.
         if let ClusterLock::Held(held) = self.cluster
             && queued.entry.index > held.index
         {
@@ -35,8 +35,7 @@ impl Gate {
         }
     }
 
-    /// Applications are to be let in: what the log has brought by now is still replayed, and no more. Returns
-    /// whether that is done.
+    /// Sets the end of the replay to the last entry that is queued now. Returns whether the replay has reached it.
     pub fn ends_replay(&mut self) -> bool {
         if let Life::Replaying { until } = &mut self.life {
             until.get_or_insert(self.queue.back().map_or(0, |last| last.entry.index));
@@ -44,15 +43,14 @@ impl Gate {
         self.is_replayed()
     }
 
-    /// Applications may come.
+    /// Gives applications access.
     pub fn serve(&mut self, mode: Mode) {
         self.keep_wal(mode);
         self.life = Life::Serving;
     }
 
-    /// Applications have had the database open since before this daemon: these are their locks, and `hold` is of the
-    /// one that writes. `cluster`: the lock that this node had; the leader keeps it for a moment for the one that
-    /// writes.
+    /// Resumes after a restart with the applications' locks, the writer's `hold`, and the `cluster` lock that this node
+    /// had. The leader keeps that lock for the writer for a moment.
     pub fn go_on(
         &mut self,
         locks: FileLocks,
@@ -61,7 +59,7 @@ impl Gate {
         mode: Mode,
     ) {
         if let (Some(_), ClusterLock::Held(held)) = (&hold, cluster) {
-            // Times are those of the daemon that ended.
+            // The recorded time is on the previous daemon's clock.
             self.cluster = ClusterLock::Held(Held { reserved_until: Duration::ZERO, ..held });
         }
         self.locks = locks.of_applications();
@@ -75,13 +73,14 @@ impl Gate {
         self.queue.drain(..=at).next_back()
     }
 
-    /// Takes the next transaction of the queue, and the locks that applying it needs. None: there is nothing to
-    /// do, or somebody is in the way; [`Effect::Apply`] follows when that is over. `page_size`: of the database now.
+    /// Takes the next transaction of the queue, and the locks that applying it needs. `page_size` is the database's
+    /// current one. Returns `None` if the queue is empty, or if a lock is in the way. [`Effect::Apply`] follows when
+    /// that lock is released.
     pub fn begin_to_apply(&mut self, mode: Mode, page_size: u32) -> Option<Queued> {
         let applies = matches!(self.life, Life::Replaying { .. } | Life::Serving);
         if !applies || self.queue.is_empty() {
             if self.applying.is_none() {
-                // They may have been kept for what was queued.
+                // The applier's locks may have been kept for entries that were queued.
                 self.locks.unlock_applied();
             }
             return None;
@@ -148,8 +147,8 @@ impl Gate {
         self.queue.retain(|queued| queued.entry.index > index);
     }
 
-    /// Keeps everybody away for a whole database of this life, as soon as applications let go of their locks.
-    /// `resizes`: its pages have another size.
+    /// Tries to lock the database for a snapshot of the incarnation `life`. `resizes` says that the snapshot has
+    /// another page size.
     pub fn lock_for_snapshot(
         &mut self,
         life: Incarnation,
@@ -167,7 +166,8 @@ impl Gate {
         SnapshotLock::Busy { pid: self.hold.as_ref().map(|hold| hold.pid) }
     }
 
-    /// Keeps the daemon itself from changing the files, until [`super::Event::WorkDone`]. False: it is at work.
+    /// Keeps the daemon itself from changing the files until [`super::Event::WorkDone`]. Returns false if they are
+    /// being changed.
     pub fn lock_for_work(&mut self, mode: Mode) -> bool {
         // With a rollback journal, the program that asks is a reader, and nothing is applied beneath it.
         let is_free = match mode {
@@ -180,14 +180,14 @@ impl Gate {
         is_free
     }
 
-    /// The files do not fit what was to be applied, or are damaged: they count for nothing.
+    /// Marks the database as lost, because its files are damaged or do not fit an entry.
     pub fn lose(&mut self, bytes: u64) {
         self.life = Life::Lost { bytes };
         self.queue.clear();
         self.stop_applying();
     }
 
-    /// Without the work being done.
+    /// Releases the applier's locks although its work is not done.
     pub fn stop_applying(&mut self) {
         self.applying = None;
         self.locks.unlock_applied();
@@ -202,9 +202,9 @@ impl Gate {
         }
     }
 
-    /// Turns a new database to WAL: this node wrote it last, and nobody uses it now. From then on nobody gets a
-    /// lock of it. That another node waits for the cluster's lock is no hindrance: it would find the journal, and
-    /// wait longer.
+    /// Starts the switch to WAL mode if this node wrote the new database last and nobody uses it now. Nobody gets a
+    /// lock during the switch. It starts even if another node waits for the cluster's lock, because that node would
+    /// otherwise find the rollback journal and wait longer.
     pub(super) fn convert_if_unused(&mut self, step: &mut Step<'_>) {
         let at: &Conditions = step.at;
         let is_ours = matches!(self.cluster, ClusterLock::Held(held) if held.term == at.term);
@@ -230,7 +230,7 @@ impl Gate {
         self.hold = Some(Hold::of_daemon(pid, step.at.now));
     }
 
-    /// Whether it worked or not, it is not tried again until somebody comes.
+    /// Even a failed switch is not retried until the database is used again.
     pub(super) fn conversion_ends(&mut self, step: &mut Step<'_>) {
         self.locks.unlock_converted();
         self.converting = false;
@@ -268,7 +268,7 @@ impl Gate {
         step.effects.push(Effect::Changed);
     }
 
-    /// Ends the life of a database that nobody else knows of. Returns whether it was one.
+    /// Marks the database as deleted if no other node knows of it. Returns whether it did.
     pub fn delete_if_only_here(&mut self) -> bool {
         let is_only_here = self.is_only_here();
         if is_only_here {

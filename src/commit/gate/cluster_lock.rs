@@ -25,7 +25,7 @@ pub enum ClusterLock {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Held {
     pub ticket: Ticket,
-    /// Of the leader that granted it, or that was told of it since.
+    /// The term of the leader that granted the lock, or that has been told of it since.
     pub term: u64,
     /// The last entry of the database when it was granted. It is applied before anybody writes.
     pub index: u64,

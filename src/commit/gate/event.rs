@@ -1,4 +1,4 @@
-//! What the gate is told, and what it wants done.
+//! The gate's inputs and outputs.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::core::ports::{ByteRange, LockFile};
 pub enum Mode {
     /// Nobody has written to it yet. SQLite begins with a rollback journal.
     Empty,
-    /// With a rollback journal, until nobody uses it: then the daemon turns it to WAL.
+    /// With a rollback journal, until the daemon switches the database to WAL mode when nobody uses it.
     New,
     /// With a rollback journal.
     Rollback,
@@ -26,17 +26,17 @@ pub struct Conditions {
     /// Since the node's start.
     pub now: Duration,
     pub mode: Mode,
-    /// Of the leader that this node follows.
+    /// The term of the leader that this node follows.
     pub term: u64,
-    /// This node hears from its leader, or leads with a majority: a COMMIT would get its verdict soon.
+    /// This node hears from its leader, or leads with a quorum, so a COMMIT would get its verdict soon.
     pub in_touch: bool,
-    /// Nobody begins to write: the node is stopping, or a learner.
+    /// No write transaction may begin: the node is stopping, is a learner, or lacks the grant.
     pub closed: bool,
     /// The last entry of the log that was applied on this node.
     pub applied: u64,
     /// The writer with a rollback journal has left changes that are not committed.
     pub has_leftovers: bool,
-    /// The next one that this node has not used.
+    /// The next ticket that this node has not used.
     pub ticket: Ticket,
     /// How long a lock request of the kernel may wait for its answer.
     pub lock_wait: Duration,
@@ -77,40 +77,40 @@ pub enum Event {
     NotGranted {
         ticket: Ticket,
     },
-    /// The leader of `term` granted it. `index`: the last entry of this database then.
+    /// The leader of `term` has granted the lock. `index` was the database's last entry at that time.
     Granted {
         ticket: Ticket,
         term: u64,
         index: u64,
     },
-    /// The leader of `term` wants it back.
+    /// The leader of `term` recalls the lock.
     Recalled {
         ticket: Ticket,
         term: u64,
     },
-    /// The time for which it was reserved may be over.
+    /// The lock's reservation may have expired.
     ReservationOver,
-    /// The log of this node has gone on.
+    /// This node has applied more of its log.
     LogApplied,
 
     /// The operation that completes the writer's transaction is withheld, and its pages are on their way.
     CommitPoint,
     /// The transaction changes nothing.
     NothingChanged,
-    /// The log has it, and this node's files, too.
+    /// The transaction is in the log and in this node's files.
     Committed {
         incarnation: Incarnation,
         index: u64,
     },
-    /// It will not be committed.
+    /// The transaction will not be committed.
     Refused,
-    /// Its writer was told an error, and nobody knows yet what becomes of it.
+    /// The writer got an error, and the transaction is indeterminate.
     OutcomeOpen,
-    /// The log has said what became of it.
+    /// The log has decided an indeterminate transaction.
     Settled,
-    /// Nobody reads any more what [`Effect::HideChanges`] was about.
+    /// [`Effect::HideChanges`] is done.
     ChangesHidden,
-    /// What [`Effect::RemoveChanges`] was about is gone.
+    /// [`Effect::RemoveChanges`] is done.
     ChangesRemoved,
 
     /// Another node committed.
@@ -120,36 +120,36 @@ pub enum Event {
         incarnation: Incarnation,
         index: u64,
     },
-    /// A whole database is, as of this entry.
+    /// A snapshot as of this entry is in the files.
     Installed {
         incarnation: Incarnation,
         index: u64,
     },
     /// What the application writes was made on a state that is no longer the last one (Rule 1).
     Doom,
-    /// The work ended for which [`super::Gate::lock_for_work`] had kept everybody away.
+    /// The work for which [`super::Gate::lock_for_work`] was called has ended.
     WorkDone,
 
-    /// The daemon writes what turns the database to WAL.
+    /// The daemon begins the transaction that switches the database to WAL mode.
     ConversionBegins {
         pid: u32,
     },
-    /// It is in WAL mode, or will be later.
+    /// The switch has succeeded, or is left for a later attempt.
     ConversionEnds,
-    /// Nobody has used the database for a while.
+    /// This node does not need the cluster's lock for now, and releases it.
     PutAway,
     Deleted,
 }
 
-/// To a lock request.
+/// The answer to a lock request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answer {
     Granted,
-    /// Another one has the lock: EAGAIN.
+    /// Another owner has the lock: EAGAIN.
     Busy,
     /// Another program writes, or goes first: EAGAIN.
     Taken,
-    /// The write lock was not to be had in time: EAGAIN.
+    /// The write lock was not available in time: EAGAIN.
     NotInTime,
     /// The database was deleted: EIO.
     Deleted,
@@ -170,9 +170,9 @@ pub enum Effect {
         pid: u32,
         committed: bool,
     },
-    /// Of a writer with a rollback journal that has gone: nobody may read what it wrote.
+    /// A writer with a rollback journal has gone. Hide its changes from readers.
     HideChanges,
-    /// The same, and nobody will ever commit it.
+    /// Remove such a writer's changes, which will never be committed.
     RemoveChanges,
     /// The transaction that this process has begun will be refused.
     Doomed {
@@ -195,12 +195,12 @@ pub enum Effect {
         ticket: Ticket,
         term: u64,
     },
-    /// Hand in this event after that time.
+    /// Pass this event to the gate after that time.
     After {
         time: Duration,
         event: Event,
     },
-    /// Hand in [`Event::LogApplied`] when the log is applied up to this entry.
+    /// Pass [`Event::LogApplied`] to the gate when the log is applied up to this entry.
     WhenApplied {
         index: u64,
     },
@@ -209,7 +209,7 @@ pub enum Effect {
 }
 
 impl Mode {
-    /// Everybody may want to write to it at once.
+    /// Whether many programs may be about to write to the database at once.
     pub(super) fn is_new(self) -> bool {
         matches!(self, Self::Empty | Self::New)
     }

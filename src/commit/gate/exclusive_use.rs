@@ -5,7 +5,7 @@
 //! the journal mode changes. From then on it locks nothing more, whatever it does. So the gate gives it all the bytes
 //! that it could lock, and the daemon changes nothing beneath it (Rule 21).
 //!
-//! To write, it needs the cluster's lock, too, and keeps it. To end the WAL concerns this node alone.
+//! To write, it also needs the cluster's lock, and keeps it. Ending the WAL concerns only this node.
 
 use super::event::{Answer, Mode};
 use super::file_locks::ExclusiveUse;
@@ -67,8 +67,8 @@ impl Gate {
         self.after_release(step);
     }
 
-    /// The application has the database to itself, and begins another transaction under the same hold. `file`: whose
-    /// lock it would take for that if it shared the database, by the journal mode that it has now.
+    /// Begins another transaction of exclusive use under the same hold. `file` is the file that the application would
+    /// lock in its current journal mode if it shared the database.
     pub fn next_transaction(&mut self, file: LockFile) {
         let Some(hold) = &mut self.hold else { return };
         if let Phase::Committed { index } = hold.phase {

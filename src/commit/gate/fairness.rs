@@ -1,9 +1,8 @@
 //! Fairness among the programs of this node: the one that has been refused the write lock longest goes next.
 //!
-//! SQLite does not queue for a lock. It asks again and again, at last every 100 ms
-//! (`sqliteDefaultBusyCallback`). Beside programs that write without a rest, it may find the lock taken each
-//! time until its busy timeout is over. So every now and then the gate keeps the free lock for the program that
-//! has waited longest.
+//! SQLite does not queue for a lock. It retries, eventually every 100 ms (`sqliteDefaultBusyCallback`). Beside programs
+//! that write without a pause, it may find the lock taken each time until its busy timeout expires. So from time to
+//! time the gate keeps the free lock for the program that has waited longest.
 
 use std::time::Duration;
 
@@ -42,8 +41,8 @@ impl Refused {
         now.saturating_sub(self.last) > SLOW_INTERVAL + GIVEN_UP_AFTER
     }
 
-    /// It asks again, and is refused again. A pause that is not SQLite's makes it wait anew. So does a long one
-    /// beside short ones: that pause was the program's own.
+    /// Records another refusal. A pause that does not fit SQLite's retries restarts the wait. So does a long pause next
+    /// to short ones, because the program itself made that pause.
     fn refuse(&mut self, now: Duration) {
         let since = now.saturating_sub(self.last);
         let slow = is_slow(since) && (self.slow || self.first == self.last);

@@ -26,8 +26,8 @@ const WHOLE_DATABASE: ByteRange = ByteRange { start: locks::PENDING, end: SHARED
 pub struct FileLocks {
     database: LockTable<LockOwner>,
     shm: LockTable<LockOwner>,
-    /// Read locks of the daemon's own connections beside an application that has the database to itself in WAL mode:
-    /// it may keep that for months, and another node wants to join. No other daemon needs to know.
+    /// Read locks of the daemon's own connections beside an application that has exclusive use in WAL mode. That use
+    /// may last for months, while another node needs a snapshot. The next daemon does not need these locks.
     #[serde(skip)]
     beside: Vec<(LockFile, Lock<LockOwner>)>,
 }
@@ -49,7 +49,7 @@ const fn byte(at: u64) -> ByteRange {
     ByteRange { start: at, end: at }
 }
 
-/// What anybody may ask.
+/// Public queries.
 impl FileLocks {
     fn table(&self, file: LockFile) -> &LockTable<LockOwner> {
         match file {
@@ -142,10 +142,10 @@ impl FileLocks {
         readers.map(|held| held.pid).collect()
     }
 
-    /// Whether it holds SHARED on the database, and its process has not opened the wal-index: then it
-    /// locks byte 128 there.
+    /// Whether the owner holds SHARED on the database although its process has not opened the wal-index, which would
+    /// show as a lock of byte 128.
     pub fn lacks_the_index(&self, owner: Owner) -> bool {
-        // That one may have an index of its own.
+        // An application with exclusive use may have an index of its own.
         if self.is_exclusive_user(owner) {
             return false;
         }
@@ -196,7 +196,7 @@ impl FileLocks {
     }
 }
 
-/// What the gate decides by.
+/// Queries for the gate's decisions.
 impl FileLocks {
     /// The owner that would stand in the way.
     pub(super) fn in_the_way(&self, request: LockRequest) -> Option<LockOwner> {
@@ -271,9 +271,9 @@ impl FileLocks {
     }
 }
 
-/// What changes them.
+/// Changes of the locks.
 impl FileLocks {
-    /// Without those of a daemon that has ended.
+    /// Removes the locks of the previous daemon.
     pub(super) fn of_applications(mut self) -> Self {
         for table in [&mut self.database, &mut self.shm] {
             let owners: BTreeSet<_> = table.locks().map(|held| held.owner).collect();
@@ -309,7 +309,7 @@ impl FileLocks {
         let (owner, range) = (LockOwner::App(request.owner), request.range);
         let is_exclusive = self.is_exclusive_user(request.owner);
         if request.file == LockFile::Shm && is_exclusive {
-            // SQLite gives its read lock back, or closes the wal-index first. It uses both all the same.
+            // SQLite releases its read lock, or closes the wal-index first, but it goes on using both.
             let before = ByteRange { start: 0, end: INDEX.start - 1 };
             let after = ByteRange { start: INDEX.end + 1, end: u64::MAX };
             for rest in [before, after].into_iter().filter_map(|rest| common(rest, range)) {
@@ -339,7 +339,7 @@ impl FileLocks {
         let _ = self.shm.try_lock(LockOwner::App(owner), pid, INDEX, LockKind::Exclusive);
     }
 
-    /// The application goes on as one among others. `reads`: what it locks of the database from now on.
+    /// Ends the exclusive use. `reads` is the lock that the application holds on the database from now on.
     pub(super) fn share_again(&mut self, reads: LockRequest) {
         let owner = LockOwner::App(reads.owner);
         self.database.unlock(owner, WHOLE_DATABASE);
@@ -363,13 +363,13 @@ impl FileLocks {
         }
     }
 
-    /// For one of the daemon's own connections.
+    /// Takes a lock for one of the daemon's own connections.
     pub(super) fn try_lock_for_daemon(&mut self, file: LockFile, lock: Lock<LockOwner>) -> bool {
         self.table_mut(file).try_lock(lock.owner, lock.pid, lock.range, lock.kind).is_ok()
     }
 
-    /// The same beside an application that has the database to itself, if it is for reading. Until that is over, the
-    /// application copies nothing into the database file.
+    /// Takes a read lock for the daemon beside an application with exclusive use. While it is held, the application may
+    /// not checkpoint.
     pub(super) fn lock_beside(&mut self, file: LockFile, lock: Lock<LockOwner>) -> bool {
         // A reader also notes how far it reads, under the lock of its mark.
         let is_mark = file == LockFile::Shm && lock.range.start > locks::READ0;
@@ -391,8 +391,8 @@ impl FileLocks {
         self.shm.try_lock(KEEPER, 0, byte(locks::DMS), LockKind::Shared).is_ok()
     }
 
-    /// All that applying needs. With a rollback journal PENDING keeps new readers out until those that are
-    /// there have gone; it stays locked when they have not.
+    /// Takes the locks that applying needs. With a rollback journal, PENDING keeps new readers out until the current
+    /// ones have gone, and stays locked even if this call fails.
     pub(super) fn lock_to_apply(&mut self, is_wal: bool) -> bool {
         if is_wal {
             self.take(APPLIER, LockFile::Shm, byte(locks::WRITE))
@@ -402,9 +402,9 @@ impl FileLocks {
         }
     }
 
-    /// All that it needs to change the file beneath a WAL: SQLite's readers notice new pages of another size only when
-    /// they begin to read. Those that are there end first, and no more come: a free byte stays locked, and
-    /// [`Self::is_reader_kept_out`] of the others.
+    /// Takes the locks for changing the page size beneath a WAL. SQLite's readers notice a new page size only when they
+    /// begin to read, so the current ones must finish first. No new ones begin: each free read mark stays locked, and
+    /// [`Self::is_reader_kept_out`] covers the others.
     pub(super) fn lock_out_wal_readers(&mut self) -> bool {
         let marks = locks::READ0..locks::READ0 + locks::READERS as u64;
         let mut take = |at| self.take(APPLIER, LockFile::Shm, byte(at));

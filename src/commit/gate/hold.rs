@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 use super::request::{HEIR, Handle, LockOwner, LockRequest, Owner};
 use crate::core::ports::LockFile;
 
-/// How far the transaction is that is written under a hold. Rule 20: there is one at most.
+/// The phase of the transaction under a hold. Rule 20: a hold has at most one transaction at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Phase {
     Writing,
     /// The operation that completes it is withheld until the log decides.
     Committing,
-    /// It is the entry of this index. Its writer, or its heir, makes it visible.
+    /// The transaction is the entry of this index. Its writer makes it visible, or the daemon if the writer has gone.
     Committed {
         index: u64,
     },
@@ -47,7 +47,7 @@ impl Hold {
         }
     }
 
-    /// Of the daemon, for a change that no application makes.
+    /// A hold of the daemon, for a change that no application makes.
     pub(super) fn of_daemon(pid: u32, since: Duration) -> Self {
         let (handle, file) = (Handle(0), LockFile::Database);
         Self { owner: HEIR, handle, pid, since, file, phase: Phase::Writing }
@@ -58,7 +58,8 @@ impl Hold {
         self.file == LockFile::Database
     }
 
-    /// The application that has the lock. None: it has gone, and the daemon keeps it.
+    /// The application that has the lock. It is `None` if the daemon holds the lock, as it does when the application
+    /// has gone.
     pub fn application(&self) -> Option<Owner> {
         match self.owner {
             LockOwner::App(owner) => Some(owner),
@@ -66,7 +67,7 @@ impl Hold {
         }
     }
 
-    /// Whether its owner may write. After a commit it may: what follows in the same hold is checked.
+    /// Whether the owner may write. That includes the time after a commit, in which its writes are checked separately.
     pub fn may_write(&self) -> bool {
         matches!(self.phase, Phase::Writing | Phase::Committed { .. })
     }

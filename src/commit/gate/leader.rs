@@ -8,11 +8,11 @@ use super::state::Gate;
 use super::step::Step;
 use crate::cluster::Ticket;
 
-/// How long the leader goes on being asked after the application was answered EAGAIN: it asks again soon.
+/// How long this node keeps asking the leader after the application got EAGAIN, because the application retries soon.
 const WANTED_FOR: Duration = Duration::from_millis(400);
 
 impl Gate {
-    /// Sees to it that the leader is being asked.
+    /// Asks the leader for the lock, unless this node has it or is asking already.
     pub(super) fn ask_cluster(&mut self, step: &mut Step<'_>) {
         match self.cluster {
             ClusterLock::Asking { .. } => return,
@@ -52,8 +52,8 @@ impl Gate {
         self.give_back_if_recalled(step);
     }
 
-    /// The lock is this node's, and its log is behind. If nothing of it is this database's, nothing else
-    /// wakes the request that waits.
+    /// Arranges a wake-up if this node has the lock but its log is behind. If none of the missing entries concerns this
+    /// database, nothing else wakes the waiting request.
     pub(super) fn advance_when_applied(&self, step: &mut Step<'_>) {
         if let ClusterLock::Held(held) = self.cluster
             && self.pending.is_some()
@@ -76,7 +76,7 @@ impl Gate {
         }
     }
 
-    /// Rule 15: at once, unless an application is in the middle, or the lock is still reserved.
+    /// Rule 15: a recalled lock is released at once, unless an application is writing or the lock is still reserved.
     pub(super) fn give_back_if_recalled(&mut self, step: &mut Step<'_>) {
         let ClusterLock::Held(held) = self.cluster else { return };
         if !held.recalled || self.hold.is_some() || self.converting {
@@ -100,7 +100,7 @@ impl Gate {
         }
     }
 
-    /// A new leader asks what this node holds (Rule 14). What is held is held from it now.
+    /// Tells a new leader whether this node holds the lock (Rule 14). The lock then belongs to the new term.
     pub fn held_from(&mut self, term: u64) -> Option<Ticket> {
         match &mut self.cluster {
             ClusterLock::Held(held) if held.term <= term => {

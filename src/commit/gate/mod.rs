@@ -6,11 +6,10 @@
 //! write lock, and the database is as far as the log was when that was granted. Transactions of other
 //! nodes wait in its queue until nobody writes here.
 //!
-//! The gate is a pure state machine. Its owner hands in each [`Event`] with the [`Conditions`] of that
-//! moment. What comes back are [`Effect`]s: answers, calls, timers, work on the files. The owner carries
-//! them out in their order before it hands in the next event. There is no lock, thread, clock or I/O in
-//! here, so `tests/model` searches this very code, and the whole state is one value that can be written
-//! down and read again.
+//! The gate is a pure state machine. Its owner passes each [`Event`] with the current [`Conditions`], and gets back
+//! [`Effect`]s: answers, calls, timers and work on the files. The owner carries them out in order before it passes the
+//! next event. The gate has no mutex, thread, clock or I/O. So `tests/model` checks this very code, and the whole state
+//! is one value that can be serialised.
 //!
 //! One COMMIT in WAL mode:
 //!

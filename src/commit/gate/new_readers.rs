@@ -1,11 +1,10 @@
 //! How long an application waits before it may read a new database.
 //!
-//! In the first moments of a database many programs and nodes may begin with it at once. It has a rollback
-//! journal then, and the first that most programs say is `PRAGMA journal_mode = wal`. SQLite answers that in a
-//! read transaction which becomes a write transaction (`sqlite3BtreeSetVersion`, btree.c). If RESERVED is
-//! refused, the statement fails at once, whatever the busy timeout is. If SHARED is refused, SQLite asks again
-//! until the timeout is over. So whoever begins to read a new database waits for all that a writer needs: that
-//! nobody else uses it, the cluster's lock, and what the log has brought.
+//! Many programs and nodes may start to use a new database at once. It still has a rollback journal, and the first
+//! statement of most programs is `PRAGMA journal_mode = wal`. SQLite runs that in a read transaction which becomes a
+//! write transaction (`sqlite3BtreeSetVersion`, btree.c). If RESERVED is refused, the statement fails at once, whatever
+//! the busy timeout is. If SHARED is refused, SQLite retries until the timeout. So a reader of a new database first
+//! waits for everything that a writer needs: no other users, the cluster's lock, and an empty queue.
 
 use std::time::Duration;
 
@@ -16,7 +15,7 @@ use super::request::Owner;
 /// The longest that a program is kept from reading. Then it is let in, as on any file.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// For so long from then on it is not kept waiting again.
+/// After that, the program is not delayed again for this long.
 const PAUSE: Duration = Duration::from_secs(10);
 
 /// The programs that wait to read, and since when (since the node's start).
@@ -24,7 +23,7 @@ const PAUSE: Duration = Duration::from_secs(10);
 pub struct NewReaders(Vec<(Owner, Duration)>);
 
 impl NewReaders {
-    /// Whether this program may be kept waiting. From now on it is.
+    /// Whether this program may be kept waiting. The first call starts its time.
     pub fn may_wait(&mut self, owner: Owner, now: Duration) -> bool {
         self.0.retain(|(_, since)| now.saturating_sub(*since) < WAIT_MAX + PAUSE);
         let waits = self.0.iter().find(|(waits, _)| *waits == owner).copied();

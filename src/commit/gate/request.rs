@@ -5,15 +5,15 @@ use serde::{Deserialize, Serialize};
 use crate::core::ports::{ByteRange, LockFile, LockKind};
 use crate::sqlite::locks;
 
-/// Who asks: the kernel's lock owner (one a process, or one an open file description).
+/// The kernel's lock owner. Each process has one, and so has each open file description.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Owner(pub u64);
 
-/// One open file of an application. Given by the mount, unique while the daemon lives.
+/// One open file of an application. The mount assigns it, and it is unique while the daemon runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Handle(pub u64);
 
-/// Names a request until it is answered. Given by whoever owns the gate.
+/// Identifies a request until it is answered. The gate's owner assigns it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RequestId(pub u64);
 
@@ -74,26 +74,26 @@ impl LockRequest {
         Self { handle, owner, pid: 0, file, range, kind: LockKind::Unlock, wait: false }
     }
 
-    /// For the write lock.
+    /// Whether it asks for the write lock.
     pub fn is_to_write(&self) -> bool {
         self.kind == LockKind::Exclusive && covers(self.range, write_byte(self.file))
     }
 
-    /// For SHARED on the database file.
+    /// Whether it asks for SHARED on the database file.
     pub fn is_to_read(&self) -> bool {
         self.kind == LockKind::Shared
             && self.file == LockFile::Database
             && covers(self.range, locks::SHARED_FIRST)
     }
 
-    /// For all of SHARED on the database file, exclusively.
+    /// Whether it asks for an exclusive lock of the SHARED range of the database file.
     pub fn is_for_whole_database(&self) -> bool {
         self.kind == LockKind::Exclusive
             && self.file == LockFile::Database
             && covers(self.range, locks::SHARED_FIRST)
     }
 
-    /// For an exclusive lock of this byte of the wal-index.
+    /// Whether it asks for an exclusive lock of this byte of the wal-index.
     pub(super) fn is_for_shm(&self, byte: u64) -> bool {
         self.kind == LockKind::Exclusive && self.file == LockFile::Shm && covers(self.range, byte)
     }

@@ -1,8 +1,8 @@
 //! Lock requests of applications.
 //!
-//! Most locks are granted or refused at once. A request that runs into one of the daemon's own locks waits,
-//! because the daemon is never long. The write lock needs the cluster's lock as well. Rule 15: the local lock
-//! first, then the cluster's. The kernel's request waits for `lock_wait` at most. Then it is answered EAGAIN,
+//! Most locks are granted or refused at once. A request that conflicts with one of the daemon's own locks waits,
+//! because the daemon holds them only briefly. The write lock needs the cluster's lock as well. Rule 15: the local lock
+//! comes first, then the cluster's. The kernel's request waits for `lock_wait` at most. Then it is answered EAGAIN,
 //! while the leader keeps the node's place, and SQLite's busy timeout does the waiting (bounded-answer).
 
 use super::cluster_lock::{ClusterLock, RESERVATION};
@@ -121,7 +121,7 @@ impl Gate {
         self.ask_with_cluster(id, request, step);
     }
 
-    /// To read a new database ([`super::new_readers`]).
+    /// Handles a request to read a new database ([`super::new_readers`]).
     fn ask_to_read_new(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
         let at = step.at;
         let nobody_writes = self.life == Life::Deleted || at.closed || !at.in_touch;
@@ -153,12 +153,12 @@ impl Gate {
     pub(super) fn advance(&mut self, step: &mut Step<'_>) -> bool {
         let at = step.at;
         let Some(Waiting { id, request, .. }) = self.pending else { return true };
-        // Refused now it can be tried again, here or elsewhere. Its COMMIT would have an open outcome.
+        // A refused lock can be retried, here or on another node. A COMMIT would be indeterminate.
         if !at.in_touch {
             return false;
         }
         let Some(held) = self.cluster.usable(at.term, at.now) else { return false };
-        // A lock that goes back to the leader in a moment is none to begin with.
+        // A reader must not begin under a lock that is about to go back to the leader.
         let ends_soon = held.recalled && !held.is_reserved(at.now + RESERVATION / 2);
         if request.kind == LockKind::Shared && ends_soon {
             return false;
@@ -195,7 +195,8 @@ impl Gate {
         true
     }
 
-    /// All that a writer needs is there. It stays for a moment, so that the reader may become one.
+    /// Lets a reader in once everything that a writer needs is there. The cluster's lock stays reserved for a moment,
+    /// so that the reader can become a writer.
     fn let_in_to_read_new(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
         self.new_readers.let_in(request.owner);
         // The node that wrote it last may not have turned it to WAL. This one does, as soon as nobody uses it.
@@ -226,8 +227,8 @@ impl Gate {
         }
     }
 
-    /// The program comes back: it does not wait anew. If it is known to come back late, the cluster's lock is
-    /// asked for shortly before, not kept meanwhile.
+    /// The program will retry, and keeps its place. If it is known to retry late, the cluster's lock is requested
+    /// shortly before that, instead of being kept meanwhile.
     fn refuse_for_now(&mut self, request: LockRequest, step: &mut Step<'_>) {
         self.fairness.refuse(request.owner, step.at.now);
         if let Some(pause) = self.fairness.pause(request.owner) {
@@ -246,7 +247,7 @@ impl Gate {
     /// The daemon checkpoints for an application that wants to, with a SQLite that has no WAL-reset bug and
     /// with Rule 10 kept. Then the application finds nothing to do.
     fn ask_to_checkpoint(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
-        // Nor beside a writer of the same process: all its threads are one owner.
+        // A writer in the same process also prevents it, because all threads of a process are one owner.
         if self.locks.in_the_way(request).is_some() || self.hold.is_some() {
             step.answer(id, Answer::Busy);
         } else {
@@ -291,10 +292,10 @@ impl Gate {
         self.after_release(step);
     }
 
-    /// Something became free, or was applied: everything goes on that can.
+    /// Resumes everything that can go on after a lock was released or an entry was applied.
     pub(super) fn after_release(&mut self, step: &mut Step<'_>) {
         self.keep_wal(step.at.mode);
-        // Before those that wait: while the database has a journal, they get on one at a time.
+        // This comes before the waiting requests, which are served only one at a time while the database has a journal.
         self.convert_if_unused(step);
         self.serve_waiting(step);
         if self.hold.is_none() && !self.converting {

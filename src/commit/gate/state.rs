@@ -1,4 +1,4 @@
-//! All that the gate knows, and what others may ask of it.
+//! The state of the gate, and the queries on it.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -18,14 +18,14 @@ use crate::core::{EntryId, Incarnation, Position};
 /// The stages of a database on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Life {
-    /// The log is being replayed into its files, and no application opens them. Once applications are to be let in,
-    /// only what the log had brought by then (`until`) is replayed. The rest is applied beneath them.
+    /// The log is being replayed into the files, and no application may open them. Once the node wants to serve, only
+    /// the entries up to `until` are replayed. Later ones are applied beneath the applications.
     Replaying {
         until: Option<u64>,
     },
     /// Applications may open it.
     Serving,
-    /// Its files were damaged, and are not fetched yet (Rule 13). It had so many bytes.
+    /// The files were damaged, and are not fetched yet (Rule 13). `bytes` is their former size.
     Lost {
         bytes: u64,
     },
@@ -38,7 +38,7 @@ pub struct Queued {
     pub entry: EntryId,
     pub incarnation: Incarnation,
     pub new: Position,
-    /// Bytes.
+    /// The page size in bytes.
     pub page_size: u32,
     pub payload: Payload,
     /// When the log had applied it, since the node's start.
@@ -57,28 +57,28 @@ pub(super) struct Waiting {
 /// The daemon changes the files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) enum Applying {
-    /// This entry, which was due at this time since the node's start.
+    /// The entry `index`, which the log applied at `since`, counted from the node's start.
     Entry { index: u64, since: Duration },
-    /// A snapshot, or something else that is no entry's.
+    /// A snapshot, or other work that is not an entry.
     Work,
 }
 
-/// What came of the wish to put a whole database into the files.
+/// The result of trying to lock the database for a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SnapshotLock {
-    /// Everybody is kept away. `serving`: applications may have the database open.
+    /// The lock is taken. `serving` says that applications may have the database open.
     Taken { serving: bool },
     /// An application holds the write lock, or the daemon is at work.
     Busy { pid: Option<u32> },
-    /// It was deleted, or what is queued has begun another life of the name.
+    /// The database was deleted, or the queue has begun another incarnation.
     Gone,
 }
 
-/// Fields that are `pub` are for looking at. Only the gate changes them.
+/// Other modules only read the `pub` fields.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Gate {
     pub life: Life,
-    /// Of its last commit. None: it is a file of this node alone.
+    /// The incarnation of the last commit. It is `None` while the database is only a file on this node.
     pub incarnation: Option<Incarnation>,
     /// The last entry of this database that a new reader sees (Rule 18).
     pub visible: u64,
@@ -99,16 +99,16 @@ pub struct Gate {
     /// A recall that overtook the grant it is about.
     pub(super) recalled_early: Option<Ticket>,
     pub(super) applying: Option<Applying>,
-    /// The daemon turns the database to WAL.
+    /// The daemon is switching the database to WAL mode.
     pub(super) converting: bool,
-    /// The last transaction was made on this node: it is the one that turns the database to WAL.
+    /// The last transaction was made on this node, so this node switches the database to WAL mode.
     pub(super) wrote_here: bool,
     /// The daemon has its own locks of the WAL (Rule 3).
     pub(super) keeps_wal: bool,
 }
 
 impl Gate {
-    /// Of a database that is in the files up to the entry `visible`.
+    /// `visible` is the last entry that the files hold.
     pub fn new(incarnation: Option<Incarnation>, visible: u64) -> Self {
         Self {
             life: Life::Replaying { until: None },
@@ -146,12 +146,12 @@ impl Gate {
         self.hold.is_some() || self.pending.is_some()
     }
 
-    /// Whether applications may have it open. Those of a deleted one go on having it.
+    /// Whether applications may have the database open. A deletion does not close their files.
     pub fn is_open_to_applications(&self) -> bool {
         matches!(self.life, Life::Serving | Life::Deleted)
     }
 
-    /// Nothing is under way. Also while the log is replayed, which may be into thousands.
+    /// Whether nothing is in progress. That can also be true during the replay, which may touch thousands of databases.
     pub fn is_idle(&self) -> bool {
         matches!(self.life, Life::Replaying { .. } | Life::Serving)
             && !self.is_written()
@@ -161,7 +161,7 @@ impl Gate {
             && !self.converting
     }
 
-    /// An empty file that this node made, and nobody committed to, nor is about to.
+    /// Whether this is an empty file that this node created, with no commit finished or in progress.
     pub fn is_only_here(&self) -> bool {
         self.incarnation.is_none()
             && self.queue.is_empty()
@@ -189,7 +189,7 @@ impl Gate {
         !is_queued && !is_unpublished && !is_applied_now
     }
 
-    /// Since when the oldest entry waits that is not shown yet (since the node's start).
+    /// When the log applied the oldest entry that is not shown yet, counted from the node's start.
     pub fn behind_since(&self) -> Option<Duration> {
         match self.applying {
             Some(Applying::Entry { since, .. }) => Some(since),
@@ -197,7 +197,7 @@ impl Gate {
         }
     }
 
-    /// Everything is applied that was queued when applications were to be let in (or all, if they were not).
+    /// Whether the queue is applied up to the end of the replay, or completely if no end is set.
     pub fn is_replayed(&self) -> bool {
         let until = match self.life {
             Life::Replaying { until } => until.unwrap_or(u64::MAX),

@@ -85,9 +85,9 @@ fn answers(effects: &[Effect]) -> Vec<Answer> {
     effects.iter().filter_map(answer).collect()
 }
 
-/// Another process can go on from there.
+/// Another process can resume from the serialised state.
 #[test]
-fn the_whole_state_can_be_written_down_and_read_again() {
+fn the_gate_survives_serialisation() {
     let mut gate = written(Mode::Wal);
     let other = write_lock(2, Mode::Wal, LockKind::Exclusive);
     gate.step(&at(Mode::Wal), Event::Lock { id: RequestId(2), request: other });
@@ -98,7 +98,7 @@ fn the_whole_state_can_be_written_down_and_read_again() {
 
 /// A large transaction is gathered without the mutex. Its application may be killed meanwhile.
 #[test]
-fn the_lock_of_a_killed_application_is_free_when_its_transaction_comes_to_nothing() {
+fn the_lock_of_a_killed_application_is_free_when_its_transaction_is_refused() {
     for mode in [Mode::Wal, Mode::Rollback] {
         for event in [Event::NothingChanged, Event::Refused] {
             let mut gate = written(mode);
@@ -218,7 +218,7 @@ fn opened(bytes: &[u64]) -> Gate {
 
 /// Rule 21: `locking_mode=EXCLUSIVE` writes as byte 120 does, and SQLite gives its read lock back at once.
 #[test]
-fn who_writes_alone_has_the_clusters_lock_until_he_shares_again() {
+fn exclusive_use_keeps_the_clusters_lock_until_it_ends() {
     for bytes in [&[][..], &[locks::DMS, locks::READ0 + 1]] {
         let mut gate = opened(bytes);
         let request = whole(1, LockKind::Exclusive);
@@ -242,7 +242,7 @@ fn who_writes_alone_has_the_clusters_lock_until_he_shares_again() {
 
 /// Rule 21: between the end of the WAL and the last lock nothing is appended to it.
 #[test]
-fn nothing_is_applied_beneath_who_ends_the_wal() {
+fn nothing_is_applied_while_an_application_ends_the_wal() {
     let mut gate = opened(&[locks::DMS]);
     let request = whole(1, LockKind::Exclusive);
     let granted = gate.step(&at(Mode::Wal), Event::Lock { id: ID, request });
@@ -256,7 +256,7 @@ fn nothing_is_applied_beneath_who_ends_the_wal() {
 
 /// No busy timeout covers `PRAGMA journal_mode=delete`.
 #[test]
-fn who_ends_the_wal_waits_for_the_daemons_checkpoint() {
+fn ending_the_wal_waits_for_the_daemons_checkpoint() {
     let mut gate = opened(&[locks::DMS]);
     let (slot, file, range) =
         (9, LockFile::Shm, ByteRange { start: locks::CKPT, end: locks::CKPT });
@@ -267,9 +267,9 @@ fn who_ends_the_wal_waits_for_the_daemons_checkpoint() {
     assert_eq!(answers(&done), [Answer::Granted]);
 }
 
-/// Rule 1, for who never lets go between his transactions.
+/// Rule 1, for an application that does not unlock between its transactions.
 #[test]
-fn who_writes_alone_is_doomed_by_another_nodes_commit_between_two_transactions() {
+fn exclusive_use_is_doomed_by_another_nodes_commit_between_two_transactions() {
     let mut gate = written_alone();
     gate.step(&at(Mode::Wal), Event::CommitPoint);
     gate.step(&at(Mode::Wal), Event::Refused);
@@ -306,7 +306,7 @@ fn no_transaction_follows_one_whose_outcome_is_open() {
 
 /// Newer versions of SQLite ask whether others have the wal-index open, before they ask for exclusive use.
 #[test]
-fn the_daemons_lock_of_the_wal_index_is_hidden_from_who_has_it_open() {
+fn the_daemons_lock_of_the_wal_index_is_hidden_from_programs_that_have_it_open() {
     let gate = opened(&[locks::DMS]);
     let alone = |owner| request(owner, LockFile::Shm, locks::DMS, LockKind::Exclusive);
     assert_eq!(gate.locks().conflict(alone(1)), None);
@@ -348,9 +348,9 @@ fn another_page_size_waits_for_readers_of_the_wal() {
     assert_eq!(answers(&applied), [Answer::Granted]);
 }
 
-/// `walTryBeginRead` waits so for a recovery that may be under way.
+/// `walTryBeginRead` takes this lock to wait for a recovery that may be running.
 #[test]
-fn who_shares_the_lock_to_recover_has_the_database_not_to_itself() {
+fn a_shared_recovery_lock_is_not_exclusive_use() {
     let mut gate = opened(&[locks::DMS, locks::RECOVER]);
     assert_eq!(gate.locks().exclusive_user(), None);
     let unlock = request(1, LockFile::Shm, locks::RECOVER, LockKind::Unlock);

@@ -1,7 +1,7 @@
 //! How long a node keeps the cluster's lock while another one waits.
 //!
-//! To pass the lock on takes longer than a small transaction. So a node whose programs write without a pause keeps it for
-//! a few of them. Any other node gives it back after one.
+//! Passing the lock on takes longer than a small transaction. So a node whose programs write without a pause keeps it
+//! for a few transactions. Any other node releases it after one.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ const PAUSES_PER_TURN: u32 = 10;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Turn {
     ends: Duration,
-    /// A program that asks before this has made no pause. Zero: one has asked since the last commit.
+    /// A request before this time counts as "without a pause". It is zero if there was a request since the last commit.
     pause_begins: Duration,
     is_busy: bool,
 }

@@ -31,8 +31,8 @@ impl Gate {
 
     /// There will be no commit: the writer may go on (`Writing`), or nothing of it will be accepted.
     pub(super) fn not_committed(&mut self, phase: Phase, step: &mut Step<'_>) {
-        // Who has the database to himself writes his next transaction over the refused one, without letting go. Only
-        // another node's commit leaves him behind for good.
+        // An application with exclusive use writes its next transaction over the refused one, without unlocking. Only
+        // another node's commit dooms it permanently.
         let goes_on =
             self.queue.is_empty() && self.hold.is_some_and(|hold| self.writes_alone(&hold));
         if let Some(hold) = &mut self.hold {
@@ -106,7 +106,7 @@ impl Gate {
         }
     }
 
-    /// What became of a writer's changes, after it has gone with a rollback journal, is still open.
+    /// Whether a writer with a rollback journal has gone, and its changes are neither committed nor removed yet.
     pub fn has_hidden_changes(&self) -> bool {
         self.hold.as_ref().is_some_and(|hold| {
             hold.owner == HEIR

@@ -1,18 +1,18 @@
-//! Reads a whole database, to see whether its bytes are what its position says (one-history).
+//! Reads a whole database to check that its bytes match its position (one-history).
 
 use std::io;
 use std::time::Duration;
 
 use crate::commit::databases::AllDatabases;
-use crate::commit::patience::patiently;
+use crate::commit::retry::retry_while_busy;
 use crate::core::DatabaseName;
 use crate::core::engine::Copy;
 
 impl AllDatabases {
-    /// Reads every page as a reader does, in one snapshot: writers go on, the WAL does not begin anew
-    /// meanwhile. Blocks for as long as the disk takes.
-    pub fn check(&self, name: &DatabaseName, patience: Duration) -> Copy {
-        let begun = patiently(patience, || {
+    /// Reads every page in one read transaction. Writers go on, but the WAL is not restarted meanwhile. Blocks without
+    /// a timeout once reading has begun.
+    pub fn check(&self, name: &DatabaseName, timeout: Duration) -> Copy {
+        let begun = retry_while_busy(timeout, || {
             let Some(database) = self.find(name) else { return Ok(Err(Copy::Missing)) };
             if database.is_lost() {
                 let why = "it is being fetched from another node".to_owned();
@@ -28,7 +28,7 @@ impl AllDatabases {
             Err(error) => return Copy::Unread { why: error.to_string() },
         };
         let (position, pages) = (snapshot.position, snapshot.pages);
-        // The end of it is refused if the pages do not add up to the position's checksum.
+        // The last read fails if the pages do not add up to the position's checksum.
         match io::copy(&mut snapshot, &mut io::sink()) {
             Ok(_) => Copy::Sound { incarnation, position, pages },
             Err(error) => Copy::Damaged { why: error.to_string() },

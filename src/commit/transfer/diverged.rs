@@ -1,4 +1,4 @@
-//! What was set aside on this node, as it is told, given out and dropped (nothing-discarded).
+//! Lists, exports and drops the data that was set aside on this node (nothing-discarded).
 
 use crate::commit::databases::AllDatabases;
 use crate::core::DatabaseName;
@@ -6,10 +6,10 @@ use crate::core::transfer::{Diverged, DivergedDatabase, Export, TransferError};
 use crate::store::{Kept, KeptDatabase, StoreError};
 
 impl AllDatabases {
-    /// All of it. Blocks.
+    /// Lists everything that was set aside. Blocks.
     ///
     /// # Errors
-    /// The folder cannot be read.
+    /// The directory cannot be read.
     pub fn diverged(&self) -> Result<Vec<Diverged>, TransferError> {
         Ok(self.store().kept().map_err(|error| unread(&error))?.iter().map(told).collect())
     }
@@ -42,18 +42,18 @@ impl AllDatabases {
         }
     }
 
-    /// Removes it for good. Blocks.
+    /// Removes the data permanently. Blocks.
     ///
     /// # Errors
     /// There is none of that name, or it cannot be removed.
     pub fn drop_diverged(&self, id: &str) -> Result<Diverged, TransferError> {
         let kept = self.kept(id)?;
         self.store().drop_kept(&kept).map_err(|error| unread(&error))?;
-        tracing::warn!(id, "what was set aside is dropped, as was asked");
+        tracing::warn!(id, "what was set aside has been deleted on request");
         Ok(told(&kept))
     }
 
-    /// By its whole name only.
+    /// Only the complete id matches.
     fn kept(&self, id: &str) -> Result<Kept, TransferError> {
         let mut all = self.store().kept().map_err(|error| unread(&error))?;
         let at = all.iter().position(|kept| kept.id == id);

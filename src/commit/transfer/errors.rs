@@ -1,15 +1,15 @@
-//! What transfers of whole databases end with.
+//! Errors that imports and exports share.
 
 use std::io;
 
 use crate::core::DatabaseName;
 use crate::core::transfer::TransferError;
 
-/// What the node's disk says.
+/// Converts an error of the node's disk.
 pub(in crate::commit) fn disk(name: &DatabaseName, error: &io::Error) -> TransferError {
     if matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT)) {
         TransferError::NoSpace(format!(
-            "{name}: the node's disk is full; make room in its data folder, and go on"
+            "{name}: the node's disk is full; make room in its data folder, and try again"
         ))
     } else {
         tracing::error!(database = %name, %error, "an import cannot use the disk");

@@ -1,4 +1,4 @@
-//! A database goes out: its bytes as of one position, while it is read and written.
+//! Exports a database as of one position, while applications read and write it.
 
 use std::fs::{self, File};
 use std::io;
@@ -7,25 +7,25 @@ use std::time::Duration;
 
 use super::errors::disk;
 use crate::commit::databases::AllDatabases;
-use crate::commit::patience::patiently;
+use crate::commit::retry::retry_while_busy;
 use crate::core::DatabaseName;
 use crate::core::transfer::{Export, TransferError};
 use crate::store::{Image, JournalMode};
 
 impl AllDatabases {
-    /// Begins to read a database as a reader does, in one snapshot. In WAL mode writers go on. With a
-    /// rollback journal they would wait for as long as somebody takes to receive it: so it is copied
-    /// first, into `folder`, and they wait for that. Blocks.
+    /// Begins to read a database in one read transaction. In WAL mode, writers go on. With a rollback journal, they
+    /// would have to wait for the whole download, so the database is first copied into `folder`, and they wait only for
+    /// that. Blocks.
     ///
     /// # Errors
-    /// There is none of that name here, it is in use past `patience`, or the disk is full.
+    /// The database does not exist, it stays busy for longer than `timeout`, or the disk is full.
     pub fn export(
         &self,
         name: &DatabaseName,
         folder: &Path,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Export, TransferError> {
-        let begun = patiently(patience, || {
+        let begun = retry_while_busy(timeout, || {
             let missing = || TransferError::Missing(format!("there is no database {name}"));
             let Some(database) = self.find(name) else { return Ok(Err(missing())) };
             if database.is_lost() {
@@ -52,7 +52,7 @@ fn copied(name: &DatabaseName, mut image: Image, folder: &Path) -> Result<Export
     let mut copy = || {
         let path = folder.join(format!("export-{}", rand::random::<u64>()));
         let mut file = File::options().read(true).write(true).create_new(true).open(&path)?;
-        // Without a name from here on: whatever happens, it is gone when it is closed.
+        // The file is unlinked at once, so that it disappears when it is closed, whatever happens.
         fs::remove_file(&path)?;
         io::copy(&mut image, &mut file)?;
         io::Seek::rewind(&mut file)?;

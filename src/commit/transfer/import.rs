@@ -1,10 +1,9 @@
-//! A database from outside becomes one of the cluster's: one transaction, which begins it.
+//! Imports a database file as one transaction, which creates the database.
 //!
-//! It is checked and written as LTX before anything is proposed. A large one is on a majority of the
-//! nodes before its entry is (Rule 19): else the log, and with it every COMMIT, would wait until each
-//! of them had fetched it. Then it is the ordinary way: proposed, judged by the log, and applied here
-//! as on any node. Another database of the same name may be made meanwhile, and comes first or second: one of
-//! the two is refused (one-history).
+//! The file is checked and encoded as LTX before anything is proposed. A large one is on a quorum of the nodes before
+//! its entry is (Rule 19). Otherwise the log, and with it every COMMIT, would wait until those nodes had fetched it.
+//! The entry is then proposed, judged and applied like any other. If another database of the same name is created
+//! meanwhile, the log refuses the later of the two (one-history).
 
 use std::fs::File;
 use std::io;
@@ -22,9 +21,9 @@ use super::uploads::Intake;
 use crate::cluster::{Command, Commit, Payload, Refusal, Verdict};
 use crate::commit::consensus::propose::Event;
 use crate::commit::consensus::stage::StagedPayload;
+use crate::commit::database::Shared;
 use crate::commit::database::commit_time::NO_WRITER;
 use crate::commit::database::staging::Target;
-use crate::commit::database::state::Shared;
 use crate::commit::databases::AllDatabases;
 use crate::core::clock::signed_unix_ms;
 use crate::core::engine::JournalMode;
@@ -32,14 +31,14 @@ use crate::core::transfer::{Imported, TransferError, Upload, UploadId};
 use crate::core::{DatabaseName, Incarnation, Position};
 use crate::store::{self, Encoded, SqliteFile, SqliteFileError, quick_check};
 
-/// Slower than so many bytes a second no disk is: what a large file may take longer to be committed.
+/// The lowest disk speed that is assumed, in bytes per second. It extends the commit timeout for a large file.
 const SPEED_MIN: u64 = 8 << 20;
 
-/// A round over all nodes that took longer is made again: staged files that no entry names stay only so
-/// long (`raft::staged`, ten minutes).
+/// A round of sending that took longer is repeated, because a staged file that no entry refers to is removed after ten
+/// minutes (`raft::staged`).
 const ROUND_TIMEOUT: Duration = Duration::from_mins(5);
 
-/// Between two looks whether it can be read here.
+/// How often the import checks whether this node shows the database.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A database that is ready to be proposed.
@@ -48,30 +47,29 @@ pub(in crate::commit) struct Prepared {
     payload: Payload,
 }
 
-/// Looks through the bytes that came: they are the ones that were announced, and SQLite finds them sound.
-/// Blocks, for as long as the disk takes.
+/// Checks that the uploaded bytes have the announced hash, and pass SQLite's `quick_check`. Blocks without a timeout.
 ///
 /// # Errors
-/// They are not.
+/// One of the checks fails, or the file cannot be read.
 pub fn look_through(upload: &Upload, data: &Path) -> Result<SqliteFile, TransferError> {
     let sha256 = sha256_of(data).map_err(|error| disk(&upload.database, &error))?;
     if sha256 != upload.sha256 {
         return Err(TransferError::Unfit(format!(
-            "{}: other bytes came than were announced: the file was changed meanwhile, or damaged \
+            "{}: the upload does not have the announced SHA-256 hash: the file was changed meanwhile, or damaged \
              on its way; send it again",
             upload.database
         )));
     }
     let unfit = |error| unfit(&upload.database, error);
-    // What lies beside belongs to another file.
+    // A WAL or journal beside the upload would belong to another file.
     let nothing = data.with_extension("none");
     let outside = SqliteFile::open_parts(data, &nothing, &nothing).map_err(unfit)?;
     quick_check(data).map_err(unfit)?;
     Ok(outside)
 }
 
-/// Writes it as LTX. `id`: of nothing else that is prepared now. `is_copy`: it is an ordinary file of the mount, and
-/// keeps its journal mode until a program writes to it. Blocks, for as long as the disk takes.
+/// Encodes the file as LTX. `id` must be unique among the running imports. `is_copy` says that it is an ordinary file
+/// of the mount, which keeps its journal mode until a program writes to it. Blocks without a timeout.
 pub(in crate::commit) fn prepare_file(
     shared: &Shared,
     database: &DatabaseName,
@@ -117,7 +115,7 @@ impl Intake for AllDatabases {
 }
 
 impl AllDatabases {
-    /// Makes it a database on all nodes.
+    /// Creates the database on all nodes.
     pub(in crate::commit) async fn bring_in(
         self: &Arc<Self>,
         name: DatabaseName,
@@ -134,7 +132,10 @@ impl AllDatabases {
         if let Some(staged) = StagedPayload::of(&payload) {
             self.give_to_all(&name, staged).await?;
             if !staged.to_leader(&self.shared().group, limit).await {
-                return Err(unavailable(&name, "no leader has taken it in time; try again"));
+                return Err(unavailable(
+                    &name,
+                    "no leader accepted the transaction in time; try again",
+                ));
             }
         }
         let Encoded { position, page_size, pages, mode } = encoded;
@@ -161,7 +162,7 @@ impl AllDatabases {
         Ok(Imported { database: name, incarnation, position, page_size, pages, journal })
     }
 
-    /// A majority has the file, and every node that can be reached had its chance.
+    /// Sends the staged file to all nodes, and succeeds if a quorum has it.
     async fn give_to_all(
         &self,
         name: &DatabaseName,
@@ -181,19 +182,22 @@ impl AllDatabases {
             }
             let have = 1 + others.len() - without.len();
             if have * 2 <= 1 + others.len() {
-                let why = format!("no majority takes it ({}); try again", without.join("; "));
+                let why = format!(
+                    "no majority of the nodes received the file ({}); try again",
+                    without.join("; ")
+                );
                 return Err(unavailable(name, &why));
             }
             if begun.elapsed() < ROUND_TIMEOUT {
                 if !without.is_empty() {
-                    tracing::warn!(database = %name, ?without, "nodes that get it later");
+                    tracing::warn!(database = %name, ?without, "some nodes did not receive the imported file, and will fetch it later");
                 }
                 return Ok(());
             }
         }
     }
 
-    /// Rule 6: what became of it, from this node's own log.
+    /// Proposes the import. Rule 6: the verdict comes from this node's own log.
     async fn judged(
         &self,
         name: &DatabaseName,
@@ -220,8 +224,7 @@ impl AllDatabases {
                 Err(unavailable(name, &format!("refused: {why}; try again")))
             }
             Ok(Event::TimedOut) => {
-                let why =
-                    "no majority answered in time; it may be there later: look, and try again";
+                let why = "no majority answered in time; the import may still succeed, so check whether the database exists before you try again";
                 Err(unavailable(name, why))
             }
             Ok(Event::NotProposed) | Err(_) => {
@@ -230,7 +233,7 @@ impl AllDatabases {
         }
     }
 
-    /// Waits until a new reader on this node finds it. It is committed, whatever comes of this.
+    /// Waits until a new reader on this node finds the database. It is committed even if this times out.
     async fn until_shown(
         &self,
         name: &DatabaseName,
@@ -250,7 +253,7 @@ impl AllDatabases {
             }
         };
         if timeout(limit, shown).await.is_err() {
-            tracing::warn!(database = %name, "imported, and not to be read on this node yet");
+            tracing::warn!(database = %name, "the database was imported, but this node does not show it yet");
         }
     }
 }
@@ -266,7 +269,7 @@ fn unavailable(name: &DatabaseName, why: &str) -> TransferError {
 }
 
 fn unfit(name: &DatabaseName, error: SqliteFileError) -> TransferError {
-    // Said of what was sent, not of where the node keeps it.
+    // The message names the database, not the node's temporary file.
     let why = match error {
         SqliteFileError::Io { source, .. } => return disk(name, &source),
         SqliteFileError::Ltx { source: crate::ltx::LtxError::Write { source, .. }, .. } => {

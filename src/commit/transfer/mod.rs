@@ -1,8 +1,8 @@
-//! Whole databases, in and out of a node.
+//! Transfers of whole databases into and out of a node.
 //!
-//! Between nodes: [`snapshots`] for a node that is too far behind for the log, with only the [`pages`] that differ;
-//! [`lost`] for one whose files were damaged; [`mend`] for single pages. For people: [`import`], with its [`uploads`],
-//! [`export`], [`diverged`] states that were set aside, and [`check`].
+//! Between nodes, [`snapshots`] serve a node that is too far behind for the log, and carry only the [`pages`] that
+//! differ. [`lost`] replaces damaged files, and [`repair`] replaces single pages. For operators, there are [`import`]
+//! with its [`uploads`], [`export`], [`check`], and access to [`diverged`] states that were set aside.
 
 mod check;
 mod diverged;
@@ -10,11 +10,12 @@ mod errors;
 mod export;
 mod import;
 pub mod lost;
-mod mend;
 mod pages;
+mod repair;
 pub mod snapshots;
 mod uploads;
 
 pub use import::look_through;
 pub(super) use import::prepare_file;
+pub use repair::PageError;
 pub use uploads::{Intake, Uploads};

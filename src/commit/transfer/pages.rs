@@ -1,4 +1,4 @@
-//! A database page by page, for another node, or for what comes from one.
+//! Reads a database page by page, to send it to another node or to compare it with another node's copy.
 
 use std::io;
 use std::sync::Arc;
@@ -7,12 +7,12 @@ use std::time::Duration;
 use super::lost::SHOW_TIMEOUT;
 use super::snapshots::wait_until;
 use crate::commit::databases::AllDatabases;
-use crate::commit::patience::patiently;
+use crate::commit::retry::retry_while_busy;
 use crate::core::{DatabaseName, Incarnation};
 use crate::raft::{Offered, Pages};
 use crate::store::{self, Snapshot};
 
-/// How long writers may be in the way of a place to read from.
+/// How long writers may block the start of a read transaction.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A database that this node serves.
@@ -46,7 +46,7 @@ impl Pages for Live {
             }
             self.database.snapshot(0, 0)
         };
-        let held = patiently(BUSY_TIMEOUT, begin).map_err(io::Error::other)?;
+        let held = retry_while_busy(BUSY_TIMEOUT, begin).map_err(io::Error::other)?;
         if held.incarnation != self.incarnation || held.page_size() != self.page_size {
             let name = self.database.name();
             return Err(io::Error::other(format!("{name} became another database meanwhile")));
@@ -61,7 +61,7 @@ impl Pages for Live {
 }
 
 impl AllDatabases {
-    /// What is offered to a node that may have some of its pages already.
+    /// Offers a database to a node that may have some of its pages already.
     pub(in crate::commit) fn offered(
         &self,
         name: &DatabaseName,
@@ -73,13 +73,13 @@ impl AllDatabases {
         if database.is_lost() {
             return Err(refused("is damaged on this node, too"));
         }
-        wait_until(&database, SHOW_TIMEOUT, "to show what is asked for", || {
+        wait_until(&database, SHOW_TIMEOUT, "to show the requested entry", || {
             database.shows(at_least)
         })?;
         let store = Arc::clone(database.store());
         let mut is_beside_writer = false;
-        let found = patiently(BUSY_TIMEOUT, || {
-            // converges: it may keep the database for months.
+        let found = retry_while_busy(BUSY_TIMEOUT, || {
+            // converges: a program may keep its exclusive use for months.
             is_beside_writer = database.has_lone_writer();
             if is_beside_writer {
                 store.snapshot_beside_writers()
@@ -88,10 +88,10 @@ impl AllDatabases {
             }
         });
         let (held, sums) = found.map_err(io::Error::other)?;
-        // What a database shows of entries that did not change it is not in its files.
+        // The files do not record entries that did not change this database.
         let index = held.entry.index.max(at_least);
         if held.incarnation != Some(incarnation) {
-            return Err(refused("was deleted and made anew meanwhile"));
+            return Err(refused("was deleted and created again meanwhile"));
         }
         let (position, page_size) = (held.position, held.page_size());
         let (incarnation, held) = (held.incarnation, Some(held));
@@ -100,13 +100,13 @@ impl AllDatabases {
         Ok(Offered { index, position, page_size, sums, pages })
     }
 
-    /// Of what this node serves, or else of what it set aside last: a damaged database differs in few pages
-    /// from the one that takes its place.
+    /// The pages of the served database, or else of the one that was set aside last. A damaged database differs from
+    /// its replacement in only a few pages.
     pub(in crate::commit) fn pages_of(&self, name: &DatabaseName) -> Option<Box<dyn Pages>> {
         let served = self.find(name).filter(|database| !database.is_lost());
         if let Some(database) = served {
             let store = Arc::clone(database.store());
-            let held = patiently(BUSY_TIMEOUT, || store.snapshot(0, 0)).ok()?;
+            let held = retry_while_busy(BUSY_TIMEOUT, || store.snapshot(0, 0)).ok()?;
             let (incarnation, page_size) = (held.incarnation, held.page_size());
             return Some(Box::new(Live {
                 database: store,
@@ -121,7 +121,7 @@ impl AllDatabases {
     }
 }
 
-/// One that was set aside: nobody changes it.
+/// A database that was set aside, and therefore does not change.
 struct Aside(store::PagesAside);
 
 impl Pages for Aside {

@@ -1,7 +1,7 @@
 //! What the Raft room asks of the databases: durability, and whole databases out and in.
 //!
-//! The databases are the Raft snapshot; none is copied before a node needs it. One that is
-//! installed beneath open applications comes as one ordinary transaction.
+//! The databases are the Raft snapshot, and none is copied before a node needs it. A database that is installed beneath
+//! open applications appears to them as one ordinary transaction.
 
 use std::io;
 use std::sync::Arc;
@@ -10,10 +10,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use crate::cluster::{Refusal, State, Verdict};
 use crate::commit::counters::count;
-use crate::commit::database::apply::Installing;
-use crate::commit::database::state::Database;
+use crate::commit::database::{Database, Installing};
 use crate::commit::databases::{AllDatabases, serve_when_ready};
-use crate::commit::gate::{Event, Hold, Life};
 use crate::core::clock::signed_unix_ms;
 use crate::core::{DatabaseName, EntryId, Incarnation, Position};
 use crate::raft::{Applied, Content, IncomingDatabase, Offered, Pages, Replica, SnapshotDatabase};
@@ -24,7 +22,7 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(20);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// So many databases are worth another thread that syncs, up to a limit.
+/// Syncing uses one more thread for this many databases, up to a limit.
 const DATABASES_PER_THREAD: usize = 32;
 const THREADS_MAX: usize = 15;
 
@@ -64,7 +62,7 @@ impl Replica for AllDatabases {
             let mut found = self.snapshot_of(name, &database)?;
             if found.incarnation != at.incarnation {
                 return Err(io::Error::other(format!(
-                    "{name} was deleted and made anew meanwhile"
+                    "{name} was deleted and created again meanwhile"
                 )));
             }
             found.index = found.index.max(state.applied().index);
@@ -124,7 +122,7 @@ impl Replica for AllDatabases {
         }
         self.replica_is_at(state);
         for database in self.all() {
-            // An application that keeps it from showing what it committed is waited for.
+            // This waits for an application that has not yet made its commit visible.
             loop {
                 self.decide_by(state);
                 let busy = match durable(&database, state.applied()) {
@@ -143,15 +141,15 @@ impl Replica for AllDatabases {
 }
 
 impl AllDatabases {
-    /// What this node waits to hear of its own transactions will not come from the log any more: the
-    /// snapshot says it (Rule 5), before the databases are waited for that they keep.
+    /// Takes the verdicts on this node's open proposals from a snapshot (Rule 5), because the log will not deliver them
+    /// any more. That must happen before waiting for the databases, which those transactions keep locked.
     fn decide_by(&self, state: &State) {
         for (id, name) in self.shared().proposer.open() {
             let judged = state.verdict(id);
             let now = name.as_ref().and_then(|name| state.database(name));
             let hopeless = || {
                 let database = self.find(name.as_ref()?)?;
-                // On another base than the present one it can only be refused: TXIDs never go back.
+                // A transaction on another base than the current one can only be refused, because TXIDs never go back.
                 let base = database.committing_on()?;
                 (now.map_or(Position::EMPTY, |now| now.position) != base)
                     .then_some(Verdict::Refused(Refusal::Base))
@@ -180,7 +178,7 @@ impl AllDatabases {
             let mut database = self.made(&incoming.name)?;
             match database.incarnation() {
                 Some(incarnation) if incarnation.is_another_than(incoming.incarnation) => {
-                    // nothing-discarded: another life of the name gives way, whole.
+                    // nothing-discarded: another incarnation is set aside as a whole.
                     self.give_way(&database)?;
                     database = self.made(&incoming.name)?;
                 }
@@ -188,7 +186,7 @@ impl AllDatabases {
                 _ => {}
             }
             if position.is_some_and(|position| database.is_at(position, incoming.incarnation)) {
-                // What is here is what comes. A transaction made on it may be under way.
+                // The files already match the snapshot. A transaction on this position may be in progress.
                 return Ok(());
             }
             if let Content::Here(at) = incoming.content
@@ -201,8 +199,8 @@ impl AllDatabases {
             if let Some(held) = database.hold_to_apply(life, page_size, &meanwhile) {
                 break (database, held);
             }
-            // one-history: an application removed a file of this name that it had begun, and what comes
-            // would go with it; or another life has to give way first.
+            // one-history: an application has removed the file that it had created under this name, and the snapshot
+            // would be deleted with it. Or another incarnation has to be set aside first.
             std::thread::sleep(POLL_INTERVAL);
         };
         self.install_one(&database, held, incoming, state.applied().term)?;
@@ -210,7 +208,7 @@ impl AllDatabases {
         Ok(())
     }
 
-    /// Where there is none of that name, the file that came becomes the database's. Whether it did.
+    /// If no database has that name, makes one of the received file. Returns whether it did.
     fn begin_with(&self, incoming: &IncomingDatabase, term: u64) -> Result<bool, StoreError> {
         let Content::Pages(pages) = &incoming.content else { return Ok(false) };
         if self.find(&incoming.name).is_some() {
@@ -220,7 +218,7 @@ impl AllDatabases {
         let (name, life) = (&incoming.name, incoming.incarnation);
         let store = self.store().create_from(name, pages.file(), entry, life)?;
         if !self.adopt_new(name, &store, life, entry)? {
-            // An application began one at this moment.
+            // An application has just created one.
             self.store().give_back(&store, &pages.file().path)?;
             return Ok(false);
         }
@@ -228,7 +226,7 @@ impl AllDatabases {
         Ok(true)
     }
 
-    /// Puts what came in place, and lets applications in if they were kept out (Rule 13).
+    /// Installs a received database, and gives applications access if they had none (Rule 13).
     pub(in crate::commit) fn install_one(
         &self,
         database: &Arc<Database>,
@@ -241,7 +239,7 @@ impl AllDatabases {
         if self.is_serving() { serve_when_ready(database) } else { Ok(()) }
     }
 
-    /// What this node has of a database, for another one.
+    /// Reads this node's copy of a database for another node.
     pub(in crate::commit) fn snapshot_of(
         &self,
         name: &DatabaseName,
@@ -261,7 +259,7 @@ impl AllDatabases {
         })
     }
 
-    /// nothing-discarded; of a lost one there is nothing here.
+    /// Sets a database aside for a snapshot (nothing-discarded). A lost one has no data, and is only removed.
     fn give_way(&self, database: &Arc<Database>) -> Result<(), StoreError> {
         if database.is_lost() {
             self.remove(&database.name);
@@ -275,7 +273,7 @@ impl AllDatabases {
         Ok(())
     }
 
-    /// nothing-discarded: the files go aside, and the name is free.
+    /// Sets the files aside (nothing-discarded), and frees the name.
     pub(in crate::commit) fn put_aside(
         &self,
         database: &Arc<Database>,
@@ -285,7 +283,7 @@ impl AllDatabases {
         self.keep_aside(database, why)
     }
 
-    /// The files of a database that is served no longer.
+    /// Sets aside the files of a database that is no longer served.
     pub(in crate::commit) fn keep_aside(
         &self,
         database: &Database,
@@ -306,115 +304,23 @@ impl AllDatabases {
     }
 }
 
-impl Database {
-    /// The base of the transaction that waits for its verdict, or whose outcome is open.
-    fn committing_on(&self) -> Option<Position> {
-        let state = self.state.lock();
-        let is_undecided = state.gate.hold.as_ref().is_some_and(Hold::is_undecided);
-        state.writing.as_ref().filter(|_| is_undecided).map(|writing| writing.base)
-    }
-
-    /// Rule 1: a write lock that was held while others committed is lost.
-    fn doom_unless_on(self: &Arc<Self>, position: Option<Position>) {
-        let base = self.state.lock().writing.as_ref().map(|writing| writing.base);
-        if position.is_some() && base.is_some() && position != base {
-            self.step(Event::Doom);
-        }
-    }
-
-    /// No database of this name is in the snapshot: what is queued came before its end. Returns whether
-    /// there is one in the files; else it is one that an application here has begun, and it stays.
-    fn ends_before(&self, snapshot: EntryId) -> bool {
-        loop {
-            let mut state = self.state.lock();
-            if !state.gate.is_applying() {
-                state.gate.forget_queued(snapshot.index);
-                self.applied.notify_waiters();
-                return state.gate.incarnation.is_some();
-            }
-            drop(state);
-            std::thread::sleep(POLL_INTERVAL);
-        }
-    }
-
-    /// Whether the files hold the database in this life, at this position, and nothing is to come.
-    fn is_at(&self, position: Position, incarnation: Incarnation) -> bool {
-        let state = self.state.lock();
-        !matches!(state.gate.life, Life::Lost { .. })
-            && !state.gate.is_applying()
-            && state.gate.queue.is_empty()
-            && state.gate.incarnation == Some(incarnation)
-            && self.store().head() == position
-    }
-
-    /// Puts a whole database in this one's place, beneath open applications if there are any.
-    fn install(
-        self: &Arc<Self>,
-        held: Installing,
-        incoming: IncomingDatabase,
-        entry: EntryId,
-    ) -> Result<(), StoreError> {
-        let IncomingDatabase { incarnation, index, content, .. } = incoming;
-        let already = {
-            let state = self.state.lock();
-            !matches!(state.gate.life, Life::Lost { .. })
-                && state.gate.incarnation == Some(incarnation)
-                && self.store().applied().index >= index
-        };
-        if !already {
-            let store = self.store();
-            let has_wal = held.serving && self.is_wal();
-            let resizes = content.page_size().is_some_and(|size| size != store.page_size());
-            let appends = has_wal && !resizes;
-            if has_wal && resizes {
-                store.end_wal()?;
-            }
-            match content {
-                Content::Ltx(reader) => {
-                    let reader = io::BufReader::with_capacity(1 << 20, reader);
-                    if appends {
-                        store.append_snapshot(reader, entry, incarnation)?;
-                    } else {
-                        store.install_in_place(reader, entry, incarnation)?;
-                    }
-                }
-                // Entries only go on from there.
-                Content::Here(at) if store.head().txid >= at.txid => {}
-                Content::Here(_) => return Err(store.gone_back()),
-                Content::Pages(pages) if appends => {
-                    store.append_pages(pages.file(), entry, incarnation)?;
-                }
-                Content::Pages(pages) => {
-                    store.install_pages_in_place(pages.file(), entry, incarnation)?;
-                }
-            }
-            if !appends {
-                self.mode_may_have_changed()?;
-            }
-        }
-        self.installed(held, incarnation, entry);
-        Ok(())
-    }
-}
-
-/// What was converted here goes beyond what the founder of the group had, or beside it. It is not set aside:
-/// the folder that it was converted from still has it.
+/// Warns if the data that was converted on this node is ahead of the founder's, or has diverged from it. It is not set
+/// aside, because the directory that it was converted from still has it.
 fn tell_of_more(database: &Database, founders: Option<Position>) {
     let here = database.store().head();
     if founders.is_some_and(|at| here.txid >= at.txid && here != at) {
         tracing::warn!(
             database = %database.name, here = %here,
-            "this node had other transactions than the founder, whose take their place; the folder that was \
+            "this node had other transactions than the founder, and the founder's replace them; the folder that was \
              converted still has them"
         );
     }
 }
 
-/// Rule 11, for each of them, several at once: each waits for the disk, and syncs that come together cost hardly
-/// more than one.
+/// Rule 11, for several databases in parallel. Each waits for the disk, and concurrent syncs cost hardly more than one.
 ///
 /// # Errors
-/// Of the first database that failed. The others are made durable all the same.
+/// The error of the first database that failed. The others are made durable nevertheless.
 pub(in crate::commit) fn all_durable(
     databases: &[Arc<Database>],
     up_to: EntryId,
@@ -439,11 +345,11 @@ pub(in crate::commit) fn all_durable(
 
 /// Rule 11, for one database.
 pub(in crate::commit) fn durable(database: &Database, up_to: EntryId) -> Result<(), StoreError> {
-    // A lost one has nothing to keep: the next start finds it missing again.
+    // A lost database has nothing to sync. The next start finds it missing again.
     if database.is_nowhere_else() || database.is_lost() {
         return Ok(());
     }
-    database.save_commit_time();
+    database.storage.last_commit.save(database.store());
     match database.make_durable(up_to) {
         // Deleted meanwhile: there is nothing to keep.
         Err(_) if database.is_deleted() => Ok(()),
@@ -451,7 +357,7 @@ pub(in crate::commit) fn durable(database: &Database, up_to: EntryId) -> Result<
     }
 }
 
-/// What passes by itself is told apart from what stops the node.
+/// Distinguishes temporary errors from those that stop the node.
 fn not_yet(error: StoreError) -> io::Error {
     match error {
         StoreError::Busy { .. } | StoreError::Unpublished { .. } => {
@@ -463,16 +369,16 @@ fn not_yet(error: StoreError) -> io::Error {
 
 pub(in crate::commit) fn wait_until(
     database: &Database,
-    patience: Duration,
+    timeout: Duration,
     what: &str,
     mut condition: impl FnMut() -> bool,
 ) -> io::Result<()> {
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + timeout;
     while !condition() {
         if Instant::now() >= deadline {
             return Err(io::Error::new(
                 io::ErrorKind::TimedOut,
-                format!("{}: waited {patience:?} {what}", database.name),
+                format!("{}: waited {timeout:?} {what}", database.name),
             ));
         }
         std::thread::sleep(POLL_INTERVAL);

@@ -1,4 +1,4 @@
-//! The bytes of databases that are being imported, until they are all here.
+//! Stores the uploads for imports until they are complete.
 //!
 //! ```text
 //! imports/<id>/upload    what is to come: JSON
@@ -21,31 +21,30 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::sync::watch;
-use tokio::time::timeout;
 
 use super::errors::disk;
 use crate::core::DatabaseName;
 use crate::core::transfer::{Imported, PIECE_MAX, TransferError, Upload, UploadId, Uploaded};
 
-/// How long an upload waits for its next piece.
+/// How long an upload is kept without a new piece.
 const UPLOAD_TTL: Duration = Duration::from_hours(24);
 
 /// How many outcomes are remembered, for clients that did not get the answer.
 const OUTCOMES_MAX: usize = 64;
 
-/// What an import takes on a node's disk at once, in times of the database: the upload, the transaction
-/// that it travels as, and the database itself.
+/// The disk space that an import needs, as a multiple of the database's size: the upload, the staged transaction, and
+/// the database itself.
 const SPACE_FACTOR: u64 = 3;
 
 /// Makes databases of what was uploaded.
 pub trait Intake: Send + Sync + 'static {
-    /// The name is free, as far as this node knows.
+    /// Checks that the name is free, as far as this node knows.
     ///
     /// # Errors
     /// It is taken.
     fn must_be_free(&self, name: &DatabaseName) -> Result<(), TransferError>;
 
-    /// All of it is in the file `data`: checks it, and makes it a database on all nodes.
+    /// Checks the complete upload in the file `data`, and creates the database on all nodes.
     fn take_in(
         self: Arc<Self>,
         id: UploadId,
@@ -61,7 +60,7 @@ pub struct Uploads {
     known: Mutex<HashMap<UploadId, Arc<Known>>>,
 }
 
-/// One of them, in this life of the process.
+/// The state of one upload in this process.
 struct Known {
     /// One piece at a time.
     writing: Mutex<()>,
@@ -70,14 +69,14 @@ struct Known {
 
 #[derive(Clone)]
 enum Outcome {
-    /// Pieces are to come, or it is to be finished.
+    /// The upload waits for more pieces, or for the call that finishes it.
     Open,
     AtWork,
     Over(Result<Imported, TransferError>),
 }
 
 impl Uploads {
-    /// Opens the folder, or makes it.
+    /// Opens the directory, and creates it if necessary.
     ///
     /// # Errors
     /// It cannot be made.
@@ -89,7 +88,7 @@ impl Uploads {
         Ok(uploads)
     }
 
-    /// For what is read once and has no name.
+    /// The directory, which also serves for temporary files.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
@@ -97,7 +96,7 @@ impl Uploads {
     /// Begins an upload, or finds the one of the same bytes. Blocks.
     ///
     /// # Errors
-    /// The name is taken, what is announced cannot be, or there is no room for it.
+    /// The name is taken, the hash is malformed, or the disk has too little space.
     pub fn begin(&self, upload: &Upload) -> Result<Uploaded, TransferError> {
         let hexadecimal = |b: u8| b.is_ascii_digit() || (b'a'..=b'f').contains(&b);
         if upload.sha256.len() != 64 || !upload.sha256.bytes().all(hexadecimal) {
@@ -110,7 +109,7 @@ impl Uploads {
             return Ok(Uploaded { upload: id, received: upload.bytes });
         }
         self.intake.must_be_free(&upload.database)?;
-        // Of a database that has been removed since.
+        // An earlier outcome belongs to a database that has been removed since.
         known.outcome.send_replace(Outcome::Open);
         let failed = |error: io::Error| disk(&upload.database, &error);
         self.remove_old().map_err(failed)?;
@@ -139,7 +138,7 @@ impl Uploads {
     /// Takes the next piece. Blocks.
     ///
     /// # Errors
-    /// It is not the next, or more than was announced; or the disk is full: what came before stays.
+    /// The piece is not the next one, it exceeds the announced size, or the disk is full. Earlier pieces are kept.
     pub fn piece(
         &self,
         id: &UploadId,
@@ -154,24 +153,24 @@ impl Uploads {
         let received = data.metadata().map_err(failed)?.len();
         let end = offset.saturating_add(piece.len() as u64);
         if matches!(*known.outcome.borrow(), Outcome::AtWork) {
-            let why = "all of it is here, and being imported".to_owned();
+            let why = "the upload is complete, and is being imported".to_owned();
             return Err(TransferError::OutOfStep(why));
         }
         if offset != received || end > upload.bytes || piece.len() > PIECE_MAX {
             return Err(TransferError::OutOfStep(format!(
-                "{} of {} bytes are here: the next piece begins there, and has at most {PIECE_MAX}",
+                "{} of {} bytes are here: the next piece must begin at that offset, and have at most {PIECE_MAX} bytes",
                 received, upload.bytes
             )));
         }
         if let Err(error) = data.write_all_at(piece, offset) {
-            // A piece is here whole, or not at all.
+            // A piece is stored completely or not at all.
             data.set_len(received).map_err(failed)?;
             return Err(failed(error));
         }
         Ok(Uploaded { upload: id.clone(), received: end })
     }
 
-    /// Removes what came so far. Blocks.
+    /// Removes an unfinished upload. Blocks.
     ///
     /// # Errors
     /// There is no such upload, or it is being imported.
@@ -180,21 +179,21 @@ impl Uploads {
         let _one = known.writing.lock();
         self.read(id)?;
         if matches!(*known.outcome.borrow(), Outcome::AtWork) {
-            return Err(TransferError::OutOfStep("it is being imported".to_owned()));
+            return Err(TransferError::OutOfStep("the upload is being imported".to_owned()));
         }
         self.remove(id);
         Ok(Uploaded { upload: id.clone(), received: 0 })
     }
 
-    /// Checks it and brings it in; `None`: it is still at that after `patience`.
+    /// Checks and imports the upload. Returns `None` if that is still running after `timeout`.
     ///
     /// # Errors
-    /// Not all of it is here, it is refused, or nobody can take it now: then it stays, and this is
-    /// asked again.
+    /// The upload is incomplete or refused, or the cluster is unavailable. In the last case the upload is kept, and the
+    /// call can be retried.
     pub async fn finish(
         self: &Arc<Self>,
         id: UploadId,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Option<Imported>, TransferError> {
         let known = self.known(&id);
         let mut outcome = known.outcome.subscribe();
@@ -216,7 +215,7 @@ impl Uploads {
             }
         }
         let over = outcome.wait_for(|outcome| matches!(outcome, Outcome::Over(_)));
-        match timeout(patience, over).await {
+        match tokio::time::timeout(timeout, over).await {
             Ok(Ok(outcome)) => match &*outcome {
                 Outcome::Over(result) => result.clone().map(Some),
                 Outcome::Open | Outcome::AtWork => Ok(None),
@@ -238,7 +237,7 @@ impl Uploads {
             let why = format!("only {received} of {} bytes are here", upload.bytes);
             Err(TransferError::OutOfStep(why))
         };
-        // What is refused is refused tomorrow, too; the rest can be tried again.
+        // A refusal is permanent. After other errors the upload is kept for a retry.
         if matches!(result, Ok(_) | Err(TransferError::Unfit(_) | TransferError::Exists(_))) {
             self.remove(id);
         }
@@ -269,16 +268,16 @@ impl Uploads {
         if let Err(error) = fs::remove_dir_all(self.folder_of(id))
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(upload = id.as_str(), %error, "an upload's bytes are left behind");
+            tracing::warn!(upload = id.as_str(), %error, "cannot remove the files of an upload");
         }
     }
 
-    /// Those that nobody goes on with.
+    /// Removes abandoned uploads.
     fn remove_old(&self) -> io::Result<()> {
         for entry in fs::read_dir(&self.folder)? {
             let path = entry?.path();
             let changed = fs::metadata(path.join("data")).and_then(|data| data.modified());
-            // Without data it has just been begun, or is just being removed.
+            // An upload without `data` is just being created or removed.
             let old = changed
                 .is_ok_and(|changed| changed.elapsed().is_ok_and(|since| since > UPLOAD_TTL));
             if old && path.is_dir() {
@@ -299,7 +298,7 @@ fn free_bytes(folder: &Path) -> io::Result<u64> {
     Ok(found.f_bavail.saturating_mul(found.f_frsize))
 }
 
-/// The same for the same bytes under the same name.
+/// The same bytes under the same name get the same id.
 fn name_of(upload: &Upload) -> Result<UploadId, TransferError> {
     let mut hash = Sha256::new();
     let Upload { database, bytes, sha256 } = upload;

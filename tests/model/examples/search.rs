@@ -1,4 +1,4 @@
-//! A search within bounds of one's own: `cargo run --example search -- transactions=2 elections=1`.
+//! A search with custom bounds: `cargo run --example search -- transactions=2 elections=1`.
 
 use model::application::Habit;
 use model::search::search;

@@ -216,7 +216,7 @@ impl World {
             }
         }
         for node in 0..self.nodes.len() {
-            // Without a crash only the delay of a majority could be seen of a flush.
+            // Without a crash, the only visible effect of a flush is to delay the quorum.
             if self.left.crashes == 0 && self.nodes[node].leads(node) {
                 self.flush(node);
             }
@@ -224,7 +224,7 @@ impl World {
                 self.apply_queued(node);
             }
         }
-        // Who has no application holds nothing.
+        // A node without an application holds no lock.
         let idle: Vec<Message> = self
             .network
             .iter()
@@ -337,8 +337,7 @@ impl Model for Cluster {
         }
         for message in world.network.iter().filter(|message| world.may_deliver(message)) {
             actions.push(Action::Deliver(message.clone()));
-            // A call is made anew by who asks; answers, and the one question of a new leader, are
-            // not.
+            // The caller repeats a lost call. Answers, and the one question of a new leader, are not repeated.
             let once = matches!(
                 message,
                 Message::Held { .. } | Message::HeldAnswer { .. } | Message::Granted { .. }

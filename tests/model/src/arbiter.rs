@@ -1,4 +1,4 @@
-//! The leader's side of the locks: `commit::arbiter`, around the program's own table.
+//! The leader's side of the locks: `commit::consensus::arbiter`, around the program's own table.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,7 +48,7 @@ impl World {
         let index = self.last_index(leader);
         let Some(reign) = self.nodes[leader].reign.as_mut() else { return };
         reign.turn.retain(|other| *other != node);
-        // Nobody listens any more, otherwise: it asks again and finds itself the holder.
+        // Otherwise the call has ended. The node asks again, and finds that it is the holder.
         let Some(call) = reign.asked.remove(&(node, ticket)) else { return };
         if node == leader {
             self.answered(node, term, ticket, call, index);
@@ -61,7 +61,7 @@ impl World {
     fn check_grant(&mut self, leader: usize, term: u64, node: usize, ticket: Ticket) {
         let Some(reign) = self.nodes[leader].reign.as_mut() else { return };
         if reign.granted.replace((node, ticket)) == Some((node, ticket)) {
-            // The same answer once more.
+            // The grant is repeated.
             return;
         }
         let state = &self.nodes[leader];
@@ -140,7 +140,7 @@ impl World {
         }
     }
 
-    /// Who is no longer waiting has no turn.
+    /// A node that no longer waits loses its place.
     fn forget_turns(&mut self, leader: usize) {
         if let Some(reign) = self.nodes[leader].reign.as_mut() {
             let status = reign.table.status();
@@ -151,7 +151,8 @@ impl World {
         }
     }
 
-    /// `Arbiter::node_lost`: its process is dead, or silent for too long; or it seems so.
+    /// `Arbiter::node_lost`: the leader believes, rightly or not, that the node is dead or has been silent for too
+    /// long.
     pub fn node_lost(&mut self, leader: usize, node: usize) {
         self.left.lost -= 1;
         let Some(term) = self.nodes[leader].reign.as_ref().map(|reign| reign.term) else { return };

@@ -1,4 +1,4 @@
-//! The part of the program's `core` room that `cluster` and the gate know of, as it is.
+//! The part of the program's `core` room that `cluster` and the gate use, compiled unchanged.
 
 #[path = "../../../src/core/report/applications.rs"]
 pub mod applications;

@@ -1,6 +1,6 @@
 //! The database on one node: the program's own gate, and around it what `commit` does by its effects.
 //!
-//! Time stands still at 0 but for the moments when something is over: each is an action of its own.
+//! The clock stays at 0, except in the separate actions in which a timer expires.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::gate::request::RequestId;
 use crate::gate::{Answer, Conditions, Effect, Event, Phase, Queued};
 use crate::world::{App, Message, Told, World, Writing, Wrong, counter};
 
-/// Longer than anything is wanted or reserved for.
+/// Longer than every timer of the gate.
 const LONG: Duration = Duration::from_secs(10);
 
 /// A node has one application, which has one request at a time.
@@ -124,7 +124,7 @@ impl World {
         self.step_gate(node, Event::CommitPoint);
     }
 
-    /// `Database::begin_next`. The application reads nothing anew: it goes on from what it wrote itself.
+    /// `exclusive_use::begin_next`. The application does not read again, but goes on from what it wrote itself.
     pub fn begin_next(&mut self, node: usize, file: LockFile) {
         let is_spared = self.is(Break::NextTransactionIsNotDoomed);
         let database = &mut self.nodes[node].database;

@@ -1,5 +1,4 @@
-//! What must never be seen, whatever happened; and what must be seen, so that the search is not of
-//! nothing.
+//! The states that must be unreachable, and those that must be reachable to show that the search is not vacuous.
 
 use std::collections::BTreeSet;
 
@@ -123,10 +122,9 @@ fn nothing_changes_beneath_a_hold(world: &World) -> bool {
         && !world.did(Wrong::AppliedOnAnotherBase)
 }
 
-/// Of those whose lock a leader granted or confirmed, one at most believes that it has the lock of
-/// its term. Not counted: who was taken for lost, or claimed what it held from an earlier leader and
-/// did not get it. They believe in their lock until the log brings another's transaction; what they
-/// propose is judged by its base.
+/// At most one node whose lock a leader has granted or confirmed believes that it has the lock of that term. That
+/// excludes nodes that were regarded as lost, or whose claim from an earlier term was refused. They believe in their
+/// lock until the log brings another node's transaction, and their proposals are judged by their base.
 fn granted_once(world: &World) -> bool {
     let mut terms = BTreeSet::new();
     world.nodes.iter().enumerate().all(|(at, node)| match node.database.gate.cluster {
@@ -195,7 +193,7 @@ pub const LOST_WITH_ITS_LEADER: &str = "a proposal is lost with its leader, and 
 pub const DOOMED: &str = "a hold is doomed";
 pub const TWO_IN_ONE_HOLD: &str = "a second transaction is committed under one hold";
 
-/// Which properties show that the search is not of nothing.
+/// The properties that show that the search is not vacuous.
 pub const SOMETIMES: [&str; 6] = [
     A_WRITE_SUCCEEDS,
     CHANGED_IN_FLIGHT,

@@ -1,4 +1,4 @@
-//! A node's proposals: `commit::propose`, and the write that completes a transaction.
+//! A node's proposals: `commit::consensus::propose`, and the write that completes a transaction.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use crate::gate::{Mode, Phase};
 use crate::world::{App, Message, Told, Waiting, World, Wrong, commit, counter, id_of, position};
 
 impl World {
-    /// `Database::wal_write` or `journal_event`, of the operation that completes a COMMIT.
+    /// `Database::wal_write` or `journal_event`, for the operation that completes a COMMIT.
     pub fn commit(&mut self, node: usize) {
         self.prepare_write(node);
         self.nodes[node].app = App::Answered;
@@ -51,7 +51,7 @@ impl World {
         }
     }
 
-    /// `Proposer::drive`, once around its loop: to the leader of the day.
+    /// One iteration of `Proposer::drive`, which sends the proposal to the current leader.
     pub fn drive(&mut self, node: usize, id: TransactionId) {
         let state = &mut self.nodes[node];
         let (term, leader) = (state.raft.term, state.raft.leader);

@@ -27,7 +27,7 @@ impl World {
         last(voter) <= last(node)
     }
 
-    /// `node` is elected, with the voice of `voter`: two are a majority of two or three.
+    /// `node` is elected with the vote of `voter`. Two nodes are a quorum of two or three.
     pub fn campaign(&mut self, node: usize, voter: usize) {
         self.left.elections -= 1;
         let term = self.nodes[node].raft.term.max(self.nodes[voter].raft.term) + 1;
@@ -136,7 +136,7 @@ impl World {
         }
     }
 
-    /// `commit::arbiter::Arbiter::begin`: a new term of this node.
+    /// `Arbiter::begin`: a new term of this node.
     fn begin(&mut self, node: usize, term: u64) {
         let hear: BTreeSet<_> = (0..self.nodes.len()).map(crate::world::id_of).collect();
         let mut table = WriteLocks::new(term, hear, Duration::from_millis(150));

@@ -26,8 +26,8 @@ pub struct Found {
     pub seen: Vec<&'static str>,
 }
 
-/// Searches everything within the bounds, until a property fails: `awaited`, if one is given, or
-/// any. Depth first, which takes little memory, unless the shortest way to a failure is wanted.
+/// Searches all states within the bounds until a property fails. If `awaited` is given, only that property ends the
+/// search. It searches depth first, which takes little memory, unless the shortest path to a failure is wanted.
 pub fn search(bounds: Bounds, broken: Option<Break>, awaited: Option<&'static str>) -> Found {
     let begun = Instant::now();
     let threads = std::thread::available_parallelism().map_or(1, usize::from);

@@ -18,7 +18,7 @@ pub static NAME: LazyLock<DatabaseName> =
 
 pub const PAGE_SIZE: u32 = 4096;
 
-/// How much may happen: what makes the space finite.
+/// Limits on the number of events, which make the state space finite.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Left {
     /// COMMITs, on all nodes together.
@@ -31,26 +31,26 @@ pub struct Left {
     pub deaths: u8,
     /// Messages delivered twice, and proposals sent again in the same term.
     pub repeats: u8,
-    /// Proposals whose time is over.
+    /// Proposals that time out.
     pub timeouts: u8,
-    /// Nodes that the leader takes for lost, and hearings that end without a word.
+    /// Nodes that the leader regards as lost, and questions of a new leader that get no answer.
     pub lost: u8,
-    /// Lock requests that are answered EAGAIN, wishes that end, transactions rolled back.
+    /// Lock requests that are answered EAGAIN or given up, and transactions that are rolled back.
     pub retreats: u8,
 }
 
-/// What can be set before a search.
+/// The parameters of a search.
 #[derive(Debug, Clone, Copy)]
 pub struct Bounds {
-    /// Two or three.
+    /// The number of nodes, which is two or three.
     pub nodes: usize,
-    /// The first of them have an application each.
+    /// The first so many nodes have one application each.
     pub writers: usize,
-    /// Of each node. The first one leads at the beginning.
+    /// One value for each node. The first node leads at the beginning.
     pub habits: [Habit; 3],
-    /// Lock requests to the leader, of one node.
+    /// How many lock requests one node may send to the leader.
     pub tickets: u64,
-    /// What can be applied is applied at once: fewer worlds.
+    /// Entries are applied as soon as possible, which reduces the number of states.
     pub applies_at_once: bool,
     pub left: Left,
 }
@@ -77,22 +77,22 @@ pub struct Raft {
     pub matched: Vec<usize>,
 }
 
-/// The leader's side of the locks, for one term (`commit::arbiter::Reign`).
+/// The leader's side of the locks, for one term.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Reign {
     pub term: u64,
     pub table: WriteLocks,
     pub now: Duration,
-    /// Calls that wait for their answer, by who asked with which ticket.
+    /// Calls that wait for their answer, by node and ticket.
     pub asked: BTreeMap<(usize, Ticket), u8>,
     pub proposals: BTreeSet<TransactionId>,
     /// To whom the lock was granted last, and not taken back since.
     pub granted: Option<(usize, Ticket)>,
-    /// Who asked, in that order: noted apart from the table, to check it.
+    /// The nodes in the order in which they asked. It is recorded apart from the table, to check the table.
     pub turn: Vec<usize>,
 }
 
-/// What the application that has the write lock writes (`commit::writing`).
+/// What the holder of the write lock writes (`commit::database::open_transaction`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Writing {
     pub base: Position,
@@ -140,7 +140,7 @@ pub struct Database {
     pub to_remove: bool,
 }
 
-/// `commit::propose::Waiting`, of the one proposal that a node can have under way (Rule 20).
+/// The one proposal that a node can have in progress (Rule 20).
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Waiting {
     pub command: Arc<Command>,
@@ -166,11 +166,11 @@ pub enum App {
     Reading,
     /// It has copied the WAL into the file up to here, and will remove it.
     EndingWal(Position),
-    /// For the write lock.
+    /// It waits for the write lock.
     Waiting,
     /// It holds the write lock.
     Writing,
-    /// For the answer to its COMMIT.
+    /// It waits for the answer to its COMMIT.
     Committing,
     /// It was answered, and will unlock.
     Answered,
@@ -192,7 +192,7 @@ pub struct Node {
     pub habit: Habit,
 }
 
-/// Between nodes: what `commit::rpc` carries. In no order; any may never arrive.
+/// A message between nodes (`commit::consensus::rpc`). Messages arrive in any order, or never.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Message {
     Propose {
@@ -208,7 +208,7 @@ pub enum Message {
         ticket: Ticket,
         call: u8,
     },
-    /// The answer to that call: of no use to another.
+    /// The answer to one particular call.
     Granted {
         to: usize,
         term: u64,
@@ -259,13 +259,13 @@ pub struct World {
     pub network: BTreeSet<Message>,
     pub left: Left,
     pub broken: Option<Break>,
-    /// All that was ever committed, whoever of those that know it is still alive.
+    /// Everything that was ever committed, even if no living node knows it.
     pub agreed: Arc<Vec<Entry>>,
     /// Every transaction that was ever proposed: the network carries only their ids.
     pub made: BTreeMap<TransactionId, Arc<Command>>,
     pub told: BTreeMap<TransactionId, Told>,
     pub wrong: BTreeSet<Wrong>,
-    /// What a leader does not count as held, by its term and node: by this ticket or an older one.
+    /// For each term and node, the ticket up to which the leader does not count a lock as held.
     pub lost: BTreeMap<(u64, usize), Ticket>,
 }
 
@@ -416,7 +416,7 @@ impl Node {
     }
 }
 
-/// No faults, and nobody who writes.
+/// No faults and no writers.
 pub const NOTHING: Left = Left {
     transactions: 0,
     elections: 0,

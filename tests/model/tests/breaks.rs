@@ -25,7 +25,7 @@ fn noticed_among(nodes: usize, broken: Break, property: &'static str, left: Left
     noticed_within(bounds(nodes, Wal, left), broken, property);
 }
 
-/// `habit`: of the follower's application.
+/// `habit` is that of the follower's application.
 fn bounds(nodes: usize, habit: Habit, left: Left) -> Bounds {
     Bounds { nodes, writers: 2, habits: [Wal, habit, Wal], tickets: 2, applies_at_once: true, left }
 }
@@ -134,7 +134,7 @@ fn a_second_transaction_in_one_hold_is_noticed() {
     noticed(Break::TwoTransactionsAHold, RULE_20, left);
 }
 
-/// What it had not flushed it has lost; others may have committed it.
+/// The node has lost what it had not flushed, although others may have committed it.
 #[test]
 fn a_leader_that_leads_on_after_a_crash_makes_two_histories() {
     let left = Left { transactions: 2, crashes: 1, ..NOTHING };

@@ -22,8 +22,7 @@ fn three(left: Left) -> Bounds {
     Bounds { nodes: 3, writers: 2, habits: [Wal; 3], tickets: 2, applies_at_once: false, left }
 }
 
-/// Searches all of it, prints how much that was, and wants these to be reachable: a search that does
-/// not see them is of nothing.
+/// Searches all states, and prints their number. The given properties must be reachable, or else the search is vacuous.
 fn holds(name: &str, bounds: Bounds, reachable: &[&str]) {
     let found = search(bounds, None, None);
     println!("MODEL {name}: {found}");

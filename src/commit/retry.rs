@@ -1,21 +1,20 @@
-//! Reads a database while others write it.
+//! Retries a read of a database while writers block it.
 
 use std::time::{Duration, Instant};
 
 use crate::store::StoreError;
 
-/// While a writer, or what is being applied, is in the way.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Tries until nothing is in the way, or it was for too long. Blocks.
+/// Retries `work` until no writer blocks it, or until the timeout. Blocks.
 ///
 /// # Errors
-/// What kept it off last, or any other error at once.
-pub(super) fn patiently<T>(
-    patience: Duration,
+/// The last busy error after the timeout, or any other error at once.
+pub(super) fn retry_while_busy<T>(
+    timeout: Duration,
     mut work: impl FnMut() -> Result<T, StoreError>,
 ) -> Result<T, StoreError> {
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + timeout;
     loop {
         match work() {
             Err(StoreError::Busy { .. } | StoreError::Unpublished { .. })

@@ -1,4 +1,4 @@
-//! Databases among ordinary files: one is made of a file, and ends to be a file again. All calls block.
+//! Supports turning an ordinary file into a database, and a database into an ordinary file. All calls block.
 
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ impl AllDatabases {
         }
     }
 
-    /// What the other nodes say that can be reached. `None`: it does not know the question.
+    /// Asks all reachable nodes. The answer of a node whose version does not know the request is `None`.
     fn ask_others(&self, request: Request) -> Result<Vec<(NodeId, Option<Answer>)>, TransferError> {
         let group = Arc::clone(&self.shared().group);
         self.wait_for(async move {
@@ -83,8 +83,8 @@ impl AllDatabases {
         ))
     }
 
-    /// The name of a node that uses this path in such a way. One that cannot be asked does not count: the log refuses
-    /// what it commits to a database that has ended. Nor does `except`.
+    /// The name of a node whose use of this path satisfies `counts`, apart from `except`. An unreachable node is
+    /// ignored, because the log refuses its commits to a deleted database.
     pub fn user_of(
         &self,
         name: &DatabaseName,
@@ -102,7 +102,7 @@ impl AllDatabases {
         self.user_elsewhere(name, counts)
     }
 
-    /// Like [`Self::user_of`], of the other nodes only.
+    /// Like [`Self::user_of`], but only for the other nodes.
     pub fn user_elsewhere(
         &self,
         name: &DatabaseName,
@@ -120,7 +120,7 @@ impl AllDatabases {
             if let Some(Answer::CommitTime(Some(time))) = answer
                 && time.index >= first_index
             {
-                database.set_commit_time(*time);
+                database.storage.last_commit.set(*time);
             }
         }
         Ok(answers.len() == self.shared().group.others().len())
@@ -159,7 +159,7 @@ impl AllDatabases {
         let is_deleted = matches!(verdict, Verdict::Accepted { .. });
         // SQLite takes every refused lock for "busy", so the program that moves its database would try for minutes.
         if is_deleted && let Some(Err(error)) = used.map(|files| files.close_index()) {
-            tracing::debug!(database = %name, %error, "its wal-index stays open");
+            tracing::debug!(database = %name, %error, "cannot close the wal-index of a deleted database");
         }
         Ok(is_deleted)
     }

@@ -1,23 +1,24 @@
-//! One daemon follows another while applications have the database open.
+//! A restart of the daemon while applications have the database open.
 //!
-//! A daemon notes at each change what the applications have: open files, locks, and how far the writer is. It does so
-//! before it answers them. So whenever it ends, also by SIGKILL, the next one knows all that they were told
-//! ([`Database::go_on`]). What they had asked and were not told, the kernel asks again.
+//! Before it answers a request, a daemon records the applications' open files and locks, and the writer's phase
+//! ([`super::restart_state`]). So however it ends, even by SIGKILL, the next daemon knows everything that the applications
+//! were told ([`Database::resume`]). The kernel sends the unanswered requests again.
 //!
-//! Only a COMMIT that was proposed needs more: it must not be proposed twice, and its writer is to hear what became of
-//! it. So the log is asked first ([`Proposer::settle`](crate::commit::Proposer::settle)). A transaction with a rollback
-//! journal cannot go on, unless it is committed: its changes were in the memory of the daemon that ended (Rule 8).
+//! Only a COMMIT that was proposed needs more. It must not be proposed twice, and its writer must get the verdict. So the
+//! log is asked first ([`Proposer::settle`](crate::commit::Proposer::settle)). A transaction with a rollback journal cannot
+//! continue unless it is committed, because its changes were in the memory of the previous daemon (Rule 8).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::bytes::Wal;
-use super::committing::withheld_failed;
-use super::kept::{Proposal, read_users};
-use super::state::{Database, Later, State};
-use super::writing::{Follow, InheritedProposal, JournalEnd, JournalFollow, Withheld, Writing};
-use crate::capture::WalCapture;
+use super::exclusive_use;
+use super::journal_choice::JournalChoice;
+use super::lifecycle::{Database, Deferred};
+use super::lock_caches::LockCaches;
+use super::open_transaction::{Follow, InheritedProposal, JournalEnd, OpenTransaction, Withheld};
+use super::restart_state::{Proposal, read_users};
+use super::state::State;
 use crate::cluster::{Refusal, Verdict};
 use crate::commit::consensus::propose;
 use crate::commit::file_api::Errno;
@@ -26,23 +27,21 @@ use crate::core::{Position, TransactionId};
 use crate::store::{Inherited, StoreError};
 
 impl Database {
-    /// Goes on with applications that have had the database open since before this daemon, if there are any.
+    /// Resumes serving the applications that opened the database under the previous daemon.
     ///
     /// # Errors
-    /// What the last daemon left cannot be read.
-    pub(in crate::commit) fn go_on(self: &Arc<Self>, left: &Inherited) -> Result<(), StoreError> {
+    /// The previous daemon's record cannot be read.
+    pub(in crate::commit) fn resume(self: &Arc<Self>, left: &Inherited) -> Result<(), StoreError> {
         let unreadable = |reason: String| StoreError::Invalid { name: self.name.clone(), reason };
         let (users, change, fenced) =
             read_users(&left.users).map_err(|error| unreadable(error.to_string()))?;
         let proposal = left.proposal.as_deref().and_then(|left| postcard::from_bytes(left).ok());
         let mut state = self.state.lock();
-        state.reads_without_wal = change.reads_without_wal;
-        self.store.rest_wal(change.reads_without_wal.is_some());
-        self.mode_may_have_changed()?;
+        state.journal_choice.set_reader_without_wal(&self.storage, change.reads_without_wal)?;
         let writes = users.hold.filter(|hold| hold.application().is_some());
         if writes.is_none() {
-            // Whoever wrote has gone, or nobody did. What became of it is in the log.
-            if self.journal_is_hot() {
+            // There was no writer, or it has gone. The outcome of its transaction is in the log.
+            if self.storage.journal_is_hot() {
                 self.store.remove_journal()?;
             }
             self.store.publish_if_needed()?;
@@ -53,7 +52,8 @@ impl Database {
             Some(hold) => {
                 let (head, applied) = (self.store.head(), self.store.applied().index);
                 // With exclusive use it keeps its hold between transactions, and has nothing to lose then.
-                let is_idle = hold.phase == Phase::Writing && is_alone && !self.journal_is_hot();
+                let is_idle =
+                    hold.phase == Phase::Writing && is_alone && !self.storage.journal_is_hot();
                 let (hold, id) = inherited_hold(hold, users.base, proposal, head, applied);
                 let hold = if is_idle { Hold { phase: Phase::Writing, ..hold } } else { hold };
                 (Some(hold), id)
@@ -64,31 +64,32 @@ impl Database {
             let has_own_index =
                 hold.application().is_some_and(|owner| users.locks.has_own_index(owner));
             if has_own_index {
-                // The last daemon may have ended before it told the wal-index what was committed.
+                // The previous daemon may have ended before it wrote the last commit to the wal-index.
                 self.store.publish_if_needed()?;
             }
-            let follow = self.resume(hold).map_err(|error| unreadable(error.to_string()))?;
-            let mut writing = Writing::new(self.store.head(), follow);
-            writing.has_own_index = has_own_index;
-            writing.is_next = is_alone;
-            writing.leaves_wal = change.leaves_wal;
-            writing.inherited = id.map(|_| InheritedProposal { verdict: None, withheld: None });
-            state.writing = Some(writing);
+            let follow = Follow::resume(&self.storage, hold)
+                .map_err(|error| unreadable(error.to_string()))?;
+            let mut transaction = OpenTransaction::new(self.store.head(), follow);
+            transaction.has_own_index = has_own_index;
+            transaction.is_next = is_alone;
+            transaction.leaves_wal = change.leaves_wal;
+            transaction.inherited = id.map(|_| InheritedProposal { verdict: None, withheld: None });
+            state.transaction = Some(transaction);
         }
-        state.open = users.open;
+        state.handles.open = users.open;
         let is_fenced = hold.is_some_and(|hold| fenced.contains(&hold.handle));
         self.is_writer_fenced.store(is_fenced, Ordering::SeqCst);
-        state.fenced = fenced;
-        state.backing_id = users.backing_id;
-        state.lock_caches = self.store.lock_caches()?;
-        state.gate.go_on(users.locks, hold, users.cluster, self.gate_mode());
+        state.handles.fenced = fenced;
+        state.handles.backing_id = users.backing_id;
+        state.lock_caches = LockCaches::inherit(&self.store)?;
+        state.gate.go_on(users.locks, hold, users.cluster, self.storage.gate_mode());
         if hold
             .is_some_and(|hold| hold.has_journal() && matches!(hold.phase, Phase::Committed { .. }))
         {
-            self.read_on_without_wal(&mut state)?;
+            state.read_on_without_wal(&self.storage)?;
         }
-        self.keep_users(&mut state, false);
-        self.put_away_later(&mut state);
+        state.record_for_restart(&self.storage, false);
+        self.note_use(&mut state);
         drop(state);
         if let Some(id) = id {
             self.settle_inherited(id);
@@ -96,38 +97,16 @@ impl Database {
         Ok(())
     }
 
-    fn resume(&self, hold: &Hold) -> Result<Follow, Box<dyn std::error::Error>> {
-        if hold.has_journal() {
-            let follow = JournalFollow { capture: self.begin_journal(), dirty: true };
-            return Ok(Follow::Journal(follow));
-        }
-        let files = self.store.files()?;
-        let wal = Wal(files.wal());
-        let (live, committed) = self.store.wal_ends()?;
-        let capture = if let (Phase::Committed { .. }, Some((tip, first))) = (hold.phase, committed)
-        {
-            WalCapture::resume_committed(&wal, tip, first)?
-        } else {
-            let committed = committed.map(|(tip, _)| tip);
-            let old = committed.map(|tip| tip.salts).filter(|old| *old != live.salts);
-            // The application that has the database to itself may not have told the wal-index yet.
-            let untold =
-                committed.filter(|tip| tip.salts == live.salts && tip.frame > live.max_frame);
-            WalCapture::resume(&wal, untold.or(live.tip()), old)?
-        };
-        Ok(Follow::Wal(capture))
-    }
-
-    /// Asks the log what became of a proposal.
+    /// Asks the log for the verdict on a proposal of the previous daemon.
     fn settle_inherited(self: &Arc<Self>, id: TransactionId) {
         let (me, name) = (Arc::clone(self), self.name.clone());
         let limit = self.shared.settings.now().commit_timeout;
         let on_event = Box::new(move |id, event| match event {
             propose::Event::Verdict { mut verdict, in_snapshot, .. } => {
-                tracing::info!(database = %me.name, %id, ?verdict, "a COMMIT of before the restart is settled");
+                tracing::info!(database = %me.name, %id, ?verdict, "a COMMIT from before the restart has its verdict");
                 if in_snapshot {
-                    // Its pages come with the whole database, and the files that its writer has do not get them. So
-                    // COMMIT fails here also if it was accepted: the outcome is open to its writer.
+                    // Its pages arrive only with a snapshot, not in the files that its writer has open. So the COMMIT
+                    // fails even if it was accepted, and is indeterminate for its writer.
                     verdict = Verdict::Refused(Refusal::Base);
                 }
                 me.inherited_verdict(verdict);
@@ -137,7 +116,7 @@ impl Database {
         self.shared.proposer.settle(id, name, limit, on_event);
     }
 
-    /// On another thread, and once the entry was applied here: it is in the queue then.
+    /// Delivers the verdict on another thread, once the log has applied the entry, which is then in the queue.
     fn inherited_verdict(self: &Arc<Self>, verdict: Verdict) {
         let (me, mut applied) = (Arc::clone(self), self.shared.applied.subscribe());
         self.shared.runtime.spawn(async move {
@@ -146,127 +125,128 @@ impl Database {
                 let _ = applied.wait_for(|entry| entry.index >= index).await;
             }
             let work = move || {
-                let mut later = Later::default();
-                let mut state = me.state.lock();
-                let writing = state.writing.as_mut();
-                if let Some(inherited) = writing.and_then(|writing| writing.inherited.as_mut()) {
-                    inherited.verdict = Some(verdict);
-                }
-                me.finish_inherited(&mut state, &mut later);
-                drop(state);
-                later.run(&me);
+                me.with_state(|state, deferred| {
+                    let transaction = state.transaction.as_mut();
+                    if let Some(inherited) =
+                        transaction.and_then(|transaction| transaction.inherited.as_mut())
+                    {
+                        inherited.verdict = Some(verdict);
+                    }
+                    me.finish_inherited(state, deferred);
+                });
             };
             let _ = tokio::task::spawn_blocking(work).await;
         });
     }
 
     fn inherited_timed_out(self: &Arc<Self>) {
-        let mut later = Later::default();
-        let mut state = self.state.lock();
-        let inherited = state.writing.as_mut().and_then(|writing| writing.inherited.as_mut());
+        self.with_state(|state, deferred| {
+        let inherited = state.transaction.as_mut().and_then(|transaction| transaction.inherited.as_mut());
         if let Some(withheld) = inherited.and_then(|inherited| inherited.withheld.take()) {
             tracing::warn!(database = %self.name, "COMMIT was answered with an error, its outcome open (indeterminate)");
-            withheld_failed(withheld, Errno(libc::EIO), &mut later);
-            self.step_in(&mut state, Event::OutcomeOpen, &mut later);
+            deferred.fail(withheld, Errno(libc::EIO));
+            self.step_in(state, Event::OutcomeOpen, deferred);
         }
-        drop(state);
-        later.run(self);
+});
     }
 
-    /// Ends what the last daemon had begun, once the log has said what became of it, and the writer has asked again or
-    /// has gone.
-    pub(in crate::commit) fn finish_inherited(
-        self: &Arc<Self>,
-        state: &mut State,
-        later: &mut Later,
-    ) {
-        let Some(writing) = &mut state.writing else { return };
-        let Some(inherited) = &writing.inherited else { return };
+    /// Finishes the previous daemon's COMMIT, once the verdict is known and the writer has either repeated its request or
+    /// gone.
+    pub(super) fn finish_inherited(self: &Arc<Self>, state: &mut State, deferred: &mut Deferred) {
+        let Some(transaction) = &mut state.transaction else { return };
+        let Some(inherited) = &transaction.inherited else { return };
         let hold = state.gate.hold.as_ref();
         let asks_no_more = hold
             .is_none_or(|hold| hold.application().is_none() || hold.phase == Phase::OutcomeOpen);
         if inherited.verdict.is_none() || (inherited.withheld.is_none() && !asks_no_more) {
             return;
         }
-        let (base, inherited) = (writing.base, writing.inherited.take());
+        let (base, inherited) = (transaction.base, transaction.inherited.take());
         let Some(InheritedProposal { verdict: Some(verdict), withheld }) = inherited else {
             return;
         };
         let Some(withheld) = withheld else {
             // If it was accepted, it is applied as another node's.
-            self.step_in(state, Event::Settled, later);
-            return self.follow_anew(state, true);
+            self.step_in(state, Event::Settled, deferred);
+            return exclusive_use::start_over(&self.storage, state, true);
         };
         match verdict {
-            Verdict::Accepted { index, .. } => self.finish_accepted(state, withheld, index, later),
+            Verdict::Accepted { index, .. } => {
+                self.finish_accepted(state, withheld, index, deferred)
+            }
             Verdict::Refused(Refusal::Abandoned)
                 if matches!(withheld, Withheld::WalWrite { .. }) =>
             {
                 let built = self.build(base, &withheld);
-                self.propose(state, withheld, built, later);
+                self.propose(state, withheld, built, deferred);
             }
             Verdict::Refused(_) => {
-                withheld_failed(withheld, Errno(libc::EIO), later);
-                self.step_in(state, Event::Refused, later);
-                self.follow_anew(state, true);
+                deferred.fail(withheld, Errno(libc::EIO));
+                self.step_in(state, Event::Refused, deferred);
+                exclusive_use::start_over(&self.storage, state, true);
             }
         }
     }
 
-    /// The entry of this index has committed the transaction. It waits in the queue for the lock that its writer has.
+    /// Finishes a transaction that the entry `index` has committed. That entry is in the queue, blocked by its own writer.
     fn finish_accepted(
         self: &Arc<Self>,
         state: &mut State,
         withheld: Withheld,
         index: u64,
-        later: &mut Later,
+        deferred: &mut Deferred,
     ) {
-        let base = state.writing.as_ref().map(|writing| writing.base);
+        let base = state.transaction.as_ref().map(|transaction| transaction.base);
         let (Some(queued), Some(base)) = (state.gate.take_queued(index), base) else {
-            self.stop_after_quorum(
-                "finishing a COMMIT of before the restart",
+            self.storage.stop_after_quorum(
+                "finishing a COMMIT from before the restart",
                 &"its entry is missing",
             );
         };
         if let Withheld::Journal { end, answer, .. } = withheld {
-            if let Some(leaves) = state.writing.as_ref().and_then(|writing| writing.leaves_wal) {
-                self.choose_journal(leaves);
+            if let Some(leaves) =
+                state.transaction.as_ref().and_then(|transaction| transaction.leaves_wal)
+            {
+                JournalChoice::save(&self.storage, leaves);
             }
-            return later.task(self, move |database| {
+            return deferred.task(self, move |database| {
                 answer.give(database.finish_journal(&queued, &end));
             });
         }
         match self.build(base, &withheld) {
             Ok(Some(built)) if built.new == queued.new => {
-                if let Some(writing) = &mut state.writing {
-                    writing.withheld = Some((withheld, built.change));
+                if let Some(transaction) = &mut state.transaction {
+                    transaction.withheld = Some((withheld, built.change));
                 }
-                self.accepted(state, queued.incarnation, queued.entry, later);
+                self.accepted(state, queued.incarnation, queued.entry, deferred);
             }
-            _ => self
-                .stop_after_quorum("finishing a COMMIT of before the restart", &"its pages differ"),
+            _ => self.stop_after_quorum(
+                "finishing a COMMIT from before the restart",
+                &"its pages differ",
+            ),
         }
     }
 
-    /// Takes the pages of a transaction with a rollback journal from the log. Rule 16: on no FUSE worker, and without the
-    /// mutex.
+    /// Applies the pages of a transaction with a rollback journal from the log. Rule 16: this runs neither on a FUSE worker
+    /// nor under the mutex.
     fn finish_journal(self: &Arc<Self>, queued: &Queued, end: &JournalEnd) -> Result<(), Errno> {
-        let applied = self.open_payload(&queued.payload).and_then(|payload| {
+        let applied = self.storage.open_payload(&queued.payload).and_then(|payload| {
             self.store.apply_in_place(payload, queued.entry)?;
-            self.read_on_without_wal(&mut self.state.lock())
+            self.state.lock().read_on_without_wal(&self.storage)
         });
         if let Err(error) = applied {
-            self.stop_after_quorum("writing the pages", &error);
+            self.storage.stop_after_quorum("writing the pages", &error);
         }
-        let ended = self.end_journal(end);
+        let ended = end.perform(&self.storage);
         self.step(Event::Committed { incarnation: queued.incarnation, index: queued.entry.index });
         ended
     }
 }
 
-/// How far a writer is that the last daemon served, and the transaction whose verdict it waits for. `base`: on which its
-/// transaction is made. `proposal`: the last one of that daemon. `head`: the last committed transaction, whose entry is
-/// `applied`.
+/// Determines the phase of a writer of the previous daemon, and the transaction whose verdict it waits for.
+///
+/// `base` is the base of its transaction, and `proposal` is that daemon's last proposal. `head` is the last committed
+/// position, and `applied` is the index of its entry.
 fn inherited_hold(
     mut hold: Hold,
     base: Option<Position>,
@@ -274,14 +254,14 @@ fn inherited_hold(
     head: Position,
     applied: u64,
 ) -> (Hold, Option<TransactionId>) {
-    // Times are those of the daemon that ended.
+    // The recorded time is on the previous daemon's clock.
     hold.since = Duration::ZERO;
-    // The last proposal may be of the transaction before, on which this one is made.
-    let is_taken_over = base != Some(head) && proposal.is_some_and(|(_, new)| new == head);
+    // The last proposal may belong to the previous transaction, which is the base of this one.
+    let is_committed = base != Some(head) && proposal.is_some_and(|(_, new)| new == head);
     let undecided = proposal.filter(|(_, new)| new.txid.0 == head.txid.0 + 1).map(|(id, _)| id);
     let unfinished = if hold.has_journal() { Phase::Doomed } else { Phase::Writing };
     hold.phase = match hold.phase {
-        Phase::Committing if is_taken_over => Phase::Committed { index: applied },
+        Phase::Committing if is_committed => Phase::Committed { index: applied },
         Phase::Committing | Phase::OutcomeOpen if undecided.is_some() => return (hold, undecided),
         Phase::Writing | Phase::Committing => unfinished,
         Phase::OutcomeOpen => Phase::Doomed,
@@ -321,7 +301,7 @@ mod tests {
 
     /// The daemon was killed after it had made the transaction ready, and before it proposed it.
     #[test]
-    fn the_proposal_before_is_not_that_of_the_transaction() {
+    fn the_previous_proposal_is_not_taken_for_the_current_one() {
         assert_eq!(inherited(Phase::Committing, 5, 5), (Phase::Writing, None));
     }
 

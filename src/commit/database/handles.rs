@@ -1,0 +1,137 @@
+//! The files of a database that applications have open.
+//!
+//! This module also detects a database file that is used without its directory. If the file alone is bound into a
+//! container (`-v /litefs/app.db:/data/app.db`), SQLite creates the WAL and the wal-index beside it, in the container.
+//! Commits there would reach no node, and the mount would see only reads. In WAL mode, SQLite opens the wal-index before it
+//! reads a page (`sqlite3PagerSharedLock`, pager.c), and then holds byte 128 of it. So a program that holds SHARED and
+//! reads without that lock in our shm uses a foreign wal-index.
+
+use std::collections::{BTreeSet, HashMap};
+
+use serde::{Deserialize, Serialize};
+
+use super::storage::Storage;
+use crate::commit::file_api::{FileKind, Handle, LockRequest, Owner};
+use crate::commit::gate::FileLocks;
+use crate::core::ports::LockFile;
+use crate::store::JournalMode;
+
+/// An open file.
+#[derive(Serialize, Deserialize)]
+pub struct Opened {
+    pub kind: FileKind,
+    /// The owners that took locks through it. A process (POSIX locks) is removed when it closes the file (FLUSH).
+    /// What is left at the last close is the open file description itself (open-file locks).
+    pub lockers: Vec<Owner>,
+    /// One of the owners took a lock while the database had a rollback journal.
+    before_wal: bool,
+    /// It was not opened by its name in the directory.
+    pub elsewhere: bool,
+    /// One of the owners has used the wal-index of this mount and closed it again.
+    #[serde(skip)]
+    has_used_index: bool,
+}
+
+impl Opened {
+    pub fn new(kind: FileKind) -> Self {
+        Self {
+            kind,
+            lockers: Vec::new(),
+            before_wal: false,
+            elsewhere: false,
+            has_used_index: false,
+        }
+    }
+}
+
+#[derive(Default)]
+pub struct Handles {
+    pub open: HashMap<Handle, Opened>,
+    /// Rule 54: the open handles that stem from an earlier epoch of an application.
+    pub fenced: BTreeSet<Handle>,
+    /// The number by which the kernel knows the wal-index.
+    pub backing_id: Option<u32>,
+}
+
+impl Handles {
+    /// Rule 54: no handle that is open now may write again.
+    pub fn fence_all(&mut self) {
+        self.fenced = self.open.keys().copied().collect();
+    }
+
+    /// Records which owner locks through which handle.
+    pub fn note_locker(&mut self, request: LockRequest, mode: JournalMode) {
+        let Some(opened) = self.open.get_mut(&request.handle) else { return };
+        if !opened.lockers.contains(&request.owner) {
+            opened.lockers.push(request.owner);
+        }
+        opened.before_wal |= request.file == LockFile::Database && mode == JournalMode::Rollback;
+    }
+
+    /// Returns whether the owner had locked through this handle.
+    pub fn remove_locker(&mut self, handle: Handle, owner: Owner) -> bool {
+        let Some(opened) = self.open.get_mut(&handle) else { return false };
+        let has_locked = opened.lockers.contains(&owner);
+        opened.lockers.retain(|locker| *locker != owner);
+        has_locked
+    }
+
+    /// The newest handle of the database file through which this owner has locked.
+    pub fn database_handle_of(&self, owner: Owner) -> Option<Handle> {
+        self.open
+            .iter()
+            .filter(|(_, open)| open.kind == FileKind::Database && open.lockers.contains(&owner))
+            .map(|(handle, _)| *handle)
+            .max()
+    }
+
+    /// A process whose last connection closes gives up the wal-index before SHARED (`sqlite3PagerClose`, pager.c). In
+    /// between, another thread may open a connection, which takes over the descriptor of an earlier one and reads the
+    /// header through it (`findReusableFd`, `os_unix.c`). That read must not be refused.
+    pub fn note_closed_index(&mut self, owner: Owner) {
+        for opened in self.open.values_mut() {
+            opened.has_used_index |= opened.lockers.contains(&owner);
+        }
+    }
+
+    /// Whether a read lock that was just granted in WAL mode is its owner's first, on a file that may be bound elsewhere.
+    /// SQLite opens the wal-index after such a lock.
+    pub fn may_use_foreign_index(&self, locks: &FileLocks, request: LockRequest) -> bool {
+        self.open.get(&request.handle).is_some_and(|opened| opened.elsewhere)
+            && locks.lacks_the_index(request.owner)
+    }
+
+    /// Call it once the owner of `request` has had time to open our wal-index. Returns true if it has not done so. Its
+    /// reads are then refused.
+    pub fn confirm_foreign_index(&mut self, locks: &FileLocks, request: LockRequest) -> bool {
+        let is_in_doubt =
+            self.open.get(&request.handle).is_some_and(|opened| !opened.has_used_index);
+        if !is_in_doubt || !locks.lacks_the_index(request.owner) {
+            return false;
+        }
+        for opened in self.open.values_mut() {
+            opened.before_wal &= !opened.lockers.contains(&request.owner);
+        }
+        true
+    }
+
+    /// Whether a read in WAL mode through this handle must be refused. A connection that dates from the time of the
+    /// rollback journal is exempt: it reads the first page before it opens the WAL (`sqlite3PagerSharedLock`, pager.c).
+    pub fn uses_foreign_index(&self, locks: &FileLocks, handle: Handle) -> bool {
+        self.open.get(&handle).is_some_and(|opened| {
+            !opened.before_wal
+                && !opened.has_used_index
+                && opened.lockers.iter().any(|owner| locks.lacks_the_index(*owner))
+        })
+    }
+}
+
+pub fn log_foreign_index(storage: &Storage, pid: u32) {
+    storage.refuse(
+        "a database file without its folder",
+        pid,
+        "a program reads this database, which is in WAL mode, but not its WAL: perhaps the \
+         file alone is bound into a container, where changes would be lost. Bind the folder, \
+         not the file",
+    );
+}

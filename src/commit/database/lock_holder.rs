@@ -1,0 +1,99 @@
+//! Identifies the program that holds a database's write lock, for the status and for warnings.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::shared::Shared;
+use super::storage::Storage;
+use crate::commit::consensus::rpc::Program;
+use crate::commit::gate::Gate;
+use crate::commit::process;
+use crate::core::NodeId;
+
+/// If a lock that was held for this long causes a refusal, the log names its holder.
+const LONG_WRITE: Duration = Duration::from_secs(5);
+
+/// How long another node's report stays valid. While a program waits, that node is asked twice a second.
+const REPORT_TTL: Duration = Duration::from_secs(2);
+
+/// A program that holds the write lock.
+#[derive(Debug, Clone)]
+pub struct LockHolder {
+    pub node: NodeId,
+    pub pid: Option<u32>,
+    pub program: Option<String>,
+    held: Duration,
+    /// When `held` was reported.
+    pub heard: Instant,
+}
+
+impl LockHolder {
+    pub fn of(node: NodeId, program: Program) -> Self {
+        let Program { pid, name, held_ms } = program;
+        let held = Duration::from_millis(held_ms);
+        Self { node, pid, program: name, held, heard: Instant::now() }
+    }
+
+    pub fn held(&self) -> Duration {
+        self.held + self.heard.elapsed()
+    }
+
+    pub fn held_ms(&self) -> u64 {
+        u64::try_from(self.held().as_millis()).unwrap_or(u64::MAX)
+    }
+}
+
+/// The program on this node that holds the write lock.
+pub fn local_holder(shared: &Shared, gate: &Gate) -> Option<Program> {
+    // The daemon's own holds are too short to be worth reporting.
+    let hold = gate.hold.as_ref().filter(|hold| hold.application().is_some())?;
+    let held = shared.now().saturating_sub(hold.since);
+    let held_ms = u64::try_from(held.as_millis()).unwrap_or(u64::MAX);
+    let pid = (hold.pid != 0).then_some(hold.pid);
+    Some(Program { pid, name: pid.and_then(process::program_of), held_ms })
+}
+
+#[derive(Default)]
+pub struct HolderTracker {
+    /// The holder on another node, as last reported while this node waited for the lock.
+    remote: Option<LockHolder>,
+}
+
+impl HolderTracker {
+    pub fn set_remote(&mut self, holder: Option<LockHolder>) {
+        self.remote = holder;
+    }
+
+    /// The holder on this node, or else a recently reported one on another node.
+    pub fn current(&self, shared: &Shared, gate: &Gate) -> Option<LockHolder> {
+        let own =
+            local_holder(shared, gate).map(|program| LockHolder::of(shared.group.me(), program));
+        let remote = self.remote.as_ref();
+        own.or_else(|| remote.filter(|holder| holder.heard.elapsed() < REPORT_TTL).cloned())
+    }
+
+    /// Call it when the process `refused` did not get the lock. The warning is rate-limited.
+    pub fn warn_if_held_long(&self, storage: &Storage, gate: &Gate, refused: u32) {
+        let now = storage.shared.now();
+        let is_long = |since| now.saturating_sub(since) >= LONG_WRITE;
+        let here = gate.hold.as_ref().is_some_and(|hold| is_long(hold.since));
+        let there = self.remote.as_ref().is_some_and(|writer| writer.held() >= LONG_WRITE);
+        if !here && !there {
+            return;
+        }
+        let Some(writer) =
+            self.current(&storage.shared, gate).filter(|writer| writer.held() >= LONG_WRITE)
+        else {
+            return;
+        };
+        if storage.notices.is_due("a write lock that is held for long") {
+            tracing::warn!(
+                database = %storage.name, refused_pid = refused, node = storage.shared.name_of(writer.node), pid = writer.pid,
+                program = writer.program, held_ms = writer.held_ms(),
+                "an application is told that the database is locked: another program has held its \
+                 write lock for long; transactions that write should be short"
+            );
+        }
+    }
+}

@@ -1,0 +1,240 @@
+//! Builds the LTX file of the transaction that a withheld operation completes.
+//!
+//! A small one is built in memory and travels in the log entry. A large one is written page by page to a staged file, so
+//! that a transaction of 500 MB does not need 500 MB of memory.
+
+use super::open_transaction::Withheld;
+use super::staging::Target;
+use super::storage::{Storage, Wal};
+use crate::capture::{ReadAt, WalTransaction};
+use crate::cluster::Payload;
+use crate::commit::file_api::Errno;
+use crate::commit::settings::Settings;
+use crate::core::Position;
+use crate::ltx::{self, Encoder, Header};
+use crate::sqlite::DatabaseHeader;
+use crate::sqlite::wal::{FRAME_HEADER_SIZE, frame_offset};
+use crate::store::{self, Preview, StoreError};
+
+/// A transaction that is ready to be proposed.
+pub struct Built {
+    pub base: Position,
+    pub new: Position,
+    pub page_size: u32,
+    pub pages: u32,
+    pub payload: Payload,
+    pub change: Preview,
+}
+
+/// Whether the transaction is staged rather than carried in its entry.
+pub fn is_large(withheld: &Withheld, settings: &Settings, page_size: u32) -> bool {
+    let pages = match withheld {
+        Withheld::WalWrite { transaction, .. } => transaction.latest.len() as u64,
+        Withheld::Journal { commit, .. } => commit.dirty.len() as u64,
+    };
+    pages * u64::from(page_size.max(512)) > settings.staged_above
+}
+
+pub struct LtxBuilder<'a> {
+    pub storage: &'a Storage,
+    pub withheld: &'a Withheld,
+    /// The position that the transaction is based on.
+    pub base: Position,
+    /// The transaction gets the time of the last commit, so that the file's modification time stays the same.
+    pub keeps_time: bool,
+}
+
+impl LtxBuilder<'_> {
+    /// Reads the transaction's pages and encodes them. Returns `None` if the transaction changes nothing.
+    pub fn build(&self) -> Result<Option<Built>, Errno> {
+        self.try_build().map_err(|failed| match &failed {
+            BuildError::Store(error) => self.storage.errno(error),
+            BuildError::Io(error) if error.raw_os_error() == Some(libc::ENOSPC) => {
+                tracing::error!(database = %self.storage.name, %error, "the disk is full");
+                Errno(libc::ENOSPC)
+            }
+            BuildError::NotADatabase(_) => {
+                self.storage.refuse("not a database", 0, &failed.to_string());
+                Errno(libc::EIO)
+            }
+            _ => self.storage.failed("encoding a transaction", &failed),
+        })
+    }
+
+    fn try_build(&self) -> Result<Option<Built>, BuildError> {
+        let Self { storage, withheld, base, keeps_time } = *self;
+        let Plan { page_size, pages, numbers } = self.plan()?;
+        let source = Pages { store: &storage.store, withheld, page_size };
+        let lock_page = ltx::lock_page(page_size);
+        let resized = storage.store.page_size() != page_size;
+        // The first pass finds the pages that really change, and the resulting checksum.
+        let mut changes = storage.store.changes(page_size, pages);
+        let mut changed = Vec::with_capacity(numbers.len());
+        let mut page = Vec::new();
+        for (number, frame) in numbers {
+            if number == 0 || number > pages || number == lock_page {
+                continue;
+            }
+            source.read(number, frame, &mut page)?;
+            // A file that is not a SQLite database, such as an encrypted one, is not replicated.
+            if number == 1 {
+                DatabaseHeader::parse(page.get(..crate::sqlite::header::SIZE).unwrap_or(&page))?;
+            }
+            // With a rollback journal, pages that a ROLLBACK has restored are not part of the transaction.
+            if frame.is_some() || resized || !source.is_committed(number, &page)? {
+                changes.page(number, &page)?;
+                changed.push((number, frame));
+            }
+        }
+        if changed.is_empty() && pages == storage.store.pages() {
+            return Ok(None);
+        }
+        let preview = storage.store.preview(&changes);
+        let new = preview.position;
+        let bytes = changed.len() as u64 * u64::from(page_size);
+        // A page may have several frames, and the withheld write may bring many.
+        let frames = match withheld {
+            Withheld::WalWrite { transaction, .. } => {
+                transaction.last_frame - transaction.first_frame + 1
+            }
+            Withheld::Journal { .. } => changed.len() as u32,
+        };
+        storage.store.reserve(page_size, pages, frames)?;
+        // The name is unique, because the write lock allows one transaction per database.
+        let target =
+            Target::new(&storage.shared, bytes, &format!("making-{}", storage.store.slot()))?;
+        let unchanged_time = keeps_time.then(|| storage.last_commit.get(&storage.store)).flatten();
+        let header = Header {
+            page_size,
+            commit: pages,
+            min_txid: new.txid,
+            max_txid: new.txid,
+            timestamp_ms: unchanged_time.map_or_else(signed_unix_ms, |time| time.unix_ms),
+            pre_apply: base.checksum,
+            node_id: storage.shared.group.me().0,
+            wal: ltx::WalSpan::default(),
+        };
+        let mut encoder = Encoder::new(target, header)?;
+        for (number, frame) in changed {
+            source.read(number, frame, &mut page)?;
+            encoder.page(number, &page)?;
+        }
+        let (target, _trailer) = encoder.finish(new.checksum)?;
+        let payload = target.finish(&storage.shared)?;
+        Ok(Some(Built { base, new, page_size, pages, payload, change: preview }))
+    }
+
+    fn plan(&self) -> Result<Plan, BuildError> {
+        match self.withheld {
+            Withheld::WalWrite { transaction, .. } => Ok(Plan::of_wal(transaction)),
+            Withheld::Journal { commit, .. } => {
+                let mut head = vec![0; crate::sqlite::header::SIZE];
+                self.storage.store.read_with_overlay(0, &mut head)?;
+                let header = DatabaseHeader::parse(&head)?;
+                let pages = header.size_in_pages(self.storage.store.size_with_overlay()?);
+                let numbers = commit.changed(pages).map(|number| (number, None)).collect();
+                Ok(Plan { page_size: header.page_size, pages, numbers })
+            }
+        }
+    }
+}
+
+/// The pages that a transaction may have changed.
+struct Plan {
+    page_size: u32,
+    /// The size of the database afterwards.
+    pages: u32,
+    /// The page numbers, each with its last frame if it is in the WAL.
+    numbers: Vec<(u32, Option<u32>)>,
+}
+
+impl Plan {
+    fn of_wal(transaction: &WalTransaction) -> Self {
+        Self {
+            page_size: transaction.page_size,
+            pages: transaction.pages,
+            numbers: transaction
+                .latest
+                .iter()
+                .map(|(number, frame)| (*number, Some(*frame)))
+                .collect(),
+        }
+    }
+}
+
+/// Reads the transaction's pages from the WAL, the withheld write or the overlay.
+struct Pages<'a> {
+    store: &'a store::Database,
+    withheld: &'a Withheld,
+    page_size: u32,
+}
+
+impl Pages<'_> {
+    fn read(&self, number: u32, frame: Option<u32>, page: &mut Vec<u8>) -> Result<(), BuildError> {
+        page.clear();
+        page.resize(self.page_size as usize, 0);
+        match (self.withheld, frame) {
+            (Withheld::WalWrite { offset, data, .. }, Some(frame)) => {
+                let at = frame_offset(self.page_size, frame) + FRAME_HEADER_SIZE as u64;
+                Wal(self.store.files()?.wal()).read_at(at, page)?;
+                overlay(page, at, data, *offset);
+            }
+            _ => {
+                self.store.read_with_overlay(self.offset(number), page)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the database file, which holds only committed pages (Rule 8), has the same page.
+    fn is_committed(&self, number: u32, page: &[u8]) -> Result<bool, BuildError> {
+        let mut committed = vec![0; page.len()];
+        let read = self.store.read_database(self.offset(number), &mut committed)?;
+        Ok(read == page.len() && committed == page)
+    }
+
+    fn offset(&self, number: u32) -> u64 {
+        u64::from(number - 1) * u64::from(self.page_size)
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum BuildError {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    #[error(transparent)]
+    Ltx(#[from] ltx::LtxError),
+    #[error("its pages are not those of one transaction: {0}")]
+    Change(#[from] crate::store::ChangeError),
+    #[error("it would leave a file that is no SQLite database: {0}")]
+    NotADatabase(#[from] crate::sqlite::HeaderError),
+}
+
+/// Copies the withheld bytes over those that were read from the file.
+fn overlay(page: &mut [u8], at: u64, data: &[u8], offset: u64) {
+    let start = at.max(offset);
+    let end = (at + page.len() as u64).min(offset + data.len() as u64);
+    if start < end {
+        page[(start - at) as usize..(end - at) as usize]
+            .copy_from_slice(&data[(start - offset) as usize..(end - offset) as usize]);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::overlay;
+
+    #[test]
+    fn withheld_bytes_lie_over_the_page() {
+        let mut page = [1, 1, 1, 1];
+        overlay(&mut page, 10, &[7, 7], 9);
+        assert_eq!(page, [7, 1, 1, 1]);
+        overlay(&mut page, 10, &[8, 8, 8], 12);
+        assert_eq!(page, [7, 1, 8, 8]);
+        overlay(&mut page, 10, &[9], 14);
+        overlay(&mut page, 10, &[9], 9);
+        assert_eq!(page, [7, 1, 8, 8]);
+    }
+}

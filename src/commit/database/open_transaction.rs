@@ -1,0 +1,193 @@
+//! The uncommitted transaction of the application that holds the write lock.
+//!
+//! The gate knows who writes and which phase the transaction is in ([`crate::commit::gate::Hold`]). This module has the
+//! transaction's content.
+
+use super::storage::{Storage, Wal};
+use crate::capture::{JournalCapture, JournalCommit, WalCapture, WalTransaction};
+use crate::cluster::Verdict;
+use crate::commit::file_api::{Errno, FileKind, Owner, Reply};
+use crate::commit::gate::{Hold, Phase};
+use crate::core::Position;
+use crate::core::ports::LockFile;
+use crate::store::{self, Preview, StoreError};
+
+pub struct OpenTransaction {
+    /// The lock owner that the kernel reports for writes, if it differs from the lock's owner (open-file locks).
+    pub writes_as: Option<Owner>,
+    /// The position that the transaction is based on.
+    pub base: Position,
+    pub follow: Follow,
+    /// While Raft decides, this has the operation that completes the transaction, and the change that it makes.
+    pub withheld: Option<(Withheld, Preview)>,
+    /// The application has exclusive use of the database, and a wal-index in its own memory.
+    pub has_own_index: bool,
+    /// An earlier transaction was made under the same hold.
+    pub is_next: bool,
+    /// Set if the transaction decides whether this node stops using the WAL, although the file's header says WAL.
+    pub leaves_wal: Option<bool>,
+    /// Set if the previous daemon proposed the transaction.
+    pub inherited: Option<InheritedProposal>,
+}
+
+/// A proposal of the previous daemon, whose writer was still there when that daemon ended.
+pub struct InheritedProposal {
+    pub verdict: Option<Verdict>,
+    /// The operation that completes the transaction, once the kernel has sent it again.
+    pub withheld: Option<Withheld>,
+}
+
+/// Follows the application's writes to find the commit point.
+pub enum Follow {
+    Wal(WalCapture),
+    Journal(JournalFollow),
+}
+
+pub struct JournalFollow {
+    pub capture: JournalCapture,
+    /// Whether the database file was written.
+    pub dirty: bool,
+}
+
+impl Follow {
+    /// Begins to follow a writer that has locked `file`.
+    pub fn begin(storage: &Storage, file: LockFile) -> Result<Self, Errno> {
+        Ok(match file {
+            LockFile::Shm => {
+                // Rule 4: the tip comes from the current wal-index, never from memory.
+                let tip = storage.store.wal_tip().map_err(|error| storage.errno(&error))?;
+                Self::Wal(WalCapture::begin(tip))
+            }
+            LockFile::Database => Self::journal(storage, storage.store.has_overlay()),
+        })
+    }
+
+    /// Follows a rollback journal, starting from the files as they are now.
+    pub fn journal(storage: &Storage, dirty: bool) -> Self {
+        let size = crate::sqlite::journal::HEADER_SIZE as u32;
+        let head = storage.read_bytes(FileKind::Journal, 0, size);
+        let capture = JournalCapture::begin(storage.shape(), &head.unwrap_or_default());
+        Self::Journal(JournalFollow { capture, dirty })
+    }
+
+    /// Goes on following a writer that began under the previous daemon.
+    pub fn resume(storage: &Storage, hold: &Hold) -> Result<Follow, Box<dyn std::error::Error>> {
+        if hold.has_journal() {
+            return Ok(Self::journal(storage, true));
+        }
+        let files = storage.store.files()?;
+        let wal = Wal(files.wal());
+        let (live, committed) = storage.store.wal_ends()?;
+        let capture = if let (Phase::Committed { .. }, Some((tip, first))) = (hold.phase, committed)
+        {
+            WalCapture::resume_committed(&wal, tip, first)?
+        } else {
+            let committed = committed.map(|(tip, _)| tip);
+            let old = committed.map(|tip| tip.salts).filter(|old| *old != live.salts);
+            // An application with exclusive use may not have updated the wal-index yet.
+            let untold =
+                committed.filter(|tip| tip.salts == live.salts && tip.frame > live.max_frame);
+            WalCapture::resume(&wal, untold.or(live.tip()), old)?
+        };
+        Ok(Follow::Wal(capture))
+    }
+}
+
+impl OpenTransaction {
+    pub fn new(base: Position, follow: Follow) -> Self {
+        let (writes_as, withheld, inherited) = (None, None, None);
+        let (has_own_index, is_next, leaves_wal) = (false, false, None);
+        Self { writes_as, base, follow, withheld, has_own_index, is_next, leaves_wal, inherited }
+    }
+
+    /// Adjusts the first page before a commit with a rollback journal. Its journal mode and its change counter also
+    /// concern the other nodes, so they cannot stay as the writer left them.
+    pub fn prepare_first_page(
+        &mut self,
+        store: &store::Database,
+        commit: &mut JournalCommit,
+    ) -> Result<(), StoreError> {
+        let is_written = commit.dirty.first() == Some(&1);
+        if store.is_wal_unused() {
+            if is_written {
+                let leaves = store.keep_versions()?;
+                if leaves && !store.is_wal_left() {
+                    // The journal mode may be the only change.
+                    store.move_counter()?;
+                }
+                self.leaves_wal = Some(leaves);
+            }
+        } else if self.is_next && changes_anything(store, commit)? {
+            store.move_counter()?;
+            if !is_written {
+                commit.dirty.insert(0, 1);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether the end of a journal is a commit rather than a ROLLBACK.
+fn changes_anything(store: &store::Database, commit: &JournalCommit) -> Result<bool, StoreError> {
+    let size = commit.page_size as usize;
+    let (mut written, mut committed) = (vec![0; size], vec![0; size]);
+    if store.size_with_overlay()? != store.sizes()?.database {
+        return Ok(true);
+    }
+    for pgno in &commit.dirty {
+        let offset = u64::from(pgno - 1) * size as u64;
+        store.read_with_overlay(offset, &mut written)?;
+        store.read_database(offset, &mut committed)?;
+        if written != committed {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// The operation that completes a transaction. It is not performed before the verdict (invisible-until-committed).
+pub enum Withheld {
+    /// The write to the WAL that completes the commit frame.
+    WalWrite { offset: u64, data: Vec<u8>, transaction: WalTransaction, reply: Reply<u32> },
+    /// The end of the rollback journal.
+    Journal { end: JournalEnd, commit: JournalCommit, answer: JournalAnswer },
+}
+
+/// How a rollback journal ends in SQLite's journal modes DELETE, TRUNCATE and PERSIST.
+#[derive(Debug, Clone)]
+pub enum JournalEnd {
+    Unlink,
+    Truncate(u64),
+    Zero {
+        offset: u64,
+        data: Vec<u8>,
+    },
+    /// The daemon changes the database itself, without a journal.
+    None,
+}
+
+impl JournalEnd {
+    pub fn perform(&self, storage: &Storage) -> Result<(), Errno> {
+        match self {
+            Self::Unlink => storage.store.remove_journal().map_err(|error| storage.errno(&error)),
+            Self::Truncate(len) => storage.set_len(FileKind::Journal, *len),
+            Self::Zero { offset, data } => storage.write_bytes(FileKind::Journal, *offset, data),
+            Self::None => Ok(()),
+        }
+    }
+}
+
+/// The reply to an operation on the journal. A write is answered with its length.
+pub enum JournalAnswer {
+    Done(Reply<()>),
+    Written(Reply<u32>, u32),
+}
+
+impl JournalAnswer {
+    pub fn give(self, result: Result<(), Errno>) {
+        match self {
+            JournalAnswer::Done(reply) => reply(result),
+            JournalAnswer::Written(reply, len) => reply(result.map(|()| len)),
+        }
+    }
+}

@@ -1,0 +1,357 @@
+//! The four files of one database, as the mount reads and writes them.
+//!
+//! Nothing here knows about locks or the gate. The caller has checked that an operation is allowed.
+
+use std::fmt;
+use std::fs::File;
+use std::io::{self, BufReader, Cursor, Read};
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::RwLock;
+
+use super::commit_time::{LastCommit, NO_WRITER};
+use super::shared::Shared;
+use crate::capture::{DatabaseShape, ReadAt};
+use crate::cluster::{Commit, Payload};
+use crate::commit::counters::count;
+use crate::commit::file_api::{Errno, FileKind};
+use crate::commit::gate::Mode;
+use crate::commit::notice::Notices;
+use crate::commit::stop::stop_to_recover;
+use crate::core::DatabaseName;
+use crate::core::ports::{KernelCache, NoKernelCache};
+use crate::ltx::Header;
+use crate::store::{self, CommitTime, JournalMode, OpenFiles, StoreError};
+
+/// How long a read waits for the repair of a corrupt page (bounded-answer).
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(3);
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+pub struct Storage {
+    pub name: DatabaseName,
+    pub store: Arc<store::Database>,
+    pub shared: Arc<Shared>,
+    pub notices: Notices,
+    pub last_commit: LastCommit,
+    cache: RwLock<Arc<dyn KernelCache>>,
+    /// Whether the database is in WAL mode.
+    wal: AtomicBool,
+}
+
+impl Storage {
+    pub fn new(shared: &Arc<Shared>, store: &Arc<store::Database>, name: &DatabaseName) -> Self {
+        Self {
+            name: name.clone(),
+            store: Arc::clone(store),
+            shared: Arc::clone(shared),
+            notices: Notices::default(),
+            last_commit: LastCommit::default(),
+            cache: RwLock::new(Arc::new(NoKernelCache)),
+            wal: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) fn mode(&self) -> JournalMode {
+        if self.wal.load(Ordering::Acquire) { JournalMode::Wal } else { JournalMode::Rollback }
+    }
+
+    pub(super) fn is_wal(&self) -> bool {
+        self.mode() == JournalMode::Wal
+    }
+
+    /// Reads the journal mode from the file again. Call it after the first page was changed in place.
+    pub(super) fn mode_may_have_changed(&self) -> Result<(), store::StoreError> {
+        let wal = self.store.journal_mode()? == JournalMode::Wal;
+        self.wal.store(wal, Ordering::Release);
+        Ok(())
+    }
+
+    pub(super) fn gate_mode(&self) -> Mode {
+        match self.mode() {
+            JournalMode::Wal => Mode::Wal,
+            JournalMode::Rollback if self.store.pages() == 0 => Mode::Empty,
+            // Programs have chosen the rollback journal.
+            JournalMode::Rollback if self.store.is_wal_unused() => Mode::Rollback,
+            // It was copied in as a file, and reading a file must not change its bytes.
+            JournalMode::Rollback
+                if self.last_commit.get(&self.store).is_some_and(|time| time.is_copy) =>
+            {
+                Mode::Rollback
+            }
+            JournalMode::Rollback if self.shared.settings.now().turn_to_wal => Mode::New,
+            JournalMode::Rollback => Mode::Rollback,
+        }
+    }
+
+    pub(super) fn shape(&self) -> DatabaseShape {
+        let page_size = Some(self.store.page_size()).filter(|size| *size != 0);
+        DatabaseShape { page_size, pages: self.store.pages() }
+    }
+
+    /// Records the time of a transaction that the log has accepted as its entry `index`.
+    pub(in crate::commit) fn note_commit(&self, index: u64, commit: &Commit) {
+        let mut head = [0; Header::SIZE];
+        let read = match &commit.payload {
+            Payload::Inline(bytes) => (&bytes[..]).read_exact(&mut head),
+            Payload::Staged { sha256, .. } => File::open(self.shared.staged_path(sha256))
+                .and_then(|mut file| file.read_exact(&mut head)),
+        };
+        if let Some(header) = read.ok().and_then(|()| Header::from_bytes(head).ok()) {
+            let (txid, unix_ms) = (commit.new.txid.0, header.timestamp_ms);
+            self.last_commit.set(CommitTime {
+                index,
+                txid,
+                unix_ms,
+                is_copy: txid == 1 && header.node_id == NO_WRITER,
+            });
+        }
+    }
+
+    pub(super) fn kernel_cache(&self) -> Arc<dyn KernelCache> {
+        Arc::clone(&self.cache.read())
+    }
+
+    pub(super) fn set_kernel_cache(&self, cache: Arc<dyn KernelCache>) {
+        *self.cache.write() = cache;
+    }
+
+    /// Fails with `EUCLEAN` if the range has a corrupt page that is being repaired.
+    pub(super) fn read_bytes(
+        &self,
+        kind: FileKind,
+        offset: u64,
+        len: u32,
+    ) -> Result<Vec<u8>, Errno> {
+        let mut bytes = vec![0; len as usize];
+        let read = match kind {
+            FileKind::Database => self
+                .store
+                .read_with_overlay(offset, &mut bytes)
+                .map_err(|error| self.errno(&error))?,
+            FileKind::Wal => self.io(read_full(self.files()?.wal(), offset, &mut bytes))?,
+            FileKind::Shm => self.io(read_full(self.files()?.shm(), offset, &mut bytes))?,
+            FileKind::Journal => match self.journal_file()? {
+                Some(journal) => self.io(read_full(&journal, offset, &mut bytes))?,
+                None => 0,
+            },
+        };
+        bytes.truncate(read);
+        if kind == FileKind::Database {
+            self.check_for_corruption(offset, &bytes)?;
+            if self.mode() == JournalMode::Rollback {
+                let shown = self.store.show_header(offset, &mut bytes);
+                shown.map_err(|error| self.errno(&error))?;
+            }
+        }
+        Ok(bytes)
+    }
+
+    pub(super) fn write_bytes(
+        &self,
+        kind: FileKind,
+        offset: u64,
+        data: &[u8],
+    ) -> Result<(), Errno> {
+        match kind {
+            FileKind::Database => {
+                self.store.write_checkpointed(offset, data).map_err(|error| self.errno(&error))
+            }
+            FileKind::Wal => self.io(self.files()?.wal().write_all_at(data, offset)),
+            FileKind::Shm => self.io(self.files()?.shm().write_all_at(data, offset)),
+            FileKind::Journal => match self.journal_file()? {
+                Some(journal) => self.io(journal.write_all_at(data, offset)),
+                None => Err(Errno(libc::ENOENT)),
+            },
+        }
+    }
+
+    pub(super) fn set_len(&self, kind: FileKind, len: u64) -> Result<(), Errno> {
+        match kind {
+            FileKind::Database => {
+                self.store.truncate_checkpointed(len).map_err(|error| self.errno(&error))
+            }
+            FileKind::Wal => self.io(self.files()?.wal().set_len(len)),
+            FileKind::Shm => self.io(self.files()?.shm().set_len(len)),
+            FileKind::Journal => match self.journal_file()? {
+                Some(journal) => self.io(journal.set_len(len)),
+                None => Err(Errno(libc::ENOENT)),
+            },
+        }
+    }
+
+    pub(super) fn len_of(&self, kind: FileKind) -> Result<u64, Errno> {
+        let of = |file: &File| self.io(file.metadata().map(|metadata| metadata.len()));
+        match kind {
+            FileKind::Database => {
+                self.store.size_with_overlay().map_err(|error| self.errno(&error))
+            }
+            FileKind::Wal => self.store.wal_len().map_err(|error| self.errno(&error)),
+            FileKind::Shm => self.store.shm_len().map_err(|error| self.errno(&error)),
+            FileKind::Journal => match self.journal_file()? {
+                Some(journal) => of(&journal),
+                None => Err(Errno(libc::ENOENT)),
+            },
+        }
+    }
+
+    pub(super) fn files(&self) -> Result<Arc<OpenFiles>, Errno> {
+        self.store.files().map_err(|error| self.errno(&error))
+    }
+
+    fn journal_file(&self) -> Result<Option<Arc<File>>, Errno> {
+        self.store.journal(false).map_err(|error| self.errno(&error))
+    }
+
+    pub(super) fn journal_exists(&self) -> bool {
+        matches!(self.store.journal(false), Ok(Some(_)))
+    }
+
+    /// Whether there is a journal with a header that SQLite would play back.
+    pub(super) fn journal_is_hot(&self) -> bool {
+        self.read_bytes(FileKind::Journal, 0, 8)
+            .is_ok_and(|head| head.first().is_some_and(|byte| *byte != 0))
+    }
+
+    /// Opens the LTX file of a transaction, which is either in the entry or staged.
+    pub(super) fn open_payload(
+        &self,
+        payload: &Payload,
+    ) -> Result<Box<dyn Read + Send>, StoreError> {
+        match payload {
+            Payload::Inline(bytes) => Ok(Box::new(Cursor::new(bytes.clone()))),
+            Payload::Staged { sha256, .. } => {
+                let path = self.shared.staged_path(sha256);
+                let file = File::open(&path).map_err(|source| StoreError::Io {
+                    what: "opening a staged transaction",
+                    path,
+                    source,
+                })?;
+                Ok(Box::new(BufReader::with_capacity(1 << 20, file)))
+            }
+        }
+    }
+
+    /// Rule 8: drops the overlay and the kernel's cache of it, and removes the journal so that nobody plays it back.
+    /// Rule 16: never call it on a FUSE worker.
+    pub(super) fn drop_uncommitted(&self) {
+        self.store.overlay_drop();
+        self.kernel_cache().invalidate(0, 0);
+        if let Err(error) = self.store.remove_journal() {
+            self.failed("removing a dead writer's journal", &error);
+        }
+    }
+
+    /// Checks bytes that were read from the database file. `EUCLEAN` means that the read should be retried, because a page
+    /// is being repaired or has just changed. `EIO` means that a page cannot be repaired at present.
+    fn check_for_corruption(&self, offset: u64, bytes: &[u8]) -> Result<(), Errno> {
+        let Some(pgno) = self.store.suspect(offset, bytes) else { return Ok(()) };
+        match self.store.is_rotten(pgno) {
+            Ok(true) => {}
+            // A repair or a transaction has changed the page since these bytes were read.
+            Ok(false) => return Err(Errno(libc::EUCLEAN)),
+            // A writer prevents the check, so that writer has changed the page.
+            Err(_) => return Ok(()),
+        }
+        Err(Errno(if self.report_corrupt_page(pgno) { libc::EUCLEAN } else { libc::EIO }))
+    }
+
+    /// Queues a corrupt page for repair. Returns false if a repair has failed recently.
+    pub(in crate::commit) fn report_corrupt_page(&self, pgno: u32) -> bool {
+        let incarnation = self.store.incarnation().unwrap_or_default();
+        let (new, is_repairing) = self.shared.corrupt.add((self.name.clone(), incarnation, pgno));
+        if new {
+            count(&self.shared.counters.rotten);
+            tracing::error!(
+                database = %self.name, pgno,
+                "a page that is read is not what was written: the disk changed it; asking the other nodes"
+            );
+        }
+        is_repairing
+    }
+
+    /// Retries a read of the database file until its corrupt pages are repaired, or fails with `EIO`. Blocks.
+    pub(super) fn read_when_repaired(&self, offset: u64, len: u32) -> Result<Vec<u8>, Errno> {
+        let deadline = std::time::Instant::now() + REPAIR_TIMEOUT;
+        loop {
+            match self.read_bytes(FileKind::Database, offset, len) {
+                Err(Errno(libc::EUCLEAN)) if std::time::Instant::now() < deadline => {
+                    std::thread::sleep(REPAIR_POLL_INTERVAL);
+                }
+                Err(Errno(libc::EUCLEAN)) => return Err(Errno(libc::EIO)),
+                read => return read,
+            }
+        }
+    }
+
+    /// Logs why an operation of process `pid` is refused.
+    pub(super) fn refuse(&self, kind: &'static str, pid: u32, why: &str) {
+        self.notices.refuse(self.name.as_str(), kind, pid, why);
+    }
+
+    /// Logs the error. A full disk becomes `ENOSPC`, so that SQLite reports `SQLITE_FULL`. All else becomes `EIO`.
+    pub(super) fn errno(&self, error: &StoreError) -> Errno {
+        match error {
+            StoreError::Io { source, .. } if is_full(source) => {
+                tracing::error!(database = %self.name, %error, "the disk is full");
+                Errno(libc::ENOSPC)
+            }
+            _ => {
+                tracing::error!(database = %self.name, %error, "a file operation failed");
+                Errno(libc::EIO)
+            }
+        }
+    }
+
+    pub(super) fn io<T>(&self, result: io::Result<T>) -> Result<T, Errno> {
+        result.map_err(|error| {
+            tracing::error!(database = %self.name, %error, "a file operation failed");
+            Errno(if is_full(&error) { libc::ENOSPC } else { libc::EIO })
+        })
+    }
+
+    /// Logs the failure of an operation that has promised nothing yet.
+    pub(super) fn failed(&self, what: &str, error: &dyn fmt::Display) -> Errno {
+        tracing::error!(database = %self.name, %error, "{what} failed");
+        Errno(libc::EIO)
+    }
+
+    /// Rule 7: a failure after the quorum has committed can be neither undone nor reported to the application. The process
+    /// stops, and the next start recovers from the log.
+    pub(super) fn stop_after_quorum(&self, what: &str, error: &dyn fmt::Display) -> ! {
+        tracing::error!(
+            database = %self.name, %error,
+            "{what} failed after the cluster committed it; stopping to recover from the log"
+        );
+        stop_to_recover()
+    }
+}
+
+fn is_full(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT))
+}
+
+/// Reads up to the end of the buffer or of the file.
+fn read_full(file: &File, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
+    let mut done = 0;
+    while done < buffer.len() {
+        match file.read_at(&mut buffer[done..], offset + done as u64) {
+            Ok(0) => break,
+            Ok(read) => done += read,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(done)
+}
+
+/// The WAL file, in the form in which `capture` reads it.
+pub struct Wal<'a>(pub &'a File);
+
+impl ReadAt for Wal<'_> {
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
+        read_full(self.0, offset, buffer)
+    }
+}

@@ -1,0 +1,192 @@
+//! Decides whether an application's write or truncation is allowed, and passes it to the capture of its transaction.
+//!
+//! The caller holds the database's mutex. Nothing here answers a request or proposes a transaction.
+
+use super::exclusive_use;
+use super::open_transaction::{Follow, OpenTransaction};
+use super::state::State;
+use super::storage::{Storage, Wal};
+use crate::capture::{CaptureError, Refusal, WalEvent};
+use crate::commit::file_api::{Errno, FileKind, Handle, Writer};
+use crate::commit::gate::{Hold, Phase};
+use crate::core::ports::LockFile;
+use crate::sqlite::wal::HEADER_SIZE;
+
+/// Checks a write to the WAL, and says whether it is the commit point.
+pub fn follow_wal(
+    storage: &Storage,
+    state: &mut State,
+    writer: Writer<'_>,
+    offset: u64,
+    data: &[u8],
+) -> Result<WalEvent, Errno> {
+    let alone = state.gate.hold.filter(|hold| state.gate.writes_alone(hold));
+    let Some(pid) = wal_writer(state, writer) else {
+        storage.refuse(
+            "write without the write lock",
+            0,
+            "only SQLite writes here, and it locks first; copy a database in with SQLite's \
+                 .backup, .restore or VACUUM INTO",
+        );
+        return Err(Errno(libc::EPERM));
+    };
+    let phase = state.gate.hold.as_ref().map(|hold| hold.phase);
+    let Some(OpenTransaction { follow: Follow::Wal(capture), inherited, has_own_index, .. }) =
+        &mut state.transaction
+    else {
+        return Err(Errno(libc::EIO));
+    };
+    let has_own_index = *has_own_index;
+    let committed = match phase {
+        Some(Phase::Writing) => false,
+        // The previous daemon had withheld this write, and the kernel sends it again.
+        Some(Phase::Committing) if inherited.is_some() => false,
+        Some(Phase::Committed { .. }) => true,
+        // The verdict is sticky for as long as the lock is held.
+        _ => return Err(Errno(libc::EIO)),
+    };
+    let files = storage.store.files().map_err(|error| storage.errno(&error))?;
+    let wal = Wal(files.wal());
+    if alone.is_some() {
+        capture.writer_is_alone();
+    }
+    match capture.write(&wal, offset, data) {
+        Err(CaptureError::SecondTransaction { .. }) if committed && alone.is_some() => {
+            exclusive_use::begin_next(storage, state, LockFile::Shm)?;
+            follow_wal(storage, state, writer, offset, data)
+        }
+        Ok(event) if has_own_index && offset < HEADER_SIZE as u64 => {
+            // The application restarts the WAL, and is about to overwrite frames that the wal-index refers to.
+            let indexed = storage.store.index_for_application(capture.tip());
+            indexed.map(|()| event).map_err(|error| storage.errno(&error))
+        }
+        Ok(WalEvent::CommitPoint(_)) if committed => {
+            // Rule 20: at most one transaction per hold of the write lock.
+            tracing::warn!(database = %storage.name, "a second transaction under one write lock is refused");
+            Err(Errno(libc::EIO))
+        }
+        Ok(event) => Ok(event),
+        Err(error) => {
+            tracing::warn!(
+                database = %storage.name, pid, %error,
+                "a write to the WAL does not follow SQLite's format; it is refused, and its transaction fails"
+            );
+            state.gate.doom_writer();
+            Err(Errno(libc::EIO))
+        }
+    }
+}
+
+/// Returns the process that holds the WAL's write lock, if the write comes from it. The writer may be the lock's owner, or
+/// an owner of open-file locks in the same process. SQLite's own locks do not tell connections apart any further.
+fn wal_writer(state: &mut State, writer: Writer<'_>) -> Option<u32> {
+    let hold = state.gate.hold.as_ref().filter(|hold| !hold.has_journal())?;
+    let transaction = state.transaction.as_mut()?;
+    let (Some(holder), Some(owner)) = (hold.application(), writer.owner) else {
+        let is_same = hold.application().is_some() || writer.owner.is_none();
+        return is_same.then_some(hold.pid);
+    };
+    if owner == holder || transaction.writes_as == Some(owner) {
+        return Some(hold.pid);
+    }
+    let is_same = (writer.pid)() == hold.pid;
+    if is_same {
+        transaction.writes_as = Some(owner);
+    }
+    is_same.then_some(hold.pid)
+}
+
+/// Rule 1: after a refusal, no further write of this writer is accepted. `pid` is logged if nobody holds the lock.
+pub fn refuse_writer(storage: &Storage, state: &mut State, pid: u32, reason: &Refusal) -> Errno {
+    let holder = state.gate.hold.as_ref().map(|hold| hold.pid);
+    let kind = if holder.is_some() { "rollback journal" } else { "journal" };
+    let pid = holder.unwrap_or(pid);
+    storage.refuse(kind, pid, &reason.to_string());
+    state.gate.doom_writer();
+    Errno(libc::EIO)
+}
+
+/// Performs a write of an application's checkpoint (under byte 121), which is not a transaction.
+pub fn checkpoint_write(
+    storage: &Storage,
+    state: &State,
+    offset: u64,
+    data: &[u8],
+) -> Result<(), Errno> {
+    refuse_if_read_beside(storage, state)?;
+    if !state.gate.locks().app_checkpoints() {
+        storage.refuse(
+            "write beside the WAL",
+            0,
+            "a database in WAL mode is changed through its WAL only; copy a database in with \
+                 SQLite's .backup, .restore or VACUUM INTO",
+        );
+        return Err(Errno(libc::EPERM));
+    }
+    storage.write_bytes(FileKind::Database, offset, data)
+}
+
+fn refuse_if_read_beside(storage: &Storage, state: &State) -> Result<(), Errno> {
+    if !state.gate.locks().is_read_beside() {
+        return Ok(());
+    }
+    storage.refuse(
+        "checkpoint",
+        state.gate.hold.map_or(0, |hold| hold.pid),
+        "the daemon copies the database beside a program that has it to itself; commits go on, and \
+             the program's next checkpoint does the work",
+    );
+    Err(Errno(libc::EIO))
+}
+
+/// SQLite sets the file's size once it has copied the whole WAL (`walCheckpoint`).
+pub fn checkpoint_truncate(storage: &Storage, state: &State, len: u64) -> Result<(), Errno> {
+    refuse_if_read_beside(storage, state)?;
+    storage.set_len(FileKind::Database, len)?;
+    let has_own_index =
+        state.transaction.as_ref().is_some_and(|transaction| transaction.has_own_index);
+    let told = if has_own_index { storage.store.all_is_copied() } else { Ok(()) };
+    told.map_err(|error| storage.errno(&error))
+}
+
+/// Rule 10: whether the log's mark covers what an application's checkpoint copies. With exclusive use, no lock announces a
+/// checkpoint, so the mark must be that of the current entry.
+pub fn is_marked(storage: &Storage, state: &State) -> bool {
+    let is_alone = state.gate.locks().exclusive_user().is_some();
+    state.marked_at.is_some_and(|entry| !is_alone || entry == storage.store.applied())
+}
+
+/// Checks that this handle may write to the database file with a rollback journal, and returns its transaction's phase.
+pub fn journal_writer(
+    storage: &Storage,
+    state: &State,
+    handle: Option<Handle>,
+) -> Result<Phase, Errno> {
+    let hold = state.gate.hold.as_ref().filter(|hold| {
+        state.gate.locks().is_reserved()
+            && hold.has_journal()
+            && hold.application().is_some()
+            && handle == Some(hold.handle)
+    });
+    let Some(hold) = hold else {
+        storage.refuse(
+            "write without the write lock",
+            0,
+            "only SQLite writes here, and it locks first; cp, dd and mv cannot be followed. \
+                 Copy a database in with SQLite's .backup, .restore or VACUUM INTO",
+        );
+        return Err(Errno(libc::EPERM));
+    };
+    if hold.may_write() { Ok(hold.phase) } else { Err(Errno(libc::EIO)) }
+}
+
+/// Returns the hold of the application that writes with a rollback journal, if it may continue.
+pub fn journal_hold(state: &State) -> Result<&Hold, Errno> {
+    let hold = state.gate.hold.as_ref();
+    let hold = hold.filter(|hold| hold.has_journal() && hold.application().is_some());
+    match hold {
+        None => Err(Errno(libc::EACCES)),
+        Some(hold) if hold.may_write() => Ok(hold),
+        Some(_) => Err(Errno(libc::EIO)),
+    }
+}

@@ -1,0 +1,80 @@
+//! Finds corrupt pages, and repairs them with another node's copy (see `store`'s scrub).
+
+use std::time::Duration;
+
+use crate::commit::counters::count;
+use crate::commit::databases::AllDatabases;
+use crate::commit::retry::retry_while_busy;
+use crate::core::{DatabaseName, Incarnation};
+use crate::store::{Scrubbed, StoreError};
+
+/// How long writers may block an operation.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Why this node cannot supply a page for another node's repair.
+#[derive(Debug, thiserror::Error)]
+pub enum PageError {
+    #[error("this node does not have {0}")]
+    Missing(DatabaseName),
+    #[error("this node has another incarnation of {0}")]
+    OtherIncarnation(DatabaseName),
+    #[error("page {pgno} of {name} is corrupt or missing on this node too")]
+    Corrupt { name: DatabaseName, pgno: u32 },
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+impl AllDatabases {
+    /// Reads all pages of a database, and lists the corrupt ones. Returns `None` if there is no such database, or it is
+    /// being fetched. Blocks.
+    ///
+    /// # Errors
+    /// The disk fails, or writers block the scrub until the timeout.
+    pub fn scrub(
+        &self,
+        name: &DatabaseName,
+        pause: &dyn Fn(),
+    ) -> Result<Option<(Incarnation, Scrubbed)>, StoreError> {
+        let Some(database) = self.find(name).filter(|database| !database.is_lost()) else {
+            return Ok(None);
+        };
+        let Some(incarnation) = database.incarnation() else { return Ok(None) };
+        let scrubbed = retry_while_busy(BUSY_TIMEOUT, || database.store().scrub(pause))?;
+        for _ in &scrubbed.rotten {
+            count(&self.shared().counters.rotten);
+        }
+        Ok(Some((incarnation, scrubbed)))
+    }
+
+    /// Reads a page for a node whose own copy is corrupt. Blocks.
+    ///
+    /// # Errors
+    /// This node has no intact copy of that page in that incarnation.
+    pub fn page_for(
+        &self,
+        name: &DatabaseName,
+        incarnation: Incarnation,
+        pgno: u32,
+    ) -> Result<Vec<u8>, PageError> {
+        let database = self.find(name).filter(|database| !database.is_lost());
+        let database = database.ok_or_else(|| PageError::Missing(name.clone()))?;
+        if database.incarnation() != Some(incarnation) {
+            return Err(PageError::OtherIncarnation(name.clone()));
+        }
+        let page = retry_while_busy(BUSY_TIMEOUT, || database.store().sound_page(pgno))?;
+        page.ok_or_else(|| PageError::Corrupt { name: name.clone(), pgno })
+    }
+
+    /// Replaces a corrupt page if `bytes` are the right ones, and returns whether it did. Blocks.
+    ///
+    /// # Errors
+    /// The disk fails, or writers block the repair until the timeout.
+    pub fn mend(&self, name: &DatabaseName, pgno: u32, bytes: &[u8]) -> Result<bool, StoreError> {
+        let Some(database) = self.find(name) else { return Ok(false) };
+        let mended = retry_while_busy(BUSY_TIMEOUT, || database.store().mend(pgno, bytes))?;
+        if mended {
+            count(&self.shared().counters.mended);
+        }
+        Ok(mended)
+    }
+}
