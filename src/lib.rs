@@ -1,7 +1,6 @@
 //! litefs-py: SQLite on more than one machine.
 //!
-//! One room a module; docs/architecture.md draws them. Arrows point down: a room knows only of
-//! rooms below it in this list.
+//! Each top-level module is a *room*. A room depends only on the rooms below it; docs/architecture.md has the order.
 #![deny(unsafe_code)]
 
 pub mod api;
@@ -21,6 +20,7 @@ pub mod guard;
 pub mod litefs;
 pub mod locks;
 pub mod ltx;
+pub mod members;
 pub mod mesh;
 pub mod mount;
 pub mod node;

@@ -1,4 +1,4 @@
-//! Answers what other nodes ask about writing.
+//! Answers other nodes' calls to the write path.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -6,18 +6,32 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::task::JoinError;
 use tokio::time::timeout;
 
 use super::databases::AllDatabases;
 use super::settings::LOCK_CALL_TIME;
 use crate::cluster::{Command, Payload};
 use crate::commit::consensus::arbiter::{Arbiter, Holder};
-use crate::commit::consensus::group::SharedGroup;
-use crate::commit::consensus::rpc::{Answer, Request};
+use crate::commit::consensus::group::{GroupError, SharedGroup};
+use crate::commit::consensus::rpc::{Answer, Request, RpcError};
 use crate::core::{DatabaseName, NodeId};
 
-/// What became of each fetch, once it is over.
-pub type Fetching = Arc<Mutex<HashMap<[u8; 32], watch::Receiver<Option<Result<(), String>>>>>>;
+/// The running fetches of staged files, by hash. Each channel gets the result of its fetch.
+pub type Fetching = Arc<Mutex<HashMap<[u8; 32], watch::Receiver<Option<Result<(), GroupError>>>>>>;
+
+/// Why a request of another node failed. That node gets the text.
+#[derive(Debug, thiserror::Error)]
+pub enum ServiceError {
+    #[error(transparent)]
+    Encoding(#[from] RpcError),
+    #[error(transparent)]
+    Group(#[from] GroupError),
+    #[error(transparent)]
+    Task(#[from] JoinError),
+    #[error("the fetch of the staged file ended without a result")]
+    FetchEnded,
+}
 
 pub struct Service {
     pub group: SharedGroup,
@@ -28,12 +42,12 @@ pub struct Service {
 }
 
 impl Service {
-    /// One call of another node.
+    /// Answers one call of another node.
     ///
     /// # Errors
-    /// Says what cannot be read or done.
-    pub async fn call(&self, from: NodeId, request: &[u8]) -> Result<Bytes, String> {
-        let request = Request::decode(request).map_err(|error| error.to_string())?;
+    /// The request cannot be decoded or carried out.
+    pub async fn call(&self, from: NodeId, request: &[u8]) -> Result<Bytes, ServiceError> {
+        let request = Request::decode(request)?;
         let answer = match request {
             Request::Propose { term, command } => self.propose(from, term, command).await?,
             Request::Lock { term, database, ticket } => {
@@ -64,7 +78,7 @@ impl Service {
                 let databases = Arc::clone(&self.databases);
                 let usage =
                     tokio::task::spawn_blocking(move || databases.usage_here(&database)).await;
-                Answer::Usage(usage.map_err(|error| error.to_string())?)
+                Answer::Usage(usage?)
             }
             Request::Announce { txid, keys } => {
                 let shown = self.databases.position_of(&DatabaseName::of_tree()).txid.0;
@@ -80,12 +94,16 @@ impl Service {
             ),
             Request::Held { term } => Answer::Held { databases: self.databases.held(term) },
         };
-        answer.encode().map_err(|error| error.to_string())
+        Ok(answer.encode()?)
     }
 
-    /// Fetches a file, for as long as it takes; the asker is told every now and then that it is under
-    /// way, and asks again.
-    async fn stage(&self, from: NodeId, sha256: [u8; 32], len: u64) -> Result<Answer, String> {
+    /// Fetches a staged file in the background. If that takes long, the caller gets `Waiting` and asks again.
+    async fn stage(
+        &self,
+        from: NodeId,
+        sha256: [u8; 32],
+        len: u64,
+    ) -> Result<Answer, ServiceError> {
         let mut fetched = {
             let mut fetching = self.fetching.lock();
             let under_way = fetching.entry(sha256).or_insert_with(|| {
@@ -101,13 +119,18 @@ impl Service {
             under_way.clone()
         };
         match timeout(LOCK_CALL_TIME, fetched.wait_for(Option::is_some)).await {
-            Ok(Ok(done)) => done.clone().unwrap_or(Ok(())).map(|()| Answer::Ok),
-            Ok(Err(_ended)) => Err("the fetch has ended".to_owned()),
+            Ok(Ok(done)) => Ok(done.clone().unwrap_or(Ok(())).map(|()| Answer::Ok)?),
+            Ok(Err(_ended)) => Err(ServiceError::FetchEnded),
             Err(_under_way) => Ok(Answer::Waiting),
         }
     }
 
-    async fn propose(&self, from: NodeId, term: u64, command: Command) -> Result<Answer, String> {
+    async fn propose(
+        &self,
+        from: NodeId,
+        term: u64,
+        command: Command,
+    ) -> Result<Answer, ServiceError> {
         if let Command::Commit(commit) = &command
             && let Payload::Staged { sha256, len } = &commit.payload
         {

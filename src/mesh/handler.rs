@@ -1,5 +1,6 @@
 //! The handlers that other rooms give to [`super::Mesh::listen`].
 
+use std::error::Error;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -7,19 +8,40 @@ use futures::future::BoxFuture;
 
 use super::joining::messages::JoinHandler;
 use crate::core::NodeId;
+use crate::mesh::calls::unknown_method::unknown_method;
 use crate::mesh::framing::frame::Connection;
+
+/// Why a handler did not answer a call. The mesh sends the text of the error to the caller.
+#[derive(Debug, thiserror::Error)]
+pub enum HandlerError {
+    /// The caller gets [`super::CallError::UnknownMethod`].
+    #[error("{}", unknown_method(*.0))]
+    UnknownMethod(u8),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Postcard(#[from] postcard::Error),
+    /// The error of the room that handled the call.
+    #[error(transparent)]
+    Failed(Box<dyn Error + Send + Sync>),
+}
+
+impl HandlerError {
+    pub fn failed(error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        Self::Failed(error.into())
+    }
+}
 
 /// Answers calls.
 pub trait RpcHandler: Send + Sync + 'static {
     /// Answers one call, in a task of its own. The task goes on if the caller disconnects, so it
-    /// must end by itself (bounded-answer). `Err`: this text is sent to the caller;
-    /// [`super::unknown_method`] has the one for methods that this node does not know.
+    /// must end by itself (bounded-answer).
     fn call(
         &self,
         from: NodeId,
         method: u8,
         request: Bytes,
-    ) -> BoxFuture<'_, Result<Bytes, String>>;
+    ) -> BoxFuture<'_, Result<Bytes, HandlerError>>;
 }
 
 /// Serves incoming streams.

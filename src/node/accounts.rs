@@ -1,7 +1,7 @@
 //! Finds the numbers of users and groups in the system's own files.
 //!
-//! The C library is not asked, for a static binary has no NSS modules. A name that only a directory service
-//! knows has to be configured as a number.
+//! The C library is not used, because a static binary has no NSS modules. A name that only a directory service knows
+//! has to be configured as a number.
 
 use std::fs;
 

@@ -1,10 +1,10 @@
 //! Converts a stopped node's data from one engine to the other (`litefs-py convert`).
 //!
-//! It reads one folder without changing it, and fills another, which must be empty. New files get their final
-//! names only when all are complete. Bytes and positions stay the same, for both engines use the same checksum.
+//! It reads one directory without changing it, and fills another, which must be empty. New files get their final names
+//! only when all are complete. Bytes and positions stay the same, because both engines use the same checksum.
 //!
-//! In LiteFS's folder, each database must match its last LTX file. In a node's own folder, it must match the log.
-//! If it does not, the node was not stopped in order and has to be started once more.
+//! In LiteFS's directory, each database must match its last LTX file. In a node's own directory, it must match the log.
+//! If it does not, the node was not stopped cleanly and has to be started once more.
 //!
 //! A change of the engine begins a new group, because the two engines have no log in common (one-history). For LiteFS
 //! its log begins without databases. For the embedded engine:
@@ -25,26 +25,26 @@ use rustix::fs::{FlockOperation, flock};
 use serde::Serialize;
 
 use super::data_folder::{CONVERTING, DataFolder, DataFolderError, NEWCOMER};
-use super::members::founding::remembered;
 use crate::cluster::{DatabaseState, State};
 use crate::core::clock::{signed_unix_ms, unix_seconds};
 use crate::core::config::{Config, EngineKind};
 use crate::core::{Checksum, DatabaseName, EntryId, Incarnation, NodeId, Position};
 use crate::litefs::{LitefsDatabase, make_for_litefs};
+use crate::members::remembered;
 use crate::raft::{Member, Members, NoStagedFiles, RaftError, found, look};
 use crate::store::{
     Record, SqliteFile, SqliteFileError, StoppedDatabase, StoreError, durable, make_slot,
 };
 
-/// LiteFS's `dbs` folder until it is complete.
+/// LiteFS's `dbs` directory until it is complete.
 const DBS_CONVERTING: &str = "dbs.converting";
 
 #[derive(Debug)]
 pub struct Conversion<'a> {
     pub to: EngineKind,
-    /// A LiteFS's data folder, or a node's.
+    /// The source: a data directory of LiteFS or of a node.
     pub from: PathBuf,
-    /// A node's data folder, or a LiteFS's.
+    /// The destination: a data directory of a node or of LiteFS.
     pub into: PathBuf,
     /// The node's configuration, with either engine.
     pub config: &'a Config,
@@ -56,7 +56,7 @@ pub struct Conversion<'a> {
 pub struct Converted {
     pub from: PathBuf,
     pub into: PathBuf,
-    /// Only if the new engine is the embedded one.
+    /// This is set only if the new engine is the embedded one.
     pub part: Option<Part>,
     pub databases: Vec<ConvertedDatabase>,
 }
@@ -84,27 +84,27 @@ pub struct ConvertedDatabase {
     pub cut: bool,
 }
 
-/// Why nothing was converted. The target folder is unchanged.
+/// Why nothing was converted. The target directory is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum ConvertError {
     #[error("{0} is in use by a litefs-py node; stop it first")]
     InUse(PathBuf),
     #[error("{0} was written to meanwhile: LiteFS runs; stop it first")]
     Changed(PathBuf),
-    #[error("{path} already holds {what}, which is not overwritten: choose another folder")]
+    #[error("{path} already holds {what}, which is not overwritten: choose another directory")]
     NotEmpty { path: PathBuf, what: String },
-    #[error("{} and {} lie within each other; choose another folder", from.display(), into.display())]
+    #[error("{} and {} lie within each other; choose another directory", from.display(), into.display())]
     Nested { from: PathBuf, into: PathBuf },
-    #[error("{path} is no data folder of {of}: {why}")]
+    #[error("{path} is not a data directory of {of}: {why}")]
     NoSource { path: PathBuf, of: &'static str, why: &'static str },
     #[error("{0} holds no database; there is nothing to convert")]
     Nothing(PathBuf),
     #[error(
-        "LiteFS has no folders and no ordinary files, so it cannot take {0}; export the databases instead"
+        "LiteFS has no directories and no ordinary files, so it cannot take {0}; export the databases instead"
     )]
     NotFlat(DatabaseName),
     #[error(
-        "{name}: the log says {log}, and its file is at {file}: the node was not stopped in order; start \
+        "{name}: the log says {log}, and its file is at {file}: the node was not stopped cleanly; start \
          it, and stop it in order"
     )]
     Behind { name: DatabaseName, log: Position, file: String },
@@ -129,7 +129,7 @@ struct Source {
     opened: SqliteFile,
 }
 
-/// A folder that is being filled. It is removed when this is dropped before all is complete.
+/// A directory that is being filled. It is removed when this is dropped before all is complete.
 struct Unfinished {
     path: PathBuf,
     kept: bool,
@@ -147,7 +147,7 @@ impl Drop for Unfinished {
 /// Converts the data. Blocks until it is done.
 ///
 /// # Errors
-/// Why it was not done.
+/// [`ConvertError`] says why nothing was converted.
 pub fn convert(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     match conversion.to {
         EngineKind::Embedded => to_embedded(conversion),
@@ -216,7 +216,7 @@ fn to_litefs(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
         return Err(ConvertError::NotEmpty { path, what });
     }
     if !from.join("raft").is_dir() {
-        let (path, why) = (from.clone(), "there is no raft in it");
+        let (path, why) = (from.clone(), "it has no raft directory");
         return Err(ConvertError::NoSource { path, of: "litefs-py", why });
     }
     let _locks = keep_out(&[from])?;
@@ -375,21 +375,21 @@ impl Source {
     }
 }
 
-/// Finds LiteFS's folder: `from` itself, or the one inside the data folder of a node with that engine.
+/// Finds LiteFS's directory: `from` itself, or the one inside the data directory of a node with that engine.
 fn litefs_folder(from: &Path) -> Result<PathBuf, ConvertError> {
     let within = from.join("litefs");
     let no = |why| ConvertError::NoSource { path: from.to_owned(), of: "LiteFS", why };
     match (within.join("dbs").is_dir(), from.join("dbs").is_dir()) {
         (true, _) => Ok(within),
         (false, true) if from.join("raft").exists() => {
-            Err(no("it is one of a node with engine: embedded"))
+            Err(no("it belongs to a node with engine: embedded"))
         }
         (false, true) => Ok(from.to_owned()),
-        (false, false) => Err(no("there is no dbs in it")),
+        (false, false) => Err(no("it has no dbs directory")),
     }
 }
 
-/// Checks that nothing wrote to the databases while they were read: a LiteFS on its own keeps no lock.
+/// Checks that nothing wrote to the databases while they were read, because a standalone LiteFS holds no lock.
 fn unchanged(from: &Path, sources: &[Source]) -> Result<(), ConvertError> {
     let changed = || ConvertError::Changed(from.to_owned());
     let now = LitefsDatabase::list(from)?;
@@ -412,14 +412,14 @@ fn check_apart(from: &Path, into: &Path) -> Result<(), ConvertError> {
     Ok(())
 }
 
-/// Checks that the folder is empty, apart from `may_be`. What an earlier try left behind is removed.
+/// Checks that the directory is empty, apart from `may_be`. What an earlier try left behind is removed.
 fn must_be_free(into: &Path, may_be: &[&str]) -> Result<(), ConvertError> {
     let failed = io("look into", into);
     let listing = match fs::read_dir(into) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         listing => listing.map_err(failed)?,
     };
-    // With this folder, `dbs` and `raft` are also from an interrupted try.
+    // With this directory, `dbs` and `raft` are also from an interrupted try.
     let unfinished = into.join(CONVERTING).exists();
     for entry in listing {
         let path = entry.map_err(io("look into", into))?.path();
@@ -439,7 +439,7 @@ fn must_be_free(into: &Path, may_be: &[&str]) -> Result<(), ConvertError> {
     Ok(())
 }
 
-/// Keeps daemons out of the folders until the returned files are dropped.
+/// Keeps daemons out of the directories until the returned files are dropped.
 fn keep_out(folders: &[&Path]) -> Result<Vec<File>, ConvertError> {
     let mut locks = Vec::new();
     let mut known = Vec::new();

@@ -1,4 +1,4 @@
-//! The data folder: which node it belongs to, a lock that keeps other processes out, and a number for each start
+//! The data directory: which node it belongs to, a lock that keeps other processes out, and a number for each start
 //! of the node.
 //!
 //! ```text
@@ -14,13 +14,13 @@
 //!   staged/      large transactions that entries of the log name
 //!   dbs/         the databases
 //!   files/       drafts and locks of the ordinary files that are open
-//!   last-slot    the highest number that a folder in dbs/ was given
+//!   last-slot    the highest number that a directory in dbs/ was given
 //!   mount        what the next daemon needs to go on with the mount: JSON
 //!   members      the last list of members in the log: JSON
 //!   address      the address that this node last announced
 //!   newcomer     the number that a new node was given, until its first start: JSON
 //!   removed      why this node is no member any more: JSON
-//!   converting/  while `litefs-py convert` fills the folder
+//!   converting/  while `litefs-py convert` fills the directory
 //!   restoring/   while `litefs-py init --restore` fetches the databases
 //!   backup/      files on their way to or from the backup
 //!   backup-claims   by which the cluster knows its own backup: JSON
@@ -41,10 +41,10 @@ use crate::core::Boot;
 use crate::core::clock::unix_seconds;
 use crate::store::durable;
 
-/// The version of the folder's layout.
+/// The version of the directory's layout.
 const FORMAT: u32 = 1;
 
-/// The parts of the folder that belong to one history.
+/// The parts of the directory that belong to one history.
 const HISTORY: [&str; 14] = [
     "identity",
     "boot",
@@ -74,7 +74,7 @@ pub enum DataFolderError {
     Io { what: &'static str, path: PathBuf, source: io::Error },
     #[error("{0} is in use by another litefs-py node; stop it first")]
     InUse(PathBuf),
-    #[error("{path} cannot be read ({reason}); restore it or move the folder away")]
+    #[error("{path} cannot be read ({reason}); restore it or move the directory away")]
     Identity { path: PathBuf, reason: String },
     #[error(
         "{path} holds nothing of node {node} of the cluster {cluster:?}: look at data_dir, node.id and \
@@ -88,11 +88,11 @@ pub enum DataFolderError {
     Removed { why: String, kept: String },
     #[error("litefs-py convert did not finish {0}; run the same command again")]
     Converting(PathBuf),
-    #[error("{path} is of format {found}; this version knows format {FORMAT}: upgrade the node")]
+    #[error("{path} has format {found}; this version knows format {FORMAT}: upgrade the node")]
     Newer { path: PathBuf, found: u32 },
 }
 
-/// The node that the folder belongs to.
+/// The node that the directory belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Identity {
     format: u32,
@@ -110,7 +110,7 @@ struct Removal {
     at: u64,
 }
 
-/// An open data folder. No other process can open it until this is dropped.
+/// An open data directory. No other process can open it until this is dropped.
 pub struct DataFolder {
     path: PathBuf,
     boot: Boot,
@@ -120,7 +120,7 @@ pub struct DataFolder {
 }
 
 impl DataFolder {
-    /// Makes the folder if it is missing, and lets only its owner in.
+    /// Makes the directory if it is missing, and lets only its owner in.
     pub fn make(path: &Path) -> io::Result<()> {
         durable::make_folder(path)?;
         let mode = path.metadata()?.permissions().mode();
@@ -128,7 +128,7 @@ impl DataFolder {
         if private.mode() == mode { Ok(()) } else { fs::set_permissions(path, private) }
     }
 
-    /// Opens the folder for a node, and creates what is missing. The data of another cluster or another node is
+    /// Opens the directory for a node, and creates what is missing. The data of another cluster or another node is
     /// set aside, never overwritten (nothing-discarded).
     ///
     /// # Errors
@@ -165,13 +165,13 @@ impl DataFolder {
             remove(path, NEWCOMER).map_err(failed("begin in"))?;
         }
         for part in ["raft", "staged", "dbs", "aside"] {
-            durable::make_folder(&path.join(part)).map_err(failed("make a part of"))?;
+            durable::make_folder(&path.join(part)).map_err(failed("create a subdirectory of"))?;
         }
-        let boot = next_boot(path).map_err(failed("count the start in"))?;
+        let boot = next_boot(path).map_err(failed("write the boot number in"))?;
         Ok(Self { path: path.into(), boot, newcomer, identity: wanted, _lock: lock })
     }
 
-    /// Opens the folder of a stopped node, to read or repair it. It must exist and belong to this node.
+    /// Opens the directory of a stopped node, to read or repair it. It must exist and belong to this node.
     ///
     /// # Errors
     /// It is in use, empty, or belongs to another node.
@@ -184,7 +184,7 @@ impl DataFolder {
         Self::open(path, cluster, node)
     }
 
-    /// The cluster and the node whose history the folder holds.
+    /// The cluster and the node whose history the directory holds.
     ///
     /// # Errors
     /// The file `identity` cannot be read.
@@ -196,7 +196,7 @@ impl DataFolder {
     /// number would continue with it. Returns where the data is kept.
     ///
     /// # Errors
-    /// It is in use, or the file system's.
+    /// The directory is in use, or a file operation failed.
     pub fn vacate(path: &Path) -> Result<Option<PathBuf>, DataFolderError> {
         let failed = |what| move |source| DataFolderError::Io { what, path: path.into(), source };
         let Some(found) = read_identity(path)? else {
@@ -215,7 +215,7 @@ impl DataFolder {
         Ok(Some(aside))
     }
 
-    /// Whether the process that uses the folder was killed, and has not exited yet.
+    /// Whether the process that uses the directory was killed, and has not exited yet.
     pub fn holder_is_dead(path: &Path) -> bool {
         let Ok(holder) = fs::read_to_string(path.join("lock")) else { return false };
         let Ok(holder) = holder.trim().parse::<u32>() else { return false };
@@ -223,11 +223,11 @@ impl DataFolder {
         is_exiting(&stat)
     }
 
-    /// Marks the folder for a node that has just got its number. At its first start the node then knows that it
+    /// Marks the directory for a node that has just got its number. At its first start the node then knows that it
     /// has not lost any data. Data of a removed node stays set aside.
     ///
     /// # Errors
-    /// The file system's.
+    /// A file operation failed.
     pub fn prepare(path: &Path, cluster: &str, node: u64) -> Result<(), DataFolderError> {
         let failed = |what| move |source| DataFolderError::Io { what, path: path.into(), source };
         durable::make_folder(path).map_err(failed("make"))?;
@@ -244,10 +244,10 @@ impl DataFolder {
     }
 
     /// Sets the data aside because the node was removed from its cluster (nothing-discarded), and keeps the node
-    /// from starting again with an empty folder. Returns where the data is kept.
+    /// from starting again with an empty directory. Returns where the data is kept.
     ///
     /// # Errors
-    /// The file system's.
+    /// A file operation failed.
     pub fn leave(self, why: &str) -> Result<PathBuf, DataFolderError> {
         let path = &self.path;
         let failed = |what| move |source| DataFolderError::Io { what, path: path.clone(), source };
@@ -278,7 +278,7 @@ impl DataFolder {
     }
 }
 
-/// Locks the folder, as long as the file is open.
+/// Locks the directory, as long as the file is open.
 fn hold(path: &Path) -> Result<File, DataFolderError> {
     let lock = File::options().create(true).truncate(false).write(true).open(path.join("lock"));
     let lock =
@@ -342,7 +342,7 @@ fn unfinished(path: &Path, found: &Identity) -> io::Result<Option<PathBuf>> {
     Ok(None)
 }
 
-/// Creates a folder for a node's data, named after the node and the time.
+/// Creates a directory for a node's data, named after the node and the time.
 fn aside_of(path: &Path, found: &Identity) -> io::Result<PathBuf> {
     let place = |seconds: u64| {
         path.join("aside").join(format!("{}-{}-{seconds}", found.cluster, found.node))
@@ -355,8 +355,8 @@ fn aside_of(path: &Path, found: &Identity) -> io::Result<PathBuf> {
 }
 
 fn move_history(path: &Path, aside: &Path) -> io::Result<()> {
-    // The identity goes last, and each part is synced before the next. So if the power fails in between, the
-    // folder still belongs to the other node.
+    // The identity is moved last, and each part is synced before the next. So after a power loss in between, the
+    // directory still belongs to the other node.
     HISTORY.iter().rev().try_for_each(|part| move_part(part, path, aside))
 }
 
@@ -366,7 +366,7 @@ fn set_aside(path: &Path, found: &Identity) -> io::Result<()> {
     move_history(path, &aside)?;
     tracing::warn!(
         cluster = found.cluster, node = found.node, kept = %aside.display(),
-        "the data folder holds another node's data; that is set aside, and this node starts without any"
+        "the data directory holds another node's data; that is set aside, and this node starts without any"
     );
     Ok(())
 }
@@ -382,7 +382,7 @@ fn put_back(path: &Path, found: &Identity) -> io::Result<()> {
     fs::remove_dir(&aside)
 }
 
-/// Moves a part of the folder, if it exists, and syncs both folders.
+/// Moves a part of the directory, if it exists, and syncs both directories.
 fn move_part(part: &str, from: &Path, to: &Path) -> io::Result<()> {
     if from.join(part).exists() {
         fs::rename(from.join(part), to.join(part))?;
@@ -401,8 +401,8 @@ fn next_boot(path: &Path) -> io::Result<Boot> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
         Err(error) => return Err(error),
     };
-    // Rule 5: node, boot and sequence identify a transaction. A node that has lost its folder must not use an old
-    // boot number again, so the first one in a folder is the time in seconds.
+    // Rule 5: node, boot and sequence identify a transaction. A node that has lost its directory must not use an old
+    // boot number again, so the first one in a directory is the time in seconds.
     let now = unix_seconds();
     let boot = (last + 1).max(now);
     durable::write(&file, format!("{boot}\n").as_bytes())?;
@@ -414,7 +414,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_start_has_a_number_of_its_own() {
+    fn each_start_gets_a_new_boot_number() {
         let folder = tempfile::tempdir().unwrap();
         let first = DataFolder::open(folder.path(), "c", 1).unwrap();
         let Boot(number) = first.boot();
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_at_its_end_is_known() {
+    fn an_exiting_process_is_recognised() {
         assert!(is_exiting("7 (a) name) D 1 7 7 0 -1 4194564 0 0"));
         assert!(!is_exiting("7 (a) name) S 1 7 7 0 -1 4194560 0 0"));
         assert!(!is_exiting(""));
@@ -444,9 +444,9 @@ mod tests {
         assert!(aside.file_name().unwrap().to_str().unwrap().starts_with("old-7-"));
     }
 
-    /// nothing-discarded, no-lost-ack: after a power loss in between, it is finished or undone.
+    /// nothing-discarded, no-lost-ack: a move that a power loss interrupted is finished or undone.
     #[test]
-    fn what_was_half_set_aside_is_whole_again() {
+    fn an_interrupted_move_aside_is_finished_or_undone() {
         for wanted in ["old", "new"] {
             let folder = tempfile::tempdir().unwrap();
             let path = folder.path();
@@ -464,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_cluster_of_the_same_name_does_not_go_on_with_the_old_data() {
+    fn a_new_cluster_of_the_same_name_does_not_reuse_the_old_data() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path();
         assert_eq!(DataFolder::vacate(&path.join("none")).unwrap(), None);

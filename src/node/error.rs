@@ -2,9 +2,9 @@
 
 use super::accounts::UnknownAccount;
 use super::data_folder::DataFolderError;
-use super::tls_files::TlsFileError;
+use crate::members::{DuplicateNode, TlsFileError};
 
-/// What keeps a node from starting, or ends it. Each says what failed, on what, and what to do.
+/// An error that keeps a node from starting, or stops it. Each message says what failed, on what, and what to do.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     #[error(transparent)]
@@ -26,22 +26,19 @@ pub enum NodeError {
     #[error(transparent)]
     Litefs(#[from] crate::litefs::LitefsError),
     #[error(
-        "{path} is of a cluster with the engine {found}, and the configuration says engine: {wanted}; \
+        "{path} belongs to a cluster with the engine {found}, and the configuration says engine: {wanted}; \
          correct it, or give the node another data_dir"
     )]
     OtherEngine { path: String, found: &'static str, wanted: &'static str },
     #[error(
-        "this node's data folder has no log, and its cluster was founded before, with no other member that \
+        "this node's data directory has no log, and its cluster was founded before, with no other member that \
          is known ({remembered}): put its data back from a backup; or begin a new cluster with litefs-py \
          init --replace; or, if others are members, litefs-py member remove it there, and litefs-py join \
          --replace"
     )]
     Lost { remembered: String },
-    #[error(
-        "another process runs as {name}, at {address}: one of the two machines is a copy of the other; stop \
-         that one, or let this one in as a node of its own (litefs-py join --replace)"
-    )]
-    Copy { name: String, address: String },
+    #[error(transparent)]
+    Duplicate(#[from] DuplicateNode),
     #[error("cannot {what}: {source}")]
     Io { what: &'static str, source: std::io::Error },
     #[error("another program has ended the mount {0}; the node stops")]
@@ -54,12 +51,12 @@ pub enum NodeError {
     Failed,
 }
 
-/// Who can do something about a [`NodeError`]; the exit code follows from it.
+/// The kind of cause of a [`NodeError`], which determines the exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Blame {
     /// The configuration, or what it names: certificates, accounts, the mount point.
     Configuration,
-    /// Another process has the data folder or the mount.
+    /// Another process has the data directory or the mount.
     InUse,
     /// The machine lacks something: a free port, /dev/fuse.
     Unavailable,
@@ -80,7 +77,7 @@ impl NodeError {
         use crate::mount::MountError;
         match self {
             NodeError::DataFolder(DataFolderError::InUse(_))
-            | NodeError::Copy { .. }
+            | NodeError::Duplicate(_)
             | NodeError::Mount(MountError::InUse { .. } | MountError::BareInUse { .. }) => {
                 Blame::InUse
             }

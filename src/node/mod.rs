@@ -1,15 +1,16 @@
 //! A node: what it starts, in which order, and how it stops.
 //!
-//! [`run`] opens the data folder, then starts what every node has ([`start`]): the databases' store, the mesh,
-//! Raft, which replays its log into the databases, and the background tasks. Then the engine serves: the
-//! embedded one mounts the databases ([`engines::embedded`]), the other supervises a LiteFS
+//! [`run`] opens the data directory. [`start`] then starts what every node has: the store, the mesh, the write path
+//! ([`wiring`]), Raft, which replays its log into the databases, and the background tasks. Then the engine serves. The
+//! embedded engine mounts the databases ([`engines::embedded`]), and the other one supervises LiteFS
 //! ([`engines::litefs`]). Both open the API last, and report to systemd that the node is ready.
 //!
-//! The stop goes the other way. The engine refuses new work and lets transactions finish, hands leadership over
-//! so that no statement fails on other nodes, and closes the API and the mount. Then [`Parts::stop`] makes the
-//! databases durable and ends the tasks, Raft and the mesh.
+//! A stop has the reverse order. The engine refuses new work and lets transactions finish. It hands the leadership
+//! over, so that no statement fails on other nodes, and closes the API and the mount. Then [`Parts::stop`] makes the
+//! databases durable, and ends the tasks, Raft and the mesh.
 //!
-//! May know: every room below it. It decides nothing about data.
+//! May depend on: `members`, `api`, `mount`, `backup`, `events`, `files`, `blocks`, `litefs`, `commit`, `raft`,
+//! `store`, `mesh`, `cluster`, `core`. It decides nothing about data.
 
 mod accounts;
 mod applications;
@@ -20,54 +21,52 @@ mod data_folder;
 mod engines;
 mod error;
 mod events;
+mod fd_store;
 mod machine;
-mod members;
-mod methods;
-mod mount_keeper;
 mod parts;
 mod recovery;
+mod restart;
 mod restoration;
 mod rpc;
 mod runtime_config;
+mod scrub;
 mod sd_status;
 mod settings;
 mod signals;
 mod standing;
-mod takeover;
-mod tasks;
-mod tls_files;
+pub mod wiring;
 
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::runtime::Handle;
 use tokio::sync::watch::{Sender, channel as watch_channel};
 
 pub use conversion::{Conversion, ConvertError, Converted, ConvertedDatabase, Part, convert};
 pub use data_folder::{BLOCKS, DataFolder, DataFolderError};
 use engines::{Ended, embedded, litefs};
 pub use error::{Blame, NodeError};
-use members::{Certificates, FirstStep, LeaderHistory, Leaders, Membership, NodeGroup, Roster};
-pub use members::{file_of as founding_file, known_members};
-pub use mount_keeper::{MOUNT_DESCRIPTOR, is_followed};
+pub use fd_store::{MOUNT_DESCRIPTOR, is_followed};
 use parts::Parts;
 pub use recovery::{Recovered, recover, who_answers};
 pub use restoration::{FirstDatabase, found_with};
 use runtime_config::RuntimeConfig;
 pub use signals::Hangup;
 use signals::StopSignals;
-use tasks::Tasks;
+use wiring::Wiring;
 
 use crate::blocks::Blocks;
-use crate::commit::{AllDatabases, Fetching, Service, Shared};
+use crate::commit::AllDatabases;
+use crate::core::NodeId;
 use crate::core::config::{Config, LogLevel};
-use crate::core::{NodeId, SystemClock};
 pub use crate::litefs::run_guard as run_litefs_guard;
+use crate::members::{
+    self, Certificates, FirstStep, LeaderHistory, Leaders, Membership, NodeGroup, Roster, Tasks,
+};
+pub use crate::members::{file_of as founding_file, known_members};
 use crate::mount::{InheritedMount, PausedMount};
 pub use crate::mount::{clear_litefs, clear_mount, end_by_force};
-use crate::raft::{RaftNode, StagedFiles, StagedFolder, has_log};
-use crate::store::{self, Store};
+use crate::raft::{RaftNode, has_log};
 
 /// How long a stopping node goes on applying what its log has.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -75,14 +74,14 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Runs a node until SIGTERM, SIGINT or SIGHUP. `set_level` changes which messages are logged.
 ///
 /// # Errors
-/// What kept it from starting, or ended it.
+/// The node could not start, or a failure stopped it.
 pub async fn run(config: Config, set_level: fn(LogLevel)) -> Result<(), NodeError> {
     let mut signals = StopSignals::new()?;
     let has_files = standing::known_mount_mode(&config).unwrap_or(true);
-    let inherited = mount_keeper::inherited(&config, has_files);
-    let opened = takeover::open_data_folder(&config, inherited.is_some()).await;
+    let inherited = fd_store::inherited(&config, has_files);
+    let opened = restart::open_data_folder(&config, inherited.is_some()).await;
     let folder = opened
-        .inspect_err(|why| mount_keeper::give_up_if_final(&config, inherited.is_some(), why))?;
+        .inspect_err(|why| fd_store::end_mount_if_final(&config, inherited.is_some(), why))?;
     keep_private(&config);
     set_level(RuntimeConfig::open(&folder, config.clone()).running().log.level);
 
@@ -95,14 +94,14 @@ pub async fn run(config: Config, set_level: fn(LogLevel)) -> Result<(), NodeErro
         }
     };
 
-    if matches!(ended, Ended::Followed) {
-        parts.make_way().await;
+    if matches!(ended, Ended::Restart) {
+        parts.stop_for_restart().await;
         return Ok(());
     }
     let replayed = !matches!(ended, Ended::BeforeReplay);
     let folder = parts.stop(if replayed { APPLY_TIMEOUT } else { Duration::ZERO }).await;
     match ended {
-        Ended::BeforeReplay | Ended::Followed => Ok(()),
+        Ended::BeforeReplay | Ended::Restart => Ok(()),
         Ended::Stopped(outcome) => outcome,
         Ended::Removed(why) => {
             let kept = folder.leave(&why)?.display().to_string();
@@ -111,20 +110,21 @@ pub async fn run(config: Config, set_level: fn(LogLevel)) -> Result<(), NodeErro
     }
 }
 
-/// The data folder has the content of all databases and files, whatever their own modes are.
+/// Restricts the data directory to its owner. It has the content of all databases and files, whatever their own modes
+/// are.
 fn keep_private(config: &Config) {
     let path = config.data_dir.display();
     if config.api.socket.starts_with(&config.data_dir) {
-        tracing::warn!(%path, "the data folder keeps its mode, because api.socket lies in it; move the socket");
+        tracing::warn!(%path, "the data directory keeps its mode, because api.socket lies in it; move the socket");
     } else if let Err(error) = DataFolder::make(&config.data_dir) {
-        tracing::warn!(%path, %error, "other users may be able to read the data folder; give it the mode 0700");
+        tracing::warn!(%path, %error, "other users may be able to read the data directory; give it the mode 0700");
     }
 }
 
 /// Starts what every node has, whichever its engine.
 ///
 /// With `engine: litefs` there is an `AllDatabases` with its write path, too, but it has no databases. Raft needs it
-/// as the replica of its log, and it lists, exports and drops what was set aside in the data folder. Without
+/// as the replica of its log, and it lists, exports and drops what was set aside in the data directory. Without
 /// databases it does nothing else, and to make it optional would complicate everything that manages the members.
 async fn start(
     config: &Config,
@@ -134,7 +134,12 @@ async fn start(
     let me = NodeId(config.node.id);
     let tasks = Tasks::default();
 
-    let (store, recovered, inherited) = open_store(config, &folder, inherited)?;
+    let mut can_resume = inherited.is_some();
+    let (store, recovered) = wiring::open_store(folder.path(), can_resume, |why| {
+        fd_store::end_inherited_mount(&config.mount.path, why);
+        can_resume = false;
+    })?;
+    let inherited = inherited.filter(|_| can_resume);
     for (aside, why) in &recovered.set_aside {
         tracing::error!(kept = %aside.folder.display(), %why, "a database was set aside");
     }
@@ -148,31 +153,29 @@ async fn start(
     let runtime_config = Arc::new(RuntimeConfig::open(&folder, file));
     let config = &runtime_config.running();
 
-    // The databases, and then Raft, which replays its log into them.
-    let staged = StagedFolder::open(&folder.part("staged"));
-    let staged: Arc<dyn StagedFiles> =
-        Arc::new(staged.map_err(NodeError::io("open the staged files"))?);
+    // The databases come before Raft, which replays its log into them.
+    let staged =
+        wiring::open_staged(folder.path()).map_err(NodeError::io("open the staged files"))?;
     let group =
         NodeGroup::new(me, roster.clone(), mesh.clone(), staged.clone(), config.raft.heartbeat);
-    let shared = Shared::new(
-        Arc::clone(&group) as _,
-        Handle::current(),
-        folder.boot(),
-        settings::write_settings(config),
-        folder.part("staged"),
-    );
+    let wiring = Wiring {
+        data_dir: folder.path(),
+        boot: folder.boot(),
+        settings: settings::write_settings(config),
+        group: Arc::clone(&group) as _,
+        links: Arc::new(mesh.clone()),
+    };
     let names = Arc::clone(&roster);
     let name_of = move |id| names.now().members.get(&id).map(|member| member.name.clone());
-    let databases = AllDatabases::new(&shared, store, recovered.databases, Box::new(name_of));
-    let blocks = Blocks::new(me, folder.part(BLOCKS), Arc::new(mesh.clone()), Handle::current());
+    let (databases, blocks) = wiring.build(store, recovered.databases, name_of);
     let time_left = inherited.as_ref().map(InheritedMount::time_left);
     let paused_mount =
-        Arc::new(Mutex::new(go_on(config, &folder, &databases, &blocks, inherited)?));
+        Arc::new(Mutex::new(resume(config, &folder, &databases, &blocks, inherited)?));
     if let Some(time_left) = time_left {
         let (paused, databases) = (Arc::clone(&paused_mount), Arc::clone(&databases));
         tasks.spawn(embedded::end_late_mount(paused, databases, time_left));
     }
-    let arbiter = databases.with_arbiter(Arc::new(SystemClock::default()));
+    let service = wiring::write_service(&databases);
     let (failure, failed) = watch_channel(None);
     let raft_config = settings::raft_config(config, &folder, &roster, founded, failure.clone());
     let recorder = events::Recorder::new(Arc::clone(&databases) as _, folder.part("events"));
@@ -201,8 +204,8 @@ async fn start(
         leaders,
         roster,
         certificates,
-        databases: Arc::clone(&databases),
-        arbiter: Arc::clone(&arbiter),
+        databases,
+        arbiter: Arc::clone(&service.arbiter),
         blocks,
         files: OnceLock::new(),
         busy: tokio::sync::Mutex::default(),
@@ -211,12 +214,6 @@ async fn start(
     });
     members::tell_mesh(&membership);
     tasks.spawn(members::follow_members(Arc::clone(&membership)));
-    let service = Service {
-        group: Arc::clone(&group) as _,
-        arbiter,
-        databases,
-        fetching: Fetching::default(),
-    };
     let services = services(&membership, recorder, &folder, &runtime_config);
     let handlers = rpc::handlers(&raft, service, &membership, services.clone(), litefs.clone());
     let listening = mesh.listen_on(&config.mesh.listen.to_string(), handlers).await?;
@@ -267,29 +264,12 @@ fn services(
         webhooks: events::Webhooks::new(&events, folder.part("webhook-cursors")),
         events,
         reports: Arc::default(),
-        standings: standing::Standings::new(membership, config, mount_keeper::is_there()),
+        standings: standing::Standings::new(membership, config, fd_store::is_available()),
     }
 }
 
-/// Opens the databases: as the last daemon left them, if applications still have them open.
-fn open_store(
-    config: &Config,
-    folder: &DataFolder,
-    inherited: Option<InheritedMount>,
-) -> Result<(Store, store::Recovered, Option<InheritedMount>), NodeError> {
-    let now = SystemTime::now();
-    if inherited.is_some() {
-        match Store::start(folder.path(), now, store::Start::GoesOn) {
-            Ok((store, recovered)) => return Ok((store, recovered, inherited)),
-            Err(why) => mount_keeper::give_up(&config.mount.path, &why),
-        }
-    }
-    let (store, recovered) = Store::open(folder.path(), now)?;
-    Ok((store, recovered, None))
-}
-
-/// Takes the databases over that applications have open. What is done to them from now on reaches the kernel's cache.
-fn go_on(
+/// Resumes the databases that applications have open. From now on, changes to them reach the kernel's cache.
+fn resume(
     config: &Config,
     folder: &DataFolder,
     databases: &Arc<AllDatabases>,
@@ -299,26 +279,26 @@ fn go_on(
     let Some(inherited) = inherited else { return Ok(None) };
     let mount_config = embedded::mount_config(config, folder, databases, blocks, true)?;
     if let Err(error) = databases.go_on() {
-        // The next start begins afresh.
-        mount_keeper::give_up(&config.mount.path, &error);
+        // The next start then makes a new mount.
+        fd_store::end_inherited_mount(&config.mount.path, &error);
         return Err(error.into());
     }
     Ok(Some(inherited.connect(mount_config, Arc::clone(databases) as _)))
 }
 
-/// What a node does by itself, as long as it runs.
-fn spawn_tasks(membership: &Arc<Membership>, goes_on: bool, failure: &Sender<Option<String>>) {
+/// Starts the background tasks that every node has.
+fn spawn_tasks(membership: &Arc<Membership>, is_resuming: bool, failure: &Sender<Option<String>>) {
     let Membership { tasks, mesh, raft, arbiter, leaders, config, .. } = &**membership;
     let shared = || Arc::clone(membership);
     tasks.spawn(shared().watch_for_duplicates(failure.clone()));
     tasks.spawn(shared().watch_for_newer_logs());
     tasks.spawn(members::listen_for_removal(shared()));
-    tasks.spawn(shared().begin_or_fail(goes_on, failure.clone()));
+    tasks.spawn(shared().begin_or_fail(is_resuming, failure.clone()));
     tasks.spawn(Arc::clone(arbiter).run());
     tasks.spawn(Arc::clone(leaders).follow());
     tasks.spawn(members::watch_peers(mesh.clone(), Arc::clone(raft), Arc::clone(arbiter)));
-    tasks.spawn(members::take_care(shared()));
-    tasks.spawn(embedded::mend_on_reads(shared()));
-    tasks.spawn(embedded::scrub_unread(shared()));
-    tasks.spawn(embedded::scrub_on_schedule(shared(), config.scrub_interval));
+    tasks.spawn(members::maintain_membership(shared()));
+    tasks.spawn(scrub::repair_on_reads(shared()));
+    tasks.spawn(scrub::scrub_unread(shared()));
+    tasks.spawn(scrub::scrub_on_schedule(shared(), config.scrub_interval));
 }

@@ -9,18 +9,18 @@ use tokio::sync::watch::Receiver;
 
 use super::data_folder::DataFolder;
 use super::error::run_blocking;
-use super::members::{Membership, NodeGroup};
 use super::rpc::Services;
-use super::tasks::Tasks;
 use crate::core::history::Cause;
 use crate::litefs::Litefs;
+use crate::members::Tasks;
+use crate::members::{Membership, NodeGroup};
 use crate::mesh::Listening;
 use crate::mount::PausedMount;
 
 /// How long a stopping leader waits for another node to take over.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Between two looks at whether a majority is left that could take over.
+/// How often a stopping leader checks whether a quorum is left that could elect another.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long the background tasks may take to end. Each ends where it next waits.
@@ -33,22 +33,22 @@ pub struct Parts {
     pub membership: Arc<Membership>,
     pub services: Services,
     pub listening: Listening,
-    /// The mount of the daemon before this one, until it is served again.
+    /// The inherited mount, until this daemon resumes it.
     pub paused_mount: Arc<Mutex<Option<PausedMount>>>,
     /// With `engine: litefs`.
     pub litefs: Option<Arc<Litefs>>,
-    /// Why the node cannot go on, once something failed for good.
+    /// Set to the reason when an unrecoverable failure occurs.
     pub failure: Receiver<Option<String>>,
     pub tasks: Tasks,
 }
 
 impl Parts {
-    /// Waits until something fails for good; returns why.
+    /// Waits for an unrecoverable failure, and returns its reason.
     pub async fn failed(&self) -> String {
         first_reason(self.failure.clone()).await
     }
 
-    /// Waits until this node is removed from its cluster; returns why it thinks so.
+    /// Waits until this node is removed from its cluster, and returns how it found out.
     pub async fn removed(&self) -> String {
         first_reason(self.membership.removed.subscribe()).await
     }
@@ -85,9 +85,9 @@ impl Parts {
         }
     }
 
-    /// Ends this process's part without keeping anything: the next daemon follows at once, and goes on with the log and
-    /// the files as they are.
-    pub async fn make_way(self) {
+    /// Stops without making the databases durable. The next daemon starts at once, and resumes with the log and the
+    /// files as they are.
+    pub async fn stop_for_restart(self) {
         self.membership.databases.shared().stopped.store(true, Ordering::Release);
         self.tasks.stop(TASKS_TIMEOUT).await;
         self.membership.raft.stop().await;
@@ -95,13 +95,13 @@ impl Parts {
     }
 
     /// Stops everything. For up to `apply_timeout` the databases go on applying what the log has, so that the
-    /// next start has less to replay. Returns the data folder, which this process still holds.
+    /// next start has less to replay. Returns the data directory, which this process still holds.
     pub async fn stop(self, apply_timeout: Duration) -> DataFolder {
         let Self { membership, listening, tasks, folder, .. } = self;
         let databases = Arc::clone(&membership.databases);
         let kept = run_blocking(move || databases.keep_what_is_applied(apply_timeout)).await;
         if let Err(error) = kept.and_then(|kept| Ok(kept?)) {
-            tracing::warn!(%error, "the next start replays more of the log");
+            tracing::warn!(%error, "cannot make the databases durable; the next start replays more of the log");
         }
         tasks.stop(TASKS_TIMEOUT).await;
         membership.raft.stop().await;

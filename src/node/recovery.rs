@@ -1,4 +1,4 @@
-//! Lets a cluster go on from one node, when the majority is lost for good (`litefs-py recover`).
+//! Recovers a cluster from one node, after the quorum is permanently lost (`litefs-py recover`).
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -10,10 +10,10 @@ use serde::Serialize;
 
 use super::data_folder::DataFolder;
 use super::error::NodeError;
-use super::members::{self, Certificates, Known, MEMBERS_FILE, Named, Roster, make_mesh};
 use crate::backup::Claims;
 use crate::core::NodeId;
 use crate::core::config::Config;
+use crate::members::{self, Certificates, Known, MEMBERS_FILE, Named, Roster, make_mesh};
 use crate::mesh::PeerEventKind;
 use crate::raft::{Member, StagedFolder, Survivor, go_on_alone, look};
 use crate::store::durable;
@@ -38,10 +38,10 @@ pub struct Recovered {
 }
 
 /// Reports what a stopped node holds. With `go`, also makes it the only member, and records that in `recoveries`,
-/// a file of the data folder.
+/// a file of the data directory.
 ///
 /// # Errors
-/// The folder cannot be read or written.
+/// The directory cannot be read or written.
 pub fn recover(
     config: &Config,
     folder: &DataFolder,

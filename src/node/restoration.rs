@@ -20,7 +20,7 @@ pub struct FirstDatabase {
     pub file: PathBuf,
 }
 
-/// Fills a data folder that holds no history. If this breaks off, `init --replace` sets aside what it left.
+/// Fills a data directory that holds no history. If this breaks off, `init --replace` sets aside what it left.
 pub fn found_with(config: &Config, databases: &[FirstDatabase]) -> Result<(), ConvertError> {
     let me = NodeId(config.node.id);
     for part in ["dbs", "raft"] {

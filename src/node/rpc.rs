@@ -1,6 +1,6 @@
 //! Answers the calls that other nodes make over the mesh, or passes them to the room that they are for.
 
-use std::fmt::Display;
+use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,17 +11,21 @@ use super::applications::ApplicationService;
 use super::backup::Backups;
 use super::console::Reports;
 use super::events::{EventSource, Webhooks};
-use super::members::Membership;
-use super::methods::{
-    ADMINISTER, APPLICATIONS, BACKUP, CHECK, CURSORS, EVENTS, HAND_OVER, HERE, HISTORY, IDENTITY,
-    JOIN, LEAVE, PAGE, RENEW, REPORT, STANDING, SWITCHOVER,
-};
+use super::scrub::{check_copy, send_page};
 use super::standing::Standings;
 use crate::commit::{METHOD as COMMIT_METHOD, Service};
 use crate::core::config::check_member;
 use crate::core::{DatabaseName, NodeId};
 use crate::litefs::{Litefs, METHOD as LITEFS_METHOD};
-use crate::mesh::{Handlers, JoinAnswer, JoinHandler, JoinRequest, NoStreams, RpcHandler};
+use crate::members::Membership;
+use crate::members::methods::{
+    ADMINISTER, APPLICATIONS, BACKUP, CHECK, CURSORS, EVENTS, HAND_OVER, HERE, HISTORY, IDENTITY,
+    JOIN, LEAVE, PAGE, RENEW, REPORT, STANDING, SWITCHOVER,
+};
+use crate::mesh::{
+    HandlerError, Handlers, JoinAnswer, JoinHandler, JoinRequest, NoStreams, RpcHandler,
+    unknown_method,
+};
 use crate::raft::{RaftHandlers, RaftNode};
 
 /// What a node does beside replication. Each of these answers calls of its own.
@@ -50,16 +54,18 @@ impl RpcHandler for Calls {
         from: NodeId,
         method: u8,
         request: Bytes,
-    ) -> BoxFuture<'_, Result<Bytes, String>> {
+    ) -> BoxFuture<'_, Result<Bytes, HandlerError>> {
         match method {
-            COMMIT_METHOD => Box::pin(async move { self.writes.call(from, &request).await }),
+            COMMIT_METHOD => {
+                Box::pin(async move { to_answer(self.writes.call(from, &request).await) })
+            }
             LITEFS_METHOD => {
                 if let Some(litefs) = &self.litefs {
                     return litefs.call(from, method, request);
                 }
-                // The same words as from a version that does not know the method.
-                let why = format!("there is no method {method}: the engine is embedded");
-                Box::pin(std::future::ready(Err(why)))
+                // The text begins like the answer of a version that does not know the method.
+                let why = format!("{}: the engine is embedded", unknown_method(method));
+                Box::pin(std::future::ready(Err(HandlerError::failed(why))))
             }
             SWITCHOVER..=HERE | HAND_OVER..=APPLICATIONS => {
                 Box::pin(self.answer(from, method, request))
@@ -70,43 +76,42 @@ impl RpcHandler for Calls {
 }
 
 impl Calls {
-    /// What the node answers itself. A mesh carries errors as text.
-    async fn answer(&self, from: NodeId, method: u8, request: Bytes) -> Result<Bytes, String> {
+    /// Answers the calls in [`crate::members::methods`].
+    async fn answer(
+        &self,
+        from: NodeId,
+        method: u8,
+        request: Bytes,
+    ) -> Result<Bytes, HandlerError> {
         let membership = &self.membership;
         let name_of = |node| membership.roster.now().name_of(node);
         match method {
             SWITCHOVER => membership.answer_switchover(&request).await,
             HAND_OVER => {
                 let announced = membership.leaders.handover_announced(from, &request);
-                announced.map(|()| Bytes::new()).map_err(text)
+                announced.map(|()| Bytes::new()).map_err(HandlerError::failed)
             }
-            HISTORY => membership.leaders.report().map(Bytes::from).map_err(text),
-            BACKUP => self.services.backups.answer(&request).await.map(Bytes::from),
-            EVENTS => self.services.events.answer(&request).map(Bytes::from),
-            CURSORS => self.services.webhooks.cursors.answer(&request).await.map(Bytes::from),
-            REPORT => self.services.reports.answer().await.map(Bytes::from),
-            STANDING => self.services.standings.answer(from, &request).await.map(Bytes::from),
-            APPLICATIONS => {
-                self.services.applications.answer(&request).await.map(Bytes::from).map_err(text)
-            }
+            HISTORY => to_answer(membership.leaders.report()),
+            BACKUP => to_answer(self.services.backups.answer(&request).await),
+            EVENTS => to_answer(self.services.events.answer(&request)),
+            CURSORS => to_answer(self.services.webhooks.cursors.answer(&request).await),
+            REPORT => to_answer(self.services.reports.answer().await),
+            STANDING => to_answer(self.services.standings.answer(from, &request).await),
+            APPLICATIONS => to_answer(self.services.applications.answer(&request).await),
             CHECK => {
-                let (name, timeout_ms): (DatabaseName, u64) =
-                    postcard::from_bytes(&request).map_err(text)?;
-                let copy = membership.check_copy(name, Duration::from_millis(timeout_ms)).await;
-                serde_json::to_vec(&copy).map(Bytes::from).map_err(text)
+                let (name, timeout_ms): (DatabaseName, u64) = postcard::from_bytes(&request)?;
+                let copy = check_copy(membership, name, Duration::from_millis(timeout_ms)).await;
+                to_answer(serde_json::to_vec(&copy))
             }
-            ADMINISTER => membership.answer(&request).await.map_err(text),
-            IDENTITY => {
-                let shown = serde_json::to_vec(&membership.certificates.shown());
-                shown.map(Bytes::from).map_err(text)
-            }
+            ADMINISTER => to_answer(membership.answer(&request).await),
+            IDENTITY => to_answer(serde_json::to_vec(&membership.certificates.shown())),
             HERE => {
-                let address = std::str::from_utf8(&request).map_err(text)?;
-                check_member(&name_of(from), address)?;
+                let address = std::str::from_utf8(&request).map_err(HandlerError::failed)?;
+                check_member(&name_of(from), address).map_err(HandlerError::failed)?;
                 membership.mesh.look_for(from, address.to_owned());
                 Ok(Bytes::new())
             }
-            PAGE => membership.send_page(&request).await,
+            PAGE => send_page(membership, &request).await,
             LEAVE => {
                 let why =
                     format!("{} says that this node was removed from the cluster", name_of(from));
@@ -114,21 +119,22 @@ impl Calls {
                 Ok(Bytes::new())
             }
             RENEW => {
-                let request = std::str::from_utf8(&request).map_err(text)?;
-                membership.renew(from, request).map(Bytes::from).map_err(text)
+                let request = std::str::from_utf8(&request).map_err(HandlerError::failed)?;
+                to_answer(membership.renew(from, request))
             }
             JOIN => {
-                let request = serde_json::from_slice(&request).map_err(text)?;
-                serde_json::to_vec(&membership.admit(request).await).map(Bytes::from).map_err(text)
+                let request = serde_json::from_slice(&request)?;
+                to_answer(serde_json::to_vec(&membership.admit(request).await))
             }
-            _ => Err(format!("there is no method {method}")),
+            _ => Err(HandlerError::UnknownMethod(method)),
         }
     }
 }
 
-#[allow(clippy::needless_pass_by_value)] // for `map_err`
-fn text(error: impl Display) -> String {
-    error.to_string()
+fn to_answer(
+    outcome: Result<impl Into<Bytes>, impl Error + Send + Sync + 'static>,
+) -> Result<Bytes, HandlerError> {
+    outcome.map(Into::into).map_err(HandlerError::failed)
 }
 
 /// Answers nodes that want to join.

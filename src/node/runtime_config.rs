@@ -1,6 +1,6 @@
 //! The configuration that a running node uses: its file, and the changes made while it runs.
 //!
-//! The changes are kept in a file of the data folder and survive a restart. The configuration file itself is
+//! The changes are kept in a file of the data directory and survive a restart. The configuration file itself is
 //! never written to.
 
 use std::io;
@@ -14,7 +14,7 @@ use super::data_folder::DataFolder;
 use crate::core::config::{ChangeError, Config, ConfigView, Overlay, hide_tokens};
 use crate::store::durable;
 
-/// The file of the changes, in the data folder.
+/// The file of the changes, in the data directory.
 const FILE: &str = "config-changes.json";
 
 type Apply = Box<dyn Fn(&Config) + Send + Sync>;
@@ -23,7 +23,7 @@ pub struct RuntimeConfig {
     path: PathBuf,
     /// What the configuration file says.
     file: Config,
-    /// The changes, and the file with them.
+    /// The changes, and the configuration that results from them.
     current: Mutex<(Overlay, Config)>,
     /// Makes a configuration take effect.
     apply: OnceLock<Apply>,
@@ -46,7 +46,7 @@ impl RuntimeConfig {
         let current = current.unwrap_or_else(|why: String| {
             tracing::error!(
                 path = %path.display(), why,
-                "the changes of the configuration do not fit, so the file alone counts; make them anew \
+                "the stored changes of the configuration are not valid, so only the file counts; make them again \
                  (litefs-py config set)"
             );
             (Overlay::default(), file.clone())

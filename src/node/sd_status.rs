@@ -1,6 +1,5 @@
-//! Reports the node's state to systemd: that it is ready, a status line that `systemctl status` shows, and a
-//! sign of life for the watchdog, which restarts a node that is stuck (bounded-answer). The log is told when the
-//! majority is lost, and when it is back.
+//! Reports to systemd that the node is ready, sends the status line that `systemctl status` shows, and pings the
+//! watchdog, which restarts a stuck node (bounded-answer). It also logs when the quorum is lost and regained.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -38,7 +37,7 @@ pub async fn report(engine: Arc<dyn Engine>) {
                 last_line = line;
             }
         }
-        // A stuck node sends no sign of life, so that systemd restarts it.
+        // A stuck node does not ping the watchdog, so that systemd restarts it.
         if watchdog.is_some_and(|limit| last_ping.elapsed() >= limit) && status.stuck.is_none() {
             notify(&[NotifyState::Watchdog]);
             last_ping = Instant::now();

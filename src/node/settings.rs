@@ -1,17 +1,16 @@
-//! The configuration, as the rooms below want their settings.
+//! Derives the settings of the lower rooms from the configuration.
 
 use std::sync::Arc;
 
 use tokio::sync::watch::Sender;
 
 use super::data_folder::DataFolder;
-use super::members::Roster;
 use crate::commit;
 use crate::core::NodeId;
 use crate::core::config::{Config, JournalPolicy};
+use crate::members::Roster;
 use crate::raft::{Compaction, RaftConfig};
 
-/// For the write path.
 pub fn write_settings(config: &Config) -> commit::Settings {
     commit::Settings {
         lock_wait: config.write.lock_wait,

@@ -1,5 +1,5 @@
-//! The signals that stop a node: SIGTERM, SIGINT, SIGUSR2, by which another daemon is announced that follows this one
-//! ([`super::mount_keeper`]), and SIGHUP, which comes when the node's terminal is closed.
+//! The signals that stop a daemon: SIGTERM, SIGINT, SIGUSR2 and SIGHUP. SIGUSR2 announces a restart
+//! ([`super::fd_store`]). SIGHUP comes when the node's terminal is closed.
 
 use rustix::process::Signal;
 use tokio::signal::unix::{Signal as Incoming, SignalKind, signal};
@@ -9,7 +9,7 @@ use super::error::NodeError;
 pub struct StopSignals {
     term: Incoming,
     int: Incoming,
-    succession: Incoming,
+    restart: Incoming,
     hangup: Hangup,
 }
 
@@ -18,8 +18,8 @@ impl StopSignals {
         let listen = |kind| signal(kind).map_err(NodeError::io("listen for signals"));
         let (term, int) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
         let hangup = Hangup::new().map_err(NodeError::io("listen for signals"))?;
-        let succession = listen(SignalKind::user_defined2())?;
-        Ok(Self { term, int, succession, hangup })
+        let restart = listen(SignalKind::user_defined2())?;
+        Ok(Self { term, int, restart, hangup })
     }
 
     /// Waits for a signal. Returns the one that the node's application should get, too: SIGTERM for SIGHUP,
@@ -28,7 +28,7 @@ impl StopSignals {
         tokio::select! {
             _ = self.term.recv() => Signal::TERM,
             _ = self.int.recv() => Signal::INT,
-            _ = self.succession.recv() => Signal::USR2,
+            _ = self.restart.recv() => Signal::USR2,
             () = self.hangup.wait() => Signal::TERM,
         }
     }
@@ -39,7 +39,7 @@ pub struct Hangup(Option<Incoming>);
 
 impl Hangup {
     /// # Errors
-    /// The system's.
+    /// The signal handler cannot be installed.
     pub fn new() -> std::io::Result<Self> {
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         if ignores_hangup(&status) {
@@ -68,7 +68,7 @@ mod tests {
     use super::ignores_hangup;
 
     #[test]
-    fn a_process_started_by_nohup_ignores_it() {
+    fn a_process_started_by_nohup_ignores_sighup() {
         assert!(ignores_hangup("SigBlk:\t0000000000000000\nSigIgn:\t0000000000001001\n"));
         assert!(!ignores_hangup("SigIgn:\t0000000000001000\n"));
         assert!(!ignores_hangup(""));

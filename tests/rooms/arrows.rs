@@ -1,15 +1,15 @@
-//! The table of rooms in DESIGN, as code: arrows point down.
+//! The table of rooms in docs/architecture.md, as code. A room depends only on rooms below it.
 
 use crate::source::rooms;
 
-/// What a room may know of, besides itself and `core`, which everyone may know.
-const ROOMS: [(&str, &[&str]); 21] = [
+/// The rooms that each room may depend on. Every room may also depend on `core`.
+const ROOMS: [(&str, &[&str]); 22] = [
     ("core", &[]),
     ("ltx", &[]),
     ("sqlite", &[]),
     ("locks", &[]),
     ("fuse", &[]),
-    ("capture", &["sqlite", "ltx"]),
+    ("capture", &["sqlite"]),
     ("cluster", &[]),
     ("mesh", &[]),
     ("store", &["sqlite", "ltx"]),
@@ -20,21 +20,22 @@ const ROOMS: [(&str, &[&str]); 21] = [
     ("backup", &["blocks", "store", "ltx", "mesh"]),
     ("events", &["cluster", "store", "mesh"]),
     ("litefs", &["raft", "mesh", "cluster"]),
-    ("mount", &["fuse", "files", "commit", "store", "capture", "locks"]),
-    ("api", &["cluster"]),
+    ("mount", &["fuse", "files", "commit", "store"]),
+    ("api", &[]),
+    ("members", &["files", "blocks", "commit", "raft", "store", "mesh", "cluster"]),
     (
         "node",
         &[
-            "api", "mount", "files", "litefs", "backup", "events", "commit", "raft", "store",
-            "mesh", "cluster", "capture", "locks", "sqlite", "ltx", "blocks",
+            "members", "api", "mount", "files", "litefs", "backup", "events", "commit", "raft",
+            "store", "mesh", "cluster", "blocks",
         ],
     ),
     ("guard", &[]),
     ("cli", &["node", "guard", "api", "backup", "files", "blocks"]),
 ];
 
-/// Arrows beside the table, each with its reason. One that nobody uses any more is an error.
-const BESIDES: [(&str, &str, &str); 9] = [
+/// Further dependencies, each with its reason. The test fails if one of them is no longer used.
+const EXCEPTIONS: [(&str, &str, &str); 9] = [
     ("commit", "sqlite", "lock bytes and frame offsets go by the names of the format"),
     ("raft", "ltx", "a database goes page by page, each with its checksum, packed as in LTX"),
     ("commit", "ltx", "it encodes the transaction that it proposes"),
@@ -63,7 +64,7 @@ const BESIDES: [(&str, &str, &str); 9] = [
 ];
 
 #[test]
-fn a_room_knows_only_what_it_may() {
+fn a_room_imports_only_the_rooms_that_it_may() {
     let mut wrong = Vec::new();
     let mut used = Vec::new();
     let rooms = rooms();
@@ -74,31 +75,31 @@ fn a_room_knows_only_what_it_may() {
         };
         for named in &room.named {
             let Some(other) = named.room() else { continue };
-            // Not a room: a macro or a test's helper at the root.
+            // This is not a room, but a macro or a test helper at the root of the crate.
             if !rooms.iter().any(|room| room.name == other) {
                 continue;
             }
-            let listed = BESIDES.iter().any(|(from, to, _)| *from == room.name && *to == other);
+            let listed = EXCEPTIONS.iter().any(|(from, to, _)| *from == room.name && *to == other);
             if listed {
                 used.push((room.name.clone(), other.to_owned()));
             }
             if !(other == room.name || other == "core" || may.contains(&other) || listed) {
-                wrong.push(format!("{}: {} may not know {other}", named.place(), room.name));
+                wrong.push(format!("{}: {} may not import {other}", named.place(), room.name));
             }
         }
     }
-    for (from, to, _) in BESIDES {
+    for (from, to, _) in EXCEPTIONS {
         let there = rooms.iter().any(|room| room.name == from);
         if there && !used.iter().any(|(a, b)| a == from && b == to) {
-            wrong.push(format!("{from} no longer knows {to}: take it off the list"));
+            wrong.push(format!("{from} no longer imports {to}: remove the exception"));
         }
     }
     assert!(wrong.is_empty(), "\n{}\n", wrong.join("\n"));
 }
 
-/// The table itself has no circle: a room stands after all that it knows.
+/// The table has no cycle: each room is listed after the rooms that it depends on.
 #[test]
-fn arrows_point_down() {
+fn the_table_of_rooms_has_no_cycle() {
     let order: Vec<&str> = ROOMS.iter().map(|(name, _)| *name).collect();
     let place = |name: &str| order.iter().position(|other| *other == name).unwrap();
     for (name, may) in ROOMS {

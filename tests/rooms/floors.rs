@@ -1,6 +1,5 @@
-//! The files of a room stand on floors: a file knows only files below it, so no two import each
-//! other, not even by a detour. A folder in a room is a room inside the room: it stands on one floor, as
-//! a file does, and has floors of its own.
+//! Checks that the files of a room form levels (*floors*). A file imports only files below it, so there is no import
+//! cycle. A subdirectory counts as one file of its room, and has floors of its own.
 //!
 //! `cargo test --test rooms floors -- --nocapture` prints a table of all rooms.
 
@@ -8,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::source::{Module, Room, rooms};
 
-/// The floors of a folder, at most.
+/// The most floors that a directory may have.
 const FLOORS_MAX: usize = 8;
 
-/// Which files of a room know which, as places in [`Room::modules`].
+/// The imports between the files of a room, as indexes into [`Room::modules`].
 struct Arrows(Vec<BTreeSet<usize>>);
 
 impl Arrows {
@@ -19,7 +18,7 @@ impl Arrows {
         let places: BTreeMap<&[String], usize> =
             room.modules.iter().enumerate().map(|(at, module)| (&*module.path, at)).collect();
         let known = |module: &Module, at: usize| {
-            // `pub(super)` and `pub(in crate::…)` name what they stand in, and take nothing from it.
+            // `pub(super)` and `pub(in crate::…)` name an enclosing module, but import nothing from it.
             let named = module.named.iter().filter(|path| !module.path.starts_with(path));
             let ends = named.filter_map(|path| end(&room.modules, &places, path, 0));
             ends.filter(|end| *end != at).collect()
@@ -27,7 +26,7 @@ impl Arrows {
         Self(room.modules.iter().enumerate().map(|(at, module)| known(module, at)).collect())
     }
 
-    /// Of what stands directly in a folder: its files, and its folders as one each.
+    /// The imports between the direct children of a directory. Each subdirectory counts as one child.
     fn in_folder(&self, room: &Room, folder: &[String]) -> (Self, Vec<String>) {
         let name = |at: usize| {
             let path = &room.modules[at].path;
@@ -48,7 +47,7 @@ impl Arrows {
         (Self(arrows), names)
     }
 
-    /// All that a file knows, directly or by others.
+    /// All files that a file imports, directly or indirectly.
     fn reach(&self, from: usize) -> BTreeSet<usize> {
         let (mut seen, mut next) = (BTreeSet::new(), vec![from]);
         while let Some(at) = next.pop() {
@@ -61,13 +60,13 @@ impl Arrows {
         (0..self.0.len()).filter(|at| self.reach(*at).contains(at)).collect()
     }
 
-    /// The longest way down, from file to file.
+    /// The longest chain of imports.
     fn longest_way(&self) -> Vec<usize> {
         let reach: Vec<_> = (0..self.0.len()).map(|at| self.reach(at)).collect();
         let mut ways: Vec<Vec<usize>> = (0..self.0.len()).map(|at| vec![at]).collect();
         for _ in 0..self.0.len() {
             for (at, known) in self.0.iter().enumerate() {
-                // Not around in a circle.
+                // Imports that are part of a cycle are skipped.
                 let below = known.iter().filter(|other| !reach[**other].contains(&at));
                 let longest = below.map(|other| &ways[*other]).max_by_key(|way| way.len());
                 if let Some(way) = longest.filter(|way| way.len() >= ways[at].len()) {
@@ -79,7 +78,7 @@ impl Arrows {
     }
 }
 
-/// The file that a path from the root ends in. A name that a file only imports is followed on.
+/// The file that defines the item of an absolute path. Re-exports are followed.
 fn end(
     modules: &[Module],
     places: &BTreeMap<&[String], usize>,

@@ -1,6 +1,5 @@
-//! "A stranger asked 'where is rule 6 kept, and what breaks if I remove it?' finds both by
-//! searching for 'Rule 6'": each rule and each promise is named by the code that keeps it and by a
-//! test.
+//! Checks that each rule and promise is named by the code that keeps it and by a test. A search for "Rule 6" then finds
+//! both.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -66,7 +65,7 @@ fn rules_and_promises_are_named_in_code_and_in_tests() {
     assert!(missing.is_empty(), "\n{}\n", missing.join("\n"));
 }
 
-/// What stands in `tests`, but for this one, which names them all.
+/// The text of all files in `tests`, except for this test, which names every promise.
 fn test_files() -> String {
     let folder = root().join("tests");
     let files = files_below(&folder, "rs").into_iter().chain(files_below(&folder, "py"));
@@ -108,7 +107,7 @@ fn rules(text: &str) -> BTreeSet<u32> {
 }
 
 #[test]
-fn numbers_are_read() {
+fn rule_numbers_are_parsed_from_text() {
     let read = |text: &str| rules(text).into_iter().collect::<Vec<_>>();
     assert_eq!(read("Rule 6: the verdict. Rules 8, 9 and 20. and 3"), [6, 8, 9, 20]);
     assert_eq!(read("(Rules 10 to 12)"), [10, 11, 12]);

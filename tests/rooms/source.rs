@@ -1,4 +1,4 @@
-//! The rooms as they stand in `src`: their files, and the paths and comments in them.
+//! Reads the rooms in `src`: their files, and the paths and comments in them.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,7 +15,7 @@ pub struct Named {
 }
 
 impl Named {
-    /// `crate::store::…`: `store`.
+    /// The room of the path, such as `store` for `crate::store::…`.
     pub fn room(&self) -> Option<&str> {
         match self.path.as_slice() {
             [root, room, ..] if root == "crate" => Some(room),
@@ -37,12 +37,12 @@ impl Named {
 /// One file of a room.
 #[derive(Debug)]
 pub struct Module {
-    /// From the crate's root, without `crate`.
+    /// The path from the crate's root, without `crate`.
     pub path: Vec<String>,
     pub lines: usize,
-    /// What its code names of this crate, from the root, without `crate`.
+    /// The paths into this crate that its code uses, from the root and without `crate`.
     pub named: Vec<Vec<String>>,
-    /// What it only hands on (`pub use`).
+    /// The paths that it only re-exports (`pub use`).
     pub exported: Vec<Vec<String>>,
     /// The names of its own items.
     pub defines: BTreeSet<String>,
@@ -54,7 +54,7 @@ pub struct Comment {
     pub doc: bool,
 }
 
-/// What one room is made of, tests left out, and the comments of its tests.
+/// A room's code without its tests, and the text of those tests.
 #[derive(Debug, Default)]
 pub struct Room {
     pub name: String,
@@ -152,7 +152,7 @@ fn absolute(path: &[String], module: &[String], children: &[String]) -> Option<V
     Some([start, rest].concat())
 }
 
-/// The code without, and that of, `pub use …;`.
+/// Splits the code into everything else and the `pub use …;` items.
 fn without_exports(code: &[Placed]) -> (Vec<Placed>, Vec<Placed>) {
     let (mut own, mut exports) = (Vec::new(), Vec::new());
     let word = |at: usize, wanted: &str| matches!(code.get(at).map(|placed| &placed.token), Some(Token::Word(word)) if word == wanted);
@@ -232,7 +232,7 @@ fn declared(code: &[Placed]) -> Vec<String> {
         .collect()
 }
 
-/// Every path in code, with its line; groups (`a::{b, c::d}`) taken apart.
+/// Every path in the code, with its line. Groups (`a::{b, c::d}`) are expanded.
 fn paths(code: &[Placed]) -> Vec<(usize, Vec<String>)> {
     let code: Vec<&Placed> =
         code.iter().filter(|placed| !matches!(placed.token, Token::Comment { .. })).collect();
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_are_taken_apart() {
+    fn import_groups_are_expanded() {
         let paths = found("use crate::{core::{Txid, ids}, store}; use std::{fs, io::Read as _};");
         for wanted in
             ["crate::core::Txid", "crate::core::ids", "crate::store", "std::fs", "std::io::Read"]

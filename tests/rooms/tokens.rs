@@ -1,5 +1,5 @@
-//! Rust source as tokens: enough of the language to tell code from comments and strings, and what
-//! is there for tests from what is not.
+//! Splits Rust source into tokens. It knows enough of the language to tell code from comments and strings, and tests
+//! from other code.
 
 use std::iter::Peekable;
 use std::str::Chars;
@@ -155,7 +155,7 @@ impl Lexer<'_> {
         Token::Literal
     }
 
-    /// A character, or a lifetime, which is nothing here.
+    /// Reads a character literal. A lifetime gives `None`.
     fn quote(&mut self) -> Option<Token> {
         let first = self.bump();
         if first == Some('\\') {
@@ -175,7 +175,7 @@ impl Lexer<'_> {
     }
 }
 
-/// The tokens without, and those of, the items under `#[cfg(test)]`.
+/// Splits the tokens into everything else and the items under `#[cfg(test)]`.
 pub fn without_tests(tokens: Vec<Placed>) -> (Vec<Placed>, Vec<Placed>) {
     let (mut code, mut tests) = (Vec::new(), Vec::new());
     let mut rest = tokens.into_iter().peekable();

@@ -1,10 +1,10 @@
-//! Crates that stand in one room, `unsafe` in five files, and what pure rooms keep away from.
+//! Checks which rooms use which crates, that only five files have `unsafe`, and that pure rooms do no I/O.
 
 use std::collections::BTreeSet;
 
 use crate::source::rooms;
 
-/// Who alone may name a crate. A crate that several rooms need is not here.
+/// The rooms that may use each of these crates. Crates that are not listed may be used anywhere.
 const CRATES: [(&str, &[&str]); 12] = [
     ("ring", &["blocks", "backup"]),
     ("ureq", &["backup", "events", "mesh"]),
@@ -46,7 +46,7 @@ const UNSAFE: [&str; 5] = [
 ];
 
 #[test]
-fn unsafe_stands_in_five_files() {
+fn only_five_files_have_unsafe_code() {
     let found: BTreeSet<String> = rooms()
         .iter()
         .flat_map(|room| &room.named)
@@ -56,11 +56,11 @@ fn unsafe_stands_in_five_files() {
     assert_eq!(found, UNSAFE.map(str::to_owned).into());
 }
 
-/// "No I/O, no clock, no tokio, so that a test can drive a million steps in a second."
+/// Pure code uses no I/O, no clock and no tokio, so that a test can drive a million steps in a second.
 const PURE: [&str; 6] =
     ["src/capture", "src/cluster", "src/commit/gate", "src/locks", "src/ltx", "src/sqlite"];
 
-/// As they are written after `use` and in code.
+/// What pure code must not use, as it is written after `use` and in code.
 const IMPURE: [&str; 15] = [
     "tokio",
     "futures",
@@ -93,9 +93,9 @@ fn pure_rooms_are_pure() {
     assert!(wrong.is_empty(), "\n{}\n", wrong.join("\n"));
 }
 
-/// `core` does no I/O either; the system's clock stands in its one file.
+/// `core` does no I/O either. Only `clock.rs` reads the system's clock.
 #[test]
-fn core_does_nothing() {
+fn core_does_no_io() {
     let mut wrong = Vec::new();
     for room in rooms().into_iter().filter(|room| room.name == "core") {
         for named in &room.named {

@@ -1,9 +1,8 @@
 //! The applications: real SQLite, on every node at once, with answers that can be checked.
 //!
-//! Each transaction adds one row to a list, counts it, and moves money between accounts; now and then
-//! a large one, one that is rolled back, one whose application dies in the middle. Readers look at list,
-//! counter and sum in one snapshot. The list by row number is the order in which transactions were
-//! committed.
+//! Each transaction adds one row to a list, counts it, and moves money between accounts. Some transactions are large,
+//! some are rolled back, and some applications die in the middle of one. Readers read the list, the counter and the sum
+//! in one snapshot. The list's row numbers give the order of the commits.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,6 +11,7 @@ use litefs_py::core::DatabaseName;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 
 use crate::checker::Fate;
+use crate::contents::{Contents, ReadError};
 use crate::habits::Habits;
 use crate::kernel::{Kernel, Process};
 use crate::node::{Sim, Up};
@@ -25,22 +25,22 @@ pub struct Work {
     pub databases: Vec<String>,
     pub writers: u64,
     pub readers: u64,
-    /// Of `pragma journal_mode`; `wal`: as the daemon turns it.
+    /// The value for `pragma journal_mode`. With `wal`, the daemon switches the database to WAL mode.
     pub journal: &'static str,
-    /// Nanoseconds between two transactions of one application, at most.
+    /// The longest pause between two transactions of one application, in nanoseconds.
     pub pause: u64,
     /// One transaction in so many is large.
     pub large: u64,
     pub synchronous: &'static str,
-    /// [`crate::comings`]: recordings are repeated; a database is made and deleted.
+    /// Whether the programs of [`crate::comings`] replay recordings, and create and delete a database.
     pub plays: bool,
     pub scratches: bool,
     pub habits: Habits,
 }
 
-/// Set when nothing new is to be begun.
+/// Set when the applications must not begin anything new.
 pub static QUIET: AtomicU64 = AtomicU64::new(0);
-/// Applications that run, of each node.
+/// How many applications run on each node.
 static RUNNING: [AtomicU64; NODES] = [const { AtomicU64::new(0) }; NODES];
 /// No two processes, and no two rows, have the same number.
 static NUMBERS: AtomicU64 = AtomicU64::new(1);
@@ -60,11 +60,11 @@ pub struct AppCounts {
     pub mode_changes: AtomicU64,
     pub exclusive_commits: AtomicU64,
     pub deletions: AtomicU64,
-    /// Recordings repeated to their end.
+    /// Recordings that were replayed to their end.
     pub played: AtomicU64,
-    /// Daemons that went on with the mount of the one before, and those that could not.
-    pub taken_over: AtomicU64,
-    pub not_taken_over: AtomicU64,
+    /// Daemons that resumed the previous daemon's mount, and those that could not.
+    pub resumed: AtomicU64,
+    pub not_resumed: AtomicU64,
     /// The longest that a transaction took, in simulated milliseconds.
     pub longest: AtomicU64,
 }
@@ -84,8 +84,8 @@ pub static COUNTS: AppCounts = AppCounts {
     exclusive_commits: AtomicU64::new(0),
     deletions: AtomicU64::new(0),
     played: AtomicU64::new(0),
-    taken_over: AtomicU64::new(0),
-    not_taken_over: AtomicU64::new(0),
+    resumed: AtomicU64::new(0),
+    not_resumed: AtomicU64::new(0),
     longest: AtomicU64::new(0),
 };
 
@@ -97,12 +97,12 @@ pub fn number() -> u64 {
     NUMBERS.fetch_add(1, Ordering::Relaxed)
 }
 
-/// Whether applications of this node have still to come to an end.
+/// Whether applications still run on this node.
 pub fn runs(node: usize) -> bool {
     RUNNING[node].load(Ordering::Relaxed) > 0
 }
 
-/// One more of them.
+/// Counts one more running application.
 pub fn begins(node: usize) {
     add(&RUNNING[node]);
 }
@@ -122,7 +122,7 @@ struct App {
     node: usize,
     name: String,
     writes: bool,
-    /// Makes the schema.
+    /// This application creates the schema.
     first: bool,
 }
 
@@ -130,7 +130,7 @@ struct App {
 pub fn begin(sim: &Arc<Sim>, up: &Up) {
     let work = &sim.work;
     let before = threads::become_node(sim.applications_of(up.life.node));
-    // Those of an earlier life of the node are gone with it.
+    // The applications from before the node's restart have ended with it.
     RUNNING[up.life.node].store(0, Ordering::Relaxed);
     for name in &work.databases {
         for which in 0..work.writers + work.readers {
@@ -152,7 +152,7 @@ pub fn begin(sim: &Arc<Sim>, up: &Up) {
 
 /// What went wrong in a transaction.
 pub enum Failed {
-    /// Somebody else is at it.
+    /// Another connection has the lock.
     Busy,
     Error,
 }
@@ -200,7 +200,7 @@ impl App {
                 Err(Failed::Busy) => add(&COUNTS.busy),
                 Err(Failed::Error) => add(&COUNTS.errors),
             }
-            // Nobody takes a database for himself, or leaves WAL mode, while a reader has it open.
+            // No connection can get exclusive use of a database, or leave WAL mode, while a reader has it open.
             let makes_room = self.sim.work.habits.has_any() && !self.writes;
             let away = if makes_room { 3_000_000_000 } else { 50_000_000 };
             threads::sleep(1_000_000 + chance().below(away));
@@ -249,7 +249,7 @@ impl App {
         self.sim.ledger.lock().unwrap().first.contains_key(&self.name)
     }
 
-    /// Makes the tables, once, and says how many transactions there were before the first row.
+    /// Creates the tables once, and records how many transactions came before the first row.
     fn begin_schema(&self, connection: &Connection) {
         let name = &self.name;
         let mut tries = 0;
@@ -338,7 +338,7 @@ impl App {
     fn write(&self, connection: &Connection) -> Result<(), Failed> {
         let (node, name) = (self.node, &self.name);
         let id = number() * 1000 + node as u64;
-        // Until it is known.
+        // The outcome counts as unknown until COMMIT returns.
         self.sim.ledger.lock().unwrap().fate(name, id, Fate::Unknown);
         let rolls_back = chance().one_in(12);
         let made = self.make(connection, id);
@@ -370,7 +370,7 @@ impl App {
         }
     }
 
-    /// All but the COMMIT. The answer: how many rows the list has then.
+    /// Runs a transaction up to its COMMIT. Returns how many rows the list has then.
     fn make(&self, connection: &Connection, id: u64) -> Result<u64, Failed> {
         if chance().one_in(4) {
             connection.execute_batch("begin")?;
@@ -411,7 +411,7 @@ impl App {
         Ok(rows as u64)
     }
 
-    /// Everything in one snapshot.
+    /// Reads everything in one snapshot.
     fn read(&self, connection: &Connection) -> Result<(), Failed> {
         let (node, name) = (self.node, &self.name);
         let known = self.sim.ledger.lock().unwrap().known(name, node);
@@ -465,40 +465,35 @@ pub fn list(connection: &Connection) -> Result<Vec<u64>, rusqlite::Error> {
     rows.collect()
 }
 
-/// Reads the whole of a database of a node: its list, its contents' hash, whether it is sound. To be
-/// called on a thread of that node.
-pub fn read_all(up: &Up, name: &str) -> Result<(Vec<u64>, u64), String> {
-    let database = DatabaseName::new(name.to_owned()).map_err(|error| error.to_string())?;
+/// Reads a whole database of a node, and checks its integrity. It must be called on a thread of that node.
+pub fn read_all(up: &Up, name: &str) -> Result<Contents, ReadError> {
+    let database = DatabaseName::new(name.to_owned()).unwrap();
     let number = number();
     let process = Process::new(&up.kernel, &database, number);
-    let process = process.map_err(|errno| format!("errno {}", errno.0))?;
+    let process = process.map_err(ReadError::Open)?;
     let file = format!("p{number}");
     vfs::admit(&file, &process);
-    let text = |error: rusqlite::Error| error.to_string();
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    let connection = Connection::open_with_flags_and_vfs(&file, flags, vfs::NAME).map_err(text)?;
-    connection.execute_batch("pragma temp_store=memory; begin").map_err(text)?;
-    let sound: String =
-        connection.query_row("pragma integrity_check", [], |row| row.get(0)).map_err(text)?;
+    let connection = Connection::open_with_flags_and_vfs(&file, flags, vfs::NAME)?;
+    connection.execute_batch("pragma temp_store=memory; begin")?;
+    let sound: String = connection.query_row("pragma integrity_check", [], |row| row.get(0))?;
     if sound != "ok" {
-        return Err(format!("integrity_check: {sound}"));
+        return Err(ReadError::Integrity(sound));
     }
-    let list = list(&connection).map_err(text)?;
+    let list = list(&connection)?;
     let mut all = Vec::new();
     for table in ["counter", "bank", "pad"] {
-        let mut statement = connection
-            .prepare(&format!(
-                "select quote(rowid) || '|' || quote(t.{}) from {table} t order by rowid",
-                match table {
-                    "counter" => "n",
-                    "bank" => "balance",
-                    _ => "bytes",
-                }
-            ))
-            .map_err(text)?;
-        let rows = statement.query_map([], |row| row.get::<_, String>(0)).map_err(text)?;
+        let mut statement = connection.prepare(&format!(
+            "select quote(rowid) || '|' || quote(t.{}) from {table} t order by rowid",
+            match table {
+                "counter" => "n",
+                "bank" => "balance",
+                _ => "bytes",
+            }
+        ))?;
+        let rows = statement.query_map([], |row| row.get::<_, String>(0))?;
         for row in rows {
-            all.push(row.map_err(text)?);
+            all.push(row?);
         }
     }
     let hash = crate::checker::hash_of(&(&list, &all));

@@ -1,4 +1,4 @@
-//! What must hold, whatever happens. The first that does not ends the run.
+//! The invariants of a run. The first violation ends it.
 //!
 //! - one-history: all nodes apply the same entries at the same places, with the same effects; a
 //!   position of a database has one checksum.
@@ -22,7 +22,7 @@ use crate::os::threads::{NODES, machine};
 /// What became of a transaction, as its application knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fate {
-    /// Being made, or its outcome is open: a failed write counts as unknown, never as absent.
+    /// The transaction is running, or indeterminate. A failed write counts as unknown, never as absent.
     Unknown,
     Acknowledged,
     /// Rolled back before its COMMIT was asked for.
@@ -31,47 +31,47 @@ pub enum Fate {
 
 #[derive(Default, Clone, Copy)]
 struct Where {
-    /// The last entry that the node was told.
+    /// The last entry that the node has applied.
     applied: u64,
 }
 
 struct Entry {
     id: EntryId,
     hash: u64,
-    /// Transactions up to here, of every database.
+    /// How many transactions each database has up to this entry.
     commits: BTreeMap<String, u64>,
 }
 
 #[derive(Default)]
 pub struct Ledger {
     pub seed: u64,
-    /// Says what becomes of each transaction.
+    /// Whether the outcome of each transaction is printed.
     pub tells: bool,
     entries: BTreeMap<u64, Entry>,
     leaders: BTreeMap<u64, usize>,
     positions: BTreeMap<(String, u64, u64), u64>,
-    /// Of the write locks that were given to other nodes than the leader: by term and database.
+    /// The holders of the write locks that were granted to followers, by term and database.
     holders: BTreeMap<(u64, String), (usize, u64)>,
-    /// The last ticket by which a node has done with the lock of a database.
+    /// The last ticket with which a node has released the lock of a database.
     done_with: BTreeMap<(String, usize), u64>,
     gave_up: u64,
     nodes: Vec<Where>,
-    /// By database.
+    /// The outcome of each transaction, by database.
     pub fates: BTreeMap<String, BTreeMap<u64, Fate>>,
-    /// Commits that are no application's: the schema, the turn to WAL.
+    /// Commits that add no row: the schema, and the switch to WAL mode.
     pub first: BTreeMap<String, u64>,
     /// Lists that were read: length, hash.
     read: BTreeMap<String, BTreeMap<u64, (u64, String)>>,
     /// Rows of each database that an acknowledged writer of each node saw or made.
     seen: BTreeMap<(String, usize), u64>,
-    /// Nodes whose disk lied and that lost power then: nothing is asked of them.
+    /// Nodes that lost power after their disk had faked a sync. The invariants do not apply to them.
     pub damaged: BTreeSet<usize>,
     pub acknowledged: u64,
     pub refused: u64,
     pub unknown: u64,
     pub reads: u64,
     pub aside: u64,
-    /// In all of the cluster, between two acknowledged transactions, in nanoseconds.
+    /// The longest time between two acknowledged transactions in the whole cluster, in nanoseconds.
     pub longest_gap: u64,
     last_made: Option<u64>,
 }
@@ -107,7 +107,7 @@ impl Ledger {
 
     pub fn begins(&mut self, node: usize, index: u64) {
         self.nodes[node] = Where { applied: index };
-        // A node that starts again may be a little behind what it was.
+        // A node that restarts may be a little behind its earlier state.
         self.seen.retain(|(_, other), _| *other != node);
     }
 
@@ -115,7 +115,7 @@ impl Ledger {
         self.nodes[node].applied = self.nodes[node].applied.max(index);
     }
 
-    /// A leader may take the locks from a node that it has not heard of, and free them.
+    /// A leader may free the locks of a node that it has not heard from.
     pub fn gives_up(&mut self) {
         self.holders.clear();
         self.gave_up = machine().now;
@@ -124,8 +124,8 @@ impl Ledger {
     /// The leader of a term gives a node the write lock of a database.
     pub fn granted(&mut self, term: u64, name: &str, node: usize, ticket: u64) {
         self.tell(|| format!("term {term}: {name} to n{node} by {ticket:x}"));
-        // A grant on its way while its asker's next request arrives: tickets rise, and a node holds
-        // nothing by one that it has done with. Whoever came next may have the lock already.
+        // A grant may still be in flight when the node's next request arrives. Tickets rise, and a node holds nothing
+        // with a ticket that it has released. The next node may already have the lock.
         if self.done_with.get(&(name.to_owned(), node)).is_some_and(|done| *done >= ticket) {
             return;
         }
@@ -143,7 +143,7 @@ impl Ledger {
         }
     }
 
-    /// A node has done with a lock, says its message.
+    /// Records a node's message that releases a lock.
     pub fn released(&mut self, term: u64, name: &str, node: usize, ticket: u64) {
         self.tell(|| format!("term {term}: {name} from n{node} by {ticket:x}"));
         let done = self.done_with.entry((name.to_owned(), node)).or_default();
@@ -154,7 +154,7 @@ impl Ledger {
         }
     }
 
-    /// A node was told an entry.
+    /// Records that a node has applied an entry.
     pub fn applied(
         &mut self,
         node: usize,
@@ -196,7 +196,7 @@ impl Ledger {
         self.entries.insert(id.index, Entry { id, hash, commits });
     }
 
-    /// A database of a node stands at a position.
+    /// Records the position of a database on a node.
     pub fn stands(&mut self, node: usize, name: &str, incarnation: u64, txid: u64, checksum: u64) {
         let known = self.positions.get(&(name.to_owned(), incarnation, txid));
         if known.is_some_and(|known| *known != checksum) {
@@ -225,12 +225,12 @@ impl Ledger {
         entry.and_then(|(_, entry)| entry.commits.get(name)).copied().unwrap_or(0)
     }
 
-    /// What is known to be there when a reader begins on this node.
+    /// How many rows a reader that begins on this node has to see.
     pub fn known(&self, name: &str, node: usize) -> u64 {
         self.seen.get(&(name.to_owned(), node)).copied().unwrap_or(0)
     }
 
-    /// A reader saw this list; `known` rows it had to see.
+    /// Records a list that a reader saw. It had to see at least `known` rows.
     pub fn saw(&mut self, node: usize, name: &str, list: &[u64], known: u64) {
         self.reads += 1;
         self.tell(|| {
@@ -243,7 +243,8 @@ impl Ledger {
             let why = format!("{name} on n{node} shows {rows} rows, and showed {known} before");
             self.broken("no-lost-ack", &why);
         }
-        // Of all nodes: a snapshot brings more than this one's log, also one that a stop cut off.
+        // This counts the commits of all nodes. A snapshot brings more than this node's log has, even if a stop
+        // interrupted it.
         let committed = self.commits(name, u64::MAX);
         let first = self.first.get(name).copied().unwrap_or(0);
         if first > 0 && rows > 0 && rows + first > committed {
@@ -273,18 +274,18 @@ impl Ledger {
         self.sees(name, node, rows);
     }
 
-    /// A reader or writer of this node has seen so many rows: later ones see as many.
+    /// Records how many rows a connection on this node has seen. Later connections have to see at least as many.
     pub fn sees(&mut self, name: &str, node: usize, rows: u64) {
         let seen = self.seen.entry((name.to_owned(), node)).or_default();
         *seen = (*seen).max(rows);
     }
 
-    /// A reader saw what no transaction can have left.
+    /// Fails the run, because a reader saw a state that no transaction can have left.
     pub fn wrong(&self, why: &str) -> ! {
         self.broken("one-history", why)
     }
 
-    /// A transaction was acknowledged: the stall before it may be the longest.
+    /// Records an acknowledged transaction, and measures the stall before it.
     pub fn made(&mut self, _name: &str, _rows: u64, now: u64) {
         self.longest_gap = self.longest_gap.max(now - self.last_made.unwrap_or(now));
         self.last_made = Some(now);
@@ -301,7 +302,7 @@ impl Ledger {
         }
     }
 
-    /// The last list, of a cluster in which nothing goes on any more.
+    /// Checks the final list, when the cluster is idle.
     pub fn ends(&mut self, name: &str, list: &[u64]) {
         let mut once = BTreeSet::new();
         for id in list {

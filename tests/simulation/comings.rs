@@ -1,11 +1,11 @@
-//! Databases that come and go: beside those of [`app`](crate::app), whose lists only grow.
+//! Databases that are created and deleted, beside those of [`app`](crate::app), whose lists only grow.
 //!
 //! - Players repeat operations of SQLite that were recorded (tests/record), on a database of their own: what
 //!   lies in its file then has to be what SQLite had left, byte for byte. Of a WAL no recording can be
 //!   repeated: its wal-index is memory, which was not recorded, and which the daemon goes by (Rule 4).
 //! - Scratchers, on every node, make one database, fill it, VACUUM it, and delete it.
 //!
-//! What both leave behind has to be the same on all nodes at the end.
+//! The databases that both leave behind have to be the same on all nodes at the end.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,6 +17,7 @@ use rusqlite::{Connection, OpenFlags};
 
 use crate::app::{self, COUNTS, Failed, add};
 use crate::checker::hash_of;
+use crate::contents::{Contents, ReadError};
 use crate::kernel::{Kernel, Process};
 use crate::node::{Sim, Up};
 use crate::os::threads::{self, machine};
@@ -37,7 +38,7 @@ macro_rules! recordings {
     };
 }
 
-/// Those with a rollback journal in which nobody is killed and nothing is refused.
+/// The recordings with a rollback journal in which no process is killed and no operation is refused.
 const RECORDINGS: &[(&str, &[u8])] = recordings![
     "journal_4096",
     "journal_65536",
@@ -57,7 +58,7 @@ struct Comer {
     node: usize,
 }
 
-/// Starts those of a node, which serves from now on.
+/// Starts the programs of a node that has begun to serve.
 pub fn begin(sim: &Arc<Sim>, up: &Up) {
     let node = up.life.node;
     let comer = Comer { sim: Arc::clone(sim), kernel: Arc::clone(&up.kernel), node };
@@ -109,7 +110,7 @@ impl Comer {
     fn play_one(&self) {
         let (name, bytes) = *app::chance().pick(RECORDINGS).unwrap();
         let file = format!("{name}.db");
-        // What an earlier play left, which was cut off.
+        // An interrupted replay may have left the database behind.
         if self.delete(&file).is_err() {
             return add(&COUNTS.errors);
         }
@@ -157,7 +158,8 @@ impl Comer {
             connection.execute_batch("vacuum")?;
         }
         let sound: String = connection.query_row("pragma integrity_check", [], |row| row.get(0))?;
-        // On a full disk, a database that was put away gets no wal-index. The check reports SQLITE_IOERR_READ as a finding.
+        // On a full disk, a database that was closed while idle gets no wal-index. The check reports SQLITE_IOERR_READ
+        // as a finding.
         if sound.contains("error code=266") && machine().disk.health[self.node].full {
             return Err(Failed::Error);
         }
@@ -184,12 +186,12 @@ fn open(process: &Arc<Process>) -> Result<Connection, rusqlite::Error> {
     Ok(connection)
 }
 
-/// Repeats one recording.
+/// Replays one recording.
 struct Player<'a> {
     comer: &'a Comer,
     file: String,
     open: Option<(Arc<Process>, BTreeMap<u8, Handle>)>,
-    /// What the operations make of plain files.
+    /// The content that the same operations give on plain files.
     raw: BTreeMap<u8, Vec<u8>>,
 }
 
@@ -264,7 +266,7 @@ impl Player<'_> {
         }
     }
 
-    /// As a busy handler waits.
+    /// Takes a lock, and retries as SQLite's busy handler does.
     fn lock(&mut self, start: u64, len: u64, kind: u64) -> Result<(), Errno> {
         let (process, handle) = self.with(DATABASE)?;
         let wanted = [LockKind::Shared, LockKind::Exclusive, LockKind::Unlock][kind as usize];
@@ -301,25 +303,22 @@ impl Player<'_> {
     }
 }
 
-/// What such a database is: a hash of its schema and position, whose checksum is that of its bytes; 0 if
-/// it is not there. On a thread of that node.
-pub fn read_all(up: &Up, name: &str) -> Result<(Vec<u64>, u64), String> {
-    let errno = |errno: Errno| format!("errno {}", errno.0);
-    let text = |error: rusqlite::Error| error.to_string();
-    // One that was begun here, and never committed to, counts as none.
+/// Returns a hash of the database's schema and position, whose checksum covers all its bytes. The hash is 0 if the
+/// database does not exist. It must be called on a thread of that node.
+pub fn read_all(up: &Up, name: &str) -> Result<Contents, ReadError> {
+    // A database that was created here, but has no commit, counts as missing.
     if up.kernel.position(&named(name)).is_none_or(|position| position.txid.0 == 0) {
         return Ok((vec![], 0));
     }
-    let process = Process::new(&up.kernel, &named(name), app::number()).map_err(errno)?;
-    let connection = open(&process).map_err(text)?;
-    let sound: String =
-        connection.query_row("pragma integrity_check", [], |row| row.get(0)).map_err(text)?;
+    let process = Process::new(&up.kernel, &named(name), app::number()).map_err(ReadError::Open)?;
+    let connection = open(&process)?;
+    let sound: String = connection.query_row("pragma integrity_check", [], |row| row.get(0))?;
     if sound != "ok" {
-        return Err(format!("integrity_check: {sound}"));
+        return Err(ReadError::Integrity(sound));
     }
-    let mut pages = connection.prepare("select sql from sqlite_schema order by 1").map_err(text)?;
+    let mut pages = connection.prepare("select sql from sqlite_schema order by 1")?;
     let schema: Vec<Option<String>> =
-        pages.query_map([], |row| row.get(0)).and_then(Iterator::collect).map_err(text)?;
+        pages.query_map([], |row| row.get(0)).and_then(Iterator::collect)?;
     let position = up.kernel.position(&named(name)).map(|position| position.to_string());
     Ok((vec![], hash_of(&(schema, position))))
 }

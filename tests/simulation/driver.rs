@@ -1,4 +1,4 @@
-//! Many seeds, each in a process of its own.
+//! Runs many seeds, each in a process of its own.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -9,14 +9,14 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-/// Those of `make verify`.
+/// The seeds of `make verify`.
 const SHORT: std::ops::Range<u64> = 0..200;
 
 /// Further seeds, which once failed.
 const KEPT: [u64; 14] =
     [213, 228, 230, 280, 349, 951, 1347, 2686, 3771, 5063, 5230, 6926, 7581, 8247];
 
-/// What one seed may take, of the real time. In `make verify` it gets only what other tests leave.
+/// The real time that one seed may take. In `make verify` it gets only the processor time that other tests leave.
 const LONGEST: Duration = Duration::from_mins(15);
 
 struct Asked {
@@ -25,13 +25,23 @@ struct Asked {
     one: Option<u64>,
     verbose: bool,
     twice: u64,
-    /// Each seed that held is written there, and not run again.
+    /// Each seed that passed is written to this file, and is not run again.
     results: Option<PathBuf>,
     /// No new seed is begun after so many minutes.
     minutes: u64,
 }
 
-fn asked() -> Result<Asked, String> {
+#[derive(Debug, thiserror::Error)]
+enum ArgumentError {
+    #[error("{0} needs a value")]
+    NoValue(String),
+    #[error("--seeds needs FIRST..END")]
+    NoRange,
+    #[error(transparent)]
+    Number(#[from] std::num::ParseIntError),
+}
+
+fn asked() -> Result<Asked, ArgumentError> {
     let mut asked = Asked {
         first: SHORT.start,
         end: SHORT.end,
@@ -43,20 +53,20 @@ fn asked() -> Result<Asked, String> {
     };
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
-        let mut value = || arguments.next().ok_or_else(|| format!("{argument} wants a value"));
-        let number = |text: &str| text.parse::<u64>().map_err(|error| error.to_string());
+        let mut value = || arguments.next().ok_or_else(|| ArgumentError::NoValue(argument.clone()));
+        let number = |text: &str| text.parse::<u64>();
         match argument.as_str() {
             "--seed" => asked.one = Some(number(&value()?)?),
             "--seeds" => {
                 let range = value()?;
-                let (first, end) = range.split_once("..").ok_or("--seeds wants FIRST..END")?;
+                let (first, end) = range.split_once("..").ok_or(ArgumentError::NoRange)?;
                 (asked.first, asked.end) = (number(first)?, number(end)?);
             }
             "--twice" => asked.twice = number(&value()?)?,
             "--results" => asked.results = Some(PathBuf::from(value()?)),
             "--minutes" => asked.minutes = number(&value()?)?,
             "--verbose" => asked.verbose = true,
-            // Of cargo test, for other tests' harness.
+            // Other arguments come from cargo test, and are meant for the standard harness.
             _ => {}
         }
     }
@@ -75,7 +85,7 @@ pub fn main() {
     let mut asked = match asked() {
         Ok(asked) => asked,
         Err(why) => {
-            crate::say(&why);
+            crate::say(&why.to_string());
             std::process::exit(2);
         }
     };
@@ -99,7 +109,7 @@ pub fn main() {
     many(&asked);
 }
 
-/// Runs one seed in a process of its own: whether it held, and what it said.
+/// Runs one seed in a process of its own. Returns whether it passed, and its output.
 fn child(seed: u64, verbose: bool) -> (bool, String) {
     let base = base().join(seed.to_string());
     let _ = std::fs::create_dir_all(&base);
@@ -140,20 +150,20 @@ fn child(seed: u64, verbose: bool) -> (bool, String) {
     (status.is_some_and(|status| status.success()), text)
 }
 
-/// What a seed that held said of itself.
+/// The figures that a passing seed has printed.
 fn figures(output: &str) -> Option<Value> {
     let line = output.lines().find(|line| line.starts_with('{'))?;
     serde_json::from_str(line).ok()
 }
 
-/// The seeds that held in an earlier part of the run.
+/// The seeds that passed in an earlier part of the run.
 fn held_before(results: &Path) -> BTreeMap<u64, Value> {
     let text = std::fs::read_to_string(results).unwrap_or_default();
     let lines = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
     lines.filter_map(|value| Some((value.get("seed")?.as_u64()?, value))).collect()
 }
 
-/// Adds up what the seeds counted; of the longest it is the longest.
+/// Adds up the counts of all seeds. For the longest times it takes the maximum.
 fn total(all: &BTreeMap<u64, Value>) -> Value {
     let mut sums: BTreeMap<String, u64> = BTreeMap::new();
     let mut gaps = Vec::new();

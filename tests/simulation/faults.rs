@@ -1,4 +1,4 @@
-//! What goes wrong, and when, of one seed.
+//! Chooses the faults of one seed, and their times.
 
 use std::collections::BTreeMap;
 
@@ -6,19 +6,19 @@ use crate::os::Chance;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
-    /// Nothing passes between a node and the others, for a while.
+    /// A network partition isolates one node for a while.
     CutOff,
-    /// Nothing passes from one node to another; the other way it does.
+    /// Messages from one node to another are lost, but not those in the other direction.
     OneWay,
-    /// The process is killed; what it wrote is there.
+    /// The process is killed. What it has written survives.
     Kill,
     /// The machine is off: what was not synced may be gone.
     PowerLoss,
-    /// The same of all nodes at once.
+    /// All nodes lose power at once.
     AllPowerLoss,
     /// A clean stop, and a start.
     Restart,
-    /// The process is stopped, and goes on.
+    /// The process is frozen for a while.
     Pause,
     Loses,
     Delays,
@@ -30,7 +30,7 @@ pub enum Fault {
     ClockJumps,
     /// Leadership is handed over.
     Switchover,
-    /// The network is whole again.
+    /// All network partitions end.
     Heal,
 }
 
@@ -39,7 +39,7 @@ use Fault::{
     OneWay, Pause, PowerLoss, Restart, Switchover, SyncFails,
 };
 
-/// Each with its weight. A seed leaves some of them out.
+/// Each fault with its weight. A seed leaves some of them out.
 const ALL: [(Fault, u64); 17] = [
     (CutOff, 6),
     (OneWay, 5),

@@ -1,4 +1,4 @@
-//! Ordinary files beside the databases, by the calls that the mount makes.
+//! Tests ordinary files beside the databases, through the calls that the mount makes.
 //!
 //! A program on each node writes a file, renames it, and appends its number to a list that all share. A number whose
 //! append was answered is in the list once (no-lost-ack). Whoever reads a number finds its file, whole. And of the nodes
@@ -23,6 +23,7 @@ use litefs_py::files::{
 
 use crate::app::{self, COUNTS, add};
 use crate::checker::{Fate, hash_of};
+use crate::contents::{Contents, ReadError};
 use crate::node::{Sim, Up};
 use crate::os::threads::{self, NODES, machine};
 
@@ -210,7 +211,7 @@ fn count(files: &Files, sim: &Sim) -> Result<()> {
     block_on(files.unlock(|other, _| *other == locker, UNSEEN)).and(counted.map(drop))
 }
 
-/// Finds the file if it is there.
+/// Creates the file, or finds it if it exists.
 fn create(sim: &Sim, files: &Files, name: &str) -> Result<Entry> {
     let request = RequestId { number: app::number(), is_resent: false };
     let new = NewEntry { permissions: PERMISSIONS, target: Vec::new(), request };
@@ -256,25 +257,22 @@ fn read_list(files: &Files) -> Result<Vec<u64>> {
 }
 
 /// The list as this node has it at the end, and its hash.
-pub fn read_all(up: &Up, _name: &str) -> std::result::Result<(Vec<u64>, u64), String> {
-    let (files, text) = (&*up.files, |error: FileError| error.to_string());
-    let list = read_list(files).map_err(text)?;
+pub fn read_all(up: &Up, _name: &str) -> std::result::Result<Contents, ReadError> {
+    let files = &*up.files;
+    let list = read_list(files)?;
     for number in &list {
-        if read(files, &number.to_string()).map_err(text)? != content(*number) {
-            return Err(format!("the file {number} is not what was written"));
+        if read(files, &number.to_string())? != content(*number) {
+            return Err(ReadError::WrongContent(*number));
         }
     }
-    let (slots, counter) =
-        (read(files, "slots").map_err(text)?, read(files, "counter").map_err(text)?);
+    let (slots, counter) = (read(files, "slots")?, read(files, "counter")?);
     if let Some(node) =
         (0..NODES).find(|node| number_in(&slots, *node) < SLOTS[*node].load(Ordering::Relaxed))
     {
-        return Err(format!(
-            "newest-wins: the slot of n{node} has an older number than was acknowledged"
-        ));
+        return Err(ReadError::StaleSlot(node));
     }
     if number_in(&counter, 0) < COUNTED.load(Ordering::Relaxed) {
-        return Err("newest-wins: the counter has gone back".to_owned());
+        return Err(ReadError::StaleCounter);
     }
     let hash = hash_of(&list);
     Ok((list, hash))

@@ -1,6 +1,6 @@
-//! What the nodes say to each other about write locks, read on its way: a lock is granted once.
+//! Decodes the nodes' messages about write locks in transit, to check that a lock has only one holder.
 //!
-//! The messages are those of `commit/rpc.rs`, as they are on the wire.
+//! The types mirror the wire format of `commit/consensus/rpc.rs`.
 
 use litefs_py::cluster::{Command, Ticket};
 use litefs_py::core::DatabaseName;

@@ -14,7 +14,7 @@ pub struct Habits {
 }
 
 impl Habits {
-    /// Three of ten seeds have some.
+    /// Three of ten seeds have such habits.
     pub fn of(seed: u64) -> Self {
         Self { exclusive: matches!(seed % 10, 4 | 5), modes: matches!(seed % 10, 2 | 5) }
     }

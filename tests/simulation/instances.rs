@@ -16,6 +16,7 @@ use litefs_py::core::{DatabaseName, NodeId};
 use litefs_py::files::{
     self, Entry, FileError, FileId, NewEntry, Opener, Permissions, ROOT, RequestId, Writing,
 };
+use litefs_py::mesh::HandlerError;
 use litefs_py::raft::RaftNode;
 use litefs_py::raft::links::Links;
 use rusqlite::{Connection, OpenFlags};
@@ -42,10 +43,10 @@ pub fn runs(node: usize) -> bool {
     RUNNING[node].load(Ordering::Relaxed)
 }
 
-pub async fn answer(raft: &RaftNode, request: &[u8]) -> Result<bytes::Bytes, String> {
+pub async fn answer(raft: &RaftNode, request: &[u8]) -> Result<bytes::Bytes, HandlerError> {
     let change = Change::Application(postcard::from_bytes(request).unwrap());
-    let changed = raft.change_registry(change).await.map_err(|error| error.to_string())?;
-    changed.map(|()| bytes::Bytes::new()).map_err(|refused| refused.to_string())
+    let changed = raft.change_registry(change).await.map_err(HandlerError::failed)?;
+    changed.map(|()| bytes::Bytes::new()).map_err(HandlerError::failed)
 }
 
 /// Starts the program of a node. It ends with the node's daemon.

@@ -1,5 +1,5 @@
-//! The kernel of a node, as its applications know it: open files, locks, and the page cache of the
-//! database file (Rule 16: the daemon's own changes are dropped from it, or readers see old pages).
+//! A node's kernel as its applications see it: open files, locks, and the page cache of the database file. Rule 16: the
+//! daemon has to invalidate the pages that it changes, or readers see old ones.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -19,12 +19,13 @@ use crate::requests::{Daemon, Requests};
 
 const PAGE: u64 = 4096;
 
-/// What the daemon says of its changes is not heard: to see that it is missed (Rule 16).
+/// Ignores the daemon's invalidations, to show that the simulation detects their absence (Rule 16).
 pub static DEAF: AtomicBool = AtomicBool::new(false);
 
 /// One mount.
 pub struct Kernel {
-    /// It ends with its daemon, whose work then is done on the applications' own threads. None: it outlives it.
+    /// Set if the mount ends with its daemon. Requests then run on the applications' own threads. `None` if the mount
+    /// outlives its daemon.
     daemon: Option<Daemon>,
     requests: Arc<Requests>,
     caches: Mutex<BTreeMap<u64, Arc<PageCache>>>,
@@ -34,13 +35,13 @@ pub struct Kernel {
 #[derive(Default)]
 struct Pages {
     kept: BTreeMap<u64, Vec<u8>>,
-    /// What the file's size is believed to be.
+    /// The cached size of the file.
     size: u64,
-    /// How often something was dropped: a read that began before keeps nothing.
+    /// Counts invalidations. A read that began before one does not fill the cache.
     drops: u64,
 }
 
-/// Of one database file.
+/// The page cache of one database file.
 #[derive(Default)]
 pub struct PageCache(Mutex<Pages>);
 
@@ -76,9 +77,9 @@ impl Kernel {
         Arc::new(Self { daemon, requests, caches, handles: AtomicU64::new(1) })
     }
 
-    /// Another daemon takes the mount over. The kernel may have cached any database.
+    /// The next daemon resumes the mount. The kernel may have cached any database.
     pub fn go_on(&self, daemon: &Daemon) {
-        for files in daemon.door.list() {
+        for files in daemon.databases.list() {
             self.cache(&files);
         }
     }
@@ -107,18 +108,18 @@ impl Kernel {
         receiver.recv().unwrap_or(Err(Errno(libc::EIO)))
     }
 
-    /// Where a database stands; none if it is not there.
+    /// The position of a database, or `None` if it does not exist.
     pub fn position(&self, name: &DatabaseName) -> Option<Position> {
         let name = name.clone();
         let found = self.ask(move |daemon, reply| {
-            reply(Ok(daemon.door.get(&name).map(|files| files.position())));
+            reply(Ok(daemon.databases.get(&name).map(|files| files.position())));
         });
         found.unwrap_or(None)
     }
 
     pub fn deletes(&self, name: &DatabaseName) -> Result<(), Errno> {
         let name = name.clone();
-        self.ask(move |daemon, reply| daemon.door.unlink(&name, reply))
+        self.ask(move |daemon, reply| daemon.databases.unlink(&name, reply))
     }
 
     fn cache(&self, files: &Arc<dyn DatabaseFiles>) -> Arc<PageCache> {
@@ -138,7 +139,7 @@ impl Kernel {
 struct Opened {
     name: DatabaseName,
     slot: u64,
-    /// Of which daemon.
+    /// The files, with the number of the daemon that they belong to.
     files: Mutex<(u64, Arc<dyn DatabaseFiles>)>,
 }
 
@@ -149,10 +150,10 @@ impl Opened {
         if life == daemon.life {
             return Ok(files);
         }
-        let now = daemon.door.get(&self.name).filter(|files| files.slot() == self.slot);
+        let now = daemon.databases.get(&self.name).filter(|files| files.slot() == self.slot);
         let now = now.ok_or(Errno(libc::EIO))?;
         let last = std::mem::replace(&mut *known(), (daemon.life, Arc::clone(&now)));
-        // Its memory is another's.
+        // These belong to the previous daemon, and must not be dropped here.
         std::mem::forget((files, last));
         Ok(now)
     }
@@ -168,7 +169,7 @@ pub struct Process {
     open: Mutex<Vec<(FileKind, Handle)>>,
     /// For each wal-index that it has open, if it uses the native library.
     lock_caches: Mutex<BTreeMap<u64, &'static [AtomicU32]>>,
-    /// It dies when it has asked for so many more things; 0: it does not.
+    /// The process dies after this many more requests. 0 means never.
     dies_in: AtomicU64,
     /// Called when it died.
     then: Mutex<Option<Box<dyn FnOnce() + Send>>>,
@@ -179,7 +180,8 @@ impl Process {
     pub fn new(kernel: &Arc<Kernel>, name: &DatabaseName, number: u64) -> Result<Arc<Self>, Errno> {
         let (mount, wanted) = (Arc::clone(kernel), name.clone());
         let (life, files, cache) = kernel.ask(move |daemon, reply| {
-            let found = daemon.door.get(&wanted).map_or_else(|| daemon.door.create(&wanted), Ok);
+            let found =
+                daemon.databases.get(&wanted).map_or_else(|| daemon.databases.create(&wanted), Ok);
             reply(found.map(|files| (daemon.life, Arc::clone(&files), mount.cache(&files))));
         })?;
         let (slot, files) = (files.slot(), Mutex::new((life, files)));
@@ -220,14 +222,14 @@ impl Process {
         self.asks(move |files, reply| reply(Ok(get(files))))
     }
 
-    /// The last that it does with an open file.
+    /// Closes an open file.
     fn lets_go(&self, kind: FileKind, handle: Handle) {
         let owner = self.owner;
         let _gone = self.gets(move |files| files.flush(kind, handle, owner));
         let _gone = self.gets(move |files| files.release(kind, handle, None));
     }
 
-    /// One more request. The process may die before it makes it.
+    /// Counts a request. The process may die before it makes it.
     fn step(&self) {
         let left = self.dies_in.load(Ordering::Relaxed);
         if left == 1 {
@@ -314,7 +316,7 @@ impl Process {
                     files.read(kind, handle, page * PAGE, PAGE as u32)
                 };
                 let mut read = self.gets(read)??;
-                // The kernel keeps whole pages: what is missing at the end is zeros.
+                // The kernel caches whole pages, and fills the end with zeros.
                 read.resize(PAGE as usize, 0);
                 let mut pages = self.cache.lock();
                 if pages.drops == drops {
@@ -345,7 +347,7 @@ impl Process {
             files.write(kind, handle, writer, at, data.clone(), reply);
         });
         if kind == FileKind::Database {
-            // Written through: what was kept of these pages is read anew.
+            // The cache writes through, so these pages are read again.
             let mut pages = self.cache.lock();
             pages.drops += 1;
             let (first, end) = (at / PAGE, (at + len).div_ceil(PAGE));

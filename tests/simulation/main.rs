@@ -8,21 +8,22 @@
 //!                                                   in parts: what held is not run again
 //! ```
 //!
-//! With `SIMULATION_WITHOUT=sync` no sync does anything, with `=cache` the kernel never drops a page:
-//! some seeds have to fail then.
+//! With `SIMULATION_WITHOUT=sync` syncs do nothing, and with `=cache` the kernel never invalidates a page. Some seeds
+//! have to fail then.
 //!
 //! Promises: no-lost-ack, one-history, invisible-until-committed, one-primary, caught-up,
 //! nothing-discarded, bounded-answer, readers-go-on, converges. Rules 1 to 22 ([`checker`] says what
 //! is looked at; docs/testing.md which broken builds it sees).
 #![allow(clippy::unwrap_used, clippy::cast_precision_loss)]
-// It stands in for the C library, whose numbers have C's types.
+// The simulation replaces functions of the C library, whose numbers have C's types.
 #![allow(clippy::cast_sign_loss, clippy::cast_possible_wrap)]
-// Composition, one step after another; and parts of the world that need nothing of it but the name.
+// Some functions are long sequences of steps, and some methods use nothing of their `self`.
 #![allow(clippy::too_many_lines, clippy::unused_self)]
 
 mod app;
 mod checker;
 mod comings;
+mod contents;
 mod driver;
 mod faults;
 mod files;
@@ -38,7 +39,7 @@ mod requests;
 mod run;
 mod vfs;
 
-/// A line for people, whatever thread it comes from.
+/// Prints a line, from any thread.
 pub fn say(line: &str) {
     use std::io::Write;
     let mut out = std::io::stdout().lock();

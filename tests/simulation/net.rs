@@ -1,10 +1,11 @@
-//! The network between the nodes, and the world's list of what happens when.
+//! The simulated network, and the queue of all timed events.
 //!
-//! A call may be lost, late, doubled, and overtaken by another. A stream is TCP's: in order and whole,
-//! held up while its direction is cut, and broken at any moment. A cut is of one direction, or of both.
+//! A call may be lost, delayed, duplicated or overtaken by another. A stream behaves like TCP: its data arrives
+//! complete and in order, it stalls during a partition, and it may break at any moment. A partition (a *cut*) affects
+//! one direction or both.
 //!
-//! Nothing of one node is ever touched by another's thread: a node that was killed may have held any
-//! lock. What is sent is put on the world's list, and the world's own thread hands it over.
+//! A thread never touches another node's data, because a killed node may have held any lock. Messages go into the
+//! queue, and the thread of the *world* (the harness) delivers them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,7 +25,7 @@ const BROKEN_AFTER: u64 = 1_500_000_000;
 /// How long the opening of a stream may take.
 const OPENS: Duration = Duration::from_millis(600);
 
-/// A node, and which of its lives.
+/// A node, and the number of its present start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Life {
     pub node: usize,
@@ -55,7 +56,7 @@ pub enum Event {
         stream: u64,
         there: bool,
     },
-    /// Of the run: a fault, a check, an end.
+    /// An event of the run itself: a fault, a check, or an end.
     Run(u64),
 }
 
@@ -73,9 +74,9 @@ struct Direction {
 struct Open {
     there: Direction,
     back: Direction,
-    /// It broke, which its ends do not know yet.
+    /// The stream has broken, and its ends do not know that yet.
     broken: bool,
-    /// Told when the other side has taken it.
+    /// Notified when the other side has accepted the stream.
     opened: Option<oneshot::Sender<Result<(), LinkError>>>,
 }
 
@@ -96,18 +97,18 @@ pub struct Inner {
     calls: BTreeMap<u64, oneshot::Sender<Result<Bytes, LinkError>>>,
     streams: BTreeMap<u64, Open>,
     numbers: u64,
-    /// From, to.
+    /// Indexed by sender, then by receiver.
     cuts: [[bool; NODES]; NODES],
-    /// One in so many, or 0.
+    /// One message in this many is lost. 0 means none.
     pub loses: u64,
     pub doubles: u64,
     pub delays: u64,
-    /// The longest of an ordinary delay, in nanoseconds.
+    /// The longest ordinary delay, in nanoseconds.
     pub usual: u64,
     pub counts: NetCounts,
 }
 
-/// The network; handles are the same one.
+/// A handle to the network. All clones share one state.
 #[derive(Clone, Default)]
 pub struct Net(Arc<Mutex<Inner>>);
 
@@ -148,7 +149,7 @@ impl Inner {
 }
 
 impl Net {
-    /// To be held for a moment only, and while nobody is woken.
+    /// Hold the guard only briefly, and wake no thread meanwhile.
     pub fn inner(&self) -> MutexGuard<'_, Inner> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -169,7 +170,7 @@ impl Net {
         self.inner().is_cut(from, to)
     }
 
-    /// What is due now, or else when the next is.
+    /// Returns an event that is due, or else the time of the next one.
     pub fn due(&self) -> Result<Event, Option<u64>> {
         let mut inner = self.inner();
         match inner.events.first_key_value() {
@@ -181,7 +182,7 @@ impl Net {
         }
     }
 
-    /// The answer to a call, on its way back.
+    /// Queues the answer to a call.
     pub fn answers(&self, from: usize, to: Life, call: u64, answer: Result<Bytes, LinkError>) {
         let mut inner = self.inner();
         if inner.is_lost() || inner.is_cut(from, to.node) {
@@ -191,7 +192,7 @@ impl Net {
         inner.push(at, Event::Answer { to, from, call, answer });
     }
 
-    /// Whose answer it is; the caller, the world, sends it.
+    /// Returns the channel on which the world delivers the answer to a call.
     pub fn caller(&self, call: u64) -> Option<oneshot::Sender<Result<Bytes, LinkError>>> {
         self.inner().calls.remove(&call)
     }
@@ -220,7 +221,7 @@ impl Net {
         self.inner().streams.get_mut(&stream)?.opened.take()
     }
 
-    /// What a stream has for its receiver now. The caller, the world, sends it.
+    /// Returns the frames of a stream that are due, for the world to deliver.
     pub fn frames(&self, stream: u64, there: bool) -> Vec<(mpsc::UnboundedSender<Frame>, Frame)> {
         let mut inner = self.inner();
         let now = machine().now;
@@ -263,14 +264,14 @@ impl Net {
         out
     }
 
-    /// Which nodes are at its ends.
+    /// The nodes at the two ends of a stream.
     pub fn ends(&self, stream: u64) -> Option<(usize, usize)> {
         let inner = self.inner();
         let open = inner.streams.get(&stream)?;
         Some((open.there.to.node, open.back.to.node))
     }
 
-    /// Both ends see it break.
+    /// Breaks a stream at both ends.
     pub fn breaks(&self, stream: u64) -> Vec<(mpsc::UnboundedSender<Frame>, Frame)> {
         let mut inner = self.inner();
         let Some(open) = inner.streams.remove(&stream) else { return Vec::new() };
@@ -280,8 +281,7 @@ impl Net {
         ends.map(|receiver| (receiver, broken())).collect()
     }
 
-    /// All streams and calls of a node that is no more. What only its own memory knows is forgotten,
-    /// what others wait for breaks.
+    /// Ends all streams and calls of a dead node. Those that other nodes wait for break, and the rest is forgotten.
     pub fn gone(&self, node: usize) -> Vec<(mpsc::UnboundedSender<Frame>, Frame)> {
         let mut inner = self.inner();
         let streams: Vec<u64> = inner
@@ -308,7 +308,7 @@ impl Net {
     }
 }
 
-/// One node's way into it.
+/// One node's access to the network.
 pub struct NetLinks {
     pub net: Net,
     pub me: Life,
@@ -391,18 +391,18 @@ impl Links for NetLinks {
 }
 
 impl Net {
-    /// Its opener gave up.
+    /// Removes a stream whose opener has given up.
     fn forget(&self, stream: u64) {
         let open = self.inner().streams.remove(&stream);
         if let Some(Open { there, back, opened, .. }) = open {
-            // The other side's, if any, is not this thread's to touch.
+            // The other side's channel belongs to another node, so this thread must not drop it.
             std::mem::forget(there);
             drop((back, opened));
         }
     }
 }
 
-/// The end of a stream that one side sends by. `there`: from the one who opened it.
+/// The sending end of a stream. `there` is true on the side that opened it.
 struct Half {
     net: Net,
     stream: u64,
@@ -425,7 +425,7 @@ impl Half {
             inner.push(arrival, Event::Frames { stream, there });
             return Err(LinkError::new("the stream broke"));
         }
-        // In order: never before the one before.
+        // A frame never arrives before the previous one.
         direction.last = direction.last.max(arrival);
         let at = direction.last;
         let first = direction.frames.is_empty();
@@ -451,7 +451,7 @@ impl Sender for Half {
 
 impl Drop for Half {
     fn drop(&mut self) {
-        // The other side sees the end, in order, if it was not broken.
+        // Unless the stream has broken, the other side sees its end after the last frame.
         let _ended = self.put(None);
     }
 }

@@ -1,28 +1,31 @@
-//! One node of the cluster: the real store, write path, locks, state machine and Raft, put together
-//! as `node` does it, on the simulated machine and network.
+//! One node of the cluster, on the simulated machine and network. It has the real store, write path, locks, state
+//! machine and Raft, and builds them with the daemon's own [`wiring`].
 
 use std::collections::BTreeMap;
+use std::error::Error;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock};
-use std::time::{Duration, SystemTime};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use litefs_py::blocks::Blocks;
 use litefs_py::cluster::{Command, State};
 use litefs_py::commit::file_api::Databases;
-use litefs_py::commit::peers::{Group, Leadership, SharedGroup};
-use litefs_py::commit::{AllDatabases, Arbiter, Fetching, METHOD, Service, Settings, Shared};
-use litefs_py::core::{Boot, DatabaseName, EntryId, Incarnation, NodeId, Position, SystemClock};
+use litefs_py::commit::peers::{Group, GroupError, Leadership};
+use litefs_py::commit::{AllDatabases, Arbiter, METHOD, Service, Settings};
+use litefs_py::core::{Boot, DatabaseName, EntryId, Incarnation, NodeId, Position};
 use litefs_py::files::Files;
-use litefs_py::mesh::{Purpose, RpcHandler};
+use litefs_py::members::{RaftPort, leadership_of};
+use litefs_py::mesh::{HandlerError, Purpose, RpcHandler};
+use litefs_py::node::wiring::{self, Wiring};
 use litefs_py::raft::links::{Links, Stream};
 use litefs_py::raft::{
     Applied, Compaction, IncomingDatabase, LogConfig, Member, Offered, Pages, RaftConfig,
-    RaftHandlers, RaftNode, Replica, SnapshotDatabase, StagedFiles, StagedFolder, StagedName,
+    RaftHandlers, RaftNode, Replica, SnapshotDatabase,
 };
-use litefs_py::store::{Recovered, Start, Store, StoreError};
+use litefs_py::store::StoreError;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{oneshot, watch};
 
@@ -40,7 +43,7 @@ pub struct Plan {
     pub settings: Settings,
     pub compaction: Compaction,
     pub segment: u64,
-    /// Threads of each node's runtime; 0: one that does everything.
+    /// The worker threads of each node's runtime. 0 selects the single-threaded runtime.
     pub workers: usize,
     pub base: PathBuf,
     /// Mounts, and the applications on them, outlive their daemon.
@@ -51,7 +54,7 @@ pub struct Plan {
     pub has_application: bool,
 }
 
-/// What the world knows of a run.
+/// The shared state of a run.
 pub struct Sim {
     pub plan: Plan,
     pub work: crate::app::Work,
@@ -69,7 +72,7 @@ impl Sim {
         if self.plan.keeps_mount { threads::APPLICATIONS + node } else { node }
     }
 
-    /// The mount ends, and those who use it with it.
+    /// Ends a mount, and kills the applications that use it.
     pub fn end_mount(&self, node: usize) {
         if let Some(kernel) = self.kernels.lock().unwrap().remove(&node) {
             threads::kill(self.applications_of(node));
@@ -77,20 +80,8 @@ impl Sim {
         }
     }
 
-    /// Opens the databases: as the last daemon left them, if applications still have them open.
-    fn open_store(&self, node: usize) -> Result<(Store, Recovered), StoreError> {
-        let folder = self.plan.base.join(format!("n{node}"));
-        if self.kernels.lock().unwrap().contains_key(&node) {
-            match Store::start(&folder, SystemTime::now(), Start::GoesOn) {
-                Ok(opened) => return Ok(opened),
-                Err(why) => self.give_up_mount(node, &why),
-            }
-        }
-        Store::open(&folder, SystemTime::now())
-    }
-
     fn give_up_mount(&self, node: usize, why: &StoreError) {
-        add(&COUNTS.not_taken_over);
+        add(&COUNTS.not_resumed);
         crate::say(&format!("n{node}: its mount ends: {why}"));
         self.end_mount(node);
     }
@@ -106,12 +97,12 @@ pub struct Up {
     pub files: Arc<Files>,
     pub raft: Arc<RaftNode>,
     pub arbiter: Arc<Arbiter>,
-    /// Its applications' one.
+    /// The kernel of the node's applications.
     pub kernel: Arc<Kernel>,
     pub stop: Arc<Mutex<Option<oneshot::Sender<()>>>>,
 }
 
-/// What arrives from other nodes.
+/// Answers the calls and streams of other nodes.
 pub struct Calls {
     raft: RaftHandlers,
     writes: Service,
@@ -120,9 +111,14 @@ pub struct Calls {
 }
 
 impl Calls {
-    pub async fn call(&self, from: NodeId, method: u8, request: Bytes) -> Result<Bytes, String> {
+    pub async fn call(
+        &self,
+        from: NodeId,
+        method: u8,
+        request: Bytes,
+    ) -> Result<Bytes, HandlerError> {
         if method == METHOD {
-            self.writes.call(from, &request).await
+            self.writes.call(from, &request).await.map_err(HandlerError::failed)
         } else if method == crate::instances::METHOD {
             crate::instances::answer(&self.log, &request).await
         } else {
@@ -138,24 +134,19 @@ impl Calls {
     }
 }
 
-/// The write path's way to the others, made of Raft and the network.
+/// The write path's [`Group`], on Raft and the simulated network.
 struct SimGroup {
     me: NodeId,
     others: Vec<NodeId>,
     links: Arc<NetLinks>,
-    raft: OnceLock<Arc<RaftNode>>,
+    raft: RaftPort,
     leadership: watch::Sender<Leadership>,
-    staged: Arc<dyn StagedFiles>,
 }
 
 impl SimGroup {
-    fn raft(&self) -> Result<&Arc<RaftNode>, String> {
-        self.raft.get().ok_or_else(|| "the node is starting".to_owned())
-    }
-
     fn follow(self: &Arc<Self>, raft: &Arc<RaftNode>, sim: &Arc<Sim>) {
         let mut leadership = raft.leadership();
-        if self.raft.set(Arc::clone(raft)).is_err() {
+        if !self.raft.connect(raft) {
             return;
         }
         let (group, sim) = (Arc::clone(self), Arc::clone(sim));
@@ -165,11 +156,7 @@ impl SimGroup {
                 if now.me_leading {
                     sim.ledger.lock().unwrap().leads(group.me.0 as usize, now.term);
                 }
-                group.leadership.send_replace(Leadership {
-                    term: now.term,
-                    leader: now.leader,
-                    ready: now.me_leading && now.first_entry_applied,
-                });
+                group.leadership.send_replace(leadership_of(now));
                 if leadership.changed().await.is_err() {
                     return;
                 }
@@ -202,10 +189,10 @@ impl Group for SimGroup {
         self.leadership.subscribe()
     }
 
-    fn propose_here(&self, term: u64, command: Command) -> BoxFuture<'_, Result<(), String>> {
+    fn propose_here(&self, term: u64, command: Command) -> BoxFuture<'_, Result<(), GroupError>> {
         Box::pin(async move {
-            let raft = self.raft()?;
-            raft.submit(self.me, term, command).await.map_err(|error| error.to_string())
+            let raft = self.raft.running()?;
+            Ok(raft.submit(self.me, term, command).await?)
         })
     }
 
@@ -214,15 +201,15 @@ impl Group for SimGroup {
         to: NodeId,
         request: Bytes,
         timeout: Duration,
-    ) -> BoxFuture<'_, Result<Bytes, String>> {
+    ) -> BoxFuture<'_, Result<Bytes, GroupError>> {
         Box::pin(async move {
             let answer = self.links.call(to.0, METHOD, request, timeout).await;
-            answer.map_err(|error| error.to_string())
+            answer.map_err(GroupError::call)
         })
     }
 
     fn keep_staged(&self, sha256: [u8; 32], len: u64) {
-        let _there = self.staged.has(sha256, len);
+        self.raft.keep_staged(sha256, len);
     }
 
     fn fetch_staged(
@@ -230,11 +217,8 @@ impl Group for SimGroup {
         from: NodeId,
         sha256: [u8; 32],
         len: u64,
-    ) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async move {
-            let name = StagedName { sha256, len };
-            self.raft()?.fetch_staged(from, name).await.map_err(|error| error.to_string())
-        })
+    ) -> BoxFuture<'_, Result<(), GroupError>> {
+        Box::pin(self.raft.fetch_staged(from, sha256, len))
     }
 
     fn fetch_database(
@@ -243,18 +227,12 @@ impl Group for SimGroup {
         name: DatabaseName,
         incarnation: Incarnation,
         at_least: u64,
-    ) -> BoxFuture<'_, Result<IncomingDatabase, String>> {
-        Box::pin(async move {
-            let fetched = self.raft()?.fetch_database(from, name, incarnation, at_least).await;
-            fetched.map_err(|error| error.to_string())
-        })
+    ) -> BoxFuture<'_, Result<IncomingDatabase, GroupError>> {
+        Box::pin(self.raft.fetch_database(from, name, incarnation, at_least))
     }
 
-    fn read_index(&self, timeout: Duration) -> BoxFuture<'_, Result<u64, String>> {
-        Box::pin(async move {
-            let index = self.raft()?.read_index(timeout).await;
-            index.map(|entry| entry.index).map_err(|error| error.to_string())
-        })
+    fn read_index(&self, timeout: Duration) -> BoxFuture<'_, Result<u64, GroupError>> {
+        Box::pin(self.raft.read_index(timeout))
     }
 
     fn lag_ms(&self) -> i64 {
@@ -262,14 +240,11 @@ impl Group for SimGroup {
     }
 
     fn sync_committed_mark(&self) -> io::Result<()> {
-        match self.raft.get() {
-            Some(raft) => raft.sync_committed(),
-            None => Ok(()),
-        }
+        self.raft.sync_committed_mark()
     }
 }
 
-/// The databases, and all that Raft tells them is written down.
+/// Passes Raft's calls on to the databases, and records them in the ledger.
 struct Observed {
     databases: Arc<AllDatabases>,
     sim: Arc<Sim>,
@@ -332,7 +307,7 @@ impl Replica for Observed {
         databases: &mut dyn Iterator<Item = io::Result<IncomingDatabase>>,
     ) -> io::Result<()> {
         self.sim.ledger.lock().unwrap().installs(self.me, state.applied().index);
-        // What is in the files may be ahead of the state, and says how far.
+        // A database in the snapshot may be ahead of the state, and has an index of its own.
         let mut databases = databases.inspect(|incoming| {
             if let Ok(incoming) = incoming {
                 self.sim.ledger.lock().unwrap().installs(self.me, incoming.index);
@@ -342,7 +317,7 @@ impl Replica for Observed {
     }
 }
 
-/// Runs a node's life on a thread of its own; `ready` says when it serves.
+/// Starts a node's daemon on a thread of its own. The node appears in [`Sim::up`] when it runs.
 pub fn start(sim: &Arc<Sim>, life: Life) {
     let before = threads::become_node(life.node);
     let sim = Arc::clone(sim);
@@ -361,7 +336,7 @@ fn run(sim: &Arc<Sim>, life: Life) {
     let runtime = builder.enable_time().build().unwrap();
     let ended = runtime.block_on(serve(sim, life));
     match ended {
-        // Its memory is another's to forget.
+        // The thread never returns, so nothing of the node is dropped.
         Ok(()) => threads::exit(0),
         Err(why) => {
             crate::say(&format!("n{} ends: {why}", life.node));
@@ -370,46 +345,45 @@ fn run(sim: &Arc<Sim>, life: Life) {
     }
 }
 
-async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), String> {
-    let text = |error: &dyn std::fmt::Display| error.to_string();
+async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), Box<dyn Error>> {
     let plan = &sim.plan;
     let me = NodeId(life.node as u64);
     let folder = plan.base.join(format!("n{}", life.node));
-    let (store, recovered) = sim.open_store(life.node).map_err(|e| text(&e))?;
+    let has_inherited_mount = sim.kernels.lock().unwrap().contains_key(&life.node);
+    let (store, recovered) =
+        wiring::open_store(&folder, has_inherited_mount, |why| sim.give_up_mount(life.node, why))?;
     for (aside, why) in &recovered.set_aside {
         let why = format!("n{}: {}: {why}", life.node, aside.folder.display());
         sim.ledger.lock().unwrap().damaged(life.node, &why);
     }
-    let staged = StagedFolder::open(&folder.join("staged")).map_err(|e| text(&e))?;
-    let staged: Arc<dyn StagedFiles> = Arc::new(staged);
+    let staged = wiring::open_staged(&folder)?;
     let links = Arc::new(NetLinks { net: sim.net.clone(), me: life });
     let ids: Vec<NodeId> = (1..=plan.nodes as u64).map(NodeId).collect();
     let group = Arc::new(SimGroup {
         me,
         others: ids.iter().copied().filter(|id| *id != me).collect(),
         links: Arc::clone(&links),
-        raft: OnceLock::new(),
+        raft: RaftPort::new(Arc::clone(&staged)),
         leadership: watch::Sender::new(Leadership::default()),
-        staged: Arc::clone(&staged),
     });
-    let shared_group: SharedGroup = group.clone();
-    let runtime = Handle::current();
-    let shared = Shared::new(
-        Arc::clone(&shared_group),
-        runtime.clone(),
-        Boot(life.life),
-        plan.settings,
-        folder.join("staged"),
-    );
-    let names = Box::new(|id: NodeId| Some(format!("n{}", id.0)));
-    let databases = AllDatabases::new(&shared, store, recovered.databases, names);
-    let daemon = Daemon { life: life.life, door: Arc::clone(&databases) as Arc<dyn Databases> };
-    let kept = sim.kernels.lock().unwrap().get(&life.node).cloned();
-    if let Some(kernel) = &kept {
-        databases.go_on().map_err(|e| text(&e))?;
+    let wiring = Wiring {
+        data_dir: &folder,
+        boot: Boot(life.life),
+        settings: plan.settings,
+        group: group.clone(),
+        links: links.clone(),
+    };
+    let name_of = |id: NodeId| Some(format!("n{}", id.0));
+    let (databases, blocks) = wiring.build(store, recovered.databases, name_of);
+    let daemon =
+        Daemon { life: life.life, databases: Arc::clone(&databases) as Arc<dyn Databases> };
+    let inherited = sim.kernels.lock().unwrap().get(&life.node).cloned();
+    if let Some(kernel) = &inherited {
+        databases.go_on()?;
         kernel.go_on(&daemon);
     }
-    let arbiter = databases.with_arbiter(Arc::new(SystemClock::default()));
+    let writes = wiring::write_service(&databases);
+    let arbiter = Arc::clone(&writes.arbiter);
     let (fatal, mut failed) = watch::channel(None);
     let member = |id: &NodeId| (*id, Member { name: format!("n{}", id.0), address: String::new() });
     let config = RaftConfig {
@@ -427,16 +401,9 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), String> {
         sim: Arc::clone(sim),
         me: life.node,
     });
-    let blocks = Blocks::new(me, folder.join("blocks"), links.clone(), runtime.clone());
     let raft = RaftNode::start_with(config, links, replica, staged).await;
-    let raft = Arc::new(raft.map_err(|e| text(&e))?);
+    let raft = Arc::new(raft?);
     group.follow(&raft, sim);
-    let writes = Service {
-        group: shared_group,
-        arbiter: Arc::clone(&arbiter),
-        databases: Arc::clone(&databases),
-        fetching: Fetching::default(),
-    };
     let calls = Arc::new(Calls {
         raft: raft.handlers(),
         writes,
@@ -444,10 +411,11 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), String> {
         blocks: Arc::clone(&blocks),
     });
     tokio::spawn(Arc::clone(&arbiter).run());
-    // It answers the others from now on, and its applications a little later.
+    // The node answers other nodes from now on, and its applications a little later.
     let (stop, stops) = oneshot::channel();
-    let kernel =
-        kept.clone().unwrap_or_else(|| Kernel::new((!plan.keeps_mount).then(|| daemon.clone())));
+    let kernel = inherited
+        .clone()
+        .unwrap_or_else(|| Kernel::new((!plan.keeps_mount).then(|| daemon.clone())));
     // The programs that write files end with their daemon, so none of them has a file open.
     let files = Files::load(
         Arc::clone(&databases),
@@ -458,9 +426,9 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), String> {
         false,
     );
     let up = Up {
-        files: files.map_err(|e| text(&e))?,
+        files: files?,
         life,
-        runtime,
+        runtime: Handle::current(),
         calls,
         databases: Arc::clone(&databases),
         raft: Arc::clone(&raft),
@@ -469,9 +437,7 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), String> {
         stop: Arc::new(Mutex::new(Some(stop))),
     };
     sim.up.lock().unwrap().insert(life.node, up.clone());
-    let serving = Arc::clone(&databases);
-    let serves = tokio::task::spawn_blocking(move || serving.begin_to_serve()).await;
-    serves.map_err(|e| text(&e))?.map_err(|e| text(&e))?;
+    wiring::begin_to_serve(&databases).await?;
     if !databases.lost().is_empty() {
         sim.ledger.lock().unwrap().damaged(life.node, &format!("n{}: databases lost", life.node));
     }
@@ -480,8 +446,8 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), String> {
         kernel.serve(&daemon);
         sim.kernels.lock().unwrap().insert(life.node, Arc::clone(&kernel));
     }
-    if kept.is_some() {
-        add(&COUNTS.taken_over);
+    if inherited.is_some() {
+        add(&COUNTS.resumed);
     } else {
         crate::app::begin(sim, &up);
     }
@@ -490,7 +456,7 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), String> {
     tokio::select! {
         _ = stops => {}
         why = failed.wait_for(Option::is_some) => {
-            return Err(why.ok().and_then(|why| why.clone()).unwrap_or_default());
+            return Err(why.ok().and_then(|why| why.clone()).unwrap_or_default().into());
         }
     }
     // A clean stop hands leadership over first.
@@ -503,14 +469,7 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), String> {
         }
     }
     if plan.keeps_mount {
-        databases.make_way(Duration::from_secs(2)).await;
-        let used = Arc::clone(&databases);
-        let leave = move || {
-            kernel.leave();
-            used.give_back_unused_locks();
-        };
-        tokio::task::spawn_blocking(leave).await.map_err(|e| text(&e))?;
-        databases.until_decided(Duration::from_millis(200)).await;
+        wiring::pause_for_restart(&databases, move || kernel.leave()).await?;
     }
     let up_to = *databases.applied().borrow();
     let durable = tokio::task::spawn_blocking(move || databases.make_durable(up_to));

@@ -1,4 +1,4 @@
-//! What a seed says at its end: one line for people, one for the tables.
+//! Prints the result of a seed: one line for people, and one for the tables.
 
 use std::fmt::Write;
 use std::sync::atomic::Ordering;
@@ -54,8 +54,8 @@ pub fn print(
         ("exclusive_commits", COUNTS.exclusive_commits.load(Ordering::Relaxed)),
         ("deletions", COUNTS.deletions.load(Ordering::Relaxed)),
         ("recordings_played", COUNTS.played.load(Ordering::Relaxed)),
-        ("taken_over", COUNTS.taken_over.load(Ordering::Relaxed)),
-        ("not_taken_over", COUNTS.not_taken_over.load(Ordering::Relaxed)),
+        ("taken_over", COUNTS.resumed.load(Ordering::Relaxed)),
+        ("not_taken_over", COUNTS.not_resumed.load(Ordering::Relaxed)),
         ("reads", ledger.reads),
         ("longest_gap_ms", ledger.longest_gap / 1_000_000),
         ("longest_stall_ms", COUNTS.longest.load(Ordering::Relaxed)),

@@ -1,5 +1,5 @@
-//! What applications ask of the daemon. What it has not answered when it ends, the next one is asked again, as the kernel
-//! does it (`FUSE_NOTIFY_RESEND`).
+//! The applications' requests to the daemon. Those that it has not answered when it ends are sent again to the next
+//! daemon, as the kernel does (`FUSE_NOTIFY_RESEND`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -13,14 +13,14 @@ const WORKERS: usize = 4;
 #[derive(Clone)]
 pub struct Daemon {
     pub life: u64,
-    pub door: Arc<dyn Databases>,
+    pub databases: Arc<dyn Databases>,
 }
 
 type Request = Arc<dyn Fn(&Daemon) + Send + Sync>;
 
 #[derive(Default)]
 struct State {
-    /// Which one reads them.
+    /// The number of the daemon that reads the requests.
     life: Option<u64>,
     last: u64,
     /// Not answered yet.
@@ -46,7 +46,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Requests {
-    /// Waits for the answer, of whichever daemon.
+    /// Waits for the answer, whichever daemon gives it.
     pub fn ask<T: Send + 'static>(
         self: &Arc<Self>,
         ask: impl Fn(&Daemon, Reply<T>) + Send + Sync + 'static,
@@ -80,7 +80,7 @@ impl Requests {
         }
     }
 
-    /// A daemon begins to read them, on threads of its own.
+    /// Lets a daemon read requests, on threads of its own.
     pub fn serve(self: &Arc<Self>, daemon: &Daemon) {
         let mut state = lock(&self.state);
         state.life = Some(daemon.life);
@@ -101,7 +101,7 @@ impl Requests {
         }
     }
 
-    /// None: this daemon reads no more of them.
+    /// Returns `None` when this daemon has to stop reading.
     fn next(&self, life: u64) -> Option<Request> {
         let mut state = lock(&self.state);
         while state.life == Some(life) {
@@ -117,7 +117,7 @@ impl Requests {
         None
     }
 
-    /// The daemon reads no more of them, and has done what it can with those that it has read.
+    /// Stops the daemon's reading, and waits until it has handled the requests that it has read.
     pub fn leave(&self) {
         let mut state = lock(&self.state);
         state.life = None;

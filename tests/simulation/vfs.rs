@@ -1,5 +1,5 @@
-//! SQLite's way to the mount: a VFS that does what `os_unix.c` does, with the door instead of system
-//! calls. The applications of the simulation are real SQLite.
+//! A VFS that connects SQLite to the simulated mount. It does what `os_unix.c` does, but calls the simulated kernel
+//! instead of the real one. So the simulation's applications are real SQLite.
 //!
 //! `unsafe`: SQLite calls these functions by pointers, with memory that it allocated.
 #![allow(unsafe_code)]
@@ -26,12 +26,12 @@ fn processes() -> MutexGuard<'static, BTreeMap<String, Arc<Process>>> {
     PROCESSES.get_or_init(Mutex::default).lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// From now on a connection to the file of this name is this process's.
+/// Assigns connections to the file of this name to a simulated process.
 pub fn admit(name: &str, process: &Arc<Process>) {
     processes().insert(name.to_owned(), Arc::clone(process));
 }
 
-/// Makes the VFS known to SQLite, and SQLite's chance the seed's.
+/// Registers the VFS with SQLite, and seeds SQLite's random numbers.
 pub fn register(seed: u64) {
     // SAFETY: called once, before any connection; the VFS is filled in fully and leaked, as SQLite
     // keeps the pointer.

@@ -1,11 +1,12 @@
 //! The leader's side of the cluster-wide write locks: who may write which database next.
 //!
-//! The table itself is pure (`cluster::write_locks`); here it gets a clock, the network, and one
-//! life a term. It is kept in the leader's memory only: what keeps two writers apart for good is the
-//! position that each transaction carries (one-history). The lock spares them the refusal.
+//! The lock table itself is pure (`cluster::write_locks`). The arbiter connects it to a clock and the network, and
+//! creates a new one for each term. The table is only in the leader's memory. Safety does not depend on it: each
+//! transaction carries the position that it is based on, and the log refuses a stale one (one-history). The lock only
+//! spares writers that refusal.
 //!
-//! Rule 14: a lock is granted only by a leader that has applied its own term's first entry, after
-//! the other nodes could say what they hold, and with no proposal of that database in flight.
+//! Rule 14: a leader grants a lock only after it has applied the first entry of its term, after the other nodes have
+//! had time to report the locks that they hold, and while no proposal for that database is in flight.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
@@ -16,7 +17,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 
-use super::group::SharedGroup;
+use super::group::{GroupError, SharedGroup, ask};
 use super::rpc::{Answer, Request};
 use crate::cluster::{
     Action, CRASH_RETURN_TIME, Command, RETURN_TIME, Reclaimed, Ticket, WriteLocks,
@@ -25,22 +26,22 @@ use crate::cluster::{
 use crate::commit::settings::{CALL_TIMEOUT, LOCK_CALL_TIME, RECLAIM_TIME};
 use crate::core::{Clock, DatabaseName, NodeId, TransactionId};
 
-/// Between two tries to tell a node that its lock is recalled.
+/// The delay before a recall is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(25);
 
-/// Between two looks for proposals that nobody proposes any more, and two tries to settle them.
+/// How often the leader looks for orphaned proposals and tries to settle them.
 const SETTLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A proposer that lives proposes again each second until it has its verdict. One not heard for so
-/// long is gone, or was for a moment: a process killed and started again before it was missed.
-const FORSAKEN_AFTER: Duration = Duration::from_secs(5);
+/// A proposer repeats its proposal every second until it has the verdict. After this much silence the proposal is
+/// *orphaned*: its process has died, even if it restarted before the leader noticed.
+const ORPHANED_AFTER: Duration = Duration::from_secs(5);
 
-/// Called on the leader's own node, as the network would call another's.
+/// The leader's own node as a holder of locks. Other nodes get the same calls over the network.
 pub trait Holder: Send + Sync {
     /// Somebody waits for a lock that this node holds in `term`.
     fn recall(&self, term: u64, database: &DatabaseName, ticket: Ticket);
 
-    /// The locks this node holds, now held from the leader of `term`.
+    /// Returns the locks that this node holds. From now on it holds them from the leader of `term`.
     fn held(&self, term: u64) -> Vec<(DatabaseName, Ticket)>;
 
     /// Whether the grants of applications let this node change the database.
@@ -56,7 +57,7 @@ type TakeClaims = fn(&mut WriteLocks, Duration, NodeId, &[(DatabaseName, Ticket)
 
 type Place = (DatabaseName, NodeId, Ticket);
 
-struct Reign {
+struct LedTerm {
     term: u64,
     table: WriteLocks,
     asked: HashMap<Place, oneshot::Sender<u64>>,
@@ -66,7 +67,7 @@ struct Reign {
 /// A transaction that is in the log, or on its way there, and not applied yet.
 struct InFlight {
     database: DatabaseName,
-    /// When it was last proposed; none of a node that is gone.
+    /// When it was last proposed. `None` if its node is gone.
     heard: Option<Duration>,
 }
 
@@ -76,18 +77,18 @@ pub struct Arbiter {
     clock: Arc<dyn Clock>,
     last_index: LastIndex,
     holder: Weak<dyn Holder>,
-    reign: Mutex<Option<Reign>>,
-    /// Proposals in the log of a leader whose reign has not begun yet, by its term: it may be led
-    /// for a moment before the first entry of the term is applied. Taken after `reign`, if both.
+    leading: Mutex<Option<LedTerm>>,
+    /// Proposals, with their terms, that arrived before this leader had applied the first entry of its term. Lock
+    /// `leading` first if both are needed.
     early: Mutex<HashMap<TransactionId, (u64, DatabaseName)>>,
-    /// When the processes of nodes ended that have not come back.
+    /// When each node's process ended, for the nodes that have not come back.
     left: Mutex<HashMap<NodeId, Duration>>,
-    /// How long each node's locks wait for its next process, if the node has said.
+    /// How long each node's locks are kept for its next daemon, if the node has reported that.
     return_times: Mutex<HashMap<NodeId, Duration>>,
-    /// The table's next deadline is another one.
+    /// Notified when the table's next deadline changes.
     deadline_changed: Notify,
-    /// A node is gone that had proposed something.
-    forsaken: Notify,
+    /// Notified when a node is gone, so that its proposals are settled at once.
+    orphaned: Notify,
     me: Weak<Arbiter>,
 }
 
@@ -105,33 +106,32 @@ impl Arbiter {
             clock,
             last_index,
             holder,
-            reign: Mutex::new(None),
+            leading: Mutex::new(None),
             early: Mutex::default(),
             left: Mutex::default(),
             return_times: Mutex::default(),
             deadline_changed: Notify::new(),
-            forsaken: Notify::new(),
+            orphaned: Notify::new(),
             me: Weak::clone(me),
         })
     }
 
-    /// Follows the leadership for as long as the group lives: a table for each term that this node
-    /// leads, none otherwise.
+    /// Keeps a lock table for each term that this node leads. Runs for as long as the group exists.
     pub async fn run(self: Arc<Self>) {
         let mut leadership = self.group.leadership();
         loop {
             let now = *leadership.borrow_and_update();
             let term = now.ready.then_some(now.term);
-            let reigning = self.reign.lock().as_ref().map(|reign| reign.term);
-            if term != reigning {
-                *self.reign.lock() = None;
+            let current = self.leading.lock().as_ref().map(|leading| leading.term);
+            if term != current {
+                *self.leading.lock() = None;
                 if let Some(term) = term {
                     self.begin(term);
                 }
             }
             tokio::select! {
                 changed = leadership.changed() => if changed.is_err() {
-                    *self.reign.lock() = None;
+                    *self.leading.lock() = None;
                     return;
                 },
                 () = self.until_deadline(), if term.is_some() => self.tick(),
@@ -142,7 +142,7 @@ impl Arbiter {
     /// Waits until the table's next deadline, which may change meanwhile. An idle leader has none.
     async fn until_deadline(&self) {
         loop {
-            let next = self.reign.lock().as_ref().and_then(|reign| reign.table.next_tick());
+            let next = self.leading.lock().as_ref().and_then(|leading| leading.table.next_tick());
             let changed = self.deadline_changed.notified();
             let Some(next) = next else {
                 changed.await;
@@ -154,7 +154,7 @@ impl Arbiter {
         }
     }
 
-    /// A new term of this node: everybody may say what they hold before anything is granted.
+    /// Begins a term that this node leads. All nodes may report the locks that they hold before any is granted.
     fn begin(self: &Arc<Self>, term: u64) {
         let others = self.group.others();
         let mut hear: BTreeSet<NodeId> = others.iter().copied().collect();
@@ -166,8 +166,8 @@ impl Arbiter {
         }
         let held = self.holder.upgrade().map(|holder| holder.held(term)).unwrap_or_default();
         let actions = {
-            let mut reign = self.reign.lock();
-            // Rule 14: what was proposed to this leader before now is in flight, too.
+            let mut leading = self.leading.lock();
+            // Rule 14: proposals that reached this leader earlier are in flight too.
             let early = std::mem::take(&mut *self.early.lock());
             let early = early.into_iter().filter(|(_, (of, _))| *of == term);
             let in_flight = |database| InFlight { database, heard: Some(now) };
@@ -178,12 +178,12 @@ impl Arbiter {
             }
             let mut actions = table.first_entry_applied(now);
             actions.extend(table.reclaim(now, self.group.me(), &held).actions);
-            *reign = Some(Reign { term, table, asked: HashMap::new(), proposals });
+            *leading = Some(LedTerm { term, table, asked: HashMap::new(), proposals });
             actions
         };
         self.perform(term, actions);
         let arbiter = Arc::clone(self);
-        self.runtime.spawn(async move { arbiter.settle_forsaken(term).await });
+        self.runtime.spawn(async move { arbiter.settle_orphaned(term).await });
         for node in others {
             let arbiter = Arc::clone(self);
             self.runtime.spawn(async move { arbiter.hear(term, node).await });
@@ -191,23 +191,27 @@ impl Arbiter {
     }
 
     async fn hear(&self, term: u64, node: NodeId) {
-        let answer = self.ask(node, &Request::Held { term }, RECLAIM_TIME * 2).await;
+        let answer = ask(&self.group, node, &Request::Held { term }, RECLAIM_TIME * 2).await;
         match answer {
             Ok(Answer::Held { databases }) => {
                 self.take_claims(term, node, databases, WriteLocks::reclaim).await;
             }
-            Ok(other) => tracing::debug!(node = node.0, ?other, "no word on held locks"),
-            // Dead, or cut off: what it held is free. Were it alive after all, its next commit would
-            // be judged by its base. What it was given since, in this term, is its own: a node that
-            // starts may ask before it can be asked.
+            Ok(other) => tracing::debug!(
+                node = node.0,
+                ?other,
+                "a node did not report the locks that it holds"
+            ),
+            // The node is dead or partitioned, so its earlier locks are free. If it is alive after all, the log checks
+            // the base of its next commit. It keeps the locks that it got in this term, because a starting node can
+            // make calls before it can answer them.
             Err(error) => {
-                tracing::debug!(node = node.0, error, "no word on held locks");
+                tracing::debug!(node = node.0, %error, "a node did not report the locks that it holds");
                 self.with(term, |table, now| table.not_heard(now, node));
             }
         }
     }
 
-    /// A node says what it holds. `take` is how the table takes that.
+    /// Gives the table the locks that a node claims to hold, by calling `take`.
     async fn take_claims(
         &self,
         term: u64,
@@ -221,30 +225,30 @@ impl Arbiter {
             lost = reclaimed.lost;
             reclaimed.actions
         });
-        // It believes that it holds them from this leader: it is told that it does not. Were it
-        // not to hear, its next commit finds another base, if somebody else wrote.
+        // Tell the node which locks it has lost. If the recall does not arrive and another node writes, the log refuses
+        // this node's next commit because of its base.
         for (database, ticket) in claims.into_iter().filter(|(name, _)| lost.contains(name)) {
             tracing::info!(node = node.0, %database, "a lock was not reclaimed");
             let request = Request::Recall { term, database, ticket };
-            if let Err(error) = self.ask(node, &request, CALL_TIMEOUT).await {
-                tracing::debug!(node = node.0, error, "a lost lock was not heard of");
+            if let Err(error) = ask(&self.group, node, &request, CALL_TIMEOUT).await {
+                tracing::debug!(node = node.0, %error, "cannot tell a node that it has lost a lock");
             }
         }
     }
 
     fn tick(&self) {
-        let term = self.reign.lock().as_ref().map(|reign| reign.term);
+        let term = self.leading.lock().as_ref().map(|leading| leading.term);
         if let Some(term) = term {
             self.with(term, WriteLocks::tick);
         }
     }
 
-    /// Runs one step of the table, if this node still leads `term`, and does what it decides.
+    /// Runs one step of the table and performs its actions, if this node still leads `term`.
     fn with(&self, term: u64, step: impl FnOnce(&mut WriteLocks, Duration) -> Vec<Action>) -> bool {
         let now = self.clock.now();
-        let actions = match self.reign.lock().as_mut() {
-            Some(reign) if reign.term == term => {
-                self.step(&mut reign.table, |table| step(table, now))
+        let actions = match self.leading.lock().as_mut() {
+            Some(leading) if leading.term == term => {
+                self.step(&mut leading.table, |table| step(table, now))
             }
             _ => return false,
         };
@@ -282,13 +286,13 @@ impl Arbiter {
     fn grant(&self, term: u64, database: &DatabaseName, node: NodeId, ticket: Ticket) {
         let index = (self.last_index)(database);
         let asked = self
-            .reign
+            .leading
             .lock()
             .as_mut()
-            .filter(|reign| reign.term == term)
-            .and_then(|reign| reign.asked.remove(&(database.clone(), node, ticket)));
-        // Nobody listens any more when the asker's call ended a moment ago: it asks again with the
-        // same ticket and finds itself the holder, or its silence is noticed.
+            .filter(|leading| leading.term == term)
+            .and_then(|leading| leading.asked.remove(&(database.clone(), node, ticket)));
+        // The node's call may just have ended. Then it asks again with the same ticket and learns that it is the
+        // holder, or the leader notices that it is silent.
         if let Some(asked) = asked {
             let _gone = asked.send(index);
         }
@@ -307,13 +311,13 @@ impl Arbiter {
         let Some(arbiter) = self.me.upgrade() else { return };
         self.runtime.spawn(async move {
             let request = Request::Recall { term, database: database.clone(), ticket };
-            // The table says it once for each hold, so it has to be heard: a node that came back a
-            // moment ago may reach us before we reach it.
+            // The table recalls each hold only once, so the recall is retried until it arrives. A node that has just
+            // come back may reach the leader before the leader reaches it.
             while arbiter.holds(term, &database, node) {
-                match arbiter.ask(node, &request, CALL_TIMEOUT).await {
+                match ask(&arbiter.group, node, &request, CALL_TIMEOUT).await {
                     Ok(_) => return,
                     Err(error) => {
-                        tracing::debug!(node = node.0, error, "a recall was not heard");
+                        tracing::debug!(node = node.0, %error, "the recall of a lock failed; retrying");
                         tokio::time::sleep(RETRY_DELAY).await;
                     }
                 }
@@ -322,25 +326,13 @@ impl Arbiter {
     }
 
     fn holds(&self, term: u64, database: &DatabaseName, node: NodeId) -> bool {
-        self.reign
-            .lock()
-            .as_ref()
-            .is_some_and(|reign| reign.term == term && reign.table.holder(database) == Some(node))
+        self.leading.lock().as_ref().is_some_and(|leading| {
+            leading.term == term && leading.table.holder(database) == Some(node)
+        })
     }
 
-    async fn ask(
-        &self,
-        node: NodeId,
-        request: &Request,
-        limit: Duration,
-    ) -> Result<Answer, String> {
-        let request = request.encode().map_err(|error| error.to_string())?;
-        let answer = self.group.call(node, request, limit).await?;
-        Answer::decode(&answer).map_err(|error| error.to_string())
-    }
-
-    /// A node asks for the write lock. Answers when it has it, or after [`LOCK_CALL_TIME`] that it still
-    /// waits; its place is kept.
+    /// Handles a node's request for a write lock. It answers when the lock is granted, or with `Waiting` after
+    /// [`LOCK_CALL_TIME`]. The node keeps its place in the queue.
     pub async fn request(
         &self,
         term: u64,
@@ -348,19 +340,19 @@ impl Arbiter {
         node: NodeId,
         ticket: Ticket,
     ) -> Answer {
-        // Nor could it be told that somebody else waits for the lock: it would keep it. And what it is
-        // for could not be committed while no majority answers.
+        // The lock could not be recalled from a node that is unreachable. Without a quorum, the node could not commit
+        // anyway.
         if !self.group.reaches(node) || !self.group.in_touch() {
             tokio::time::sleep(RETRY_DELAY).await;
             return Answer::Waiting;
         }
         let (sender, receiver) = oneshot::channel();
         {
-            let mut reign = self.reign.lock();
-            let Some(reign) = reign.as_mut().filter(|reign| reign.term == term) else {
+            let mut leading = self.leading.lock();
+            let Some(leading) = leading.as_mut().filter(|leading| leading.term == term) else {
                 return Answer::NotLeader;
             };
-            reign.asked.insert((database.clone(), node, ticket), sender);
+            leading.asked.insert((database.clone(), node, ticket), sender);
         }
         let place = database.clone();
         if !self.with(term, |table, now| table.request(now, &place, node, ticket)) {
@@ -369,7 +361,7 @@ impl Arbiter {
         self.revoke_if_fenced(term, &place, node);
         match timeout(LOCK_CALL_TIME, receiver).await {
             Ok(Ok(index)) => Answer::Granted { index },
-            Ok(Err(_reign_over)) => Answer::NotLeader,
+            Ok(Err(_term_ended)) => Answer::NotLeader,
             Err(_waiting) => {
                 self.forget_asked(term, &(place, node, ticket));
                 Answer::Waiting
@@ -379,7 +371,7 @@ impl Arbiter {
 
     /// Rule 55: a write lock ends with its node's grant, even if a program there is in the middle of a transaction.
     fn revoke_if_fenced(&self, term: u64, database: &DatabaseName, asking: NodeId) {
-        let held = self.reign.lock().as_ref().and_then(|reign| reign.table.hold(database));
+        let held = self.leading.lock().as_ref().and_then(|leading| leading.table.hold(database));
         let (Some((node, ticket)), Some(holder)) = (held, self.holder.upgrade()) else { return };
         if node == asking || holder.is_granted(node, database) {
             return;
@@ -393,7 +385,7 @@ impl Arbiter {
         self.runtime.spawn(async move {
             let request = Request::Recall { term, database, ticket };
             while arbiter.group.reaches(node)
-                && arbiter.ask(node, &request, CALL_TIMEOUT).await.is_err()
+                && ask(&arbiter.group, node, &request, CALL_TIMEOUT).await.is_err()
             {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
@@ -401,28 +393,28 @@ impl Arbiter {
     }
 
     fn forget_asked(&self, term: u64, place: &Place) {
-        if let Some(reign) = self.reign.lock().as_mut().filter(|reign| reign.term == term) {
-            reign.asked.remove(place);
+        if let Some(leading) = self.leading.lock().as_mut().filter(|leading| leading.term == term) {
+            leading.asked.remove(place);
         }
     }
 
-    /// Whether locks are granted: always on a node that does not lead.
+    /// Whether the table has begun to grant locks. It is always true on a node that does not lead.
     pub fn is_open(&self) -> bool {
-        self.reign.lock().as_ref().is_none_or(|reign| reign.table.is_open())
+        self.leading.lock().as_ref().is_none_or(|leading| leading.table.is_open())
     }
 
     /// The node that has a database's write lock, on the leader.
     pub fn holder(&self, database: &DatabaseName) -> Option<NodeId> {
-        self.reign.lock().as_ref().and_then(|reign| reign.table.holder(database))
+        self.leading.lock().as_ref().and_then(|leading| leading.table.holder(database))
     }
 
     /// The locks as the leader knows them.
     pub fn status(&self) -> Option<WriteLocksStatus> {
-        self.reign.lock().as_ref().map(|reign| reign.table.status())
+        self.leading.lock().as_ref().map(|leading| leading.table.status())
     }
 
-    /// A node waited for a lock when the leader of before died. Returns false if this node does not lead `term`, or not
-    /// yet.
+    /// Records that a node was waiting for a lock when the previous leader died. Returns false if this node does not
+    /// lead `term`, or not yet.
     pub fn was_waited_for(&self, term: u64, database: &DatabaseName, leader: NodeId) -> bool {
         self.with(term, |table, now| {
             table.was_waited_for(now, database, leader);
@@ -430,25 +422,26 @@ impl Arbiter {
         })
     }
 
-    /// A node has done with a lock, or with waiting for it.
+    /// Releases a node's lock, or cancels its request.
     pub fn release(&self, term: u64, database: &DatabaseName, node: NodeId, ticket: Ticket) {
         self.with(term, |table, now| table.release(now, database, node, ticket));
     }
 
-    /// A node has been silent for too long, or is no member any more: what it held is free.
+    /// Frees the locks of a node that has been silent for too long, or is no longer a member.
     pub fn node_lost(&self, node: NodeId) {
         self.left.lock().remove(&node);
         self.node_gone(node, WriteLocks::node_lost);
     }
 
-    /// A node's process is dead. Another may follow soon.
+    /// Records that a node's daemon has ended. The next daemon may start soon.
     pub fn node_left(&self, node: NodeId) {
         self.left.lock().entry(node).or_insert_with(|| self.clock.now());
         let wait = self.return_time(node);
         self.node_gone(node, |table, now, node| table.node_left(now, node, wait));
     }
 
-    /// Zero: no next process can go on with the node's applications.
+    /// Sets how long a node's locks are kept for its next daemon. Zero means that no daemon can resume its
+    /// applications.
     pub fn set_return_time(&self, node: NodeId, time: Duration) {
         self.return_times.lock().insert(node, time);
     }
@@ -457,19 +450,25 @@ impl Arbiter {
         self.return_times.lock().get(&node).copied().unwrap_or(CRASH_RETURN_TIME)
     }
 
-    /// A node can be reached again. If its last process left locks behind, the next one is asked which of them its
-    /// applications use.
+    /// Records that a node is reachable again. If its previous daemon left locks behind, the next one is asked which of
+    /// them its applications still use.
     pub fn node_returned(self: &Arc<Self>, node: NodeId) {
         self.left.lock().remove(&node);
-        let reign = self.reign.lock();
-        let Some(reign) = reign.as_ref().filter(|reign| reign.table.awaits(node)) else { return };
-        let (arbiter, term) = (Arc::clone(self), reign.term);
+        let leading = self.leading.lock();
+        let Some(leading) = leading.as_ref().filter(|leading| leading.table.awaits(node)) else {
+            return;
+        };
+        let (arbiter, term) = (Arc::clone(self), leading.term);
         self.runtime.spawn(async move {
-            match arbiter.ask(node, &Request::Held { term }, RETURN_TIME).await {
+            match ask(&arbiter.group, node, &Request::Held { term }, RETURN_TIME).await {
                 Ok(Answer::Held { databases }) => {
                     arbiter.take_claims(term, node, databases, WriteLocks::node_returned).await;
                 }
-                other => tracing::debug!(node = node.0, ?other, "no word on held locks"),
+                other => tracing::debug!(
+                    node = node.0,
+                    ?other,
+                    "a node did not report the locks that it holds"
+                ),
             }
         });
     }
@@ -479,64 +478,65 @@ impl Arbiter {
         node: NodeId,
         step: impl FnOnce(&mut WriteLocks, Duration, NodeId) -> Vec<Action>,
     ) {
-        let term = self.reign.lock().as_ref().map(|reign| reign.term);
+        let term = self.leading.lock().as_ref().map(|leading| leading.term);
         if let Some(term) = term {
             self.with(term, |table, now| step(table, now, node));
-            if let Some(reign) = self.reign.lock().as_mut() {
-                for (_, proposal) in reign.proposals.iter_mut().filter(|(id, _)| id.node == node) {
+            if let Some(leading) = self.leading.lock().as_mut() {
+                for (_, proposal) in leading.proposals.iter_mut().filter(|(id, _)| id.node == node)
+                {
                     proposal.heard = None;
                 }
             }
-            self.forsaken.notify_one();
+            self.orphaned.notify_one();
         }
     }
 
-    /// No lock of a database is granted while a transaction of it is in flight (Rule 14). Whoever
-    /// proposed it proposes it again until it is judged; instead of one that does not, this node gives
-    /// it up (Rule 6): if it is in the log, it comes before that.
-    async fn settle_forsaken(&self, term: u64) {
+    /// No lock of a database is granted while one of its transactions is in flight (Rule 14). A proposer repeats its
+    /// proposal until there is a verdict. If it stops, the leader abandons the transaction for it (Rule 6). A
+    /// transaction that is already in the log comes before the abandon entry, and so still counts.
+    async fn settle_orphaned(&self, term: u64) {
         loop {
-            let _either = timeout(SETTLE_INTERVAL, self.forsaken.notified()).await;
-            let Some(ids) = self.forsaken_proposals(term) else { return };
+            let _either = timeout(SETTLE_INTERVAL, self.orphaned.notified()).await;
+            let Some(ids) = self.orphaned_proposals(term) else { return };
             for id in ids {
-                tracing::info!(%id, "a proposal that nobody proposes any more is settled");
+                tracing::info!(%id, "abandoning an orphaned proposal");
                 match self.group.propose_here(term, Command::Abandon { id }).await {
                     Ok(()) => self.heard(id),
-                    Err(error) => tracing::debug!(%id, error, "it is not settled yet"),
+                    Err(error) => tracing::debug!(%id, %error, "cannot abandon the proposal yet"),
                 }
             }
         }
     }
 
-    /// It is proposed to be given up: for a while nobody need do more.
+    /// Restarts the timeout of a proposal, after its abandon entry was proposed.
     fn heard(&self, id: TransactionId) {
         let now = self.clock.now();
-        let mut reign = self.reign.lock();
-        let proposal = reign.as_mut().and_then(|reign| reign.proposals.get_mut(&id));
+        let mut leading = self.leading.lock();
+        let proposal = leading.as_mut().and_then(|leading| leading.proposals.get_mut(&id));
         if let Some(proposal) = proposal {
             proposal.heard = Some(now);
         }
     }
 
-    /// None when this node does not lead `term` any more.
-    fn forsaken_proposals(&self, term: u64) -> Option<Vec<TransactionId>> {
+    /// Returns `None` if this node no longer leads `term`.
+    fn orphaned_proposals(&self, term: u64) -> Option<Vec<TransactionId>> {
         let now = self.clock.now();
-        let reign = self.reign.lock();
-        let reign = reign.as_ref().filter(|reign| reign.term == term)?;
-        let forsaken = |proposal: &InFlight| {
-            proposal.heard.is_none_or(|heard| now.saturating_sub(heard) >= FORSAKEN_AFTER)
+        let leading = self.leading.lock();
+        let leading = leading.as_ref().filter(|leading| leading.term == term)?;
+        let orphaned = |proposal: &InFlight| {
+            proposal.heard.is_none_or(|heard| now.saturating_sub(heard) >= ORPHANED_AFTER)
         };
-        let forsaken = reign.proposals.iter().filter(|(_, proposal)| forsaken(proposal));
-        let mut ids: Vec<_> = forsaken.map(|(id, _)| *id).collect();
+        let orphaned = leading.proposals.iter().filter(|(_, proposal)| orphaned(proposal));
+        let mut ids: Vec<_> = orphaned.map(|(id, _)| *id).collect();
         ids.sort_unstable();
         Some(ids)
     }
 
-    /// Puts a command into this node's log, if it leads `term`. Done when it is queued there.
+    /// Proposes a command to this node's log, if it leads `term`. Returns when the command is queued.
     ///
     /// # Errors
-    /// It was not taken; says why.
-    pub async fn propose(&self, term: u64, command: Command) -> Result<(), String> {
+    /// Raft did not accept the command.
+    pub async fn propose(&self, term: u64, command: Command) -> Result<(), GroupError> {
         let id = command.id();
         if let Command::Commit(commit) = &command {
             self.proposal_started(term, id, &commit.database);
@@ -548,32 +548,32 @@ impl Arbiter {
         queued
     }
 
-    /// A transaction goes into this leader's log.
+    /// Counts a transaction as in flight.
     fn proposal_started(&self, term: u64, id: TransactionId, database: &DatabaseName) {
         let heard = Some(self.clock.now());
-        let mut reign = self.reign.lock();
-        let Some(reign) = reign.as_mut().filter(|reign| reign.term == term) else {
+        let mut leading = self.leading.lock();
+        let Some(leading) = leading.as_mut().filter(|leading| leading.term == term) else {
             self.early.lock().insert(id, (term, database.clone()));
             return;
         };
         let proposal = InFlight { database: database.clone(), heard };
-        if reign.proposals.insert(id, proposal).is_none() {
-            reign.table.proposal_started(database);
+        if leading.proposals.insert(id, proposal).is_none() {
+            leading.table.proposal_started(database);
         }
     }
 
-    /// The transaction was applied, or will not be.
+    /// Stops counting a transaction as in flight, because it was applied or never will be.
     pub fn proposal_finished(&self, id: TransactionId) {
         let now = self.clock.now();
         let mut done = None;
         {
-            let mut reign = self.reign.lock();
+            let mut leading = self.leading.lock();
             self.early.lock().remove(&id);
-            if let Some(reign) = reign.as_mut()
-                && let Some(InFlight { database, .. }) = reign.proposals.remove(&id)
+            if let Some(leading) = leading.as_mut()
+                && let Some(InFlight { database, .. }) = leading.proposals.remove(&id)
             {
                 let step = |table: &mut WriteLocks| table.proposal_finished(now, &database);
-                done = Some((reign.term, self.step(&mut reign.table, step)));
+                done = Some((leading.term, self.step(&mut leading.table, step)));
             }
         }
         if let Some((term, actions)) = done {

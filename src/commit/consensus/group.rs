@@ -1,7 +1,7 @@
-//! The group of nodes as this room needs it: who leads, a way to propose, a way to ask.
+//! The write path's interface to the cluster: who leads, how to propose, and how to call other nodes.
 //!
-//! The real one is made of `raft` and `mesh` by [`crate::node`]; tests and the simulation bring
-//! their own.
+//! [`crate::members::NodeGroup`] implements it with `raft` and `mesh`. Tests and the simulation have their own
+//! implementations.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,11 +11,46 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
-use super::rpc::Request;
+use super::rpc::{Answer, Request, RpcError};
 use crate::cluster::Command;
 use crate::commit::settings::CALL_TIMEOUT;
 use crate::core::{DatabaseName, Incarnation, NodeId};
-use crate::raft::IncomingDatabase;
+use crate::raft::{IncomingDatabase, ProposeError, RaftError};
+
+/// Why a proposal, a call or a transfer failed.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum GroupError {
+    #[error("the node is starting")]
+    Starting,
+    #[error("the leader has changed")]
+    LeaderChanged,
+    /// The call failed on the network, or the other node answered with an error. Either comes as text.
+    #[error("{0}")]
+    Call(String),
+    #[error(transparent)]
+    Encoding(#[from] RpcError),
+    #[error("the node gave the unexpected answer {0:?}")]
+    UnexpectedAnswer(Box<Answer>),
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+    #[error(transparent)]
+    Raft(Arc<RaftError>),
+    #[error("node {node} does not know that a page size can change; upgrade it: {source}")]
+    ResizeUnsupported { node: NodeId, source: Box<GroupError> },
+}
+
+impl GroupError {
+    /// For `map_err`: a call failed with this error.
+    pub fn call(error: impl std::fmt::Display) -> Self {
+        Self::Call(error.to_string())
+    }
+}
+
+impl From<RaftError> for GroupError {
+    fn from(error: RaftError) -> Self {
+        Self::Raft(Arc::new(error))
+    }
+}
 
 /// Who leads, as far as this node knows.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -37,11 +72,11 @@ pub trait Group: Send + Sync + 'static {
         self.others().into_iter().chain([self.me()]).collect()
     }
 
-    /// Whether this node can ask the other one, as far as it knows; not the other way round.
+    /// Whether this node can call `node`, as far as it knows. That says nothing about the other direction.
     fn reaches(&self, node: NodeId) -> bool;
 
-    /// Whether this node was in touch within the last seconds: as the leader with a majority, otherwise
-    /// with the leader. If not, nothing that is committed here would get its verdict soon.
+    /// Whether this node had contact within the last few seconds: with a quorum if it leads, and otherwise with the
+    /// leader. Without contact, a commit on this node would not get its verdict soon.
     fn in_touch(&self) -> bool;
 
     /// For how long this node has not been in touch, if it can tell that more exactly than [`Self::in_touch`].
@@ -51,41 +86,40 @@ pub trait Group: Send + Sync + 'static {
 
     fn leadership(&self) -> watch::Receiver<Leadership>;
 
-    /// Puts a command into this node's log, if it leads `term`. Done when it is queued there; its
-    /// fate shows in the applied log.
-    fn propose_here(&self, term: u64, command: Command) -> BoxFuture<'_, Result<(), String>>;
+    /// Proposes a command to this node's log, if it leads `term`. Returns when the command is queued. The applied log
+    /// shows its outcome.
+    fn propose_here(&self, term: u64, command: Command) -> BoxFuture<'_, Result<(), GroupError>>;
 
-    /// Asks another node's [`super::Writes`].
+    /// Calls another node's [`crate::commit::Service`].
     fn call(
         &self,
         to: NodeId,
         request: Bytes,
         timeout: Duration,
-    ) -> BoxFuture<'_, Result<Bytes, String>>;
+    ) -> BoxFuture<'_, Result<Bytes, GroupError>>;
 
-    /// A staged file of this name is about to be here: it stays until an entry names it.
+    /// Keeps a staged file, which may still be arriving, from being removed before a log entry refers to it.
     fn keep_staged(&self, sha256: [u8; 32], len: u64);
 
-    /// Sees to it that a staged file which `from` has is here, too.
+    /// Fetches a staged file from `from`, unless this node already has it.
     fn fetch_staged(
         &self,
         from: NodeId,
         sha256: [u8; 32],
         len: u64,
-    ) -> BoxFuture<'_, Result<(), String>>;
+    ) -> BoxFuture<'_, Result<(), GroupError>>;
 
-    /// Another node's database, in this life of its name, as of the entry `at_least` or later
-    /// (Rule 13).
+    /// Fetches this incarnation of a database from another node, as of the entry `at_least` or later (Rule 13).
     fn fetch_database(
         &self,
         from: NodeId,
         name: DatabaseName,
         incarnation: Incarnation,
         at_least: u64,
-    ) -> BoxFuture<'_, Result<IncomingDatabase, String>>;
+    ) -> BoxFuture<'_, Result<IncomingDatabase, GroupError>>;
 
     /// An index that this node must have applied to see all that was committed before the call.
-    fn read_index(&self, timeout: Duration) -> BoxFuture<'_, Result<u64, String>>;
+    fn read_index(&self, timeout: Duration) -> BoxFuture<'_, Result<u64, GroupError>>;
 
     /// How far this node is behind the leader, in milliseconds; 0 on the leader.
     fn lag_ms(&self) -> i64;
@@ -96,29 +130,38 @@ pub trait Group: Send + Sync + 'static {
 
 pub type SharedGroup = Arc<dyn Group>;
 
-/// Whether a member knows that the page size of a database can change.
+/// Sends a request to another node, and decodes its answer.
+pub(super) async fn ask(
+    group: &SharedGroup,
+    node: NodeId,
+    request: &Request,
+    timeout: Duration,
+) -> Result<Answer, GroupError> {
+    let answer = group.call(node, request.encode()?, timeout).await?;
+    Ok(Answer::decode(&answer)?)
+}
+
+/// Checks that a member supports changes of a database's page size.
 ///
 /// # Errors
 /// It runs an earlier version, or does not answer.
-pub async fn knows_resize(group: &impl Group, node: NodeId) -> Result<(), String> {
-    let question = Request::KnowsResize.encode().map_err(|error| error.to_string())?;
+pub async fn knows_resize(group: &impl Group, node: NodeId) -> Result<(), GroupError> {
+    let question = Request::KnowsResize.encode()?;
     let answer = group.call(node, question, CALL_TIMEOUT).await;
-    answer.map(drop).map_err(|error| {
-        format!("node {node} does not know that a page size can change; upgrade it: {error}")
-    })
+    answer.map(drop).map_err(|error| GroupError::ResizeUnsupported { node, source: error.into() })
 }
 
-/// Asks a leader, for as long as it is the leader.
+/// Waits for a call to the leader, and cancels it if the leadership changes.
 pub(in crate::commit) async fn unless_changed<T>(
     leadership: &mut watch::Receiver<Leadership>,
-    ask: impl Future<Output = Result<T, String>>,
-) -> Result<T, String> {
+    ask: impl Future<Output = Result<T, GroupError>>,
+) -> Result<T, GroupError> {
     tokio::select! {
         answer = ask => answer,
         Ok(()) = leadership.changed() => {
-            // The next call sees it again.
+            // The caller has to see the change too.
             leadership.mark_changed();
-            Err("another leader".to_owned())
+            Err(GroupError::LeaderChanged)
         }
     }
 }

@@ -1,8 +1,8 @@
 //! A node's side of the consensus: it proposes transactions, and takes the verdict from its own log.
 //!
-//! [`propose`] puts a command to the leader of the day until the applied log has judged it. [`stage`] sends large
-//! transactions ahead as files. [`arbiter`] runs on the leader: it grants the cluster's write locks, one a
-//! database. [`rpc`] is what nodes ask each other, [`group`] who they are.
+//! [`propose`] sends a command to the current leader until the applied log has a verdict on it. [`stage`] sends large
+//! transactions ahead as files. [`arbiter`] runs on the leader, and grants the cluster's write lock of each database.
+//! [`rpc`] has the messages between nodes, and [`group`] is the interface to the cluster.
 
 pub mod arbiter;
 pub mod group;

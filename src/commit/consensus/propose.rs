@@ -1,11 +1,10 @@
 //! Puts a command into the Raft log and waits for its verdict.
 //!
-//! Rule 6: the verdict is taken from this node's own applied log and from nowhere else. What the
-//! leader answers says only that it heard. When the answer does not come, or the leader changes, the
-//! same id is proposed again to the leader of the day, fenced to its term; the state machine knows
-//! ids that it has judged and judges none twice (Rule 5), so that proposing again is always safe.
-//! A proposer that gives up proposes [`Command::Abandon`] instead, until the log says which of the
-//! two came first: an outcome is unknown for a while, never for ever.
+//! Rule 6: the verdict comes only from this node's own applied log. The leader's answer only confirms that the proposal
+//! arrived. If no answer comes, or the leader changes, the same id is proposed again to the current leader, fenced to
+//! its term. That is always safe, because the state machine never judges an id twice (Rule 5). A proposer that times
+//! out proposes [`Command::Abandon`] instead, until the log shows which of the two came first. So an outcome can be
+//! unknown for a while, but not for ever.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +17,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 use super::arbiter::Arbiter;
-use super::group::{Leadership, SharedGroup, unless_changed};
+use super::group::{GroupError, Leadership, SharedGroup, ask, unless_changed};
 use super::rpc::{Answer, Request};
 use super::stage::{STAGING_TIMEOUT, StagedPayload};
 use crate::cluster::{Command, KEPT_VERDICTS, Verdict};
@@ -27,46 +26,47 @@ use crate::core::clock::signed_unix_ms;
 use crate::core::engine::{Indeterminate, Outcome};
 use crate::core::{Boot, DatabaseName, EntryId, NodeId, TransactionId};
 
-/// Between two tries when the leader of the day did not take it.
+/// The delay before a retry, when the leader did not accept a proposal.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// A proposal that was heard but has no verdict after this long is proposed again.
+/// A proposal that the leader accepted is repeated if it has no verdict after this long.
 const REPEAT_DELAY: Duration = Duration::from_secs(1);
 
-/// How far the newest proposal may be ahead of the oldest that has no verdict: half of what is kept.
+/// How far the newest proposal may be ahead of the oldest one without a verdict. It is half of the verdicts that the
+/// state machine keeps.
 const SEQUENCE_WINDOW: u64 = KEPT_VERDICTS as u64 / 2;
 
 /// How many transactions with an open outcome are listed.
 const OPEN_OUTCOMES_MAX: usize = 100;
 
-/// What its proposer is told.
+/// What happened to a proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Event {
-    /// The log says so; final. `late`: after [`Event::TimedOut`]. `in_snapshot`: the entry itself does not come, but a
-    /// snapshot that has it.
+    /// The log's verdict, which is final. `late` is true if it follows [`Event::TimedOut`]. `in_snapshot` is true if
+    /// this node gets a snapshot in place of the entry.
     Verdict { verdict: Verdict, entry: EntryId, late: bool, in_snapshot: bool },
-    /// Time is over and the outcome is open (*indeterminate*). The verdict follows some day.
+    /// The timeout has passed, and the transaction is *indeterminate*. The verdict follows later.
     TimedOut,
-    /// It could not be proposed in time, and never will be; final.
+    /// The transaction could not be proposed in time, and never will be. This is final.
     NotProposed,
 }
 
-/// Told of each event of the transaction that it was proposed as.
+/// Called for each event of a proposal, with the id of its transaction.
 pub type OnEvent = Box<dyn FnMut(TransactionId, Event) + Send>;
 
 struct Waiting {
-    /// Events of one proposal come one after the other, in order, without the lock of them all.
+    /// This mutex orders the events of one proposal, so that the map of all proposals need not stay locked.
     on_event: Arc<Mutex<OnEvent>>,
     decided: Arc<Notify>,
     timed_out: bool,
     database: Option<DatabaseName>,
-    /// It begins a database.
+    /// The transaction creates a database.
     begins: bool,
     /// Its pages are not in this node's files: they come from the log, as another node's do.
     from_outside: bool,
 }
 
-/// Proposals of this node in this life of its process.
+/// Tracks the proposals that this daemon has made since it started.
 pub struct Proposer {
     group: SharedGroup,
     runtime: Handle,
@@ -74,10 +74,10 @@ pub struct Proposer {
     sequence: AtomicU64,
     waiting: Mutex<HashMap<TransactionId, Waiting>>,
     indeterminate: AtomicU64,
-    /// The last of them.
+    /// The most recent indeterminate transactions.
     open_outcomes: Mutex<VecDeque<Indeterminate>>,
     arbiter: OnceLock<Weak<Arbiter>>,
-    /// A proposal got its verdict.
+    /// Notified when a proposal gets its verdict.
     settled: Notify,
 }
 
@@ -96,7 +96,7 @@ impl Proposer {
         }
     }
 
-    /// What this node proposes while it leads itself goes through its arbiter, like any node's.
+    /// While this node leads, its own proposals go through its arbiter, like those of other nodes.
     pub(in crate::commit) fn set_arbiter(&self, arbiter: &Arc<Arbiter>) {
         let _already = self.arbiter.set(Arc::downgrade(arbiter));
     }
@@ -114,8 +114,8 @@ impl Proposer {
         }
     }
 
-    /// Proposes what `make` makes of a new id, until there is a verdict. `on_event` is called from
-    /// the thread that applies the log, or, for the other events, from a timer's.
+    /// Builds a command for a new id with `make`, and proposes it until there is a verdict. `on_event` is called from
+    /// the thread that applies the log, or from a timer for the other events.
     pub fn submit(
         self: &Arc<Self>,
         staged: Option<StagedPayload>,
@@ -126,8 +126,8 @@ impl Proposer {
         let Some(staged) = staged else { return self.propose(make, limit, on_event, false) };
         let proposer = Arc::clone(self);
         self.runtime.spawn(async move {
-            // Before it has an id: meanwhile this node may commit thousands of others, and a verdict
-            // on an id so far behind would be refused as forgotten.
+            // The file is sent before the transaction gets an id. This node may commit thousands of others meanwhile,
+            // and the log would refuse such an old id as forgotten.
             if staged.to_leader(&proposer.group, limit).await {
                 proposer.propose(make, limit, on_event, false);
             } else {
@@ -136,8 +136,8 @@ impl Proposer {
         });
     }
 
-    /// The same for a database that comes from outside: when it is accepted this node applies it like
-    /// another node's. Its file is where it has to be.
+    /// Like [`Self::submit`], for an imported database whose file is already staged. When it is accepted, this node
+    /// applies it like another node's transaction.
     pub(in crate::commit) fn submit_from_outside(
         self: &Arc<Self>,
         make: impl FnOnce(TransactionId) -> Command,
@@ -200,13 +200,13 @@ impl Proposer {
         });
     }
 
-    /// A verdict of the log. Returns whether a proposer that still waits took it: then the
-    /// transaction's pages are in this node's files already.
+    /// Delivers a verdict of the log. Returns whether a proposer was still waiting for it. In that case the
+    /// transaction's pages are already in this node's files.
     pub fn decide(&self, id: TransactionId, verdict: Verdict, entry: EntryId) -> bool {
         self.tell(id, verdict, entry, false)
     }
 
-    /// The same, of a snapshot.
+    /// Delivers a verdict that came with a snapshot.
     pub fn decide_by_snapshot(&self, id: TransactionId, verdict: Verdict, entry: EntryId) {
         self.tell(id, verdict, entry, true);
     }
@@ -226,12 +226,12 @@ impl Proposer {
         !late && !waiting.from_outside
     }
 
-    /// How many proposals ended with their outcome open, since the start.
+    /// How many transactions have become indeterminate since the start.
     pub fn indeterminate(&self) -> u64 {
         self.indeterminate.load(Ordering::Relaxed)
     }
 
-    /// The last of them, and what became of each.
+    /// The most recent indeterminate transactions, with their outcomes.
     pub fn open_outcomes(&self) -> Vec<Indeterminate> {
         self.open_outcomes.lock().iter().cloned().collect()
     }
@@ -257,14 +257,14 @@ impl Proposer {
         }
     }
 
-    /// Those that wait for a verdict, each with its database.
+    /// The proposals that wait for a verdict, each with its database.
     pub fn open(&self) -> Vec<(TransactionId, Option<DatabaseName>)> {
         self.waiting.lock().iter().map(|(id, waiting)| (*id, waiting.database.clone())).collect()
     }
 
-    /// A database is served no longer. A transaction that was to begin one of this name may be accepted
-    /// all the same, and be the first of the next: the log brings it then, and to its application the
-    /// outcome is open. What was made on the one that is gone can only be refused.
+    /// Called when a database is no longer served. A transaction that creates a database of this name may still be
+    /// accepted, as the first one of the next incarnation. So it becomes indeterminate for its application, and is
+    /// applied from the log. Transactions on the old incarnation can only be refused.
     pub(in crate::commit) fn leave_open(&self, database: &DatabaseName) {
         let ids: Vec<TransactionId> = self
             .waiting
@@ -278,13 +278,13 @@ impl Proposer {
         }
     }
 
-    /// How many wait for a verdict now.
+    /// How many proposals wait for a verdict.
     pub fn in_flight(&self) -> usize {
         self.waiting.lock().len()
     }
 
-    /// Waits until no older proposal is so far behind that its verdict would be dropped before it
-    /// comes ([`KEPT_VERDICTS`], Rule 5). False: it did not come to that in time, and it is over.
+    /// Waits until this proposal cannot push an older one's verdict out of the state machine ([`KEPT_VERDICTS`], Rule
+    /// 5). At the deadline it reports [`Event::NotProposed`] and returns false.
     async fn turn(&self, id: TransactionId, deadline: Instant) -> bool {
         loop {
             let settled = self.settled.notified();
@@ -313,16 +313,16 @@ impl Proposer {
         let mut leadership = self.group.leadership();
         while self.waiting.lock().contains_key(&id) {
             let now = *leadership.borrow_and_update();
-            // What ends this round: the verdict, another leader, or its own time.
+            // A round ends with the verdict, with a change of the leader, or at this time.
             let round = match now.leader {
                 None => deadline,
                 Some(leader) => {
-                    // A frozen leader does not answer; the one after it need not wait for that.
+                    // A frozen leader never answers, so the call is cancelled when there is a new one.
                     let send = unless_changed(&mut leadership, self.send(leader, now, &command));
                     match timeout_at(deadline, send).await {
                         Ok(Ok(())) => deadline.min(Instant::now() + REPEAT_DELAY),
                         Ok(Err(error)) => {
-                            tracing::debug!(%id, leader = leader.0, error, "proposal not taken");
+                            tracing::debug!(%id, leader = leader.0, %error, "the leader did not accept a proposal");
                             deadline.min(Instant::now() + RETRY_DELAY)
                         }
                         Err(_over) => deadline,
@@ -361,7 +361,7 @@ impl Proposer {
             self.keep_open(id, database);
         }
         let on_event = Arc::clone(&entry.on_event);
-        // Taken before the map is let go, so that a verdict that comes now waits its turn.
+        // This is locked before the map is unlocked, so that a concurrent verdict is delivered after the timeout.
         let mut on_event = on_event.lock();
         drop(waiting);
         self.indeterminate.fetch_add(1, Ordering::Relaxed);
@@ -373,10 +373,15 @@ impl Proposer {
         true
     }
 
-    async fn send(&self, leader: NodeId, now: Leadership, command: &Command) -> Result<(), String> {
+    async fn send(
+        &self,
+        leader: NodeId,
+        now: Leadership,
+        command: &Command,
+    ) -> Result<(), GroupError> {
         if leader == self.group.me() {
             let arbiter = self.arbiter.get().and_then(Weak::upgrade);
-            let arbiter = arbiter.ok_or("the node is starting")?;
+            let arbiter = arbiter.ok_or(GroupError::Starting)?;
             return arbiter.propose(now.term, command.clone()).await;
         }
         // A new leader fetches a staged file before it answers.
@@ -386,11 +391,9 @@ impl Proposer {
         );
         let limit = if staged { STAGING_TIMEOUT } else { CALL_TIMEOUT };
         let request = Request::Propose { term: now.term, command: command.clone() };
-        let request = request.encode().map_err(|error| error.to_string())?;
-        let answer = self.group.call(leader, request, limit).await?;
-        match Answer::decode(&answer).map_err(|error| error.to_string())? {
+        match ask(&self.group, leader, &request, limit).await? {
             Answer::Ok => Ok(()),
-            other => Err(format!("answered {other:?}")),
+            other => Err(GroupError::UnexpectedAnswer(other.into())),
         }
     }
 }

@@ -1,7 +1,6 @@
-//! What nodes say to each other about writing: questions over the mesh's `rpc` purpose.
+//! The messages of the write path, which nodes send as calls over the mesh.
 //!
-//! A message is a version byte and a postcard body. Method numbers from 64 on are this room's; the
-//! lower ones are `raft`'s.
+//! A message is a version byte and a postcard body. Method numbers below 64 belong to `raft`.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -23,10 +22,10 @@ pub enum Request {
     /// To the leader of `term`: put this into the log. The verdict is not in the answer: the
     /// proposer learns it from its own applied log (Rule 6).
     Propose { term: u64, command: Command },
-    /// To the leader: the cluster-wide write lock of a database. The same ticket asked again
-    /// keeps its place.
+    /// To the leader: grant me the cluster-wide write lock of a database. A repeated request with the same ticket keeps
+    /// its place in the queue.
     Lock { term: u64, database: DatabaseName, ticket: Ticket },
-    /// To the leader: the asker has done with the lock, or no longer wants it.
+    /// To the leader: release my lock, or cancel my request for it.
     Unlock { term: u64, database: DatabaseName, ticket: Ticket },
     /// From the leader: somebody waits for the lock that you hold.
     Recall { term: u64, database: DatabaseName, ticket: Ticket },
@@ -34,11 +33,11 @@ pub enum Request {
     Held { term: u64 },
     /// To the leader: fetch this staged file from me; I am about to propose an entry that names it.
     Stage { sha256: [u8; 32], len: u64 },
-    /// Which program writes this database? The leader knows the node, and that node the program. An earlier version does
-    /// not know the question, and answers with an error.
+    /// Which program writes this database? The leader knows the node, and that node knows the program. An earlier
+    /// version answers with an error.
     Writer { database: DatabaseName },
-    /// To a new leader: I waited for the lock when `leader` died, who led before you. "Waiting" is the answer of one who
-    /// does not lead yet; an earlier version does not know this, and answers with an error.
+    /// To a new leader: I was waiting for the lock when the previous leader, `leader`, died. A node that does not lead
+    /// yet answers `Waiting`. An earlier version answers with an error.
     WaitedFor { term: u64, database: DatabaseName, leader: NodeId },
     /// Do you know that a page size can change? An earlier version answers with an error.
     KnowsResize,
@@ -55,7 +54,7 @@ pub enum Request {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
-    /// As a database.
+    /// A program has the path open as a database.
     pub is_open: bool,
     pub is_written_as_file: bool,
 }
@@ -63,7 +62,7 @@ pub struct Usage {
 /// A program that holds a write lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Program {
-    /// `None`: its node does not see it.
+    /// `None` if the process is not visible to its node.
     pub pid: Option<u32>,
     pub name: Option<String>,
     pub held_ms: u64,
@@ -71,30 +70,30 @@ pub struct Program {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
-    /// Done, or on its way.
+    /// The request was carried out, or is queued.
     Ok,
-    /// The lock is yours, and the database's last entry is the one of this index.
+    /// The lock is granted. `index` is the last log entry that changed the database.
     Granted {
         index: u64,
     },
-    /// Not yet: ask again with the same ticket.
+    /// The request is not finished. Send it again, with the same ticket if it has one.
     Waiting,
-    /// The one asked does not lead that term.
+    /// The answering node does not lead that term.
     NotLeader,
     Held {
         databases: Vec<(DatabaseName, Ticket)>,
     },
     Writer {
-        /// Which node has the write lock, if the one asked leads.
+        /// The node that has the write lock. Only the leader knows it.
         node: Option<NodeId>,
-        /// Of the one asked.
+        /// The program that has the lock on the answering node.
         program: Option<Program>,
     },
     Usage(Usage),
     CommitTime(Option<CommitTime>),
 }
 
-/// Bytes that are not a message of this room, or of a version it does not know.
+/// Why a message cannot be encoded or decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RpcError {
     #[error("an empty message")]
@@ -146,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_come_back() {
+    fn requests_round_trip_and_bad_bytes_are_rejected() {
         let database = DatabaseName::new("app.db").unwrap();
         let ticket = Ticket { boot: crate::core::Boot(2), number: 9 };
         for request in [

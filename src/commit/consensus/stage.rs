@@ -1,10 +1,10 @@
-//! A large transaction is on its way before it is proposed: the leader has its file first (Rule 19).
+//! Sends a large transaction to the leader as a file, before it is proposed (Rule 19).
 
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
-use super::group::{SharedGroup, unless_changed};
+use super::group::{GroupError, SharedGroup, ask, unless_changed};
 use super::rpc::{Answer, Request};
 use crate::cluster::Payload;
 use crate::commit::settings::CALL_TIMEOUT;
@@ -15,12 +15,12 @@ pub(in crate::commit) const STAGING_TIMEOUT: Duration = Duration::from_mins(1);
 
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// How often a node that is no leader is asked, and how long is waited in between: one that does not
-/// take the file is behind afterwards, and the others go on.
+/// How often a transfer to a follower is tried, and the delay between tries. A node that does not take the file falls
+/// behind, and the others continue.
 const TRIES_MAX: u32 = 5;
 const PAUSE_BETWEEN_TRIES: Duration = Duration::from_millis(500);
 
-/// The file that a transaction travels as.
+/// Identifies the staged file of a transaction.
 #[derive(Debug, Clone, Copy)]
 pub struct StagedPayload {
     sha256: [u8; 32],
@@ -35,14 +35,14 @@ impl StagedPayload {
         }
     }
 
-    /// Sees to it that a node has the file, leader or not, for as long as it says that it is under way.
+    /// Has any node fetch the file, and waits for as long as that node reports that it is fetching.
     ///
     /// # Errors
-    /// It cannot be reached, or cannot take it.
-    pub async fn to_node(self, group: &SharedGroup, node: NodeId) -> Result<(), String> {
+    /// The node cannot be reached, or cannot store the file.
+    pub async fn to_node(self, group: &SharedGroup, node: NodeId) -> Result<(), GroupError> {
         let mut tries = 0;
         loop {
-            // Long files take long: here it must stay meanwhile.
+            // A large file takes long to send, and must not be removed here meanwhile.
             group.keep_staged(self.sha256, self.len);
             match self.ask(group, node).await {
                 Ok(Answer::Ok) => return Ok(()),
@@ -50,7 +50,7 @@ impl StagedPayload {
                 other => {
                     tries += 1;
                     if tries == TRIES_MAX {
-                        return Err(other.map_or_else(|why| why, |other| format!("{other:?}")));
+                        return Err(GroupError::UnexpectedAnswer(other?.into()));
                     }
                     tokio::time::sleep(PAUSE_BETWEEN_TRIES).await;
                 }
@@ -58,15 +58,12 @@ impl StagedPayload {
         }
     }
 
-    async fn ask(self, group: &SharedGroup, node: NodeId) -> Result<Answer, String> {
+    async fn ask(self, group: &SharedGroup, node: NodeId) -> Result<Answer, GroupError> {
         let request = Request::Stage { sha256: self.sha256, len: self.len };
-        let request = request.encode().map_err(|error| error.to_string())?;
-        let answer = group.call(node, request, CALL_TIMEOUT).await?;
-        Answer::decode(&answer).map_err(|error| error.to_string())
+        ask(group, node, &request, CALL_TIMEOUT).await
     }
 
-    /// Sees to it that the leader of the day has the file. Returns whether one has it in time: `limit`
-    /// after the last word that it is under way.
+    /// Has the current leader fetch the file. Returns false if no leader has reported progress for `limit`.
     pub async fn to_leader(self, group: &SharedGroup, limit: Duration) -> bool {
         let mut deadline = Instant::now() + limit;
         let mut leadership = group.leadership();
@@ -77,8 +74,8 @@ impl StagedPayload {
             }
             let mut round = deadline;
             if let Some(leader) = now.leader {
-                let ask = self.ask(group, leader);
-                match timeout_at(deadline, unless_changed(&mut leadership, ask)).await {
+                let answer = self.ask(group, leader);
+                match timeout_at(deadline, unless_changed(&mut leadership, answer)).await {
                     Ok(Ok(Answer::Ok)) => return true,
                     Ok(Ok(Answer::Waiting)) => {
                         deadline = Instant::now() + limit;

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use super::caller::{Caller, ping, write_messages};
 use super::wire::Message;
 use crate::core::NodeId;
-use crate::mesh::{FrameReceiver, RpcHandler};
+use crate::mesh::{FrameError, FrameReceiver, HandlerError, RpcHandler};
 
 /// Callers ping every second. If one sends nothing for this long, the connection is given up.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
@@ -22,6 +22,17 @@ const RUNNING_MAX_KIB: u32 = 64 << 10;
 const QUEUE_MAX: usize = 1024;
 
 type Answer = (Message, Option<OwnedSemaphorePermit>);
+
+/// Why a connection ended early.
+#[derive(Debug, thiserror::Error)]
+enum ConnectionError {
+    #[error(transparent)]
+    Frame(#[from] FrameError),
+    #[error("the node sent something other than a call")]
+    NotACall,
+    #[error("the connection broke")]
+    Broken,
+}
 
 /// Answers calls until the connection ends. Then waits for the handlers that still run.
 pub async fn serve(
@@ -36,11 +47,11 @@ pub async fn serve(
         outcome = read_calls(from, connection.receiver, &handler, answers, &mut running) => outcome,
         () = ping(pings, || (Message::Ping, None)) => Ok(()),
         outcome = write_messages(connection.sender, queue, |(message, _)| message) => {
-            outcome.map_err(|e| e.to_string())
+            outcome.map_err(ConnectionError::from)
         }
     };
     if let Err(reason) = outcome {
-        tracing::debug!(node = %from, reason, "a connection with calls of a node ended");
+        tracing::debug!(node = %from, %reason, "a connection with calls of a node ended");
     }
     while running.join_next().await.is_some() {}
 }
@@ -51,14 +62,14 @@ async fn read_calls(
     handler: &Arc<dyn RpcHandler>,
     answers: mpsc::Sender<Answer>,
     running: &mut JoinSet<()>,
-) -> Result<(), String> {
+) -> Result<(), ConnectionError> {
     receiver.silence = Some(SILENCE_MAX);
     let capacity = Arc::new(Semaphore::new(RUNNING_MAX_KIB as usize));
     loop {
         let frame = match receiver.recv().await {
             Ok(Some(frame)) => frame,
             Ok(None) => return Ok(()),
-            Err(error) => return Err(error.to_string()),
+            Err(error) => return Err(error.into()),
         };
         while running.try_join_next().is_some() {}
         match Message::decode(frame) {
@@ -77,13 +88,14 @@ async fn read_calls(
                 });
             }
             Some(Message::Ping) => {}
-            _ => return Err("it sent something other than a call".to_owned()),
+            _ => return Err(ConnectionError::NotACall),
         }
     }
 }
 
 /// If the answer is too long, only this call fails, and not the connection.
-fn answer(id: u64, outcome: Result<Bytes, String>) -> Message {
+fn answer(id: u64, outcome: Result<Bytes, HandlerError>) -> Message {
+    let outcome = outcome.map_err(|error| error.to_string());
     let body = outcome.as_ref().map_or_else(String::len, Bytes::len);
     match outcome {
         _ if body > Caller::MAX => {
@@ -96,6 +108,6 @@ fn answer(id: u64, outcome: Result<Bytes, String>) -> Message {
     }
 }
 
-async fn queue(answers: &mpsc::Sender<Answer>, message: Message) -> Result<(), String> {
-    answers.send((message, None)).await.map_err(|_| "the connection broke".to_owned())
+async fn queue(answers: &mpsc::Sender<Answer>, message: Message) -> Result<(), ConnectionError> {
+    answers.send((message, None)).await.map_err(|_| ConnectionError::Broken)
 }

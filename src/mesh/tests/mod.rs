@@ -57,13 +57,13 @@ impl RpcHandler for TestRpc {
         from: NodeId,
         method: u8,
         request: Bytes,
-    ) -> BoxFuture<'_, Result<Bytes, String>> {
+    ) -> BoxFuture<'_, Result<Bytes, HandlerError>> {
         Box::pin(async move {
             match method {
                 ECHO => Ok(request),
                 HOLD => {
                     self.held.fetch_add(1, Ordering::SeqCst);
-                    self.gate.acquire().await.map_err(|e| e.to_string())?.forget();
+                    self.gate.acquire().await.map_err(HandlerError::failed)?.forget();
                     Ok(request)
                 }
                 FILL => {
@@ -71,7 +71,7 @@ impl RpcHandler for TestRpc {
                     Ok(vec![7; len as usize].into())
                 }
                 WHO => Ok(Bytes::copy_from_slice(&from.0.to_be_bytes())),
-                _ => Err(format!("no method {method}")),
+                _ => Err(HandlerError::failed(format!("no method {method}"))),
             }
         })
     }

@@ -111,7 +111,7 @@ impl Guards {
         Err(keeps_changing())
     }
 
-    /// Adds what only the node knows.
+    /// Completes a guard's report with what only the node knows.
     fn complete(&self, name: &str, report: &GuardReport) -> Result<Report> {
         let membership = &self.leader.membership;
         let GuardReport { options, version, instance, is_leaving, .. } = report.clone();
@@ -149,7 +149,7 @@ impl Guards {
         {
             return Ok(());
         }
-        // On a thread of its own, because a publication must not be dropped halfway.
+        // This runs on a thread of its own, because a publication must not be cancelled halfway.
         let (files, directory) = (Arc::clone(&self.files), application.options.directory.clone());
         let published = tokio::task::spawn_blocking(move || {
             futures::executor::block_on(files.publish_directory(&directory))
@@ -157,7 +157,8 @@ impl Guards {
         published.await.map_err(|error| unavailable(&error))?.map_err(|error| unavailable(&error))
     }
 
-    /// Rule 54. `None`: this node does not have the application in the state of this index.
+    /// Fences the handles in the application's directory (Rule 54). Returns `None` if this node does not have the
+    /// application's state as of this index.
     async fn fence(
         &self,
         name: &str,

@@ -14,14 +14,14 @@ use crate::cluster::applications::{
 };
 use crate::core::NodeId;
 use crate::core::applications::{ApplicationAction, ApplicationError, GuardAnswer};
-use crate::node::members::Membership;
+use crate::members::Membership;
 
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a change may take to be committed, and another node to answer.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a request may take in all. It is passed on again and again until then.
+/// The total time for a request, including all retries.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -36,7 +36,7 @@ type Result<T> = std::result::Result<T, ApplicationError>;
 pub struct Leader {
     pub membership: Arc<Membership>,
     started: Instant,
-    /// With the term that it is for.
+    /// The scheduler, with the term that it belongs to.
     scheduler: Mutex<Option<(u64, Scheduler)>>,
 }
 
@@ -59,7 +59,7 @@ impl Leader {
         Arc::clone(&self.membership.databases.shared().applications.borrow())
     }
 
-    /// Waits until this node's applications are as `is_so` wants them, and returns them.
+    /// Waits until this node's applications satisfy `is_so`, and returns them.
     pub async fn until(&self, is_so: impl Fn(&Applications) -> bool) -> Arc<Applications> {
         let mut all = self.membership.databases.shared().applications.subscribe();
         // The sender lives as long as this node.

@@ -7,14 +7,14 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::applications::Report;
 use crate::core::NodeId;
 use crate::core::applications::{ApplicationAction, ApplicationError, GuardAnswer};
+use crate::members::methods::APPLICATIONS;
 use crate::mesh::{CallError, Mesh};
-use crate::node::methods::APPLICATIONS;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Request {
     /// To any node. An earlier version does not know the method.
     IsSupported,
-    /// The others go to the leader.
+    /// This and the following requests go to the leader.
     Report(Box<Report>),
     Act {
         name: String,
@@ -28,7 +28,7 @@ pub enum Request {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Answer {
-    /// It is in the log, at this index or before.
+    /// The change is in the log, at this index or before.
     Done {
         index: u64,
     },
@@ -54,7 +54,7 @@ fn too_old(member: &str) -> ApplicationError {
 }
 
 impl Request {
-    /// `name`: what `node` is called.
+    /// `name` is the name of `node`, for messages.
     pub async fn send(
         &self,
         mesh: &Mesh,

@@ -20,8 +20,8 @@ use crate::core::applications::{
 };
 use crate::core::engine::BoxedFuture;
 use crate::files::Files;
+use crate::members::Membership;
 use crate::mesh::{Connection, StreamHandler};
-use crate::node::members::Membership;
 
 type Result<T> = std::result::Result<T, ApplicationError>;
 
@@ -102,7 +102,7 @@ impl ApplicationService {
         let deadline = Instant::now() + time;
         self.carry_out(&Request::Act { name: name.to_owned(), action }, deadline).await?;
         let settles = |all: &Applications| all.get(name).is_none_or(|one| is_settled(all, one));
-        // The status says how far it has got.
+        // After a timeout, the returned status shows the progress.
         let _ = timeout_at(deadline, self.leader.until(settles)).await;
         let all = self.leader.applications();
         if let Some(stopped) =

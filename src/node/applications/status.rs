@@ -3,7 +3,7 @@
 use crate::cluster::applications::{Application, Applications};
 use crate::core::NodeId;
 use crate::core::applications::ApplicationStatus;
-use crate::node::members::Known;
+use crate::members::Known;
 
 pub fn describe(
     all: &Applications,

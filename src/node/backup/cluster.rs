@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::peers::{ANSWER_TIMEOUT, Peers, Request};
+use super::peers::{ANSWER_TIMEOUT, PeerError, Peers, Request};
 use super::reader::Reader;
 use crate::backup::{
     BackupError, BlockList, Claim, Claims, Cluster, Committed, Pause, Version, Watch,
@@ -23,13 +23,13 @@ use crate::cluster::DatabaseState;
 use crate::core::DatabaseName;
 use crate::core::clock::{signed_unix_ms, since_boot};
 use crate::files::{BlockRows, Files};
-use crate::node::members::Membership;
+use crate::members::Membership;
 
 /// How long the rest of the voters is waited for, once a majority has answered.
 const MINORITY_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// A pause waits so long for the transactions in the log to be committed, so long for readers to see them, and so long
-/// for the backup's read transactions to begin. Each takes about a millisecond as a rule.
+/// How long a pause waits for the transactions in the log to be committed, for readers to see them, and for the
+/// backup's read transactions to begin. Each usually takes about a millisecond.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 const SHOW_TIMEOUT: Duration = Duration::from_millis(20);
 const READ_TIMEOUT: Duration = Duration::from_millis(30);
@@ -40,7 +40,7 @@ pub struct LedCluster {
     peers: Arc<Peers>,
     term: u64,
     runtime: Handle,
-    /// The time of the majority, and when it was that. A clock that is set meanwhile does not move it.
+    /// The time that a quorum agreed on, and when it was measured. Setting the system clock does not affect it.
     time: Mutex<(i64, Instant)>,
 }
 
@@ -57,10 +57,11 @@ impl LedCluster {
     /// Runs a task on the node's runtime, which may end before this thread does.
     fn wait<T: Send + 'static>(
         &self,
-        task: impl Future<Output = Result<T, String>> + Send + 'static,
+        task: impl Future<Output = Result<T, PeerError>> + Send + 'static,
     ) -> Result<T, BackupError> {
         let done = futures::executor::block_on(self.runtime.spawn(task));
-        done.unwrap_or_else(|_| Err("the node is stopping".into())).map_err(BackupError::NoMajority)
+        let done = done.unwrap_or(Err(PeerError::Stopping));
+        done.map_err(|error| BackupError::NoMajority(error.to_string()))
     }
 }
 
@@ -133,10 +134,11 @@ impl Cluster for LedCluster {
     fn confirm(&self) -> Result<Claims, BackupError> {
         let (peers, term) = (Arc::clone(&self.peers), self.term);
         self.wait(async move {
-            peers.membership.databases.until_applied(ANSWER_TIMEOUT).await?;
+            let applied = peers.membership.databases.until_applied(ANSWER_TIMEOUT).await;
+            applied.map_err(|why| PeerError::NotCaughtUp(why.into()))?;
             let now = *peers.membership.databases.shared().group.leadership().borrow();
             if !now.ready || now.term != term {
-                return Err("this node no longer leads".into());
+                return Err(PeerError::NotLeading);
             }
             exchange_claims(&peers, Claims::default()).await
         })
@@ -176,7 +178,7 @@ impl Cluster for LedCluster {
     fn read_block(&self, block: &Block) -> Result<Option<Content>, BackupError> {
         let (files, blocks) = (self.files()?, &self.peers.membership.blocks);
         match futures::executor::block_on(blocks.fetch(*block, files.quorums())) {
-            // It has expired before this node had it. The next attempt begins with a newer tree.
+            // The block expired before this node fetched it. The next attempt begins with a newer tree.
             Err(_) if !files.has_block(block.id).unwrap_or(false) => Err(tree_is_busy()),
             Err(BlockError::Lost(_)) => Ok(None),
             fetched => Ok(Some(fetched?)),
@@ -202,11 +204,11 @@ async fn drain(membership: &Membership) {
     }
 }
 
-/// Gives a majority these claims and this node's, and learns theirs.
-async fn exchange_claims(peers: &Arc<Peers>, more: Claims) -> Result<Claims, String> {
+/// Sends these claims and this node's own to a quorum, and merges theirs.
+async fn exchange_claims(peers: &Arc<Peers>, more: Claims) -> Result<Claims, PeerError> {
     let mut claims = peers.store_claims(more).await?;
     let request = Request::Claims(claims.clone());
-    // All are heard who answer in time: one of a bare majority may have lost its disk.
+    // Wait for every node that answers in time, because one node of a bare quorum may have lost its disk.
     let take = |theirs| {
         claims.merge(&theirs);
         false
@@ -220,16 +222,16 @@ async fn ask_majority<T: DeserializeOwned>(
     peers: &Peers,
     request: &Request,
     mut take: impl FnMut(T) -> bool,
-) -> Result<(), String> {
+) -> Result<(), PeerError> {
     let membership = &peers.membership;
     let others = membership.roster.other_voters(membership.me);
     let asked = others.iter().filter(|node| membership.is_up(**node));
     let mut answers: FuturesUnordered<_> =
         asked.map(|node| peers.ask(*node, request, ANSWER_TIMEOUT)).collect();
-    let (mut missing, mut why) = (others.len().div_ceil(2), "too few can be reached".to_owned());
+    let (mut missing, mut why) = (others.len().div_ceil(2), PeerError::NoQuorum);
     loop {
-        let patience = if missing == 0 { MINORITY_TIMEOUT } else { ANSWER_TIMEOUT };
-        match timeout(patience, answers.next()).await {
+        let limit = if missing == 0 { MINORITY_TIMEOUT } else { ANSWER_TIMEOUT };
+        match timeout(limit, answers.next()).await {
             Ok(Some(Ok(answer))) => {
                 missing = missing.saturating_sub(1);
                 if take(answer) && missing == 0 {

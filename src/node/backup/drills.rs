@@ -12,15 +12,17 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::peers::{ANSWER_TIMEOUT, DrillOrder, Peers, Request};
-use crate::backup::{BlockCheck, Catalog, Cluster, Findings, Progress, Target, Uploader, drill};
+use crate::backup::{
+    BackupError, BlockCheck, Catalog, Cluster, Findings, Progress, Target, Uploader, drill,
+};
 use crate::core::config::{BackupSettings, BackupTarget};
 use crate::core::{DatabaseName, NodeId};
 use crate::files::TreeCopy;
 
-/// Between two looks whether a drill is due, or has ended.
+/// How often the leader checks whether a drill is due or has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// After a drill that failed, at most.
+/// The longest delay before a failed drill is retried.
 const RETRY_DELAY: Duration = Duration::from_mins(10);
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -29,6 +31,21 @@ pub enum Stage {
     Ended(Findings),
     /// This node cannot read the leader's catalog, for this reason.
     Impossible(String),
+}
+
+impl Stage {
+    fn impossible(why: impl std::fmt::Display) -> Self {
+        Self::Impossible(why.to_string())
+    }
+}
+
+/// Why this node cannot begin a drill.
+#[derive(Debug, thiserror::Error)]
+enum DrillError {
+    #[error(transparent)]
+    Backup(#[from] BackupError),
+    #[error("{url} does not have the leader's catalog")]
+    OtherCatalog { url: String },
 }
 
 pub struct Drills {
@@ -45,7 +62,7 @@ impl Drills {
 
     /// Runs on the leader, for as long as it sends to this target.
     pub async fn schedule(self: &Arc<Self>, url: &str, uploader: &Uploader, cluster: &dyn Cluster) {
-        // The catalog cannot record a drill while the target is away.
+        // The time is kept here, because the catalog cannot record a drill while the target is unreachable.
         let mut ordered: Option<Instant> = None;
         loop {
             sleep(POLL_INTERVAL).await;
@@ -128,7 +145,7 @@ impl Drills {
                     self.peers
                         .ask(node, &request, ANSWER_TIMEOUT)
                         .await
-                        .unwrap_or_else(Stage::Impossible)
+                        .unwrap_or_else(Stage::impossible)
                 };
                 match stage {
                     Stage::Running => sleep(POLL_INTERVAL).await,
@@ -161,20 +178,19 @@ impl Drills {
         };
         let (me, ordered) = (Arc::clone(self), order.clone());
         let thread = std::thread::Builder::new().name("drill".into()).spawn(move || {
-            let stage = me.run(&target, &ordered).map_or_else(Stage::Impossible, Stage::Ended);
+            let stage = me.run(&target, &ordered).map_or_else(Stage::impossible, Stage::Ended);
             me.last.lock().insert(ordered.url, (ordered.id, stage));
         });
-        let stage =
-            thread.map_or_else(|error| Stage::Impossible(error.to_string()), |_| Stage::Running);
+        let stage = thread.map_or_else(Stage::impossible, |_| Stage::Running);
         last.insert(order.url.clone(), (order.id, stage.clone()));
         stage
     }
 
-    fn run(&self, target: &BackupTarget, order: &DrillOrder) -> Result<Findings, String> {
-        let target = Target::open(target).map_err(|error| error.to_string())?;
-        let catalog = Catalog::read(&target).map_err(|error| error.to_string())?;
+    fn run(&self, target: &BackupTarget, order: &DrillOrder) -> Result<Findings, DrillError> {
+        let target = Target::open(target)?;
+        let catalog = Catalog::read(&target)?;
         if catalog.summary.claim != order.claim {
-            return Err(format!("{} does not have the leader's catalog", order.url));
+            return Err(DrillError::OtherCatalog { url: order.url.clone() });
         }
         let position_of = |name: &DatabaseName| {
             let own = *self.peers.membership.raft.state().database(name)?;

@@ -9,13 +9,13 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::backup::{Claim, Claims};
+use crate::backup::{BackupError, Claim, Claims};
 use crate::core::{DatabaseName, NodeId};
+use crate::members::Membership;
+use crate::members::methods::BACKUP;
 use crate::mesh::CallError;
-use crate::node::members::Membership;
-use crate::node::methods::BACKUP;
 
-/// How long another node may take for what it can answer at once.
+/// The timeout of calls that another node can answer at once.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -47,12 +47,30 @@ pub struct DrillOrder {
     pub only: Option<BTreeSet<DatabaseName>>,
 }
 
+/// Why an exchange with other nodes about the backup failed.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
     #[error("it runs a version without backups")]
     EarlierVersion,
-    #[error("{0}")]
-    Failed(String),
+    #[error("no leader is known")]
+    NoLeader,
+    #[error("this node no longer leads")]
+    NotLeading,
+    #[error("too few voters can be reached")]
+    NoQuorum,
+    #[error("the node is stopping")]
+    Stopping,
+    /// This node has not applied everything that is committed.
+    #[error(transparent)]
+    NotCaughtUp(Box<dyn std::error::Error + Send + Sync>),
+    #[error(transparent)]
+    Call(CallError),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    ClaimsFile(#[from] Box<BackupError>),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
 }
 
 pub struct Peers {
@@ -66,7 +84,7 @@ impl Peers {
         Arc::new(Self { membership: Arc::clone(membership), claims_lock: Mutex::default() })
     }
 
-    /// The folder for files on their way to or from a target.
+    /// The directory for files on their way to or from a target.
     pub fn scratch(&self) -> PathBuf {
         self.membership.config.data_dir.join("backup")
     }
@@ -76,32 +94,22 @@ impl Peers {
         node: NodeId,
         request: &Request,
         timeout: Duration,
-    ) -> Result<T, String> {
-        self.call(node, request, timeout).await.map_err(|error| error.to_string())
-    }
-
-    pub async fn call<T: DeserializeOwned>(
-        &self,
-        node: NodeId,
-        request: &Request,
-        timeout: Duration,
     ) -> Result<T, PeerError> {
-        let failed = |error: serde_json::Error| PeerError::Failed(error.to_string());
-        let request = serde_json::to_vec(request).map_err(failed)?;
+        let request = serde_json::to_vec(request)?;
         match self.membership.mesh.call(node, BACKUP, request.into(), timeout).await {
-            Ok(answer) => serde_json::from_slice(&answer).map_err(failed),
+            Ok(answer) => Ok(serde_json::from_slice(&answer)?),
             Err(CallError::UnknownMethod { .. }) => Err(PeerError::EarlierVersion),
-            Err(error) => Err(PeerError::Failed(error.to_string())),
+            Err(error) => Err(PeerError::Call(error)),
         }
     }
 
     /// Stores claims on this node, and returns all that it knows.
-    pub async fn store_claims(self: &Arc<Self>, more: Claims) -> Result<Claims, String> {
+    pub async fn store_claims(self: &Arc<Self>, more: Claims) -> Result<Claims, PeerError> {
         let me = Arc::clone(self);
         let stored = tokio::task::spawn_blocking(move || {
             let _alone = me.claims_lock.lock();
             Claims::update(&me.membership.config.data_dir, |claims| claims.merge(&more))
         });
-        stored.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+        Ok(stored.await?.map_err(Box::new)?)
     }
 }

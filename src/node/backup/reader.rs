@@ -8,7 +8,7 @@ use crate::commit::AllDatabases;
 use crate::core::DatabaseName;
 use crate::store::{Database, PageSet, PageWatch, Reading, StoreError};
 
-/// A writer is often in the way for a moment. The reader tries so many times, with this delay.
+/// A writer often blocks the reader for a moment, so the reader retries this many times, with this delay.
 const ATTEMPTS: u32 = 100;
 const RETRY_DELAY: Duration = Duration::from_millis(1);
 
@@ -71,7 +71,7 @@ impl Image for Transaction<'_> {
         }
     }
 
-    /// Rule 13: a page that the disk has changed is mended, not backed up.
+    /// Rule 13: a corrupt page is repaired, and never backed up.
     fn page(&self, pgno: u32, page: &mut Vec<u8>) -> Result<(), BackupError> {
         if self.reading.page(pgno, page)? {
             return Ok(());

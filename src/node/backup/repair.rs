@@ -1,10 +1,10 @@
-//! Reads from the backup a block that no node can give.
+//! Reads a block from the backup when no node can provide it.
 
 use crate::backup::{Target, read_block};
 use crate::blocks::{Block, BlockError, Content};
 use crate::core::config::BackupTarget;
 
-/// `None`: every target has answered, and none has a sound copy. Blocks.
+/// Returns `None` if every target has answered and none has an intact copy. This call blocks.
 pub fn read_from_any(
     targets: &[BackupTarget],
     block: &Block,
@@ -17,7 +17,7 @@ pub fn read_from_any(
                 tracing::warn!(
                     url,
                     block,
-                    "no other node could give a block; it comes from the backup"
+                    "no other node could provide a block; it comes from the backup"
                 );
                 return Ok(Some(content));
             }

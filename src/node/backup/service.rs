@@ -16,7 +16,7 @@ use crate::core::NodeId;
 use crate::core::clock::signed_unix_ms;
 use crate::core::config::{BackupSettings, BackupTarget};
 use crate::core::engine::{BackupRefusal, BackupRequest, BackupStatus};
-use crate::node::members::Membership;
+use crate::members::Membership;
 
 /// How often a follower asks the leader how far the backup is.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
@@ -28,9 +28,10 @@ pub struct Backups {
     peers: Arc<Peers>,
     settings: watch::Sender<BackupSettings>,
     drills: Arc<Drills>,
-    /// While this node leads.
+    /// The uploaders, which run only while this node leads.
     uploaders: watch::Sender<Vec<(BackupTarget, Arc<Uploader>)>>,
-    /// Otherwise: what the leader said last of each target of this node, and since when it has said nothing of it.
+    /// On a follower: the leader's last report on each of this node's targets, and since when reports have been
+    /// missing.
     heard: Mutex<Vec<(BackupStatus, Option<Instant>)>>,
 }
 
@@ -38,7 +39,7 @@ impl Backups {
     pub fn new(membership: &Arc<Membership>) -> Arc<Self> {
         let (peers, settings) =
             (Peers::new(membership), watch::Sender::<BackupSettings>::default());
-        // Best effort: the last daemon may have ended during a drill.
+        // The previous daemon may have ended during a drill. A failure to clean up does no harm.
         let _ = std::fs::remove_dir_all(peers.scratch());
         let drills = Drills::new(&peers, settings.subscribe());
         let current = settings.subscribe();
@@ -135,7 +136,7 @@ impl Backups {
             let reports: Result<Vec<Report>, _> =
                 match leader.filter(|id| *id != self.peers.membership.me) {
                     Some(leader) => self.peers.ask(leader, &Request::Status, ANSWER_TIMEOUT).await,
-                    None => Err("no leader is known".to_owned()),
+                    None => Err(PeerError::NoLeader),
                 };
             self.hear(targets, reports.as_deref());
             for claim in reports.into_iter().flatten().filter_map(|(_, claim)| claim) {
@@ -147,7 +148,7 @@ impl Backups {
         }
     }
 
-    fn hear(&self, targets: &[BackupTarget], reports: Result<&[Report], &String>) {
+    fn hear(&self, targets: &[BackupTarget], reports: Result<&[Report], &PeerError>) {
         let mut heard = self.heard.lock();
         let one = |BackupTarget { url, .. }: &BackupTarget| {
             let why = match reports.map(|all| all.iter().find(|(status, _)| status.url == *url)) {
@@ -223,14 +224,14 @@ impl Backups {
         }
         let BackupRequest { take_over: takes_over, any_target } = request;
         let request = Request::Now { takes_over, timeout, any_target };
-        // Such a leader never answers otherwise, so the caller must not try again.
+        // A retry would get the same answer from this leader, so the error is final.
         let too_old = || {
             let name = membership.roster.now().name_of(leader);
             BackupRefusal::Failed(format!(
                 "the leader {name} runs a version without backups; upgrade it, or run litefs-py switchover"
             ))
         };
-        match self.peers.call(leader, &request, timeout + ANSWER_TIMEOUT).await {
+        match self.peers.ask(leader, &request, timeout + ANSWER_TIMEOUT).await {
             Err(PeerError::EarlierVersion) => Err(too_old()),
             answer => answer.map_err(|why| BackupRefusal::Unavailable(why.to_string()))?,
         }
@@ -286,8 +287,8 @@ impl Backups {
     }
 
     /// Answers another node.
-    pub async fn answer(&self, request: &[u8]) -> Result<Vec<u8>, String> {
-        let answer = match serde_json::from_slice(request).map_err(|error| error.to_string())? {
+    pub async fn answer(&self, request: &[u8]) -> Result<Vec<u8>, PeerError> {
+        let answer = match serde_json::from_slice(request)? {
             Request::Claims(claims) => serde_json::to_vec(&self.peers.store_claims(claims).await?),
             Request::Time => serde_json::to_vec(&signed_unix_ms()),
             Request::Status => serde_json::to_vec(&self.reports()),
@@ -297,7 +298,7 @@ impl Backups {
             }
             Request::Drill(order) => serde_json::to_vec(&self.drills.stage(&order)),
         };
-        answer.map_err(|error| error.to_string())
+        Ok(answer?)
     }
 }
 

@@ -5,7 +5,7 @@
 //! (`/proc/self/exe`, proc(5)).
 
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use serde::de::DeserializeOwned;
@@ -17,13 +17,32 @@ use crate::core::console::{
     BackupContents, Check, ContentsRequest, RestoreRequest, RestoreStatus, RestoreUnderWay,
 };
 use crate::core::engine::Unavailable;
-use crate::node::tasks::Tasks;
+use crate::members::Tasks;
 
-/// For how long the doctor's findings are answered again. Its checks sync the disk, and anyone on loopback may ask.
+/// How long the doctor's findings are cached. Its checks sync the disk, and anyone on loopback may request them.
 const FINDINGS_AGE_MAX: Duration = Duration::from_secs(5);
 
-/// A little less than the API waits.
+/// This is a little shorter than the API's timeout.
 const DOCTOR_TIMEOUT: Duration = Duration::from_secs(9);
+
+#[derive(Debug, thiserror::Error)]
+enum CommandError {
+    #[error("cannot run litefs-py: {0}")]
+    Spawn(std::io::Error),
+    /// The error that the command printed.
+    #[error("{0}")]
+    Reported(String),
+    #[error("litefs-py ended with {0}")]
+    Exited(ExitStatus),
+    #[error("litefs-py doctor did not end within {DOCTOR_TIMEOUT:?}")]
+    DoctorTimeout,
+}
+
+impl From<CommandError> for Unavailable {
+    fn from(error: CommandError) -> Self {
+        Self(error.to_string())
+    }
+}
 
 pub struct Commands {
     /// The option that names this node.
@@ -47,9 +66,9 @@ impl Commands {
         {
             return Ok(checks.clone());
         }
-        let late = |_| Err(format!("litefs-py doctor did not end within {DOCTOR_TIMEOUT:?}"));
+        let late = |_| Err(CommandError::DoctorTimeout);
         let checks = timeout(DOCTOR_TIMEOUT, run(self.command(&["doctor"]))).await;
-        let checks: Vec<Check> = checks.unwrap_or_else(late).map_err(Unavailable)?;
+        let checks: Vec<Check> = checks.unwrap_or_else(late)?;
         *findings = Some((Instant::now(), checks.clone()));
         Ok(checks)
     }
@@ -72,7 +91,7 @@ impl Commands {
         self.tasks.spawn(async move {
             match run(command).await {
                 Ok(restored) => status.restored = Some(restored),
-                Err(why) => status.failure = Some(why),
+                Err(why) => status.failure = Some(why.to_string()),
             }
             tracing::info!(restored = ?status.restored, failure = status.failure, "the restore has ended");
             last.send_replace(Some(status.clone()));
@@ -89,14 +108,14 @@ impl Commands {
         let mut command = self.command(&["backup", "list"]);
         command.arg(format!("--at={}", request.at.as_deref().unwrap_or("now")));
         command.args(["--", request.path.as_deref().unwrap_or(".")]);
-        run(command).await.map_err(Unavailable)
+        Ok(run(command).await?)
     }
 
     pub fn last_restore(&self) -> Option<RestoreStatus> {
         self.restore.borrow().clone()
     }
 
-    /// No text of the request can become an option.
+    /// Builds the command so that no text of the request can be read as an option.
     fn restore_command(&self, request: &RestoreRequest) -> Command {
         let RestoreRequest { database, at, position, new_name } = request;
         let mut command = self.command(&["restore"]);
@@ -116,17 +135,17 @@ impl Commands {
     }
 }
 
-/// The JSON that it prints, whatever its exit code; else its error.
-async fn run<T: DeserializeOwned>(mut command: Command) -> Result<T, String> {
-    let output =
-        command.output().await.map_err(|error| format!("cannot run litefs-py: {error}"))?;
+/// Runs the command and parses the JSON that it prints, whatever its exit code. If there is none, returns its error
+/// message.
+async fn run<T: DeserializeOwned>(mut command: Command) -> Result<T, CommandError> {
+    let output = command.output().await.map_err(CommandError::Spawn)?;
     serde_json::from_slice(&output.stdout).map_err(|_| {
         let said = String::from_utf8_lossy(&output.stderr);
         // Warnings come before the error, and the usage after it.
         let error = said.lines().find(|line| line.starts_with("litefs-py: "));
         match error.or(said.lines().next()) {
-            Some(line) => line.trim_start_matches("litefs-py: ").to_owned(),
-            None => format!("litefs-py ended with {}", output.status),
+            Some(line) => CommandError::Reported(line.trim_start_matches("litefs-py: ").to_owned()),
+            None => CommandError::Exited(output.status),
         }
     })
 }

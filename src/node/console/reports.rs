@@ -9,15 +9,36 @@ use futures::future::join_all;
 
 use crate::core::NodeId;
 use crate::core::console::{NodeReport, ReportedNode};
-use crate::core::engine::{DatabaseStatus, Engine};
+use crate::core::engine::{DatabaseStatus, Engine, TransferError};
+use crate::members::Membership;
+use crate::members::methods::REPORT;
 use crate::mesh::CallError;
-use crate::node::members::Membership;
-use crate::node::methods::REPORT;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How many locked databases a report has. It has to fit into one message.
+/// The most locked databases that a report lists. A report has to fit into one message.
 const LOCKED_MAX: usize = 1000;
+
+/// Why a member has no report. The text is shown beside the member's name.
+#[derive(Debug, thiserror::Error)]
+pub enum ReportError {
+    #[error("no report within {ANSWER_TIMEOUT:?}")]
+    Timeout,
+    #[error("it cannot be reached")]
+    Unreachable,
+    #[error("it runs an earlier version")]
+    EarlierVersion,
+    #[error("it does not serve yet")]
+    Starting,
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Diverged(#[from] TransferError),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
 
 #[derive(Default)]
 pub struct Reports {
@@ -34,39 +55,43 @@ impl Reports {
     pub async fn collect(&self, membership: &Membership) -> Vec<ReportedNode> {
         let known = membership.roster.now();
         let one = async |id: NodeId, name: String| {
-            let late = |_| Err(format!("no report within {ANSWER_TIMEOUT:?}"));
+            let late = |_| Err(ReportError::Timeout);
             let report = tokio::time::timeout(ANSWER_TIMEOUT, self.of(membership, id)).await;
             let report = report.unwrap_or_else(late);
-            ReportedNode { name, error: report.as_ref().err().cloned(), report: report.ok() }
+            ReportedNode {
+                name,
+                error: report.as_ref().err().map(ToString::to_string),
+                report: report.ok(),
+            }
         };
         let asked: Vec<_> =
             known.members.iter().map(|(id, member)| one(*id, member.name.clone())).collect();
         join_all(asked).await
     }
 
-    async fn of(&self, membership: &Membership, node: NodeId) -> Result<NodeReport, String> {
+    async fn of(&self, membership: &Membership, node: NodeId) -> Result<NodeReport, ReportError> {
         if node == membership.me {
             return self.own().await;
         }
         if !membership.is_up(node) {
-            return Err("it cannot be reached".to_owned());
+            return Err(ReportError::Unreachable);
         }
         match membership.mesh.call(node, REPORT, Bytes::new(), ANSWER_TIMEOUT).await {
-            Ok(answer) => serde_json::from_slice(&answer).map_err(|error| error.to_string()),
-            Err(CallError::UnknownMethod { .. }) => Err("it runs an earlier version".to_owned()),
-            Err(error) => Err(error.to_string()),
+            Ok(answer) => Ok(serde_json::from_slice(&answer)?),
+            Err(CallError::UnknownMethod { .. }) => Err(ReportError::EarlierVersion),
+            Err(error) => Err(error.into()),
         }
     }
 
     /// Answers another node.
-    pub async fn answer(&self) -> Result<Vec<u8>, String> {
-        serde_json::to_vec(&self.own().await?).map_err(|error| error.to_string())
+    pub async fn answer(&self) -> Result<Vec<u8>, ReportError> {
+        Ok(serde_json::to_vec(&self.own().await?)?)
     }
 
-    async fn own(&self) -> Result<NodeReport, String> {
-        let engine = self.engine.get().and_then(Weak::upgrade).ok_or("it does not serve yet")?;
-        let diverged = engine.diverged().await.map_err(|error| error.to_string())?;
-        // Thousands of databases take longer than Raft can wait for this thread.
+    async fn own(&self) -> Result<NodeReport, ReportError> {
+        let engine = self.engine.get().and_then(Weak::upgrade).ok_or(ReportError::Starting)?;
+        let diverged = engine.diverged().await?;
+        // With thousands of databases, this would block the runtime's thread for longer than Raft can wait.
         let report = tokio::task::spawn_blocking(move || {
             let machine = engine.metrics().machine;
             let certificates = machine.certificates.iter();
@@ -81,7 +106,7 @@ impl Reports {
                 diverged,
             }
         });
-        report.await.map_err(|error| error.to_string())
+        Ok(report.await?)
     }
 }
 

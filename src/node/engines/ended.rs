@@ -5,10 +5,10 @@ use crate::node::error::NodeError;
 pub enum Ended {
     /// The node was told to stop before its log was replayed: nothing was served yet.
     BeforeReplay,
-    /// Another daemon follows this one, and applications go on with the mount.
-    Followed,
+    /// The daemon restarts, and the next daemon resumes the mount under the running applications.
+    Restart,
     /// The node was told to stop, or it stopped by itself.
     Stopped(Result<(), NodeError>),
-    /// The node is no longer a member of its cluster. Why it thinks so.
+    /// The node was removed from its cluster. The text says how it found out.
     Removed(String),
 }

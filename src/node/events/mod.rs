@@ -1,5 +1,5 @@
-//! Events: from the log into the backlog ([`recorder`]), from there to a client ([`subscription`]) and to the
-//! [`webhooks`]. With LiteFS as the engine the log has no transactions, and the node looks for changes ([`polling`]).
+//! The node's events. [`recorder`] copies them from the log into the backlog, which [`subscription`] and [`webhooks`]
+//! read. With LiteFS as the engine the log has no transactions, so [`polling`] looks for changes.
 
 mod polling;
 mod recorder;

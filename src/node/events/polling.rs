@@ -1,4 +1,4 @@
-//! Events that are in no log: the node looks at its engine again and again, and reports what differs.
+//! Events that are not in the log. The node polls its engine, and reports what has changed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ pub fn changes(engine: Arc<dyn Engine>, filter: EventFilter, missed: bool) -> Ev
     poll(move || state_of(&*engine, &filter), report)
 }
 
-/// Reports the first look, and each one that differs from the one before.
+/// Reports the first value, and each one that differs from the previous one.
 fn poll<T: PartialEq + Send + 'static>(
     look: impl Fn() -> T + Send + 'static,
     report: impl Fn(Option<&T>, &T) -> Vec<EventData> + Send + 'static,

@@ -20,7 +20,7 @@ pub struct Recorder {
     /// The file of the backlog.
     path: PathBuf,
     pub backlog: Mutex<Backlog>,
-    /// As of the last entry.
+    /// The applications as of the last applied entry.
     applications: Mutex<Arc<Applications>>,
 }
 
@@ -76,7 +76,7 @@ impl Replica for Recorder {
         self.databases.make_durable(up_to)?;
         let records = self.backlog.lock().all();
         if let Err(error) = write_backlog(&self.path, &records) {
-            tracing::warn!(path = %self.path.display(), %error, "the next start lacks the events of before it");
+            tracing::warn!(path = %self.path.display(), %error, "cannot write the backlog; the next start lacks the earlier events");
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The cursors of the webhooks on this node, and their way to the others.
+//! Stores the webhooks' cursors, and shares them with the other nodes.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,19 +9,31 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 
 use crate::events::{Cursor, Cursors};
-use crate::node::members::Membership;
-use crate::node::methods::CURSORS;
+use crate::members::Membership;
+use crate::members::methods::CURSORS;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often a leader shares the cursors that have moved. The next leader repeats the events of this time.
 const SHARE_INTERVAL: Duration = Duration::from_secs(1);
 
+#[derive(Debug, thiserror::Error)]
+pub enum CursorError {
+    #[error("no majority of the voters keeps its cursor: they are unreachable, or need an upgrade")]
+    NoQuorum,
+    #[error("cannot write {}: {source}", path.display())]
+    Write { path: PathBuf, source: std::io::Error },
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
 pub struct SharedCursors {
     membership: Arc<Membership>,
     path: PathBuf,
     now: Mutex<Cursors>,
-    /// What the file has. Held while that is written.
+    /// The content of the file. The lock is held while the file is written.
     stored: Mutex<Cursors>,
 }
 
@@ -36,9 +48,9 @@ impl SharedCursors {
         self.now.lock().advance(url, cursor);
     }
 
-    /// The id after which a webhook goes on; `new` if it has no cursor yet. A majority has the cursor when this returns,
-    /// so no later leader takes the webhook for a new one and skips events.
-    pub async fn agree(self: &Arc<Self>, url: &str, new: Cursor) -> Result<u64, String> {
+    /// Returns the id after which a webhook continues, which is that of `new` if it has no cursor yet. A quorum has the
+    /// cursor when this returns, so no later leader treats the webhook as new and skips events.
+    pub async fn agree(self: &Arc<Self>, url: &str, new: Cursor) -> Result<u64, CursorError> {
         self.exchange().await?;
         let id = self.now.lock().get(url).unwrap_or(new).id;
         self.advance(url, Cursor { id, ..new });
@@ -58,7 +70,7 @@ impl SharedCursors {
     }
 
     /// Gives the other voters this node's cursors, and learns theirs. Fails without a majority.
-    async fn exchange(self: &Arc<Self>) -> Result<(), String> {
+    async fn exchange(self: &Arc<Self>) -> Result<(), CursorError> {
         let Membership { me, mesh, roster, .. } = &*self.membership;
         let request = Bytes::from(self.store().await?);
         let others = roster.other_voters(*me);
@@ -67,17 +79,14 @@ impl SharedCursors {
         let answers = join_all(calls).await.into_iter().flatten();
         let count = answers.filter(|answer| self.merge(answer).is_ok()).count();
         if count < others.len().div_ceil(2) {
-            return Err(
-                "no majority of the voters keeps its cursor: they are away, or need an upgrade"
-                    .to_owned(),
-            );
+            return Err(CursorError::NoQuorum);
         }
         Ok(())
     }
 
     /// Answers the leader.
-    pub async fn answer(self: &Arc<Self>, request: &[u8]) -> Result<Vec<u8>, String> {
-        self.merge(request).map_err(|error| error.to_string())?;
+    pub async fn answer(self: &Arc<Self>, request: &[u8]) -> Result<Vec<u8>, CursorError> {
+        self.merge(request)?;
         self.store().await
     }
 
@@ -86,7 +95,7 @@ impl SharedCursors {
     }
 
     /// Makes the cursors durable, and returns them as JSON.
-    async fn store(self: &Arc<Self>) -> Result<Vec<u8>, String> {
+    async fn store(self: &Arc<Self>) -> Result<Vec<u8>, CursorError> {
         let me = Arc::clone(self);
         let store = move || -> std::io::Result<_> {
             let mut stored = me.stored.lock();
@@ -97,7 +106,7 @@ impl SharedCursors {
             }
             Ok(serde_json::to_vec(&*stored)?)
         };
-        let stored = tokio::task::spawn_blocking(store).await.map_err(|error| error.to_string())?;
-        stored.map_err(|error| format!("cannot write {}: {error}", self.path.display()))
+        let stored = tokio::task::spawn_blocking(store).await?;
+        stored.map_err(|source| CursorError::Write { path: self.path.clone(), source })
     }
 }

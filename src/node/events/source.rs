@@ -1,4 +1,4 @@
-//! Where the events of the log come from: this node's backlog, or another node's if this one has a hole.
+//! Reads the log's events from this node's backlog, or from another node's if this one has a gap.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +12,9 @@ use crate::core::console::{
 };
 use crate::core::{DatabaseName, Position};
 use crate::events::{Fact, Placement, Record, Records};
-use crate::node::members::Membership;
-use crate::node::methods::EVENTS;
+use crate::members::Membership;
+use crate::members::methods::EVENTS;
+use crate::mesh::HandlerError;
 
 /// How many events are read at once, and sent to a webhook in one request.
 const BATCH_EVENTS_MAX: usize = 1000;
@@ -35,7 +36,7 @@ pub struct EventSource {
 }
 
 impl EventSource {
-    /// The id after which there is no event yet.
+    /// The id up to which the backlog is complete.
     pub fn last_id(&self) -> u64 {
         self.recorder.backlog.lock().until()
     }
@@ -68,7 +69,8 @@ impl EventSource {
         EventBatch { events: vec![Event { id, data }], cursor: id }
     }
 
-    /// The id from which on a database has left this position. `None`: that is too long ago, or it never was there.
+    /// The id after which a client at this position of a database continues. `None` if the position is too old, or
+    /// never existed.
     pub async fn id_of(&self, name: &DatabaseName, position: Position) -> Option<u64> {
         let find = || {
             let state = self.membership.raft.state();
@@ -125,11 +127,11 @@ impl EventSource {
                 {
                     Some(Some(records)) if records.until > id => return Some(records),
                     Some(None) => {}
-                    // It is away, or behind.
+                    // The node is unreachable, or has not caught up.
                     _ => unanswered.push(node),
                 }
             }
-            // While this node is cut off, the silence of the others says nothing.
+            // During a network partition, missing answers say nothing about the other nodes.
             if !self.membership.databases.shared().group.in_touch() {
                 deadline = Instant::now() + MEMBER_TIMEOUT;
             }
@@ -139,9 +141,9 @@ impl EventSource {
     }
 
     /// Answers another node that lacks events.
-    pub fn answer(&self, request: &[u8]) -> Result<Vec<u8>, String> {
-        let id = request.try_into().map(u64::from_be_bytes).map_err(|error| error.to_string())?;
-        postcard::to_allocvec(&self.own_records_after(id)).map_err(|error| error.to_string())
+    pub fn answer(&self, request: &[u8]) -> Result<Vec<u8>, HandlerError> {
+        let id = request.try_into().map(u64::from_be_bytes).map_err(HandlerError::failed)?;
+        Ok(postcard::to_allocvec(&self.own_records_after(id))?)
     }
 
     pub async fn event_of(&self, record: Record) -> Event {

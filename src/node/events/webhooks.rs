@@ -1,7 +1,8 @@
 //! Delivers events to the webhooks, while this node leads.
 //!
-//! Each webhook is a subscriber with one request under way. Its cursor moves only when it has acknowledged that request,
-//! and a new leader goes on at a cursor. So an event may come twice, but never before the one ahead of it has come.
+//! Each webhook is a subscriber with at most one request in flight. Its cursor advances only when it has acknowledged
+//! that request, and a new leader continues at the cursor. So an event may be delivered twice, but never before the
+//! preceding one.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -19,7 +20,7 @@ use super::subscription::subscribe;
 use crate::core::config::{WebhookSettings, without_tokens};
 use crate::core::console::{Event, EventFilter, EventStart};
 use crate::core::engine::{Engine, WebhookStatus};
-use crate::events::{Cursor, Webhook};
+use crate::events::{Cursor, Webhook, WebhookError};
 
 /// The pause after a failure. It doubles with each further one.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
@@ -28,9 +29,9 @@ const RETRY_DELAY_MAX: Duration = Duration::from_mins(1);
 pub struct Webhooks {
     source: Arc<EventSource>,
     pub cursors: Arc<SharedCursors>,
-    /// Each with the last id at the time when this node learned of it. A new webhook begins there.
+    /// Each webhook, with the last event id at the time when this node learned of it. A new webhook begins there.
     settings: watch::Sender<Vec<(WebhookSettings, u64)>>,
-    /// By URL, while this node leads.
+    /// The progress of each webhook by URL, while this node leads.
     progress: Mutex<BTreeMap<String, Progress>>,
 }
 
@@ -97,7 +98,7 @@ impl Webhooks {
     /// `new`: its cursor, if it has none yet.
     async fn deliver(&self, engine: &Arc<dyn Engine>, settings: &WebhookSettings, new: Cursor) {
         let WebhookSettings { url, databases, types, .. } = settings;
-        let id = self.persist(url, || self.cursors.agree(url, new)).await;
+        let id = self.retry(url, || self.cursors.agree(url, new)).await;
         let filter = EventFilter { databases: databases.clone(), types: types.clone() };
         let mut batches = subscribe(&self.source, engine, EventStart::AfterId(id), filter).await;
         let webhook = Webhook::new(&self.source.membership.config.cluster, settings);
@@ -105,8 +106,7 @@ impl Webhooks {
             let events: Arc<[Event]> = batch.events.into();
             let mut sent = 0;
             while sent < events.len() {
-                sent +=
-                    self.persist(url, || post(webhook.clone(), Arc::clone(&events), sent)).await;
+                sent += self.retry(url, || post(webhook.clone(), Arc::clone(&events), sent)).await;
             }
             if let Some(id) = batch.cursor {
                 self.cursors.advance(url, Cursor { id, ..new });
@@ -114,8 +114,8 @@ impl Webhooks {
         }
     }
 
-    /// Repeats a step until it works, with growing pauses.
-    async fn persist<T, F: Future<Output = Result<T, String>>>(
+    /// Retries a step until it succeeds, with exponential backoff.
+    async fn retry<T, E: std::error::Error, F: Future<Output = Result<T, E>>>(
         &self,
         url: &str,
         step: impl Fn() -> F,
@@ -135,7 +135,8 @@ impl Webhooks {
                     }
                     return value;
                 }
-                Err(why) => {
+                Err(error) => {
+                    let why = error.to_string();
                     if !note(since, Some(why.clone())) {
                         tracing::warn!(
                             url = without_tokens(url),
@@ -151,10 +152,18 @@ impl Webhooks {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+enum PostError {
+    #[error(transparent)]
+    Webhook(#[from] WebhookError),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
 /// Returns how many events from `first` on were acknowledged.
-async fn post(webhook: Webhook, events: Arc<[Event]>, first: usize) -> Result<usize, String> {
+async fn post(webhook: Webhook, events: Arc<[Event]>, first: usize) -> Result<usize, PostError> {
     let posted =
         tokio::task::spawn_blocking(move || webhook.post(events.get(first..).unwrap_or_default()))
             .await;
-    posted.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+    Ok(posted??)
 }

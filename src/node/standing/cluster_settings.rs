@@ -27,7 +27,7 @@ pub struct ClusterSettings {
 
 impl ClusterSettings {
     pub fn open(path: PathBuf, config: Arc<RuntimeConfig>) -> Self {
-        // The other nodes have what a damaged file had.
+        // A damaged file counts as empty, because the other nodes have the same settings.
         let known = std::fs::read(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
         Self {
             path,
@@ -52,7 +52,7 @@ impl ClusterSettings {
         self.config.change(patch)?;
         let (mut known, given) = (self.known(), flat(patch));
         for key in LIVE.into_iter().filter(|key| is_shared(key)) {
-            // Null for a section takes back all its keys.
+            // Null for a section resets all its keys.
             let section = key.split_once('.').and_then(|(section, _)| given.get(section));
             if let Some(value) = given.get(key).or(section) {
                 let after = known.get(key).map_or(0, |setting| setting.version.0 + 1);
@@ -77,7 +77,7 @@ impl ClusterSettings {
                 // The next exchange tries again.
                 Err(error @ ChangeError::Failed(_)) => return Err(error),
                 Err(error) => {
-                    tracing::error!(key, %error, "a setting of the cluster does not fit this node");
+                    tracing::error!(key, %error, "a setting of the cluster is not valid on this node");
                 }
                 Ok(_) => {}
             }

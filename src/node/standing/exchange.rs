@@ -9,48 +9,44 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::cluster_settings::ClusterSettings;
-use super::message::{Message, NoAnswer, Room, Standing, Successor};
+use super::message::{Message, NoAnswer, Restart, Room, Standing};
 use super::room::{MemberRoom, room_of, size_limit};
 use crate::cluster::{CRASH_RETURN_TIME, RETURN_TIME};
 use crate::core::config::{ChangeError, shared_digests};
 use crate::core::engine::{BlockStatus, ConfigDifference, Disk};
 use crate::core::{DatabaseName, NodeId};
-use crate::node::members::Membership;
+use crate::members::Membership;
 use crate::node::runtime_config::RuntimeConfig;
 
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(2);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A restart waits no longer for the other nodes to hear of it.
+/// How long a restart waits for the other nodes to acknowledge its announcement.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub struct Standings {
     membership: Arc<Membership>,
     config: Arc<RuntimeConfig>,
     settings: ClusterSettings,
-    successor: Mutex<Successor>,
+    restart: Mutex<Restart>,
     room: Mutex<Option<Room>>,
     /// What each other node said last.
     heard: Mutex<BTreeMap<NodeId, Standing>>,
 }
 
 impl Standings {
-    /// `is_kept`: somebody keeps the mount when this daemon ends.
+    /// `has_fd_store` is true if an fd store keeps the mount when this daemon ends.
     pub fn new(
         membership: &Arc<Membership>,
         config: &Arc<RuntimeConfig>,
-        is_kept: bool,
+        has_fd_store: bool,
     ) -> Arc<Self> {
         let path = membership.config.data_dir.join("cluster-settings.json");
         Arc::new(Self {
             membership: Arc::clone(membership),
             config: Arc::clone(config),
             settings: ClusterSettings::open(path, Arc::clone(config)),
-            successor: Mutex::new(if is_kept {
-                Successor::Possible
-            } else {
-                Successor::Impossible
-            }),
+            restart: Mutex::new(if has_fd_store { Restart::Possible } else { Restart::Impossible }),
             room: Mutex::default(),
             heard: Mutex::default(),
         })
@@ -79,15 +75,19 @@ impl Standings {
     }
 
     /// Asks the others to keep this node's write locks for the next daemon.
-    pub async fn announce_successor(self: &Arc<Self>) {
-        *self.successor.lock() = Successor::Announced;
+    pub async fn announce_restart(self: &Arc<Self>) {
+        *self.restart.lock() = Restart::Announced;
         self.exchange(ANNOUNCEMENT_TIMEOUT).await;
     }
 
     /// Answers another node.
-    pub async fn answer(self: &Arc<Self>, from: NodeId, request: &[u8]) -> Result<Vec<u8>, String> {
-        self.hear(from, serde_json::from_slice(request).map_err(|error| error.to_string())?).await;
-        serde_json::to_vec(&self.message()).map_err(|error| error.to_string())
+    pub async fn answer(
+        self: &Arc<Self>,
+        from: NodeId,
+        request: &[u8],
+    ) -> serde_json::Result<Vec<u8>> {
+        self.hear(from, serde_json::from_slice(request)?).await;
+        serde_json::to_vec(&self.message())
     }
 
     /// The shared settings that are not equal on the nodes that can be reached.
@@ -147,7 +147,7 @@ impl Standings {
         let standing = Standing {
             digests: shared_digests(&config),
             has_files: config.has_files(),
-            successor: *self.successor.lock(),
+            restart: *self.restart.lock(),
             room: *self.room.lock(),
             missing_block_bytes: self.own_blocks().missing_bytes,
         };
@@ -160,7 +160,7 @@ impl Standings {
             Ok(answer) => self.hear(node, answer).await,
             Err(NoAnswer::EarlierVersion) => {
                 self.heard.lock().remove(&node);
-                // It announces no restart.
+                // An earlier version does not announce restarts, so it always gets the longer time.
                 membership.arbiter.set_return_time(node, RETURN_TIME);
             }
             Err(NoAnswer::Failed) => {}
@@ -172,10 +172,10 @@ impl Standings {
 
     async fn hear(self: &Arc<Self>, node: NodeId, Message { standing, settings }: Message) {
         if let Some(standing) = standing {
-            let return_time = match standing.successor {
-                Successor::Impossible => Duration::ZERO,
-                Successor::Possible => CRASH_RETURN_TIME,
-                Successor::Announced => RETURN_TIME,
+            let return_time = match standing.restart {
+                Restart::Impossible => Duration::ZERO,
+                Restart::Possible => CRASH_RETURN_TIME,
+                Restart::Announced => RETURN_TIME,
             };
             self.membership.arbiter.set_return_time(node, return_time);
             self.heard.lock().insert(node, standing);

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::core::NodeId;
+use crate::members::methods::STANDING;
 use crate::mesh::{CallError, Mesh};
-use crate::node::methods::STANDING;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Message {
@@ -19,24 +19,25 @@ pub struct Message {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Standing {
-    /// Of each setting that has to be equal on all nodes.
+    /// A digest of each setting that has to be equal on all nodes.
     pub digests: BTreeMap<String, String>,
     pub has_files: bool,
-    pub successor: Successor,
-    /// `None`: its disk does not say.
+    #[serde(rename = "successor")]
+    pub restart: Restart,
+    /// `None` if the file system does not report its size.
     pub room: Option<Room>,
     /// How many bytes of blocks it lacks.
     #[serde(default)]
     pub missing_block_bytes: u64,
 }
 
-/// Whether another daemon goes on with the node's applications when this one ends.
+/// Whether a next daemon can resume the node's applications when this one ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Successor {
-    /// Nobody keeps the mount.
+pub enum Restart {
+    /// The node has no fd store.
     Impossible,
     Possible,
-    /// The daemon is making way for it.
+    /// The daemon is restarting now.
     Announced,
 }
 
@@ -51,9 +52,10 @@ pub struct Room {
 /// The last change of a setting that was made for all nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Setting {
-    /// Null: the change was taken back.
+    /// Null means that the change was reverted.
     pub value: Value,
-    /// The later one wins. It is a time in milliseconds, but always above the version before; and the node.
+    /// A time in milliseconds, always above that of the previous version, and the node that made the change. The higher
+    /// version wins.
     pub version: (u64, NodeId),
 }
 

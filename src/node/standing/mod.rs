@@ -1,5 +1,5 @@
-//! What the nodes tell each other every two seconds, outside the log: their *standing*, and the settings that were
-//! changed for the whole cluster. Earlier versions can read the log all the same, and simply take no part.
+//! Every two seconds the nodes exchange their *standing*, and the settings that were changed for the whole cluster. The
+//! exchange does not use the log, so earlier versions can still read that, and simply do not take part.
 
 mod cluster_settings;
 mod exchange;

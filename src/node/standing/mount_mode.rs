@@ -45,7 +45,7 @@ pub async fn decide_mount_mode(
         && let Err(error) =
             durable::write(&file(&config.data_dir), has_files.to_string().as_bytes())
     {
-        tracing::warn!(%error, has_files, "the mode of the mount is not remembered; set mount.files");
+        tracing::warn!(%error, has_files, "cannot store the mode of the mount; set mount.files");
     }
     has_files
 }

@@ -17,7 +17,7 @@ pub struct MemberRoom {
     pub name: String,
     pub is_voter: bool,
     pub is_up: bool,
-    /// What it said last.
+    /// What the member reported last.
     pub room: Option<Room>,
 }
 

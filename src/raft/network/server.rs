@@ -11,7 +11,7 @@ use openraft::type_config::alias::SnapshotOf;
 use super::append_receiver::{AppendReceiver, check_sender};
 use super::replication_health::ReplicationHealth;
 use crate::core::NodeId;
-use crate::mesh::{Connection, LogThrottle, Purpose, RpcHandler, StreamHandler, unknown_method};
+use crate::mesh::{Connection, HandlerError, LogThrottle, Purpose, RpcHandler, StreamHandler};
 use crate::raft::group::joining::Joining;
 use crate::raft::group::read_index::read_index_here;
 use crate::raft::links::{LinkError, Stream};
@@ -70,51 +70,61 @@ impl Services {
     }
 
     /// Answers a call.
-    pub async fn answer(&self, from: u64, method: u8, request: &[u8]) -> Result<Bytes, String> {
-        let raft = self.raft().map_err(failed)?;
+    pub async fn answer(
+        &self,
+        from: u64,
+        method: u8,
+        request: &[u8],
+    ) -> Result<Bytes, HandlerError> {
+        let raft = self.raft().map_err(HandlerError::failed)?;
         match method {
             methods::APPEND => {
-                let append: WireAppend = decode("a heartbeat", request).map_err(failed)?;
-                self.check_append(from, append.vote).map_err(failed)?;
+                let append: WireAppend =
+                    decode("a heartbeat", request).map_err(HandlerError::failed)?;
+                self.check_append(from, append.vote).map_err(HandlerError::failed)?;
                 self.health.note_committed(append.commit);
                 if !append.entries.is_empty() {
-                    return Err(failed("a call cannot have entries; they come over a stream"));
+                    return Err(HandlerError::failed(
+                        "a call cannot have entries; they come over a stream",
+                    ));
                 }
-                let request = append.request().map_err(failed)?;
-                let response = raft.append_entries(request).await.map_err(failed)?;
+                let request = append.request().map_err(HandlerError::failed)?;
+                let response = raft.append_entries(request).await.map_err(HandlerError::failed)?;
                 Ok(encode(&WireAppended::of(&response)))
             }
             methods::VOTE => {
                 let request: WireVoteRequest =
-                    decode("a request for a vote", request).map_err(failed)?;
-                self.check_candidate(from, request.vote).map_err(failed)?;
-                let response = raft.vote(request.request()).await.map_err(failed)?;
+                    decode("a request for a vote", request).map_err(HandlerError::failed)?;
+                self.check_candidate(from, request.vote).map_err(HandlerError::failed)?;
+                let response = raft.vote(request.request()).await.map_err(HandlerError::failed)?;
                 Ok(encode(&WireVoteResponse::of(&response)))
             }
             methods::PRE_VOTE => {
                 let request: WireVoteRequest =
-                    decode("a request for a pre-vote", request).map_err(failed)?;
-                self.check_candidate(from, request.vote).map_err(failed)?;
-                let response = raft.pre_vote(request.request()).await.map_err(failed)?;
+                    decode("a request for a pre-vote", request).map_err(HandlerError::failed)?;
+                self.check_candidate(from, request.vote).map_err(HandlerError::failed)?;
+                let response =
+                    raft.pre_vote(request.request()).await.map_err(HandlerError::failed)?;
                 Ok(encode(&WireVoteResponse::of(&response)))
             }
             methods::TRANSFER => {
                 let request: WireTransfer =
-                    decode("a transfer of leadership", request).map_err(failed)?;
-                check_sender(from, request.from).map_err(failed)?;
-                self.joining.may_vote().map_err(failed)?;
+                    decode("a transfer of leadership", request).map_err(HandlerError::failed)?;
+                check_sender(from, request.from).map_err(HandlerError::failed)?;
+                self.joining.may_vote().map_err(HandlerError::failed)?;
                 let request = TransferLeaderRequest::new(
                     request.from.vote(),
                     request.to,
                     request.last.map(log_id),
                 );
-                let response = raft.handle_transfer_leader(request).await.map_err(failed)?;
+                let response =
+                    raft.handle_transfer_leader(request).await.map_err(HandlerError::failed)?;
                 Ok(encode(&WireTransferred::of(&response)))
             }
             methods::READ_INDEX => {
                 let asked = tokio::time::timeout(READ_INDEX_TIMEOUT, read_index_here(raft)).await;
-                let index = asked.map_err(|_| failed("no quorum answered"))?;
-                Ok(encode(&index.map_err(failed)?))
+                let index = asked.map_err(|_| HandlerError::failed("no quorum answered"))?;
+                Ok(encode(&index.map_err(HandlerError::failed)?))
             }
             methods::STANDING => {
                 // Only a node without a log asks this. If it had one before, this leader still
@@ -123,7 +133,7 @@ impl Services {
                 let _ = raft.trigger().allow_next_revert(&from, true).await;
                 Ok(encode(&self.joining.standing(&self.log)))
             }
-            _ => Err(unknown_method(method)),
+            _ => Err(HandlerError::UnknownMethod(method)),
         }
     }
 
@@ -197,12 +207,6 @@ impl Services {
     }
 }
 
-/// The mesh carries errors as text.
-#[allow(clippy::needless_pass_by_value)] // for `map_err`
-fn failed(error: impl ToString) -> String {
-    error.to_string()
-}
-
 /// Raft's handlers for the mesh.
 #[derive(Clone)]
 pub struct RaftHandlers {
@@ -241,7 +245,7 @@ impl RpcHandler for RaftHandlers {
         from: NodeId,
         method: u8,
         request: Bytes,
-    ) -> BoxFuture<'_, Result<Bytes, String>> {
+    ) -> BoxFuture<'_, Result<Bytes, HandlerError>> {
         Box::pin(async move { self.services.answer(from.0, method, &request).await })
     }
 }

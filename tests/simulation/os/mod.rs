@@ -1,31 +1,29 @@
-//! The machine that the simulated cluster runs on: threads, clock, chance and disk, all in the hand
-//! of one seed.
+//! The machine that the simulated cluster runs on. One seed determines its scheduling, clock, random numbers and disk.
 //!
-//! The product is not changed for it. The symbols by which Rust's library and tokio reach the
-//! operating system (`syscall` for futexes, `pthread_create`, `clock_gettime`, `nanosleep`,
-//! `getrandom`, `pwrite64`, `fsync`, `rename`, ...) are defined in this program ([`symbols`]), as
-//! madsim does it with the clock and with chance. Behind them exactly one thread runs at a time, and
-//! which one, for how long, and what time it is then, is drawn from the seed ([`threads`]). So the
-//! real threads of the product run, with their real locks, and run the same way each time.
+//! The product runs unchanged. This program defines the symbols through which Rust's library and tokio reach the
+//! operating system ([`symbols`]): `syscall` for futexes, `pthread_create`, `clock_gettime`, `nanosleep`, `getrandom`,
+//! `pwrite64`, `fsync`, `rename` and others. madsim does the same for the clock and random numbers. Exactly one thread
+//! runs at a time, and the seed determines which one, for how long, and what the clock shows ([`threads`]). So the
+//! product's real threads run with their real locks, and in the same way each time.
 //!
-//! Each thread belongs to a node, or to the world (0). A node that is killed is a node whose threads
-//! are never run again, wherever they are; one that is paused, likewise for a while.
+//! Each thread belongs to a node, or to the *world* (0), which is the harness. Killing a node means that its threads
+//! are never scheduled again. Pausing it means the same for a while.
 //!
-//! `unsafe`: the definitions of C functions, and state that the one running thread owns.
+//! `unsafe` is needed to define C functions, and for the state that the one running thread owns.
 
 pub mod disk;
 pub mod symbols;
 pub mod threads;
 
-/// From now on the kernel gives the programs that this process starts the same addresses each time. `parking_lot` keeps
-/// the queue of a lock by its address, and so whose turn it is. Returns whether the kernel allows it.
+/// Turns off address randomisation for the programs that this process starts. `parking_lot` finds a lock's queue by its
+/// address, so addresses affect the order of threads. Returns whether the kernel allows it.
 #[allow(unsafe_code)]
 pub fn fix_addresses() -> bool {
     // SAFETY: changes nothing but how later programs are laid out (personality(2)).
     unsafe { libc::personality(libc::ADDR_NO_RANDOMIZE as libc::c_ulong) != -1 }
 }
 
-/// Numbers from a seed (`SplitMix64`).
+/// A seeded random number generator (`SplitMix64`).
 #[derive(Debug, Clone)]
 pub struct Chance(u64);
 
@@ -42,7 +40,7 @@ impl Chance {
         z ^ (z >> 31)
     }
 
-    /// Below `end`; 0 if that is 0.
+    /// Returns a number below `end`, or 0 if `end` is 0.
     pub fn below(&mut self, end: u64) -> u64 {
         if end == 0 { 0 } else { self.next() % end }
     }

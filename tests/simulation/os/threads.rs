@@ -1,4 +1,4 @@
-//! One thread runs at a time: who, until when, and what time it is, says the seed.
+//! The scheduler. One thread runs at a time, and the seed determines which one, for how long, and what the clock shows.
 //!
 //! A thread gives up its turn when it waits (futex, sleep, join, a sync of the disk), and now and
 //! then when it wakes another one or writes to a file. Then the next is drawn among those that can
@@ -16,12 +16,13 @@ use super::symbols::{raw, raw_futex_wait, raw_futex_wake};
 /// Nodes are numbered from 1; 0 is the world: the network, the faults, the checks.
 pub const NODES: usize = 16;
 pub const WORLD: usize = 0;
-/// Those applications of a node that outlive its daemon are a node of their own: this plus its number.
+/// Applications that outlive their daemon are scheduled as a separate node. Its number is this plus their node's
+/// number.
 pub const APPLICATIONS: usize = NODES / 2;
 
 /// What the simulated monotonic clock shows at the start, in nanoseconds.
 pub const BOOTED: u64 = 1_000_000_000_000;
-/// And the wall clock: some day in 2027.
+/// What the wall clock shows at the start: a day in 2027.
 pub const WALL: u64 = 1_800_000_000_000_000_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,7 +39,7 @@ enum State {
 struct Thread {
     node: usize,
     state: State,
-    /// Set when it is its turn.
+    /// Set when it is this thread's turn.
     turn: &'static AtomicU32,
     address: usize,
     deadline: Option<(u64, u64)>,
@@ -48,7 +49,7 @@ struct Thread {
 #[derive(Default, Clone)]
 pub struct Node {
     pub paused: bool,
-    /// What its wall clock is off by, in nanoseconds.
+    /// The offset of the node's wall clock, in nanoseconds.
     pub wall: i64,
     /// Its program ended by itself, with this exit code.
     pub ended: Option<i32>,
@@ -68,10 +69,10 @@ pub struct Machine {
     pub chance: Chance,
     pub nodes: Vec<Node>,
     pub disk: Disk,
-    /// Of all that happened, in order.
+    /// A hash of all events, in their order.
     trace: u64,
     pub switches: u64,
-    /// Nothing happens any more after this time: the run hangs.
+    /// A run that reaches this time counts as hanging.
     pub limit: u64,
 }
 
@@ -87,7 +88,7 @@ pub fn is_on() -> bool {
     ON.load(Ordering::Relaxed) && ME.with(Cell::get) != usize::MAX
 }
 
-/// The machine; only for the thread whose turn it is.
+/// Only the thread whose turn it is may call this.
 #[allow(static_mut_refs)]
 pub fn machine() -> &'static mut Machine {
     // SAFETY: one thread runs at a time, hands over by futexes (which order memory), and none keeps
@@ -145,13 +146,13 @@ pub fn node() -> usize {
     machine().threads[me()].node
 }
 
-/// The running thread works for another node from now on. Gives the one before.
+/// Assigns the running thread to another node, and returns its previous node.
 pub fn become_node(node: usize) -> usize {
     std::mem::replace(&mut machine().threads[me()].node, node)
 }
 
 impl Machine {
-    /// One more thing that happened, for the comparison of two runs.
+    /// Adds an event to the trace by which two runs are compared.
     pub fn note(&mut self, what: u64) {
         self.trace = (self.trace ^ what).wrapping_mul(0x0100_0000_01b3).rotate_left(17);
     }
@@ -193,7 +194,7 @@ impl Machine {
         self.deadlines.insert(deadline, thread);
     }
 
-    /// The world sleeps until then at most.
+    /// Makes the world's thread wake up by this time.
     pub fn world_wakes_by(&mut self, time: u64) {
         let world = &self.threads[0];
         if world.state != State::Waits || world.deadline.is_some_and(|(at, _)| at <= time) {
@@ -234,7 +235,7 @@ impl Machine {
     }
 }
 
-/// Lets the next one run; comes back when it is this thread's turn again.
+/// Runs the next thread, and returns when it is this thread's turn again.
 fn hand_over() {
     let mine = me();
     let next = machine().next();
@@ -259,8 +260,8 @@ fn wait_for_turn(turn: &AtomicU32) {
     wait_for_ends();
 }
 
-/// A thread that has left still gives its memory back, and its stack. When it does must not be a matter of real time: what
-/// lies in memory is queued by its address.
+/// Waits until exiting threads have freed their memory and stacks. That must not depend on real time, because locks are
+/// queued by their addresses.
 fn wait_for_ends() {
     let process = std::process::id() as usize;
     while let Some(thread) = machine().leaving.pop() {
@@ -272,7 +273,7 @@ fn wait_for_ends() {
     }
 }
 
-/// Waits for a wake of `address` (if not 0), or for a time. Whether it was woken.
+/// Waits until `address` is woken (unless it is 0), or until a time. Returns whether it was woken.
 pub fn wait(address: usize, until: Option<u64>) -> bool {
     let mine = me();
     let machine = machine();
@@ -294,7 +295,7 @@ pub fn sleep(nanos: u64) {
     wait(0, Some(machine().now + nanos));
 }
 
-/// Wakes those who wait for the address. How many they were.
+/// Wakes the threads that wait for the address, and returns their number.
 pub fn wake(address: usize, most: usize) -> usize {
     let machine = machine();
     let mut woken = 0;
@@ -310,7 +311,7 @@ pub fn wake(address: usize, most: usize) -> usize {
     woken
 }
 
-/// Others may run now.
+/// Yields to other threads.
 pub fn give_way() {
     let mine = me();
     let machine = machine();
@@ -318,14 +319,14 @@ pub fn give_way() {
     hand_over();
 }
 
-/// Others may run now, once in so many times.
+/// Yields to other threads, with a chance of one in `one_in`.
 pub fn maybe_give_way(one_in: u64) {
     if machine().chance.one_in(one_in) {
         give_way();
     }
 }
 
-/// A new thread of the running one's node: its number.
+/// Registers a new thread of the current node, and returns its number.
 pub fn made() -> usize {
     let machine = machine();
     let node = machine.threads[me()].node;
@@ -342,19 +343,19 @@ pub fn made() -> usize {
     number
 }
 
-/// It could not be made after all.
+/// Unregisters a thread that could not be created.
 pub fn unmade(thread: usize) {
     let machine = machine();
     machine.runnable.retain(|other| *other != thread);
     machine.threads[thread].state = State::Done;
 }
 
-/// The operating system's handle of a thread.
+/// Records the operating system's handle of a thread.
 pub fn is_known_as(thread: usize, handle: usize) {
     machine().joins.insert(handle, thread);
 }
 
-/// The first that a new thread does: it waits for its turn.
+/// A new thread calls this first, to wait for its turn.
 pub fn arrive(thread: usize, turn: &'static AtomicU32) {
     ME.with(|me| me.set(thread));
     wait_for_turn(turn);
@@ -364,7 +365,7 @@ pub fn turn_of(thread: usize) -> &'static AtomicU32 {
     machine().threads[thread].turn
 }
 
-/// The last that a thread does: others run on. `number`: the kernel's.
+/// A thread calls this last, to let the others run. `number` is the kernel's id of the thread.
 pub fn leave(number: usize) {
     let mine = me();
     machine().leaving.push(number);
@@ -385,11 +386,11 @@ pub fn join(handle: usize) {
 }
 
 fn join_address(thread: usize) -> usize {
-    // No futex is there.
+    // No real futex has an odd address.
     1 + thread * 2
 }
 
-/// The running thread's node ends by itself: the world will see, and this thread goes no further.
+/// Ends the running thread's node. The world notices that, and this thread never runs again.
 pub fn exit(code: i32) -> ! {
     let mine = me();
     let node = machine().threads[mine].node;

@@ -1,4 +1,4 @@
-//! What arrives is handed over: to a node that runs, when it is not cut off.
+//! Delivers messages to the nodes that are running and not partitioned.
 
 use std::sync::Arc;
 
@@ -45,7 +45,7 @@ impl World {
                     Some(Request::Unlock { term, database, ticket }) => {
                         self.released(*term, database, from.node, grants::number(*ticket));
                     }
-                    // Who asks anew has thereby given up what it had by an older ticket.
+                    // A new request releases what the node held with an older ticket.
                     Some(Request::Lock { term, database, ticket }) => {
                         self.released(*term, database, from.node, grants::number(*ticket) - 1);
                     }
@@ -62,7 +62,8 @@ impl World {
                         let (name, ticket) = (database.as_str(), grants::number(ticket));
                         sim.ledger.lock().unwrap().granted(term, name, from.node, ticket);
                     }
-                    net.answers(to, from, call, answer.map_err(LinkError::new));
+                    let answer = answer.map_err(|error| LinkError::new(error.to_string()));
+                    net.answers(to, from, call, answer);
                 });
             }
             Event::Answer { to, from, call, answer } => {

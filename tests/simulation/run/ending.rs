@@ -1,19 +1,36 @@
-//! The end of a seed: nothing goes wrong any more, and within a bound all nodes show the same
-//! (converges), every application has had its answer (bounded-answer), and nothing is lost.
+//! The end of a seed, after the last fault. Within a time limit, all nodes have to show the same data (converges),
+//! every application has to get its answer (bounded-answer), and nothing may be lost.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use super::{MILLI, SECOND, Status, World};
+use crate::contents::{Contents, ReadError};
 use crate::os::symbols::die;
 use crate::os::threads::{self, machine};
 use crate::{app, comings, files, instances, report};
 
-/// After the faults, all nodes have come to the same within this.
+/// How long the nodes may take to converge after the last fault.
 const CONVERGES: u64 = 30 * SECOND;
 
+#[derive(Debug, thiserror::Error)]
+enum NotConverged {
+    #[error("n{0} does not serve")]
+    NotServing(usize),
+    #[error("an application of n{0} has had no answer yet")]
+    ApplicationWaits(usize),
+    #[error("n{0} has applied nothing")]
+    NothingApplied(usize),
+    #[error("a reader hangs")]
+    ReaderHangs,
+    #[error("{name} on n{node}: {error}")]
+    Unreadable { name: String, node: usize, error: ReadError },
+    #[error("{name}: n{other} and n{node} differ: {rows:?} rows")]
+    Different { name: String, other: usize, node: usize, rows: (usize, usize) },
+}
+
 impl World {
-    /// Waits until all that run show the same, and ends the run.
+    /// Waits until all running nodes show the same data, and ends the run.
     pub(super) fn converge(&mut self) -> ! {
         let deadline = machine().now + CONVERGES;
         let mut next_look = machine().now + 500 * MILLI;
@@ -60,20 +77,20 @@ impl World {
     }
 
     /// Reads every database on every node.
-    fn compare(&mut self) -> Result<BTreeMap<String, Vec<u64>>, String> {
-        type Read = Result<(Vec<u64>, u64), String>;
+    fn compare(&mut self) -> Result<BTreeMap<String, Vec<u64>>, NotConverged> {
+        type Read = Result<Contents, ReadError>;
         let mut lists = self.sim.work.databases.clone();
         lists.push(files::LIST.to_owned());
         let others = comings::names(&self.sim);
         let results: Arc<Mutex<BTreeMap<(String, usize), Read>>> = Arc::default();
         let mut asked = 0;
         for node in self.nodes().filter(|node| self.status[*node] != Status::Damaged) {
-            let up = self.up(node).ok_or_else(|| format!("n{node} does not serve"))?;
+            let up = self.up(node).ok_or(NotConverged::NotServing(node))?;
             if app::runs(node) || files::runs(node) || instances::runs(node) {
-                return Err(format!("an application of n{node} has had no answer yet"));
+                return Err(NotConverged::ApplicationWaits(node));
             }
             if up.databases.applied().borrow().index == 0 {
-                return Err(format!("n{node} has applied nothing"));
+                return Err(NotConverged::NothingApplied(node));
             }
             let before = threads::become_node(node);
             for name in lists.iter().chain(&others) {
@@ -95,7 +112,7 @@ impl World {
         let deadline = machine().now + 10 * SECOND;
         while results.lock().unwrap().len() < asked {
             if machine().now > deadline {
-                return Err("a reader hangs".into());
+                return Err(NotConverged::ReaderHangs);
             }
             self.see_who_ended();
             match self.sim.net.due() {
@@ -113,8 +130,14 @@ impl World {
             let has_no_schema = self.sim.work.databases.contains(&name)
                 && !self.sim.ledger.lock().unwrap().first.contains_key(&name);
             let (list, hash) = match read {
-                Err(error) if has_no_schema && error.contains("no such table") => (Vec::new(), 0),
-                read => read.map_err(|error| format!("{name} on n{node}: {error}"))?,
+                Err(error) if has_no_schema && error.to_string().contains("no such table") => {
+                    (Vec::new(), 0)
+                }
+                read => read.map_err(|error| NotConverged::Unreadable {
+                    name: name.clone(),
+                    node,
+                    error,
+                })?,
             };
             match lists.get(&name) {
                 None => {
@@ -123,7 +146,7 @@ impl World {
                 Some((_, first, _)) if *first == hash => {}
                 Some((known, _, other)) => {
                     let rows = (known.len(), list.len());
-                    return Err(format!("{name}: n{other} and n{node} differ: {rows:?} rows"));
+                    return Err(NotConverged::Different { name, other: *other, node, rows });
                 }
             }
         }

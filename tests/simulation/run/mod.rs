@@ -23,7 +23,7 @@ mod plan;
 
 const MILLI: u64 = 1_000_000;
 const SECOND: u64 = 1_000_000_000;
-/// A node not reached for so long is given up by the others.
+/// The other nodes treat a node as lost when they have not reached it for this long.
 const SILENT: u64 = 1_500 * MILLI;
 const LOOK: u64 = 100 * MILLI;
 
@@ -80,7 +80,7 @@ impl Do {
 enum Status {
     Runs,
     Down,
-    /// It lost what its disk had promised: it stays away.
+    /// The node has lost data that its disk had reported as synced, and stays down.
     Damaged,
 }
 
@@ -96,20 +96,20 @@ struct World {
     given_up: BTreeMap<(usize, usize), bool>,
     /// The one node of the run whose disk may lie.
     liar: Option<usize>,
-    /// Its disk had a fault in this life: its program may end by itself.
+    /// Whether a node's disk had a fault since its start, so that its daemon may exit by itself.
     excused: Vec<bool>,
     ended: u64,
     verbose: bool,
 }
 
-/// Runs a seed; ends the process.
+/// Runs a seed, and ends the process.
 pub fn run(seed: u64, base: &Path, verbose: bool) -> ! {
     threads::begin(seed);
     vfs::register(seed);
     let mut chance = Chance::new(seed.wrapping_mul(77));
     let (plan, work) = plan::plan(seed, &mut chance, base);
     for node in 1..=plan.nodes {
-        // As `node::data_folder` makes them, durably.
+        // The directories are created durably, as `node::data_folder` does it.
         for part in ["raft", "staged", "dbs", "aside"] {
             std::fs::create_dir_all(base.join(format!("n{node}")).join(part)).unwrap();
         }
@@ -117,7 +117,7 @@ pub fn run(seed: u64, base: &Path, verbose: bool) -> ! {
     std::fs::create_dir_all(base.join("graves")).unwrap();
     machine().disk.follow(base);
     machine().disk.tells = verbose;
-    // The harness is to see what is missing.
+    // These switches break the machine on purpose, to show that the checks notice.
     match std::env::var("SIMULATION_WITHOUT").as_deref() {
         Ok("sync") => machine().disk.deaf = true,
         Ok("cache") => crate::kernel::DEAF.store(true, Ordering::Relaxed),
@@ -191,7 +191,7 @@ impl World {
         1..=self.sim.plan.nodes
     }
 
-    /// A node whose threads can take something now.
+    /// Returns the node if its threads can receive something now.
     fn up(&self, node: usize) -> Option<Up> {
         let it = &machine().nodes[node];
         if it.paused || it.ended.is_some() {
@@ -237,7 +237,7 @@ impl World {
             std::mem::forget(up);
         }
         for (receiver, frame) in self.sim.net.gone(node) {
-            // Who is paused finds out by the silence.
+            // A paused node is noticed only by its silence.
             let asleep = self.nodes().any(|node| self.is_paused(node));
             if asleep || power {
                 std::mem::forget(receiver);
@@ -349,7 +349,7 @@ impl World {
             && !net.is_cut(b, a)
     }
 
-    /// Who has been silent for too long, and who is back; and where the databases stand.
+    /// Finds the nodes that have been silent for too long or are back, and records the positions of the databases.
     fn look(&mut self) {
         let now = machine().now;
         for a in self.nodes() {
@@ -392,7 +392,7 @@ impl World {
         let fault = self.faults.next(chance);
         let nodes = self.sim.plan.nodes as u64;
         let one = match self.leader() {
-            // The leader is worth the most trouble.
+            // Half of the faults go to the leader.
             Some(leader) if chance.one_in(2) => leader,
             _ => 1 + chance.below(nodes) as usize,
         };
@@ -474,7 +474,7 @@ impl World {
         }
     }
 
-    /// No more faults.
+    /// Ends all faults.
     fn calm(&mut self) {
         self.tell("calm");
         self.calm = true;

@@ -1,4 +1,4 @@
-//! What kind of cluster and which work a seed has.
+//! Chooses the cluster and the workload of a seed.
 
 use std::path::Path;
 use std::time::Duration;

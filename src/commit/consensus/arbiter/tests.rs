@@ -1,4 +1,4 @@
-//! Rule 14 at the moment when a node becomes leader.
+//! Tests Rule 14 at the moment when a node becomes the leader.
 
 use bytes::Bytes;
 use futures::FutureExt;
@@ -14,7 +14,7 @@ use crate::raft::IncomingDatabase;
 const ME: NodeId = NodeId(1);
 const OTHER: NodeId = NodeId(2);
 
-/// A group whose log takes everything and applies nothing.
+/// A group whose log accepts every command and applies none.
 struct Alone(watch::Sender<Leadership>, Mutex<Vec<Command>>);
 
 impl Alone {
@@ -65,19 +65,24 @@ impl Group for Alone {
         self.0.subscribe()
     }
 
-    fn propose_here(&self, _term: u64, command: Command) -> BoxFuture<'_, Result<(), String>> {
+    fn propose_here(&self, _term: u64, command: Command) -> BoxFuture<'_, Result<(), GroupError>> {
         self.1.lock().push(command);
         async { Ok(()) }.boxed()
     }
 
-    fn call(&self, _: NodeId, _: Bytes, _: Duration) -> BoxFuture<'_, Result<Bytes, String>> {
-        async { Err("nobody is there".to_owned()) }.boxed()
+    fn call(&self, _: NodeId, _: Bytes, _: Duration) -> BoxFuture<'_, Result<Bytes, GroupError>> {
+        async { Err(GroupError::call("nobody is there")) }.boxed()
     }
 
     fn keep_staged(&self, _: [u8; 32], _: u64) {}
 
-    fn fetch_staged(&self, _: NodeId, _: [u8; 32], _: u64) -> BoxFuture<'_, Result<(), String>> {
-        async { Err("nobody is there".to_owned()) }.boxed()
+    fn fetch_staged(
+        &self,
+        _: NodeId,
+        _: [u8; 32],
+        _: u64,
+    ) -> BoxFuture<'_, Result<(), GroupError>> {
+        async { Err(GroupError::call("nobody is there")) }.boxed()
     }
 
     fn fetch_database(
@@ -86,12 +91,12 @@ impl Group for Alone {
         _: DatabaseName,
         _: Incarnation,
         _: u64,
-    ) -> BoxFuture<'_, Result<IncomingDatabase, String>> {
-        async { Err("nobody is there".to_owned()) }.boxed()
+    ) -> BoxFuture<'_, Result<IncomingDatabase, GroupError>> {
+        async { Err(GroupError::call("nobody is there")) }.boxed()
     }
 
-    fn read_index(&self, _: Duration) -> BoxFuture<'_, Result<u64, String>> {
-        async { Err("nobody is there".to_owned()) }.boxed()
+    fn read_index(&self, _: Duration) -> BoxFuture<'_, Result<u64, GroupError>> {
+        async { Err(GroupError::call("nobody is there")) }.boxed()
     }
 
     fn lag_ms(&self) -> i64 {
@@ -126,10 +131,10 @@ fn transaction(name: &DatabaseName) -> Command {
     })
 }
 
-/// Rule 14: a proposal that reaches a leader before it has applied the first entry of its term is in
-/// flight when it has; no lock of that database is granted until it is applied.
+/// Rule 14: a proposal can reach a leader before it has applied the first entry of its term. That proposal counts as in
+/// flight, so the lock of its database is not granted until it is applied.
 #[tokio::test]
-async fn what_was_proposed_before_the_reign_is_in_flight_when_it_begins() {
+async fn a_proposal_from_before_the_first_entry_of_a_term_counts_as_in_flight() {
     let elected = Leadership { term: 7, leader: Some(ME), ready: false };
     let leadership = watch::Sender::new(elected);
     let group: SharedGroup = Arc::new(Alone(leadership.clone(), Mutex::default()));
@@ -180,33 +185,33 @@ async fn leading() -> Leading {
     Leading { group, clock, arbiter, running, _holder: holder }
 }
 
-/// A process that was killed in the middle of a COMMIT and is back before the leader missed it does not
-/// propose again what it had proposed: the write lock of that database must not wait for ever.
+/// A process can be killed during a COMMIT and restart before the leader notices. It does not repeat its proposal, and
+/// the write lock of that database must not wait for it for ever.
 #[tokio::test]
-async fn a_proposal_that_nobody_proposes_again_is_forsaken() {
+async fn a_proposal_that_nobody_proposes_again_is_orphaned() {
     let Leading { clock, arbiter, running, .. } = &leading().await;
     let command = transaction(&DatabaseName::new("app.db").unwrap());
     for _second in 0..10 {
         arbiter.propose(7, command.clone()).await.unwrap();
         clock.advance(Duration::from_secs(1));
-        assert_eq!(arbiter.forsaken_proposals(7), Some(vec![]), "its proposer lives");
+        assert_eq!(arbiter.orphaned_proposals(7), Some(vec![]), "its proposer lives");
     }
-    clock.advance(FORSAKEN_AFTER);
-    assert_eq!(arbiter.forsaken_proposals(7), Some(vec![command.id()]));
-    assert_eq!(arbiter.forsaken_proposals(6), None, "another term's");
+    clock.advance(ORPHANED_AFTER);
+    assert_eq!(arbiter.orphaned_proposals(7), Some(vec![command.id()]));
+    assert_eq!(arbiter.orphaned_proposals(6), None, "another term's");
     arbiter.proposal_finished(command.id());
-    assert_eq!(arbiter.forsaken_proposals(7), Some(vec![]), "it has its verdict");
+    assert_eq!(arbiter.orphaned_proposals(7), Some(vec![]), "it has its verdict");
     running.abort();
 }
 
-/// What a node proposed that is gone is settled without waiting for its silence, and nothing else.
+/// The leader settles a dead node's proposals without waiting for the timeout, and leaves other nodes' proposals alone.
 #[tokio::test]
-async fn what_a_dead_node_proposed_is_settled_at_once() {
+async fn the_proposals_of_a_dead_node_are_settled_at_once() {
     let Leading { group, arbiter, running, .. } = &leading().await;
     let command = transaction(&DatabaseName::new("app.db").unwrap());
     arbiter.propose(7, command.clone()).await.unwrap();
     arbiter.node_lost(OTHER);
-    assert_eq!(arbiter.forsaken_proposals(7), Some(vec![]), "somebody else's");
+    assert_eq!(arbiter.orphaned_proposals(7), Some(vec![]), "somebody else's");
     arbiter.node_lost(ME);
     let settled = async {
         while group.abandoned().is_empty() {

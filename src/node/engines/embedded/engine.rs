@@ -18,13 +18,14 @@ use crate::core::history::LeaderChange;
 use crate::core::members::{NotDone, Told, Wish};
 use crate::core::{DatabaseName, NodeId};
 use crate::files::Files;
+use crate::members::methods::CHECK;
+use crate::members::{Membership, Named, NodeGroup};
 use crate::mesh::PeerEventKind;
 use crate::node::machine::MachineWatch;
-use crate::node::members::{Membership, Named, NodeGroup};
-use crate::node::methods::CHECK;
 use crate::node::parts::Parts;
 use crate::node::rpc::Services;
 use crate::node::runtime_config::RuntimeConfig;
+use crate::node::scrub::check_copy;
 use crate::raft::RaftNode;
 
 /// A node reports that it has no quorum if no majority has answered for this long: three election timeouts, by
@@ -87,7 +88,7 @@ impl EmbeddedEngine {
 
     /// Asks another node to read its copy of a database.
     async fn ask_to_check(&self, node: NodeId, database: &DatabaseName, timeout: Duration) -> Copy {
-        // A machine that is off does not refuse the call: each database would wait for it until the time is up.
+        // A machine that is off does not refuse the call, so each database would wait for the whole timeout.
         if self.membership.mesh.peer_state(node) != Some(PeerEventKind::Up) {
             return Copy::Unread { why: "the node cannot be reached".to_owned() };
         }
@@ -386,7 +387,7 @@ impl Engine for EmbeddedEngine {
             let known = self.membership.roster.now();
             let copies = known.members.iter().map(async |(id, Named { name, .. })| {
                 let copy = if *id == self.id {
-                    let read = self.membership.check_copy(database.clone(), timeout / 2);
+                    let read = check_copy(&self.membership, database.clone(), timeout / 2);
                     let late = |_| Copy::Unread { why: format!("not read within {timeout:?}") };
                     tokio::time::timeout(timeout, read).await.unwrap_or_else(late)
                 } else {

@@ -16,7 +16,7 @@ pub const LAG_MAX_MS: u64 = 3000;
 #[derive(Debug, PartialEq, Eq)]
 enum Change {
     FellBehind,
-    /// After so long.
+    /// The node has caught up, after lagging for this long.
     CaughtUp(Duration),
 }
 

@@ -4,11 +4,9 @@ mod engine;
 mod lag_watch;
 mod mount;
 mod run;
-mod scrub;
 mod snapshots;
 mod transfers;
 
 pub use engine::EmbeddedEngine;
 pub use mount::{end_late_mount, mount_config};
 pub use run::run;
-pub use scrub::{mend_on_reads, scrub_on_schedule, scrub_unread};

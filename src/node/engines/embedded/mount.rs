@@ -14,11 +14,11 @@ use crate::mount::{Mount, MountConfig, MountError, PausedMount};
 use crate::node::accounts;
 use crate::node::data_folder::DataFolder;
 use crate::node::error::{NodeError, run_blocking};
-use crate::node::mount_keeper;
+use crate::node::fd_store;
 use crate::node::parts::Parts;
-use crate::node::takeover::{KILL_VISIBLE_TIMEOUT, RETRY_DELAY};
+use crate::node::restart::{KILL_VISIBLE_TIMEOUT, RETRY_DELAY};
 
-/// So many files may be opened between two starts of the node, each of which has a number of its own.
+/// Each start of the node has a range of file handles of its own, with this many bits.
 const HANDLE_BITS: u32 = 24;
 
 /// Tests shorten the lease of file locks, and the time for which unused content stays, with these variables.
@@ -31,13 +31,13 @@ fn timing() -> Timing {
     }
 }
 
-/// How the databases are to be mounted. `goes_on`: with the mount of the last daemon.
+/// Builds the mount's configuration. `is_resuming` is true if the mount is inherited from the previous daemon.
 pub fn mount_config(
     config: &Config,
     folder: &DataFolder,
     databases: &Arc<AllDatabases>,
     blocks: &Arc<Blocks>,
-    goes_on: bool,
+    is_resuming: bool,
 ) -> Result<MountConfig, NodeError> {
     let settings = &config.mount;
     let (owner, group) =
@@ -49,7 +49,7 @@ pub fn mount_config(
     };
     let files = config.has_files().then(|| {
         let (databases, blocks) = (Arc::clone(databases), Arc::clone(blocks));
-        Files::load(databases, blocks, folder.part("files"), defaults, timing(), goes_on)
+        Files::load(databases, blocks, folder.part("files"), defaults, timing(), is_resuming)
     });
     Ok(MountConfig {
         files: files.transpose().map_err(NodeError::io("read the drafts of files"))?,
@@ -62,12 +62,12 @@ pub fn mount_config(
         passthrough: settings.passthrough == Passthrough::Auto,
         immutable: settings.immutable == Immutable::Auto,
         data: folder.path().to_owned(),
-        // Each start has a higher number, and opens fewer files than that in the seconds between two.
+        // Each start has a higher boot number, and opens fewer files than its range has handles.
         first_handle: folder.boot().0 << HANDLE_BITS,
     })
 }
 
-/// Ends the mount of the last daemon, if this one does not serve it in time.
+/// Ends the inherited mount, if this daemon does not resume it in time.
 pub async fn end_late_mount(
     paused: Arc<Mutex<Option<PausedMount>>>,
     databases: Arc<AllDatabases>,
@@ -76,24 +76,24 @@ pub async fn end_late_mount(
     tokio::time::sleep(time_left).await;
     let late = paused.lock().take();
     if let Some(late) = late {
-        let_programs_go(late, databases, "the node has not started in time").await;
+        disconnect_programs(late, databases, "the node has not started in time").await;
     }
 }
 
-/// Nobody has a database open any more.
-async fn let_programs_go(paused: PausedMount, databases: Arc<AllDatabases>, why: &'static str) {
+/// Ends the inherited mount, and forgets the files that programs had open on it.
+async fn disconnect_programs(paused: PausedMount, databases: Arc<AllDatabases>, why: &'static str) {
     let let_go = move || {
-        mount_keeper::give_up(paused.path(), &why);
+        fd_store::end_inherited_mount(paused.path(), &why);
         for database in databases.all() {
             database.everybody_left();
         }
     };
     if let Err(error) = run_blocking(let_go).await {
-        tracing::error!(%error, "programs may still wait for the mount of before");
+        tracing::error!(%error, "cannot end the inherited mount; programs may still wait for it");
     }
 }
 
-/// Goes on with the mount of the last daemon, or makes one and has it kept for the next.
+/// Resumes the inherited mount, or creates a new one and puts it into the fd store for the next daemon.
 pub async fn mount(config: &Config, parts: &Parts) -> Result<Mount, NodeError> {
     let paused = parts.paused_mount.lock().take();
     match paused {
@@ -102,7 +102,7 @@ pub async fn mount(config: &Config, parts: &Parts) -> Result<Mount, NodeError> {
         }
         Some(ended) => {
             let databases = Arc::clone(&parts.membership.databases);
-            let_programs_go(ended, databases, "the mount was taken away").await;
+            disconnect_programs(ended, databases, "the mount was taken away").await;
         }
         None => {}
     }
@@ -125,7 +125,7 @@ pub async fn mount(config: &Config, parts: &Parts) -> Result<Mount, NodeError> {
             }
             mounted => {
                 let mount = mounted?;
-                mount_keeper::keep(&mount);
+                fd_store::store(&mount);
                 return Ok(mount);
             }
         }

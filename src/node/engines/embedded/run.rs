@@ -19,22 +19,17 @@ use crate::node::accounts;
 use crate::node::console::NodeConsole;
 use crate::node::engines::Ended;
 use crate::node::error::{NodeError, run_blocking};
-use crate::node::mount_keeper;
+use crate::node::fd_store;
 use crate::node::parts::Parts;
 use crate::node::rpc::Services;
 use crate::node::runtime_config::RuntimeConfig;
 use crate::node::sd_status;
 use crate::node::settings::{compaction, write_settings};
 use crate::node::signals::StopSignals;
-
-/// How long applications may take to finish the write transaction that they are in.
-const WRITERS_TIMEOUT: Duration = Duration::from_secs(2);
+use crate::node::wiring::{self, WRITERS_TIMEOUT};
 
 /// How long a daemon that is about to end may take to make its databases durable.
 const DURABLE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How long a daemon that makes way for the next one waits for verdicts. That one can learn them, too.
-const VERDICTS_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// How long a leader that stops waits for the backup.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -42,15 +37,15 @@ const BACKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the API may take to answer the requests that it has.
 const API_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long applications wait for this node to hear what is committed. Its log alone does not say so of the last
-/// transactions. Without a majority they then see the databases without these, for readers go on. It is longer than
-/// a node that is alone waits before it leads.
+/// How long applications wait for this node to learn what is committed. Its own log does not say that of the last
+/// transactions. Without a quorum, applications then see the databases without those transactions, because reads must
+/// continue. The timeout is longer than a single node waits before it leads.
 const FIRST_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Serves until a signal, the removal of the node, or a failure.
 ///
 /// # Errors
-/// Something failed for good. Nothing is tidied up then: the next start recovers from the log (Rule 7).
+/// An unrecoverable failure occurred. Nothing is cleaned up then, and the next start recovers from the log (Rule 7).
 pub async fn run(
     config: &Config,
     parts: &Parts,
@@ -85,8 +80,8 @@ pub async fn run(
     let outcome = tokio::select! {
         signal = signals.wait() => {
             let is_restart = mount.to_keep().is_some()
-                && run_blocking(move || mount_keeper::is_restart(signal)).await?;
-            if is_restart { Ended::Followed } else { Ended::Stopped(Ok(())) }
+                && run_blocking(move || fd_store::is_restart(signal)).await?;
+            if is_restart { Ended::Restart } else { Ended::Stopped(Ok(())) }
         }
         failed = catch_up(parts, newcomer) => Ended::Stopped(failed),
         _ = mount_ended.wait_for(|ended| *ended) => {
@@ -99,30 +94,22 @@ pub async fn run(
 
     tracing::info!("stopping");
     sd_status::report_stopping();
-    if matches!(outcome, Ended::Followed | Ended::Stopped(Ok(()))) {
-        // Applications go on meanwhile. The next daemon replays the log from there on.
+    if matches!(outcome, Ended::Restart | Ended::Stopped(Ok(()))) {
+        // Applications continue meanwhile. The next daemon replays the log only from this point.
         let durable = timeout(DURABLE_TIMEOUT, parts.membership.raft.compact()).await;
         if !matches!(durable, Ok(Ok(()))) {
-            tracing::info!(?durable, "the next start has more to replay");
+            tracing::info!(
+                ?durable,
+                "the log was not compacted; the next start has more to replay"
+            );
         }
     }
     parts.tasks.announce_stop();
-    if matches!(outcome, Ended::Followed) {
-        parts.services.standings.announce_successor().await;
+    if matches!(outcome, Ended::Restart) {
+        parts.services.standings.announce_restart().await;
         parts.hand_over().await;
         api.stop(API_TIMEOUT).await;
-        if !databases.make_way(WRITERS_TIMEOUT).await {
-            tracing::warn!(
-                "an application keeps a transaction with a rollback journal open; it will fail"
-            );
-        }
-        let used = Arc::clone(databases);
-        let leave = move || {
-            mount.leave();
-            used.give_back_unused_locks();
-        };
-        run_blocking(leave).await?;
-        databases.until_decided(VERDICTS_TIMEOUT).await;
+        wiring::pause_for_restart(databases, move || mount.leave()).await?;
         return Ok(outcome);
     }
     finish_writes(databases, mount.files.clone()).await?;
@@ -142,7 +129,7 @@ pub async fn run(
         unmounted
     };
     let unmounted = run_blocking(unmount).await?;
-    mount_keeper::forget();
+    fd_store::clear();
     Ok(match outcome {
         Ended::Stopped(Ok(())) => Ended::Stopped(unmounted.map_err(NodeError::from)),
         outcome => outcome,
@@ -180,7 +167,7 @@ async fn start_services(
     Ok(api::serve(Arc::clone(engine) as _, console, options).await?)
 }
 
-/// The mount is about to end: drafts are published, and transactions get a moment to end.
+/// Publishes the drafts of files, and gives transactions a moment to finish, before the mount ends.
 async fn finish_writes(
     databases: &AllDatabases,
     files: Option<Arc<Files>>,
@@ -203,22 +190,24 @@ fn start_engine(
     files: Option<Arc<Files>>,
 ) -> Result<Arc<EmbeddedEngine>, NodeError> {
     if let Some(files) = &files {
-        files.start(config.scrub_interval).map_err(NodeError::io("start the upkeep of files"))?;
+        files
+            .start(config.scrub_interval)
+            .map_err(NodeError::io("start the maintenance of files"))?;
         // It is set once.
         let _ = parts.membership.files.set(Arc::clone(files));
     }
     let intake: Arc<dyn Intake> = parts.membership.databases.clone();
     let uploads = Uploads::open(&parts.folder.part("imports"), intake);
-    let uploads = uploads.map_err(NodeError::io("make the folder of imports"))?;
+    let uploads = uploads.map_err(NodeError::io("create the directory for imports"))?;
     Ok(EmbeddedEngine::new(config, parts, Arc::clone(runtime_config), uploads, files))
 }
 
-/// Where the process has to stop at once, its mount is ended first.
+/// Makes sure that the mount is ended first if the process has to exit at once.
 fn end_mount_with_process(config: &Config) {
     let mounted = config.mount.path.clone();
     before_stopping(move || {
         if let Err(error) = end_by_force(&mounted) {
-            tracing::warn!(path = %mounted.display(), %error, "the mount is left behind");
+            tracing::warn!(path = %mounted.display(), %error, "cannot end the mount; it is left behind");
         }
     });
 }
@@ -235,7 +224,7 @@ async fn catch_up(parts: &Parts, newcomer: bool) -> Result<(), NodeError> {
     std::future::pending().await
 }
 
-/// Lets applications in, which can take as long as the log is long. False: the node is told to stop.
+/// Calls [`open`], which takes longer with a longer log. Returns false if the node is told to stop meanwhile.
 async fn open_unless_stopped(parts: &Parts, signals: &mut StopSignals) -> Result<bool, NodeError> {
     let open = async {
         let _ = timeout(FIRST_CATCH_UP_TIMEOUT, parts.membership.raft.catch_up()).await;
@@ -248,12 +237,11 @@ async fn open_unless_stopped(parts: &Parts, signals: &mut StopSignals) -> Result
     }
 }
 
-/// Lets applications in. A node that was just let in itself does so only once it has everything that was
-/// committed by then: while it replays years of log, it would show databases that were deleted long ago.
+/// Lets applications open the databases. A node that has just joined does so only once it has caught up. Otherwise it
+/// would show databases that were deleted long ago, while it replays the log.
 async fn open(parts: &Parts) -> Result<(), NodeError> {
-    let databases: Arc<AllDatabases> = Arc::clone(&parts.membership.databases);
-    let opened = Arc::clone(&databases);
-    run_blocking(move || opened.begin_to_serve()).await??;
-    parts.tasks.spawn(databases.fetch_lost());
+    let databases = &parts.membership.databases;
+    wiring::begin_to_serve(databases).await?;
+    parts.tasks.spawn(Arc::clone(databases).fetch_lost());
     Ok(())
 }

@@ -5,7 +5,7 @@ use crate::core::engine::{SnapshotProgress, SnapshotStage};
 use crate::raft::{DatabaseTransfer, Stage};
 
 impl EmbeddedEngine {
-    /// Those that this node receives, and those that it sends.
+    /// The databases that this node is receiving or sending.
     pub fn snapshots(&self) -> Vec<SnapshotProgress> {
         let progress = |transfer: DatabaseTransfer| SnapshotProgress {
             database: transfer.database,

@@ -41,7 +41,7 @@ impl Transfers for EmbeddedEngine {
             if let Some((files, name)) =
                 self.files.clone().zip(imported.as_ref().map(|done| done.database.clone()))
             {
-                // If this fails, the leader makes the folders within seconds.
+                // If this fails, the leader makes the directories within seconds.
                 let _ = tokio::task::spawn_blocking(move || files.make_folder_of(&name)).await;
             }
             Ok(imported)
@@ -89,7 +89,7 @@ fn check_place(files: Option<&Files>, name: &DatabaseName) -> Result<(), Transfe
             "{name} has a slash or begins with a dot; such a name needs mount.files"
         ))),
         Some(Ok(true)) => Err(TransferError::Exists(format!(
-            "a file or a folder is in the way of {name}; choose another name, or remove that"
+            "a file or a directory is in the way of {name}; choose another name, or remove that"
         ))),
         Some(Err(error)) => Err(TransferError::Unavailable(error.to_string())),
         _ => Ok(()),
@@ -101,5 +101,7 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, TransferError> + Send + 'static,
 ) -> Result<T, TransferError> {
     let done = tokio::task::spawn_blocking(work).await;
-    done.unwrap_or_else(|_| Err(TransferError::Unavailable("it failed; the log says why".into())))
+    done.unwrap_or_else(|_| {
+        Err(TransferError::Unavailable("the transfer failed; the node's log says why".into()))
+    })
 }

@@ -28,17 +28,17 @@ use crate::core::transfer::{
 };
 use crate::core::{DatabaseName, Incarnation, Position};
 use crate::litefs::{Litefs, LitefsShape, Positions, holds_all_of, litefs_shape};
+use crate::members::Tasks;
 use crate::node::engines::embedded::EmbeddedEngine;
 use crate::node::error::NodeError;
 use crate::node::parts::Parts;
 use crate::node::runtime_config::RuntimeConfig;
-use crate::node::tasks::Tasks;
 
-/// Between two looks at the files of databases that have changed.
+/// How often the files of changed databases are read.
 const FILES_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long LiteFS may take to report its positions.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Between two looks at whether a barrier is passed.
+/// How often a barrier checks whether this node has caught up.
 const BARRIER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub struct LitefsEngine {
@@ -60,7 +60,7 @@ impl LitefsEngine {
         let as_wal = config.journal == JournalPolicy::Wal;
         let intake = Arc::new(LitefsIntake { litefs: Arc::clone(&litefs), as_wal });
         let uploads = Uploads::open(&uploads, intake);
-        let uploads = uploads.map_err(NodeError::io("make the folder of imports"))?;
+        let uploads = uploads.map_err(NodeError::io("create the directory for imports"))?;
         let engine = Arc::new(Self {
             common: EmbeddedEngine::new(config, parts, runtime_config, uploads, None),
             litefs,
@@ -301,7 +301,7 @@ impl Transfers for LitefsEngine {
             let spooled = tokio::time::timeout(timeout, self.litefs.spool(database.as_str())).await;
             let late = |_| Err(unavailable(format!("not written within {timeout:?}")));
             let (spooled, bytes) = spooled.unwrap_or_else(late)?;
-            // The file is removed when `spooled` is dropped, and read all the same.
+            // The file is removed when `spooled` is dropped, but the open descriptor can still read it.
             let file = std::fs::File::open(&spooled.path);
             let file = file.map_err(|error| unavailable(error.to_string()))?;
             Ok(Export { position: None, bytes, file: Box::new(file.take(bytes)) })

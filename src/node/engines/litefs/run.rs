@@ -33,7 +33,7 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the API may take to answer the requests that it has.
 const API_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the daemon keeps about its LiteFS, in the data folder.
+/// What the daemon keeps about its LiteFS, in the data directory.
 const OWN_FOLDER: &str = "litefs-daemon";
 
 /// The supervisor of a LiteFS, if that is the configured engine.
@@ -71,7 +71,7 @@ pub fn check_engine(config: &Config, folder: &DataFolder, state: &State) -> Resu
 /// Serves until a signal, the end of the application, the removal of the node, or a failure.
 ///
 /// # Errors
-/// Something failed for good. Nothing is tidied up then: without Raft nobody renews the lease, and LiteFS ends
+/// An unrecoverable failure occurred. Nothing is cleaned up then. Without Raft nobody renews the lease, and LiteFS ends
 /// with this process.
 pub async fn run(
     config: &Config,
@@ -127,7 +127,7 @@ pub async fn run(
     Ok(outcome)
 }
 
-/// Where the process has to stop at once, LiteFS's mount is ended first.
+/// Makes sure that LiteFS's mount is ended first if the process has to exit at once.
 fn end_mount_with_process(config: &Config) {
     let mounted = config.mount.path.clone();
     before_stopping(move || {

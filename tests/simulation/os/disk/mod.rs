@@ -1,10 +1,10 @@
-//! The nodes' disks: real files, of which is known what a loss of power would leave.
+//! The nodes' disks. They are real files, and the simulation tracks what a power loss would leave of them.
 //!
-//! Of each file of a node the changes since its last sync are kept, with what they overwrote; of each
-//! folder the changes of names. At a loss of power these are undone, but for those that the seed
-//! keeps: all, none, some of them, some of their sectors. A process that is only killed loses nothing.
+//! It records the changes of each file since its last sync, with the bytes that they overwrote, and the changes of
+//! names in each directory. A power loss undoes these, except for those that the seed keeps: all, none, some changes,
+//! or some of their sectors. A process that is only killed loses nothing.
 //!
-//! A disk may lie: a sync answers, and becomes true only when the disk is told ([`Disk::tell`]).
+//! A disk may *lie*: a sync returns, but takes effect only at [`Disk::tell`].
 #![allow(unsafe_code)]
 
 use std::collections::BTreeMap;
@@ -24,11 +24,11 @@ enum Change {
 
 struct Tracked {
     node: usize,
-    /// Those that are not durable.
+    /// The changes that are not durable.
     changes: Vec<Change>,
-    /// How many there were before them.
+    /// How many durable changes came before them.
     durable: usize,
-    /// Up to this one, counted from the first ever, a disk lied that it had synced them.
+    /// How many changes, counted from the first, a lying disk has reported as synced.
     lied: usize,
 }
 
@@ -61,16 +61,16 @@ struct Name {
     number: u64,
     node: usize,
     what: What,
-    /// The folders that have still to be synced.
+    /// The directories that have still to be synced.
     folders: Vec<PathBuf>,
     lied: bool,
 }
 
 #[derive(Default, Clone)]
 pub struct Health {
-    /// No room for anything more.
+    /// The disk has no free space.
     pub full: bool,
-    /// Syncs answer, and do nothing until told.
+    /// Syncs return, but take effect only at [`Disk::tell`].
     pub lies: bool,
     /// Each sync takes so much longer, in nanoseconds.
     pub slow: u64,
@@ -95,12 +95,12 @@ pub struct Disk {
     names: Vec<Name>,
     numbers: u64,
     graves: u64,
-    /// The world itself is at work on the files.
+    /// The harness itself is changing the files, so nothing is tracked.
     quiet: bool,
     pub health: Vec<Health>,
-    /// No sync does anything: to see that it is missed.
+    /// Syncs do nothing, to show that the simulation detects their absence.
     pub deaf: bool,
-    /// Says what is lost.
+    /// Whether lost changes are printed.
     pub tells: bool,
     pub counts: DiskCounts,
 }
@@ -165,7 +165,7 @@ fn read_at(file: c_int, offset: u64, len: u64) -> Vec<u8> {
 }
 
 impl Disk {
-    /// From now on the files of each node, in the folders `n1`, `n2`, ... of this one, are followed.
+    /// Begins to track the files of each node, in the subdirectories `n1`, `n2`, ... of `base`.
     pub fn follow(&mut self, base: &Path) {
         base.clone_into(&mut self.base);
         self.quiet = false;
@@ -207,7 +207,7 @@ impl Disk {
         self.names.push(Name { number: self.numbers, node, what, folders, lied: false });
     }
 
-    /// A disk that lied makes it all true.
+    /// Makes everything durable that a lying disk has reported as synced.
     pub fn tell(&mut self, node: usize) {
         for file in self.files.values_mut().filter(|file| file.node == node) {
             file.durable_up_to(file.lied);
@@ -215,14 +215,14 @@ impl Disk {
         self.names.retain(|name| name.node != node || !name.lied);
     }
 
-    /// Whether a loss of power would now take what a sync promised.
+    /// Whether a power loss would now lose something that was reported as synced.
     pub fn owes(&self, node: usize) -> bool {
         self.files.values().any(|file| file.node == node && file.lied > file.durable)
             || self.names.iter().any(|name| name.node == node && name.lied)
     }
 }
 
-/// Memory that is mapped, and gone with its process.
+/// Whether the file is only mapped memory, which is lost with its process.
 fn is_memory(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.as_bytes().starts_with(b"shm-"))
 }
@@ -278,7 +278,7 @@ impl Disk {
     }
 }
 
-/// Before bytes are written. An errno, if they cannot be.
+/// Called before a write. Returns an errno if the write has to fail.
 pub unsafe fn write(file: c_int, bytes: *const u8, len: usize, offset: Option<u64>) -> Option<i32> {
     if machine().disk.quiet {
         return None;
@@ -309,7 +309,7 @@ pub unsafe fn write(file: c_int, bytes: *const u8, len: usize, offset: Option<u6
     None
 }
 
-/// Before a file gets another length.
+/// Called before a file's length changes.
 pub fn set_len(file: c_int, len: u64) -> Option<i32> {
     if machine().disk.quiet || !machine().disk.files.contains_key(&stat(file)?.number) {
         return None;
@@ -323,7 +323,7 @@ pub fn set_len(file: c_int, len: u64) -> Option<i32> {
     None
 }
 
-/// Makes a file's bytes, or a folder's names, durable, as far as its disk is honest.
+/// Makes a file's bytes or a directory's names durable, unless the disk lies.
 pub fn sync(file: c_int) -> Option<i32> {
     if machine().disk.quiet || machine().disk.deaf {
         return None;
@@ -334,7 +334,7 @@ pub fn sync(file: c_int) -> Option<i32> {
         return sync_names(&folder_path(file));
     }
     let tracked = disk.files.get(&stat.number)?;
-    // What comes meanwhile has to wait for the next.
+    // Changes that come during this sync need the next one.
     let (node, last) = (tracked.node, tracked.last());
     wait_for_disk(node);
     let disk = &mut machine().disk;
@@ -442,7 +442,7 @@ pub unsafe fn unlink(path: *const c_char, real: impl Fn() -> isize) -> isize {
     done
 }
 
-/// `real` makes the folder.
+/// `real` makes the directory.
 pub unsafe fn mkdir(path: *const c_char, real: impl Fn() -> isize) -> isize {
     // SAFETY: the caller's path.
     let path = unsafe { path_of(path) };

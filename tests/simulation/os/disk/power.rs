@@ -1,4 +1,4 @@
-//! A loss of power: what was not synced is undone, but for what the seed keeps.
+//! Simulates a power loss. It undoes what was not synced, except for what the seed keeps.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use crate::os::Chance;
 const SECTOR: usize = 512;
 
 impl Disk {
-    /// The node's power is gone: what was not synced may be.
+    /// Cuts a node's power. Anything that was not synced may be lost.
     pub fn power_loss(&mut self, node: usize, chance: &mut Chance) {
         self.quiet = true;
         let numbers: Vec<u64> =
@@ -80,7 +80,7 @@ fn find(folder: &Path, paths: &mut BTreeMap<u64, PathBuf>) {
     }
 }
 
-/// Undoes all changes, and does again those that the seed keeps.
+/// Undoes all changes, and redoes those that the seed keeps.
 fn forget_some(
     path: &Path,
     changes: &[Change],

@@ -76,7 +76,7 @@ pub unsafe extern "C" fn write(file: c_int, bytes: *const c_void, len: usize) ->
     }
 }
 
-/// Less than was asked for may be written: the first part.
+/// Writes only the first part, which `writev` is allowed to do.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn writev(file: c_int, parts: *const libc::iovec, count: c_int) -> isize {
     // SAFETY: the caller's parts.

@@ -1,7 +1,7 @@
 //! The C functions by which Rust's library, tokio and SQLite reach the operating system.
 //!
-//! The linker takes these instead of the C library's. Outside of a simulation, and for what is none
-//! of its matter, each asks the kernel itself.
+//! The linker uses these instead of the C library's. Outside of a simulation, and for calls that are not simulated,
+//! they go to the kernel.
 #![allow(unsafe_code)]
 #![allow(clippy::missing_safety_doc)] // C's own contracts
 
@@ -16,7 +16,7 @@ mod files;
 const PRIVATE: c_int = 128;
 const REALTIME: c_int = 256;
 
-/// The kernel, without any library in between. A negative answer is an errno.
+/// Makes a system call directly. A negative result is an errno.
 pub unsafe fn raw(number: c_long, arguments: [usize; 6]) -> isize {
     let [a, b, c, d, e, f] = arguments;
     let answer: isize;
@@ -33,7 +33,7 @@ pub unsafe fn raw(number: c_long, arguments: [usize; 6]) -> isize {
     answer
 }
 
-/// As the C library answers it.
+/// Converts a system call's result to the C library's convention.
 pub unsafe fn answer(result: isize) -> isize {
     if (-4095..0).contains(&result) { fail(-result as i32) } else { result }
 }
@@ -68,7 +68,7 @@ pub fn leave(code: i32) -> ! {
     unsafe { libc::_exit(code) }
 }
 
-/// Says why, and ends the process.
+/// Prints the reason, and ends the process.
 pub fn die(why: &str, code: i32) -> ! {
     let line = format!("FAILED {why}\n");
     // SAFETY: bytes that live, to the error output.
@@ -170,7 +170,7 @@ pub unsafe extern "C" fn nanosleep(
     }
 }
 
-/// Answers an errno itself.
+/// Returns the errno directly.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn clock_nanosleep(
     clock: c_int,
@@ -376,7 +376,7 @@ pub unsafe extern "C" fn pthread_join(handle: libc::pthread_t, value: *mut *mut 
     }
 }
 
-/// A node's program that ends itself ends that node.
+/// When a node's program exits, only that node ends.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn exit(code: c_int) -> ! {
     type Exit = unsafe extern "C" fn(c_int) -> !;
@@ -394,8 +394,8 @@ pub unsafe extern "C" fn exit(code: c_int) -> ! {
     }
 }
 
-/// Rust's `exit` lets one thread of the process end it, and any other wait here for that: it is
-/// another node's program that ends.
+/// Rust's `exit` lets only one thread end the process, and parks any other here. In the simulation, that other thread
+/// is another node that exits.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn pause() -> c_int {
     if threads::is_on() && threads::node() != threads::WORLD {

@@ -1,7 +1,7 @@
 //! Watches whether the other nodes' processes are alive.
 //!
-//! A refused connection shows that a process is dead: its write locks are free unless another follows at once, and if
-//! it led, nobody has to wait for its lease. A node that is only silent loses its locks after a while.
+//! A refused connection shows that a process is dead. Its write locks are freed unless its next daemon starts at once.
+//! If it was the leader, nobody has to wait for its lease. A node that is only silent loses its locks after a timeout.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::core::NodeId;
 use crate::mesh::{Mesh, PeerEvent, PeerEventKind};
 use crate::raft::RaftNode;
 
-/// Between two looks for nodes that have been silent for too long.
+/// How often the node looks for peers that have been silent for too long.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs until the node stops.

@@ -1,18 +1,18 @@
 //! Switchovers: any node can be asked for one, and the leader does it.
 //!
-//! Every node gives the same reason when it fails, and tells a request that cannot be met (the chosen node does
-//! not vote) from a cluster that cannot do any now (no majority).
+//! Every node reports the same reason for a failure. The error distinguishes a request that cannot be met, such as for
+//! a node that does not vote, from a cluster that has no quorum at the moment.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::membership::Membership;
+use super::methods::SWITCHOVER;
 use crate::core::NodeId;
 use crate::core::engine::SwitchoverError;
 use crate::core::history::Cause;
-use crate::mesh::CallError;
-use crate::node::methods::SWITCHOVER;
+use crate::mesh::{CallError, HandlerError};
 use crate::raft::RaftError;
 
 /// How long a leader that was elected in place of the chosen node may take to hand over to it.
@@ -37,12 +37,13 @@ impl Membership {
     }
 
     /// On the leader: answers another node that asks it to hand over.
-    pub async fn answer_switchover(&self, request: &[u8]) -> Result<Bytes, String> {
-        let (to, rest) = postcard::take_from_bytes(request).map_err(|error| error.to_string())?;
+    pub async fn answer_switchover(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
+        let (to, rest) = postcard::take_from_bytes(request)?;
         // Nodes of the first version do not say who asked.
         let asked = postcard::from_bytes(rest).unwrap_or_else(|_| "another node".to_owned());
-        let leader = self.switch_over(to, asked).await.map_err(to_message)?;
-        postcard::to_allocvec(&leader).map(Bytes::from).map_err(|error| error.to_string())
+        let leader =
+            self.switch_over(to, asked).await.map_err(to_message).map_err(HandlerError::failed)?;
+        Ok(postcard::to_allocvec(&leader)?.into())
     }
 
     /// On the leader: hands over to the given voter, or to the one whose log is furthest.
@@ -58,7 +59,7 @@ impl Membership {
             }
             // A frozen node stays connected for a while, but does not answer. An older version answers that it
             // does not know this call.
-            if let Err(why) = self.ask_what_it_shows(to).await
+            if let Err(why) = self.ask_certificates(to).await
                 && !matches!(why, CallError::UnknownMethod { .. })
             {
                 return Err(SwitchoverError::Refused(format!("{name} does not answer: {why}")));
@@ -88,7 +89,7 @@ impl Membership {
     }
 }
 
-/// The error as the mesh carries it: as text.
+/// Encodes the error as the text that the mesh carries.
 fn to_message(error: SwitchoverError) -> String {
     match error {
         SwitchoverError::Refused(why) => format!("{REFUSED}{why}"),
@@ -96,7 +97,7 @@ fn to_message(error: SwitchoverError) -> String {
     }
 }
 
-/// The error that another node sent as text.
+/// Decodes the error that another node sent as text.
 fn from_message(error: &CallError) -> SwitchoverError {
     match error {
         CallError::Handler { message, .. } => match message.strip_prefix(REFUSED) {
@@ -112,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_is_still_one_on_the_node_that_asked() {
+    fn a_refusal_keeps_its_kind_across_the_mesh() {
         let node = NodeId(2);
         for error in [
             SwitchoverError::Refused("n3 is not reachable".into()),

@@ -1,8 +1,8 @@
 //! What this node needs to manage the members, and the steps that all changes have in common.
 //!
-//! The leader decides. It first writes what should be into the registry, by an entry of the log. Then it brings
-//! Raft's membership there, one voter at a time ([`Membership::reconcile`]). If it is replaced meanwhile, the next
-//! leader goes on with it.
+//! The leader makes every change. It first writes the intended members into the registry, with a log entry. Then it
+//! adjusts Raft's membership, one voter at a time ([`Membership::reconcile`]). After a failover, the next leader
+//! continues the change.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -15,8 +15,10 @@ use tokio::time::timeout;
 use super::certificates::{Certificates, Shown};
 use super::group::NodeGroup;
 use super::leaders::Leaders;
+use super::methods::IDENTITY;
 use super::roster::{Known, Roster};
 use super::steps::{self, Step};
+use super::tasks::Tasks;
 use crate::blocks::Blocks;
 use crate::cluster::{Authority, Change, Refused, Root};
 use crate::commit::{AllDatabases, Arbiter};
@@ -26,8 +28,6 @@ use crate::core::history::Cause;
 use crate::core::members::NotDone;
 use crate::files::Files;
 use crate::mesh::{Ca, CallError, Mesh, PeerEventKind};
-use crate::node::methods::IDENTITY;
-use crate::node::tasks::Tasks;
 use crate::raft::{ProposeError, RaftError, RaftNode};
 
 /// How long one change of Raft's membership may take.
@@ -39,7 +39,7 @@ const LAG_MAX_ENTRIES: u64 = 256;
 
 pub struct Membership {
     pub me: NodeId,
-    /// What this node was started with.
+    /// The configuration that this node was started with.
     pub config: Config,
     pub mesh: Mesh,
     pub raft: Arc<RaftNode>,
@@ -54,7 +54,7 @@ pub struct Membership {
     pub files: OnceLock<Arc<Files>>,
     /// Held while the members are changed on this leader: one change at a time.
     pub busy: Mutex<()>,
-    /// Why this node is no longer a member, once it is not.
+    /// Set to the reason when this node is removed from the cluster.
     pub removed: watch::Sender<Option<String>>,
     pub tasks: Tasks,
 }
@@ -111,14 +111,14 @@ impl Membership {
 
     /// Writes a change into the registry, by an entry of the log.
     pub async fn change(&self, change: Change) -> Result<(), NotDone> {
-        // A node of an older version could not read its own log any more.
+        // A node of an older version could not read its log once that has such an entry.
         for node in self.roster.others(self.me) {
             if self.is_up(node)
-                && let Err(CallError::UnknownMethod { .. }) = self.ask_what_it_shows(node).await
+                && let Err(CallError::UnknownMethod { .. }) = self.ask_certificates(node).await
             {
                 let name = self.roster.now().name_of(node);
                 return Err(NotDone::Refused(format!(
-                    "{name} runs a version without this; upgrade all nodes first"
+                    "{name} runs a version without this feature; upgrade all nodes first"
                 )));
             }
         }
@@ -136,7 +136,7 @@ impl Membership {
     }
 
     /// Asks a node which certificate it shows, and which CAs it trusts.
-    pub async fn ask_what_it_shows(&self, node: NodeId) -> Result<Shown, CallError> {
+    pub async fn ask_certificates(&self, node: NodeId) -> Result<Shown, CallError> {
         if node == self.me {
             return Ok(self.certificates.shown());
         }
@@ -214,7 +214,7 @@ impl Membership {
         }
     }
 
-    /// Lets another node lead, because this one leaves or is to vote no more.
+    /// Hands the leadership over, because this node is being removed or demoted.
     pub async fn hand_over(&self) -> Result<NodeId, RaftError> {
         let asked = format!("a change of the members, on {}", self.roster.now().name_of(self.me));
         self.leaders.hand_over(None, Cause::Switchover, Some(asked)).await

@@ -1,8 +1,8 @@
 //! Follows who leads, and finds out why the leader changed: for the log, for `/history`, and for other nodes that
 //! ask.
 //!
-//! The new leader knows best: it saw the old one disappear, or was told by it that it hands over. The other nodes
-//! ask the new leader, and go by what they saw themselves until it answers.
+//! The new leader knows the cause best, because it saw the old leader disappear or was told of the handover. The other
+//! nodes ask it, and use their own observations until it answers.
 //!
 //! This decides nothing. A mistake here gives a wrong explanation, never a wrong leader.
 
@@ -18,19 +18,19 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::time::Instant;
 
 use super::leader_history::LeaderHistory;
+use super::methods::{HAND_OVER, HISTORY};
 use super::roster::Roster;
+use super::tasks::Tasks;
 use crate::core::NodeId;
 use crate::core::clock::signed_unix_ms;
 use crate::core::history::{Cause, LeaderChange};
 use crate::mesh::{Mesh, PeerEventKind};
-use crate::node::methods::{HAND_OVER, HISTORY};
-use crate::node::tasks::Tasks;
 use crate::raft::{RaftError, RaftNode};
 
 /// How long another node may take to answer: only log messages and the history wait for it.
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How often a new leader is asked until it says why it leads, and how long apart.
+/// How many times a new leader is asked why it leads, and the delay between the attempts.
 const ATTEMPTS_MAX: u32 = 10;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -48,7 +48,7 @@ struct Handover {
 /// What a node answers when it is asked who led, and when.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Report {
-    /// If it leads: in which term.
+    /// The node's term, if it leads.
     leading: Option<u64>,
     changes: Vec<LeaderChange>,
 }
@@ -115,7 +115,7 @@ impl Leaders {
         })
     }
 
-    /// The newest last.
+    /// The changes of the leader, oldest first.
     pub fn history(&self) -> Vec<LeaderChange> {
         self.history.lock().changes().to_vec()
     }
@@ -133,7 +133,7 @@ impl Leaders {
     /// told why beforehand; it does not matter if that does not arrive.
     ///
     /// # Errors
-    /// This node still leads.
+    /// The handover failed, and this node still leads.
     pub async fn hand_over(
         &self,
         to: Option<NodeId>,
@@ -324,7 +324,8 @@ impl Leaders {
         }
     }
 
-    /// Asks the leader why it leads, and logs the answer; without one, `change` as this node explains it.
+    /// Asks the leader why it leads, and logs the answer. Without an answer it logs `change`, this node's own
+    /// explanation.
     async fn ask_why(self: Arc<Self>, leader: NodeId, term: u64, mut change: LeaderChange) {
         for _ in 0..ATTEMPTS_MAX {
             if self.raft.leadership().borrow().leader != Some(leader) {
@@ -341,7 +342,7 @@ impl Leaders {
         log(&change);
     }
 
-    /// Another node can be reached again: takes over what it saw in the meantime.
+    /// Merges the history of a node that is reachable again.
     async fn catch_up(self: Arc<Self>, node: NodeId) {
         self.fetch_history(node).await;
     }

@@ -1,6 +1,6 @@
 //! The list of members, as this node knows it: first from the configuration, then from the Raft log.
 //!
-//! The log's list is kept in the data folder, so that a node that was away finds the others at its next start,
+//! The log's list is kept in the data directory, so that a node that was away finds the others at its next start,
 //! whatever its configuration still says. Names and addresses in the log count; the configuration's addresses are
 //! only for the first contact.
 //!
@@ -21,7 +21,7 @@ use crate::mesh::Peer;
 use crate::raft::{Member, Members, Membership};
 use crate::store::durable;
 
-/// The file of the list, in the data folder.
+/// The file of the list, in the data directory.
 pub const MEMBERS_FILE: &str = "members";
 
 /// The members at one moment.
@@ -61,7 +61,7 @@ impl Known {
         self.members.iter().map(peer).collect()
     }
 
-    /// As Raft's first members.
+    /// Converts the list into Raft's initial members.
     pub fn as_members(&self) -> Members {
         let member =
             |named: &Named| Member { name: named.name.clone(), address: named.address.clone() };
@@ -78,7 +78,7 @@ pub struct Roster {
 
 impl Roster {
     /// Reads the list from `path`. `remembered` is the copy beside the certificate, for a node that has lost its
-    /// data folder.
+    /// data directory.
     pub fn open(config: &Config, path: PathBuf, remembered: Option<Known>) -> Self {
         let configured: BTreeMap<NodeId, Named> = config
             .members
@@ -131,7 +131,7 @@ impl Roster {
         self.known.borrow().voters.iter().copied().filter(|id| *id != me).collect()
     }
 
-    /// Takes over the list of the log. Returns whether anything changed. `current`: this node has applied
+    /// Adopts the log's list, and returns whether anything changed. `current` is true if this node has applied
     /// everything that its leader has committed.
     pub fn follow(
         &self,
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn the_logs_list_and_addresses_count_and_are_kept() {
+    fn the_list_from_the_log_overrides_the_configuration_and_is_stored() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("members");
         let roster = Roster::open(&config(), path.clone(), None);

@@ -1,9 +1,9 @@
-//! The group of nodes as the write path sees it: who leads, whether a majority can be reached, and how far this
-//! node lags behind its leader. It is made of `raft` and `mesh`.
+//! Implements the write path's [`Group`] with `raft` and `mesh`. It tracks who leads, whether a quorum is reachable,
+//! and how far this node lags behind its leader.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -12,25 +12,26 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::commit_pause::CommitPause;
+use super::raft_port::{RaftPort, leadership_of};
 use super::roster::Roster;
+use super::tasks::Tasks;
 use crate::cluster::Command;
 use crate::commit::METHOD;
-use crate::commit::peers::{Group, Leadership};
+use crate::commit::peers::{Group, GroupError, Leadership};
 use crate::core::{DatabaseName, Incarnation, NodeId};
 use crate::mesh::{Mesh, PeerEventKind};
-use crate::node::tasks::Tasks;
-use crate::raft::{IncomingDatabase, RaftNode, StagedFiles, StagedName};
+use crate::raft::{IncomingDatabase, RaftNode, StagedFiles};
 
-/// Between two looks at whether this node is in touch with its leader.
+/// How often the node checks its contact with the leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A leader is up to date if a majority has answered it within this time: some heartbeats.
 const QUORUM_FRESH: Duration = Duration::from_millis(300);
 
-/// When an answer was sent is computed from its age, which makes it differ by less than this.
+/// The time at which a heartbeat was sent is computed from its age, so it varies by up to this much.
 const CLOCK_NOISE: Duration = Duration::from_millis(1);
 
-/// So many reports of the leader are remembered. Then every second one is dropped.
+/// When this many reports of the leader are stored, every second one is dropped.
 const REPORTS_MAX: usize = 4096;
 
 /// Measures how far a follower lags: the last moment at which the leader had committed no more than the follower has
@@ -42,8 +43,8 @@ struct LagMeter {
 }
 
 impl LagMeter {
-    /// `committed`: what the leader last reported as committed, and when. Returns as of when this node is up to
-    /// date, if that is news.
+    /// `committed` is the leader's last report: its time, and the committed index. Returns the time as of which this
+    /// node is up to date, if it has reached a report.
     fn update(&mut self, committed: (Instant, u64), applied: Option<u64>) -> Option<Instant> {
         // While the leader commits nothing, only the time of its last report moves on.
         self.reports.pop_back_if(|last| last.1 == committed.1);
@@ -66,10 +67,9 @@ pub struct NodeGroup {
     me: NodeId,
     roster: Arc<Roster>,
     mesh: Mesh,
-    raft: OnceLock<Arc<RaftNode>>,
+    raft: RaftPort,
     leadership: watch::Sender<Leadership>,
-    staged: Arc<dyn StagedFiles>,
-    /// Between two heartbeats of a leader.
+    /// The interval of the leader's heartbeats.
     heartbeat: Duration,
     /// As of when this node was last up to date with its leader.
     up_to_date: Mutex<Option<Instant>>,
@@ -92,9 +92,8 @@ impl NodeGroup {
             me,
             roster,
             mesh,
-            raft: OnceLock::new(),
+            raft: RaftPort::new(staged),
             leadership: watch::Sender::new(Leadership::default()),
-            staged,
             heartbeat,
             up_to_date: Mutex::new(None),
             in_touch: Mutex::new(None),
@@ -107,7 +106,7 @@ impl NodeGroup {
     /// that its leader has committed. `None`: it was never up to date.
     pub fn lag(&self) -> Option<Duration> {
         let last = *self.up_to_date.lock();
-        // Even a follower that is up to date learns so this late.
+        // Even a follower that is up to date needs this long to find that out.
         let delay = POLL_INTERVAL * 3 + self.heartbeat * 2;
         last.map(|at| at.elapsed().checked_sub(delay).unwrap_or_default())
     }
@@ -167,22 +166,17 @@ impl NodeGroup {
         }
     }
 
-    /// Raft has replayed its log: takes over what it says, from now until the node stops.
+    /// Connects Raft after it has replayed its log, and follows its leadership until the node stops.
     pub fn follow(self: &Arc<Self>, raft: Arc<RaftNode>, tasks: &Tasks) {
         let mut leadership = raft.leadership();
-        if self.raft.set(Arc::clone(&raft)).is_err() {
+        if !self.raft.connect(&raft) {
             return;
         }
         tasks.spawn(Arc::clone(self).measure_contact(raft));
         let group = Arc::clone(self);
         tasks.spawn(async move {
             loop {
-                let now = *leadership.borrow_and_update();
-                let mapped = Leadership {
-                    term: now.term,
-                    leader: now.leader,
-                    ready: now.me_leading && now.first_entry_applied,
-                };
+                let mapped = leadership_of(*leadership.borrow_and_update());
                 // A majority has just elected the leader, so this node is in touch with one.
                 if mapped.ready || mapped.leader.is_some_and(|leader| leader != group.me) {
                     group.hear_majority();
@@ -197,10 +191,6 @@ impl NodeGroup {
                 }
             }
         });
-    }
-
-    fn raft(&self) -> Result<&Arc<RaftNode>, String> {
-        self.raft.get().ok_or_else(|| "the node is starting".to_owned())
     }
 }
 
@@ -225,7 +215,7 @@ impl Group for NodeGroup {
         self.in_touch.lock().is_some_and(|at| at.elapsed() < CONTACT_TIMEOUT)
     }
 
-    /// A follower stays in touch for as long as its connection to the leader is open. Here the heartbeats count.
+    /// A follower counts as in touch while its connection to the leader is open. This uses the heartbeats instead.
     fn silence(&self) -> Duration {
         let heartbeat = self.raft.get().and_then(|raft| raft.leader_committed()).map(|(at, _)| at);
         let heard = self.heard.lock().max(heartbeat).filter(|_| self.in_touch());
@@ -236,15 +226,15 @@ impl Group for NodeGroup {
         self.leadership.subscribe()
     }
 
-    fn propose_here(&self, term: u64, command: Command) -> BoxFuture<'_, Result<(), String>> {
+    fn propose_here(&self, term: u64, command: Command) -> BoxFuture<'_, Result<(), GroupError>> {
         Box::pin(async move {
-            let raft = self.raft()?;
+            let raft = self.raft.running()?;
             if let Command::Commit(commit) = &command {
                 self.resize_for(raft, commit).await?;
                 self.pause.pass().await;
             }
             // The applied log shows what became of it (Rule 6).
-            raft.submit(self.me, term, command).await.map_err(|error| error.to_string())
+            Ok(raft.submit(self.me, term, command).await?)
         })
     }
 
@@ -253,15 +243,14 @@ impl Group for NodeGroup {
         to: NodeId,
         request: Bytes,
         timeout: Duration,
-    ) -> BoxFuture<'_, Result<Bytes, String>> {
+    ) -> BoxFuture<'_, Result<Bytes, GroupError>> {
         Box::pin(async move {
-            self.mesh.call(to, METHOD, request, timeout).await.map_err(|error| error.to_string())
+            self.mesh.call(to, METHOD, request, timeout).await.map_err(GroupError::call)
         })
     }
 
     fn keep_staged(&self, sha256: [u8; 32], len: u64) {
-        // A file that was asked for lately is not removed.
-        let _there = self.staged.has(sha256, len);
+        self.raft.keep_staged(sha256, len);
     }
 
     fn fetch_staged(
@@ -269,11 +258,8 @@ impl Group for NodeGroup {
         from: NodeId,
         sha256: [u8; 32],
         len: u64,
-    ) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async move {
-            let name = StagedName { sha256, len };
-            self.raft()?.fetch_staged(from, name).await.map_err(|error| error.to_string())
-        })
+    ) -> BoxFuture<'_, Result<(), GroupError>> {
+        Box::pin(self.raft.fetch_staged(from, sha256, len))
     }
 
     fn fetch_database(
@@ -282,18 +268,12 @@ impl Group for NodeGroup {
         name: DatabaseName,
         incarnation: Incarnation,
         at_least: u64,
-    ) -> BoxFuture<'_, Result<IncomingDatabase, String>> {
-        Box::pin(async move {
-            let fetched = self.raft()?.fetch_database(from, name, incarnation, at_least).await;
-            fetched.map_err(|error| error.to_string())
-        })
+    ) -> BoxFuture<'_, Result<IncomingDatabase, GroupError>> {
+        Box::pin(self.raft.fetch_database(from, name, incarnation, at_least))
     }
 
-    fn read_index(&self, timeout: Duration) -> BoxFuture<'_, Result<u64, String>> {
-        Box::pin(async move {
-            let index = self.raft()?.read_index(timeout).await;
-            index.map(|entry| entry.index).map_err(|error| error.to_string())
-        })
+    fn read_index(&self, timeout: Duration) -> BoxFuture<'_, Result<u64, GroupError>> {
+        Box::pin(self.raft.read_index(timeout))
     }
 
     fn lag_ms(&self) -> i64 {
@@ -302,11 +282,7 @@ impl Group for NodeGroup {
     }
 
     fn sync_committed_mark(&self) -> io::Result<()> {
-        match self.raft.get() {
-            Some(raft) => raft.sync_committed(),
-            // While the log is replayed, its mark is the one found on the disk.
-            None => Ok(()),
-        }
+        self.raft.sync_committed_mark()
     }
 }
 

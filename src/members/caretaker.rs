@@ -1,4 +1,4 @@
-//! What a node does about the members by itself, as long as it runs.
+//! The periodic maintenance of the membership.
 //!
 //! Every node follows the log's list of members, renews its certificate, announces its address, and notices when
 //! it was removed. The leader also finishes changes of the members, continues a rotation of the CA, and compares
@@ -14,29 +14,29 @@ use tokio::time::sleep;
 use super::admission::check_clock;
 use super::founding;
 use super::membership::{Membership, unavailable};
+use super::methods::{HERE, LEAVE, RENEW};
 use super::rotation::RotationDelay;
 use crate::cluster::Part;
 use crate::core::NodeId;
 use crate::core::members::{NotDone, Wish};
 use crate::mesh::{Identity, LogMembers, Rejection, request_certificate};
-use crate::node::methods::{HERE, LEAVE, RENEW};
 use crate::store::durable;
 
-/// Between two rounds. What cannot wait so long has an event of its own (docs/decisions/few-wake-ups.md).
+/// The interval of the maintenance. Anything more urgent has an event of its own (docs/decisions/few-wake-ups.md).
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a removed node may take to acknowledge that it was removed.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A node that a majority has not known for this long was removed while it was away.
 const REMOVED_AFTER: Duration = Duration::from_secs(3);
-/// Between two checks of the certificate, and how long the leader may take to sign another.
+/// How often the certificate is checked, and how long the leader may take to sign a new one.
 const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(5);
-/// Between two comparisons of clocks.
+/// How often the leader compares the nodes' clocks.
 const CLOCK_INTERVAL: Duration = Duration::from_mins(5);
 /// How long the leader may take to change this node's address, and another node to note it.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
 const HERE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The file in the data folder with the address that this node has announced.
+/// The file in the data directory with the address that this node has announced.
 const ANNOUNCED_FILE: &str = "address";
 
 /// Keeps the roster and the mesh up to date with the log's list of members. Runs until the node stops.
@@ -127,8 +127,8 @@ async fn is_current(membership: &Membership) -> bool {
     membership.raft.status().applied.is_some_and(|applied| applied.index >= committed.index)
 }
 
-/// Does all the rest, once a second. Runs until the node stops.
-pub async fn take_care(membership: Arc<Membership>) {
+/// Runs the periodic checks once a second, until the node stops.
+pub async fn maintain_membership(membership: Arc<Membership>) {
     let mut unknown_since = None;
     let mut certificate_checked: Option<Instant> = None;
     let mut clocks_compared: Option<Instant> = None;
@@ -239,7 +239,7 @@ async fn renew(membership: &Membership) -> Result<(), NotDone> {
 
 async fn compare_clocks(membership: &Membership) {
     for node in membership.roster.others(membership.me) {
-        if let Ok(shown) = membership.ask_what_it_shows(node).await {
+        if let Ok(shown) = membership.ask_certificates(node).await {
             check_clock(&membership.roster.now().name_of(node), shown.unix_ms);
         }
     }

@@ -1,7 +1,7 @@
-//! Opens the data folder, also after a daemon that was killed.
+//! Opens the data directory at a start, also when the previous daemon was killed and still holds it.
 //!
 //! Without FUSE passthrough a killed daemon may be unable to exit: the kernel waits for it to answer for pages
-//! of a shm file that was mapped through its own mount. Its lock on the data folder would then be held for
+//! of a shm file that was mapped through its own mount. Its lock on the data directory would then be held for
 //! ever. So its mount is ended by force first (bounded-answer).
 
 use std::time::{Duration, Instant};
@@ -10,19 +10,19 @@ use super::data_folder::{DataFolder, DataFolderError};
 use crate::core::config::Config;
 use crate::mount::end_by_force;
 
-/// How long a killed daemon may take to release its data folder, once its mount has ended.
+/// How long a killed daemon may take to release its data directory, once its mount has ended.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long it takes at most until the system shows that a process was killed, and its mount ends.
 pub const KILL_VISIBLE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Between two tries to take what a killed daemon still holds.
+/// The delay between attempts to take what a killed daemon still holds.
 pub const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// `goes_on`: applications are to keep the mount of the daemon that has ended.
+/// `is_resuming` is true if this daemon has inherited the mount, which should then survive.
 pub async fn open_data_folder(
     config: &Config,
-    goes_on: bool,
+    is_resuming: bool,
 ) -> Result<DataFolder, DataFolderError> {
     let started = Instant::now();
     loop {
@@ -33,8 +33,8 @@ pub async fn open_data_folder(
         if !in_use || started.elapsed() > timeout {
             return opened;
         }
-        // With passthrough a killed daemon soon lets go by itself.
-        if is_dead && (!goes_on || started.elapsed() > RELEASE_TIMEOUT / 2) {
+        // With passthrough, a killed daemon soon exits by itself.
+        if is_dead && (!is_resuming || started.elapsed() > RELEASE_TIMEOUT / 2) {
             tracing::warn!(path = ?config.mount.path, "ending the mount of a daemon that was killed");
             if let Err(error) = end_by_force(&config.mount.path) {
                 tracing::debug!(%error, "the killed daemon has no mount");

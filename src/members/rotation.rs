@@ -1,7 +1,7 @@
 //! Replaces the cluster's CA while the cluster runs ([`crate::cluster::Authority`]).
 //!
-//! First all members get the new CA and trust it beside the old one. Then it signs, and all members renew their
-//! certificates. At last the old CA goes. Each step begins only when every member is ready for it.
+//! First all members get the new CA, and trust it beside the old one. Then the new CA signs, and all members renew
+//! their certificates. Finally the old CA is removed. Each step begins only when every member is ready for it.
 
 use std::time::{Duration, Instant};
 
@@ -54,7 +54,7 @@ impl Membership {
             Root { certificate_pem: next.certificate_pem().to_owned(), key_pem: next.key_pem() };
         authority.rotation = Some(Rotation::Spreading { next });
         self.change(Change::Certify(authority)).await?;
-        tracing::info!("the CA is being rotated: first, all members are to trust the new one");
+        tracing::info!("the CA is being rotated: first, all members have to trust the new one");
         Ok(Told::Accepted {
             what:
                 "the members get the new CA; it signs once every member trusts it, and the old one goes \
@@ -102,7 +102,7 @@ impl Membership {
         };
         let known = self.roster.now();
         let asked = known.members.iter().map(async |(id, member)| {
-            let why = match self.ask_what_it_shows(*id).await {
+            let why = match self.ask_certificates(*id).await {
                 Ok(shown) => lacks(&shown)?.to_owned(),
                 Err(error) => error.to_string(),
             };
@@ -139,9 +139,11 @@ impl Membership {
         };
         let done = authority.rotation.is_none();
         match self.change(Change::Certify(authority)).await {
-            Ok(()) if done => tracing::info!("the CA was rotated; the old one is trusted no more"),
+            Ok(()) if done => {
+                tracing::info!("the CA was rotated; the old one is no longer trusted")
+            }
             Ok(()) => tracing::info!("every member trusts the new CA: it signs from now on"),
-            Err(why) => tracing::debug!(%why, "the rotation of the CA goes on later"),
+            Err(why) => tracing::debug!(%why, "the rotation of the CA will be retried"),
         }
     }
 }
@@ -151,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_that_delay_it_are_reported_once() {
+    fn members_that_delay_a_rotation_are_reported_once() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let waits = |names: &[&str]| -> Vec<WaitsFor> {

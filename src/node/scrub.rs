@@ -11,13 +11,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::core::engine::Copy;
 use crate::core::{DatabaseName, Incarnation};
-use crate::node::members::Membership;
-use crate::node::methods::PAGE;
+use crate::members::Membership;
+use crate::members::methods::PAGE;
+use crate::mesh::HandlerError;
 
-/// After each MiB of a scheduled reading, which leaves most of the disk's time to others: it reads some 100 MB a
-/// second at most.
+/// The pause after each MiB of a scheduled scrub. It limits the scrub to about 100 MB/s, which leaves most of the
+/// disk's time to others.
 const PAUSE_PER_MIB: Duration = Duration::from_millis(5);
-/// After a start the disk is the applications' at first.
+/// The delay of the first scrub, which leaves the disk to applications after a start.
 const FIRST_PAUSE: Duration = Duration::from_secs(10);
 /// How long another node may take to send a page.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(12);
@@ -28,6 +29,19 @@ struct PageRequest {
     name: DatabaseName,
     incarnation: Incarnation,
     pgno: u32,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum RepairError {
+    #[error("there is no other node")]
+    NoOtherNode,
+    /// It has the reason of each other node.
+    #[error("{}", .0.join("; "))]
+    NoCopy(Vec<String>),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
 }
 
 /// Reads all databases at every `interval`; never, if that is 0. Runs until the node stops.
@@ -43,7 +57,7 @@ pub async fn scrub_on_schedule(membership: Arc<Membership>, interval: Duration) 
     }
 }
 
-/// Reads the databases whose checksums were kept, so that the start did not read them.
+/// Scrubs the databases that the start did not read, because their checksums were stored.
 pub async fn scrub_unread(membership: Arc<Membership>) {
     tokio::time::sleep(FIRST_PAUSE).await;
     for database in membership.databases.all() {
@@ -68,56 +82,57 @@ async fn scrub(membership: &Arc<Membership>, name: DatabaseName, pause: Duration
         }
     };
     if scrubbed.rotten.is_empty() {
-        return tracing::debug!(database = %name, pages = scrubbed.pages, "sound");
+        return tracing::debug!(database = %name, pages = scrubbed.pages, "the scrub found no corrupt page");
     }
     tracing::error!(
         database = %name, pages = ?scrubbed.rotten, position = %scrubbed.position,
         "pages are not what was written: the disk changed them; asking the other nodes"
     );
     for pgno in scrubbed.rotten {
-        mend_and_log(membership, &name, incarnation, pgno).await;
+        repair_and_log(membership, &name, incarnation, pgno).await;
     }
 }
 
 /// Replaces the damaged pages that applications' reads find. Runs until the node stops.
-pub async fn mend_on_reads(membership: Arc<Membership>) {
+pub async fn repair_on_reads(membership: Arc<Membership>) {
     let rotten = &membership.databases.shared().corrupt;
     loop {
         let page = rotten.next().await;
         let (name, incarnation, pgno) = &page;
-        let mended = mend_and_log(&membership, name, *incarnation, *pgno).await;
-        rotten.done(&page, mended);
+        let repaired = repair_and_log(&membership, name, *incarnation, *pgno).await;
+        rotten.done(&page, repaired);
     }
 }
 
-async fn mend_and_log(
+async fn repair_and_log(
     membership: &Arc<Membership>,
     name: &DatabaseName,
     incarnation: Incarnation,
     pgno: u32,
 ) -> bool {
-    let mended = mend(membership, name, incarnation, pgno).await;
-    match &mended {
-        Ok(from) => tracing::warn!(database = %name, pgno, from, "a rotten page was mended"),
+    let repaired = repair(membership, name, incarnation, pgno).await;
+    match &repaired {
+        Ok(from) => tracing::warn!(database = %name, pgno, from, "a corrupt page was repaired"),
         Err(why) => tracing::error!(
-            database = %name, pgno, why,
-            "a rotten page could not be mended; restart the node, and it fetches the database anew"
+            database = %name, pgno, why = why.to_string(),
+            "a corrupt page could not be repaired; restart the node, so that it fetches the database again"
         ),
     }
-    mended.is_ok()
+    repaired.is_ok()
 }
 
-async fn mend(
+/// Returns the name of the node that had the page.
+async fn repair(
     membership: &Arc<Membership>,
     name: &DatabaseName,
     incarnation: Incarnation,
     pgno: u32,
-) -> Result<String, String> {
+) -> Result<String, RepairError> {
     let known = membership.roster.now();
     let mut whys = Vec::new();
     for node in membership.roster.others(membership.me) {
         let wanted = PageRequest { name: name.clone(), incarnation, pgno };
-        let request = serde_json::to_vec(&wanted).map_err(|error| error.to_string())?;
+        let request = serde_json::to_vec(&wanted)?;
         let page = match membership.mesh.call(node, PAGE, request.into(), PAGE_TIMEOUT).await {
             Ok(page) => page,
             Err(error) => {
@@ -127,7 +142,7 @@ async fn mend(
         };
         let (databases, name) = (Arc::clone(&membership.databases), name.clone());
         let put = tokio::task::spawn_blocking(move || databases.mend(&name, pgno, &page)).await;
-        match put.map_err(|error| error.to_string())? {
+        match put? {
             Ok(true) => return Ok(known.name_of(node)),
             Ok(false) => {
                 whys.push(format!("{}: its page is not of the same version", known.name_of(node)));
@@ -135,30 +150,30 @@ async fn mend(
             Err(error) => whys.push(error.to_string()),
         }
     }
-    Err(if whys.is_empty() { "there is no other node".into() } else { whys.join("; ") })
+    Err(if whys.is_empty() { RepairError::NoOtherNode } else { RepairError::NoCopy(whys) })
 }
 
-impl Membership {
-    /// Reads this node's copy of a database. Damaged pages are replaced right afterwards, so that the next check
-    /// finds the copy sound.
-    pub async fn check_copy(self: &Arc<Self>, name: DatabaseName, timeout: Duration) -> Copy {
-        let (databases, read) = (Arc::clone(&self.databases), name.clone());
-        let read = tokio::task::spawn_blocking(move || databases.check(&read, timeout)).await;
-        let copy = read.unwrap_or_else(|error| Copy::Unread { why: error.to_string() });
-        if matches!(copy, Copy::Damaged { .. }) {
-            let membership = Arc::clone(self);
-            self.tasks.spawn(async move { scrub(&membership, name, Duration::ZERO).await });
-        }
-        copy
+/// Reads this node's copy of a database. Damaged pages are repaired right afterwards, so that the next check passes.
+pub async fn check_copy(
+    membership: &Arc<Membership>,
+    name: DatabaseName,
+    timeout: Duration,
+) -> Copy {
+    let (databases, read) = (Arc::clone(&membership.databases), name.clone());
+    let read = tokio::task::spawn_blocking(move || databases.check(&read, timeout)).await;
+    let copy = read.unwrap_or_else(|error| Copy::Unread { why: error.to_string() });
+    if matches!(copy, Copy::Damaged { .. }) {
+        let shared = Arc::clone(membership);
+        membership.tasks.spawn(async move { scrub(&shared, name, Duration::ZERO).await });
     }
+    copy
+}
 
-    /// Sends a page to a node whose own copy is damaged.
-    pub async fn send_page(&self, request: &[u8]) -> Result<Bytes, String> {
-        let wanted: PageRequest =
-            serde_json::from_slice(request).map_err(|error| error.to_string())?;
-        let databases = Arc::clone(&self.databases);
-        let read = move || databases.page_for(&wanted.name, wanted.incarnation, wanted.pgno);
-        let page = tokio::task::spawn_blocking(read).await.map_err(|error| error.to_string())?;
-        page.map(Bytes::from)
-    }
+/// Sends a page to a node whose own copy is damaged.
+pub async fn send_page(membership: &Membership, request: &[u8]) -> Result<Bytes, HandlerError> {
+    let wanted: PageRequest = serde_json::from_slice(request)?;
+    let databases = Arc::clone(&membership.databases);
+    let read = move || databases.page_for(&wanted.name, wanted.incarnation, wanted.pgno);
+    let page = tokio::task::spawn_blocking(read).await.map_err(HandlerError::failed)?;
+    page.map(Bytes::from).map_err(HandlerError::failed)
 }

@@ -1,4 +1,5 @@
-//! What operators ask for: members, tokens, the CA. Any node can be asked; the leader does it.
+//! Carries out operators' requests about members, tokens and the CA. Any node accepts them, and forwards them to the
+//! leader.
 //!
 //! A change that would cost the cluster its quorum is refused before it begins.
 
@@ -10,6 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::address;
 use super::membership::{Membership, unavailable};
+use super::methods::ADMINISTER;
 use super::roster::Known;
 use super::steps;
 use crate::cluster::{Change, Node, Part, TokenState};
@@ -17,9 +19,8 @@ use crate::core::NodeId;
 use crate::core::clock::unix_seconds;
 use crate::core::members::{NotDone, TokenStatus, TokenUse, Told, Wish};
 use crate::mesh::{JoinToken, secret_sha256};
-use crate::node::methods::ADMINISTER;
 
-/// Between two tries while there is no leader.
+/// The delay before a retry while there is no leader.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long a node may take to hear that it was removed.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -65,7 +66,7 @@ impl Membership {
             if why.contains("unknown variant") {
                 let leader = self.roster.now().name_of(leader);
                 let why = format!(
-                    "{leader} leads, and runs a version without this; upgrade all nodes first"
+                    "{leader} leads, and runs a version without this feature; upgrade all nodes first"
                 );
                 return NotDone::Refused(why);
             }
@@ -88,7 +89,9 @@ impl Membership {
         }
         let decided = timeout(time, self.decide(wish)).await;
         decided.unwrap_or_else(|_| {
-            Ok(Told::Accepted { what: "not done in time; it goes on by itself".into() })
+            Ok(Told::Accepted {
+                what: "the change was not done in time; it continues in the background".into(),
+            })
         })
     }
 
@@ -164,7 +167,7 @@ impl Membership {
         Ok(Told::Done { name, id })
     }
 
-    /// Brings a change of the registry about, until `GET /members` here shows it.
+    /// Applies a change of the registry to Raft's membership, and waits until `GET /members` on this node shows it.
     pub async fn settle(&self) -> Result<(), NotDone> {
         self.reconcile().await.map_err(unavailable)?;
         let _shown = self.current_members().await;
@@ -197,7 +200,9 @@ impl Membership {
             drop(one_change);
             let to = self.hand_over().await.map_err(unavailable)?;
             tracing::info!(to = known.name_of(to), "handed over before leaving");
-            return Err(NotDone::NoLeader("another node leads now; it is to be asked".into()));
+            return Err(NotDone::NoLeader(
+                "the leadership was handed over to another node; try again".into(),
+            ));
         }
         let member = known.members.get(&id);
         let address = member.map(|member| member.address.clone()).unwrap_or_default();

@@ -6,12 +6,12 @@ use tokio::time::timeout;
 
 use super::address;
 use super::membership::{Membership, ca_of, unavailable};
+use super::methods::JOIN;
 use crate::cluster::{Change, Part, Refused, State, TokenState};
 use crate::core::NodeId;
 use crate::core::clock::{unix_ms, unix_seconds};
 use crate::core::members::NotDone;
 use crate::mesh::{Admission, CLOCK_OFF, JoinAnswer, JoinRequest, secret_sha256};
-use crate::node::methods::JOIN;
 
 /// How long the leader may take to decide about a new node: less than the node waits for its answer.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -43,7 +43,7 @@ impl Membership {
         let admitted = timeout(JOIN_TIMEOUT, self.let_in(&request)).await;
         match admitted.unwrap_or_else(|_| Err(unavailable("not decided in time; try again"))) {
             Ok(admission) => {
-                tracing::info!(name = request.name, node = %admission.node, "let a new node in");
+                tracing::info!(name = request.name, node = %admission.node, "admitted a new node");
                 if self.config.has_files() {
                     JoinAnswer::AdmittedWithFiles(Box::new(admission))
                 } else {

@@ -36,7 +36,7 @@ pub fn next(
     let is = |id: &NodeId, part| wanted.get(id).is_some_and(|node| node.part == part);
     let without = |gone: &NodeId| present.voters.iter().copied().filter(|id| id != gone).collect();
     if present.joint {
-        // A former leader did not finish its change of the voters. It is finished here, or taken back.
+        // A former leader did not finish its change of the voters. This step finishes or reverts it.
         let stays = |id: &NodeId| !is(id, Part::Removed) && !is(id, Part::Learner);
         let voters: BTreeSet<_> = present.voters.iter().copied().filter(stays).collect();
         return (!voters.is_empty()).then_some(Step::Voters { voters, keep: true });
@@ -105,7 +105,7 @@ mod tests {
         }
     }
 
-    /// As Raft would do it.
+    /// Changes the membership as Raft would.
     fn take(step: &Step, membership: &mut Membership) {
         match step {
             Step::AddLearner(id, member) | Step::Move(id, member) => {
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_voter_learns_first() {
+    fn a_new_voter_becomes_a_learner_first() {
         let wanted = BTreeMap::from([(NodeId(4), node(Part::Voter))]);
         let mut members = present(&[1, 2, 3], &[]);
         let step = next(NodeId(1), &wanted, &members, |_| true).unwrap();
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_goes_hands_over_and_the_last_voter_stays() {
+    fn a_removed_leader_hands_over_and_the_last_voter_stays() {
         let wanted = BTreeMap::from([(NodeId(1), node(Part::Removed))]);
         assert_eq!(
             next(NodeId(1), &wanted, &present(&[1, 2], &[]), |_| true),
@@ -172,7 +172,7 @@ mod tests {
     proptest! {
         /// From any configuration, the steps end with the wanted members, and change one voter at a time.
         #[test]
-        fn it_ends_where_it_should(
+        fn the_steps_reach_the_wanted_members_one_voter_at_a_time(
             parts in prop::collection::btree_map(1..8_u64, 0..4_u8, 0..7),
             voters in prop::collection::btree_set(1..8_u64, 1..5),
             learners in prop::collection::btree_set(1..8_u64, 0..4),

@@ -1,4 +1,4 @@
-//! Who led when, kept in a small file of the data folder.
+//! The history of leaders, in a small file of the data directory.
 //!
 //! The file has a line of JSON for each change, the newest last. It is always replaced as a whole. A line that
 //! cannot be read is skipped: the history is for people, and decides nothing.
@@ -16,7 +16,7 @@ const CHANGES_MAX: usize = 500;
 #[derive(Debug, Clone)]
 pub struct LeaderHistory {
     path: PathBuf,
-    /// By term, ascending.
+    /// Sorted by term, oldest first.
     changes: Vec<LeaderChange>,
 }
 
@@ -74,7 +74,7 @@ impl LeaderHistory {
     /// Replaces the file.
     ///
     /// # Errors
-    /// The disk.
+    /// The file cannot be written.
     pub fn write(&self) -> io::Result<()> {
         let mut bytes = Vec::new();
         for change in &self.changes {
@@ -85,7 +85,7 @@ impl LeaderHistory {
     }
 }
 
-/// A leader knows best why it leads. Between two other reports, every node picks the same.
+/// The leader's own report is preferred. Of two other reports, every node picks the same one.
 fn is_better(change: &LeaderChange, than: &LeaderChange) -> bool {
     let rank = |change: &LeaderChange| (!change.is_first_hand(), change.told_by.clone());
     rank(change) < rank(than)
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_line_is_skipped_and_old_changes_go() {
+    fn a_broken_line_is_skipped_and_old_changes_are_dropped() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("history");
         let mut history = LeaderHistory::open(path.clone());

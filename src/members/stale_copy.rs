@@ -1,8 +1,8 @@
 //! Stops a node whose machine is a copy: one that was cloned, or restored from an old backup.
 //!
-//! By its files such a node is a member, and perhaps the only one, so that it would decide alone. The other
-//! members know better, and connect to it. So a node that would decide alone first waits for them, and a leader
-//! that hears of a newer log of its cluster stops ([`has_stale_log`]).
+//! According to its files, such a node is a member. If it is the only one, it would form a quorum alone. The real
+//! members still connect to it. So a node that would decide alone first waits for such connections, and a leader stops
+//! when it hears of a newer log of its cluster ([`has_stale_log`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,15 +13,25 @@ use tokio::sync::watch::Sender;
 use super::membership::Membership;
 use crate::core::NodeId;
 use crate::mesh::Stranger;
-use crate::node::error::NodeError;
 use crate::raft::RaftError;
 
 /// How long a node that would decide alone waits for others to connect: longer than they wait between two tries.
 const STRANGERS_TIMEOUT: Duration = Duration::from_millis(700);
 
-/// Between two checks for another process with this node's identity, and how long it may take to answer.
+/// How often the node looks for another process with its identity, and how long that one may take to answer.
 const DUPLICATE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const DUPLICATE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Another process has this node's identity.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "another process runs as {name}, at {address}: one of the two machines is a copy of the other; stop \
+     that one, or let this one in as a node of its own (litefs-py join --replace)"
+)]
+pub struct DuplicateNode {
+    name: String,
+    address: String,
+}
 
 /// Whether this node leads by a log that the cluster has left behind.
 ///
@@ -39,17 +49,17 @@ impl Membership {
     /// the two machines is then a copy. If both took part, there could be two leaders in one term.
     ///
     /// # Errors
-    /// There is one.
-    pub async fn check_for_duplicate(&self) -> Result<(), NodeError> {
+    /// Such a process exists.
+    pub async fn check_for_duplicate(&self) -> Result<(), DuplicateNode> {
         let known = self.roster.now();
         let Some(me) = known.members.get(&self.me) else { return Ok(()) };
         let (name, address) = (me.name.clone(), me.address.clone());
         let asked =
             tokio::time::timeout(DUPLICATE_TIMEOUT, self.mesh.is_another_at(&address)).await;
-        if asked == Ok(true) { Err(NodeError::Copy { name, address }) } else { Ok(()) }
+        if asked == Ok(true) { Err(DuplicateNode { name, address }) } else { Ok(()) }
     }
 
-    /// Repeats the check, for the copy may be started later.
+    /// Repeats the check, because the copy may be started later.
     pub async fn watch_for_duplicates(self: Arc<Self>, failure: Sender<Option<String>>) {
         loop {
             tokio::time::sleep(DUPLICATE_POLL_INTERVAL).await;
@@ -61,16 +71,20 @@ impl Membership {
         }
     }
 
-    /// Lets Raft found a cluster, vote for itself and lead, once it is clear that this node may. `goes_on`:
-    /// applications have its databases open since before this process, so that the data folder is no old copy.
-    pub async fn begin_or_fail(self: Arc<Self>, goes_on: bool, failure: Sender<Option<String>>) {
-        if let Err(error) = self.begin(goes_on).await {
+    /// Lets Raft found a cluster, vote for itself and lead, once it is clear that this node may. If `is_resuming`,
+    /// applications have had databases open since the previous daemon, so the data directory cannot be an old copy.
+    pub async fn begin_or_fail(
+        self: Arc<Self>,
+        is_resuming: bool,
+        failure: Sender<Option<String>>,
+    ) {
+        if let Err(error) = self.begin(is_resuming).await {
             failure.send_replace(Some(error.to_string()));
         }
     }
 
-    async fn begin(&self, goes_on: bool) -> Result<(), RaftError> {
-        if !goes_on && self.raft.is_alone().await? {
+    async fn begin(&self, is_resuming: bool) -> Result<(), RaftError> {
+        if !is_resuming && self.raft.is_alone().await? {
             tokio::time::sleep(STRANGERS_TIMEOUT).await;
             let stranger = self.mesh.strangers().borrow().clone();
             if let Some(stranger) = stranger.filter(|stranger| self.lacks_entry_of(stranger)) {

@@ -1,4 +1,4 @@
-//! The addresses at which the members reach each other: which ones are possible, and how one is changed.
+//! Checks and changes the addresses at which the members reach each other.
 
 use super::membership::Membership;
 use super::roster::Known;
@@ -8,8 +8,8 @@ use crate::core::config::{Reach, check_member};
 use crate::core::members::{NotDone, Told};
 use crate::mesh::Peer;
 
-/// Checks whether the others can reach a member there, as far as that shows without trying. `node`: the member, if
-/// it is one already.
+/// Checks whether the other members could reach this address, without connecting to it. `node` is the member that moves
+/// there, or `None` for a new one.
 pub fn check(known: &Known, node: Option<NodeId>, address: &str) -> Result<(), NotDone> {
     let reach = Reach::of(address);
     if reach == Reach::Nobody {
@@ -61,10 +61,10 @@ impl Membership {
         let name = known.name_of(id);
         check(&known, Some(id), &address)?;
         let there = Peer { id, name: name.clone(), address: address.clone() };
-        // A member that is unreachable may be on its way there. One that is connected must not be lost by a typing
-        // error, so it has to answer at the new address.
+        // An unreachable member may be moving to that address. A connected member has to answer at the new address, so
+        // that a typing error cannot disconnect it.
         let answers = if id == self.me {
-            // In some networks a node cannot connect to itself. Then its own configuration is believed.
+            // In some networks a node cannot connect to itself, so its own configuration is trusted instead.
             let own = self
                 .config
                 .members

@@ -7,12 +7,12 @@ use std::time::{Duration, SystemTime};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::tls_files::{TlsFileError, read};
 use crate::core::clock::unix_ms;
 use crate::core::config::{Config, TlsSettings};
 use crate::mesh::{
     Identity, Mesh, MeshError, ca_sha256, is_signed_by, write_private, write_public,
 };
-use crate::node::tls_files::{TlsFileError, read};
 
 /// What a node reports to the leader about its certificates.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,7 +21,7 @@ pub struct Shown {
     pub trusted: Vec<[u8; 32]>,
     /// The CA that signed its own certificate.
     pub signed_by: Option<[u8; 32]>,
-    /// Its clock: milliseconds since 1970.
+    /// The node's clock, in milliseconds since 1970.
     pub unix_ms: u64,
 }
 
@@ -123,7 +123,7 @@ impl Certificates {
             }
             let written = if private { write_private(path, new) } else { write_public(path, new) };
             if let Err(error) = written {
-                // The node goes on with the new one, but its next start would read the old file.
+                // The node uses the new content, but its next start would read the old file.
                 tracing::error!(path = %path.display(), %error, "cannot write the renewed file; see mesh.tls");
             }
         };

@@ -1,8 +1,8 @@
-//! Whoever keeps the mount while no daemon serves it: systemd, by its file descriptor store, or `litefs-py dev`, which
-//! does the same. Applications then go on after a restart or a crash of the node (`docs/operations.md`).
+//! The fd store, which keeps the mount open while no daemon serves it. systemd provides it, and `litefs-py dev`
+//! imitates it. With it, applications continue after a restart or a crash of the daemon (`docs/operations.md`).
 //!
-//! The mount's descriptors are sent to the keeper as soon as it is there (`sd_pid_notify_with_fds(3)`), and come back
-//! with the next start (`sd_listen_fds(3)`).
+//! The daemon sends the mount's descriptors to the fd store as soon as it has mounted (`sd_pid_notify_with_fds(3)`).
+//! The next daemon inherits them (`sd_listen_fds(3)`).
 
 use std::os::fd::BorrowedFd;
 use std::path::Path;
@@ -15,13 +15,14 @@ use crate::core::config::{Config, EngineKind};
 use crate::mount::{InheritedMount, Mount, NotResumable, time_left_to_follow};
 use crate::node::data_folder::DataFolderError;
 
-/// What the descriptors are called.
+/// The name of the mount's descriptors in the fd store.
 pub const MOUNT_DESCRIPTOR: &str = "litefs-py-mount";
 
 /// The exit code after which the node is not started again (`RestartPreventExitStatus` in the unit): `EX_CONFIG`.
 const NOT_RESTARTED: &str = "78";
 
-/// How many descriptors the keeper takes. systemd sets it from version 254 on, and our unit for the earlier ones.
+/// The variable with the capacity of the fd store. systemd sets it from version 254 on, and the unit file sets it for
+/// earlier versions.
 const STORE_VARIABLE: &str = "FDSTORE";
 
 fn has_store() -> bool {
@@ -29,22 +30,22 @@ fn has_store() -> bool {
     most.is_some_and(|most| most > 0)
 }
 
-pub fn is_there() -> bool {
+pub fn is_available() -> bool {
     has_store() && std::env::var_os("NOTIFY_SOCKET").is_some()
 }
 
-/// The mount that the daemon before this one has left, if applications can go on with it. Else they have to open their
-/// databases again, and the log says why.
+/// Returns the previous daemon's mount, if it can be resumed. Otherwise applications have to open their databases
+/// again, and the log says why.
 pub fn inherited(config: &Config, has_files: bool) -> Option<InheritedMount> {
-    let kept = sd_notify::listen_fds_with_names().ok()?;
-    let kept: Vec<_> =
-        kept.filter(|(_, name)| name == MOUNT_DESCRIPTOR).map(|(number, _)| number).collect();
-    if kept.is_empty() {
+    let stored = sd_notify::listen_fds_with_names().ok()?;
+    let stored: Vec<_> =
+        stored.filter(|(_, name)| name == MOUNT_DESCRIPTOR).map(|(number, _)| number).collect();
+    if stored.is_empty() {
         return None;
     }
     let path = &config.mount.path;
     let found = if config.engine == EngineKind::Embedded {
-        InheritedMount::find(path, &config.data_dir, &kept, has_files)
+        InheritedMount::find(path, &config.data_dir, &stored, has_files)
     } else {
         Err(NotResumable::OtherEngine)
     };
@@ -52,58 +53,58 @@ pub fn inherited(config: &Config, has_files: bool) -> Option<InheritedMount> {
         Ok(mount) => Some(mount),
         Err(NotResumable::Ended) => None,
         Err(why) => {
-            give_up(path, &why);
+            end_inherited_mount(path, &why);
             None
         }
     }
 }
 
-/// The mount has to be made anew.
-pub fn give_up(path: &Path, why: &dyn std::fmt::Display) {
+/// Ends an inherited mount that cannot be resumed.
+pub fn end_inherited_mount(path: &Path, why: &dyn std::fmt::Display) {
     tracing::warn!(%why, "programs that had databases open before this start have to open them again");
     if let Err(error) = crate::mount::end_by_force(path) {
-        tracing::debug!(%error, "the mount of before has ended");
+        tracing::debug!(%error, "the inherited mount has already ended");
     }
 }
 
-/// The node does not start, and will not before somebody changes something: programs need not wait for that.
-pub fn give_up_if_final(config: &Config, is_inherited: bool, why: &DataFolderError) {
+/// Ends the inherited mount if the node cannot start until an operator acts, so that programs do not wait in vain.
+pub fn end_mount_if_final(config: &Config, is_inherited: bool, why: &DataFolderError) {
     if is_inherited
         && matches!(why, DataFolderError::Removed { .. } | DataFolderError::Newer { .. })
     {
-        give_up(&config.mount.path, why);
+        end_inherited_mount(&config.mount.path, why);
     }
 }
 
-/// Has the mount kept from now on.
-pub fn keep(mount: &Mount) {
-    let Some(connection) = mount.to_keep().filter(|_| is_there()) else { return };
+/// Puts the mount's descriptors into the fd store.
+pub fn store(mount: &Mount) {
+    let Some(connection) = mount.to_keep().filter(|_| is_available()) else { return };
     let descriptors: Vec<BorrowedFd<'_>> = connection.descriptors().collect();
     let states = [NotifyState::FdStore, NotifyState::FdName(MOUNT_DESCRIPTOR)];
-    let kept = mount.leave_record().and_then(|()| {
-        // What the keeper has of an earlier mount.
-        forget();
+    let stored = mount.leave_record().and_then(|()| {
+        // The fd store may still have the descriptors of an earlier mount.
+        clear();
         sd_notify::notify_with_fds(&states, &descriptors)
     });
-    match kept {
+    match stored {
         Ok(()) => tracing::info!("applications go on if this node is restarted"),
         Err(error) => tracing::warn!(%error, "the mount cannot be kept over a restart"),
     }
 }
 
-/// The mount has ended.
-pub fn forget() {
+/// Removes the mount's descriptors from the fd store.
+pub fn clear() {
     let states = [NotifyState::FdStoreRemove, NotifyState::FdName(MOUNT_DESCRIPTOR)];
-    if is_there()
+    if is_available()
         && let Err(error) = sd_notify::notify(&states)
     {
-        tracing::debug!(%error, "the mount's descriptors are still kept");
+        tracing::debug!(%error, "cannot remove the mount's descriptors from the fd store");
     }
 }
 
-/// Whether another daemon is about to follow the one that was sent this signal.
+/// Whether this signal begins a restart, and not a stop.
 pub fn is_restart(signal: Signal) -> bool {
-    is_there() && (signal == Signal::USR2 || (signal == Signal::TERM && systemd_restarts()))
+    is_available() && (signal == Signal::USR2 || (signal == Signal::TERM && systemd_restarts()))
 }
 
 /// Whether systemd is about to start another daemon after the one that has just ended (`ExecStopPost`),
@@ -123,7 +124,7 @@ fn systemd_restarts() -> bool {
     job_is(|kind| kind.ends_with("restart"))
 }
 
-/// What is being done to the unit of this process. Nothing: after a crash.
+/// Tests the type of systemd's current job for this process's unit. After a crash there is no job.
 fn job_is(wanted: impl Fn(&str) -> bool) -> bool {
     let cgroup = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let Some(unit) = unit_of(&cgroup) else { return false };

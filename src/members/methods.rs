@@ -1,13 +1,13 @@
-//! The numbers of the calls that nodes make to each other over the mesh. They are part of the wire format: a
-//! number never gets another meaning. What the rooms below call themselves has lower numbers, or names its own.
+//! The method numbers of the calls that `members` and `node` answer. They are part of the wire format, so a number
+//! never gets another meaning. `raft`, `commit` and `litefs` define their own numbers.
 
-/// Hand leadership over: to which node, if to a certain one; and who asked.
+/// Hand the leadership over. The request has the chosen node, if any, and who asked.
 pub const SWITCHOVER: u8 = 65;
 
-/// Read your copy of this database, and report its state: its name, and how long that may take in ms.
+/// Check your copy of a database. The request has its name and a timeout in ms.
 pub const CHECK: u8 = 66;
 
-/// Change the members: what an operator asked for, and how long that may take in ms; JSON.
+/// Carry out an operator's request about the members. The request is JSON, and includes a timeout in ms.
 pub const ADMINISTER: u8 = 67;
 
 /// Which certificate do you show, and which CAs do you trust?

@@ -11,7 +11,7 @@
 //! | no | false | no | | waits for the others |
 //!
 //! A file beside the node's certificate remembers that the cluster was founded. So a node with these certificates
-//! never founds another cluster, even without its data folder. The file also lists the members, for a node that
+//! never founds another cluster, even without its data directory. The file also lists the members, for a node that
 //! has lost its data and has to find them.
 //!
 //! A machine that was restored from a backup, with all its files, passes this check: `stale_copy.rs` is for that.
@@ -65,7 +65,7 @@ pub fn remember(config: &Config, known: &Known) {
         _ => durable::write(&path, &bytes),
     });
     if let Err(error) = written {
-        // The certificates may be in a folder that is read-only.
+        // The certificates may be in a directory that is read-only.
         tracing::warn!(
             path = %path.display(), %error,
             "cannot remember the members: keep bootstrap: true out of the configuration from now on"
@@ -84,7 +84,7 @@ pub struct Found {
     pub others: usize,
 }
 
-/// What it does then.
+/// What the node does at its start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FirstStep {
     Continue,
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
     use crate::core::config::example;
 
-    /// one-history: whatever is wiped, put back or started again, a second cluster is not founded.
+    /// one-history: no combination of lost data, restored data and restarts founds a second cluster.
     #[test]
     fn a_cluster_is_founded_once() {
         let all = |has_log, is_configured, was_founded, others| {
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_remembered_is_of_this_node_alone() {
+    fn the_founding_file_of_another_node_is_ignored() {
         let folder = tempfile::tempdir().unwrap();
         let mut config = example();
         config.mesh.tls.cert = folder.path().join("node.crt");

@@ -1,9 +1,8 @@
 //! The node's background tasks, which end with the node.
 //!
-//! What a node does beside answering requests is spawned here, not with `tokio::spawn`. A stop has two steps.
-//! [`Tasks::announce_stop`] says that the node is stopping, so that load balancers send their clients
-//! elsewhere; the tasks go on, for leadership is still to be handed over. [`Tasks::stop`] then ends each task
-//! at the next point where it waits.
+//! Background work is spawned here, not with `tokio::spawn`. A stop has two steps. [`Tasks::announce_stop`] marks the
+//! node as stopping, so that load balancers send their clients elsewhere. The tasks continue, because the leadership
+//! still has to be handed over. [`Tasks::stop`] then ends each task at the next point where it waits.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What a change of the members has to do with the blocks of large files.
+//! Makes sure that a change of the members loses no blocks of large files.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

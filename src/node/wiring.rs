@@ -1,0 +1,115 @@
+//! Builds the write path, starts it and pauses it for a restart.
+//!
+//! Nothing here depends on the mesh, the mount or the configuration file, so the simulation builds its nodes with the
+//! same code.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use tokio::runtime::Handle;
+
+use super::data_folder::BLOCKS;
+use super::error::{NodeError, run_blocking};
+use crate::blocks::Blocks;
+use crate::commit::peers::SharedGroup;
+use crate::commit::{AllDatabases, Fetching, Service, Settings, Shared};
+use crate::core::{Boot, NodeId, SystemClock};
+use crate::raft::links::Links;
+use crate::raft::{StagedFiles, StagedFolder};
+use crate::store::{self, Recovered, Store, StoreError};
+
+/// The directory of staged files, in the data directory.
+const STAGED: &str = "staged";
+
+/// How long applications may take to finish their current write transaction when the daemon stops.
+pub const WRITERS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a daemon waits for verdicts before a restart. The next daemon can learn them too.
+const VERDICTS_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Opens the store. If `has_inherited_mount`, applications still have databases open, and these are opened as the
+/// previous daemon left them. If that fails, `end_mount` is called, and the store is opened as after a reboot.
+pub fn open_store(
+    data_dir: &Path,
+    has_inherited_mount: bool,
+    end_mount: impl FnOnce(&StoreError),
+) -> Result<(Store, Recovered), StoreError> {
+    let now = SystemTime::now();
+    if has_inherited_mount {
+        match Store::start(data_dir, now, store::Start::GoesOn) {
+            Ok(opened) => return Ok(opened),
+            Err(why) => end_mount(&why),
+        }
+    }
+    Store::open(data_dir, now)
+}
+
+pub fn open_staged(data_dir: &Path) -> io::Result<Arc<dyn StagedFiles>> {
+    Ok(Arc::new(StagedFolder::open(&data_dir.join(STAGED))?))
+}
+
+/// What the write path is built from.
+pub struct Wiring<'a> {
+    pub data_dir: &'a Path,
+    pub boot: Boot,
+    pub settings: Settings,
+    pub group: SharedGroup,
+    pub links: Arc<dyn Links>,
+}
+
+impl Wiring<'_> {
+    /// Builds the write path on the current runtime. `found` are the databases of `store`, and `name_of` gives the
+    /// name of a member.
+    pub fn build(
+        self,
+        store: Store,
+        found: Vec<Arc<store::Database>>,
+        name_of: impl Fn(NodeId) -> Option<String> + Send + Sync + 'static,
+    ) -> (Arc<AllDatabases>, Arc<Blocks>) {
+        let Self { data_dir, boot, settings, group, links } = self;
+        let me = group.me();
+        let shared = Shared::new(group, Handle::current(), boot, settings, data_dir.join(STAGED));
+        let databases = AllDatabases::new(&shared, store, found, Box::new(name_of));
+        (databases, Blocks::new(me, data_dir.join(BLOCKS), links, Handle::current()))
+    }
+}
+
+/// Creates the arbiter, and the service that answers other nodes. It is called once, after inherited databases were
+/// resumed and before Raft starts.
+pub fn write_service(databases: &Arc<AllDatabases>) -> Service {
+    Service {
+        group: Arc::clone(&databases.shared().group),
+        arbiter: databases.with_arbiter(Arc::new(SystemClock::default())),
+        databases: Arc::clone(databases),
+        fetching: Fetching::default(),
+    }
+}
+
+/// Lets applications open the databases, once the log is replayed.
+pub async fn begin_to_serve(databases: &Arc<AllDatabases>) -> Result<(), NodeError> {
+    let databases = Arc::clone(databases);
+    Ok(run_blocking(move || databases.begin_to_serve()).await??)
+}
+
+/// Pauses the write path, so that the next daemon can resume it. `leave_mount` stops answering the kernel's requests,
+/// and may block.
+pub async fn pause_for_restart(
+    databases: &Arc<AllDatabases>,
+    leave_mount: impl FnOnce() + Send + 'static,
+) -> Result<(), NodeError> {
+    if !databases.make_way(WRITERS_TIMEOUT).await {
+        tracing::warn!(
+            "an application keeps a transaction with a rollback journal open; it will fail"
+        );
+    }
+    let used = Arc::clone(databases);
+    let leave = move || {
+        leave_mount();
+        used.give_back_unused_locks();
+    };
+    run_blocking(leave).await?;
+    databases.until_decided(VERDICTS_TIMEOUT).await;
+    Ok(())
+}
