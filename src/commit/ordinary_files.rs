@@ -44,7 +44,7 @@ impl AllDatabases {
             let ask = |node| async move {
                 match group.call(node, request.encode().ok()?, CALL_TIMEOUT).await {
                     Ok(answer) => Some((node, Some(Answer::decode(&answer).ok()?))),
-                    Err(why) => why.contains(UNREADABLE).then_some((node, None)),
+                    Err(why) => why.to_string().contains(UNREADABLE).then_some((node, None)),
                 }
             };
             let reached = group.others().into_iter().filter(|node| group.reaches(*node));

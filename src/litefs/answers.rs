@@ -18,7 +18,7 @@ use super::positions::{Comparison, Positions, compare};
 use super::timing;
 use crate::cluster::LeaseChange;
 use crate::core::{NodeId, Position};
-use crate::mesh::RpcHandler;
+use crate::mesh::{HandlerError, RpcHandler};
 
 /// How long LiteFS may take to report its status for another node. After that, its files are read instead.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(300);
@@ -44,18 +44,7 @@ enum AnswerError {
 
 impl Litefs {
     /// Answers another node.
-    ///
-    /// # Errors
-    /// The text is sent to the other node.
-    pub async fn answer(self: &Arc<Self>, from: NodeId, request: &[u8]) -> Result<Bytes, String> {
-        self.dispatch(from, request).await.map_err(|error| error.to_string())
-    }
-
-    async fn dispatch(
-        self: &Arc<Self>,
-        from: NodeId,
-        request: &[u8],
-    ) -> Result<Bytes, AnswerError> {
+    async fn answer(self: &Arc<Self>, from: NodeId, request: &[u8]) -> Result<Bytes, AnswerError> {
         let request: Request = serde_json::from_slice(request)?;
         match request {
             Request::Hello => json(&()),
@@ -118,10 +107,10 @@ impl RpcHandler for Litefs {
         from: NodeId,
         _method: u8,
         request: Bytes,
-    ) -> BoxFuture<'_, Result<Bytes, String>> {
+    ) -> BoxFuture<'_, Result<Bytes, HandlerError>> {
         Box::pin(async move {
-            let this = self.this().ok_or_else(|| "the node is stopping".to_owned())?;
-            this.answer(from, &request).await
+            let this = self.this().ok_or_else(|| HandlerError::failed("the node is stopping"))?;
+            this.answer(from, &request).await.map_err(HandlerError::failed)
         })
     }
 }

@@ -53,7 +53,7 @@ impl Membership {
     /// On the leader: changes a member's address.
     pub async fn set_address(&self, name: &str, address: String) -> Result<Told, NotDone> {
         let _one_change = self.busy.lock().await;
-        check_member(name, &address).map_err(NotDone::Refused)?;
+        check_member(name, &address)?;
         let known = self.current_members().await;
         let id = known.by_name(name);
         let id =

@@ -153,7 +153,7 @@ impl Membership {
 
     async fn add(&self, name: String, address: String, learner: bool) -> Result<Told, NotDone> {
         let _one_change = self.busy.lock().await;
-        crate::core::config::check_member(&name, &address).map_err(NotDone::Refused)?;
+        crate::core::config::check_member(&name, &address)?;
         let known = self.current_members().await;
         if known.by_name(&name).is_some() {
             return Err(NotDone::Conflict(format!("there is a member named {name:?} already")));

@@ -67,8 +67,7 @@ impl Membership {
         if token.secret_sha256 != secret_sha256(&request.secret) {
             return Err(NotDone::Refused("the token's secret is wrong".into()));
         }
-        crate::core::config::check_member(&request.name, &request.address)
-            .map_err(NotDone::Refused)?;
+        crate::core::config::check_member(&request.name, &request.address)?;
         let authority = self.authority().await?;
         let ca = ca_of(&authority)?;
         let validity = self.certificates.validity();

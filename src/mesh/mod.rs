@@ -34,6 +34,7 @@ mod framing;
 pub mod fuzzing;
 pub mod greeting;
 mod handler;
+pub mod http;
 mod identity;
 mod joining;
 mod link;
@@ -52,7 +53,7 @@ pub use error::{CallError, MeshError, Rejection};
 pub use framing::frame::{Connection, FrameError, FrameReceiver, FrameSender};
 pub use framing::log_throttle::LogThrottle;
 pub use greeting::{LogMembers, Stranger};
-pub use handler::{Handlers, NoStreams, RpcHandler, StreamHandler};
+pub use handler::{HandlerError, Handlers, NoStreams, RpcHandler, StreamHandler};
 pub use identity::ca::{
     Ca, CaError, Identity, certificate_dates, certificate_expires, read_ca_certificate,
     request_certificate, write_private, write_public,

@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use sd_notify::NotifyState;
 
 use crate::core::config::{Config, EngineKind};
-use crate::mount::{InheritedMount, Mount, NotResumable, time_left_to_follow};
+use crate::mount::{InheritedMount, Mount, NotResumable, time_left_to_resume};
 use crate::node::data_folder::DataFolderError;
 
 /// The name of the mount's descriptors in the fd store.
@@ -78,10 +78,10 @@ pub fn end_mount_if_final(config: &Config, is_inherited: bool, why: &DataFolderE
 
 /// Puts the mount's descriptors into the fd store.
 pub fn store(mount: &Mount) {
-    let Some(connection) = mount.to_keep().filter(|_| is_available()) else { return };
+    let Some(connection) = mount.resumable_connection().filter(|_| is_available()) else { return };
     let descriptors: Vec<BorrowedFd<'_>> = connection.descriptors().collect();
     let states = [NotifyState::FdStore, NotifyState::FdName(MOUNT_DESCRIPTOR)];
-    let stored = mount.leave_record().and_then(|()| {
+    let stored = mount.write_restart_record().and_then(|()| {
         // The fd store may still have the descriptors of an earlier mount.
         clear();
         sd_notify::notify_with_fds(&states, &descriptors)
@@ -116,7 +116,7 @@ pub fn is_followed(config: &Config) -> bool {
     has_store()
         && !is_final
         && !job_is(|kind| kind == "stop")
-        && !time_left_to_follow(&config.data_dir).is_zero()
+        && !time_left_to_resume(&config.data_dir).is_zero()
 }
 
 /// A stop and a restart begin with the same signal. The unit's job tells them apart (`systemctl(1)`, list-jobs).

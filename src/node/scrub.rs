@@ -61,7 +61,7 @@ pub async fn scrub_on_schedule(membership: Arc<Membership>, interval: Duration) 
 pub async fn scrub_unread(membership: Arc<Membership>) {
     tokio::time::sleep(FIRST_PAUSE).await;
     for database in membership.databases.all() {
-        if database.store().has_kept_sums() {
+        if database.store().has_checksums_from_file() {
             scrub(&membership, database.name.clone(), PAUSE_PER_MIB).await;
         }
     }
@@ -175,5 +175,5 @@ pub async fn send_page(membership: &Membership, request: &[u8]) -> Result<Bytes,
     let databases = Arc::clone(&membership.databases);
     let read = move || databases.page_for(&wanted.name, wanted.incarnation, wanted.pgno);
     let page = tokio::task::spawn_blocking(read).await.map_err(HandlerError::failed)?;
-    page.map(Bytes::from).map_err(HandlerError::failed)
+    page.map(Bytes::from).map_err(|error| error.to_string()).map_err(HandlerError::failed)
 }

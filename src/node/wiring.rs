@@ -38,7 +38,7 @@ pub fn open_store(
 ) -> Result<(Store, Recovered), StoreError> {
     let now = SystemTime::now();
     if has_inherited_mount {
-        match Store::start(data_dir, now, store::Start::GoesOn) {
+        match Store::start(data_dir, now, store::Start::Resume) {
             Ok(opened) => return Ok(opened),
             Err(why) => end_mount(&why),
         }

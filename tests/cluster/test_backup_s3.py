@@ -215,7 +215,7 @@ def test_an_interrupted_restore_resumes(node, db, s3, relay, tmp_path, is_encryp
     relay.is_refused = lambda path: (
         whole(path) and sum(whole(one) for _, one in relay.requests) > 1 and 400
     )
-    assert "goes on where" in refusal(target.command("restore", db, file, check=False))
+    assert "again to resume" in refusal(target.command("restore", db, file, check=False))
     assert not file.exists()
     relay.is_refused = lambda _: False
     assert target.restore(db, file)["resumed_bytes"] > 8_000_000

@@ -81,7 +81,7 @@ def test_the_raft_log_is_purged_earlier(cluster, node, db):
 
 
 def test_a_changed_setting_is_stored_shown_and_reverted(cluster, node):
-    assert config(cluster, "diff", node).stdout == "the node runs by its file\n"
+    assert config(cluster, "diff", node).stdout == "the running settings match the file\n"
     shown = config(cluster, "set", node, "write.commit_timeout", "20s").stdout
     assert shown.splitlines()[1].split()[:3] == ["write.commit_timeout", "15s", "20s"]
     before = (node.config).read_bytes()
@@ -101,9 +101,9 @@ def test_a_changed_setting_is_stored_shown_and_reverted(cluster, node):
     assert "restart the node" in config(cluster, "diff", node).stdout
     (node.config).write_bytes(before)
     shown = config(cluster, "set", node, "write.commit_timeout", "null").stdout
-    assert shown == "the node runs by its file\n"
+    assert shown == "the running settings match the file\n"
     cluster.restart(node)
-    assert config(cluster, "diff", node).stdout == "the node runs by its file\n"
+    assert config(cluster, "diff", node).stdout == "the running settings match the file\n"
 
 
 def test_an_invalid_change_is_rejected_and_changes_nothing(cluster, node):

@@ -89,8 +89,8 @@ def test_undelivered_events_survive_a_stop_of_all_nodes(cluster, db):
 @pytest.mark.parametrize(
     ("webhooks", "advice"),
     [
-        ([{"url": "127.0.0.1/hook"}], "is no URL"),
-        ([{"url": "http://127.0.0.1/a b"}], "is no URL"),
+        ([{"url": "127.0.0.1/hook"}], "is not a URL"),
+        ([{"url": "http://127.0.0.1/a b"}], "is not a URL"),
         ([{"url": "http://user:hunter2@127.0.0.1/"}], "secret_file"),
         ([{"url": "http://127.0.0.1/"}] * 2, "twice"),
         ([{"url": "http://127.0.0.1/", "types": ["rows"]}], "rows"),

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use litefs_py::blocks::Blocks;
 use litefs_py::cluster::{Command, State};
-use litefs_py::commit::peers::{Group, Leadership};
+use litefs_py::commit::peers::{Group, GroupError, Leadership};
 use litefs_py::commit::{AllDatabases, Arbiter, Database, Fetching, Service, Settings, Shared};
 use litefs_py::core::{Boot, DatabaseName, EntryId, Incarnation, NodeId, SystemClock};
 use litefs_py::files::{Files, Permissions, Timing};
@@ -67,11 +67,11 @@ struct LogGroup {
 }
 
 impl Log {
-    fn append(&self, term: u64, command: Command) -> Result<(), String> {
+    fn append(&self, term: u64, command: Command) -> Result<(), GroupError> {
         let mut inner = self.inner.lock().unwrap();
         if inner.stopped || self.leadership.borrow().term != term {
             inner.refused += 1;
-            return Err("not the leader".into());
+            return Err(GroupError::call("not the leader"));
         }
         inner.entries.push(command);
         self.give(&mut inner);
@@ -136,9 +136,9 @@ impl Group for LogGroup {
         self.leadership.subscribe()
     }
 
-    fn propose_here(&self, term: u64, command: Command) -> BoxFuture<'_, Result<(), String>> {
+    fn propose_here(&self, term: u64, command: Command) -> BoxFuture<'_, Result<(), GroupError>> {
         Box::pin(async move {
-            let log = self.log.upgrade().ok_or("gone")?;
+            let log = self.log.upgrade().ok_or("gone").map_err(GroupError::call)?;
             log.append(term, command)
         })
     }
@@ -148,19 +148,19 @@ impl Group for LogGroup {
         to: NodeId,
         request: Bytes,
         timeout: Duration,
-    ) -> BoxFuture<'_, Result<Bytes, String>> {
+    ) -> BoxFuture<'_, Result<Bytes, GroupError>> {
         Box::pin(async move {
-            let log = self.log.upgrade().ok_or("gone")?;
+            let log = self.log.upgrade().ok_or("gone").map_err(GroupError::call)?;
             let node = {
                 let inner = log.inner.lock().unwrap();
                 if inner.cut.contains(&to) || inner.cut.contains(&self.me) {
-                    return Err("unreachable".into());
+                    return Err(GroupError::call("unreachable"));
                 }
-                inner.nodes.get(&to).cloned().ok_or("unknown")?
+                inner.nodes.get(&to).cloned().ok_or("unknown").map_err(GroupError::call)?
             };
             tokio::time::timeout(timeout, node.service.call(self.me, &request))
                 .await
-                .map_err(|_| "timed out".to_owned())?
+                .map_err(|_| GroupError::call("timed out"))?.map_err(GroupError::call)
         })
     }
 
@@ -171,9 +171,9 @@ impl Group for LogGroup {
         from: NodeId,
         sha256: [u8; 32],
         _len: u64,
-    ) -> BoxFuture<'_, Result<(), String>> {
+    ) -> BoxFuture<'_, Result<(), GroupError>> {
         Box::pin(async move {
-            let log = self.log.upgrade().ok_or("gone")?;
+            let log = self.log.upgrade().ok_or("gone").map_err(GroupError::call)?;
             log.inner.lock().unwrap().staging += 1;
             while log.inner.lock().unwrap().staging_held {
                 tokio::time::sleep(Duration::from_millis(2)).await;
@@ -184,7 +184,7 @@ impl Group for LogGroup {
             for node in inner.nodes.values() {
                 let to = node.databases.shared().staged_path(&sha256);
                 if !to.exists() {
-                    std::fs::copy(&source, &to).map_err(|error| error.to_string())?;
+                    std::fs::copy(&source, &to).map_err(GroupError::call)?;
                 }
             }
             Ok(())
@@ -197,22 +197,22 @@ impl Group for LogGroup {
         name: DatabaseName,
         incarnation: Incarnation,
         at_least: u64,
-    ) -> BoxFuture<'_, Result<IncomingDatabase, String>> {
+    ) -> BoxFuture<'_, Result<IncomingDatabase, GroupError>> {
         Box::pin(async move {
-            let log = self.log.upgrade().ok_or("gone")?;
-            let node = log.inner.lock().unwrap().nodes.get(&from).cloned().ok_or("unknown")?;
+            let log = self.log.upgrade().ok_or("gone").map_err(GroupError::call)?;
+            let node = log.inner.lock().unwrap().nodes.get(&from).cloned().ok_or("unknown").map_err(GroupError::call)?;
             let found = node.databases.database(&name, incarnation, at_least);
-            let found = found.map_err(|error| error.to_string())?;
+            let found = found.map_err(GroupError::call)?;
             let SnapshotDatabase { name, incarnation, index, reader } = found;
             Ok(IncomingDatabase { name, incarnation, index, content: Content::Ltx(reader) })
         })
     }
 
-    fn read_index(&self, _timeout: Duration) -> BoxFuture<'_, Result<u64, String>> {
+    fn read_index(&self, _timeout: Duration) -> BoxFuture<'_, Result<u64, GroupError>> {
         Box::pin(async move {
-            let log = self.log.upgrade().ok_or("gone")?;
+            let log = self.log.upgrade().ok_or("gone").map_err(GroupError::call)?;
             let inner = log.inner.lock().unwrap();
-            if inner.stopped { Err("no quorum".into()) } else { Ok(inner.entries.len() as u64) }
+            if inner.stopped { Err(GroupError::call("no quorum")) } else { Ok(inner.entries.len() as u64) }
         })
     }
 

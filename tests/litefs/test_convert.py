@@ -237,7 +237,7 @@ def test_a_rejected_conversion_changes_nothing(one, tmp_path):
     )
     (tmp_path / "empty").mkdir()
     no = convert(node, "litefs", "--from", tmp_path / "empty", "--into", into, check=False)
-    refused(no, NO_INPUT, "no data folder")
+    refused(no, NO_INPUT, "not a data directory")
     no = convert(node, "embedded", "--from", tmp_path / "empty", "--into", into, check=False)
     refused(no, NO_INPUT)
     into.mkdir()
@@ -282,7 +282,7 @@ def test_a_node_that_runs_or_was_killed_is_not_converted(tmp_path):
         cluster.kill(cluster.leader())
         # What was committed last is in the log only.
         done = convert(node, "litefs", "--into", into, check=False)
-        refused(done, DATA, "not stopped in order")
+        refused(done, DATA, "not stopped cleanly")
         assert list(into.iterdir()) == []
         cluster.heal()
         assert cluster.stop() == 0

@@ -113,7 +113,7 @@ impl Shared {
     async fn ask(&self, leader: NodeId, request: &Request, limit: Duration) -> Answer {
         let answer = match request.encode() {
             Ok(request) => self.group.call(leader, request, limit).await,
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(error.into()),
         };
         match answer.map(|bytes| Answer::decode(&bytes)) {
             Ok(Ok(answer)) => answer,
@@ -122,7 +122,7 @@ impl Shared {
                 Answer::NotLeader
             }
             Err(error) => {
-                tracing::debug!(leader = leader.0, error, "the lock request was not answered");
+                tracing::debug!(leader = leader.0, %error, "the lock request was not answered");
                 Answer::NotLeader
             }
         }

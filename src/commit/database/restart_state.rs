@@ -73,7 +73,7 @@ impl RestartState {
             };
         }
         if bytes != self.written || is_first {
-            storage.store.keep_users(&bytes);
+            storage.store.save_users(&bytes);
             std::mem::swap(&mut bytes, &mut self.written);
         }
         self.spare = bytes;
@@ -97,6 +97,6 @@ pub type Proposal = (TransactionId, Position);
 pub fn record_proposal(store: &store::Database, id: TransactionId, new: Position) {
     let proposal: Proposal = (id, new);
     if let Ok(proposal) = postcard::to_allocvec(&proposal) {
-        store.keep_proposal(&proposal);
+        store.save_proposal(&proposal);
     }
 }

@@ -3,7 +3,7 @@
 use crate::commit::databases::AllDatabases;
 use crate::core::DatabaseName;
 use crate::core::transfer::{Diverged, DivergedDatabase, Export, TransferError};
-use crate::store::{Kept, KeptDatabase, StoreError};
+use crate::store::{AsideGroup, AsideDatabase, StoreError};
 
 impl AllDatabases {
     /// Lists everything that was set aside. Blocks.
@@ -11,7 +11,7 @@ impl AllDatabases {
     /// # Errors
     /// The directory cannot be read.
     pub fn diverged(&self) -> Result<Vec<Diverged>, TransferError> {
-        Ok(self.store().kept().map_err(|error| unread(&error))?.iter().map(told).collect())
+        Ok(self.store().aside_groups().map_err(|error| unread(&error))?.iter().map(told).collect())
     }
 
     /// The bytes of a database that was set aside. Blocks.
@@ -24,7 +24,7 @@ impl AllDatabases {
         database: Option<&DatabaseName>,
     ) -> Result<Export, TransferError> {
         let kept = self.kept(id)?;
-        let fits = |one: &&KeptDatabase| database.is_none() || name_of(one) == database;
+        let fits = |one: &&AsideDatabase| database.is_none() || name_of(one) == database;
         let mut fitting = kept.databases.iter().filter(fits);
         let (found, more) = (fitting.next(), fitting.next());
         match (found, more) {
@@ -48,14 +48,14 @@ impl AllDatabases {
     /// There is none of that name, or it cannot be removed.
     pub fn drop_diverged(&self, id: &str) -> Result<Diverged, TransferError> {
         let kept = self.kept(id)?;
-        self.store().drop_kept(&kept).map_err(|error| unread(&error))?;
+        self.store().drop_aside_group(&kept).map_err(|error| unread(&error))?;
         tracing::warn!(id, "what was set aside has been deleted on request");
         Ok(told(&kept))
     }
 
     /// Only the complete id matches.
-    fn kept(&self, id: &str) -> Result<Kept, TransferError> {
-        let mut all = self.store().kept().map_err(|error| unread(&error))?;
+    fn kept(&self, id: &str) -> Result<AsideGroup, TransferError> {
+        let mut all = self.store().aside_groups().map_err(|error| unread(&error))?;
         let at = all.iter().position(|kept| kept.id == id);
         let missing = || TransferError::Missing(format!("nothing called {id} was set aside here"));
         Ok(all.swap_remove(at.ok_or_else(missing)?))
@@ -66,12 +66,12 @@ fn unread(error: &StoreError) -> TransferError {
     TransferError::Unavailable(error.to_string())
 }
 
-fn name_of(database: &KeptDatabase) -> Option<&DatabaseName> {
+fn name_of(database: &AsideDatabase) -> Option<&DatabaseName> {
     database.record.as_ref().map(|record| &record.name)
 }
 
-fn told(kept: &Kept) -> Diverged {
-    let database = |one: &KeptDatabase| DivergedDatabase {
+fn told(kept: &AsideGroup) -> Diverged {
+    let database = |one: &AsideDatabase| DivergedDatabase {
         name: name_of(one).cloned(),
         position: one.record.as_ref().map(|record| record.position.to_string()),
         bytes: one.bytes,

@@ -304,5 +304,5 @@ fn name_of(upload: &Upload) -> Result<UploadId, TransferError> {
     let Upload { database, bytes, sha256 } = upload;
     hash.update(format!("{database}\0{bytes}\0{sha256}"));
     let digits = format!("{:x}", hash.finalize()).chars().take(32).collect::<String>();
-    UploadId::try_from(digits).map_err(TransferError::Unfit)
+    UploadId::try_from(digits).map_err(|error| TransferError::Unfit(error.to_string()))
 }

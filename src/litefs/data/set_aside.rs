@@ -71,7 +71,7 @@ mod tests {
         assert_eq!(set(position).unwrap(), None);
         let later = Position { txid: Txid(position.txid.0 + 1), ..position };
         assert!(set(later).unwrap().is_some(), "another position gets its own copy");
-        let listed = store.kept().unwrap();
+        let listed = store.aside_groups().unwrap();
         assert_eq!(listed.len(), 2);
         assert_eq!((listed[0].why.as_str(), listed[0].since), ("n2", 1_764_300_000));
         let record = listed[0].databases[0].record.clone().unwrap();

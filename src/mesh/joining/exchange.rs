@@ -49,7 +49,7 @@ pub async fn ask_to_join(
     request: &JoinRequest,
 ) -> Result<JoinAnswer, JoinError> {
     let unreachable = |why: String| JoinError::Unreachable { address: address.into(), why };
-    check_address(address).map_err(unreachable)?;
+    check_address(address).map_err(|error| unreachable(error.to_string()))?;
     let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(address))
         .await
         .map_err(|_| unreachable("no answer".into()))?

@@ -1,7 +1,7 @@
 //! The room's tests that need two nodes: in one process, over loopback, port 0.
 
 mod calls;
-mod doors;
+mod handshakes;
 mod join;
 mod peers;
 mod raw;

@@ -118,7 +118,7 @@ impl Links for NetLinks {
                     std::future::pending::<()>().await;
                 }
                 sleep(self.net.delay()).await;
-                answer.map_err(LinkError::new)
+                answer.map_err(|error| LinkError::new(error.to_string()))
             };
             tokio::select! {
                 answer = there_and_back => answer,

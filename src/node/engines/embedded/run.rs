@@ -79,7 +79,7 @@ pub async fn run(
     let mut mount_ended = mount.ended();
     let outcome = tokio::select! {
         signal = signals.wait() => {
-            let is_restart = mount.to_keep().is_some()
+            let is_restart = mount.resumable_connection().is_some()
                 && run_blocking(move || fd_store::is_restart(signal)).await?;
             if is_restart { Ended::Restart } else { Ended::Stopped(Ok(())) }
         }

@@ -174,7 +174,7 @@ impl Partial {
         let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
         let size = self.page_size as usize;
         let len = numbers.len() * size;
-        let bytes = unpack(lz4, len).map_err(invalid)?;
+        let bytes = unpack(lz4, len).map_err(|error| invalid(error.to_string()))?;
         for (pgno, page) in numbers.iter().zip(bytes.chunks_exact(size)) {
             if *pgno == 0 || *pgno as usize > self.wanted.len() {
                 return Err(invalid(format!(
