@@ -17,6 +17,8 @@ static struct {
     _Atomic int newest_hold;
     /* Those of the transaction that gathers. Only its connection uses what follows. */
     _Atomic int index, wal;
+    /* Its WAL, from the answer to its commit frame until it releases the write lock. */
+    _Atomic int committed_wal;
     /* After a failed send the WAL has a gap, so nothing more of the transaction may succeed. */
     int error;
     bool awaits_page;
@@ -38,6 +40,7 @@ void end_hold(int index_fd) {
     atomic_compare_exchange_strong(&batch->newest_hold, &(int){index_fd + 1}, 0);
     if (batch->index == index_fd + 1) {
         batch->wal = 0;
+        batch->committed_wal = 0;
         batch->index = 0;
     }
 }
@@ -79,6 +82,10 @@ bool send_before_read(int fd, off_t end) {
     return !is_gathering(fd) || end <= batch->offset || send_batch(fd);
 }
 
+bool is_committed_wal(int fd) {
+    return batch && fd >= 0 && batch->committed_wal == fd + 1;
+}
+
 /* The size of the database is 0 in all frames but the commit frame (file format, 4.1). */
 static bool is_commit(const unsigned char *header) {
     return header[4] | header[5] | header[6] | header[7];
@@ -105,7 +112,10 @@ ssize_t write_or_gather(int fd, const unsigned char *bytes, size_t len, off_t of
         bool is_full = batch->len + HEADER_BYTES + PAGE_BYTES_MAX > BUFFER_BYTES;
         if ((commits || is_full) && !send_batch(fd)) return -1;
         /* What follows a commit frame is padding, or headers alone (walRewriteChecksums). */
-        if (commits) batch->wal = 0;
+        if (commits) {
+            batch->wal = 0;
+            batch->committed_wal = fd + 1;
+        }
         return len;
     }
     if (!send_batch(fd)) return -1;

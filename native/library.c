@@ -13,6 +13,7 @@
 static int (*found_fcntl)(int, int, ...);
 static ssize_t (*found_pread)(int, void *, size_t, off_t);
 static ssize_t (*found_pwrite)(int, const void *, size_t, off_t);
+static int (*found_fsync)(int), (*found_fdatasync)(int);
 static bool is_on;
 
 __attribute__((constructor)) static void begin(void) {
@@ -20,6 +21,8 @@ __attribute__((constructor)) static void begin(void) {
         found_fcntl = dlsym(RTLD_NEXT, "fcntl");
         found_pread = dlsym(RTLD_NEXT, "pread");
         found_pwrite = dlsym(RTLD_NEXT, "pwrite");
+        found_fsync = dlsym(RTLD_NEXT, "fsync");
+        found_fdatasync = dlsym(RTLD_NEXT, "fdatasync");
     }
     const char *wanted = getenv("LITEFS_PY_NATIVE") ?: "";
     is_on = strcmp(wanted, "0") != 0 && begin_read_locks();
@@ -79,10 +82,24 @@ static ssize_t own_pwrite(int fd, const void *bytes, size_t len, off_t offset) {
     return write_or_gather(fd, bytes, len, offset);
 }
 
+/* SQLite calls these two directly, not through its table of system calls (full_fsync, os_unix.c). So only LD_PRELOAD
+ * replaces them. */
+static int own_fsync(int fd) {
+    if (is_committed_wal(fd)) return 0;
+    return found_fsync ? found_fsync(fd) : (int)syscall(SYS_fsync, fd);
+}
+
+static int own_fdatasync(int fd) {
+    if (is_committed_wal(fd)) return 0;
+    return found_fdatasync ? found_fdatasync(fd) : (int)syscall(SYS_fdatasync, fd);
+}
+
 /* For LD_PRELOAD. The names are the assembler's, because musl's headers make macros of some. */
 #define EXPORT(own, name) extern __typeof(own) exported_##name __asm__(#name) __attribute__((alias(#own)))
 EXPORT(own_fcntl, fcntl);
 EXPORT(own_fcntl, fcntl64);
+EXPORT(own_fsync, fsync);
+EXPORT(own_fdatasync, fdatasync);
 EXPORT(own_pread, pread);
 EXPORT(own_pread, pread64);
 EXPORT(own_pwrite, pwrite);

@@ -71,6 +71,6 @@ pub const RECLAIM_TIME: Duration = Duration::from_millis(150);
 /// A node that is silent for this long loses its locks.
 pub const NODE_SILENT: Duration = Duration::from_secs(1);
 
-/// How long programs that write without a pause keep the cluster's lock from other nodes. Four turns are less than the
-/// default `lock_wait`.
-pub const TURN: Duration = Duration::from_millis(10);
+/// How long programs that write without a pause keep the cluster's lock from other nodes. Moving the lock takes about 3 ms.
+/// With three nodes, a writer waits for two turns, which is less than the default `lock_wait`.
+pub const TURN: Duration = Duration::from_millis(20);

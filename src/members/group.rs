@@ -226,6 +226,12 @@ impl Group for NodeGroup {
         self.leadership.subscribe()
     }
 
+    fn hurry(&self, node: NodeId) {
+        if let Ok(raft) = self.raft.running() {
+            raft.hurry(node);
+        }
+    }
+
     fn propose_here(&self, term: u64, command: Command) -> BoxFuture<'_, Result<(), GroupError>> {
         Box::pin(async move {
             let raft = self.raft.running()?;

@@ -315,7 +315,7 @@ impl Database {
     /// The end of the WAL, as the live wal-index has it (Rule 4). `None`: the WAL has no committed
     /// frame, and the next writer begins it with a new header. The caller holds byte 120.
     pub fn wal_tip(&self) -> Result<Option<WalTip>, StoreError> {
-        let view = self.view()?;
+        let view = self.header_view()?;
         Ok(wal_index::read_header(&view).map_err(|e| self.index(e))?.tip())
     }
 
@@ -371,7 +371,7 @@ impl Database {
                 .map_err(io_at("reserving space for the wal-index", files.shm.path()))?;
             let from = wal::frame_offset(page_size, tip.saturating_add(1));
             let len = u64::from(frames) * wal::frame_size(page_size);
-            reserve_space(&files.wal, from, len).map_err(|e| self.io("reserving space", "wal", e))
+            files.reserve_wal(from, len).map_err(|e| self.io("reserving space", "wal", e))
         } else {
             let have = self.len()?;
             let want = u64::from(pages) * u64::from(page_size);
@@ -385,7 +385,7 @@ impl Database {
         if !self.is_open() {
             return Ok((0, 0));
         }
-        let view = self.view()?;
+        let view = self.header_view()?;
         let info = wal_index::checkpoint_info(&view).map_err(|e| self.index(e))?;
         let frames = wal_index::read_header(&view).map_or(0, |header| header.max_frame);
         Ok((frames, info.backfill.min(frames)))
@@ -472,6 +472,13 @@ impl Database {
         let files = self.files()?;
         let shm = &files.shm;
         shm.view().map_err(io_at("mapping the wal-index", shm.path()))
+    }
+
+    /// A view that has the header and the read marks, but perhaps no later region. It needs no system call.
+    pub(super) fn header_view(&self) -> Result<View, StoreError> {
+        let files = self.files()?;
+        let shm = &files.shm;
+        shm.grow(1).map_err(io_at("mapping the wal-index", shm.path()))
     }
 
     pub(super) fn moved_to(&self, folder: PathBuf) {

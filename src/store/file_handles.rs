@@ -78,7 +78,7 @@ impl Database {
         }
         drop(view);
         if file_len(&open.wal, &path)? != 0 {
-            open.wal.set_len(0).map_err(io_at("emptying the WAL", &path))?;
+            open.truncate_wal(0).map_err(io_at("emptying the WAL", &path))?;
         }
         let mode = journal_mode(&open.main).map_err(io_at("reading", &path))?;
         files.closed = Closed { mode, len: file_len(&open.main, &path)? };

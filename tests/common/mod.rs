@@ -160,7 +160,8 @@ impl Group for LogGroup {
             };
             tokio::time::timeout(timeout, node.service.call(self.me, &request))
                 .await
-                .map_err(|_| GroupError::call("timed out"))?.map_err(GroupError::call)
+                .map_err(|_| GroupError::call("timed out"))?
+                .map_err(GroupError::call)
         })
     }
 
@@ -200,7 +201,15 @@ impl Group for LogGroup {
     ) -> BoxFuture<'_, Result<IncomingDatabase, GroupError>> {
         Box::pin(async move {
             let log = self.log.upgrade().ok_or("gone").map_err(GroupError::call)?;
-            let node = log.inner.lock().unwrap().nodes.get(&from).cloned().ok_or("unknown").map_err(GroupError::call)?;
+            let node = log
+                .inner
+                .lock()
+                .unwrap()
+                .nodes
+                .get(&from)
+                .cloned()
+                .ok_or("unknown")
+                .map_err(GroupError::call)?;
             let found = node.databases.database(&name, incarnation, at_least);
             let found = found.map_err(GroupError::call)?;
             let SnapshotDatabase { name, incarnation, index, reader } = found;
@@ -212,7 +221,11 @@ impl Group for LogGroup {
         Box::pin(async move {
             let log = self.log.upgrade().ok_or("gone").map_err(GroupError::call)?;
             let inner = log.inner.lock().unwrap();
-            if inner.stopped { Err(GroupError::call("no quorum")) } else { Ok(inner.entries.len() as u64) }
+            if inner.stopped {
+                Err(GroupError::call("no quorum"))
+            } else {
+                Ok(inner.entries.len() as u64)
+            }
         })
     }
 

@@ -285,6 +285,7 @@ impl Arbiter {
 
     fn grant(&self, term: u64, database: &DatabaseName, node: NodeId, ticket: Ticket) {
         let index = (self.last_index)(database);
+        self.group.hurry(node);
         let asked = self
             .leading
             .lock()

@@ -90,6 +90,9 @@ pub trait Group: Send + Sync + 'static {
     /// shows its outcome.
     fn propose_here(&self, term: u64, command: Command) -> BoxFuture<'_, Result<(), GroupError>>;
 
+    /// Tells the leader that a program on `node` waits for the log, so that nothing is held back for a batch.
+    fn hurry(&self, _node: NodeId) {}
+
     /// Calls another node's [`crate::commit::Service`].
     fn call(
         &self,

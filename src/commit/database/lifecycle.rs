@@ -1,7 +1,7 @@
 //! The [`Database`] type, from its creation to its deletion, and the work that it defers until its mutex is released.
 
 use std::collections::HashMap;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -45,6 +45,8 @@ pub struct Database {
     pub(in crate::commit) stepped: Condvar,
     /// Rule 54: the write lock was taken through a handle that is fenced now.
     pub(super) is_writer_fenced: AtomicBool,
+    /// A thread is about to apply the queue, so the further entries of a batch need not wake another one.
+    is_apply_scheduled: AtomicBool,
     pub(super) unshown: Arc<Unshown>,
     pub(super) me: Weak<Database>,
 }
@@ -92,8 +94,11 @@ impl Deferred {
     }
 
     fn run(mut self, database: &Arc<Database>) {
-        if self.apply {
-            self.task(database, Database::apply_queued);
+        if self.apply && !database.is_apply_scheduled.swap(true, Ordering::SeqCst) {
+            self.task(database, |database| {
+                database.is_apply_scheduled.store(false, Ordering::SeqCst);
+                database.apply_queued();
+            });
         }
         if self.checkpoint {
             self.task(database, Database::checkpoint_now);
@@ -128,6 +133,7 @@ impl Database {
             applied: Notify::new(),
             replayed: Condvar::new(),
             stepped: Condvar::new(),
+            is_apply_scheduled: AtomicBool::new(false),
             is_writer_fenced: AtomicBool::new(false),
             unshown: Arc::clone(unshown),
             me: Weak::clone(me),

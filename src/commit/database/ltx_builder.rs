@@ -176,7 +176,9 @@ impl Pages<'_> {
         match (self.withheld, frame) {
             (Withheld::WalWrite { offset, data, .. }, Some(frame)) => {
                 let at = frame_offset(self.page_size, frame) + FRAME_HEADER_SIZE as u64;
-                Wal(self.store.files()?.wal()).read_at(at, page)?;
+                if at < *offset || at + page.len() as u64 > offset + data.len() as u64 {
+                    Wal(self.store.files()?.wal()).read_at(at, page)?;
+                }
                 overlay(page, at, data, *offset);
             }
             _ => {

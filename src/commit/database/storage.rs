@@ -173,7 +173,7 @@ impl Storage {
             FileKind::Database => {
                 self.store.truncate_checkpointed(len).map_err(|error| self.errno(&error))
             }
-            FileKind::Wal => self.io(self.files()?.wal().set_len(len)),
+            FileKind::Wal => self.io(self.files()?.truncate_wal(len)),
             FileKind::Shm => self.io(self.files()?.shm().set_len(len)),
             FileKind::Journal => match self.journal_file()? {
                 Some(journal) => self.io(journal.set_len(len)),

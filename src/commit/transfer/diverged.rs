@@ -3,7 +3,7 @@
 use crate::commit::databases::AllDatabases;
 use crate::core::DatabaseName;
 use crate::core::transfer::{Diverged, DivergedDatabase, Export, TransferError};
-use crate::store::{AsideGroup, AsideDatabase, StoreError};
+use crate::store::{AsideDatabase, AsideGroup, StoreError};
 
 impl AllDatabases {
     /// Lists everything that was set aside. Blocks.

@@ -253,7 +253,8 @@ impl Backups {
         };
         let sent = async {
             let applied = self.peers.membership.databases.until_applied(ANSWER_TIMEOUT);
-            let index = applied.await.map_err(|error| BackupRefusal::Unavailable(error.to_string()))?;
+            let index =
+                applied.await.map_err(|error| BackupRefusal::Unavailable(error.to_string()))?;
             let mut uploaders = self.uploaders.subscribe();
             let started =
                 uploaders.wait_for(|all| all.iter().map(|(target, _)| target).eq(&targets));

@@ -60,7 +60,7 @@ impl Database {
             return Err(self.invalid("in WAL mode a page size cannot change"));
         }
 
-        let view = self.view()?;
+        let view = self.header_view()?;
         wal_index::repair_header(&view).map_err(|e| self.index(e))?;
         let live = self.live_header(&view)?;
         let files = self.files()?;

@@ -23,7 +23,7 @@ impl Database {
             self.repair_checksums(tip)?;
         }
         let end = tip.map_or(0, |tip| frame_offset(tip.page_size, tip.frame + 1));
-        self.files()?.wal.set_len(end).map_err(|e| self.io("truncating", "wal", e))
+        self.files()?.truncate_wal(end).map_err(|e| self.io("truncating", "wal", e))
     }
 
     /// Repairs frame checksums, because SQLite stops at the first wrong one. A writer that outgrew its cache leaves

@@ -14,7 +14,7 @@ impl Database {
     /// it grants the lock again (Rule 2). Repairs a header that the writer left half-written (Rule
     /// 3). [`Database::reserve`] has reserved the disk space (Rule 7).
     pub fn publish_if_needed(&self) -> Result<(), StoreError> {
-        let view = self.view()?;
+        let view = self.header_view()?;
         wal_index::repair_header(&view).map_err(|e| self.index(e))?;
         let live = self.live_header(&view)?;
         let info = wal_index::checkpoint_info(&view).map_err(|e| self.index(e))?;
@@ -50,7 +50,7 @@ impl Database {
     /// daemon.
     pub(in crate::store) fn see_published(&self, state: &mut State) {
         let Some(tip) = state.head.tip.filter(|_| !state.is_published()) else { return };
-        let live = self.view().and_then(|view| self.live_header(&view));
+        let live = self.header_view().and_then(|view| self.live_header(&view));
         if live.is_ok_and(|live| live.salts == tip.salts && live.max_frame >= tip.frame) {
             state.visible = state.head;
             self.save_progress(state);

@@ -59,7 +59,7 @@ impl Database {
         let view = self.view()?;
         let live = self.live_header(&view)?;
         if live.max_frame == 0 || self.is_backfilled(&view, &live)? {
-            files.wal.set_len(0).map_err(|e| self.io("truncating", "wal", e))?;
+            files.truncate_wal(0).map_err(|e| self.io("truncating", "wal", e))?;
         }
         Ok(())
     }

@@ -27,7 +27,7 @@ impl Database {
         if live.max_frame != 0 {
             self.forget_frames()?;
         }
-        self.files()?.wal.set_len(0).map_err(|e| self.io("truncating", "wal", e))?;
+        self.files()?.truncate_wal(0).map_err(|e| self.io("truncating", "wal", e))?;
         Ok(copies)
     }
 

@@ -3,8 +3,9 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::bytes::{file_len, read_full, remove_if_there};
+use super::bytes::{file_len, read_full, remove_if_there, reserve_space};
 use super::restart_file::RestartFile;
 use super::shm::{Shm, View};
 use crate::core::JournalMode;
@@ -15,11 +16,16 @@ use crate::store::error::{StoreError, io_at};
 /// Size of a new wal-index, in bytes.
 pub const SHM_LEN: u64 = REGION_SIZE as u64;
 
+/// Disk space for the WAL is reserved at most this far ahead, so that few transactions need a system call for it.
+const WAL_AHEAD_BYTES_MAX: u64 = 256 << 10;
+
 /// The open files of a database. They are closed when the last owner drops them.
 pub struct OpenFiles {
     /// The database file.
     pub(in crate::store) main: File,
     pub(in crate::store) wal: File,
+    /// The WAL has disk space up to here. It only changes under the write lock.
+    wal_reserved_bytes: AtomicU64,
     pub(in crate::store) shm: Shm,
     /// The state that the next daemon needs to resume with these files.
     pub(in crate::store) restart: RestartFile,
@@ -56,7 +62,7 @@ impl OpenFiles {
         init(&shm.view().map_err(making)?, page_size(&main), len).map_err(making)?;
         let path = restart_file_path(folder, generation);
         let restart = RestartFile::create(&path).map_err(io_at("making", &path))?;
-        Ok(Self { main, wal, shm, restart })
+        Ok(Self { main, wal, wal_reserved_bytes: AtomicU64::new(0), shm, restart })
     }
 
     /// Opens the files that the previous daemon left. Applications still have them open.
@@ -66,7 +72,7 @@ impl OpenFiles {
         let shm = Shm::reopen(&path).map_err(io_at("opening the wal-index", &path))?;
         let path = restart_file_path(folder, generation);
         let restart = RestartFile::reopen(&path).map_err(io_at("opening", &path))?;
-        Ok(Self { main, wal, shm, restart })
+        Ok(Self { main, wal, wal_reserved_bytes: AtomicU64::new(0), shm, restart })
     }
 
     /// Removes the restart file and the wal-index after the files were closed. The next open creates new ones.
@@ -84,9 +90,34 @@ impl OpenFiles {
         self.shm.view().map(|view| view.close())
     }
 
-    /// The WAL file, as applications write and read it.
+    /// The WAL file, as applications write and read it. Change its size only with [`Self::truncate_wal`].
     pub fn wal(&self) -> &File {
         &self.wal
+    }
+
+    /// Sets the size of the WAL. That frees the space that was reserved beyond it.
+    ///
+    /// # Errors
+    /// The file system reports an error.
+    pub fn truncate_wal(&self, len: u64) -> std::io::Result<()> {
+        self.wal_reserved_bytes.store(0, Ordering::Release);
+        self.wal.set_len(len)
+    }
+
+    /// Reserves disk space for `len` bytes after the last frame, which ends at `offset` (Rule 7).
+    pub(in crate::store) fn reserve_wal(&self, offset: u64, len: u64) -> std::io::Result<()> {
+        let end = offset.saturating_add(len);
+        if end <= self.wal_reserved_bytes.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        let reserve = |ahead: u64| {
+            let reserved = reserve_space(&self.wal, offset, len.saturating_add(ahead));
+            reserved.map(|()| end.saturating_add(ahead))
+        };
+        // A disk that is nearly full may still have room for the transaction itself.
+        let reserved = reserve(end.min(WAL_AHEAD_BYTES_MAX)).or_else(|_| reserve(0))?;
+        self.wal_reserved_bytes.store(reserved, Ordering::Release);
+        Ok(())
     }
 
     /// The file behind the wal-index. Whoever passes it to the kernel keeps `self` alive, because

@@ -156,10 +156,14 @@ impl Shm {
     }
 
     /// Makes the file at least this many regions long, and reserves the disk space, so that no
-    /// write to a mapping can fail afterwards (Rule 7). Never shortens the file.
+    /// write to a mapping can fail afterwards (Rule 7). Never shortens the file. If these regions are mapped
+    /// already, it makes no system call, and the view may lack later ones.
     pub fn grow(&self, regions: usize) -> io::Result<View> {
         {
             let mapped = self.mapped.lock();
+            if mapped.regions.len() >= regions.next_multiple_of(self.step) {
+                return Ok(View(mapped.regions.clone()));
+            }
             let want = (regions.next_multiple_of(self.step) * REGION_SIZE) as u64;
             let have = self.backing.metadata()?.len();
             extend(&mapped.file, have, want)?;

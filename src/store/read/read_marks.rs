@@ -20,7 +20,7 @@ impl Database {
     /// # Errors
     /// The wal-index cannot be read. Readers then set a mark themselves.
     pub fn offer_read_mark(&self, is_free: impl Fn(usize) -> bool) -> Result<(), StoreError> {
-        let view = self.view()?;
+        let view = self.header_view()?;
         let end = self.live_header(&view)?.max_frame;
         let info = wal_index::checkpoint_info(&view).map_err(|e| self.index(e))?;
         // Mark 0 means the database file alone. That is enough if the file has all frames.

@@ -1,6 +1,6 @@
-//! Tests of Rule 7 on a copy-on-write file system.
+//! Tests of Rule 7: disk space is reserved before a transaction is proposed.
 
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 
 use super::*;
 use crate::sqlite::IndexMemory;
@@ -74,5 +74,24 @@ fn rule_7_reserved_space_can_be_overwritten_on_btrfs() {
         let view = database.view().unwrap();
         view.store(0, 100, view.load(0, 100));
         database.checkpoint(CheckpointMode::Restart).unwrap();
+    }
+}
+
+/// Space is reserved ahead, and a truncation frees it.
+#[test]
+fn rule_7_space_is_reserved_again_after_the_wal_was_truncated() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = Store::open(dir.path(), SystemTime::UNIX_EPOCH).unwrap();
+    let database = store.create_slot(&name()).unwrap();
+    let mut origin = Origin::new(4096, true);
+    database.apply_in_place(&origin.run("CREATE TABLE t(v)").ltx[..], entry(1)).unwrap();
+    let allocated_bytes = || database.files().unwrap().wal().metadata().unwrap().blocks() * 512;
+    for index in 2..5 {
+        database.reserve(4096, 2, 10).unwrap();
+        assert!(allocated_bytes() >= 10 * 4096, "before entry {index}");
+        let next = origin.run("INSERT INTO t VALUES (1)");
+        database.append(&next.ltx[..], entry(index), true).unwrap();
+        database.checkpoint(CheckpointMode::Truncate).unwrap();
+        assert_eq!(allocated_bytes(), 0);
     }
 }

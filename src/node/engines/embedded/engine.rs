@@ -326,7 +326,11 @@ impl Engine for EmbeddedEngine {
 
     fn barrier(&self, timeout: Duration) -> BoxedFuture<'_, Result<BarrierPassed, Unavailable>> {
         Box::pin(async move {
-            let index = self.databases.barrier(timeout).await.map_err(|error| Unavailable(error.to_string()))?;
+            let index = self
+                .databases
+                .barrier(timeout)
+                .await
+                .map_err(|error| Unavailable(error.to_string()))?;
             if let Some(files) = &self.files {
                 files.until_cache_is_current().await.map_err(|why| Unavailable(why.to_string()))?;
             }
