@@ -31,8 +31,8 @@ pub struct Installing {
 }
 
 impl Database {
-    /// Queues a transaction from the log without waiting. Returns false if the database was just deleted, so that its name
-    /// belongs to another database or to none.
+    /// Queues a transaction from the log without waiting. Returns false if the database was just deleted, so that its
+    /// name belongs to another database or to none.
     pub fn enqueue(self: &Arc<Self>, queued: &Queued) -> bool {
         self.with_state(|state, deferred| {
             if state.gate.life == Life::Deleted {
@@ -51,8 +51,8 @@ impl Database {
         }
     }
 
-    /// Applies the queue as far as the locks allow, on one thread at a time. The gate asks for another call when a blocking
-    /// lock is released.
+    /// Applies the queue as far as the locks allow, on one thread at a time. The gate asks for another call when a
+    /// blocking lock is released.
     pub(super) fn apply_queued(self: &Arc<Self>) {
         while let Some(queued) = self.next_to_apply() {
             if let Err(error) = self.apply_one(&queued) {
@@ -165,8 +165,8 @@ impl Database {
         Ok(())
     }
 
-    /// Takes the daemon's write lock for a snapshot, as soon as applications release theirs. There is no timeout: readers
-    /// go on meanwhile, and the node is not ready.
+    /// Takes the daemon's write lock for a snapshot, as soon as applications release theirs. There is no timeout:
+    /// readers go on meanwhile, and the node is not ready.
     ///
     /// `page_size` is the snapshot's, if known. `meanwhile` delivers the verdicts that applications wait for. Returns
     /// `None` if the database was deleted, or the queue has begun another incarnation than the snapshot's.
@@ -294,8 +294,8 @@ impl Database {
             && self.store().head() == position
     }
 
-    /// Empties the queue of a lost database, and returns the incarnation to fetch. The caller must then ask for a copy that
-    /// covers all entries so far.
+    /// Empties the queue of a lost database, and returns the incarnation to fetch. The caller must then ask for a copy
+    /// that covers all entries so far.
     pub(in crate::commit) fn begin_fetch(&self) -> Option<Incarnation> {
         let mut state = self.state.lock();
         if !matches!(state.gate.life, Life::Lost { .. }) {
@@ -305,8 +305,8 @@ impl Database {
         state.gate.incarnation
     }
 
-    /// Runs `work` while the daemon does not write to the wal-index: it applies no transaction and runs no checkpoint. No
-    /// application has the wal-index open yet.
+    /// Runs `work` while the daemon does not write to the wal-index: it applies no transaction and runs no checkpoint.
+    /// No application has the wal-index open yet.
     ///
     /// # Errors
     /// `Busy` if the transaction that is being applied does not end within `timeout`, or the error of `work`.

@@ -1,9 +1,9 @@
 //! Checkpoints, in which the daemon copies the WAL's pages into the database file.
 //!
-//! Rule 10: the committed mark is durable before pages of the WAL are written into a database. That holds for the daemon's
-//! SQLite (`store`), and for an application's SQLite before its first write.
-//! Rule 11: the log may be purged only after the pages are copied, the database and its directory are synced, and the record
-//! is written and synced. Rule 12: no setting of an application weakens this.
+//! Rule 10: the committed mark is durable before pages of the WAL are written into a database. That holds for the
+//! daemon's SQLite (`store`), and for an application's SQLite before its first write.
+//! Rule 11: the log may be purged only after the pages are copied, the database and its directory are synced, and the
+//! record is written and synced. Rule 12: no setting of an application weakens this.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -99,7 +99,10 @@ impl CheckpointLock<'_> {
 
 pub fn log_failure(storage: &Storage, error: &StoreError) {
     if matches!(error, StoreError::Busy { .. }) {
-        tracing::debug!(database = %storage.name, %error, "the checkpoint is skipped because the database is busy");
+        tracing::debug!(
+            database = %storage.name, %error,
+            "the checkpoint is skipped because the database is busy"
+        );
     } else {
         tracing::warn!(database = %storage.name, %error, "checkpoint failed");
     }

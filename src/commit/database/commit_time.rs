@@ -47,7 +47,10 @@ impl LastCommit {
             known.time.filter(|_| std::mem::take(&mut known.is_unsaved))
         };
         if let Some(Err(error)) = unsaved.map(|time| store.save_commit_time(time)) {
-            tracing::debug!(database = %store.name(), %error, "cannot save the time of the last commit");
+            tracing::debug!(
+                database = %store.name(), %error,
+                "cannot save the time of the last commit"
+            );
         }
     }
 }

@@ -1,5 +1,5 @@
-//! What follows a commit point: the transaction is proposed to the cluster, and the verdict decides whether the withheld
-//! operation is performed or fails.
+//! What follows a commit point: the transaction is proposed to the cluster, and the verdict decides whether the
+//! withheld operation is performed or fails.
 //!
 //! Rule 7: everything that can fail, such as reserving space and reading the pages, happens before the proposal. If
 //! something fails after the quorum nevertheless, the process stops, and the next start recovers.
@@ -154,34 +154,37 @@ impl Database {
 
     fn on_event(self: &Arc<Self>, id: TransactionId, event: Event) {
         self.with_state(|state, deferred| {
-        match event {
-            Event::TimedOut => self.outcome_open(state, id, deferred),
-            Event::NotProposed => {
-                count(&self.shared.counters.refused);
-                tracing::info!(database = %self.name, "no leader took the transaction in time");
-                self.refused(state, deferred);
+            match event {
+                Event::TimedOut => self.outcome_open(state, id, deferred),
+                Event::NotProposed => {
+                    count(&self.shared.counters.refused);
+                    tracing::info!(database = %self.name, "no leader took the transaction in time");
+                    self.refused(state, deferred);
+                }
+                Event::Verdict {
+                    verdict: Verdict::Accepted { incarnation, .. },
+                    entry,
+                    late: false,
+                    ..
+                } => {
+                    self.accepted(state, incarnation, entry, deferred);
+                }
+                Event::Verdict { verdict: Verdict::Refused(reason), late: false, .. } => {
+                    count(&self.shared.counters.refused);
+                    tracing::info!(database = %self.name, %id, %reason, "transaction refused");
+                    self.refused(state, deferred);
+                }
+                // The application got EIO already. If the transaction was accepted, it is applied like another node's.
+                Event::Verdict { verdict, late: true, .. } => {
+                    tracing::warn!(
+                        database = %self.name, %id, ?verdict,
+                        "indeterminate transaction settled"
+                    );
+                    self.step_in(state, gate::Event::Settled, deferred);
+                    exclusive_use::start_over(&self.storage, state, true);
+                }
             }
-            Event::Verdict {
-                verdict: Verdict::Accepted { incarnation, .. },
-                entry,
-                late: false,
-                ..
-            } => {
-                self.accepted(state, incarnation, entry, deferred);
-            }
-            Event::Verdict { verdict: Verdict::Refused(reason), late: false, .. } => {
-                count(&self.shared.counters.refused);
-                tracing::info!(database = %self.name, %id, %reason, "transaction refused");
-                self.refused(state, deferred);
-            }
-            // The application got EIO already. If the transaction was accepted, it is applied like another node's.
-            Event::Verdict { verdict, late: true, .. } => {
-                tracing::warn!(database = %self.name, %id, ?verdict, "indeterminate transaction settled");
-                self.step_in(state, gate::Event::Settled, deferred);
-                exclusive_use::start_over(&self.storage, state, true);
-            }
-        }
-});
+        });
     }
 
     pub(super) fn accepted(
@@ -253,7 +256,8 @@ impl Database {
         exclusive_use::start_over(&self.storage, state, true);
     }
 
-    /// Answers `EIO` when no verdict came in time. The outcome is indeterminate, and the lock stays until the log decides.
+    /// Answers `EIO` when no verdict came in time. The outcome is indeterminate, and the lock stays until the log
+    /// decides.
     fn outcome_open(
         self: &Arc<Self>,
         state: &mut State,

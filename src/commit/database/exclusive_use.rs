@@ -42,8 +42,8 @@ fn follow_next(storage: &Storage, state: &mut State, follow: Follow) {
     state.record_for_restart(storage, false);
 }
 
-/// Starts over from the committed state when a transaction of exclusive use has ended without a commit. `has_journal` says
-/// that the application plays its journal back first.
+/// Starts over from the committed state when a transaction of exclusive use has ended without a commit. `has_journal`
+/// says that the application plays its journal back first.
 pub fn start_over(storage: &Storage, state: &mut State, has_journal: bool) {
     let hold = state.gate.hold;
     let Some(hold) = hold.filter(|hold| hold.phase == Phase::Writing) else { return };
@@ -82,8 +82,8 @@ pub fn empty_wal(storage: &Storage, state: &mut State) -> Result<(), Errno> {
     Ok(())
 }
 
-/// The write lock that an application needs but will not request. It locked the database to remove the WAL, which concerns
-/// only this node, and keeps that lock because of `locking_mode=EXCLUSIVE`.
+/// The write lock that an application needs but will not request. It locked the database to remove the WAL, which
+/// concerns only this node, and keeps that lock because of `locking_mode=EXCLUSIVE`.
 pub fn unasked_write_lock(state: &State) -> Option<LockRequest> {
     let (owner, pid) = state.gate.locks().exclusive_user()?;
     if state.gate.hold.is_some() || state.journal_choice.reader_without_wal() != Some(owner) {
@@ -106,8 +106,8 @@ pub fn note_shared_index(state: &mut State, request: LockRequest) {
     }
 }
 
-/// Lets the application continue after it has removed the WAL. SQLite does that when the last connection closes, and when
-/// a program leaves WAL mode. Only its next operation tells the two apart ([`super::journal_choice`]).
+/// Lets the application continue after it has removed the WAL. SQLite does that when the last connection closes, and
+/// when a program leaves WAL mode. Only its next operation tells the two apart ([`super::journal_choice`]).
 pub fn continue_after_wal(storage: &Storage, state: &mut State, owner: Owner) -> Result<(), Errno> {
     if !state.gate.locks().is_exclusive_user(owner) {
         // It was killed meanwhile.

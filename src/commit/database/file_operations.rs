@@ -4,7 +4,7 @@ use std::fs::File;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::handles::{self, Opened};
+use super::handles::Opened;
 use super::lifecycle::Database;
 use super::{checkpoint, lock_caches};
 use crate::commit::file_api::{
@@ -19,9 +19,9 @@ use crate::store::{JournalMode, StoreError};
 /// How long the first application that opens a wal-index waits for a transaction that is being applied.
 pub(super) const SHM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The content that an empty WAL shows. SQLite treats a WAL of zero bytes as missing (`unixAccess`, `os_unix.c`). It would
-/// then read the first page before it opens the wal-index, as if it used a foreign one ([`super::handles`]).
-/// This is shorter than a header, because Litestream would find a header of zeros invalid.
+/// The content that an empty WAL shows. SQLite treats a WAL of zero bytes as missing (`unixAccess`, `os_unix.c`). It
+/// would then read the first page before it opens the wal-index, as if it used a foreign one ([`super::handles`]). This
+/// is shorter than a header, because Litestream would find a header of zeros invalid.
 const EMPTY_WAL: [u8; wal::HEADER_SIZE / 2] = [0; _];
 
 /// How long the end of a mount waits for a transaction that is being applied.
@@ -45,7 +45,8 @@ fn lock_file_of(kind: FileKind) -> Option<LockFile> {
 }
 
 impl Database {
-    /// Closes all handles and releases all locks after the mount has ended. The kernel sends no release for them. Blocks.
+    /// Closes all handles and releases all locks after the mount has ended. The kernel sends no release for them.
+    /// Blocks.
     pub fn everybody_left(self: &Arc<Self>) {
         self.end_lock_caches(|_| true);
         let (was_open, owners) = {
@@ -53,7 +54,10 @@ impl Database {
             (!std::mem::take(&mut state.handles.open).is_empty(), state.gate.locks().applications())
         };
         if was_open && let Err(error) = self.replace_index() {
-            tracing::warn!(database = %self.name, %error, "programs that had the database open may read old rows; restart them");
+            tracing::warn!(
+                database = %self.name, %error,
+                "programs that had the database open may read old rows; restart them"
+            );
         }
         for (file, owner) in owners {
             self.unlock_all(file, Handle(0), owner);
@@ -87,7 +91,7 @@ impl Database {
         let is_foreign = state.handles.uses_foreign_index(state.gate.locks(), handle);
         drop(state);
         if is_foreign {
-            handles::log_foreign_index(&self.storage, 0);
+            self.storage.refuse_foreign_index(0);
             return Err(Errno(libc::EIO));
         }
         Ok(())

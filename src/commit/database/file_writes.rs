@@ -1,9 +1,9 @@
 //! Writes, truncations and unlinks of applications, up to the commit point.
 //!
-//! invisible-until-committed: the operation that would make a transaction visible is withheld until its verdict is in this
-//! node's applied log. In WAL mode, that is the write of the commit frame. With a rollback journal, it is the unlink, the
-//! truncation or the zeroing of the journal. A journal that ends without a changed page, as after a ROLLBACK, is not a
-//! transaction (Rule 8).
+//! invisible-until-committed: the operation that would make a transaction visible is withheld until its verdict is in
+//! this node's applied log. In WAL mode, that is the write of the commit frame. With a rollback journal, it is the
+//! unlink, the truncation or the zeroing of the journal. A journal that ends without a changed page, as after a
+//! ROLLBACK, is not a transaction (Rule 8).
 
 use std::sync::Arc;
 
@@ -43,8 +43,8 @@ impl Database {
         });
     }
 
-    /// SQLite truncates the WAL in a TRUNCATE checkpoint, while all readers are locked out. It also truncates it behind the
-    /// commit frame, to the size that `journal_size_limit` sets (`walLimitSize`, wal.c).
+    /// SQLite truncates the WAL in a TRUNCATE checkpoint, while all readers are locked out. It also truncates it behind
+    /// the commit frame, to the size that `journal_size_limit` sets (`walLimitSize`, wal.c).
     pub(super) fn wal_truncate(self: &Arc<Self>, len: u64, reply: Reply<()>) {
         let mut state = self.state.lock();
         let alone = state.gate.hold.is_some_and(|hold| state.gate.writes_alone(&hold));
@@ -100,8 +100,8 @@ impl Database {
         self.storage.set_len(FileKind::Shm, len)
     }
 
-    /// Handles a write to the database file. In WAL mode it belongs to a checkpoint. With a rollback journal it belongs to
-    /// a transaction, and goes to the overlay (Rule 8).
+    /// Handles a write to the database file. In WAL mode it belongs to a checkpoint. With a rollback journal it belongs
+    /// to a transaction, and goes to the overlay (Rule 8).
     pub(super) fn database_write(
         self: &Arc<Self>,
         handle: Handle,
@@ -137,8 +137,8 @@ impl Database {
         reply(result.map(|()| len));
     }
 
-    /// Handles the first write of an application's checkpoint. Rule 10: the log's mark is synced first, on a thread that
-    /// may block. By now it is settled which frames the checkpoint copies.
+    /// Handles the first write of an application's checkpoint. Rule 10: the log's mark is synced first, on a thread
+    /// that may block. By now it is settled which frames the checkpoint copies.
     fn mark_and_write(
         self: &Arc<Self>,
         handle: Handle,
@@ -328,7 +328,8 @@ impl Database {
             let hold = write_checks::journal_hold(state).map(|hold| (hold.phase, hold.pid));
             let event = hold.and_then(|(phase, pid)| {
                 if matches!(phase, Phase::Committed { .. }) {
-                    // An unlink or truncation after the commit point is not a second commit. A write begins the next transaction.
+                    // An unlink or truncation after the commit point is not a second commit. A write begins the next
+                    // transaction.
                     if !matches!(end, JournalEnd::Zero { .. }) {
                         return Ok((JournalEvent::Pass, pid));
                     }
@@ -363,8 +364,8 @@ impl Database {
         });
     }
 
-    /// Ends a journal whose transaction changed nothing. Rule 16: the kernel's cache of the overlay is dropped on a thread
-    /// that no reader waits for.
+    /// Ends a journal whose transaction changed nothing. Rule 16: the kernel's cache of the overlay is dropped on a
+    /// thread that no reader waits for.
     pub(super) fn drop_and_end(
         self: &Arc<Self>,
         end: JournalEnd,

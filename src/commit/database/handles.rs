@@ -2,15 +2,14 @@
 //!
 //! This module also detects a database file that is used without its directory. If the file alone is bound into a
 //! container (`-v /litefs/app.db:/data/app.db`), SQLite creates the WAL and the wal-index beside it, in the container.
-//! Commits there would reach no node, and the mount would see only reads. In WAL mode, SQLite opens the wal-index before it
-//! reads a page (`sqlite3PagerSharedLock`, pager.c), and then holds byte 128 of it. So a program that holds SHARED and
-//! reads without that lock in our shm uses a foreign wal-index.
+//! Commits there would reach no node, and the mount would see only reads. In WAL mode, SQLite opens the wal-index
+//! before it reads a page (`sqlite3PagerSharedLock`, pager.c), and then holds byte 128 of it. So a program that holds
+//! SHARED and reads without that lock in our shm uses a foreign wal-index.
 
 use std::collections::{BTreeSet, HashMap};
 
 use serde::{Deserialize, Serialize};
 
-use super::storage::Storage;
 use crate::commit::file_api::{FileKind, Handle, LockRequest, Owner};
 use crate::commit::gate::FileLocks;
 use crate::core::ports::LockFile;
@@ -94,8 +93,8 @@ impl Handles {
         }
     }
 
-    /// Whether a read lock that was just granted in WAL mode is its owner's first, on a file that may be bound elsewhere.
-    /// SQLite opens the wal-index after such a lock.
+    /// Whether a read lock that was just granted in WAL mode is its owner's first, on a file that may be bound
+    /// elsewhere. SQLite opens the wal-index after such a lock.
     pub fn may_use_foreign_index(&self, locks: &FileLocks, request: LockRequest) -> bool {
         self.open.get(&request.handle).is_some_and(|opened| opened.elsewhere)
             && locks.lacks_the_index(request.owner)
@@ -124,14 +123,4 @@ impl Handles {
                 && opened.lockers.iter().any(|owner| locks.lacks_the_index(*owner))
         })
     }
-}
-
-pub fn log_foreign_index(storage: &Storage, pid: u32) {
-    storage.refuse(
-        "a database file without its folder",
-        pid,
-        "a program reads this database, which is in WAL mode, but not its WAL: perhaps the \
-         file alone is bound into a container, where changes would be lost. Bind the folder, \
-         not the file",
-    );
 }

@@ -1,8 +1,8 @@
 //! Decides when a database that nobody uses is closed.
 //!
-//! Its WAL is then emptied into the database file, as SQLite does at the last close, so that a copy of that file alone is
-//! complete on every node. Its files are closed too, because a node may have thousands of databases and only a limited
-//! number of file descriptors.
+//! Its WAL is then emptied into the database file, as SQLite does at the last close, so that a copy of that file alone
+//! is complete on every node. Its files are closed too, because a node may have thousands of databases and only a
+//! limited number of file descriptors.
 
 use std::time::Duration;
 

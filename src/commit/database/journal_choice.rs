@@ -1,8 +1,9 @@
 //! The journal mode that the programs on this node have chosen. Each node has its own choice.
 //!
-//! SQLite changes the mode in the file's header, in a transaction with a rollback journal and under an exclusive lock. To
-//! leave WAL mode, it removes the WAL first. From then on it may read and write the file without the WAL for as long as it
-//! keeps SHARED, although the header says WAL. The WAL is suspended during that time, and other processes are locked out.
+//! SQLite changes the mode in the file's header, in a transaction with a rollback journal and under an exclusive lock.
+//! To leave WAL mode, it removes the WAL first. From then on it may read and write the file without the WAL for as long
+//! as it keeps SHARED, although the header says WAL. The WAL is suspended during that time, and other processes are
+//! locked out.
 
 use super::storage::Storage;
 use crate::commit::file_api::{LockRequest, Owner};
@@ -45,7 +46,8 @@ impl JournalChoice {
             && self.reader == Some(unlock.owner)
     }
 
-    /// Stores the choice. If `leaves` is true, programs on this node use a rollback journal although the header says WAL.
+    /// Stores the choice. If `leaves` is true, programs on this node use a rollback journal although the header says
+    /// WAL.
     pub fn save(storage: &Storage, leaves: bool) {
         if leaves == storage.store.is_wal_left() {
             return;
@@ -57,7 +59,10 @@ impl JournalChoice {
             if leaves { "with a rollback journal from now on" } else { "in WAL mode again" }
         );
         if let Err(error) = storage.store.keep_journal_choice() {
-            tracing::warn!(database = %storage.name, %error, "the journal mode will be WAL after a restart");
+            tracing::warn!(
+                database = %storage.name, %error,
+                "the journal mode will be WAL after a restart"
+            );
         }
     }
 }

@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::lock_holder::LockHolder;
 use super::shared::Shared;
 use crate::cluster::Ticket;
 use crate::commit::consensus::group::{Leadership, unless_changed};
-use crate::commit::consensus::rpc::{Answer, Request};
+use crate::commit::consensus::rpc::{Answer, Program, Request};
 use crate::commit::settings::{CALL_TIMEOUT, LOCK_CALL_TIME};
 use crate::core::{DatabaseName, NodeId};
 
@@ -55,8 +54,8 @@ impl LeaderCalls<'_> {
         unless_changed(leadership, ask).await.unwrap_or(Answer::NotLeader)
     }
 
-    /// Tells the new leader that its predecessor `silent` died while this node waited for the lock. An application on that
-    /// node may still hold the lock and go on writing. Returns false if `leader` does not lead yet.
+    /// Tells the new leader that its predecessor `silent` died while this node waited for the lock. An application on
+    /// that node may still hold the lock and go on writing. Returns false if `leader` does not lead yet.
     pub async fn report_silent_leader(&self, term: u64, leader: NodeId, silent: NodeId) -> bool {
         if leader == self.shared.group.me() {
             return self.shared.arbiter().was_waited_for(term, self.name, silent);
@@ -66,14 +65,14 @@ impl LeaderCalls<'_> {
     }
 
     /// Asks the leader which other node has the lock, and that node which program holds it.
-    pub async fn ask_who_writes(&self, leader: NodeId) -> Option<LockHolder> {
+    pub async fn ask_who_writes(&self, leader: NodeId) -> Option<(NodeId, Program)> {
         let request = Request::Writer { database: self.name.clone() };
         let node = if leader == self.shared.group.me() {
             self.shared.arbiter().holder(self.name)?
         } else {
             match self.shared.ask(leader, &request, CALL_TIMEOUT).await {
                 Answer::Writer { node: Some(node), program } if node == leader => {
-                    return Some(LockHolder::of(node, program?));
+                    return Some((node, program?));
                 }
                 Answer::Writer { node: Some(node), .. } => node,
                 _ => return None,
@@ -83,7 +82,7 @@ impl LeaderCalls<'_> {
             return None;
         }
         match self.shared.ask(node, &request, CALL_TIMEOUT).await {
-            Answer::Writer { program, .. } => Some(LockHolder::of(node, program?)),
+            Answer::Writer { program, .. } => Some((node, program?)),
             _ => None,
         }
     }

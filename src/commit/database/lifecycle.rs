@@ -170,8 +170,8 @@ impl Database {
 
     /// Ends the replay of the log: checks that the files match the log (Rule 13), and gives applications access.
     ///
-    /// Returns false until the entries that were queued at the first call are applied. Later entries wait until the caller
-    /// starts to apply them.
+    /// Returns false until the entries that were queued at the first call are applied. Later entries wait until the
+    /// caller starts to apply them.
     ///
     /// # Errors
     /// The files do not match the log, or cannot be read.

@@ -17,7 +17,8 @@ use crate::store::{self, JournalMode, LockCache, StoreError};
 
 pub const READ_LOCKS: ByteRange = ByteRange { start: READ0, end: READ0 + READERS as u64 - 1 };
 
-/// Each commit looks at all lock caches of its database, so their number is limited. Further programs send lock requests.
+/// Each commit looks at all lock caches of its database, so their number is limited. Further programs send lock
+/// requests.
 const CACHES_MAX: usize = 256;
 
 pub fn lock_of(cache: &LockCache, byte: u64) -> Option<CachedLock<'_>> {
@@ -28,8 +29,8 @@ pub fn is_of(cache: &LockCache, request: LockRequest) -> bool {
     (cache.handle, cache.owner) == (request.handle.0, request.owner.0)
 }
 
-/// Says for each owner which cached locks must be recalled, so that the gate can answer this request correctly. Rule 39:
-/// that includes the requester's own locks, which the request may replace.
+/// Says for each owner which cached locks must be recalled, so that the gate can answer this request correctly. Rule
+/// 39: that includes the requester's own locks, which the request may replace.
 pub fn affected_by(request: LockRequest) -> impl Fn(Owner) -> Option<ByteRange> {
     let bytes = common(request.range, READ_LOCKS).filter(|_| request.file == LockFile::Shm);
     let is_exclusive = bytes.is_some() && request.kind == LockKind::Exclusive;
@@ -96,8 +97,8 @@ impl LockCaches {
         self.0.iter().filter_map(wanted).collect()
     }
 
-    /// Sets a read mark, which saves the next reader two lock requests. The caller holds the database's mutex, so no lock
-    /// is granted meanwhile, and idle cached locks are suspended (Rule 38).
+    /// Sets a read mark, which saves the next reader two lock requests. The caller holds the database's mutex, so no
+    /// lock is granted meanwhile, and idle cached locks are suspended (Rule 38).
     pub fn offer_read_mark(&self, storage: &Storage, locks: &FileLocks) {
         if storage.mode() != JournalMode::Wal {
             return;

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::exclusive_use;
 use super::leader_calls::LeaderCalls;
 use super::lifecycle::{Database, Deferred};
 use super::lock_caches::{self, READ_LOCKS};
 use super::lock_holder::{self, LockHolder};
 use super::open_transaction::{Follow, OpenTransaction};
 use super::state::State;
-use super::{exclusive_use, handles};
 use crate::cluster::Ticket;
 use crate::commit::consensus::group::Leadership;
 use crate::commit::consensus::rpc::{self, Program};
@@ -30,8 +30,8 @@ const BLOCKING_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The delay before the next call when the leader did not answer.
 const LEADER_RETRY_DELAY: Duration = Duration::from_millis(15);
 
-/// SQLite opens the wal-index at once, and that waits at most [`super::file_operations::SHM_TIMEOUT`]. A program that has
-/// not opened it after this time uses a foreign one.
+/// SQLite opens the wal-index at once, and that waits at most [`super::file_operations::SHM_TIMEOUT`]. A program that
+/// has not opened it after this time uses a foreign one.
 const INDEX_OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Database {
@@ -57,12 +57,13 @@ impl Database {
         });
     }
 
-    /// `F_SETLKW`: retries until the lock is free. Answers `EAGAIN` after the time that a COMMIT may take (bounded-answer).
+    /// `F_SETLKW`: retries until the lock is free. Answers `EAGAIN` after the time that a COMMIT may take
+    /// (bounded-answer).
     ///
-    /// SQLite does not use it, but programs that lock a database file themselves do. The kernel does not tell us that the
-    /// waiting process got a signal (`fuse` answers INTERRUPT with ENOSYS), and cannot end the process before we answer. So
-    /// we poll the process. `EINTR` lets the kernel deliver the signal, and repeat the request if the program wants that
-    /// (`fuse_setlk`, fs/fuse/file.c).
+    /// SQLite does not use it, but programs that lock a database file themselves do. The kernel does not tell us that
+    /// the waiting process got a signal (`fuse` answers INTERRUPT with ENOSYS), and cannot end the process before we
+    /// answer. So we poll the process. `EINTR` lets the kernel deliver the signal, and repeat the request if the
+    /// program wants that (`fuse_setlk`, fs/fuse/file.c).
     pub(super) fn lock_when_free(self: &Arc<Self>, request: LockRequest, reply: Reply<()>) {
         let deadline = Instant::now() + self.shared.settings.now().commit_timeout;
         self.try_until(deadline, request, reply);
@@ -199,7 +200,7 @@ impl Database {
             state.handles.confirm_foreign_index(state.gate.locks(), request)
         };
         if is_foreign {
-            handles::log_foreign_index(&self.storage, request.pid);
+            self.storage.refuse_foreign_index(request.pid);
             let database = Arc::clone(self);
             self.shared
                 .runtime
@@ -219,7 +220,10 @@ impl Database {
             for cache in state.lock_caches.take_matching(ends) {
                 self.recall_from(state, &cache, READ_LOCKS, deferred);
                 if let Err(error) = self.store.remove_lock_cache(&cache) {
-                    tracing::warn!(database = %self.name, %error, "cannot remove a lock cache; the next start removes it");
+                    tracing::warn!(
+                        database = %self.name, %error,
+                        "cannot remove a lock cache; the next start removes it"
+                    );
                 }
             }
         });
@@ -310,12 +314,14 @@ impl Database {
         let Some(leader) = now.leader else { return };
         let database = Arc::clone(self);
         self.shared.runtime.spawn(async move {
-            let writer = database.leader_calls().ask_who_writes(leader).await;
-            database.state.lock().holders.set_remote(writer);
+            let found = database.leader_calls().ask_who_writes(leader).await;
+            let holder = found.map(|(node, program)| LockHolder::of(node, program));
+            database.state.lock().holders.set_remote(holder);
         });
     }
 
-    /// The program that holds the write lock. One on another node is known only while a program here waits for the lock.
+    /// The program that holds the write lock. One on another node is known only while a program here waits for the
+    /// lock.
     pub fn writer(&self) -> Option<LockHolder> {
         let state = self.state.lock();
         state.holders.current(&self.shared, &state.gate)

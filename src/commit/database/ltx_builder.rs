@@ -1,7 +1,7 @@
 //! Builds the LTX file of the transaction that a withheld operation completes.
 //!
-//! A small one is built in memory and travels in the log entry. A large one is written page by page to a staged file, so
-//! that a transaction of 500 MB does not need 500 MB of memory.
+//! A small one is built in memory and travels in the log entry. A large one is written page by page to a staged file,
+//! so that a transaction of 500 MB does not need 500 MB of memory.
 
 use super::open_transaction::Withheld;
 use super::staging::Target;
@@ -11,6 +11,7 @@ use crate::cluster::Payload;
 use crate::commit::file_api::Errno;
 use crate::commit::settings::Settings;
 use crate::core::Position;
+use crate::core::clock::signed_unix_ms;
 use crate::ltx::{self, Encoder, Header};
 use crate::sqlite::DatabaseHeader;
 use crate::sqlite::wal::{FRAME_HEADER_SIZE, frame_offset};

@@ -15,8 +15,8 @@ use crate::commit::gate::{Event, Life, RequestId};
 use crate::core::EntryId;
 use crate::store::{CheckpointMode, JournalMode, OpenFiles, StoreError};
 
-/// If a long reader keeps frames out of the database file, up to this many bytes of them are made durable beside the file,
-/// so that the log can be purged. With more, the purge waits for the reader.
+/// If a long reader keeps frames out of the database file, up to this many bytes of them are made durable beside the
+/// file, so that the log can be purged. With more, the purge waits for the reader.
 const PINNED_BYTES_MAX: u64 = 1 << 30;
 
 /// The delay before closing is retried after an error, such as a full disk.
@@ -168,7 +168,10 @@ impl Database {
                     self.commit(state, withheld, deferred);
                 }
                 Err(error) => {
-                    tracing::warn!(database = %self.name, %error, "cannot switch the database to WAL mode");
+                    tracing::warn!(
+                        database = %self.name, %error,
+                        "cannot switch the database to WAL mode"
+                    );
                     self.store.overlay_drop();
                     state.transaction = None;
                     self.step_in(state, Event::ChangesRemoved, deferred);
@@ -184,7 +187,10 @@ impl Database {
         if is_committed {
             tracing::info!(database = %self.name, "the database was switched to WAL mode");
         } else {
-            tracing::info!(database = %self.name, "the database was not switched to WAL mode; that is retried after its next use");
+            tracing::info!(
+                database = %self.name,
+                "the database was not switched to WAL mode; that is retried after its next use"
+            );
         }
     }
 }

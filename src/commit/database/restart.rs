@@ -1,12 +1,13 @@
 //! A restart of the daemon while applications have the database open.
 //!
 //! Before it answers a request, a daemon records the applications' open files and locks, and the writer's phase
-//! ([`super::restart_state`]). So however it ends, even by SIGKILL, the next daemon knows everything that the applications
-//! were told ([`Database::resume`]). The kernel sends the unanswered requests again.
+//! ([`super::restart_state`]). So however it ends, even by SIGKILL, the next daemon knows everything that the
+//! applications were told ([`Database::resume`]). The kernel sends the unanswered requests again.
 //!
-//! Only a COMMIT that was proposed needs more. It must not be proposed twice, and its writer must get the verdict. So the
-//! log is asked first ([`Proposer::settle`](crate::commit::Proposer::settle)). A transaction with a rollback journal cannot
-//! continue unless it is committed, because its changes were in the memory of the previous daemon (Rule 8).
+//! Only a COMMIT that was proposed needs more. It must not be proposed twice, and its writer must get the verdict. So
+//! the log is asked first ([`Proposer::settle`](crate::commit::Proposer::settle)). A transaction with a rollback
+//! journal cannot continue unless it is committed, because its changes were in the memory of the previous daemon (Rule
+//! 8).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -103,7 +104,10 @@ impl Database {
         let limit = self.shared.settings.now().commit_timeout;
         let on_event = Box::new(move |id, event| match event {
             propose::Event::Verdict { mut verdict, in_snapshot, .. } => {
-                tracing::info!(database = %me.name, %id, ?verdict, "a COMMIT from before the restart has its verdict");
+                tracing::info!(
+                    database = %me.name, %id, ?verdict,
+                    "a COMMIT from before the restart has its verdict"
+                );
                 if in_snapshot {
                     // Its pages arrive only with a snapshot, not in the files that its writer has open. So the COMMIT
                     // fails even if it was accepted, and is indeterminate for its writer.
@@ -141,17 +145,21 @@ impl Database {
 
     fn inherited_timed_out(self: &Arc<Self>) {
         self.with_state(|state, deferred| {
-        let inherited = state.transaction.as_mut().and_then(|transaction| transaction.inherited.as_mut());
-        if let Some(withheld) = inherited.and_then(|inherited| inherited.withheld.take()) {
-            tracing::warn!(database = %self.name, "COMMIT was answered with an error, its outcome open (indeterminate)");
-            deferred.fail(withheld, Errno(libc::EIO));
-            self.step_in(state, Event::OutcomeOpen, deferred);
-        }
-});
+            let inherited =
+                state.transaction.as_mut().and_then(|transaction| transaction.inherited.as_mut());
+            if let Some(withheld) = inherited.and_then(|inherited| inherited.withheld.take()) {
+                tracing::warn!(
+                    database = %self.name,
+                    "COMMIT was answered with an error, its outcome open (indeterminate)"
+                );
+                deferred.fail(withheld, Errno(libc::EIO));
+                self.step_in(state, Event::OutcomeOpen, deferred);
+            }
+        });
     }
 
-    /// Finishes the previous daemon's COMMIT, once the verdict is known and the writer has either repeated its request or
-    /// gone.
+    /// Finishes the previous daemon's COMMIT, once the verdict is known and the writer has either repeated its request
+    /// or gone.
     pub(super) fn finish_inherited(self: &Arc<Self>, state: &mut State, deferred: &mut Deferred) {
         let Some(transaction) = &mut state.transaction else { return };
         let Some(inherited) = &transaction.inherited else { return };
@@ -188,7 +196,8 @@ impl Database {
         }
     }
 
-    /// Finishes a transaction that the entry `index` has committed. That entry is in the queue, blocked by its own writer.
+    /// Finishes a transaction that the entry `index` has committed. That entry is in the queue, blocked by its own
+    /// writer.
     fn finish_accepted(
         self: &Arc<Self>,
         state: &mut State,
@@ -220,15 +229,15 @@ impl Database {
                 }
                 self.accepted(state, queued.incarnation, queued.entry, deferred);
             }
-            _ => self.stop_after_quorum(
+            _ => self.storage.stop_after_quorum(
                 "finishing a COMMIT from before the restart",
                 &"its pages differ",
             ),
         }
     }
 
-    /// Applies the pages of a transaction with a rollback journal from the log. Rule 16: this runs neither on a FUSE worker
-    /// nor under the mutex.
+    /// Applies the pages of a transaction with a rollback journal from the log. Rule 16: this runs neither on a FUSE
+    /// worker nor under the mutex.
     fn finish_journal(self: &Arc<Self>, queued: &Queued, end: &JournalEnd) -> Result<(), Errno> {
         let applied = self.storage.open_payload(&queued.payload).and_then(|payload| {
             self.store.apply_in_place(payload, queued.entry)?;

@@ -1,7 +1,7 @@
 //! What a daemon records about the applications, so that the next daemon can resume serving them ([`super::restart`]).
 //!
-//! The record is a postcard tuple of the users, the [`ModeChange`] and the fenced handles. Earlier versions write and read
-//! only the first one or two of these.
+//! The record is a postcard tuple of the users, the [`ModeChange`] and the fenced handles. Earlier versions write and
+//! read only the first one or two of these.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -60,7 +60,10 @@ impl RestartState {
         is_first: bool,
     ) {
         if is_first && let Err(error) = storage.store.begin_use() {
-            tracing::debug!(database = %storage.name, %error, "cannot record the open files; they will not survive a restart");
+            tracing::debug!(
+                database = %storage.name, %error,
+                "cannot record the open files; they will not survive a restart"
+            );
         }
         let mut bytes = std::mem::take(&mut self.spare);
         bytes.clear();

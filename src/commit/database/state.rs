@@ -108,8 +108,8 @@ impl State {
         }
     }
 
-    /// Suspends the WAL again for a connection that asks for the exclusive lock to write with a journal. Another connection
-    /// of its process had opened the WAL after it asked to write, and has closed it without writing.
+    /// Suspends the WAL again for a connection that asks for the exclusive lock to write with a journal. Another
+    /// connection of its process had opened the WAL after it asked to write, and has closed it without writing.
     pub fn suspend_wal_for_writer(&mut self, storage: &Storage, request: LockRequest) {
         let writer =
             self.gate.hold.as_ref().filter(|hold| hold.has_journal()).and_then(Hold::application);

@@ -244,8 +244,8 @@ impl Storage {
         }
     }
 
-    /// Checks bytes that were read from the database file. `EUCLEAN` means that the read should be retried, because a page
-    /// is being repaired or has just changed. `EIO` means that a page cannot be repaired at present.
+    /// Checks bytes that were read from the database file. `EUCLEAN` means that the read should be retried, because a
+    /// page is being repaired or has just changed. `EIO` means that a page cannot be repaired at present.
     fn check_for_corruption(&self, offset: u64, bytes: &[u8]) -> Result<(), Errno> {
         let Some(pgno) = self.store.suspect(offset, bytes) else { return Ok(()) };
         match self.store.is_rotten(pgno) {
@@ -291,6 +291,17 @@ impl Storage {
         self.notices.refuse(self.name.as_str(), kind, pid, why);
     }
 
+    /// Logs why a reader with a foreign wal-index is refused ([`super::handles`]).
+    pub(super) fn refuse_foreign_index(&self, pid: u32) {
+        self.refuse(
+            "a database file without its folder",
+            pid,
+            "a program reads this database, which is in WAL mode, but not its WAL: perhaps the \
+             file alone is bound into a container, where changes would be lost. Bind the folder, \
+             not the file",
+        );
+    }
+
     /// Logs the error. A full disk becomes `ENOSPC`, so that SQLite reports `SQLITE_FULL`. All else becomes `EIO`.
     pub(super) fn errno(&self, error: &StoreError) -> Errno {
         match error {
@@ -318,8 +329,8 @@ impl Storage {
         Errno(libc::EIO)
     }
 
-    /// Rule 7: a failure after the quorum has committed can be neither undone nor reported to the application. The process
-    /// stops, and the next start recovers from the log.
+    /// Rule 7: a failure after the quorum has committed can be neither undone nor reported to the application. The
+    /// process stops, and the next start recovers from the log.
     pub(super) fn stop_after_quorum(&self, what: &str, error: &dyn fmt::Display) -> ! {
         tracing::error!(
             database = %self.name, %error,

@@ -62,7 +62,10 @@ pub fn follow_wal(
         }
         Ok(WalEvent::CommitPoint(_)) if committed => {
             // Rule 20: at most one transaction per hold of the write lock.
-            tracing::warn!(database = %storage.name, "a second transaction under one write lock is refused");
+            tracing::warn!(
+                database = %storage.name,
+                "a second transaction under one write lock is refused"
+            );
             Err(Errno(libc::EIO))
         }
         Ok(event) => Ok(event),
@@ -77,8 +80,8 @@ pub fn follow_wal(
     }
 }
 
-/// Returns the process that holds the WAL's write lock, if the write comes from it. The writer may be the lock's owner, or
-/// an owner of open-file locks in the same process. SQLite's own locks do not tell connections apart any further.
+/// Returns the process that holds the WAL's write lock, if the write comes from it. The writer may be the lock's owner,
+/// or an owner of open-file locks in the same process. SQLite's own locks do not tell connections apart any further.
 fn wal_writer(state: &mut State, writer: Writer<'_>) -> Option<u32> {
     let hold = state.gate.hold.as_ref().filter(|hold| !hold.has_journal())?;
     let transaction = state.transaction.as_mut()?;
@@ -149,8 +152,8 @@ pub fn checkpoint_truncate(storage: &Storage, state: &State, len: u64) -> Result
     told.map_err(|error| storage.errno(&error))
 }
 
-/// Rule 10: whether the log's mark covers what an application's checkpoint copies. With exclusive use, no lock announces a
-/// checkpoint, so the mark must be that of the current entry.
+/// Rule 10: whether the log's mark covers what an application's checkpoint copies. With exclusive use, no lock
+/// announces a checkpoint, so the mark must be that of the current entry.
 pub fn is_marked(storage: &Storage, state: &State) -> bool {
     let is_alone = state.gate.locks().exclusive_user().is_some();
     state.marked_at.is_some_and(|entry| !is_alone || entry == storage.store.applied())
