@@ -29,8 +29,8 @@ pub fn is_of(cache: &LockCache, request: LockRequest) -> bool {
     (cache.handle, cache.owner) == (request.handle.0, request.owner.0)
 }
 
-/// Says for each owner which cached locks must be recalled, so that the gate can answer this request correctly. Rule
-/// 39: that includes the requester's own locks, which the request may replace.
+/// Says for each owner which cached locks must be recalled, so that the gate can answer this request correctly.
+/// Rule 39: that includes the requester's own locks, which the request may replace.
 pub fn affected_by(request: LockRequest) -> impl Fn(Owner) -> Option<ByteRange> {
     let bytes = common(request.range, READ_LOCKS).filter(|_| request.file == LockFile::Shm);
     let is_exclusive = bytes.is_some() && request.kind == LockKind::Exclusive;

@@ -6,8 +6,8 @@
 //!
 //! Only a COMMIT that was proposed needs more. It must not be proposed twice, and its writer must get the verdict. So
 //! the log is asked first ([`Proposer::settle`](crate::commit::Proposer::settle)). A transaction with a rollback
-//! journal cannot continue unless it is committed, because its changes were in the memory of the previous daemon (Rule
-//! 8).
+//! journal cannot continue unless it is committed, because its changes were in the memory of the previous daemon
+//! (Rule 8).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,6 +1,6 @@
 //! The four files of one database, as the mount reads and writes them.
 //!
-//! Nothing here knows about locks or the gate. The caller has checked that an operation is allowed.
+//! Nothing here knows about locks. The caller has checked that an operation is allowed.
 
 use std::fmt;
 use std::fs::File;
