@@ -22,7 +22,7 @@ build: ## the program, for release: target/release/litefs-py
 	@scripts/setup.sh rust
 	cargo build --locked --release
 
-dist: ## the program as it is shipped, small: target/dist/litefs-py; some minutes
+dist: ## the program as it is shipped: target/dist/litefs-py; some minutes
 	@scripts/setup.sh rust
 	cargo build --locked --profile dist
 

@@ -6,6 +6,10 @@ use std::process::ExitCode;
 use clap::Parser;
 use litefs_py::cli::{Cli, Exit};
 
+#[cfg(target_env = "musl")]
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,

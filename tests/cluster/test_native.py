@@ -179,6 +179,24 @@ def test_a_large_transaction_takes_few_requests(cluster, db, reader):
     cluster.same(db)
 
 
+def test_a_commit_does_not_sync_the_wal_but_other_files_are_synced(
+    cluster, node, db, library, tmp_path
+):
+    """A quorum has the transaction when the commit frame is written."""
+    trace, other = tmp_path / "trace", tmp_path / "other.db"
+    script = f"""
+        ATTACH '{other}' AS other; PRAGMA other.journal_mode = wal; CREATE TABLE other.u(x);
+        PRAGMA synchronous = full; PRAGMA other.synchronous = full;
+        {f"{INSERT}; INSERT INTO u VALUES (1);" * 20}"""
+    strace = ["strace", "-y", "-o", trace, "-e", "trace=fsync,fdatasync"]
+    run(*strace, "-E", f"LD_PRELOAD={library}", "sqlite3", "-cmd", ".timeout 20000", node.db(db), script)
+    syncs = trace.read_text()
+    assert syncs.count("other.db-wal") >= 20
+    # SQLite also syncs the header of a new WAL, and before a checkpoint.
+    assert syncs.count(f"{db}-wal") < 10
+    cluster.same(db)
+
+
 def script_of(seed):
     """Transactions that spill, write a page twice, and roll back in part or as a whole."""
     chance, lines = random.Random(seed), ["PRAGMA synchronous = full"]

@@ -185,7 +185,7 @@ impl Litefs {
             end_leftover(&settings.own.join("pid"), KILL_TIMEOUT).map_err(RunError::Process)?;
             let program = find(settings.binary.as_deref())?;
             if is_first {
-                let version = version(&program).map_err(RunError::Process)?;
+                let version = version(&program)?;
                 tracing::info!(program = %program.display(), version, "found LiteFS");
             }
             let file = settings.own.join("litefs.yml");
