@@ -59,7 +59,7 @@ Figures = dict[str, list[float]]
 def applications(bench: Bench) -> None:
     if why := isolation.why_not(bench.options.program):
         raise Skipped(why)
-    bench.put_away()
+    bench.remove_cluster()
     arguments = ["measure", bench.options.program, bench.folder, min(bench.options.rounds, 10)]
     found = json.loads(run(sys.executable, __file__, *arguments, deadline=1800).stdout)
     for fault in FAULTS:

@@ -32,7 +32,7 @@ def backup(bench: Bench) -> None:
     finally:
         s3.kill()
         shutil.rmtree(s3.folder)
-        bench.put_away()
+        bench.remove_cluster()
 
 
 def back_up(bench: Bench, node: Node) -> None:
@@ -74,7 +74,7 @@ def restores(bench: Bench, s3: Minio, size: float) -> None:
     folder, bucket = Target.in_folder(bench.folder / "large"), s3.target("backups/large")
     with backing_up([node], folder, bucket):
         back_up(bench, node)
-    bench.put_away()
+    bench.remove_cluster()
     (whole,) = folder.folder.glob("*/*/ltx/9/*")
     listed = [bench.options.program, "backup", "list", "--from", bucket.url, *bucket.secrets]
     line = run(*listed).stdout.partition(f"/{DB}/")[2].partition("?")[0]

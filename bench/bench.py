@@ -121,7 +121,7 @@ def main():
         try:
             left_out = measure(bench, [name for name in PARTS if name in (options.parts or PARTS)])
         finally:
-            bench.put_away()
+            bench.remove_cluster()
     results = keep(options, started, bench.rows, left_out)
     print(markdown(bench.rows))
     print(

@@ -57,13 +57,13 @@ class Bench:
 
     def fresh_cluster(self, nodes=3, folder=None, flat=False):
         """One that nobody has used, in place of the one that there was."""
-        self.put_away()
+        self.remove_cluster()
         self.made += 1
         folder = folder or self.folder / f"dev{self.made}"
         self._cluster = DevCluster(folder, nodes=nodes, program=self.options.program, flat=flat)
         return self._cluster.start()
 
-    def put_away(self):
+    def remove_cluster(self):
         """No cluster runs, and nothing of it is left on the disk."""
         if self._cluster is None:
             return

@@ -83,7 +83,7 @@ def in_background(function: Callable[..., None], *arguments: object) -> None:
 
 
 def distance(bench: Bench) -> None:
-    bench.put_away()
+    bench.remove_cluster()
     cluster = DevCluster(bench.folder / "distance", program=bench.options.program)
     with contextlib.ExitStack() as stack:
         relays = stack.enter_context(contextlib.closing(Relays()))

@@ -40,13 +40,13 @@ def files(bench: Bench) -> None:
     bench.needs(8e6 * LARGE_MB * bench.options.runs)
     flat = transactions(bench, bench.fresh_cluster(flat=True))
     cluster = bench.fresh_cluster()
-    among_files = transactions(bench, cluster)
+    with_files = transactions(bench, cluster)
     what = "small transactions with mount.files"
-    bench.note(what, "/s", among_files, flat, Reach(ratio=1), "without")
+    bench.note(what, "/s", with_files, flat, Reach(ratio=1), "without")
     beside_peers(bench, cluster)
     commits_beside_a_large_file(bench, cluster)
     backup_of_a_small_change(bench, cluster)
-    bench.put_away()
+    bench.remove_cluster()
     bytes_written(bench)
 
 
@@ -123,7 +123,7 @@ def bytes_written(bench: Bench) -> None:
             until_replicated(leader)
             times = (disk.written() - before) / 1e6 / LARGE_MB
         finally:
-            bench.put_away()
+            bench.remove_cluster()
     bench.note(
         "bytes written by all nodes for a large file", "times", [times], None, Reach(most=3.5)
     )
@@ -176,4 +176,4 @@ def growth(bench: Bench) -> None:
             run("bash", "-c", 'find "$0" -type f | wc -l', node.mount, deadline=LONG)
             until_replicated(node)
             bench.note("its memory, after they were listed", "MB", [node.resident() / 1e6])
-    bench.put_away()
+    bench.remove_cluster()

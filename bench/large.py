@@ -31,7 +31,7 @@ def large(bench):
     most = [node.most_resident() / 1e6 for node in cluster.nodes]
     what = f"{at_once / 1e6:.0f} MB at a time into {gigabytes(4 * at_once)}"
     bench.note(f"most memory of a node, {what}", "MB", most, reach=Reach(worst=200))
-    bench.put_away()
+    bench.remove_cluster()
 
 
 def joining(bench):
@@ -41,7 +41,7 @@ def joining(bench):
     # While it comes in: the file, the upload, the transaction, the database. Later: four nodes that
     # have it, one of them twice while it takes it in, and what the log still names.
     bench.needs(7 * size)
-    bench.put_away()
+    bench.remove_cluster()
     folder = bench.folder / "joining"
     folder.mkdir()
     source = folder / "source.db"
@@ -105,7 +105,7 @@ def twenty(bench):
     the files is dropped before each start, as after a start of the machine."""
     size, at_once = (500e6, 100e6) if bench.options.quick else (20e9, 250e6)
     bench.needs(size + 8 * at_once)
-    bench.put_away()
+    bench.remove_cluster()
     folder = bench.folder / "twenty"
     folder.mkdir()
     made = []

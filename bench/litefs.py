@@ -111,7 +111,7 @@ def litefs(bench):
     binary, why = find_litefs()
     if binary is None:
         raise Skipped(why)
-    bench.put_away()
+    bench.remove_cluster()
     for nodes in (1, 3):
         beside(bench, binary, nodes)
 

@@ -48,7 +48,7 @@ def peers(bench: Bench) -> None:
         rates["FULL"].append(work("writes", plain, seconds, "FULL"))
         ours["without"].append(work("writes", leader, seconds, "FULL"))
         ours["with"].append(work("native", bench.library, "writes", leader, seconds, "FULL"))
-        bench.put_away()
+        bench.remove_cluster()
         for name, measure in found.items():
             # Beside the bench's own folder, which only its user may enter.
             with tempfile.TemporaryDirectory(dir=bench.folder.parent) as folder:

@@ -67,7 +67,7 @@ def amplification(bench):
             each = (disk.written() - before) / done / len(cluster.nodes) / 1000
             ltx = [(now - then) for now, then in zip(counters(leader), counted, strict=True)]
         finally:
-            bench.put_away()
+            bench.remove_cluster()
     size = ltx[0] / ltx[1] / 1000
     what = "bytes to disk for a small transaction, each node"
     # Less than the peer that writes most: 58 KB for a row of that size.

@@ -85,7 +85,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The disk of {{ $labels.instance }} changed pages of a database."
-          description: The log names them, and says whether they were mended. Replace the disk.
+          description: The log names them, and says whether they were repaired. Replace the disk.
       - alert: LitefsPyBlocksUnderReplicated
         expr: litefs_py_block_under_replicated_bytes > 0
         for: 1h

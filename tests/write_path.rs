@@ -153,7 +153,7 @@ fn the_longest_waiting_writer_gets_the_lock_first() {
         let gives_way = (0..5).any(|_| {
             assert_eq!(restless.run("begin immediate"), "");
             let began = Instant::now();
-            let patient = {
+            let waiter = {
                 let path = path.clone();
                 std::thread::spawn(move || {
                     sqlite(&path, "begin immediate; insert into t values(1); commit")
@@ -165,7 +165,7 @@ fn the_longest_waiting_writer_gets_the_lock_first() {
             if !refused {
                 assert_eq!(restless.run("commit"), "");
             }
-            assert_eq!(patient.join().unwrap(), Ok(String::new()));
+            assert_eq!(waiter.join().unwrap(), Ok(String::new()));
             refused
         });
         assert!(gives_way);
@@ -188,7 +188,7 @@ fn the_longest_waiting_writer_gets_another_nodes_lock_first() {
         let first = (1..=ROUNDS).filter(|round| {
             assert_eq!(holder.run("begin immediate"), "");
             let began = Instant::now();
-            let patient = {
+            let waiter = {
                 let path = path(2);
                 std::thread::spawn(move || sqlite(&path, "insert into t values(1)"))
             };
@@ -202,7 +202,7 @@ fn the_longest_waiting_writer_gets_another_nodes_lock_first() {
             }
             let came_first = restless.run("select count(*) from t") == round.to_string();
             assert_eq!(restless.run("commit"), "");
-            assert_eq!(patient.join().unwrap(), Ok(String::new()));
+            assert_eq!(waiter.join().unwrap(), Ok(String::new()));
             came_first
         });
         // If the machine stalls for a moment, the next request comes too late.

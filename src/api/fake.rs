@@ -18,7 +18,7 @@ use crate::core::engine::{
     Quorum, RaftRole, Role, Status, Switchover, SwitchoverError, Unavailable, Writer,
 };
 use crate::core::history::{Cause, LeaderChange};
-use crate::core::members::{CaStep, NotDone, Told, Wish};
+use crate::core::members::{CaStep, MemberRefusal, MemberRequest, Told};
 use crate::core::transfer::{
     Diverged, Export, Imported, TransferError, Transfers, Upload, UploadId, Uploaded,
 };
@@ -205,31 +205,41 @@ impl Engine for FakeEngine {
         })
     }
 
-    fn administer(&self, wish: Wish, _: Duration) -> BoxedFuture<'_, Result<Told, NotDone>> {
+    fn administer(
+        &self,
+        wish: MemberRequest,
+        _: Duration,
+    ) -> BoxedFuture<'_, Result<Told, MemberRefusal>> {
         Box::pin(async move {
             match wish {
-                Wish::CreateToken { ttl_seconds, .. } => Ok(Told::Token {
+                MemberRequest::CreateToken { ttl_seconds, .. } => Ok(Told::Token {
                     token: "lfs1.a.b.c".into(),
                     id: "b".into(),
                     expires_seconds: ttl_seconds,
                 }),
-                Wish::ListTokens => Ok(Told::Tokens { tokens: Vec::new() }),
-                Wish::RevokeToken { id } => Err(NotDone::Unknown(format!("no token {id}"))),
-                Wish::Add { name, .. } => Err(NotDone::Conflict(format!("{name} is there"))),
-                Wish::Remove { name } => Err(NotDone::Refused(format!("{name} is the last"))),
-                Wish::Promote { name } | Wish::SetAddress { name, .. } => {
+                MemberRequest::ListTokens => Ok(Told::Tokens { tokens: Vec::new() }),
+                MemberRequest::RevokeToken { id } => {
+                    Err(MemberRefusal::Unknown(format!("no token {id}")))
+                }
+                MemberRequest::Add { name, .. } => {
+                    Err(MemberRefusal::Conflict(format!("{name} is there")))
+                }
+                MemberRequest::Remove { name } => {
+                    Err(MemberRefusal::Refused(format!("{name} is the last")))
+                }
+                MemberRequest::Promote { name } | MemberRequest::SetAddress { name, .. } => {
                     Ok(Told::Done { name, id: NodeId(4) })
                 }
-                Wish::Demote { .. } => Err(NotDone::Unavailable("no leader".into())),
-                Wish::CaStatus => Ok(Told::Ca {
+                MemberRequest::Demote { .. } => Err(MemberRefusal::Unavailable("no leader".into())),
+                MemberRequest::CaStatus => Ok(Told::Ca {
                     sha256: "ab".into(),
                     step: CaStep::Spreading,
                     waits_for: Vec::new(),
                 }),
-                Wish::UpgradeFiles => {
+                MemberRequest::UpgradeFiles => {
                     Ok(Told::Files { upgrade: crate::core::members::FilesUpgrade::Done })
                 }
-                Wish::RotateCa => Ok(Told::Accepted { what: "it goes on".into() }),
+                MemberRequest::RotateCa => Ok(Told::Accepted { what: "it goes on".into() }),
             }
         })
     }

@@ -14,7 +14,7 @@ use super::answer::error;
 use super::request::{PathParams, QueryParams, TimeoutQuery, read};
 use crate::core::config::{DurationText, parse_duration};
 use crate::core::engine::Engine;
-use crate::core::members::{NotDone, Told, Wish};
+use crate::core::members::{MemberRefusal, MemberRequest, Told};
 
 type Shared = State<Arc<dyn Engine>>;
 
@@ -43,7 +43,7 @@ pub(super) async fn add(
 ) -> Response {
     match read::<AddBody>(&query, body).await {
         Ok((_, AddBody { name, address, learner })) => {
-            ask(engine, &query, Wish::Add { name, address, learner }).await
+            ask(engine, &query, MemberRequest::Add { name, address, learner }).await
         }
         Err((code, why)) => error(code, &why),
     }
@@ -55,7 +55,7 @@ pub(super) async fn remove(
     PathParams(name): PathParams<String>,
     QueryParams(query): QueryParams<TimeoutQuery>,
 ) -> Response {
-    ask(engine, &query, Wish::Remove { name }).await
+    ask(engine, &query, MemberRequest::Remove { name }).await
 }
 
 /// `POST /members/n4/promote`: makes a learner a voter.
@@ -64,7 +64,7 @@ pub(super) async fn promote(
     PathParams(name): PathParams<String>,
     QueryParams(query): QueryParams<TimeoutQuery>,
 ) -> Response {
-    ask(engine, &query, Wish::Promote { name }).await
+    ask(engine, &query, MemberRequest::Promote { name }).await
 }
 
 /// `POST /members/n4/demote`: makes a voter a learner.
@@ -73,7 +73,7 @@ pub(super) async fn demote(
     PathParams(name): PathParams<String>,
     QueryParams(query): QueryParams<TimeoutQuery>,
 ) -> Response {
-    ask(engine, &query, Wish::Demote { name }).await
+    ask(engine, &query, MemberRequest::Demote { name }).await
 }
 
 #[derive(Debug, Default, Deserialize, Serialize, JsonSchema)]
@@ -91,7 +91,7 @@ pub(super) async fn set_address(
 ) -> Response {
     match read::<AddressBody>(&query, body).await {
         Ok((_, AddressBody { address })) => {
-            ask(engine, &query, Wish::SetAddress { name, address }).await
+            ask(engine, &query, MemberRequest::SetAddress { name, address }).await
         }
         Err((code, why)) => error(code, &why),
     }
@@ -102,7 +102,7 @@ pub(super) async fn tokens(
     engine: Shared,
     QueryParams(query): QueryParams<TimeoutQuery>,
 ) -> Response {
-    ask(engine, &query, Wish::ListTokens).await
+    ask(engine, &query, MemberRequest::ListTokens).await
 }
 
 #[derive(Debug, Default, Deserialize, Serialize, JsonSchema)]
@@ -130,7 +130,7 @@ pub(super) async fn create_token(
         Some(Ok(ttl)) => ttl.as_secs(),
         Some(Err(why)) => return error(StatusCode::BAD_REQUEST, &format!("ttl: {why}")),
     };
-    ask(engine, &query, Wish::CreateToken { learner: body.learner, ttl_seconds }).await
+    ask(engine, &query, MemberRequest::CreateToken { learner: body.learner, ttl_seconds }).await
 }
 
 /// `DELETE /tokens/0123456789abcdef`.
@@ -139,7 +139,7 @@ pub(super) async fn revoke_token(
     PathParams(id): PathParams<String>,
     QueryParams(query): QueryParams<TimeoutQuery>,
 ) -> Response {
-    ask(engine, &query, Wish::RevokeToken { id }).await
+    ask(engine, &query, MemberRequest::RevokeToken { id }).await
 }
 
 /// `POST /ca/rotate`: replaces the CA while the cluster runs.
@@ -147,12 +147,12 @@ pub(super) async fn rotate_ca(
     engine: Shared,
     QueryParams(query): QueryParams<TimeoutQuery>,
 ) -> Response {
-    ask(engine, &query, Wish::RotateCa).await
+    ask(engine, &query, MemberRequest::RotateCa).await
 }
 
 /// `GET /ca`: the progress of a rotation, and the members that it waits for.
 pub(super) async fn ca(engine: Shared, QueryParams(query): QueryParams<TimeoutQuery>) -> Response {
-    ask(engine, &query, Wish::CaStatus).await
+    ask(engine, &query, MemberRequest::CaStatus).await
 }
 
 /// `POST /files/upgrade`: takes the next step towards format 2 of the tree. It is repeated until it answers `done`.
@@ -160,12 +160,12 @@ pub(super) async fn upgrade_files(
     engine: Shared,
     QueryParams(query): QueryParams<TimeoutQuery>,
 ) -> Response {
-    ask(engine, &query, Wish::UpgradeFiles).await
+    ask(engine, &query, MemberRequest::UpgradeFiles).await
 }
 
 /// Answers 200 if done, 202 if in progress, 404 for an unknown name, 409 on a conflict, 412 if the change is unsafe,
 /// and 503 if it is not possible now.
-async fn ask(State(engine): Shared, query: &TimeoutQuery, wish: Wish) -> Response {
+async fn ask(State(engine): Shared, query: &TimeoutQuery, wish: MemberRequest) -> Response {
     let timeout = match query.read() {
         Ok(timeout) => timeout,
         Err((code, why)) => return error(code, &why),
@@ -177,10 +177,12 @@ async fn ask(State(engine): Shared, query: &TimeoutQuery, wish: Wish) -> Respons
         Ok(told) => Json(told).into_response(),
         Err(why) => {
             let code = match why {
-                NotDone::Unknown(_) => StatusCode::NOT_FOUND,
-                NotDone::Conflict(_) => StatusCode::CONFLICT,
-                NotDone::Refused(_) => StatusCode::PRECONDITION_FAILED,
-                NotDone::NoLeader(_) | NotDone::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
+                MemberRefusal::Unknown(_) => StatusCode::NOT_FOUND,
+                MemberRefusal::Conflict(_) => StatusCode::CONFLICT,
+                MemberRefusal::Refused(_) => StatusCode::PRECONDITION_FAILED,
+                MemberRefusal::NoLeader(_) | MemberRefusal::Unavailable(_) => {
+                    StatusCode::SERVICE_UNAVAILABLE
+                }
             };
             error(code, &why.to_string())
         }

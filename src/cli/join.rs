@@ -234,7 +234,7 @@ async fn ask_all(
                     let why = format!("{server} refuses: {why}");
                     return Err(Failure::new(Exit::NoPermission, why));
                 }
-                Ok(JoinAnswer::Later(why)) => {
+                Ok(JoinAnswer::Retry(why)) => {
                     let why = format!("{server} cannot decide now: {why}");
                     last = Failure::new(Exit::TryAgain, why);
                 }

@@ -108,7 +108,7 @@ impl AllDatabases {
     ///
     /// # Errors
     /// The previous daemon's record of a database cannot be used.
-    pub fn go_on(&self) -> Result<(), StoreError> {
+    pub fn resume(&self) -> Result<(), StoreError> {
         for database in self.all() {
             if let Some(left) = database.store().take_inherited() {
                 database.resume(&left)?;

@@ -104,12 +104,12 @@ pub trait DatabaseFiles: Send + Sync {
     fn flush(&self, kind: FileKind, handle: Handle, owner: Owner);
 
     /// Reads `len` bytes from `offset`, or fewer at the end of the file. `EUCLEAN` means that a page is corrupt, and
-    /// that [`Self::read_mended`] may succeed.
+    /// that [`Self::read_repaired`] may succeed.
     fn read(&self, kind: FileKind, handle: Handle, offset: u64, len: u32)
     -> Result<Vec<u8>, Errno>;
 
     /// Reads from the database file once its corrupt pages are repaired, or fails with `EIO`.
-    fn read_mended(&self, offset: u64, len: u32, reply: Reply<Vec<u8>>);
+    fn read_repaired(&self, offset: u64, len: u32, reply: Reply<Vec<u8>>);
 
     /// Writes all of `data` and answers with its length. A write that is the commit point is withheld.
     fn write(

@@ -140,7 +140,7 @@ impl AllDatabases {
             true,
         )?;
         let (me, name) = (Arc::clone(self), name.clone());
-        self.wait_for(async move { me.bring_in(name, prepared).await.map(drop) })?
+        self.wait_for(async move { me.import_prepared(name, prepared).await.map(drop) })?
     }
 
     /// Deletes a database on all nodes, unless it has moved on from `base`. Returns whether it did.

@@ -38,7 +38,7 @@ pub struct Turn(Option<Arc<Database>>);
 impl Drop for Turn {
     fn drop(&mut self) {
         if let Some(database) = &self.0 {
-            database.step(gate::Event::PutAway);
+            database.step(gate::Event::Idle);
         }
     }
 }

@@ -13,7 +13,7 @@ pub use super::report::backup::*;
 pub use super::report::check::*;
 pub use super::report::database::*;
 use super::report::history::LeaderChange;
-use super::report::members::{NotDone, Told, Wish};
+use super::report::members::{MemberRefusal, MemberRequest, Told};
 pub use super::report::metrics::*;
 pub use super::report::status::*;
 use super::report::transfer::Transfers;
@@ -58,7 +58,11 @@ pub trait Engine: Transfers {
     ) -> BoxedFuture<'_, Result<Switchover, SwitchoverError>>;
 
     /// Changes the members of the cluster. Any node can do this.
-    fn administer(&self, wish: Wish, timeout: Duration) -> BoxedFuture<'_, Result<Told, NotDone>>;
+    fn administer(
+        &self,
+        wish: MemberRequest,
+        timeout: Duration,
+    ) -> BoxedFuture<'_, Result<Told, MemberRefusal>>;
 
     /// Waits until every backup target has everything that was committed before the call.
     fn back_up(

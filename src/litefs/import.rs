@@ -48,7 +48,7 @@ impl Litefs {
     ///
     /// # Errors
     /// The name is taken, or the primary cannot import it now.
-    pub async fn bring_in(
+    pub async fn import_database(
         &self,
         name: DatabaseName,
         file: SqliteFile,

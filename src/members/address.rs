@@ -5,12 +5,12 @@ use super::roster::Known;
 use crate::cluster::{Change, Node, Part};
 use crate::core::NodeId;
 use crate::core::config::{Reach, check_member};
-use crate::core::members::{NotDone, Told};
+use crate::core::members::{MemberRefusal, Told};
 use crate::mesh::Peer;
 
 /// Checks whether the other members could reach this address, without connecting to it. `node` is the member that moves
 /// there, or `None` for a new one.
-pub fn check(known: &Known, node: Option<NodeId>, address: &str) -> Result<(), NotDone> {
+pub fn check(known: &Known, node: Option<NodeId>, address: &str) -> Result<(), MemberRefusal> {
     let reach = Reach::of(address);
     if reach == Reach::Nobody {
         return refused(format!(
@@ -45,19 +45,19 @@ pub fn check(known: &Known, node: Option<NodeId>, address: &str) -> Result<(), N
     Ok(())
 }
 
-fn refused(why: String) -> Result<(), NotDone> {
-    Err(NotDone::Refused(why))
+fn refused(why: String) -> Result<(), MemberRefusal> {
+    Err(MemberRefusal::Refused(why))
 }
 
 impl Membership {
     /// On the leader: changes a member's address.
-    pub async fn set_address(&self, name: &str, address: String) -> Result<Told, NotDone> {
+    pub async fn set_address(&self, name: &str, address: String) -> Result<Told, MemberRefusal> {
         let _one_change = self.busy.lock().await;
         check_member(name, &address)?;
         let known = self.current_members().await;
         let id = known.by_name(name);
         let id =
-            id.ok_or_else(|| NotDone::Unknown(format!("there is no member named {name:?}")))?;
+            id.ok_or_else(|| MemberRefusal::Unknown(format!("there is no member named {name:?}")))?;
         let name = known.name_of(id);
         check(&known, Some(id), &address)?;
         let there = Peer { id, name: name.clone(), address: address.clone() };
@@ -75,7 +75,7 @@ impl Membership {
             !self.is_up(id) || self.mesh.answers_at(&there).await
         };
         if !answers {
-            return Err(NotDone::Refused(format!(
+            return Err(MemberRefusal::Refused(format!(
                 "{name} does not answer at {address}, but it does at its old address: start it there first. It \
                  announces the new address by itself once its own configuration has it"
             )));

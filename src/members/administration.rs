@@ -17,7 +17,7 @@ use super::steps;
 use crate::cluster::{Change, Node, Part, TokenState};
 use crate::core::NodeId;
 use crate::core::clock::unix_seconds;
-use crate::core::members::{NotDone, TokenStatus, TokenUse, Told, Wish};
+use crate::core::members::{MemberRefusal, MemberRequest, TokenStatus, TokenUse, Told};
 use crate::mesh::{JoinToken, secret_sha256};
 
 /// The delay before a retry while there is no leader.
@@ -32,16 +32,16 @@ impl Membership {
     ///
     /// # Errors
     /// Nothing was changed.
-    pub async fn ask(&self, wish: Wish, time: Duration) -> Result<Told, NotDone> {
+    pub async fn ask(&self, wish: MemberRequest, time: Duration) -> Result<Told, MemberRefusal> {
         let deadline = Instant::now() + time;
         let name = self.roster.now().name_of(self.me);
-        let leaves = matches!(&wish, Wish::Remove { name: removed } if *removed == name);
+        let leaves = matches!(&wish, MemberRequest::Remove { name: removed } if *removed == name);
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             match self.ask_once(&wish, left).await {
-                Err(NotDone::NoLeader(_)) if left > RETRY_DELAY => sleep(RETRY_DELAY).await,
+                Err(MemberRefusal::NoLeader(_)) if left > RETRY_DELAY => sleep(RETRY_DELAY).await,
                 // The leader closes its connection to a node that it removed, possibly before it has answered.
-                Err(NotDone::Unavailable(_)) if leaves && self.hears_of_removal().await => {
+                Err(MemberRefusal::Unavailable(_)) if leaves && self.hears_of_removal().await => {
                     return Ok(Told::Done { name, id: self.me });
                 }
                 told => return told,
@@ -54,7 +54,7 @@ impl Membership {
         timeout(REMOVAL_TIMEOUT, removed.wait_for(Option::is_some)).await.is_ok()
     }
 
-    async fn ask_once(&self, wish: &Wish, time: Duration) -> Result<Told, NotDone> {
+    async fn ask_once(&self, wish: &MemberRequest, time: Duration) -> Result<Told, MemberRefusal> {
         let leader = self.leader()?;
         if leader == self.me {
             return self.decide_within(wish.clone(), time).await;
@@ -68,24 +68,28 @@ impl Membership {
                 let why = format!(
                     "{leader} leads, and runs a version without this feature; upgrade all nodes first"
                 );
-                return NotDone::Refused(why);
+                return MemberRefusal::Refused(why);
             }
-            if error.never_arrived() { NotDone::NoLeader(why) } else { NotDone::Unavailable(why) }
+            if error.never_arrived() { MemberRefusal::NoLeader(why) } else { MemberRefusal::Unavailable(why) }
         })?;
-        serde_json::from_slice::<Result<Told, NotDone>>(&answer).map_err(unavailable)?
+        serde_json::from_slice::<Result<Told, MemberRefusal>>(&answer).map_err(unavailable)?
     }
 
     /// On the leader: answers another node that passes on what an operator asked for.
     pub async fn answer(&self, request: &[u8]) -> serde_json::Result<Bytes> {
-        let (wish, ms): (Wish, u64) = serde_json::from_slice(request)?;
+        let (wish, ms): (MemberRequest, u64) = serde_json::from_slice(request)?;
         let told = self.decide_within(wish, Duration::from_millis(ms)).await;
         serde_json::to_vec(&told).map(Bytes::from)
     }
 
-    async fn decide_within(&self, wish: Wish, time: Duration) -> Result<Told, NotDone> {
+    async fn decide_within(
+        &self,
+        wish: MemberRequest,
+        time: Duration,
+    ) -> Result<Told, MemberRefusal> {
         self.until_leading().await;
         if !self.leads() {
-            return Err(NotDone::NoLeader("the leader has just changed; try again".into()));
+            return Err(MemberRefusal::NoLeader("the leader has just changed; try again".into()));
         }
         let decided = timeout(time, self.decide(wish)).await;
         decided.unwrap_or_else(|_| {
@@ -95,24 +99,24 @@ impl Membership {
         })
     }
 
-    async fn decide(&self, wish: Wish) -> Result<Told, NotDone> {
+    async fn decide(&self, wish: MemberRequest) -> Result<Told, MemberRefusal> {
         match wish {
-            Wish::ListTokens => Ok(Told::Tokens { tokens: self.tokens() }),
-            Wish::CreateToken { learner, ttl_seconds } => {
+            MemberRequest::ListTokens => Ok(Told::Tokens { tokens: self.tokens() }),
+            MemberRequest::CreateToken { learner, ttl_seconds } => {
                 self.create_token(learner, ttl_seconds).await
             }
-            Wish::RevokeToken { id } => {
+            MemberRequest::RevokeToken { id } => {
                 self.change(Change::RevokeToken { id: id.clone() }).await?;
                 Ok(Told::Revoked { id })
             }
-            Wish::Add { name, address, learner } => self.add(name, address, learner).await,
-            Wish::Remove { name } => self.set_part(&name, Part::Removed).await,
-            Wish::Promote { name } => self.set_part(&name, Part::Voter).await,
-            Wish::Demote { name } => self.set_part(&name, Part::Learner).await,
-            Wish::SetAddress { name, address } => self.set_address(&name, address).await,
-            Wish::RotateCa => self.start_rotation().await,
-            Wish::CaStatus => self.ca_status().await,
-            Wish::UpgradeFiles => self.upgrade_files().await,
+            MemberRequest::Add { name, address, learner } => self.add(name, address, learner).await,
+            MemberRequest::Remove { name } => self.set_part(&name, Part::Removed).await,
+            MemberRequest::Promote { name } => self.set_part(&name, Part::Voter).await,
+            MemberRequest::Demote { name } => self.set_part(&name, Part::Learner).await,
+            MemberRequest::SetAddress { name, address } => self.set_address(&name, address).await,
+            MemberRequest::RotateCa => self.start_rotation().await,
+            MemberRequest::CaStatus => self.ca_status().await,
+            MemberRequest::UpgradeFiles => self.upgrade_files().await,
         }
     }
 
@@ -135,10 +139,10 @@ impl Membership {
         tokens.collect()
     }
 
-    async fn create_token(&self, learner: bool, ttl_seconds: u64) -> Result<Told, NotDone> {
+    async fn create_token(&self, learner: bool, ttl_seconds: u64) -> Result<Told, MemberRefusal> {
         if ttl_seconds == 0 || ttl_seconds > TOKEN_SECONDS_MAX {
             let hours = TOKEN_SECONDS_MAX / 3600;
-            return Err(NotDone::Refused(format!("a token is valid for 1s to {hours}h")));
+            return Err(MemberRefusal::Refused(format!("a token is valid for 1s to {hours}h")));
         }
         let authority = self.authority().await?;
         let token = JoinToken::create(&authority.signs.certificate_pem).map_err(unavailable)?;
@@ -151,12 +155,19 @@ impl Membership {
         Ok(Told::Token { token: token.to_string(), id, expires_seconds: expires })
     }
 
-    async fn add(&self, name: String, address: String, learner: bool) -> Result<Told, NotDone> {
+    async fn add(
+        &self,
+        name: String,
+        address: String,
+        learner: bool,
+    ) -> Result<Told, MemberRefusal> {
         let _one_change = self.busy.lock().await;
         crate::core::config::check_member(&name, &address)?;
         let known = self.current_members().await;
         if known.by_name(&name).is_some() {
-            return Err(NotDone::Conflict(format!("there is a member named {name:?} already")));
+            return Err(MemberRefusal::Conflict(format!(
+                "there is a member named {name:?} already"
+            )));
         }
         address::check(&known, None, &address)?;
         let id = self.next_number(&known);
@@ -168,26 +179,26 @@ impl Membership {
     }
 
     /// Applies a change of the registry to Raft's membership, and waits until `GET /members` on this node shows it.
-    pub async fn settle(&self) -> Result<(), NotDone> {
+    pub async fn settle(&self) -> Result<(), MemberRefusal> {
         self.reconcile().await.map_err(unavailable)?;
         let _shown = self.current_members().await;
         Ok(())
     }
 
     /// Makes a member a voter or a learner, or removes it.
-    async fn set_part(&self, name: &str, part: Part) -> Result<Told, NotDone> {
+    async fn set_part(&self, name: &str, part: Part) -> Result<Told, MemberRefusal> {
         let one_change = self.busy.lock().await;
         let known = self.current_members().await;
         let id = known.by_name(name);
         let id =
-            id.ok_or_else(|| NotDone::Unknown(format!("there is no member named {name:?}")))?;
+            id.ok_or_else(|| MemberRefusal::Unknown(format!("there is no member named {name:?}")))?;
         let votes = known.voters.contains(&id);
         match part {
             Part::Voter if votes => {
-                return Err(NotDone::Conflict(format!("{name} votes already")));
+                return Err(MemberRefusal::Conflict(format!("{name} votes already")));
             }
             Part::Learner if !votes => {
-                return Err(NotDone::Conflict(format!("{name} is a learner already")));
+                return Err(MemberRefusal::Conflict(format!("{name} is a learner already")));
             }
             Part::Voter => self.check_quorum_with(&known, id, name)?,
             Part::Learner | Part::Removed if votes => {
@@ -200,7 +211,7 @@ impl Membership {
             drop(one_change);
             let to = self.hand_over().await.map_err(unavailable)?;
             tracing::info!(to = known.name_of(to), "handed over before leaving");
-            return Err(NotDone::NoLeader(
+            return Err(MemberRefusal::NoLeader(
                 "the leadership was handed over to another node; try again".into(),
             ));
         }
@@ -222,28 +233,38 @@ impl Membership {
         Ok(Told::Done { name: name.to_owned(), id })
     }
 
-    fn check_quorum_with(&self, known: &Known, id: NodeId, name: &str) -> Result<(), NotDone> {
+    fn check_quorum_with(
+        &self,
+        known: &Known,
+        id: NodeId,
+        name: &str,
+    ) -> Result<(), MemberRefusal> {
         let mut voters = known.voters.clone();
         voters.insert(id);
         if steps::has_quorum(&voters, |node| self.is_up(node)) {
             return Ok(());
         }
-        Err(NotDone::Refused(format!(
+        Err(MemberRefusal::Refused(format!(
             "with {name} as a voter, only a minority of {} would answer now: the cluster would lose \
              its quorum",
             voters.len()
         )))
     }
 
-    fn check_quorum_without(&self, known: &Known, id: NodeId, name: &str) -> Result<(), NotDone> {
+    fn check_quorum_without(
+        &self,
+        known: &Known,
+        id: NodeId,
+        name: &str,
+    ) -> Result<(), MemberRefusal> {
         let rest: BTreeSet<NodeId> = known.voters.iter().copied().filter(|v| *v != id).collect();
         if rest.is_empty() {
-            return Err(NotDone::Refused(format!(
+            return Err(MemberRefusal::Refused(format!(
                 "{name} is the last voter: without it there is no cluster"
             )));
         }
         if !steps::has_quorum(&rest, |node| self.is_up(node)) {
-            return Err(NotDone::Refused(format!(
+            return Err(MemberRefusal::Refused(format!(
                 "without {name}, only a minority of the {} voters left would answer now: the cluster \
                  would lose its quorum",
                 rest.len()

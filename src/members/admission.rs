@@ -10,7 +10,7 @@ use super::methods::JOIN;
 use crate::cluster::{Change, Part, Refused, State, TokenState};
 use crate::core::NodeId;
 use crate::core::clock::{unix_ms, unix_seconds};
-use crate::core::members::NotDone;
+use crate::core::members::MemberRefusal;
 use crate::mesh::{Admission, CLOCK_OFF, JoinAnswer, JoinRequest, secret_sha256};
 
 /// How long the leader may take to decide about a new node: less than the node waits for its answer.
@@ -21,7 +21,7 @@ impl Membership {
     pub async fn join(&self, request: JoinRequest) -> JoinAnswer {
         let leader = match self.leader() {
             Ok(leader) => leader,
-            Err(error) => return JoinAnswer::Later(error.to_string()),
+            Err(error) => return JoinAnswer::Retry(error.to_string()),
         };
         if leader == self.me {
             return self.admit(request).await;
@@ -32,13 +32,13 @@ impl Membership {
             serde_json::from_slice(&answer.map_err(|error| error.to_string())?)
                 .map_err(|error| error.to_string())
         };
-        passed_on.await.unwrap_or_else(JoinAnswer::Later)
+        passed_on.await.unwrap_or_else(JoinAnswer::Retry)
     }
 
     /// On the leader: decides about a node that wants to join.
     pub async fn admit(&self, request: JoinRequest) -> JoinAnswer {
         if !self.leads() {
-            return JoinAnswer::Later("the leader has just changed; try again".into());
+            return JoinAnswer::Retry("the leader has just changed; try again".into());
         }
         let admitted = timeout(JOIN_TIMEOUT, self.let_in(&request)).await;
         match admitted.unwrap_or_else(|_| Err(unavailable("not decided in time; try again"))) {
@@ -50,7 +50,9 @@ impl Membership {
                     JoinAnswer::Admitted(Box::new(admission))
                 }
             }
-            Err(NotDone::NoLeader(why) | NotDone::Unavailable(why)) => JoinAnswer::Later(why),
+            Err(MemberRefusal::NoLeader(why) | MemberRefusal::Unavailable(why)) => {
+                JoinAnswer::Retry(why)
+            }
             Err(why) => {
                 tracing::warn!(name = request.name, token = request.token_id, %why, "refused a node");
                 JoinAnswer::Refused(why.to_string())
@@ -58,14 +60,14 @@ impl Membership {
         }
     }
 
-    async fn let_in(&self, request: &JoinRequest) -> Result<Admission, NotDone> {
+    async fn let_in(&self, request: &JoinRequest) -> Result<Admission, MemberRefusal> {
         let _one_change = self.busy.lock().await;
-        let refused = |why: &dyn std::fmt::Display| NotDone::Refused(why.to_string());
+        let refused = |why: &dyn std::fmt::Display| MemberRefusal::Refused(why.to_string());
         let state = self.raft.state();
         let token = state.registry().tokens().get(&request.token_id);
         let token = token.ok_or_else(|| refused(&Refused::TokenUnknown))?;
         if token.secret_sha256 != secret_sha256(&request.secret) {
-            return Err(NotDone::Refused("the token's secret is wrong".into()));
+            return Err(MemberRefusal::Refused("the token's secret is wrong".into()));
         }
         crate::core::config::check_member(&request.name, &request.address)?;
         let authority = self.authority().await?;
@@ -118,10 +120,10 @@ impl Membership {
     }
 
     /// On the leader: signs a new certificate for a member whose own expires soon.
-    pub fn renew(&self, from: NodeId, request_pem: &str) -> Result<String, NotDone> {
-        let refused = |why: &str| NotDone::Refused(why.to_owned());
+    pub fn renew(&self, from: NodeId, request_pem: &str) -> Result<String, MemberRefusal> {
+        let refused = |why: &str| MemberRefusal::Refused(why.to_owned());
         if !self.leads() {
-            return Err(NotDone::NoLeader("this node does not lead; ask the leader".into()));
+            return Err(MemberRefusal::NoLeader("this node does not lead; ask the leader".into()));
         }
         let known = self.roster.now();
         let member = known.members.get(&from).ok_or_else(|| refused("you are not a member"))?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::membership::{Membership, unavailable};
-use crate::core::members::{NotDone, Told};
+use crate::core::members::{MemberRefusal, Told};
 use crate::core::{DatabaseName, NodeId};
 
 /// A change of the voters waits this long for nodes that lack only the last few blocks. Later it is tried each second.
@@ -44,10 +44,11 @@ impl Membership {
         }
     }
 
-    pub(super) async fn upgrade_files(&self) -> Result<Told, NotDone> {
+    pub(super) async fn upgrade_files(&self) -> Result<Told, MemberRefusal> {
         let _same_members = self.busy.lock().await;
-        let flat =
-            || NotDone::Refused("the leader's mount has no files; set mount.files first".into());
+        let flat = || {
+            MemberRefusal::Refused("the leader's mount has no files; set mount.files first".into())
+        };
         let Some(files) = self.files.get() else {
             return Err(if self.config.has_files() {
                 unavailable("the leader is starting")
@@ -57,7 +58,9 @@ impl Membership {
         };
         match files.upgrade().await {
             Ok(upgrade) => Ok(Told::Files { upgrade }),
-            Err(error) if error.errno() == libc::EPERM => Err(NotDone::Refused(error.to_string())),
+            Err(error) if error.errno() == libc::EPERM => {
+                Err(MemberRefusal::Refused(error.to_string()))
+            }
             Err(error) => Err(unavailable(error)),
         }
     }

@@ -18,7 +18,7 @@ use super::methods::{HERE, LEAVE, RENEW};
 use super::rotation::RotationDelay;
 use crate::cluster::Part;
 use crate::core::NodeId;
-use crate::core::members::{NotDone, Wish};
+use crate::core::members::{MemberRefusal, MemberRequest};
 use crate::mesh::{Identity, LogMembers, Rejection, request_certificate};
 use crate::store::durable;
 
@@ -223,7 +223,7 @@ async fn renew_certificate_if_due(membership: &Membership) {
     }
 }
 
-async fn renew(membership: &Membership) -> Result<(), NotDone> {
+async fn renew(membership: &Membership) -> Result<(), MemberRefusal> {
     let (key_pem, request) = request_certificate().map_err(unavailable)?;
     let leader = membership.leader()?;
     let chain_pem = if leader == membership.me {
@@ -247,7 +247,7 @@ async fn compare_clocks(membership: &Membership) {
 
 /// Tells the cluster this node's address, if its configuration has a new one. The address that was announced last
 /// is kept in a file: an operator may have changed it in the log since.
-async fn announce_address(membership: &Membership) -> Result<(), NotDone> {
+async fn announce_address(membership: &Membership) -> Result<(), MemberRefusal> {
     let Membership { me, config, mesh, roster, .. } = membership;
     let own = config.members.iter().find(|member| member.id == config.node.id);
     let known = roster.now();
@@ -264,7 +264,7 @@ async fn announce_address(membership: &Membership) -> Result<(), NotDone> {
         let calls = others.map(|id| mesh.call(id, HERE, own.address.clone().into(), HERE_TIMEOUT));
         futures::future::join_all(calls).await;
         let (name, address) = (listed.name.clone(), own.address.clone());
-        membership.ask(Wish::SetAddress { name, address }, ANNOUNCE_TIMEOUT).await?;
+        membership.ask(MemberRequest::SetAddress { name, address }, ANNOUNCE_TIMEOUT).await?;
         tracing::info!(before = listed.address, now = own.address, "this node has moved");
     }
     let written = durable::write(&path, own.address.as_bytes());

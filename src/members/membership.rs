@@ -25,7 +25,7 @@ use crate::commit::{AllDatabases, Arbiter};
 use crate::core::NodeId;
 use crate::core::config::Config;
 use crate::core::history::Cause;
-use crate::core::members::NotDone;
+use crate::core::members::MemberRefusal;
 use crate::files::Files;
 use crate::mesh::{Ca, CallError, Mesh, PeerEventKind};
 use crate::raft::{ProposeError, RaftError, RaftNode};
@@ -60,11 +60,11 @@ pub struct Membership {
 }
 
 #[allow(clippy::needless_pass_by_value)] // for `map_err`
-pub fn unavailable(why: impl ToString) -> NotDone {
-    NotDone::Unavailable(why.to_string())
+pub fn unavailable(why: impl ToString) -> MemberRefusal {
+    MemberRefusal::Unavailable(why.to_string())
 }
 
-pub fn ca_of(authority: &Authority) -> Result<Ca, NotDone> {
+pub fn ca_of(authority: &Authority) -> Result<Ca, MemberRefusal> {
     let root = &authority.signs;
     let place = "the cluster's CA";
     Ca::from_pem(root.certificate_pem.clone(), &root.key_pem, place, place).map_err(unavailable)
@@ -77,9 +77,9 @@ impl Membership {
         leadership.me_leading && leadership.first_entry_applied
     }
 
-    pub fn leader(&self) -> Result<NodeId, NotDone> {
+    pub fn leader(&self) -> Result<NodeId, MemberRefusal> {
         let leader = self.raft.leadership().borrow().leader;
-        leader.ok_or_else(|| NotDone::NoLeader("no leader is known; try again".to_owned()))
+        leader.ok_or_else(|| MemberRefusal::NoLeader("no leader is known; try again".to_owned()))
     }
 
     /// A node that was just elected leads only once it has applied the first entry of its term.
@@ -110,28 +110,28 @@ impl Membership {
     }
 
     /// Writes a change into the registry, by an entry of the log.
-    pub async fn change(&self, change: Change) -> Result<(), NotDone> {
+    pub async fn change(&self, change: Change) -> Result<(), MemberRefusal> {
         // A node of an older version could not read its log once that has such an entry.
         for node in self.roster.others(self.me) {
             if self.is_up(node)
                 && let Err(CallError::UnknownMethod { .. }) = self.ask_certificates(node).await
             {
                 let name = self.roster.now().name_of(node);
-                return Err(NotDone::Refused(format!(
+                return Err(MemberRefusal::Refused(format!(
                     "{name} runs a version without this feature; upgrade all nodes first"
                 )));
             }
         }
         let changed = self.raft.change_registry(change).await.map_err(|error| match error {
-            ProposeError::NotLeader { .. } => NotDone::NoLeader(error.to_string()),
+            ProposeError::NotLeader { .. } => MemberRefusal::NoLeader(error.to_string()),
             error => unavailable(error),
         })?;
         changed.map_err(|refused| match refused {
-            Refused::TokenUnknown => NotDone::Unknown(refused.to_string()),
+            Refused::TokenUnknown => MemberRefusal::Unknown(refused.to_string()),
             Refused::NameTaken | Refused::NumberTaken | Refused::TokenExists => {
-                NotDone::Conflict(refused.to_string())
+                MemberRefusal::Conflict(refused.to_string())
             }
-            _ => NotDone::Refused(refused.to_string()),
+            _ => MemberRefusal::Refused(refused.to_string()),
         })
     }
 
@@ -147,18 +147,18 @@ impl Membership {
 
     /// The CA that signs certificates. If the cluster does not hold its key yet, it is taken from the files that
     /// the configuration names.
-    pub async fn authority(&self) -> Result<Authority, NotDone> {
+    pub async fn authority(&self) -> Result<Authority, MemberRefusal> {
         if let Some(authority) = self.raft.state().registry().authority() {
             return Ok(authority.clone());
         }
         let configured = self.certificates.configured_ca().ok_or_else(|| {
-            NotDone::Refused(
+            MemberRefusal::Refused(
                 "the cluster does not hold its CA's key: set mesh.tls.ca_key on the leader, and \
                  restart it"
                     .into(),
             )
         })?;
-        let refused = |error: &dyn std::fmt::Display| NotDone::Refused(error.to_string());
+        let refused = |error: &dyn std::fmt::Display| MemberRefusal::Refused(error.to_string());
         let (certificate, key) = configured.map_err(|error| refused(&error))?;
         Ca::from_pem(certificate.clone(), &key, "mesh.tls.ca", "mesh.tls.ca_key")
             .map_err(|error| refused(&error))?;

@@ -9,7 +9,7 @@ use super::certificates::Shown;
 use super::membership::{Membership, unavailable};
 use crate::cluster::{Authority, Change, Root, Rotation};
 use crate::core::hex::hex;
-use crate::core::members::{CaStep, NotDone, Told, WaitsFor};
+use crate::core::members::{CaStep, MemberRefusal, Told, WaitsFor};
 use crate::mesh::{Ca, ca_sha256};
 
 /// The log names members that have not been ready for this long.
@@ -41,13 +41,13 @@ impl RotationDelay {
 }
 
 impl Membership {
-    pub async fn start_rotation(&self) -> Result<Told, NotDone> {
+    pub async fn start_rotation(&self) -> Result<Told, MemberRefusal> {
         let _one_change = self.busy.lock().await;
         let mut authority = self.authority().await?;
         if authority.rotation.is_some() {
             let why =
                 "a rotation of the CA is under way already: litefs-py ca status shows its progress";
-            return Err(NotDone::Conflict(why.into()));
+            return Err(MemberRefusal::Conflict(why.into()));
         }
         let next = Ca::create(&self.config.cluster).map_err(unavailable)?;
         let next =
@@ -65,12 +65,12 @@ impl Membership {
     }
 
     /// How far the rotation is, and which members it waits for.
-    pub async fn ca_status(&self) -> Result<Told, NotDone> {
+    pub async fn ca_status(&self) -> Result<Told, MemberRefusal> {
         let held = self.raft.state().registry().authority().is_some();
         if !held && self.certificates.configured_ca().is_none() {
             let why =
                 "the cluster does not hold its CA's key: its certificates come from elsewhere";
-            return Err(NotDone::Unknown(why.into()));
+            return Err(MemberRefusal::Unknown(why.into()));
         }
         let authority = &self.authority().await?;
         let sha256 = ca_sha256(&authority.signs.certificate_pem).map_err(unavailable)?;
@@ -140,7 +140,7 @@ impl Membership {
         let done = authority.rotation.is_none();
         match self.change(Change::Certify(authority)).await {
             Ok(()) if done => {
-                tracing::info!("the CA was rotated; the old one is no longer trusted")
+                tracing::info!("the CA was rotated; the old one is no longer trusted");
             }
             Ok(()) => tracing::info!("every member trusts the new CA: it signs from now on"),
             Err(why) => tracing::debug!(%why, "the rotation of the CA will be retried"),

@@ -32,20 +32,20 @@ impl Shared {
         match self.read_bytes(inode, handle, offset, len) {
             Ok(bytes) => reply.data(&bytes),
             Err(error) if error.code() == libc::EUCLEAN => {
-                self.read_mended(inode, offset, len, reply);
+                self.read_repaired(inode, offset, len, reply);
             }
             Err(error) => reply.error(error),
         }
     }
 
     /// The page on the disk is corrupt. Another thread waits for its repair, and then answers.
-    fn read_mended(&self, inode: Option<Inode>, offset: u64, len: u32, reply: Reply) {
+    fn read_repaired(&self, inode: Option<Inode>, offset: u64, len: u32, reply: Reply) {
         let Some((known, _)) = self.file(inode) else { return reply.error(Errno::EIO) };
         let answer = move |read: Result<Vec<u8>, file_api::Errno>| match read {
             Ok(bytes) => reply.data(&bytes),
             Err(error) => reply.error(Errno::from_i32(error.0)),
         };
-        known.files.read_mended(offset, len, Box::new(answer));
+        known.files.read_repaired(offset, len, Box::new(answer));
     }
 
     fn read_bytes(

@@ -278,7 +278,7 @@ fn resume(
 ) -> Result<Option<PausedMount>, NodeError> {
     let Some(inherited) = inherited else { return Ok(None) };
     let mount_config = embedded::mount_config(config, folder, databases, blocks, true)?;
-    if let Err(error) = databases.go_on() {
+    if let Err(error) = databases.resume() {
         // The next start then makes a new mount.
         fd_store::end_inherited_mount(&config.mount.path, &error);
         return Err(error.into());

@@ -141,7 +141,8 @@ async fn repair(
             }
         };
         let (databases, name) = (Arc::clone(&membership.databases), name.clone());
-        let put = tokio::task::spawn_blocking(move || databases.mend(&name, pgno, &page)).await;
+        let put =
+            tokio::task::spawn_blocking(move || databases.repair_page(&name, pgno, &page)).await;
         match put? {
             Ok(true) => return Ok(known.name_of(node)),
             Ok(false) => {

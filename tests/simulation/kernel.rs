@@ -78,7 +78,7 @@ impl Kernel {
     }
 
     /// The next daemon resumes the mount. The kernel may have cached any database.
-    pub fn go_on(&self, daemon: &Daemon) {
+    pub fn resume(&self, daemon: &Daemon) {
         for files in daemon.databases.list() {
             self.cache(&files);
         }

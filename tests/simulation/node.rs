@@ -379,8 +379,8 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), Box<dyn Error>> {
         Daemon { life: life.life, databases: Arc::clone(&databases) as Arc<dyn Databases> };
     let inherited = sim.kernels.lock().unwrap().get(&life.node).cloned();
     if let Some(kernel) = &inherited {
-        databases.go_on()?;
-        kernel.go_on(&daemon);
+        databases.resume()?;
+        kernel.resume(&daemon);
     }
     let writes = wiring::write_service(&databases);
     let arbiter = Arc::clone(&writes.arbiter);

@@ -211,7 +211,7 @@ impl DatabaseFiles for Database {
         Ok(if kind == FileKind::Wal { fill_empty_wal(bytes, offset, len) } else { bytes })
     }
 
-    fn read_mended(&self, offset: u64, len: u32, reply: Reply<Vec<u8>>) {
+    fn read_repaired(&self, offset: u64, len: u32, reply: Reply<Vec<u8>>) {
         let Some(me) = self.me.upgrade() else { return reply(Err(Errno(libc::EIO))) };
         self.shared
             .runtime

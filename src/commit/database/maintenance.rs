@@ -119,7 +119,7 @@ impl Database {
                 return;
             }
             // The cluster's lock is released, because each grant makes the leader go through all locks that are held.
-            self.step_in(state, Event::PutAway, deferred);
+            self.step_in(state, Event::Idle, deferred);
             if !self.store.has_closed_files() {
                 self.note_use(state);
             }

@@ -83,7 +83,7 @@ impl Database {
         state.handles.fenced = fenced;
         state.handles.backing_id = users.backing_id;
         state.lock_caches = LockCaches::inherit(&self.store)?;
-        state.gate.go_on(users.locks, hold, users.cluster, self.storage.gate_mode());
+        state.gate.resume(users.locks, hold, users.cluster, self.storage.gate_mode());
         if hold
             .is_some_and(|hold| hold.has_journal() && matches!(hold.phase, Phase::Committed { .. }))
         {
@@ -180,7 +180,7 @@ impl Database {
         };
         match verdict {
             Verdict::Accepted { index, .. } => {
-                self.finish_accepted(state, withheld, index, deferred)
+                self.finish_accepted(state, withheld, index, deferred);
             }
             Verdict::Refused(Refusal::Abandoned)
                 if matches!(withheld, Withheld::WalWrite { .. }) =>

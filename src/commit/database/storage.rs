@@ -248,7 +248,7 @@ impl Storage {
     /// page is being repaired or has just changed. `EIO` means that a page cannot be repaired at present.
     fn check_for_corruption(&self, offset: u64, bytes: &[u8]) -> Result<(), Errno> {
         let Some(pgno) = self.store.suspect(offset, bytes) else { return Ok(()) };
-        match self.store.is_rotten(pgno) {
+        match self.store.is_corrupt(pgno) {
             Ok(true) => {}
             // A repair or a transaction has changed the page since these bytes were read.
             Ok(false) => return Err(Errno(libc::EUCLEAN)),

@@ -51,7 +51,7 @@ impl Gate {
 
     /// Resumes after a restart with the applications' locks, the writer's `hold`, and the `cluster` lock that this node
     /// had. The leader keeps that lock for the writer for a moment.
-    pub fn go_on(
+    pub fn resume(
         &mut self,
         locks: FileLocks,
         hold: Option<Hold>,

@@ -137,7 +137,7 @@ pub enum Event {
     /// The switch has succeeded, or is left for a later attempt.
     ConversionEnds,
     /// This node does not need the cluster's lock for now, and releases it.
-    PutAway,
+    Idle,
     Deleted,
 }
 

@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::request::{
-    APPLIER, CONVERTER, Conflict, HEIR, KEEPER, LockOwner, LockRequest, Owner, covers, write_byte,
+    APPLIER, CONVERTER, Conflict, HEIR, LockOwner, LockRequest, Owner, WAL_HOLDER, covers,
+    write_byte,
 };
 use crate::core::ports::{ByteRange, LockFile, LockKind};
 use crate::locks::{Lock, LockTable, common};
@@ -388,7 +389,7 @@ impl FileLocks {
 
     /// The daemon's own lock that keeps the wal-index alive when the last application leaves (Rule 3).
     pub(super) fn keep_wal(&mut self) -> bool {
-        self.shm.try_lock(KEEPER, 0, byte(locks::DMS), LockKind::Shared).is_ok()
+        self.shm.try_lock(WAL_HOLDER, 0, byte(locks::DMS), LockKind::Shared).is_ok()
     }
 
     /// Takes the locks that applying needs. With a rollback journal, PENDING keeps new readers out until the current

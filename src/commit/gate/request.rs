@@ -48,7 +48,7 @@ pub enum LockOwner {
 }
 
 /// Keeps the WAL and the wal-index alive when the last application leaves (Rule 3).
-pub(super) const KEEPER: LockOwner = LockOwner::Daemon(u64::MAX);
+pub(super) const WAL_HOLDER: LockOwner = LockOwner::Daemon(u64::MAX);
 /// Applies what other nodes committed.
 pub(super) const APPLIER: LockOwner = LockOwner::Daemon(u64::MAX - 1);
 /// Holds the write lock in place of an application that let go of it before its transaction was decided.

@@ -55,7 +55,7 @@ impl Gate {
             Event::Doom => self.doom(step),
             Event::ConversionBegins { pid } => self.conversion_begins(pid, step),
             Event::ConversionEnds => self.conversion_ends(step),
-            Event::PutAway => self.give_back(step),
+            Event::Idle => self.give_back(step),
             Event::Deleted => self.delete(step),
         }
     }

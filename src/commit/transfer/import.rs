@@ -109,14 +109,14 @@ impl Intake for AllDatabases {
             });
             let stopped = |_| TransferError::Unavailable("the node is stopping".to_owned());
             let prepared = prepared.await.map_err(stopped).flatten()?;
-            self.bring_in(upload.database, prepared).await
+            self.import_prepared(upload.database, prepared).await
         })
     }
 }
 
 impl AllDatabases {
     /// Creates the database on all nodes.
-    pub(in crate::commit) async fn bring_in(
+    pub(in crate::commit) async fn import_prepared(
         self: &Arc<Self>,
         name: DatabaseName,
         prepared: Prepared,

@@ -69,9 +69,14 @@ impl AllDatabases {
     ///
     /// # Errors
     /// The disk fails, or writers block the repair until the timeout.
-    pub fn mend(&self, name: &DatabaseName, pgno: u32, bytes: &[u8]) -> Result<bool, StoreError> {
+    pub fn repair_page(
+        &self,
+        name: &DatabaseName,
+        pgno: u32,
+        bytes: &[u8],
+    ) -> Result<bool, StoreError> {
         let Some(database) = self.find(name) else { return Ok(false) };
-        let mended = retry_while_busy(BUSY_TIMEOUT, || database.store().mend(pgno, bytes))?;
+        let mended = retry_while_busy(BUSY_TIMEOUT, || database.store().repair_page(pgno, bytes))?;
         if mended {
             count(&self.shared().counters.mended);
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::parse::{ConfigError, Problem};
 use super::{BackupTarget, Config, EngineKind};
-use crate::core::report::members::NotDone;
+use crate::core::report::members::MemberRefusal;
 
 /// The largest transaction that is sent in the log itself. It must fit into one message between
 /// nodes.
@@ -134,7 +134,7 @@ pub enum MemberError {
     Address { address: String, why: String },
 }
 
-impl From<MemberError> for NotDone {
+impl From<MemberError> for MemberRefusal {
     fn from(error: MemberError) -> Self {
         Self::Refused(error.to_string())
     }

@@ -8,7 +8,7 @@ use crate::core::NodeId;
 /// A request to the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "wish", rename_all = "snake_case")]
-pub enum Wish {
+pub enum MemberRequest {
     /// Create a token with which one node can join.
     CreateToken {
         learner: bool,
@@ -145,7 +145,7 @@ pub enum TokenUse {
 
 /// Why a request failed. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum NotDone {
+pub enum MemberRefusal {
     /// There is no such member or token.
     #[error("{0}")]
     Unknown(String),

@@ -118,7 +118,7 @@ impl Litefs {
                 Ok(true) => {}
                 Ok(false) => self.lease.confirmation.lock().end(session),
                 Err(error) => {
-                    tracing::debug!(why = error.to_string(), "cannot renew the lease yet")
+                    tracing::debug!(why = error.to_string(), "cannot renew the lease yet");
                 }
             }
         }

@@ -21,7 +21,7 @@ pub struct NoJoins;
 
 impl JoinHandler for NoJoins {
     fn join(&self, _request: JoinRequest) -> BoxFuture<'_, JoinAnswer> {
-        Box::pin(std::future::ready(JoinAnswer::Later(
+        Box::pin(std::future::ready(JoinAnswer::Retry(
             "this node does not let new nodes join".into(),
         )))
     }
@@ -48,7 +48,8 @@ pub enum JoinAnswer {
     /// The token, the name or the address is not accepted.
     Refused(String),
     /// The cluster has no leader or no quorum, so the new node should retry.
-    Later(String),
+    #[serde(rename = "Later")]
+    Retry(String),
     /// The node is admitted to a cluster with `mount.files`. An earlier version can read neither this answer nor the
     /// log.
     AdmittedWithFiles(Box<Admission>),

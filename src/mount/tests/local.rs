@@ -258,7 +258,7 @@ impl DatabaseFiles for LocalFiles {
         self.locks.lock().unwrap().retain(|h| h.owner != owner || h.file != file);
     }
 
-    fn read_mended(&self, offset: u64, len: u32, reply: Reply<Vec<u8>>) {
+    fn read_repaired(&self, offset: u64, len: u32, reply: Reply<Vec<u8>>) {
         reply(self.read(FileKind::Database, Handle(0), offset, len));
     }
 

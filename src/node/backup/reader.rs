@@ -78,7 +78,7 @@ impl Image for Transaction<'_> {
         }
         let Reader { databases, store, .. } = self.reader;
         let name = store.name().clone();
-        if !store.is_rotten(pgno).unwrap_or(false) {
+        if !store.is_corrupt(pgno).unwrap_or(false) {
             return Err(BackupError::Busy(name));
         }
         databases.shared().corrupt.add((name.clone(), self.version().incarnation, pgno));

@@ -456,7 +456,8 @@ unsafe extern "C" fn truncate(file: *mut ffi::sqlite3_file, size: ffi::sqlite3_i
     if file.metadata().is_ok_and(|meta| meta.len() == size) {
         return ffi::SQLITE_OK;
     }
-    let truncated = if kind == Kind::Wal { target.files.truncate_wal(size) } else { file.set_len(size) };
+    let truncated =
+        if kind == Kind::Wal { target.files.truncate_wal(size) } else { file.set_len(size) };
     if truncated.is_err() {
         return ffi::SQLITE_IOERR_TRUNCATE;
     }

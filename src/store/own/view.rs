@@ -45,7 +45,7 @@ impl View {
         let found = page_checksum(pgno, &page);
         if database.state().table.get(pgno) != found {
             // Rule 13. If the page is not corrupt, a later transaction has changed it, or it was just repaired.
-            if database.is_rotten(pgno).unwrap_or(false) {
+            if database.is_corrupt(pgno).unwrap_or(false) {
                 self.corrupt = Some(pgno);
                 return None;
             }

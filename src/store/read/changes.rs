@@ -80,7 +80,7 @@ impl Reading<'_> {
     }
 
     /// Reads a page. Returns false if its checksum is wrong. Then the page is corrupt, or a transaction has changed it
-    /// during a read without a lock. [`Database::is_rotten`] tells the two apart.
+    /// during a read without a lock. [`Database::is_corrupt`] tells the two apart.
     ///
     /// # Errors
     /// The file system reports an error.

@@ -13,7 +13,7 @@ use crate::store::error::StoreError;
 impl Database {
     /// Looks for a corrupted page in `bytes`, which were read from `offset`. Only complete pages
     /// are checked. A page that a transaction is changing at this moment looks corrupted, too;
-    /// [`Database::is_rotten`] tells them apart.
+    /// [`Database::is_corrupt`] tells them apart.
     pub fn suspect(&self, offset: u64, bytes: &[u8]) -> Option<u32> {
         let (size, pages) = {
             let state = self.state();
@@ -51,7 +51,7 @@ impl Database {
     ///
     /// # Errors
     /// `Busy` and `Unpublished` mean that a writer is active, so try again. All others are I/O errors.
-    pub fn is_rotten(self: &Arc<Self>, pgno: u32) -> Result<bool, StoreError> {
-        Ok(!self.still_rotten(vec![pgno])?.is_empty())
+    pub fn is_corrupt(self: &Arc<Self>, pgno: u32) -> Result<bool, StoreError> {
+        Ok(!self.still_corrupt(vec![pgno])?.is_empty())
     }
 }

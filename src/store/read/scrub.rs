@@ -53,11 +53,11 @@ impl Database {
         drop(snapshot);
         // A transaction may have changed a page since the snapshot began, so read the suspects
         // again.
-        let rotten = if suspects.is_empty() { suspects } else { self.still_rotten(suspects)? };
+        let rotten = if suspects.is_empty() { suspects } else { self.still_corrupt(suspects)? };
         Ok(Scrubbed { position, pages, rotten })
     }
 
-    pub(in crate::store) fn still_rotten(
+    pub(in crate::store) fn still_corrupt(
         self: &Arc<Self>,
         mut suspects: Vec<u32>,
     ) -> Result<Vec<u32>, StoreError> {
@@ -93,7 +93,7 @@ impl Database {
     ///
     /// # Errors
     /// `Busy` means that a checkpoint or a writer is active. All others are I/O errors.
-    pub fn mend(self: &Arc<Self>, pgno: u32, bytes: &[u8]) -> Result<bool, StoreError> {
+    pub fn repair_page(self: &Arc<Self>, pgno: u32, bytes: &[u8]) -> Result<bool, StoreError> {
         // A checkpoint could write a newer page to the file, which the repair would overwrite. With
         // a rollback journal, the snapshot's own lock keeps writers out of the file.
         let _lock = match self.journal_mode()? {

@@ -15,7 +15,7 @@ use crate::core::engine::{
     Writer,
 };
 use crate::core::history::LeaderChange;
-use crate::core::members::{NotDone, Told, Wish};
+use crate::core::members::{MemberRefusal, MemberRequest, Told};
 use crate::core::{DatabaseName, NodeId};
 use crate::files::Files;
 use crate::members::methods::CHECK;
@@ -374,7 +374,11 @@ impl Engine for EmbeddedEngine {
         })
     }
 
-    fn administer(&self, wish: Wish, timeout: Duration) -> BoxedFuture<'_, Result<Told, NotDone>> {
+    fn administer(
+        &self,
+        wish: MemberRequest,
+        timeout: Duration,
+    ) -> BoxedFuture<'_, Result<Told, MemberRefusal>> {
         Box::pin(self.membership.ask(wish, timeout))
     }
 

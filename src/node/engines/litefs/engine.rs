@@ -22,7 +22,7 @@ use crate::core::engine::{
     Unavailable,
 };
 use crate::core::history::LeaderChange;
-use crate::core::members::{NotDone, Told, Wish};
+use crate::core::members::{MemberRefusal, MemberRequest, Told};
 use crate::core::transfer::{
     Diverged, Export, Imported, TransferError, Transfers, Upload, UploadId, Uploaded,
 };
@@ -239,7 +239,11 @@ impl Engine for LitefsEngine {
         })
     }
 
-    fn administer(&self, wish: Wish, timeout: Duration) -> BoxedFuture<'_, Result<Told, NotDone>> {
+    fn administer(
+        &self,
+        wish: MemberRequest,
+        timeout: Duration,
+    ) -> BoxedFuture<'_, Result<Told, MemberRefusal>> {
         self.common.administer(wish, timeout)
     }
 

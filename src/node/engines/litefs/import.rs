@@ -32,7 +32,7 @@ impl Intake for LitefsIntake {
             let looked = tokio::task::spawn_blocking(move || look_through(&upload, &data));
             let stopped = |_| TransferError::Unavailable("the node is stopping".to_owned());
             let outside = looked.await.map_err(stopped).flatten()?;
-            self.litefs.bring_in(name, outside, self.as_wal).await
+            self.litefs.import_database(name, outside, self.as_wal).await
         })
     }
 }
