@@ -11,6 +11,7 @@ pub mod cli;
 pub mod cluster;
 pub mod commit;
 pub mod core;
+pub mod durable;
 pub mod events;
 pub mod files;
 pub mod fuse;

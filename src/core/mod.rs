@@ -3,6 +3,7 @@
 //!
 //! Knows no other room. Does no I/O.
 
+mod backoff;
 mod boxed_future;
 pub mod clock;
 pub mod config;
@@ -18,6 +19,7 @@ pub mod position;
 pub mod report;
 pub mod text;
 
+pub use backoff::Backoff;
 pub use clock::{Clock, SystemClock};
 pub use hex::hex;
 pub use ids::{Boot, DatabaseName, EntryId, Incarnation, NameError, NodeId, TransactionId};

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, waitpid};
 
+use crate::core::Backoff;
+
 /// Every process of an instance inherits this variable. By its value, a guard finds what an earlier guard has left.
 pub const MARKER_VARIABLE: &str = "LITEFS_PY_INSTANCE_OF";
 
@@ -38,7 +40,7 @@ fn with_descendants(parents: &BTreeMap<i32, i32>, mut found: Vec<i32>) -> Vec<i3
 /// Kills what `find` returns, until it returns nothing. A process that waits for the mount ends when it gets its
 /// answer.
 fn kill_all(find: impl Fn() -> Vec<i32>) {
-    let mut pause = POLL_INTERVAL;
+    let mut backoff = Backoff::new(POLL_INTERVAL, POLL_INTERVAL_MAX);
     loop {
         let found = find();
         if found.is_empty() {
@@ -49,8 +51,7 @@ fn kill_all(find: impl Fn() -> Vec<i32>) {
             let _ = kill_process(pid, Signal::KILL);
             let _ = waitpid(Some(pid), WaitOptions::NOHANG);
         }
-        std::thread::sleep(pause);
-        pause = (pause * 2).min(POLL_INTERVAL_MAX);
+        std::thread::sleep(backoff.next_delay());
     }
 }
 

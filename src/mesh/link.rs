@@ -11,13 +11,16 @@ use tokio::sync::{broadcast, watch};
 use tokio::task::AbortHandle;
 use tokio::time::sleep;
 
-use super::backoff::Backoff;
 use super::calls::caller::{self, Caller};
 use super::connection::handshake::Dialer;
 use super::connection::socket::Resolved;
 use super::shared::Shared;
 use super::{MeshError, Peer, Purpose, Rejection};
-use crate::core::NodeId;
+use crate::core::{Backoff, NodeId};
+
+/// The shortest and the longest delay between attempts to connect.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// After a connection that lasted at least this long, the next attempt follows at once.
 const HEALTHY_AGE: Duration = Duration::from_secs(1);
@@ -111,7 +114,7 @@ struct Reconnector {
 
 impl Reconnector {
     async fn run(self) {
-        let mut backoff = Backoff::new();
+        let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         loop {
             // Subscribe before the attempt, because the peer may start while it fails.
             let mut arrivals = self.shared.arrivals.subscribe();
@@ -149,8 +152,10 @@ impl Reconnector {
             if self.is_at_other_address().await {
                 continue;
             }
+            // The delay is shortened at random, so that the nodes do not all connect at the same time.
+            let delay = backoff.next_delay().mul_f64(rand::random_range(0.5..=1.0));
             tokio::select! {
-                () = sleep(backoff.wait()) => {}
+                () = sleep(delay) => {}
                 // The peer is running, but may not listen yet.
                 () = arrival(&mut arrivals, self.peer.id) => backoff.reset(),
             }

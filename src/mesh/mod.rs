@@ -23,9 +23,8 @@
 //!    (`greeting.rs`), which earlier ones ignore.
 //! 4. Frames in both directions: a length (4 bytes, big-endian), then that many bytes.
 //!
-//! The room knows only `core`.
+//! The room knows only `durable` and `core`.
 
-mod backoff;
 mod calls;
 mod connection;
 mod error;

@@ -39,7 +39,7 @@
 //! This room enforces Rules 2, 3, 4, 8, 9, 11, 12, 13, 16 and 18. The caller enforces Rule 1, which says who may hold
 //! byte 120 or the database exclusively.
 //!
-//! All methods block for as long as the disk does. This room depends only on `sqlite`, `ltx` and `core`.
+//! All methods block for as long as the disk does. This room depends only on `sqlite`, `ltx`, `durable` and `core`.
 
 mod apply;
 mod changed_pages;
@@ -82,7 +82,6 @@ pub use external::sqlite_check::{
 };
 pub use external::sqlite_file::{Encoded, SqliteFile};
 pub use files::bytes::read_or_zeros;
-pub use files::durable;
 pub use files::open_files::OpenFiles;
 pub use files::page_file::PageFile;
 pub use files::periodic_sync::PeriodicSync;
@@ -97,4 +96,5 @@ pub use read::{Image, Reading, Scrubbed, Snapshot};
 pub use record::Record;
 
 pub use crate::core::JournalMode;
+pub use crate::durable;
 pub use crate::sqlite::DatabaseHeader;

@@ -7,8 +7,8 @@ use crc_fast::{CrcAlgorithm, checksum};
 use serde::{Deserialize, Serialize};
 
 use super::error::{StoreError, io_at};
-use super::files::durable;
 use crate::core::{DatabaseName, EntryId, Incarnation, Position};
+use crate::durable;
 
 /// The first bytes of a record file. The version follows.
 const MAGIC: [u8; 8] = *b"lfpy-rec";

@@ -3,16 +3,17 @@
 use crate::source::rooms;
 
 /// The rooms that each room may depend on. Every room may also depend on `core`.
-const ROOMS: [(&str, &[&str]); 22] = [
+const ROOMS: [(&str, &[&str]); 23] = [
     ("core", &[]),
+    ("durable", &[]),
     ("ltx", &[]),
     ("sqlite", &[]),
     ("locks", &[]),
     ("fuse", &[]),
     ("capture", &["sqlite"]),
     ("cluster", &[]),
-    ("mesh", &[]),
-    ("store", &["sqlite", "ltx"]),
+    ("mesh", &["durable"]),
+    ("store", &["sqlite", "ltx", "durable"]),
     ("raft", &["store", "mesh", "cluster"]),
     ("commit", &["raft", "store", "cluster", "capture", "locks"]),
     ("blocks", &["raft", "store", "mesh"]),

@@ -22,7 +22,7 @@ use super::output::log_output;
 use super::program::{ProgramError, find, version};
 use crate::cluster::End;
 use crate::core::clock::unix_seconds;
-use crate::core::{DatabaseName, Position};
+use crate::core::{Backoff, DatabaseName, Position};
 use crate::litefs::data::{finish_litefs_commits, litefs_positions, set_litefs_aside};
 use crate::litefs::error::SetAsideError;
 use crate::litefs::node::Litefs;
@@ -95,7 +95,7 @@ pub struct Launcher {
 /// Keeps LiteFS running until the node stops.
 pub async fn supervise(litefs: &Arc<Litefs>, launcher: &Launcher, consul_url: &str) {
     let stopping = &litefs.tasks.stopping;
-    let mut delay = RESTART_DELAY.0;
+    let mut backoff = Backoff::new(RESTART_DELAY.0, RESTART_DELAY.1);
     let mut is_first = true;
     while !stopping.is_cancelled() {
         let started = Instant::now();
@@ -119,13 +119,13 @@ pub async fn supervise(litefs: &Arc<Litefs>, launcher: &Launcher, consul_url: &s
         *litefs.process.failure.lock() = Some(why);
         let was_stable = started.elapsed() > STABLE_RUN;
         if was_stable {
-            delay = RESTART_DELAY.0;
+            backoff.reset();
         }
+        let delay = backoff.next_delay();
         tokio::select! {
             () = stopping.cancelled() => {}
             () = sleep(if was_stable { Duration::ZERO } else { delay }) => {}
         }
-        delay = (delay * 2).min(RESTART_DELAY.1);
     }
 }
 

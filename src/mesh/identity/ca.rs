@@ -16,9 +16,9 @@ use rustls::pki_types::pem::{self, PemObject};
 use sha2::{Digest, Sha256};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::durable;
 use super::names;
 use super::names::IdentityNameError;
+use crate::durable;
 
 const DAY: Duration = Duration::from_hours(24);
 /// Ten years. Replacing the CA is costly, so its certificate should not expire soon.
@@ -263,7 +263,7 @@ fn write_at(path: &Path, mode: u32, pem: &str) -> std::io::Result<()> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     let name = path.file_name().and_then(|name| name.to_str());
     let name = name.ok_or_else(|| std::io::Error::other("the path has no file name"))?;
-    durable::write(folder.unwrap_or(Path::new(".")), name, mode, pem.as_bytes())
+    durable::write_with_mode(folder.unwrap_or(Path::new(".")), name, mode, pem.as_bytes())
 }
 
 fn node_params(name: &str, validity: Duration) -> Result<CertificateParams, rcgen::Error> {
@@ -296,7 +296,7 @@ fn first_certificate(pem: &str) -> Result<CertificateDer<'static>, pem::Error> {
 
 fn write(folder: &Path, name: &str, mode: u32, pem: &str) -> Result<(), CaError> {
     let failed = |source| CaError::File { what: "write", path: folder.join(name), source };
-    durable::write(folder, name, mode, pem.as_bytes()).map_err(failed)
+    durable::write_with_mode(folder, name, mode, pem.as_bytes()).map_err(failed)
 }
 
 fn read(folder: &Path, name: &str) -> Result<String, CaError> {

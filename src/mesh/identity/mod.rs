@@ -2,6 +2,5 @@
 //! nodes join with.
 
 pub mod ca;
-mod durable;
 pub mod names;
 pub mod token;

@@ -15,12 +15,12 @@ use parking_lot::MutexGuard;
 
 use super::page_source::PageSource;
 use crate::core::{Checksum, EntryId, Incarnation};
+use crate::durable;
 use crate::ltx::{Decoder, Header, LtxError, page_checksum};
 use crate::store::checksums::Preview;
 use crate::store::database::Database;
 use crate::store::error::{StoreError, io_at};
 use crate::store::files::bytes::remove_if_there;
-use crate::store::files::durable;
 use crate::store::files::page_file::{PageFile, Pages};
 use crate::store::record::Record;
 

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::vfs::{self, CheckpointMode, Checkpointed};
 use crate::core::{Checksum, EntryId, JournalMode, Txid};
+use crate::durable;
 use crate::ltx::{Encoder, Header, WalSpan, lock_page};
 use crate::sqlite::IndexHeader;
 use crate::sqlite::wal_index::{self, IndexError};
@@ -17,7 +18,6 @@ use crate::store::apply::page_source::PageSource;
 use crate::store::database::Database;
 use crate::store::error::{StoreError, io_at};
 use crate::store::files::bytes::remove_if_there;
-use crate::store::files::durable;
 use crate::store::files::page_file::PageFile;
 use crate::store::files::shm::View;
 use crate::store::read::reader::PageLocations;

@@ -4,7 +4,6 @@
 //! [`Database`]: crate::store::Database
 
 pub mod bytes;
-pub mod durable;
 pub mod left_wal;
 pub mod open_files;
 pub mod overlay;

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use super::names::{INCOMPLETE, WHY, folders, number};
+use crate::durable;
 use crate::store::error::{StoreError, io_at};
 use crate::store::external::error::SqliteFileError;
 use crate::store::external::sqlite_file::SqliteFile;
-use crate::store::files::durable;
 use crate::store::record::Record;
 
 /// The longest reason that is read, in bytes.

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use super::store::Store;
 use crate::core::{DatabaseName, EntryId, Incarnation};
+use crate::durable;
 use crate::store::database::Database;
 use crate::store::error::{StoreError, io_at};
-use crate::store::files::durable;
 use crate::store::files::page_file::PageFile;
 use crate::store::record::Record;
 

@@ -8,11 +8,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::names::{GAVE_WAY, WHY, number};
+use crate::durable;
 use crate::store::database::Database;
 use crate::store::error::{StoreError, io_at};
 use crate::store::files::bytes::remove_if_there;
 use crate::store::files::open_files::RESTART_FILE_PREFIX;
-use crate::store::files::{durable, shm};
+use crate::store::files::shm;
 use crate::store::progress::{AppliedState, forget_applied};
 use crate::store::record::Record;
 

@@ -11,9 +11,9 @@ use super::names::{GAVE_WAY, WHY, folders};
 use super::recovery::recover;
 use super::store::Store;
 use crate::core::{DatabaseName, Incarnation};
+use crate::durable;
 use crate::store::database::Database;
 use crate::store::error::{StoreError, io_at};
-use crate::store::files::durable;
 use crate::store::record::Record;
 
 /// The largest part of a database's name, in bytes, that goes into the name of its directory in `aside`.

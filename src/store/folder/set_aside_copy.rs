@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::names::{INCOMPLETE, WHY};
 use crate::core::{DatabaseName, Position};
-use crate::store::files::durable;
+use crate::durable;
 use crate::store::record::Record;
 
 /// A database that another engine is about to overwrite.

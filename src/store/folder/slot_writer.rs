@@ -5,9 +5,9 @@ use std::io;
 use std::path::Path;
 
 use crate::core::Checksum;
+use crate::durable;
 use crate::store::external::error::SqliteFileError;
 use crate::store::external::sqlite_file::SqliteFile;
-use crate::store::files::durable;
 use crate::store::record::Record;
 
 /// Fills the directory of a slot with a copy of the database and its record. Returns the checksum of the copy.

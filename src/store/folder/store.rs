@@ -13,9 +13,9 @@ use super::aside_list::{self, Aside};
 use super::names::{DELETED, NEW, folders, number};
 use super::recovery::{Slot, Start, recover_all};
 use crate::core::DatabaseName;
+use crate::durable;
 use crate::store::database::Database;
 use crate::store::error::{StoreError, io_at};
-use crate::store::files::durable;
 use crate::store::record::Record;
 
 /// The number of digits in the largest possible slot number.

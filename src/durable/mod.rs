@@ -1,7 +1,10 @@
 //! Durable changes to files and directories: they survive a power loss once the call has returned.
+//!
+//! This room depends on no other. It is not part of `core`, because `core` does no I/O.
 
-use std::fs::{self, File};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
@@ -24,6 +27,22 @@ pub fn write_with(
     file.sync_all()?;
     fs::rename(&beside, path)?;
     sync_parent(path)
+}
+
+/// Like [`write`], for the file `name` in `folder`. The temporary file has the permissions `mode` from the beginning,
+/// so that a private key is never readable by others.
+pub fn write_with_mode(folder: &Path, name: &str, mode: u32, bytes: &[u8]) -> io::Result<()> {
+    let temporary = folder.join(format!(".{name}.tmp"));
+    // A file that a crash left may have other permissions, so it is created again.
+    match fs::remove_file(&temporary) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    fs::rename(&temporary, folder.join(name))?;
+    sync_folder(folder)
 }
 
 /// Syncs a file and moves it, durably. Copies the file if `to` is on another file system.
