@@ -60,7 +60,9 @@ def read_options():
     parser.add_argument("--quick", action="store_true", help="3 rounds, 3 short runs, small data")
     parser.add_argument("--rounds", type=int, help="of each failover and switchover (20)")
     parser.add_argument("--runs", type=int, help="of everything else (5)")
-    parser.add_argument("--program", type=Path, default=SHIPPED, help="default: that of `make static`")
+    parser.add_argument(
+        "--program", type=Path, default=SHIPPED, help="default: that of `make static`"
+    )
     parser.add_argument("--folder", type=Path, help="on the disk to measure; default: target")
     options = parser.parse_args()
     for part in options.parts:

@@ -189,7 +189,16 @@ def test_a_commit_does_not_sync_the_wal_but_other_files_are_synced(
         PRAGMA synchronous = full; PRAGMA other.synchronous = full;
         {f"{INSERT}; INSERT INTO u VALUES (1);" * 20}"""
     strace = ["strace", "-y", "-o", trace, "-e", "trace=fsync,fdatasync"]
-    run(*strace, "-E", f"LD_PRELOAD={library}", "sqlite3", "-cmd", ".timeout 20000", node.db(db), script)
+    run(
+        *strace,
+        "-E",
+        f"LD_PRELOAD={library}",
+        "sqlite3",
+        "-cmd",
+        ".timeout 20000",
+        node.db(db),
+        script,
+    )
     syncs = trace.read_text()
     assert syncs.count("other.db-wal") >= 20
     # SQLite also syncs the header of a new WAL, and before a checkpoint.

@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use super::shared_cursors::SharedCursors;
 use super::source::EventSource;
 use super::subscription::subscribe;
+use crate::core::Backoff;
 use crate::core::config::{WebhookSettings, without_tokens};
 use crate::core::console::{Event, EventFilter, EventStart};
 use crate::core::engine::{Engine, WebhookStatus};
@@ -125,7 +126,8 @@ impl Webhooks {
                 self.progress.lock().insert(url.to_owned(), Progress { trying_since, failure });
             before.is_some_and(|before| before.failure.is_some())
         };
-        let (since, mut delay) = (Some(Instant::now()), RETRY_DELAY_MIN);
+        let since = Some(Instant::now());
+        let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         note(since, None);
         loop {
             match step().await {
@@ -146,8 +148,7 @@ impl Webhooks {
                     }
                 }
             }
-            tokio::time::sleep(delay).await;
-            delay = RETRY_DELAY_MAX.min(delay * 2);
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 }
