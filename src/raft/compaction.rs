@@ -21,7 +21,7 @@ use crate::raft::log::staged::StagedFiles;
 use crate::raft::state::machine::{Raft, SharedMachine};
 use crate::raft::state::pins::Pins;
 
-/// For openraft to note that the state is durable.
+/// How long openraft may take to note that the state is durable.
 const NOTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The state is made durable after so many entries, however small they are: the next start reads them all.
 const ENTRIES_MAX: u64 = 20_000;

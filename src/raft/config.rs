@@ -12,9 +12,9 @@ use crate::core::NodeId;
 #[derive(Clone)]
 pub struct RaftConfig {
     pub id: NodeId,
-    /// For the log, the state file and databases that are being received.
+    /// The directory for the log, the state file and databases that are being received.
     pub folder: PathBuf,
-    /// The first members. If the folder is empty, the node founds the group with them. All of them
+    /// The first members. If the directory is empty, the node founds the group with them. All of them
     /// may be started like that, with the same members.
     pub bootstrap: Option<Members>,
     /// The other members. A node without a log asks them before it takes part. Without any it takes

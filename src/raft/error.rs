@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::{LogError, StateFileError, WireError};
 use crate::core::NodeId;
 
-/// Starting the node, questions to the group, and changes of the group.
+/// An error in starting the node, in querying the group or in changing it.
 #[derive(Debug, thiserror::Error)]
 pub enum RaftError {
     #[error("the Raft settings are invalid: {0}")]

@@ -54,12 +54,12 @@ pub struct Stream {
 pub trait Sender: Send + Sync {
     /// Sends a frame now. The future must not be dropped before it is ready.
     fn send(&mut self, frame: Bytes) -> BoxFuture<'_, Result<(), LinkError>>;
-    /// Ends the stream in order.
+    /// Closes the stream cleanly.
     fn close(self: Box<Self>) -> BoxFuture<'static, Result<(), LinkError>>;
 }
 
 pub trait Receiver: Send + Sync {
-    /// The next frame; `None`: the other side ended the stream in order. No frame is lost if the
+    /// The next frame; `None`: the other side closed the stream cleanly. No frame is lost if the
     /// future is dropped.
     fn receive(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, LinkError>>;
 }

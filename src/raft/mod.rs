@@ -14,7 +14,7 @@
 //! - **converges**: a node that was away gets the entries that it lacks, or a snapshot.
 //! - Rules 6, 7, 10, 11 and 19, where the code names them.
 //!
-//! The room knows `core`, `cluster` and `mesh`; `store`, for databases that arrive as files; and
+//! The room depends on `core`, `cluster` and `mesh`; `store`, for databases that arrive as files; and
 //! `ltx`, for compressed pages and their checksums. No other room uses openraft. Everything on disk
 //! and between nodes has types and versions of our own.
 

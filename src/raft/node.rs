@@ -52,7 +52,7 @@ const ENTRY_MAX: usize = 8 << 20;
 
 /// While a node catches up, it waits this long for the read index before it asks again.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause after a failed question for the read index.
+/// The delay after a failed request for the read index.
 const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// This node of the Raft group. Clones are the same node.
@@ -94,7 +94,7 @@ impl RaftNode {
     /// The node answers others as soon as the mesh has its [`RaftNode::handlers`].
     ///
     /// # Errors
-    /// The folder cannot be used, or its content is damaged.
+    /// The directory cannot be used, or its content is damaged.
     pub async fn start(
         config: RaftConfig,
         mesh: Mesh,
@@ -107,7 +107,7 @@ impl RaftNode {
     /// Like [`RaftNode::start`], but over any network.
     ///
     /// # Errors
-    /// The folder cannot be used, or its content is damaged.
+    /// The directory cannot be used, or its content is damaged.
     pub async fn start_with(
         mut config: RaftConfig,
         links: Arc<dyn Links>,

@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn it_never_goes_back_and_damage_is_seen() {
+    fn the_state_file_never_regresses_and_damage_is_detected() {
         let folder = tempfile::tempdir().unwrap();
         let (file, nothing) = StateFile::open(folder.path()).unwrap();
         assert!(nothing.is_none());

@@ -53,7 +53,7 @@ pub struct DatabaseTransfers {
 struct Failure {
     why: String,
     at: Instant,
-    /// How many came before it in a row.
+    /// The number of consecutive failures before this one.
     earlier: u32,
 }
 
@@ -100,7 +100,7 @@ impl DatabaseTransfers {
         self.failures.lock().remove(&node);
     }
 
-    /// Those that have failed more than once. A single failure is usually a node that was restarted.
+    /// The snapshots that have failed more than once. A single failure is usually a node that was restarted.
     pub fn failures(&self) -> Vec<(Option<u64>, String)> {
         let failures = self.failures.lock();
         let lasting = failures

@@ -71,7 +71,7 @@ pub struct WireAppend {
     pub previous: Option<EntryId>,
     pub commit: Option<EntryId>,
     pub entries: Vec<WireEntry>,
-    /// The follower does not answer a success.
+    /// The follower answers only if the request fails.
     pub quiet: bool,
 }
 

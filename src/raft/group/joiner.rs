@@ -1,6 +1,6 @@
-//! Joins a node that begins without a log: a new one, or one that lost its folder.
+//! Joins a node that begins without a log: a new one, or one that lost its directory.
 //!
-//! A voter that lost its folder no longer knows which entries it acknowledged and for whom it
+//! A voter that lost its directory no longer knows which entries it acknowledged and for whom it
 //! voted. If it took part at once, its vote could elect a node that lacks committed entries
 //! (no-lost-ack, caught-up). So it recovers first, as in Viewstamped Replication Revisited §4.3:
 //!
@@ -9,7 +9,7 @@
 //!    node takes no entries, and afterwards none of a lower term.
 //! 2. It takes entries, or a snapshot, until it has applied everything that was committed when it
 //!    asked.
-//! 3. Only then it votes, campaigns and takes over leadership.
+//! 3. Only then does it vote, campaign and take over leadership.
 //!
 //! If no node that answers has more than the first entry of a group, the group is new, and this
 //! node is a full member at once. For that all nodes must answer, or a majority after
@@ -36,7 +36,7 @@ use crate::raft::state::machine::Raft;
 use crate::raft::types::Members;
 use crate::raft::wire::{decode, encode};
 
-/// The pause between two rounds of questions.
+/// The delay before the other nodes are asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The error that no node has the log of the cluster is repeated this often.
@@ -44,7 +44,7 @@ const REMINDER_INTERVAL: Duration = Duration::from_mins(1);
 /// A new group waits this long for all its members. Then a majority is enough.
 const NEW_GROUP_DELAY: Duration = Duration::from_secs(2);
 
-/// What follows from the answers of the other nodes.
+/// The next step, given the answers of the other nodes.
 #[derive(Debug, PartialEq, Eq)]
 enum Next {
     Wait,
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_group_begins_when_all_are_there_or_a_majority_after_a_while() {
+    fn a_new_group_needs_all_members_or_a_majority_after_a_delay() {
         let begun = Standing { last: Some(EntryId::default()), ..NEW };
         assert_eq!(next(NEW, &of(&[NEW, begun]), 3, false, false), Next::New);
         assert_eq!(next(NEW, &of(&[NEW]), 3, false, false), Next::Wait);
@@ -222,7 +222,7 @@ mod tests {
 
     /// caught-up: one of the others has entries, so that this one may have had them, too.
     #[test]
-    fn an_emptied_node_needs_a_majority_of_others_that_remember() {
+    fn a_node_without_a_log_needs_answers_from_a_majority_of_full_members() {
         assert_eq!(
             next(NEW, &of(&[has(7, 50)]), 3, true, false),
             Next::Wait,

@@ -1,7 +1,7 @@
 //! Whether this node takes part in the group yet.
 //!
 //! A node that begins without a log must not vote before it has caught up ([`super::joiner`]). A
-//! file named `joining` in the Raft folder, written before anything else, says that it has not
+//! file named `joining` in the Raft directory, written before anything else, says that it has not
 //! caught up yet.
 
 use std::fs::{self, File};
@@ -52,7 +52,7 @@ pub struct Joining {
 }
 
 impl Joining {
-    /// To be called before the log is opened. Marks an empty folder, unless the node has nothing to
+    /// To be called before the log is opened. Marks an empty directory, unless the node has nothing to
     /// forget: it is alone, or its number was never used before.
     pub fn open(folder: &Path, empty: bool, nothing_to_forget: bool) -> io::Result<Self> {
         let mark = folder.join(MARK_FILE);
@@ -115,12 +115,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_mark_stays_until_the_node_has_joined() {
+    fn the_joining_file_stays_until_the_node_has_joined() {
         let folder = tempfile::tempdir().unwrap();
         assert!(Joining::open(folder.path(), true, true).unwrap().is_member(), "it is alone");
         assert!(Joining::open(folder.path(), false, false).unwrap().is_member(), "it has a log");
         assert!(!Joining::open(folder.path(), true, false).unwrap().is_member());
-        // Started again half-way, with a part of the log.
+        // The node restarts with only a part of the log.
         let joining = Joining::open(folder.path(), false, false).unwrap();
         assert!(joining.may_vote().is_err());
         assert!(joining.may_append(9).is_err());

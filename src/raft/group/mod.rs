@@ -3,7 +3,7 @@
 //! [`bootstrap`] founds a group, [`joiner`] brings in a node without a log, [`members`] changes who
 //! belongs to it. [`metrics`] follows what openraft reports about leader and members; [`status`]
 //! has the types for that. [`campaign`] replaces a dead leader at once, [`transfer`] hands
-//! leadership over in order.
+//! leadership over gracefully.
 
 pub mod bootstrap;
 pub mod campaign;

@@ -18,7 +18,7 @@ pub async fn read_index_here(raft: &Raft) -> Result<EntryId, RaftError> {
             Some(forward) => match forward.leader_id {
                 Some(leader) => Err(RaftError::Peer {
                     node: NodeId(leader),
-                    why: "it leads, not this node".into(),
+                    why: "that node is the leader, and this one is not".into(),
                 }),
                 None => Err(RaftError::NoLeader),
             },

@@ -22,7 +22,7 @@ pub struct Leadership {
     pub term: u64,
     pub leader: Option<NodeId>,
     pub me_leading: bool,
-    /// This node leads and has applied an entry of its own term. Only then it knows everything that
+    /// This node leads and has applied an entry of its own term. Only then does it know everything that
     /// was committed before (Rule 14).
     pub first_entry_applied: bool,
 }

@@ -12,7 +12,7 @@ use crate::raft::RaftError;
 use crate::raft::state::machine::Raft;
 use crate::raft::types::Types;
 
-/// For the other voter to catch up, and again for it to take over.
+/// How long the other voter may take to catch up, and then again to become leader.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Waits until `to` has all entries, and then until another node than `me` leads.

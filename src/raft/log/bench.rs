@@ -1,4 +1,4 @@
-//! What a durable append costs, beside the disk's own fdatasync. Run by hand.
+//! Compares the time of a durable append with that of a bare fdatasync. Run by hand.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ fn median(mut times: Vec<Duration>) -> Duration {
 #[ignore = "a measurement, not a test"]
 fn durable_append() {
     const COUNT: u64 = 2_000;
-    // On the disk of the project, not in a file system in memory.
+    // The files are on the project's disk, because a sync costs nothing on a file system in memory.
     let folder = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
     let disk = Folder::new(folder.path()).unwrap();
     let file = disk.create("bare", 16 << 20).unwrap();

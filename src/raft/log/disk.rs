@@ -2,7 +2,7 @@
 //!
 //! The log is built for these faults: after a crash, bytes that were written but not synced may be
 //! on the disk completely, partly or not at all, in any order. A file that was renamed may have its
-//! old or its new name until its folder is synced. Synced data stays. After a failed sync the
+//! old or its new name until its directory is synced. Synced data stays. After a failed sync the
 //! content of the disk is unknown, so the sync is not repeated.
 
 use std::fs::{File, OpenOptions};
@@ -15,9 +15,9 @@ use rustix::io::Errno;
 
 use crate::store::durable;
 
-/// A folder of files.
+/// A directory of files.
 pub trait Disk: Send + Sync + 'static {
-    /// The files in the folder: name and length.
+    /// The files in the directory: name and length.
     fn list(&self) -> io::Result<Vec<(String, u64)>>;
     /// Creates a file of `len` zeros, allocated and synced. Later writes change only its data, so
     /// that a sync does not have to wait for the journal of the file system.
@@ -38,11 +38,11 @@ pub trait DiskFile: Send + Sync + 'static {
     fn sync(&self) -> io::Result<()>;
 }
 
-/// A folder of the file system.
+/// A directory of the file system.
 pub struct Folder(PathBuf);
 
 impl Folder {
-    /// Creates the folder durably if it is missing: files synced in it would be lost with its name.
+    /// Creates the directory durably if it is missing: files synced in it would be lost with its name.
     pub fn new(path: &Path) -> io::Result<Self> {
         std::fs::create_dir_all(path)?;
         durable::overwrite_in_place(path);

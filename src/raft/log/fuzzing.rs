@@ -185,7 +185,7 @@ pub fn log(bytes: &[u8]) {
 }
 
 fn keep(files: &Files, number: u64, mut segment: Vec<u8>) {
-    // As segments are: made beforehand, of zeros.
+    // Real segments are preallocated with zeros, too.
     segment.resize(segment.len() + 64, 0);
     files.lock().insert(file_name(number), segment);
 }

@@ -53,11 +53,11 @@ use crate::raft::staged_name::StagedName;
 /// Sizes, all in bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct LogConfig {
-    /// Of one file.
+    /// The size of one segment.
     pub segment: u64,
-    /// Of the entries kept in memory.
+    /// The total size of the entries that are cached in memory.
     pub cache: u64,
-    /// Of the entries read at once for another node.
+    /// The total size of the entries that are read at once for another node.
     pub read: u64,
     /// Whether a thread of its own prepares and removes files.
     pub background: bool,
@@ -92,7 +92,7 @@ pub fn wait_durable(begin: impl FnOnce(Done) -> io::Result<()>) -> io::Result<()
 /// Called once, with the reason: the process must stop.
 pub type OnFatal = Arc<dyn Fn(String) + Send + Sync>;
 
-/// Something to write, in the order of the calls.
+/// A queued write. The queue has the order of the calls.
 enum Work {
     Entries { records: Vec<EntryRecord>, done: Done },
     Vote { vote: WireVote, done: Done },

@@ -17,7 +17,7 @@
 use crc_fast::{CrcAlgorithm, Digest};
 
 const MAGIC: [u8; 8] = *b"LFSPYLOG";
-/// Of the format, including the bodies of the records.
+/// The version of the format, including the bodies of the records.
 const VERSION: u32 = 1;
 /// Bytes before the first record.
 pub const SEGMENT_HEADER: usize = 64;
@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_of_another_life_or_place_is_none() {
+    fn a_record_with_a_wrong_nonce_offset_or_crc_is_not_read() {
         let mut bytes = vec![0; 64];
         write_record(&mut bytes, 7, 64, Kind::Entry, 64, b"hello");
         let record = read_record(&bytes, 7, 64).unwrap();
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_is_known_again() {
+    fn a_header_round_trips_and_damage_is_detected() {
         let header = SegmentHeader { number: 5, nonce: 6, previous_end: 7 };
         let bytes = header.encode();
         assert_eq!(SegmentHeader::decode(&bytes), Ok(header));

@@ -6,7 +6,7 @@
 //!
 //! The data may be only in the kernel's cache. The last process may have ended before its sync, or
 //! because a sync failed; after a failed sync the kernel treats the pages as clean, and no later
-//! sync writes them. So the folder is synced first, and everything that no record proves to be
+//! sync writes them. So the directory is synced first, and everything that no record proves to be
 //! durable is written and synced again.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -41,7 +41,7 @@ pub struct Active {
     pub end: usize,
 }
 
-/// Reads all segments of a folder.
+/// Reads all segments of a directory.
 pub fn recover(disk: &dyn Disk) -> Result<Recovered, LogError> {
     let io = |what: &'static str| move |source| LogError::Io { what, source };
     let mut numbers = BTreeMap::new();
@@ -55,7 +55,7 @@ pub fn recover(disk: &dyn Disk) -> Result<Recovered, LogError> {
             disk.remove(&name).map_err(io("remove an unfinished file"))?;
         }
     }
-    // From here on the names are relied on.
+    // Recovery relies on the file names, so they must be durable.
     disk.sync_folder().map_err(io("sync the folder"))?;
     let mut replay = Replay::default();
     let mut segments = BTreeMap::new();
@@ -109,7 +109,7 @@ fn header(number: u64, file: &dyn DiskFile) -> Result<SegmentHeader, LogError> {
     read.map_err(|error| damaged(&name, 0, &format!("the header cannot be read: {error}")))?;
     match SegmentHeader::decode(&bytes) {
         Ok(header) if header.number == number => Ok(header),
-        Ok(_) => Err(damaged(&name, 0, "the header is another segment's")),
+        Ok(_) => Err(damaged(&name, 0, "the header belongs to another segment")),
         Err(HeaderError::Invalid) => Err(damaged(&name, 0, "the header cannot be read")),
         Err(HeaderError::Version(version)) => Err(LogError::Version { file: name, version }),
     }
@@ -119,7 +119,7 @@ fn header(number: u64, file: &dyn DiskFile) -> Result<SegmentHeader, LogError> {
 fn check_tail(name: &str, bytes: &[u8], nonce: u64, end: usize) -> Result<(), LogError> {
     let mut offset = end;
     while offset < bytes.len() {
-        // What was never written is most of a segment, and no record begins in it.
+        // Most of a segment is usually unwritten space, in which no record begins.
         if bytes.get(offset..).is_some_and(|rest| rest.starts_with(&EMPTY)) {
             offset += EMPTY.len() - RECORD_HEADER;
             continue;
@@ -159,6 +159,15 @@ fn damaged(file: &str, offset: usize, why: &str) -> LogError {
     LogError::Damaged { file: file.into(), offset: offset as u64, why: why.into() }
 }
 
+/// Why a record with a valid CRC cannot be replayed.
+#[derive(Debug, thiserror::Error)]
+enum RecordError {
+    #[error(transparent)]
+    Body(#[from] WireError),
+    #[error("entry {index} does not follow the one before")]
+    OutOfOrder { index: u64 },
+}
+
 /// Replays the records, one after the other.
 #[derive(Default)]
 struct Replay {
@@ -188,7 +197,8 @@ impl Replay {
             let Some(record) = read_record(bytes, nonce, offset) else { break };
             self.proven = self.proven.max(record.synced as usize);
             let place = Place { segment: number, offset: offset as u32 };
-            self.record(&record, place).map_err(|why| damaged(&file_name(number), offset, &why))?;
+            self.record(&record, place)
+                .map_err(|error| damaged(&file_name(number), offset, &error.to_string()))?;
             if record.kind == Kind::Entry {
                 segment.last_index =
                     segment.last_index.max(self.slots.back().map(|slot| slot.id.index));
@@ -198,30 +208,28 @@ impl Replay {
         Ok(offset)
     }
 
-    fn record(&mut self, record: &Record<'_>, place: Place) -> Result<(), String> {
-        let text = |error: WireError| error.to_string();
+    fn record(&mut self, record: &Record<'_>, place: Place) -> Result<(), RecordError> {
         match record.kind {
-            Kind::Vote => self.vote = Some(decode_body("a vote", record.body).map_err(text)?),
+            Kind::Vote => self.vote = Some(decode_body("a vote", record.body)?),
             Kind::Committed => {
-                self.committed = decode_body("a committed mark", record.body).map_err(text)?;
+                self.committed = decode_body("a committed mark", record.body)?;
             }
             Kind::Truncate => {
-                let after: Option<EntryId> =
-                    decode_body("a truncation", record.body).map_err(text)?;
+                let after: Option<EntryId> = decode_body("a truncation", record.body)?;
                 let next = after.map_or(0, |id| id.index.saturating_add(1));
                 while self.slots.back().is_some_and(|slot| slot.id.index >= next) {
                     self.slots.pop_back();
                 }
             }
             Kind::Purge => {
-                let upto: EntryId = decode_body("a purge", record.body).map_err(text)?;
+                let upto: EntryId = decode_body("a purge", record.body)?;
                 self.purged = Some(upto);
                 while self.slots.front().is_some_and(|slot| slot.id.index <= upto.index) {
                     self.slots.pop_front();
                 }
             }
             Kind::Entry => {
-                let entry: WireEntry = decode_body("an entry", record.body).map_err(text)?;
+                let entry: WireEntry = decode_body("an entry", record.body)?;
                 // The first entry may have any index: the ones before it were in segments that have
                 // been removed, and the record of their purge follows.
                 let follows = self
@@ -229,7 +237,7 @@ impl Replay {
                     .back()
                     .is_none_or(|last| last.id.index.checked_add(1) == Some(entry.id.index));
                 if !follows {
-                    return Err(format!("entry {} does not follow the one before", entry.id.index));
+                    return Err(RecordError::OutOfOrder { index: entry.id.index });
                 }
                 self.slots.push_back(Slot {
                     id: entry.id,

@@ -1,4 +1,4 @@
-//! A disk that forgets: what was not synced is lost, torn or kept at a crash, as the test likes.
+//! A simulated disk. At a crash, the test chooses whether unsynced data is lost, torn or kept.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -6,16 +6,16 @@ use std::sync::{Arc, Mutex};
 
 use super::disk::{Disk, DiskFile};
 
-/// What a crash makes of the bytes that were not synced.
+/// What happens at a crash to the bytes that were not synced.
 #[derive(Debug, Clone, Copy)]
 pub enum Tear {
-    /// None of them is there.
+    /// All are lost.
     Nothing,
-    /// All are.
+    /// All are kept.
     Everything,
-    /// So many, in the order they were written.
+    /// This many are kept, in the order in which they were written.
     Bytes(usize),
-    /// Each 64 bytes of each write are there or not, by this seed.
+    /// This seed decides for each 64 bytes of each write whether they are kept.
     Sectors(u64),
 }
 
@@ -41,14 +41,14 @@ type Names = BTreeMap<String, usize>;
 struct World {
     files: Vec<FileState>,
     names: Names,
-    /// The names as they were after each change since the folder was synced; the first: as synced.
+    /// The names as they were after each change since the directory was synced; the first: as synced.
     histories: Vec<Names>,
     operations: u64,
     crash_at: Option<u64>,
 }
 
 impl World {
-    /// One more operation; an error if it is the one to crash at, and from then on.
+    /// Counts an operation. Fails from the operation on at which the disk is set to crash.
     fn operation(&mut self) -> io::Result<()> {
         if self.crash_at.is_some_and(|at| self.operations >= at) {
             return Err(io::Error::other("the simulated machine is down"));
@@ -96,7 +96,7 @@ impl SimDisk {
         world.files.iter().flat_map(|f| &f.unsynced).map(|(_, part)| part.len()).sum()
     }
 
-    /// How many states of the folder a crash can leave.
+    /// How many states of the directory a crash can leave.
     pub fn folders(&self) -> usize {
         self.0.lock().unwrap().histories.len()
     }
@@ -137,7 +137,7 @@ impl SimDisk {
         SimDisk(Arc::new(Mutex::new(world)))
     }
 
-    /// Damages what is durable.
+    /// Corrupts data that was already synced.
     pub fn flip(&self, name: &str, offset: usize) {
         let mut world = self.0.lock().unwrap();
         let file = world.file(name).unwrap();

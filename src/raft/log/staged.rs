@@ -50,7 +50,7 @@ pub trait StagedWriter: Write + Send {
 /// are done well before (`commit_timeout`, 15 s).
 const RETENTION: Duration = Duration::from_mins(10);
 
-/// Staged files in a folder.
+/// Staged files in a directory.
 pub struct StagedFolder {
     path: PathBuf,
     retention: Duration,
@@ -62,10 +62,10 @@ pub struct StagedFolder {
 }
 
 impl StagedFolder {
-    /// Opens the folder, or creates it. Removes files that an earlier process left incomplete.
+    /// Opens the directory, or creates it. Removes files that an earlier process left incomplete.
     ///
     /// # Errors
-    /// The folder cannot be read or created.
+    /// The directory cannot be read or created.
     pub fn open(path: &Path) -> io::Result<Self> {
         std::fs::create_dir_all(path)?;
         let mut last_asked = HashMap::new();
@@ -87,7 +87,7 @@ impl StagedFolder {
         })
     }
 
-    /// Keeps unreferenced files for another time than ten minutes.
+    /// Sets how long unreferenced files are kept. The default is ten minutes.
     #[must_use]
     pub fn keeping(mut self, retention: Duration) -> Self {
         self.retention = retention;
@@ -263,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_there_when_it_is_finished_and_right() {
+    fn a_staged_file_exists_only_when_finished_and_verified() {
         let folder = tempfile::tempdir().unwrap();
         let files: Arc<dyn StagedFiles> = Arc::new(StagedFolder::open(folder.path()).unwrap());
         let name = stage(&files, b"pages").unwrap();
@@ -288,7 +288,7 @@ mod tests {
 
     /// Rule 19.
     #[test]
-    fn a_named_or_new_file_stays() {
+    fn a_referenced_or_recent_staged_file_is_kept() {
         let folder = tempfile::tempdir().unwrap();
         let open = |stays| StagedFolder::open(folder.path()).unwrap().keeping(stays);
         let files: Arc<dyn StagedFiles> = Arc::new(open(Duration::ZERO));

@@ -1,4 +1,4 @@
-//! The log on a disk that forgets, and on a real one.
+//! Tests of the log on a simulated disk that loses unsynced data, and on a real one.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -49,7 +49,7 @@ fn open_with(disk: &SimDisk, on_fatal: OnFatal) -> Result<Log, LogError> {
     Log::open(Arc::new(disk.clone()), SMALL, Arc::new(NoStagedFiles), on_fatal)
 }
 
-/// A call that waits until it is acknowledged; whether it was.
+/// Makes a call, waits for its result, and returns whether it was acknowledged.
 pub fn wait(call: impl FnOnce(Done) -> io::Result<()>) -> bool {
     let (sender, receiver) = mpsc::channel();
     let begun = call(Box::new(move |result| {
@@ -181,7 +181,7 @@ fn committed_len(model: &Model, run: &Run) -> usize {
     model.entries.iter().filter(|e| mark.is_some_and(|mark| e.log_id.index <= *mark)).count()
 }
 
-/// What was recovered is what the run was after some step that it acknowledged or issued later.
+/// The recovered log must equal the model after the last acknowledged step, or after a later one.
 fn check(run: &Run, found: &Recovered, context: &str) {
     let ids: Vec<_> =
         (0..1000).filter_map(|index| found.memory.slot(index)).map(|s| s.id).collect();
@@ -208,7 +208,7 @@ fn check(run: &Run, found: &Recovered, context: &str) {
     );
 }
 
-/// no-lost-ack: whenever the machine goes down, and whatever it leaves of what was not synced.
+/// no-lost-ack: this holds for a crash at any time, whichever unsynced bytes survive it.
 #[test]
 fn nothing_acknowledged_is_lost_at_any_operation_and_any_byte() {
     let mut recoveries = 0;
@@ -229,7 +229,7 @@ fn nothing_acknowledged_is_lost_at_any_operation_and_any_byte() {
                     let found = recover(&crashed).unwrap_or_else(|e| panic!("{context}: {e}"));
                     check(&run, &found, &context);
                     recoveries += 1;
-                    // Going down while it recovers, and once more.
+                    // The machine crashes again during recovery.
                     let again = crashed.after_crash(Tear::Nothing, 0);
                     check(&run, &recover(&again).unwrap(), &context);
                 }
@@ -242,9 +242,9 @@ fn nothing_acknowledged_is_lost_at_any_operation_and_any_byte() {
     assert!(recoveries > 5_000, "only {recoveries} recoveries: the workload is too small");
 }
 
-/// What was torn is not taken for something later, and the log goes on after a crash.
+/// A torn record is never mistaken for a later one, and the log is writable after a crash.
 #[test]
-fn it_goes_on_after_every_crash() {
+fn the_log_is_writable_after_every_crash() {
     for seed in 0..150 {
         let mut rng = StdRng::seed_from_u64(seed);
         let disk = SimDisk::new();
@@ -276,13 +276,13 @@ fn it_goes_on_after_every_crash() {
 /// Two records are written together, the first is torn, the second is whole. Later a new one takes
 /// exactly the place of the first: the second must not come back behind it.
 #[test]
-fn what_was_behind_a_torn_record_stays_gone() {
+fn records_after_a_torn_record_never_reappear() {
     let mut torn = 0;
     for seed in 0..64 {
         let disk = SimDisk::new();
         let log = open(&disk).unwrap();
         assert!(wait(|done| log.append(vec![entry(1, 0, 100)], done)));
-        // The write passes, its sync does not.
+        // The write succeeds, and its sync fails.
         disk.crash_at(disk.operations() + 1);
         let both = vec![entry(1, 1, 100), entry(1, 2, 100)];
         assert!(!wait(|done| log.append(both, done)));
@@ -302,13 +302,13 @@ fn what_was_behind_a_torn_record_stays_gone() {
 
 /// Damage in what was acknowledged is an error that names file and offset, not a shorter log.
 #[test]
-fn damage_is_told_from_a_torn_tail() {
+fn damage_is_distinguished_from_a_torn_tail() {
     let disk = SimDisk::new();
     let log = open(&disk).unwrap();
     for index in 0..20 {
         assert!(wait(|done| log.append(vec![entry(1, index, 60)], done)));
     }
-    // What is last can be torn or damaged, nobody knows: this is it.
+    // This record is the last one, where damage cannot be distinguished from a torn write.
     assert!(wait(|done| log.save_vote(WireVote { term: 2, node: 1, committed: false }, done)));
     log.close();
     let whole = disk.after_crash(Tear::Nothing, disk.folders() - 1);
@@ -373,7 +373,7 @@ fn a_failed_disk_stops_the_node() {
 
 /// Rule 10: what was applied before a log was closed may reach the databases after it.
 #[test]
-fn a_closed_log_has_its_mark() {
+fn closing_the_log_makes_the_committed_mark_durable() {
     let disk = SimDisk::new();
     let log = open(&disk).unwrap();
     assert!(wait(|done| log.append(vec![entry(1, 0, 10), entry(1, 1, 10)], done)));
@@ -386,7 +386,7 @@ fn a_closed_log_has_its_mark() {
     assert_eq!(recover(&crashed).unwrap().memory.committed, mark);
 }
 
-/// Old segments go by whole files, and serve again.
+/// Old segments are retired as whole files, and are reused.
 #[test]
 fn purged_segments_are_used_again() {
     let disk = SimDisk::new();
@@ -408,7 +408,7 @@ fn purged_segments_are_used_again() {
     assert_eq!(log.purged(), Some(EntryId { term: 1, index: 394 }));
 }
 
-/// A log that is purged beyond what the state file holds could not be started from.
+/// A node could not start from a log that is purged beyond its state file.
 #[test]
 fn a_purge_waits_for_the_state() {
     let disk = SimDisk::new();

@@ -78,7 +78,7 @@ impl Writer {
                     (Arc::clone(&segment.file), usize::try_from(segment.len).unwrap_or(usize::MAX))
                 });
                 let (file, len) =
-                    segment.ok_or_else(|| io::Error::other("the segment is not there"))?;
+                    segment.ok_or_else(|| io::Error::other("the log segment is missing"))?;
                 Current {
                     number: active.number,
                     nonce: active.nonce,

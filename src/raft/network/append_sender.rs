@@ -38,14 +38,14 @@ const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// What a follower sends on the stream.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum AppendReply {
-    /// The answer to the oldest request without one.
+    /// The answer to the oldest unanswered request.
     Appended(WireAppended),
     KeepAlive,
 }
 
 type Item = Result<StreamAppendResult<Types>, RPCError<Types>>;
 
-/// A request without an answer.
+/// A request that has not been answered yet.
 struct Sent {
     /// The entry before the first one of the request.
     previous: Option<LogId>,
@@ -55,7 +55,7 @@ struct Sent {
 }
 
 struct Session<'s, S> {
-    /// Keeps the stream for the next session, if this one ends in order.
+    /// Keeps the stream for the next session, if this one ends cleanly.
     home: &'s mut Option<Stream>,
     stream: Option<Stream>,
     /// The requests of openraft; `None` after the last one.
@@ -280,7 +280,7 @@ mod tests {
     /// openraft backs off by waiting with its first request. A leader that connected earlier would
     /// try a dead node without a pause.
     #[test]
-    fn a_dead_node_is_tried_when_openraft_has_something_to_send() {
+    fn a_dead_node_is_dialled_only_when_openraft_has_a_request() {
         let (nobody, mut home) = (Nobody::default(), None);
         let backing_off = stream::pending::<AppendEntriesRequest<Types>>();
         assert!(

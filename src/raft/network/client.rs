@@ -49,7 +49,7 @@ const RETRY_DELAYS: [Duration; 4] = [
     Duration::from_millis(100),
 ];
 
-/// Limits a log line: a node whose disk is full refuses every snapshot.
+/// Limits how often the warning is logged: a node whose disk is full refuses every snapshot.
 static FAILED_SNAPSHOTS: LogThrottle = LogThrottle::new();
 
 pub struct Network {

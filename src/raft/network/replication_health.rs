@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use crate::core::EntryId;
 
-/// An older failure is over: whatever failed is tried again sooner than this.
+/// A failure older than this counts as resolved, because retries come sooner.
 const FAILURE_AGE_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]

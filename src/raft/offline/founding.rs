@@ -1,6 +1,6 @@
-//! Creates the Raft folder of a group whose databases existed before it (`litefs-py convert`).
+//! Creates the Raft directory of a group whose databases existed before it (`litefs-py convert`).
 //!
-//! The folder looks like that of a node that has made its state durable and purged its whole log,
+//! The directory looks like that of a node that has made its state durable and purged its whole log,
 //! so the other nodes get the databases as from any leader. They must begin without a log: then
 //! they can vote, but not lead before they have caught up with this node.
 
@@ -19,7 +19,7 @@ use crate::raft::types::{Members, Membership, StoredMembership, log_id};
 use crate::raft::wire::{WireMeta, WireVote};
 use crate::store::durable;
 
-/// Creates the folder, which must not exist yet, for a group with these members and this state. Members that are
+/// Creates the directory, which must not exist yet, for a group with these members and this state. Members that are
 /// no `voters` are learners.
 ///
 /// # Errors
@@ -51,7 +51,7 @@ pub fn found(
     saved.map_err(|error| RaftError::Stopped(error.to_string()))
 }
 
-/// Whether this Raft folder has a log or a state file.
+/// Whether this Raft directory has a log or a state file.
 #[must_use]
 pub fn has_log(folder: &Path) -> bool {
     let has_files =

@@ -1,4 +1,4 @@
-//! Work on the Raft folder of a node that does not run, for commands of the operator.
+//! Work on the Raft directory of a node that does not run, for commands of the operator.
 
 pub mod founding;
 pub mod survivor;

@@ -35,10 +35,10 @@ pub struct Survivor {
     pub databases: BTreeMap<DatabaseName, DatabaseState>,
 }
 
-/// Reads what the node of this folder has, and changes nothing.
+/// Reads what the node of this directory has, and changes nothing.
 ///
 /// # Errors
-/// The folder cannot be read, or is damaged.
+/// The directory cannot be read, or is damaged.
 pub fn look(folder: &Path, staged: Arc<dyn StagedFiles>) -> Result<Survivor, RaftError> {
     let (log, survivor) = open(folder, staged)?;
     log.close();

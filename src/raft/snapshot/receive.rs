@@ -16,7 +16,7 @@ use crate::raft::snapshot::pages::inbox::Inbox;
 use crate::raft::types::Vote;
 use crate::raft::wire::{WireVote, encode};
 
-/// Limits a log line: the leader tries again and again.
+/// Limits how often the warning is logged, because the leader keeps retrying.
 static FAILED_SNAPSHOTS: LogThrottle = LogThrottle::new();
 
 /// Receives a snapshot page by page, installs it and answers. It replaces a snapshot that is still

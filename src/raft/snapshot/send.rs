@@ -119,7 +119,7 @@ async fn send_as_ltx(
             match &mut database.content {
                 Content::Ltx(reader) => read_chunks(&mut **reader, give)?,
                 Content::Pages(_) | Content::Here(_) => {
-                    return Err(std::io::Error::other("a received snapshot is not sent on"));
+                    return Err(std::io::Error::other("a received snapshot cannot be forwarded"));
                 }
             }
         }

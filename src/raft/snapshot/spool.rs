@@ -1,12 +1,12 @@
-//! A temporary folder for files that another node sends.
+//! A temporary directory for files that another node sends.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The folder is removed when this is dropped.
+/// The directory is removed when this is dropped.
 pub struct Spool(PathBuf);
 
-/// The names of the folders begin with this.
+/// The names of the directories begin with this.
 const PREFIX: &str = "incoming-";
 
 impl Spool {
@@ -20,7 +20,7 @@ impl Spool {
         self.0.join(item.to_string())
     }
 
-    /// Removes the folders that an earlier process left.
+    /// Removes the directories that an earlier process left.
     pub fn clean(folder: &Path) -> io::Result<()> {
         for entry in std::fs::read_dir(folder)? {
             let entry = entry?;

@@ -23,7 +23,7 @@ pub struct Net {
     nodes: Mutex<BTreeMap<u64, Weak<Services>>>,
     cuts: Mutex<BTreeSet<(u64, u64)>>,
     rng: Mutex<StdRng>,
-    /// Of calls that are lost, and of frames at which a stream breaks; in percent.
+    /// The percentage of calls that are lost, and of frames at which a stream breaks.
     pub loss: Mutex<f64>,
     /// How often each node has called each method.
     pub calls: Mutex<BTreeMap<(u64, u8), usize>>,
@@ -48,7 +48,7 @@ impl Net {
         self.nodes.lock().unwrap().remove(&id);
     }
 
-    /// Between these and all others nothing passes.
+    /// These nodes are partitioned from all others.
     pub fn cut(&self, side: &[u64], all: &[u64]) {
         let mut cuts = self.cuts.lock().unwrap();
         cuts.clear();
@@ -80,7 +80,7 @@ impl Net {
     }
 }
 
-/// One node's way into it.
+/// One node's access to the network.
 pub struct NetLinks {
     pub net: Arc<Net>,
     pub id: u64,
@@ -181,7 +181,7 @@ impl Sender for PipeSender {
                 self.frames = mpsc::unbounded_channel().0;
                 return Err(LinkError::new("the stream broke"));
             }
-            // In order: never before the one before.
+            // A frame never arrives before the previous one.
             self.last = self.last.max(Instant::now() + self.net.delay());
             let sent = self.frames.send((self.last, frame));
             sent.map_err(|_| LinkError::new("the other end is gone"))

@@ -4,7 +4,7 @@
 //! - State machine safety: no two nodes apply different entries at the same index; and each
 //!   applies them in order, without a gap that no snapshot explains.
 //! - no-lost-ack: what was acknowledged is applied on every node in the end.
-//! - converges: when the faults end, all nodes come to the same.
+//! - converges: when the faults end, all nodes reach the same state.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -26,10 +26,10 @@ const NODES: [u64; 3] = [1, 2, 3];
 const RUN_TIME: Duration = Duration::from_millis(2_500);
 const RUN_TIME_MAX: Duration = Duration::from_mins(2);
 /// How long a proposal is waited for.
-const PATIENCE_MIN: Duration = Duration::from_millis(60);
-const PATIENCE_MAX: Duration = Duration::from_millis(960);
+const PROPOSAL_TIMEOUT_MIN: Duration = Duration::from_millis(60);
+const PROPOSAL_TIMEOUT_MAX: Duration = Duration::from_millis(960);
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// So many acknowledged proposals make a run worth something. A busy machine takes longer for them.
+/// A run needs this many acknowledged proposals. A busy machine takes longer for them.
 const ENOUGH: usize = 20;
 
 fn lasts() -> Duration {
@@ -130,8 +130,8 @@ impl Simulation {
         }
     }
 
-    /// One proposal to whoever says that it leads.
-    async fn propose(&mut self, patience: Duration) -> bool {
+    /// Sends one proposal to a node that considers itself leader.
+    async fn propose(&mut self, proposal_timeout: Duration) -> bool {
         let leading = self.running.values().find_map(|(node, recorder)| {
             let leads = node.leadership().borrow().me_leading;
             leads.then(|| (node.clone(), Arc::clone(recorder)))
@@ -140,7 +140,7 @@ impl Simulation {
         self.sequence += 1;
         let id = TransactionId { node: NodeId(9), boot: Boot(1), sequence: self.sequence };
         let command = Command::Abandon { id };
-        match timeout(patience, propose(&node, &recorder, command.clone())).await {
+        match timeout(proposal_timeout, propose(&node, &recorder, command.clone())).await {
             Ok(Ok(entry)) => {
                 self.acknowledged.push((entry, command));
                 true
@@ -149,11 +149,11 @@ impl Simulation {
         }
     }
 
-    /// Something bad, or better.
+    /// Injects a random fault, or ends one.
     async fn fault(&mut self, rng: &mut StdRng) {
         let leads = |(node, _): &&(RaftNode, _)| node.leadership().borrow().me_leading;
         let leader = self.running.values().find(leads).map(|(node, _)| node.status().id.0);
-        // The leader is worth the most trouble.
+        // Faults of the leader are the most interesting ones.
         let one = match leader {
             Some(leader) if rng.random() => leader,
             _ => NODES[rng.random_range(0..NODES.len())],
@@ -169,7 +169,7 @@ impl Simulation {
             }
             6 => {
                 if let Some((node, _)) = self.running.get(&one) {
-                    // A majority may be out of reach: that is no fault of it.
+                    // This may fail, because a quorum may be unreachable.
                     let _ = timeout(Duration::from_millis(100), node.compact()).await;
                 }
             }
@@ -177,7 +177,7 @@ impl Simulation {
                 let dead = NodeId(leader.unwrap_or(one));
                 let one = NODES[rng.random_range(0..NODES.len())];
                 if let Some((node, _)) = self.running.get(&one) {
-                    // Also when it is not true: it may cost an election, never a commit.
+                    // The report may be false. That may cost an election, but never a commit.
                     node.peer_died(dead);
                 }
             }
@@ -191,22 +191,26 @@ impl Simulation {
         }
         let ends = Instant::now() + lasts();
         let deadline = ends + RUN_TIME_MAX;
-        let mut patience = PATIENCE_MIN;
+        let mut proposal_timeout = PROPOSAL_TIMEOUT_MIN;
         while Instant::now() < ends
             || (self.acknowledged.len() < ENOUGH && Instant::now() < deadline)
         {
             self.fault(&mut rng).await;
             let before = self.acknowledged.len();
             for _ in 0..rng.random_range(1..10) {
-                if !self.propose(patience).await {
-                    sleep(patience / 6).await;
+                if !self.propose(proposal_timeout).await {
+                    sleep(proposal_timeout / 6).await;
                     break;
                 }
             }
             // On a busy machine an election or a commit takes longer than the time between two faults.
             // So faults slow down until the cluster makes progress again.
             let has_progressed = self.acknowledged.len() > before;
-            patience = if has_progressed { PATIENCE_MIN } else { PATIENCE_MAX.min(patience * 2) };
+            proposal_timeout = if has_progressed {
+                PROPOSAL_TIMEOUT_MIN
+            } else {
+                PROPOSAL_TIMEOUT_MAX.min(proposal_timeout * 2)
+            };
             self.check_all();
         }
         // converges.

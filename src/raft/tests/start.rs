@@ -55,9 +55,9 @@ async fn start(folder: &TempDir) -> Result<RaftNode, RaftError> {
 
 /// A snapshot was installed, and the process ended before the log followed.
 #[tokio::test]
-async fn a_log_that_is_older_than_the_state_begins_anew() {
+async fn a_log_older_than_the_state_continues_after_the_state() {
     for applied in [
-        // Beyond the log; within it, where it says something else; and where it agrees.
+        // The state is beyond the log, or contradicts an entry of it, or agrees with it.
         EntryId { term: 2, index: 50 },
         EntryId { term: 2, index: 5 },
         EntryId { term: 1, index: 5 },

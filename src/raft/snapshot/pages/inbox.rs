@@ -36,7 +36,7 @@ impl Inbox {
         pages::clean(folder, now)
     }
 
-    /// A new folder to receive files in.
+    /// A new directory to receive files in.
     pub fn spool(&self) -> io::Result<Spool> {
         let number = self.next_spool.fetch_add(1, Ordering::Relaxed);
         Spool::new(&self.folder, number)

@@ -217,7 +217,7 @@ fn partial_path(folder: &Path, incarnation: Incarnation) -> PathBuf {
     folder.join(format!("{incarnation}{PARTIAL}"))
 }
 
-/// Removes what has arrived of a database that need not come any more.
+/// Removes the incomplete file of a database that is no longer needed.
 pub fn forget(folder: &Path, incarnation: Incarnation) {
     let _ = fs::remove_file(partial_path(folder, incarnation));
 }

@@ -40,7 +40,7 @@ fn position(image: &Image, txid: u64) -> Position {
     Position { txid: Txid(txid), checksum: total }
 }
 
-/// One database; each time that it is held anew, the next of the images is the present one.
+/// A node with one database. Each time that a position is held, the database changes to the next image.
 #[derive(Default)]
 struct Node {
     images: Vec<Image>,
@@ -141,7 +141,7 @@ impl Replica for Node {
     }
 }
 
-/// One way; `left` frames go through, then it is cut.
+/// One direction of a stream, which breaks after `left` frames.
 struct Pipe {
     to: mpsc::Sender<Bytes>,
     left: Arc<AtomicUsize>,
@@ -183,7 +183,7 @@ fn streams(frames: usize) -> (Stream, Stream) {
     (ours, theirs)
 }
 
-/// What the taker has in the end: the position, the bytes, and how many bytes travelled. `None`: it
+/// Returns the receiver's position and content, and the number of bytes sent. `None`: the stream
 /// was cut.
 async fn once(
     giver: &Arc<dyn Replica>,
@@ -216,7 +216,7 @@ async fn once(
     assert!(given.unwrap());
     let bytes = pages.map(|pages| {
         let bytes = std::fs::read(&pages.file().path).unwrap();
-        // Taken from where it lay.
+        // An installation would move the file away.
         std::fs::remove_file(&pages.file().path).unwrap();
         bytes
     });
@@ -231,8 +231,7 @@ fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap()
 }
 
-/// Of noise: the checksum of a database is linear, and the same change in two pages takes itself
-/// back.
+/// The pages are random, because the checksum of a database is linear: the same change in two pages cancels out.
 fn image(seed: u64, pages: usize) -> Image {
     (0..pages)
         .map(|at| {
@@ -253,10 +252,10 @@ fn image(seed: u64, pages: usize) -> Image {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// one-history, converges: however often it breaks, and whatever is written meanwhile, what is
-    /// whole in the end is the database at the position that is said.
+    /// one-history, converges: however often the stream breaks, and whatever is written meanwhile, the
+    /// complete file is the database at the reported position.
     #[test]
-    fn a_complete_database_is_the_one_of_its_position(
+    fn a_received_database_matches_its_position(
         sizes in prop::collection::vec(1_usize..200, 1..12),
         here in prop::option::of((0_u64..4, 1_usize..200)),
         cuts in prop::collection::vec(1_usize..12, 0..4),
@@ -278,7 +277,7 @@ proptest! {
                 };
                 let expected = known.iter().find(|(position, _)| *position == at);
                 let expected = &expected.expect("a position that there was").1;
-                // What was here already does not come.
+                // Pages that the receiver already had are not sent.
                 let bytes = bytes.unwrap_or_else(|| here.clone().unwrap().concat());
                 assert!(bytes == *expected);
                 return;
@@ -290,7 +289,7 @@ proptest! {
     }
 }
 
-/// What came before a break is not sent again, nor what the taker has anyway.
+/// Pages that arrived before the stream broke are not sent again, nor are those that the receiver has.
 #[test]
 fn only_what_is_missing_is_sent() {
     let whole = image(3, 4000);
@@ -307,13 +306,13 @@ fn only_what_is_missing_is_sent() {
         let all = (4000 * SIZE) as u64;
         assert_eq!(moved.0, all - 2 * (256 << 10));
 
-        // One that has a quarter of them.
+        // This receiver has a quarter of the pages.
         let other = Node { here: Some(image(4, 4000)), ..Node::default() };
         let other: Arc<dyn Replica> = Arc::new(other);
         let (_, _, moved) = once(&giver, &other, folder.path(), usize::MAX).await.unwrap();
         assert_eq!(moved.0, all / 4 * 3);
 
-        // And one that has it all: nothing is copied.
+        // This receiver has all pages, so nothing is copied.
         let same: Arc<dyn Replica> =
             Arc::new(Node { here: Some(whole.clone()), ..Node::default() });
         let (_, bytes, moved) = once(&giver, &same, folder.path(), usize::MAX).await.unwrap();
@@ -322,7 +321,7 @@ fn only_what_is_missing_is_sent() {
     });
 }
 
-/// A page that rotted on the giver's disk does not get through, and is named.
+/// A page that is corrupt on the sender's disk is refused, and the error names it.
 #[test]
 fn checksums_that_do_not_add_up_are_refused() {
     let image = image(3, 20);
@@ -341,7 +340,7 @@ fn checksums_that_do_not_add_up_are_refused() {
 }
 
 #[test]
-fn a_set_of_pages_is_its_bits() {
+fn a_page_set_has_one_bit_for_each_page() {
     let mut set = PageSet::empty(20);
     for pgno in [1, 8, 9, 20] {
         set.insert(pgno);
@@ -351,9 +350,9 @@ fn a_set_of_pages_is_its_bits() {
     assert_eq!((found, again.len()), (vec![1, 8, 9, 20], 4));
 }
 
-/// A later life of the leader sends one too: the earlier one is broken off, and its file is free.
+/// A restarted leader sends another snapshot. The earlier transfer is aborted and releases its file.
 #[tokio::test]
-async fn a_later_snapshot_breaks_off_an_earlier_one() {
+async fn a_later_snapshot_aborts_an_earlier_one() {
     let turns = Arc::new(Turns::default());
     let (earlier, began) = (Arc::clone(&turns), Arc::new(tokio::sync::Notify::new()));
     let begun = Arc::clone(&began);
@@ -371,7 +370,7 @@ async fn a_later_snapshot_breaks_off_an_earlier_one() {
     assert!(first.await.unwrap().unwrap_err().why.contains("another snapshot"));
 }
 
-/// A start keeps what came for the next try.
+/// A start keeps the received pages for the next attempt.
 #[test]
 fn an_incomplete_file_survives_a_start() {
     let folder = tempfile::tempdir().unwrap();
