@@ -9,7 +9,8 @@ use futures::future::join_all;
 
 use crate::core::NodeId;
 use crate::core::console::{NodeReport, ReportedNode};
-use crate::core::engine::{DatabaseStatus, Engine, TransferError};
+use crate::core::engine::{DatabaseStatus, Engine};
+use crate::core::transfer::TransferError;
 use crate::members::Membership;
 use crate::members::methods::REPORT;
 use crate::mesh::CallError;
