@@ -8,14 +8,13 @@ use futures::future::BoxFuture;
 
 use super::joining::messages::JoinHandler;
 use crate::core::NodeId;
-use crate::mesh::calls::unknown_method::unknown_method;
 use crate::mesh::framing::frame::Connection;
 
 /// Why a handler did not answer a call. The mesh sends the text of the error to the caller.
 #[derive(Debug, thiserror::Error)]
 pub enum HandlerError {
-    /// The caller gets [`super::CallError::UnknownMethod`].
-    #[error("{}", unknown_method(*.0))]
+    /// The caller gets [`super::CallError::UnknownMethod`]. All versions recognise it by this exact text.
+    #[error("there is no method {0}")]
     UnknownMethod(u8),
     #[error(transparent)]
     Json(#[from] serde_json::Error),

@@ -8,7 +8,7 @@ pub type Contents = (Vec<u64>, u64);
 
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    #[error("errno {}", .0.0)]
+    #[error("cannot open the database: {0:?}")]
     Open(Errno),
     #[error(transparent)]
     Sqlite(#[from] rusqlite::Error),

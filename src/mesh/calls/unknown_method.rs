@@ -3,10 +3,12 @@
 //! A failed call is answered with a text. All released versions use these words for this case, so
 //! that the caller can tell it from other failures.
 
+use crate::mesh::HandlerError;
+
 /// What a node answers to a call of a method that it does not know.
 #[must_use]
 pub fn unknown_method(method: u8) -> String {
-    format!("there is no method {method}")
+    HandlerError::UnknownMethod(method).to_string()
 }
 
 /// Whether a node answered that it does not know this method. A reason may follow after a colon.
