@@ -37,7 +37,8 @@ pub const HISTORY: u8 = 81;
 /// A question about the backup; JSON. Earlier versions do not know this call.
 pub const BACKUP: u8 = 82;
 
-/// Send me the events after this id, 8 bytes big-endian; the answer is postcard. Earlier versions do not know this call.
+/// Send me the events after this id, 8 bytes big-endian; the answer is postcard. Earlier versions do not know this
+/// call.
 pub const EVENTS: u8 = 83;
 
 /// Keep these cursors of webhooks, and answer with yours; JSON. Earlier versions do not know this call.

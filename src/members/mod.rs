@@ -4,8 +4,8 @@
 //! write path. [`Membership`] combines them with Raft and the mesh. It carries out operators' requests, admits new
 //! nodes, renews certificates, and runs the node's periodic checks as [`Tasks`].
 //!
-//! Promises: a cluster is founded only once, and a node that is a stale copy stops (one-history). The leader changes one
-//! voter at a time, and refuses a change that would cost the cluster its quorum.
+//! Promises: a cluster is founded only once, and a node that is a stale copy stops (one-history). The leader changes
+//! one voter at a time, and refuses a change that would cost the cluster its quorum.
 //!
 //! May depend on: `files`, `blocks`, `commit`, `raft`, `store`, `mesh`, `cluster`, `core`.
 

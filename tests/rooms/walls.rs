@@ -36,7 +36,8 @@ fn crates_stay_in_their_rooms() {
     assert!(wrong.is_empty(), "\n{}\n", wrong.join("\n"));
 }
 
-/// The kernel's ioctl(2) and packet sockets, the functions that SQLite calls, and the mapping that other processes write into.
+/// The kernel's ioctl(2) and packet sockets, the functions that SQLite calls, and the mapping that other processes
+/// write into.
 const UNSAFE: [&str; 5] = [
     "src/fuse/device.rs",
     "src/guard/address/announce.rs",

@@ -76,7 +76,8 @@ fn asked() -> Result<Asked, ArgumentError> {
 fn base() -> PathBuf {
     let shm = PathBuf::from("/dev/shm");
     let folder = if shm.is_dir() { shm } else { std::env::temp_dir() };
-    // The length of the path changes addresses in memory, and with them a seed's schedule. No pid has more than 7 digits.
+    // The length of the path changes addresses in memory, and with them a seed's schedule. No pid has more than 7
+    // digits.
     folder.join(format!("litefs-py-simulation-{:07}", std::process::id()))
 }
 

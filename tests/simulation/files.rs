@@ -1,8 +1,8 @@
 //! Tests ordinary files beside the databases, through the calls that the mount makes.
 //!
 //! A program on each node writes a file, renames it, and appends its number to a list that all share. A number whose
-//! append was answered is in the list once (no-lost-ack). Whoever reads a number finds its file, whole. And of the nodes
-//! that create one name, only one succeeds (Rule 31).
+//! append was answered is in the list once (no-lost-ack). Whoever reads a number finds its file, whole. And of the
+//! nodes that create one name, only one succeeds (Rule 31).
 //!
 //! Between these rounds it writes rising numbers into its own slot of a shared file, and counts under a lock:
 //! - newest-wins: no slot ever shows less than was acknowledged for it, and no failed write replaces a later one.

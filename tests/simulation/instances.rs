@@ -1,8 +1,8 @@
 //! An application that must run only once, under grants that end at any moment (one-instance).
 //!
-//! A program on each node takes the grant from whoever has it, without waiting for any lease. Its instance then counts in
-//! memory, into a database and into a file. No instance is ever stopped: it goes on until a write fails, and keeps its handles
-//! even then. So only the fences keep the counts in order: Rule 53, Rule 54, Rule 55, Rule 56.
+//! A program on each node takes the grant from whoever has it, without waiting for any lease. Its instance then counts
+//! in memory, into a database and into a file. No instance is ever stopped: it goes on until a write fails, and keeps
+//! its handles even then. So only the fences keep the counts in order: Rule 53, Rule 54, Rule 55, Rule 56.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

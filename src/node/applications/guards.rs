@@ -38,8 +38,8 @@ struct LocalGuard {
 pub struct Guards {
     leader: Arc<Leader>,
     files: Arc<Files>,
-    /// The first entry of the log after this node's mount was made, if this daemon made it. The files of an instance from
-    /// before then are dead.
+    /// The first entry of the log after this node's mount was made, if this daemon made it. The files of an instance
+    /// from before then are dead.
     first_index_of_mount: u64,
     by_name: Mutex<HashMap<String, LocalGuard>>,
 }

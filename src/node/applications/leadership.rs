@@ -1,4 +1,5 @@
-//! Moves Raft's leadership to the node of the application that writes most, which saves each of its commits a round trip.
+//! Moves Raft's leadership to the node of the application that writes most, which saves each of its commits a round
+//! trip.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +18,8 @@ const FAILURE_PAUSE: Duration = Duration::from_mins(1);
 
 type Sample = BTreeMap<NodeId, TransactionId>;
 
-/// The node that made two thirds of the commits between two samples. A smaller share could make the leadership alternate.
+/// The node that made two thirds of the commits between two samples. A smaller share could make the leadership
+/// alternate.
 fn busiest(before: &Sample, after: &Sample) -> Option<NodeId> {
     let commits = |(node, last): (&NodeId, &TransactionId)| {
         let first = before.get(node).filter(|first| first.boot == last.boot);

@@ -1,8 +1,8 @@
 //! The node's part in running applications.
 //!
-//! A guard reports to the node on its machine ([`guards`]), which passes the report to the leader ([`leader`]). Operators'
-//! requests take the same way ([`service`]). [`tunnels`] carry the connections of clients to the machine that runs the
-//! application, and [`leadership`] moves Raft's leader there.
+//! A guard reports to the node on its machine ([`guards`]), which passes the report to the leader ([`leader`]).
+//! Operators' requests take the same way ([`service`]). [`tunnels`] carry the connections of clients to the machine
+//! that runs the application, and [`leadership`] moves Raft's leader there.
 
 mod guards;
 mod leader;

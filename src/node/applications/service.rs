@@ -49,7 +49,8 @@ impl ApplicationService {
         Arc::new(Self { leader, guards: OnceLock::new() })
     }
 
-    /// Admits guards from now on. `is_new_mount`: programs have lost the files that they had open under the last daemon.
+    /// Admits guards from now on. `is_new_mount`: programs have lost the files that they had open under the last
+    /// daemon.
     pub fn admit_guards(&self, files: Arc<Files>, is_new_mount: bool) {
         self.guards.get_or_init(|| Guards::new(&self.leader, files, is_new_mount));
     }

@@ -45,8 +45,8 @@ pub async fn open(
         .map_err(|_| unavailable("its machine did not answer in time"))?
 }
 
-/// Serves a tunnel that another node has opened. Rule 60: it leads only to the instance on this machine, never to another
-/// forwarder, and it ends with the epoch.
+/// Serves a tunnel that another node has opened. Rule 60: it leads only to the instance on this machine, never to
+/// another forwarder, and it ends with the epoch.
 pub async fn serve(leader: &Leader, guards: &Guards, mut connection: Connection) -> Option<()> {
     let accept = async {
         let request = connection.receiver.recv().await.ok()??;

@@ -1,8 +1,8 @@
 //! Runs `litefs-py doctor`, `litefs-py restore` and `litefs-py backup list` for the API, each as a child process.
 //!
 //! A restore writes through the mount like any application. The daemon must not do that itself: if it were killed
-//! meanwhile, it would wait for its own answer. The child is this very program, even if an upgrade has replaced its file
-//! (`/proc/self/exe`, proc(5)).
+//! meanwhile, it would wait for its own answer. The child is this very program, even if an upgrade has replaced its
+//! file (`/proc/self/exe`, proc(5)).
 
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};

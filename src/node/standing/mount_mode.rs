@@ -1,5 +1,5 @@
-//! Decides whether the mount takes files, if the configuration does not say. A new cluster has them, and an existing one
-//! keeps its mode.
+//! Decides whether the mount takes files, if the configuration does not say. A new cluster has them, and an existing
+//! one keeps its mode.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
