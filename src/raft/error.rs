@@ -12,7 +12,7 @@ use crate::core::NodeId;
 pub enum RaftError {
     #[error("the Raft settings are invalid: {0}")]
     Config(String),
-    #[error("cannot use the folder {path} of the Raft group: {source}")]
+    #[error("cannot use the directory {path} of the Raft group: {source}")]
     Folder { path: PathBuf, source: io::Error },
     #[error(transparent)]
     Log(#[from] LogError),

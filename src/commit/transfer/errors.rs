@@ -9,7 +9,7 @@ use crate::core::transfer::TransferError;
 pub(in crate::commit) fn disk(name: &DatabaseName, error: &io::Error) -> TransferError {
     if matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT)) {
         TransferError::NoSpace(format!(
-            "{name}: the node's disk is full; make room in its data folder, and try again"
+            "{name}: the node's disk is full; free some space in its data directory, and retry"
         ))
     } else {
         tracing::error!(database = %name, %error, "an import cannot use the disk");

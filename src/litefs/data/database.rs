@@ -31,7 +31,7 @@ impl LitefsDatabase {
         let dbs = folder.join("dbs");
         let listing = match fs::read_dir(&dbs) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let why = "it is no data folder of LiteFS: there is no dbs in it".to_owned();
+                let why = "it is not a data directory of LiteFS: it has no dbs".to_owned();
                 return Err(SqliteFileError::Damaged { path: folder.to_owned(), why });
             }
             listing => listing.map_err(SqliteFileError::io("list", &dbs))?,

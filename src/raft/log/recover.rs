@@ -46,7 +46,7 @@ pub fn recover(disk: &dyn Disk) -> Result<Recovered, LogError> {
     let io = |what: &'static str| move |source| LogError::Io { what, source };
     let mut numbers = BTreeMap::new();
     let mut spares = Vec::new();
-    for (name, len) in disk.list().map_err(io("list the folder"))? {
+    for (name, len) in disk.list().map_err(io("list the directory"))? {
         if let Some(number) = parse_name(&name) {
             numbers.insert(number, len);
         } else if Spare::is_name(&name) {
@@ -56,7 +56,7 @@ pub fn recover(disk: &dyn Disk) -> Result<Recovered, LogError> {
         }
     }
     // Recovery relies on the file names, so they must be durable.
-    disk.sync_folder().map_err(io("sync the folder"))?;
+    disk.sync_folder().map_err(io("sync the directory"))?;
     let mut replay = Replay::default();
     let mut segments = BTreeMap::new();
     let mut active = None;

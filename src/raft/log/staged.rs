@@ -115,7 +115,7 @@ impl StagedFolder {
 }
 
 fn log_unsynced(error: &io::Error) {
-    tracing::error!(%error, "cannot sync the folder of staged files: the file counts as missing");
+    tracing::error!(%error, "cannot sync the directory of staged files: the file counts as missing");
 }
 
 fn parse_hex(name: &str) -> Option<[u8; 32]> {

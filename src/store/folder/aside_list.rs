@@ -110,7 +110,7 @@ fn group_in(folder: &Path) -> Result<AsideGroup, StoreError> {
             }
         }
         let identity = fs::read_to_string(folder.join("identity")).unwrap_or_default();
-        format!("the data folder was another node's: {}", identity.trim())
+        format!("the data directory was another node's: {}", identity.trim())
     } else {
         databases.push(database_in(folder)?);
         let mut why = String::new();
