@@ -98,7 +98,7 @@ def test_a_mismatch_with_the_ltx_file_stops_the_whole_import(cluster, db, tmp_pa
     """Not even the valid database is imported."""
     lay_out(tmp_path, f"a-{db}")
     place = lay_out(tmp_path, db, wal=damage != "journal")
-    word, code = "start LiteFS with this data folder", DATA
+    word, code = "start LiteFS with this data directory", DATA
     match damage:
         case "database":
             content = bytearray((place / "database").read_bytes())

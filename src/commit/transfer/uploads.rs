@@ -127,8 +127,8 @@ impl Uploads {
                 self.remove(&id);
             }
             return Err(TransferError::NoSpace(format!(
-                "{}: the node's disk has {free} bytes free, and this takes {wanted}; make room in \
-                 its data folder",
+                "{}: the node's disk has {free} bytes free, and this takes {wanted}; free some space in \
+                 its data directory",
                 upload.database
             )));
         }

@@ -21,7 +21,8 @@ pub struct Config {
     pub cluster: String,
     /// The identity of this node.
     pub node: NodeSettings,
-    /// All members of the cluster, including this node. Use the same list on every node.
+    /// All members of the cluster, including this node. The nodes that create a cluster need the same list. Later, a
+    /// node reads only its own address from it, and uses the rest to find the others.
     pub members: Vec<Member>,
     /// Whether this node creates the cluster. Set it on exactly one node of a new cluster. It has no effect once the
     /// node has data.

@@ -88,7 +88,7 @@ impl LitefsDatabase {
         }
         let why = format!(
             "its checksum is {:016x}, but its last LTX file says {:016x}: start LiteFS with this data \
-             folder once, so that it repairs the database; stop it with SIGTERM, and try again",
+             directory once, so that it repairs the database; stop it with SIGTERM, and try again",
             found.0, expected.0
         );
         Err(SqliteFileError::Damaged { path: self.folder.clone(), why })
