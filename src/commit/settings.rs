@@ -71,6 +71,8 @@ pub const RECLAIM_TIME: Duration = Duration::from_millis(150);
 /// A node that is silent for this long loses its locks.
 pub const NODE_SILENT: Duration = Duration::from_secs(1);
 
-/// How long programs that write without a pause keep the cluster's lock from other nodes. Moving the lock takes about 3 ms.
-/// With three nodes, a writer waits for two turns, which is less than the default `lock_wait`.
-pub const TURN: Duration = Duration::from_millis(20);
+/// How long programs that write without a pause keep the cluster's lock from other nodes. Moving the lock takes about 3 ms, so
+/// a turn is as long as it can be while those of up to four other nodes fit into the default `lock_wait`.
+pub fn turn(other_nodes: usize) -> Duration {
+    Duration::from_millis(36) / other_nodes.clamp(2, 4) as u32
+}

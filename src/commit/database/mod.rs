@@ -1,6 +1,7 @@
 //! One database on this node, from an operation of the mount to its answer.
 //!
-//! [`Database`] coordinates. Only its methods take the database's mutex, pass events to the gate and answer requests:
+//! [`Database`] coordinates. Within this module, only its methods take the database's mutex, pass events to the gate and
+//! answer requests:
 //!
 //! - [`lifecycle`] defines the type, and [`steps`] carries out what the gate decides.
 //! - [`file_operations`] receives the mount's operations, and passes them to [`locking`] or [`file_writes`].

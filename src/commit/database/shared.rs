@@ -1,6 +1,6 @@
 //! What all databases of a node share.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -42,6 +42,8 @@ pub struct Shared {
     /// The number of the next ticket for a cluster write lock. All databases share the counter, so that a database that
     /// was deleted and created again asks with a higher number than before.
     pub tickets: AtomicU64,
+    /// How many other members there were when this node last asked for a write lock.
+    pub other_nodes: AtomicUsize,
     /// The node is stopping, and no new write transaction may begin.
     pub closing: AtomicBool,
     /// The node has stopped, and applies nothing more.
@@ -79,6 +81,7 @@ impl Shared {
             corrupt: CorruptPages::default(),
             started: Instant::now(),
             tickets: AtomicU64::new(1),
+            other_nodes: AtomicUsize::new(0),
             closing: AtomicBool::new(false),
             stopped: AtomicBool::new(false),
             restarting: AtomicBool::new(false),

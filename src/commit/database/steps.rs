@@ -8,7 +8,7 @@ use super::state::State;
 use crate::cluster::Ticket;
 use crate::commit::counters::count;
 use crate::commit::gate::{Conditions, Effect, Event};
-use crate::commit::settings::TURN;
+use crate::commit::settings::turn;
 
 impl Database {
     /// Handles one event and all its effects.
@@ -52,7 +52,7 @@ impl Database {
             has_leftovers: state.has_leftovers(&self.storage),
             ticket,
             lock_wait: shared.settings.now().lock_wait,
-            turn: TURN,
+            turn: turn(shared.other_nodes.load(Ordering::Relaxed)),
         }
     }
 
@@ -78,6 +78,7 @@ impl Database {
             Effect::Convert => deferred.task(self, Self::switch_to_wal),
             Effect::CallLeader { ticket } => {
                 self.shared.tickets.fetch_max(ticket.number + 1, Ordering::Relaxed);
+                self.shared.other_nodes.store(self.shared.group.others().len(), Ordering::Relaxed);
                 self.shared.runtime.spawn(Arc::clone(self).call_leader(ticket));
             }
             Effect::Release { ticket, term } => self.shared.tell_release(&self.name, term, ticket),

@@ -5,7 +5,7 @@
 //! [`BATCH_INTERVAL`], so the follower applies many entries together. A lower commit index is always safe, because a
 //! follower only ever raises its own (Raft paper, figure 2).
 //!
-//! Nothing is held back from a follower that has proposed an entry, because a COMMIT waits for it there.
+//! A follower gets its own proposal, and the commit index that covers it, at once, because a COMMIT waits for them there.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -73,7 +73,8 @@ impl Pacer {
     pub fn open(&self, node: u64) -> Arc<Notify> {
         let mut state = self.state.lock();
         // This may be a new term, in which the log is shorter.
-        (state.newest, state.burst_requests) = (0, 0);
+        let acknowledged = state.followers.values().filter_map(|other| other.acknowledged).max();
+        (state.newest, state.burst_requests) = (acknowledged.unwrap_or(0), 0);
         let wake = Arc::new(Notify::new());
         state.followers.insert(node, Follower { wake: Arc::clone(&wake), ..Follower::default() });
         wake

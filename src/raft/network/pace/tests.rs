@@ -164,3 +164,14 @@ fn a_follower_is_told_at_once_that_its_own_proposal_is_committed() {
     assert!(leader.followers[1].pass(request(None, 11), leader.now).is_some());
     assert_eq!(leader.paused(), [3]);
 }
+
+#[test]
+fn a_follower_that_returns_to_an_idle_leader_catches_up_without_a_pause() {
+    let mut leader = Leader::new(3, 0).in_a_burst().in_a_burst();
+    leader.followers[1] = Pace::new(Arc::clone(&leader.pacer), 3);
+    for index in 1..20 {
+        leader.followers[1].pass(request(Some((index, LEADER)), index), leader.now);
+        leader.followers[1].note_acknowledged(index);
+        assert_eq!(leader.paused(), [0; 0]);
+    }
+}
