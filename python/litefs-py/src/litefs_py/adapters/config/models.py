@@ -21,22 +21,24 @@ class Api(Section):
     """Health checks, metrics and administration over HTTP."""
 
     expose_metrics: bool = Field(
-        default=False, description="Whether `/metrics` answers without a token off loopback."
+        default=False,
+        description="Whether `/metrics` answers without a token on addresses other than loopback.",
     )
     listen: str = Field(
         default="127.0.0.1:8008",
-        description="Address and port. Off loopback, only the health checks answer without a token.",
+        description="The address and port to listen on. Unless it is a loopback address, only the health checks answer without a token.",
     )
     socket: str = Field(
         default="/run/litefs-py/api.sock",
-        description="Unix socket for the command line, without a token; mode 0660.",
+        description="The Unix socket that the command line uses. It needs no token, and has mode 0660.",
     )
     socket_group: str | None = Field(
-        default=None, description="A group's name or number. Without it, the node's own."
+        default=None,
+        description="The group of the socket, as a name or id. The default is the node's own group.",
     )
     token_file: str | None = Field(
         default=None,
-        description="File that holds the bearer token. Without it, administration is by the Unix socket only.",
+        description="The file that holds the bearer token. If it is not set, changes need the Unix socket or a token from `litefs-py login`.",
     )
 
 
@@ -45,14 +47,14 @@ class BackupTarget(Section):
 
     credentials: str | None = Field(
         default=None,
-        description="For S3: a file as `~/.aws/credentials`, of which the section `default` counts. Without it: `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY` in the node's environment.",
+        description="A file with S3 credentials in the format of `~/.aws/credentials`, whose section `default` is used. If it is not set, the node reads `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY` from its environment.",
     )
     key_file: str | None = Field(
         default=None,
-        description="A file with one line of at least 32 random characters. Everything is encrypted with it before it leaves the machine, and only litefs-py can restore it then.",
+        description="A file with the encryption key: one line of at least 32 random characters. Everything is encrypted before it leaves the machine. Only litefs-py can restore an encrypted backup.",
     )
     url: str = Field(
-        description="A folder on another disk, or one that is mounted over the network: `file:///mnt/backup`. Or a bucket of S3: `s3://BUCKET/FOLDER?region=eu-central-1`; of another service that speaks S3, with its address: `s3://BUCKET/FOLDER?endpoint=https://HOST:9000`. It belongs to this cluster alone."
+        description="The target, which no other cluster may use. Write `file:///mnt/backup` for a directory on another disk or a network share, `s3://BUCKET/FOLDER?region=eu-central-1` for Amazon S3, and `s3://BUCKET/FOLDER?endpoint=https://HOST:9000` for a compatible service."
     )
 
 
@@ -61,22 +63,22 @@ class Backup(Section):
 
     drill_changed_interval: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="45m",
-        description="How often it restores, in between, those that have changed. `0s`: never.",
+        description="How often the databases that have changed are tested between two full drills. `0s` turns these drills off.",
     )
     drill_interval: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="24h",
-        description="How often a follower restores every database from each target, to prove that it can be done. `0s`: never.",
+        description="How often a follower tests the backup by restoring every database from each target. `0s` turns these drills off.",
     )
     exclude: list[str] = Field(
         default_factory=list,
-        description="Databases that are left out. `*` stands for any characters.",
+        description="The databases that are not backed up. `*` matches any characters.",
     )
     interval: Annotated[str, Field(pattern=_DURATION)] = Field(
-        default="1s", description="How often what is new is sent, at most."
+        default="1s", description="The shortest time between two uploads of new changes."
     )
     keep: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="168h",
-        description="For how long every state can be restored, also of databases that were deleted.",
+        description="How long every state stays restorable, including the states of deleted databases.",
     )
     targets: list[BackupTarget] = Field(
         default_factory=list,
@@ -85,58 +87,62 @@ class Backup(Section):
 
 
 class Litefs(Section):
-    """LiteFS, where it is the engine."""
+    """The settings for `engine: litefs`."""
 
     binary: str | None = Field(
         default=None,
-        description="The program, version 0.5. Without it: `litefs` beside this program, else on PATH.",
+        description="The path of LiteFS 0.5. By default, the node looks for `litefs` beside this program, and then on PATH.",
     )
-    compress: bool = Field(default=True, description="Whether it compresses its transaction files.")
+    compress: bool = Field(
+        default=True, description="Whether LiteFS compresses its transaction files."
+    )
     data_dir: str | None = Field(
         default=None,
-        description="Folder of LiteFS's own data, also of one that ran here before. Without it: `litefs` in `data_dir`.",
+        description="LiteFS's data directory, which may be that of an earlier installation. The default is `litefs` in `data_dir`.",
     )
     exec: list[str] = Field(
         default_factory=list,
-        description="A program with its arguments, started when the node is ready and stopped before LiteFS. It gets the node's signals; when it ends, the node ends with its exit code.",
+        description="A program and its arguments. The node starts it once it is ready, passes signals on to it, and stops it before LiteFS. When the program exits, the node exits with the same code.",
     )
     port: Annotated[int, Field(ge=0)] = Field(
         default=20202,
-        description="Port of LiteFS's HTTP, which has no authentication: on loopback only.",
+        description="The port of LiteFS's HTTP server. It has no authentication, so it listens on loopback only.",
     )
     reconnect_delay: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="100ms", description="How often LiteFS looks for a primary while it has none."
     )
     retention: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="10m",
-        description="How long LiteFS keeps its transaction files. A node that was away for longer gets whole databases.",
+        description="How long LiteFS keeps its transaction files. A node that was down for longer gets whole databases.",
     )
     retention_monitor_interval: Annotated[str, Field(pattern=_DURATION)] = Field(
-        default="1m", description="How often it removes old transaction files."
+        default="1m", description="How often LiteFS removes old transaction files."
     )
     snapshot_timeout: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="0s",
-        description="How long one whole database may take to be sent. `0s`: as long as `retention`.",
+        description="The timeout for sending one whole database. With `0s`, it equals `retention`.",
     )
     strict_verify: bool = Field(
         default=False,
-        description="Whether it checks the whole database after each transaction: very slow, for tests.",
+        description="Whether LiteFS verifies the whole database after each transaction. This is very slow, and meant for tests.",
     )
-    trace: str | None = Field(default=None, description="File for a trace of every operation.")
+    trace: str | None = Field(
+        default=None, description="A file to which LiteFS writes a trace of every operation."
+    )
     ttl: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="3s",
-        description="How long a primary may be silent before its lease can go to another node; from 1s to 1m.",
+        description="How long a primary may be silent before its lease can go to another node. The range is 1s to 1m.",
     )
 
 
 class Log(Section):
-    """What the node says about itself."""
+    """The node's log messages."""
 
     format: Literal["auto", "text", "json"] = Field(
-        default="auto", description="Where messages go, and how."
+        default="auto", description="The destination and format of the messages."
     )
     level: Literal["error", "warn", "info", "debug", "trace"] = Field(
-        default="info", description="The least important messages that are written."
+        default="info", description="The lowest level of messages that are logged."
     )
 
 
@@ -144,9 +150,9 @@ class Member(Section):
     """A member of the cluster."""
 
     address: str = Field(
-        description="Where the other nodes reach it: `host:port`, or `[IPv6]:port`."
+        description="The address at which the other nodes reach the member: `host:port` or `[IPv6]:port`."
     )
-    id: Annotated[int, Field(ge=0)] = Field(description="The member's number, from 1.")
+    id: Annotated[int, Field(ge=0)] = Field(description="The member's id, 1 or higher.")
     name: str = Field(description="The member's name, as in its certificate.")
 
 
@@ -154,38 +160,39 @@ class MeshTls(Section):
     """The certificates."""
 
     ca: str = Field(
-        default="/etc/litefs-py/tls/ca.crt", description="Certificate of the cluster's CA, PEM."
+        default="/etc/litefs-py/tls/ca.crt",
+        description="The certificate of the cluster's CA, as a PEM file.",
     )
     ca_key: str | None = Field(
         default=None,
-        description="The CA's private key, PEM. A leader that finds it here gives it to the cluster, once: then nodes can join by token, and certificates renew by themselves. Afterwards move the file to a safe place.",
+        description="The CA's private key, as a PEM file. A leader that finds it here stores it in the cluster, once. From then on, nodes can join with a token and certificates are renewed automatically. Afterwards, move the file to a safe place.",
     )
     cert: str = Field(
-        default="/etc/litefs-py/tls/node.crt", description="This node's certificate, PEM."
+        default="/etc/litefs-py/tls/node.crt", description="This node's certificate, as a PEM file."
     )
     key: str = Field(
         default="/etc/litefs-py/tls/node.key",
-        description="This node's private key, PEM. Readable by the node alone.",
+        description="This node's private key, as a PEM file. Only the node should be able to read it.",
     )
     validity: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="2160h",
-        description="How long the cluster's certificates are valid. A node renews its own when less than a third of it is left.",
+        description="How long the cluster's certificates are valid. A node renews its certificate when less than a third of this time is left.",
     )
 
 
 class Mesh(Section):
-    """How the nodes talk to each other."""
+    """The connections between the nodes."""
 
     listen: str = Field(
         default="0.0.0.0:4321",
-        description="Address and port. Only nodes with a certificate of this cluster get in.",
+        description="The address and port to listen on. Only nodes with a certificate of this cluster can connect.",
     )
     tls: MeshTls = Field(default_factory=MeshTls, description="The certificates.")
 
 
 class Mount(Section):
-    """Where applications find the databases. At first only root may open them: set `group` to a
-    group that your application belongs to, such as `www-data`."""
+    """The mount, where applications find the databases. By default only root can open them, so
+    set `group` to a group that your application belongs to, such as `www-data`."""
 
     allow_other: bool = Field(
         default=True,
@@ -193,60 +200,64 @@ class Mount(Section):
     )
     exec: bool = Field(
         default=True,
-        description="Whether programs and libraries on the mount can be executed. Set-user-ID bits never count. LiteFS ignores it.",
+        description="Whether programs and libraries on the mount can be executed. Set-user-ID bits never take effect. LiteFS ignores this setting.",
     )
     files: bool | None = Field(
         default=None,
-        description="Whether the mount also takes folders and ordinary files. Without it, a new cluster takes them, and an existing one keeps its mode. LiteFS ignores it.",
+        description="Whether the mount also holds directories and ordinary files. If it is not set, a new cluster holds them, and an existing cluster keeps its mode. LiteFS ignores this setting.",
     )
-    group: str = Field(default="root", description="Group of the files: a group's name or number.")
+    group: str = Field(default="root", description="The group of the files, as a group name or id.")
     immutable: Literal["auto", "off"] = Field(
         default="auto",
-        description="Whether the bare mount point is made immutable (`chattr +i`), so that no program makes a database in it while nothing is mounted. Before you remove the folder: `chattr -i`.",
+        description="Whether the directory under the mount is made immutable (`chattr +i`), so that no program creates a database in it while nothing is mounted. Run `chattr -i` before you remove the directory.",
     )
     mode: Annotated[str, Field(pattern="^(0o)?0?[0-7]{3}$")] = Field(
         default="0660",
-        description="Mode of the database files, in octal. The folder has the same, with search where there is read permission.",
+        description="The mode of the database files, in octal. The directory has the same mode, plus search permission for everyone who may read.",
     )
-    owner: str = Field(default="root", description="Owner of the files: a user's name or number.")
+    owner: str = Field(default="root", description="The owner of the files, as a user name or id.")
     passthrough: Literal["auto", "off"] = Field(
         default="auto",
         description="Whether the kernel may read shared memory files by itself (FUSE passthrough, Linux 6.9 and later).",
     )
     path: str = Field(
-        default="/litefs", description="The mount point. Absolute; made when it is missing."
+        default="/litefs",
+        description="The mount point, as an absolute path. The node creates it if it is missing.",
     )
 
 
 class Node(Section):
-    """Which member this node is."""
+    """The identity of this node."""
 
     id: Annotated[int, Field(ge=0)] = Field(
-        description="From 1. Never used again for another node."
+        description="The node's id, 1 or higher. Never reuse it for another node."
     )
-    name: str = Field(description="Lower-case letters, digits and hyphens, at most 63.")
+    name: str = Field(
+        description="The node's name: at most 63 lower-case letters, digits and hyphens."
+    )
 
 
 class Raft(Section):
     """Heartbeats, elections and the replicated log."""
 
     election_timeout_max: Annotated[str, Field(pattern=_DURATION)] = Field(
-        default="300ms", description="Longest time without a leader before a node campaigns."
+        default="300ms",
+        description="The longest time without a leader before a node starts an election.",
     )
     election_timeout_min: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="150ms",
-        description="Shortest time without a leader before a node campaigns; at least twice `heartbeat`.",
+        description="The shortest time without a leader before a node starts an election. It must be at least twice `heartbeat`.",
     )
     heartbeat: Annotated[str, Field(pattern=_DURATION)] = Field(
-        default="50ms", description="How often the leader says that it lives."
+        default="50ms", description="How often the leader sends a heartbeat."
     )
     log_purge_bytes: Annotated[str, Field(pattern=_SIZE)] = Field(
         default="64MiB",
-        description="The log is purged above this size. A node that was away for longer than it reaches back gets whole databases.",
+        description="The Raft log is purged when it exceeds this size. A node that needs purged entries gets a snapshot of the databases instead.",
     )
     staged_above: Annotated[str, Field(pattern=_SIZE)] = Field(
         default="1MiB",
-        description="Larger transactions travel beside the log, as files. At most 8MiB.",
+        description="Transactions above this size are sent as separate files instead of in the Raft log. The maximum is 8MiB.",
     )
 
 
@@ -255,36 +266,37 @@ class Webhook(Section):
 
     databases: list[str] = Field(
         default_factory=list,
-        description="Only events of these databases. `*` stands for any characters. Without any: of all.",
+        description="Send only the events of these databases. `*` matches any characters. An empty list means all databases.",
     )
     secret_file: str | None = Field(
-        default=None, description="A file with one line, the key by which each request is signed."
+        default=None,
+        description="A file whose only line is the key with which each request is signed.",
     )
     types: list[
         Literal["state", "position", "deleted", "leader", "members", "health", "application"]
     ] = Field(
         default_factory=list,
-        description="Only events of these types: `position`, `deleted`, `leader`, `members`, `health`, `application`. Without any: of all.",
+        description="Send only events of these types: `position`, `deleted`, `leader`, `members`, `health`, `application`. An empty list means all types.",
     )
     url: str = Field(
-        description="Begins with `http://` or `https://`. Logs, status and metrics show it without its query and long parts of its path."
+        description="An `http://` or `https://` URL. Logs, status and metrics hide its query and the long parts of its path."
     )
 
 
 class Write(Section):
-    """How long a write may wait, and for what."""
+    """The timeouts of write locks and commits."""
 
     commit_timeout: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="15s",
-        description="How long a commit waits for a majority, since the last progress, before it fails with an I/O error and an open outcome.",
+        description="How long a commit waits for a quorum, counted from the last progress. Then it fails with an I/O error, although the transaction may still be committed.",
     )
     lock_wait: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="50ms",
-        description="How long a request for a write lock is held before the application's busy timeout takes over. At most 1s: meanwhile the process's other threads wait for that database too.",
+        description="How long a request for a write lock waits before the application's busy timeout takes over. The maximum is 1s, because the process's other threads cannot use that database meanwhile.",
     )
     unlink_timeout: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="2s",
-        description="The same for a commit with a rollback journal, which blocks every open in the mount. At most `commit_timeout`.",
+        description="The timeout of a commit with a rollback journal, which blocks every open in the mount while it waits. It must not exceed `commit_timeout`.",
     )
 
 
@@ -299,47 +311,47 @@ class Config(Section):
     )
     bootstrap: bool = Field(
         default=False,
-        description="Whether this node begins the cluster: true on one node of a new cluster. Without effect once the node has data.",
+        description="Whether this node creates the cluster. Set it on exactly one node of a new cluster. It has no effect once the node has data.",
     )
     cluster: str = Field(
-        description="Lower-case letters, digits and hyphens, at most 63. Part of every node's certificate, so that nodes of different clusters never talk to each other."
+        description="The name of the cluster: at most 63 lower-case letters, digits and hyphens. It is part of every node's certificate, so nodes of different clusters never talk to each other."
     )
     data_dir: str = Field(
         default="/var/lib/litefs-py",
-        description="Folder of everything the node keeps. Absolute, outside the mount.",
+        description="The directory in which the node stores its data. It must be an absolute path outside the mount.",
     )
     engine: Literal["embedded", "litefs"] = Field(
-        default="embedded", description="Which engine replicates."
+        default="embedded", description="The replication engine."
     )
     journal: Literal["wal", "any"] = Field(
-        default="wal", description="The journal mode in which new databases begin."
+        default="wal", description="The journal mode of new databases."
     )
-    litefs: Litefs = Field(default_factory=Litefs, description="LiteFS, where it is the engine.")
-    log: Log = Field(default_factory=Log, description="What the node says about itself.")
+    litefs: Litefs = Field(default_factory=Litefs, description="The settings for `engine: litefs`.")
+    log: Log = Field(default_factory=Log, description="The node's log messages.")
     members: list[Member] = Field(
-        description="All members of the cluster, this node included; the same list on every node."
+        description="All members of the cluster, including this node. The nodes that create a cluster need the same list. Later, a node reads only its own address from it, and uses the rest to find the others."
     )
-    mesh: Mesh = Field(default_factory=Mesh, description="How the nodes talk to each other.")
+    mesh: Mesh = Field(default_factory=Mesh, description="The connections between the nodes.")
     mount: Mount = Field(
         default_factory=Mount,
-        description="Where applications find the databases. At first only root may open them: set `group` to a group that your application belongs to, such as `www-data`.",
+        description="The mount, where applications find the databases. By default only root can open them, so set `group` to a group that your application belongs to, such as `www-data`.",
     )
-    node: Node = Field(description="Which member this node is.")
+    node: Node = Field(description="The identity of this node.")
     raft: Raft = Field(
         default_factory=Raft, description="Heartbeats, elections and the replicated log."
     )
     scrub_interval: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="24h",
-        description="How often the node reads all its databases and large files, to find what the disk has changed and repair it from the other nodes. More large files than it can read in this time at 4 MB a second take up to 30 days. `0s`: never.",
+        description="How often the node reads all its databases and large files to find corruption, which it repairs from the other nodes. Large files are read at 4 MB a second, so a pass over many of them can take up to 30 days. `0s` turns the scrub off.",
     )
     wal_warn_bytes: Annotated[str, Field(pattern=_SIZE)] = Field(
         default="256MiB",
-        description="A warning is logged when a reader holds a database's WAL above this size.",
+        description="The node logs a warning when a reader keeps a database's WAL above this size.",
     )
     webhooks: list[Webhook] = Field(
         default_factory=list,
-        description="Where the leader posts [events](events.md#webhooks). The same on every node.",
+        description="The URLs to which the leader posts [events](events.md#webhooks). Use the same list on every node.",
     )
     write: Write = Field(
-        default_factory=Write, description="How long a write may wait, and for what."
+        default_factory=Write, description="The timeouts of write locks and commits."
     )
