@@ -270,7 +270,7 @@ def test_an_import_reports_a_full_disk_and_resumes(cluster, db, tmp_path):
     with small_disk(node.data / "imports", "16m") as disk:
         huge = tmp_path / "huge.db"
         make(huge, *[FILL] * 40)
-        refused(importing(cluster, huge, db, node, check=False), IO, "disk", "room")
+        refused(importing(cluster, huge, db, node, check=False), IO, "disk", "free some space")
         assert not spooled(node)
         _, begun = begin(node, db, content)
         upload = f"/databases/{db}/import/{begun['upload']}"

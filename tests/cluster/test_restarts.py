@@ -5,6 +5,7 @@ import contextlib
 import random
 import signal
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from test_exclusive_use import KINDS
@@ -110,25 +111,34 @@ def test_a_write_transaction_survives(cluster, restart, node, db):
     cluster.same(db)
 
 
-def test_a_transaction_survives_a_crash_of_the_leader(cluster, db):
-    """The other writers have waited for the lock, and keep waiting, although the next leader has not heard of it."""
+@pytest.mark.parametrize("is_late", [False, True], ids=["at_once", "late"])
+def test_a_transaction_survives_a_crash_of_the_leader(cluster, db, is_late):
+    """The other writers have waited for the lock, and keep waiting, although the next leader has not heard of it. If the
+    daemon returns too late, they go first, and the transaction fails."""
     make(cluster, db)
     node, other = cluster.leader(), cluster.followers()[0]
-    with node.client(db) as writer, other.client(db) as waiting:
+    with ThreadPoolExecutor() as pool, node.client(db) as writer, other.client(db) as waiting:
         writer.run("BEGIN IMMEDIATE")
         writer.run("INSERT INTO t VALUES ('before')")
         waiting.start(sql="INSERT INTO t VALUES ('waited')")
         wait_for(lambda: other.databases()[db].get("writer"), 10, f"{other} to wait for {node}")
-        after_a_crash(cluster, node)
+        cluster.kill(node)
+        if is_late:
+            waiting.finish()
+        # A late node is not ready until the writer has ended its transaction, so the writer must not wait for that.
+        restarted = pool.submit(cluster.restart, node)
         try:
             writer.run("INSERT INTO t VALUES ('after')")
             writer.run("COMMIT")
             committed = 2
         except SqlError:
             committed = 0
-        waiting.finish()
+        if not is_late:
+            waiting.finish()
         # On a busy machine the daemon returns too late. Its transaction may fail only if the lock was kept for it.
         assert committed or waiting.seconds >= LOCK_KEPT_SECONDS
+        assert not (is_late and committed)
+    restarted.result()
     cluster.same(db)
     assert len(other.sql(db, "SELECT x FROM t")) == ROWS + 1 + committed
 
