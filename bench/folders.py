@@ -23,6 +23,9 @@ FILE_WORK = Path(__file__).with_name("file_work.py")
 LARGE_MB = 400
 TAR_FOLDERS, TAR_FILES = 52, 1000
 
+# A million files take up to half an hour to create.
+GROWTH_SECONDS = 3600
+
 # The steps of file_work.py: what each one is, its unit, and its goal beside the plain disk.
 STEPS = {
     "write": (f"a file of {LARGE_MB} MB written and synced", "MB/s", Reach(ratio=0.25)),
@@ -50,8 +53,8 @@ def files(bench: Bench) -> None:
     bytes_written(bench)
 
 
-def file_work(*arguments: object) -> dict[str, float]:
-    return json.loads(run(sys.executable, FILE_WORK, *arguments, deadline=4 * LONG).stdout)
+def file_work(*arguments: object, deadline: float = 4 * LONG) -> dict[str, float]:
+    return json.loads(run(sys.executable, FILE_WORK, *arguments, deadline=deadline).stdout)
 
 
 def transactions(bench: Bench, cluster: DevCluster) -> list[float]:
@@ -155,6 +158,11 @@ def backup_of_a_small_change(bench: Bench, cluster: DevCluster) -> None:
     shutil.rmtree(target.folder)
 
 
+def anonymous_bytes(node: Node) -> int:
+    words = Path(f"/proc/{node.pid}/status").read_text().split()
+    return 1024 * int(words[words.index("RssAnon:") + 1])
+
+
 def growth(bench: Bench) -> None:
     """The start and the memory of a node, with ten times as many bytes, and with ten times as many files."""
     large_mb, count = (200, 5000) if bench.options.quick else (1000, 100_000)
@@ -166,14 +174,15 @@ def growth(bench: Bench) -> None:
         cluster, total = bench.fresh_cluster(nodes=1), 0
         for more in (first, 9 * first):
             total += more
-            file_work(command, cluster.leader().mount / str(total), more)
+            file_work(command, cluster.leader().mount / str(total), more, deadline=GROWTH_SECONDS)
             cluster.stop()
             os.sync()
             began = time.monotonic()
             node = cluster.start().leader()
             run("stat", node.mount / str(total))
             bench.note(f"a node with {total:,} {name} starts", "s", [time.monotonic() - began])
-            run("bash", "-c", 'find "$0" -type f | wc -l', node.mount, deadline=LONG)
+            run("bash", "-c", 'find "$0" -type f | wc -l', node.mount, deadline=GROWTH_SECONDS)
             until_replicated(node)
             bench.note("its memory, after they were listed", "MB", [node.resident() / 1e6])
+            bench.note("of that, without the program's file", "MB", [anonymous_bytes(node) / 1e6])
     bench.remove_cluster()

@@ -14,8 +14,9 @@ from harness.programs import native_library
 
 # The percentage of threadtest3's own durations, which are 1 to 60 seconds.
 PERCENT = 60 if SLOW else 5
-# These tests need a minimum of time to reach their subject, even on a busy machine.
-AT_LEAST = {"checkpoint_starvation_1": 40}
+# These tests need a minimum of time to reach their subject, even on a busy machine. This one fails unless it makes about
+# 160 transactions, each with a checkpoint.
+AT_LEAST = {"checkpoint_starvation_1": 100}
 
 # The full duration of each test, in seconds.
 TESTS = {
