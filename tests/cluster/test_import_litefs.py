@@ -89,7 +89,9 @@ def test_one_database_of_litefs_is_imported(cluster, db, tmp_path):
     refused(bring(cluster, tmp_path / "nowhere", check=False), USAGE, "FILE NAME")
     (tmp_path / "dbs" / "file").mkdir()
     refused(
-        bring(cluster, tmp_path / "dbs" / "file", check=False), DATA, "not a data directory of LiteFS"
+        bring(cluster, tmp_path / "dbs" / "file", check=False),
+        DATA,
+        "not a data directory of LiteFS",
     )
 
 
