@@ -38,6 +38,11 @@ def blocks_of(node):
     return sorted(node.data.glob("blocks/*/0*"))
 
 
+def tree_bytes(node):
+    tree = node.databases(tree=True)[TREE]
+    return tree["pages"] * tree["page_size"]
+
+
 def block_status(node):
     return node.by_socket("/cluster")[1]["blocks"]
 
@@ -142,17 +147,17 @@ def test_appended_content_moves_into_blocks_while_the_file_is_open(cluster, prog
     a, b, c = programs
     a("model = bytearray(); log = os.open('log', os.O_CREAT | os.O_WRONLY | os.O_APPEND)")
     append = "model += (more := os.urandom(30_000)); os.write(log, more); os.fsync(log)"
-    for _ in range(145):
+
+    def appends_until_packed():
         a(append)
+        return a("len(model)") > 5 * MIB and blocks_of(c.node)
+
+    wait_for(appends_until_packed, 120, "a block")
     settle()
     b("reader = open('log', 'rb')")
-    pages = c.node.databases(tree=True)[TREE]["pages"]
-
-    def is_packed():
-        a(append)
-        return blocks_of(c.node) and c.node.databases(tree=True)[TREE]["pages"] < pages
-
-    wait_for(is_packed, 60, "a smaller tree")
+    # The tree's size is compared with a constant, because it rises and falls while the packing runs.
+    # It may keep a quarter of each of the two ranges, and 1 MiB of free pages.
+    wait_for(lambda: tree_bytes(c.node) < 3.5 * MIB, 60, "a tree that is smaller than the file")
     a("os.close(log)")
     settle()
     assert b("calls.digest(reader.read(4 << 20))") == a("calls.digest(model[:4 << 20])")
