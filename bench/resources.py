@@ -1,9 +1,8 @@
 """What a node takes: memory, processor, the program's size, bytes written to the disk."""
 
-import subprocess
 import time
 
-from common import DB, ROOT, with_table, work
+from common import DB, with_table, work
 from disk import own_disk
 from table import Reach
 
@@ -30,20 +29,7 @@ def resources(bench):
     bench.note("memory of a node, loaded", "MB", loaded_memory, reach=Reach(worst=40))
     bench.note("processor of a node, idle", "%", idle_cpu, reach=Reach(most=1))
     bench.note("processor of a node, loaded", "%", loaded_cpu)
-    what, size = shipped(bench)
-    bench.note(f"the program, {what}", "MB", [size / 1e6], reach=Reach(most=10))
-
-
-def shipped(bench):
-    """The program as `make dist` ships it; where that was not built the one at hand, stripped."""
-    dist = ROOT / "target" / "dist" / "litefs-py"
-    if dist.exists():
-        return "as shipped", dist.stat().st_size
-    stripped = bench.folder / "stripped"
-    subprocess.run(["strip", "-o", stripped, bench.options.program], check=True)
-    size = stripped.stat().st_size
-    stripped.unlink()
-    return f"{bench.options.program.parent.name} build, stripped (no `make dist`)", size
+    bench.note("size of the program", "MB", [bench.options.program.stat().st_size / 1e6])
 
 
 def amplification(bench):

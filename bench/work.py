@@ -57,7 +57,7 @@ def paced(database, seconds, each):
     text, found = "x" * 100, []
     at = time.perf_counter()
     end = at + float(seconds)
-    while at < end:
+    while max(at, time.perf_counter()) < end:
         time.sleep(max(0, at - time.perf_counter()))
         start = time.perf_counter()
         connection.execute("INSERT INTO t(x) VALUES (?)", (text,))
