@@ -7,6 +7,7 @@
 //!   each list that is read where it must be already.
 //! - invisible-until-committed: nobody reads more rows than transactions were committed; and
 //!   every list that is read is the beginning of the last one.
+//! - A read index covers every entry that was applied before the read began (Rule 72).
 //! - A write lock is given to one node at a time (Rule 14).
 //! - Nothing of a transaction that was rolled back is ever seen.
 
@@ -102,6 +103,17 @@ impl Ledger {
         let first = *self.leaders.entry(term).or_insert(node);
         if first != node {
             self.broken("one-primary", &format!("n{first} and n{node} lead in term {term}"));
+        }
+    }
+
+    pub fn last_applied(&self) -> u64 {
+        self.entries.last_key_value().map_or(0, |(index, _)| *index)
+    }
+
+    pub fn check_read_index(&self, node: usize, index: u64, applied_before: u64) {
+        if index < applied_before {
+            let why = format!("n{node} reads at {index}, after entry {applied_before} was applied");
+            self.broken("Rule 72", &why);
         }
     }
 

@@ -10,6 +10,8 @@ pub enum Fault {
     CutOff,
     /// Messages from one node to another are lost, but not those in the other direction.
     OneWay,
+    /// The leader is isolated, and gets old answers of its followers after it has been replaced.
+    HeldAnswers,
     /// The process is killed. What it has written survives.
     Kill,
     /// The machine is off: what was not synced may be gone.
@@ -35,14 +37,15 @@ pub enum Fault {
 }
 
 use Fault::{
-    AllPowerLoss, ClockJumps, CutOff, Delays, DiskFull, DiskSlow, Doubles, Heal, Kill, Lies, Loses,
-    OneWay, Pause, PowerLoss, Restart, Switchover, SyncFails,
+    AllPowerLoss, ClockJumps, CutOff, Delays, DiskFull, DiskSlow, Doubles, Heal, HeldAnswers, Kill,
+    Lies, Loses, OneWay, Pause, PowerLoss, Restart, Switchover, SyncFails,
 };
 
 /// Each fault with its weight. A seed leaves some of them out.
-const ALL: [(Fault, u64); 17] = [
+const ALL: [(Fault, u64); 18] = [
     (CutOff, 6),
     (OneWay, 5),
+    (HeldAnswers, 5),
     (Kill, 6),
     (PowerLoss, 5),
     (AllPowerLoss, 1),

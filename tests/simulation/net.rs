@@ -68,6 +68,8 @@ struct Direction {
     frames: VecDeque<(u64, Option<Bytes>)>,
     last: u64,
     held: Option<u64>,
+    /// The frames that a cut holds arrive once in spite of it.
+    is_released: bool,
     receiver: Option<mpsc::UnboundedSender<Frame>>,
 }
 
@@ -162,6 +164,13 @@ impl Net {
         self.inner().cuts[from][to] = is;
     }
 
+    /// Lets the answers arrive that a cut holds on the streams which `to` has opened. The cut stays.
+    pub fn release(&self, from: usize, to: usize) {
+        for Open { there, back, .. } in self.inner().streams.values_mut() {
+            back.is_released |= (there.to.node, back.to.node) == (from, to) && back.held.is_some();
+        }
+    }
+
     pub fn heal(&self) {
         self.inner().cuts = Default::default();
     }
@@ -239,7 +248,7 @@ impl Net {
         let cut = inner.is_cut(from, to);
         let Some(open) = inner.streams.get_mut(&stream) else { return out };
         let direction = if there { &mut open.there } else { &mut open.back };
-        if cut {
+        if !std::mem::take(&mut direction.is_released) && cut {
             let since = *direction.held.get_or_insert(now);
             if now - since > BROKEN_AFTER {
                 drop(inner);
@@ -361,6 +370,7 @@ impl Links for NetLinks {
                 frames: VecDeque::new(),
                 last: 0,
                 held: None,
+                is_released: false,
                 receiver,
             };
             let stream = {

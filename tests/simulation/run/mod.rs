@@ -19,6 +19,7 @@ use crate::{report, vfs};
 
 mod delivery;
 mod ending;
+mod held_answers;
 mod plan;
 
 const MILLI: u64 = 1_000_000;
@@ -40,6 +41,9 @@ enum Do {
     DiskWell(usize),
     Join(usize, usize),
     Died(usize, usize),
+    Read(usize),
+    Cut(usize, usize),
+    Release(usize, usize),
 }
 
 impl Do {
@@ -55,6 +59,9 @@ impl Do {
             Do::DiskWell(a) => (8, a, 0),
             Do::Join(a, b) => (9, a, b),
             Do::Died(a, b) => (10, a, b),
+            Do::Read(a) => (11, a, 0),
+            Do::Cut(a, b) => (12, a, b),
+            Do::Release(a, b) => (13, a, b),
         };
         what | (a as u64) << 8 | (b as u64) << 16
     }
@@ -71,7 +78,10 @@ impl Do {
             7 => Do::Tell(a),
             8 => Do::DiskWell(a),
             9 => Do::Join(a, b),
-            _ => Do::Died(a, b),
+            10 => Do::Died(a, b),
+            11 => Do::Read(a),
+            12 => Do::Cut(a, b),
+            _ => Do::Release(a, b),
         }
     }
 }
@@ -299,6 +309,9 @@ impl World {
                 self.look();
                 self.after(LOOK, Do::Look);
             }
+            Do::Read(node) => self.read(node),
+            Do::Cut(from, to) => self.sim.net.cut(from, to, !self.calm),
+            Do::Release(from, to) => self.sim.net.release(from, to),
             Do::Calm => self.calm(),
             Do::Quiet => {
                 self.tell("quiet");
@@ -407,6 +420,7 @@ impl World {
                 }
             }
             Fault::OneWay => net.cut(one, other, one != other),
+            Fault::HeldAnswers => self.hold_answers(),
             Fault::Heal => {
                 net.heal();
                 let mut inner = net.inner();

@@ -1,0 +1,36 @@
+//! Rule 72: a leader is replaced while the network holds its followers' answers, and gets them during a read.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{Do, MILLI, World};
+use crate::os::threads::machine;
+
+impl World {
+    /// Partitions the leader, first from the answers of its followers, so that some of them are on their way.
+    pub(super) fn hold_answers(&self) {
+        let Some(leader) = self.leader() else { return };
+        let chance = &mut machine().chance;
+        // This is enough for an election, and too short for the streams to break.
+        let mut time = chance.between(900, 1_200) * MILLI;
+        self.after(time, Do::Read(leader));
+        for follower in self.nodes().filter(|node| *node != leader) {
+            self.sim.net.cut(follower, leader, true);
+            self.after(100 * MILLI, Do::Cut(leader, follower));
+            time += chance.between(20, 60) * MILLI;
+            self.after(time, Do::Release(follower, leader));
+        }
+    }
+
+    /// Asks a node for a read index, which must cover everything that any node has applied by now.
+    pub(super) fn read(&self, node: usize) {
+        let Some(up) = self.up(node) else { return };
+        let (sim, raft) = (Arc::clone(&self.sim), Arc::clone(&up.raft));
+        let applied = sim.ledger.lock().unwrap().last_applied();
+        up.runtime.spawn(async move {
+            if let Ok(read) = raft.read_index(Duration::from_secs(1)).await {
+                sim.ledger.lock().unwrap().check_read_index(node, read.index, applied);
+            }
+        });
+    }
+}
