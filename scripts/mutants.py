@@ -70,7 +70,8 @@ PROMISES = [
     "programs-run",
     "one-instance",
 ]
-RULES = [f"Rule {number}" for number in range(1, 72)]
+RULE_NUMBERS = re.findall(r"^\*\*Rule (\d+)\.", (ROOT / "docs/rules.md").read_text(), re.MULTILINE)
+RULES = [f"Rule {number}" for number in sorted(RULE_NUMBERS, key=int)]
 HEAD = """\
 # Mutants
 

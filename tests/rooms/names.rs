@@ -7,8 +7,6 @@ use std::fs;
 
 use crate::source::{files_below, rooms, root};
 
-const RULES: std::ops::RangeInclusive<u32> = 1..=62;
-
 const PROMISES: [&str; 16] = [
     "no-lost-ack",
     "one-history",
@@ -45,7 +43,7 @@ fn rules_and_promises_are_named_in_code_and_in_tests() {
     let in_code = rules(&code);
     let in_tests = rules(&tests);
     let mut missing = Vec::new();
-    for rule in RULES {
+    for rule in rules(&fs::read_to_string(root().join("docs/rules.md")).unwrap()) {
         if !in_code.contains(&rule) {
             missing.push(format!("Rule {rule}: no comment in src says where it is kept"));
         }
