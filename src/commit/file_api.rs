@@ -6,13 +6,14 @@
 use std::any::Any;
 use std::fs::File;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 pub use super::gate::{Conflict, Handle, LockRequest, Owner};
 use crate::core::ports::{ByteRange, KernelCache};
 use crate::core::{DatabaseName, Position};
-use crate::sqlite::locks::{PENDING, SHARED_FIRST, SHARED_SIZE};
+use crate::sqlite::locks::{DMS, PENDING, SHARED_FIRST, SHARED_SIZE};
 
 /// A positive errno, as the kernel takes it. The code that creates one logs the reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,6 +51,10 @@ pub struct ShmBacking {
 pub fn is_of_sqlite(range: ByteRange) -> bool {
     PENDING <= range.start && range.end < SHARED_FIRST + SHARED_SIZE
 }
+
+/// The byte of a `-shm` that SQLite locks before it maps the file, and until it has unmapped it
+/// (`unixLockSharedMemory`, `os_unix.c`).
+pub const WAL_INDEX_IN_USE: ByteRange = ByteRange { start: DMS, end: DMS };
 
 /// All databases of this node.
 pub trait Databases: Send + Sync {
@@ -168,8 +173,15 @@ pub trait DatabaseFiles: Send + Sync {
         None
     }
 
-    /// Copies the WAL into the main file, as far as readers let it. Blocks.
-    fn complete_main_file(&self) {}
+    /// Copies the WAL into the main file. Answers EBUSY if the daemon's own readers still prevent that after `retry_for`.
+    fn complete_main_file(&self, _retry_for: Duration, reply: Reply<()>) {
+        reply(Ok(()));
+    }
+
+    /// Whether this process has exclusive use of the database.
+    fn is_used_exclusively_by(&self, _pid: u32) -> bool {
+        false
+    }
 
     /// The time of the last commit, in milliseconds since 1970, if this node knows it.
     fn committed_ms(&self) -> Option<i64> {

@@ -108,6 +108,14 @@ impl Files {
         Ok(())
     }
 
+    /// Whether the kernel may have found the file by a name that it has cached from an older tree.
+    pub fn has_older_name_cached(&self, file: FileId) -> bool {
+        let cached = self.cached_entries.of(file);
+        cached
+            .iter()
+            .any(|(_, cached)| cached.name_until.is_some() && cached.position != self.position())
+    }
+
     /// The kernel has just opened the instance. Returns whether it may keep the pages that it has cached (Rule 70).
     pub fn keeps_cache(&self, instance: Instance) -> bool {
         let Ok(open) = self.open_file(instance) else { return false };

@@ -9,7 +9,7 @@ use super::instance::Instance;
 use super::open::{Change, Draft, OpenFile, Opener};
 use super::publish::Cause;
 use super::state::Files;
-use super::tables::Entry;
+use super::tables::{Entry, HOLE, PIECE_BYTES};
 use super::tree::check_room;
 
 /// The unit in which the kernel splits writes. Larger pages end at multiples of it, too.
@@ -147,6 +147,27 @@ impl Files {
                 read => return read,
             }
         }
+    }
+
+    /// lseek(2): finds the next hole or the next data from `offset` on. The end of the file counts as a hole.
+    pub async fn seek(&self, instance: Instance, offset: u64, wants_hole: bool) -> Result<u64> {
+        let open = self.usable(instance)?;
+        let may_have_filled_holes = {
+            let draft = open.draft.lock();
+            draft.state.may_be_mapped() && draft.pieces.contains(&HOLE)
+        };
+        if may_have_filled_holes {
+            // Only the kernel has what programs have just stored through a mapping, and a copy must not skip that.
+            self.drop_cache(&open).await?;
+        }
+        let draft = open.draft.lock();
+        let size = draft.state.entry.size;
+        let mut rest = draft.pieces.iter().enumerate().skip((offset / PIECE_BYTES) as usize);
+        rest.find(|(_, id)| (**id == HOLE) == wants_hole)
+            .map(|(index, _)| offset.max(index as u64 * PIECE_BYTES))
+            .or(wants_hole.then_some(size))
+            .filter(|_| offset < size)
+            .ok_or(FileError::Errno(libc::ENXIO))
     }
 
     /// Rule 67: lets a draft use the blocks into which its version was packed. Returns false if that version is not the

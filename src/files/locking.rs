@@ -18,6 +18,7 @@ use super::publish::Cause;
 use super::queue::Kind;
 use super::state::Files;
 use super::tables::{FileLock, Locker, Tables, Wanted};
+use crate::commit::file_api::WAL_INDEX_IN_USE;
 use crate::core::ports::{ByteRange, LockKind};
 
 /// For how long a free lock is left to another node that has waited longer. That node may be gone.
@@ -59,6 +60,8 @@ enum Attempt {
     Conflict,
     /// The lock is free, but another node has waited longer.
     NotYet,
+    /// It is SQLite's lock on a wal-index that another node uses.
+    MappedElsewhere,
 }
 
 fn no_lock(error: &FileError) -> FileError {
@@ -145,6 +148,10 @@ impl Files {
                 self.change_locks(move |tables| attempt(tables, &request, overtakes)).await;
             match attempt.map_err(|error| no_lock(&error))? {
                 Attempt::Granted => return Ok(()),
+                Attempt::MappedElsewhere => {
+                    let why = "another node has this database open in WAL mode, and it is an ordinary file; use it on one node at a time";
+                    return Err(FileError::refused(libc::EAGAIN, why));
+                }
                 Attempt::NotYet => {
                     let since = *free_since.get_or_insert_with(Instant::now);
                     let left = PRECEDENCE_TIMEOUT.saturating_sub(since.elapsed());
@@ -280,6 +287,16 @@ impl Files {
     }
 }
 
+/// Two machines cannot share the memory of a wal-index. Each would publish its own version of the file, and a shorter
+/// one kills the other's programs with SIGBUS. SQLite retries a refused lock for 10 s (`walTryBeginRead`, wal.c).
+fn is_mapped_elsewhere(tables: &Tables<'_>, request: &LockRequest) -> Result<bool> {
+    let LockRequest { locker, range, waits, .. } = *request;
+    Ok(range == WAL_INDEX_IN_USE
+        && !waits
+        && tables.entry(locker.file)?.is_some_and(|entry| entry.name.ends_with(b"-shm"))
+        && tables.is_locked_elsewhere(locker.file, range.start)?)
+}
+
 fn attempt(
     tables: &Tables<'_>,
     request: &LockRequest,
@@ -288,7 +305,9 @@ fn attempt(
     let LockRequest { locker, holder, range, kind, waits, .. } = *request;
     // Shared locks do not take turns.
     let (wanted, takes_turns) = (request.wanted(), waits && kind == LockKind::Exclusive);
-    let value = if tables.conflict(locker, range, kind)?.is_some() {
+    let value = if is_mapped_elsewhere(tables, request)? {
+        Attempt::MappedElsewhere
+    } else if tables.conflict(locker, range, kind)?.is_some() {
         Attempt::Conflict
     } else if takes_turns && !overtakes && tables.has_earlier_waiter(wanted)? {
         Attempt::NotYet

@@ -8,6 +8,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::error::{FileError, Result};
 use super::instance::Instance;
@@ -33,6 +34,9 @@ const POSITION_BYTES: u64 = 34;
 
 /// A journal that names a super-journal ends with this (`writeSuperJournal`, pager.c).
 const JOURNAL_MAGIC: [u8; 8] = [0xd9, 0xd5, 0x05, 0xf9, 0x20, 0xa1, 0x63, 0xd7];
+
+/// How long a lookup waits until a new database has its content.
+const FIRST_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The entries of [`PARTS`].
 type Parts = Vec<Option<Entry>>;
@@ -354,6 +358,18 @@ impl Files {
                 tables.remove(&entry, false)
             }
             _ => Ok(()),
+        }
+    }
+
+    /// A database has its name as soon as the log has its first transaction. It looks empty until that is applied, which
+    /// waits for the tree (Rule 73).
+    pub async fn await_first_commit(&self, name: &DatabaseName) {
+        let databases = &self.tree.databases;
+        if databases
+            .find(name)
+            .is_some_and(|new| new.incarnation().is_none() && !new.shows(u64::MAX))
+        {
+            databases.until_at(name, 1, FIRST_COMMIT_TIMEOUT).await;
         }
     }
 

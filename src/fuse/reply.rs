@@ -92,6 +92,11 @@ impl Reply {
         self.give(0, &Body::new().u32(bytes).u32(0).0);
     }
 
+    /// `struct fuse_lseek_out`.
+    pub fn offset(self, offset: u64) {
+        self.give(0, &Body::new().u64(offset).0);
+    }
+
     /// `ttl` is how long the kernel may cache the attributes.
     pub fn attr(self, ttl: &Duration, attributes: &FileAttr) {
         let body = Body::new().u64(ttl.as_secs()).u32(ttl.subsec_nanos()).u32(0);

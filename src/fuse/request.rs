@@ -134,6 +134,11 @@ pub enum Operation<'a> {
         len: u64,
         mode: u32,
     },
+    /// lseek(2) with `SEEK_HOLE` or `SEEK_DATA`. The kernel handles the other kinds itself (`fuse_file_llseek`).
+    Seek {
+        offset: u64,
+        wants_hole: bool,
+    },
     Sync,
     /// The program that waits for the request of this number has got a signal.
     Interrupt(u64),
@@ -333,6 +338,13 @@ fn operation<'a>(opcode: u32, node: INodeNo, fields: &mut Fields<'a>) -> Option<
             Operation::Allocate { offset: fields.u64()?, len: fields.u64()?, mode: fields.u32()? }
         }
         45 => rename(true, fields)?,
+        46 => {
+            fields.skip(8)?;
+            Operation::Seek {
+                offset: fields.u64()?,
+                wants_hole: fields.u32()?.cast_signed() == libc::SEEK_HOLE,
+            }
+        }
         51 => Operation::CreateUnnamed { flags: OpenFlags(fields.u32()?), mode: fields.u32()? },
         other => Operation::Other(other),
     })

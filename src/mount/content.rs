@@ -161,6 +161,15 @@ impl Shared {
         }
     }
 
+    /// The files of a database have no holes. After ENOSYS, the kernel would assume that of all files (`fuse_lseek`).
+    pub(super) fn seek(&self, inode: Option<Inode>, offset: u64, wants_hole: bool, reply: Reply) {
+        match self.attributes(inode) {
+            Ok((file, _)) if offset >= file.size => reply.error(Errno::from_i32(libc::ENXIO)),
+            Ok((file, _)) => reply.offset(if wants_hole { file.size } else { offset }),
+            Err(error) => reply.error(error),
+        }
+    }
+
     fn attributes(&self, inode: Option<Inode>) -> Result<(FileAttr, std::time::Duration), Errno> {
         match inode.ok_or(Errno::ESTALE)? {
             Inode::Folder => Ok((self.ownership.folder(), FOLDER_TTL)),

@@ -49,6 +49,7 @@ impl Shared {
                 let origin = WriteOrigin { owner: *owner, thread };
                 self.write(node, *handle, *offset, data, origin, reply);
             }
+            Operation::Seek { offset, wants_hole } => self.seek(inode, *offset, *wants_hole, reply),
             Operation::Flush { handle, owner } => self.flush(inode, *handle, *owner, reply),
             Operation::Release { handle, owner } => self.release(inode, *handle, *owner, reply),
             Operation::GetLock(asked) => self.get_lock(inode, asked, request, reply),

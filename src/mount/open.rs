@@ -4,11 +4,12 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::nodes::special;
 use super::shared::Shared;
 use super::{folder, process, shm_opener};
-use crate::commit::file_api::{FileKind, Handle, Owner};
+use crate::commit::file_api::{self, FileKind, Handle, Owner};
 use crate::core::Position;
 use crate::fuse::{
     BackingId, Errno, FileHandle, FopenFlags, LockOwner, OpenFlags, Opened, Reply, Request,
@@ -20,6 +21,17 @@ use crate::mount::nodes::table::KnownDatabase;
 
 /// How the names of SQLite's temporary files begin. It creates them with `O_EXCL`, and databases without.
 const TEMPORARY: &str = "etilqs_";
+
+/// How long the main file of a closed database may take to become complete.
+const COMPLETE_TIMEOUT: Duration = Duration::from_secs(2);
+
+const INCOMPLETE: &str = "the file lacks the database's last transactions, usually because an export or a backup is \
+                          reading it; try again";
+
+/// SQLite opens all files with `O_NOFOLLOW` (`unixOpen`, `os_unix.c`). So do rsync and other programs that copy files.
+fn is_like_sqlite(flags: OpenFlags) -> bool {
+    flags.has(libc::O_NOFOLLOW) && !flags.has(libc::O_NONBLOCK)
+}
 
 /// A file that was just created for an application.
 struct Created {
@@ -41,6 +53,41 @@ impl Shared {
         if let Some(Inode::Part { slot, part: Part::Shm }) = inode {
             return self.open_shm(thread, slot, write, reply);
         }
+        if let Some((known, FileKind::Database)) = self.file(inode)
+            && !(is_like_sqlite(flags) && flags.reads_and_writes())
+            && !known.files.is_used()
+            && known.files.has_frames()
+        {
+            return self.complete_and_open(thread, &known, flags, reply);
+        }
+        self.answer_open(thread, inode, write, reply);
+    }
+
+    /// SQLite empties the WAL at its last close, so that the main file alone is the database (database-is-a-file). The
+    /// mount does that when a program opens the file that may want to copy it.
+    fn complete_and_open(
+        self: &Arc<Self>,
+        thread: u32,
+        known: &KnownDatabase,
+        flags: OpenFlags,
+        reply: Reply,
+    ) {
+        // readers-go-on: a read-only connection reads the WAL by itself, and must not be refused.
+        let may_be_sqlite = is_like_sqlite(flags) && !process::reads_to_copy(thread);
+        let (shared, name) = (Arc::clone(self), known.name.clone());
+        let inode = Inode::Part { slot: known.slot, part: Part::Database };
+        let then = move |completed: Result<(), file_api::Errno>| match completed {
+            Err(error) if !may_be_sqlite => {
+                shared.refusals.log("open", &name.as_str(), &INCOMPLETE);
+                reply.error(Errno::from_i32(error.0));
+            }
+            _ => shared.answer_open(thread, Some(inode), flags.writes(), reply),
+        };
+        let retry_for = if may_be_sqlite { Duration::ZERO } else { COMPLETE_TIMEOUT };
+        known.files.complete_main_file(retry_for, Box::new(then));
+    }
+
+    fn answer_open(&self, thread: u32, inode: Option<Inode>, write: bool, reply: Reply) {
         match self.open_other(thread, inode, write) {
             Ok((handle, flags)) => reply.opened(&Opened::new(handle, flags)),
             Err(error) => reply.error(error),
@@ -69,6 +116,11 @@ impl Shared {
                 let handle = self.open_file(&known, kind, write)?;
                 if part == Part::Database && !by_name {
                     known.files.opened_elsewhere(Handle(handle.0));
+                }
+                if part == Part::Database && !write {
+                    let position = known.files.position();
+                    *known.last_copy.lock() =
+                        (thread, (!known.files.has_frames()).then_some(position));
                 }
                 Ok((handle, open_flags(part)))
             }

@@ -15,6 +15,12 @@ pub(super) fn is_copier(thread: u32) -> bool {
     program_of(thread).is_some_and(|program| COPIERS.contains(&program.as_str()))
 }
 
+/// Whether the program is known to read files without SQLite.
+pub(super) fn reads_to_copy(thread: u32) -> bool {
+    program_of(thread)
+        .is_some_and(|program| program == "rsync" || COPIERS.contains(&program.as_str()))
+}
+
 /// The name of the program (`proc_pid_comm(5)`: its first 15 bytes).
 fn program_of(thread: u32) -> Option<String> {
     let name = std::fs::read_to_string(format!("/proc/{thread}/comm")).ok()?;

@@ -51,6 +51,11 @@ impl Database {
         }
     }
 
+    pub(super) fn apply_as_scheduled(self: &Arc<Self>) {
+        self.is_apply_scheduled.store(false, Ordering::SeqCst);
+        self.apply_queued();
+    }
+
     /// Applies the queue as far as the locks allow, on one thread at a time. The gate asks for another call when a
     /// blocking lock is released.
     pub(super) fn apply_queued(self: &Arc<Self>) {
@@ -73,9 +78,34 @@ impl Database {
         }
     }
 
+    /// Rule 73 (file-before-row): returns true if the tree does not yet show what the log has before this entry.
+    /// Applying then continues when it does. No thread waits meanwhile, because a node may have thousands of databases.
+    fn waits_for_tree(self: &Arc<Self>, index: u64) -> bool {
+        let tree = self.unshown.tree().filter(|tree| !self.name.is_tree() && !tree.shows(index));
+        let Some(tree) = tree else { return false };
+        if !self.is_apply_scheduled.swap(true, Ordering::SeqCst) {
+            let database = Arc::clone(self);
+            self.shared.runtime.spawn(async move {
+                tree.until_shown(index).await;
+                tokio::task::spawn_blocking(move || database.apply_as_scheduled());
+            });
+        }
+        true
+    }
+
     fn next_to_apply(self: &Arc<Self>) -> Option<Queued> {
+        let first_of = |state: &State| state.gate.queue.front().map(|next| next.entry.index);
+        // The tree is asked without this database's mutex, which its readers need.
+        let first = first_of(&self.state.lock());
+        if first.is_some_and(|index| self.waits_for_tree(index)) {
+            return None;
+        }
         self.with_state(|state, deferred| {
             if self.shared.stopped.load(Ordering::Acquire) {
+                return None;
+            }
+            if first_of(state) != first {
+                deferred.apply = true;
                 return None;
             }
             let page_size = self.store.page_size();

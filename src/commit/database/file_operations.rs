@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::handles::Opened;
 use super::lifecycle::Database;
-use super::{checkpoint, lock_caches};
+use super::lock_caches;
 use crate::commit::file_api::{
     Conflict, DatabaseFiles, Errno, FileKind, Handle, LockRequest, Owner, Reply, ShmBacking, Writer,
 };
@@ -74,6 +74,25 @@ impl Database {
                 }
                 replaced => return replaced,
             }
+        }
+    }
+
+    /// It gives up on a database that programs use meanwhile, because no copy of that is sure to be complete. Blocks.
+    fn checkpoint_fully(&self, retry_for: Duration) -> Result<(), Errno> {
+        let (position, deadline) = (self.position(), Instant::now() + retry_for);
+        loop {
+            match self.run_checkpoint(&self.checkpointer.lock()) {
+                Ok(()) | Err(StoreError::Busy { .. } | StoreError::Unpublished { .. }) => {}
+                Err(_) if self.is_deleted() => return Ok(()),
+                Err(error) => return Err(self.storage.errno(&error)),
+            }
+            if !self.has_frames() || self.is_used() || self.position() != position {
+                return Ok(());
+            }
+            if Instant::now() >= deadline {
+                return Err(Errno(libc::EBUSY));
+            }
+            std::thread::sleep(RETRY_DELAY);
         }
     }
 
@@ -338,11 +357,13 @@ impl DatabaseFiles for Database {
         self.has_frames().then(|| u64::from(self.store.pages()) * u64::from(self.store.page_size()))
     }
 
-    fn complete_main_file(&self) {
-        let lock = self.checkpointer.lock();
-        if let Err(error) = self.run_checkpoint(&lock) {
-            checkpoint::log_failure(&self.storage, &error);
-        }
+    fn complete_main_file(&self, retry_for: Duration, reply: Reply<()>) {
+        let Some(me) = self.me.upgrade() else { return reply(Err(Errno(libc::EIO))) };
+        self.shared.runtime.spawn_blocking(move || reply(me.checkpoint_fully(retry_for)));
+    }
+
+    fn is_used_exclusively_by(&self, pid: u32) -> bool {
+        self.exclusive_user_in(pid).is_some()
     }
 
     fn committed_ms(&self) -> Option<i64> {

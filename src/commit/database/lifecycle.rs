@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::checkpoint::Checkpointer;
@@ -46,13 +46,29 @@ pub struct Database {
     /// Rule 54: the write lock was taken through a handle that is fenced now.
     pub(super) is_writer_fenced: AtomicBool,
     /// A thread is about to apply the queue, so the further entries of a batch need not wake another one.
-    is_apply_scheduled: AtomicBool,
+    pub(super) is_apply_scheduled: AtomicBool,
     pub(super) unshown: Arc<Unshown>,
     pub(super) me: Weak<Database>,
 }
 
-/// The databases, by slot, that may not yet show everything that the log has applied (Rule 18).
-pub(in crate::commit) type Unshown = Mutex<HashMap<u64, Arc<Database>>>;
+/// Finds the databases that may not yet show everything that the log has applied.
+#[derive(Default)]
+pub(in crate::commit) struct Unshown {
+    /// Rule 18: barriers wait for these. The key is the slot.
+    databases: Mutex<HashMap<u64, Arc<Database>>>,
+    /// Rule 73: the other databases wait for this one.
+    tree: Mutex<Weak<Database>>,
+}
+
+impl Unshown {
+    pub fn lock(&self) -> MutexGuard<'_, HashMap<u64, Arc<Database>>> {
+        self.databases.lock()
+    }
+
+    pub fn tree(&self) -> Option<Arc<Database>> {
+        self.tree.lock().upgrade()
+    }
+}
 
 /// Answers and background work that have to wait until the database's mutex is released.
 #[derive(Default)]
@@ -95,10 +111,7 @@ impl Deferred {
 
     fn run(mut self, database: &Arc<Database>) {
         if self.apply && !database.is_apply_scheduled.swap(true, Ordering::SeqCst) {
-            self.task(database, |database| {
-                database.is_apply_scheduled.store(false, Ordering::SeqCst);
-                database.apply_queued();
-            });
+            self.task(database, Database::apply_as_scheduled);
         }
         if self.checkpoint {
             self.task(database, Database::checkpoint_now);
@@ -140,6 +153,9 @@ impl Database {
         });
         database.store.connect(database.daemon_locks(), Arc::new(NoKernelCache));
         database.store.use_mark(Arc::new(LogMark::new(shared)));
+        if database.name.is_tree() {
+            *unshown.tree.lock() = Arc::downgrade(&database);
+        }
         database
     }
 

@@ -213,6 +213,10 @@ impl AllDatabases {
             Ok(Ok(entry)) => drop(entry),
             _ => return Err(FetchError::LogBehind { index }),
         }
+        // Rule 73.
+        if let Some(tree) = self.find(&DatabaseName::of_tree()) {
+            tree.until_shown(index).await;
+        }
         let (all, database) = (Arc::clone(self), Arc::clone(database));
         let work = move || all.put_in_place(&database, incoming);
         Ok(tokio::task::spawn_blocking(work).await??)

@@ -109,6 +109,14 @@ impl Tables<'_> {
         Ok(table.locks().any(|lock| lock.owner == owner))
     }
 
+    /// Whether a program on another node has a record lock on this byte.
+    pub fn is_locked_elsewhere(&self, file: FileId, byte: u64) -> Result<bool> {
+        let table = self.lock_table(Locker { file, is_flock: false, owner: 0 })?;
+        Ok(table.locks().any(|lock| {
+            lock.owner.0 != self.node && (lock.range.start..=lock.range.end).contains(&byte)
+        }))
+    }
+
     /// The ranges of a file that have record locks, on any node.
     pub fn locked_ranges(&self, file: FileId) -> Result<Vec<ByteRange>> {
         let table = self.lock_table(Locker { file, is_flock: false, owner: 0 })?;

@@ -67,6 +67,7 @@ pub enum Answer {
     Done,
     Data(Vec<u8>),
     Written(u32),
+    Offset(u64),
     Attributes(FileAttr),
     /// The kernel may cache the attributes for this time.
     CachedAttributes(FileAttr, Duration),

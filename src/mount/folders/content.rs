@@ -31,6 +31,9 @@ impl Call<'_> {
             Operation::Allocate { offset, len, mode } => {
                 self.allocate(instance, offset, len, mode).await
             }
+            Operation::Seek { offset, wants_hole } => {
+                return files.seek(instance, offset, wants_hole).await.map(Answer::Offset);
+            }
             Operation::Sync => files.sync(instance, thread).await,
             Operation::Flush { handle, owner } => {
                 let flushed = files.flush(instance, handle.0, thread).await;
@@ -76,7 +79,9 @@ impl Call<'_> {
         if needs_newest {
             files.catch_up().await;
         }
-        if flags.writes() && !is_retry && files.is_superseded(instance)? {
+        // file-before-row: a node that catches up has missed the announcements that end cached names.
+        let checks_name = flags.writes() || files.has_older_name_cached(instance.file);
+        if checks_name && !is_retry && files.is_superseded(instance)? {
             return self.retry_open();
         }
         files.open(instance, handle.0, flags.writes() || flags.truncates(), self.opener(flags))?;

@@ -20,10 +20,8 @@ use crate::mount::listings::Entry;
 use crate::mount::nodes::inodes::{Inode, instance_of, node_of};
 use crate::mount::nodes::names::Part;
 use crate::mount::nodes::table::KnownDatabase;
-use crate::mount::process::is_copier;
+use crate::mount::process::{self, is_copier};
 
-/// How long the main file may take to become complete.
-const COMPLETE_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 pub fn path_of(name: &DatabaseName, suffix: &str) -> Vec<u8> {
@@ -48,6 +46,7 @@ impl Call<'_> {
         if known.main.get().is_some() {
             return Ok(());
         }
+        self.files.await_first_commit(name).await;
         let _alone = self.folders.binding.lock().await;
         if known.main.get().is_some() {
             return Ok(());
@@ -207,42 +206,7 @@ impl Call<'_> {
             return self.unbind(known).await;
         }
         known.is_wal_removed.store(false, Ordering::Relaxed);
-        // SQLite opens all files with `O_NOFOLLOW` (`unixOpen`), and reads the WAL by itself.
-        let is_sqlite = || {
-            flags.has(libc::O_NOFOLLOW)
-                && !flags.has(libc::O_NONBLOCK)
-                && (flags.reads_and_writes() || !is_copier(self.request.thread))
-        };
-        if !known.files.is_used() && known.files.has_frames() && !is_sqlite() {
-            self.complete(known).await?;
-        }
-        if !flags.writes() {
-            let position = known.files.position();
-            *known.last_copy.lock() =
-                (self.request.thread, (!known.files.has_frames()).then_some(position));
-        }
         Ok(Answer::Database)
-    }
-
-    /// SQLite empties the WAL at its last close, so that the main file alone is the database. The mount does that only
-    /// when a program opens the file to copy it. There is no such guarantee for a database that is being written.
-    async fn complete(&self, known: &KnownDatabase) -> Result<()> {
-        let (position, deadline) = (known.files.position(), Instant::now() + COMPLETE_TIMEOUT);
-        loop {
-            let files = Arc::clone(&known.files);
-            self.files.slow_pool.run(move || files.complete_main_file()).await?;
-            if !known.files.has_frames()
-                || known.files.is_used()
-                || known.files.position() != position
-            {
-                return Ok(());
-            }
-            if Instant::now() >= deadline {
-                let why = "the file lacks the database's last transactions while an export or a backup reads it; try again";
-                return Err(FileError::refused(libc::EBUSY, why));
-            }
-            self.files.sleep(POLL_INTERVAL).await;
-        }
     }
 
     async fn open_companion(
@@ -330,11 +294,23 @@ impl Call<'_> {
         Ok(Answer::DatabaseAt(path_of(name, suffix)))
     }
 
-    /// The WAL of a closed database has nothing that its main file would not show, so removing it only hides it.
+    /// The WAL of a closed database has nothing that its main file would not show, so removing it only hides it. That of
+    /// an open database stays until the main file is removed, but the call succeeds: `rm -r` gets to the WAL first.
     pub async fn unlink_companion(&self, name: &DatabaseName, suffix: &str) -> Result<Answer> {
         let known = self.known(name)?;
-        if suffix == Part::Journal.suffix() || !self.is_closed(&known).await {
+        if suffix == Part::Journal.suffix() {
             return Ok(Answer::DatabaseAt(path_of(name, suffix)));
+        }
+        if !self.is_closed(&known).await {
+            // SQLite really ends a WAL that it has to itself, and a copier must not believe that it has moved one.
+            let thread = self.request.thread;
+            let is_passed_on =
+                known.files.is_used_exclusively_by(process::of_thread(thread)) || is_copier(thread);
+            return Ok(if is_passed_on {
+                Answer::DatabaseAt(path_of(name, suffix))
+            } else {
+                Answer::Done
+            });
         }
         if suffix != Part::Position.suffix() {
             known.is_wal_removed.store(true, Ordering::Relaxed);

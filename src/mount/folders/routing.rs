@@ -98,6 +98,7 @@ impl Folders {
             Answer::Done => reply.ok(),
             Answer::Data(bytes) => reply.data(&bytes),
             Answer::Written(len) => reply.written(len),
+            Answer::Offset(offset) => reply.offset(offset),
             Answer::Attributes(attributes) => {
                 reply.attr(
                     if node == INodeNo::ROOT { &FOLDER_TTL } else { &NO_CACHING },

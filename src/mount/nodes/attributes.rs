@@ -96,8 +96,7 @@ impl Ownership {
             own.owner = creator;
         }
         // A closed database is one file, which is made complete when a program opens it.
-        let is_closed =
-            || part == Part::Database && inodes.files.is_some() && !known.files.is_used();
+        let is_closed = || part == Part::Database && !known.files.is_used();
         let perm = if part.file().is_some() { own.mode } else { own.mode & READ_BITS };
         let size = match part.file() {
             Some(_)

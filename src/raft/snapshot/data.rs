@@ -50,7 +50,9 @@ impl SnapshotData {
         Self { state, source: Source::Live(replica) }
     }
 
-    pub fn received(state: State, spool: Spool, databases: Vec<Received>) -> Self {
+    pub fn received(state: State, spool: Spool, mut databases: Vec<Received>) -> Self {
+        // Rule 73: the tree is installed first.
+        databases.sort_by_key(|database| !database.header.name.is_tree());
         Self { state: Arc::new(state), source: Source::Received { databases, _spool: spool } }
     }
 

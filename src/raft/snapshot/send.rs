@@ -65,7 +65,10 @@ async fn send_by_pages(
     });
     send_parts(&mut *stream.sender, &mut parts).await?;
     let index = data.state.applied().index;
-    for (name, database) in data.state.databases() {
+    // Rule 73: each database is sent as it is at its turn. The tree goes last, so that it has the files of all rows.
+    let mut databases: Vec<_> = data.state.databases().collect();
+    databases.sort_by_key(|(name, _)| name.is_tree());
+    for (name, database) in databases {
         let incarnation = database.incarnation;
         let header = DatabaseHeader { name: name.clone(), incarnation, index };
         let progress = transfers.begin(name, to);
