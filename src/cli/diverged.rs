@@ -110,7 +110,11 @@ fn shown(diverged: &[Diverged], now: u64) -> String {
                 })
                 .collect();
             let ago = format!("{} ago", time(now.saturating_sub(one.set_aside)));
-            [one.id.clone(), names.join(", "), ago, size(one.bytes), one.why.replace('\n', " ")]
+            let mut why = one.why.replace('\n', " ");
+            if one.block_bytes > 0 {
+                why = format!("{why}; it has {} in blocks of large files", size(one.block_bytes));
+            }
+            [one.id.clone(), names.join(", "), ago, size(one.bytes), why]
         })
         .collect();
     table(["ID", "DATABASES", "SET ASIDE", ">SIZE", "WHY"], &rows)
@@ -158,6 +162,7 @@ mod tests {
             set_aside: 1_764_300_000,
             why: "damaged:\npage 2".to_owned(),
             bytes: 4096,
+block_bytes: 0,
             databases: vec![database(name), database(None)],
         };
         assert_eq!(

@@ -7,10 +7,10 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 
 use super::config_file::load_config;
-use super::output::{json, or_dash, print, table};
+use super::output::{json, or_dash, print, size, table};
 use super::{CONFIG_PATH, Exit, Failure, block_on};
 use crate::core::config::Config;
-use crate::node::{DataFolder, Recovered, recover, who_answers};
+use crate::node::{BlockCount, DataFolder, Recovered, recover, who_answers};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -57,12 +57,30 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     ))
 }
 
+fn large_files(count: &BlockCount) -> String {
+    match *count {
+        BlockCount::Unknown { ref why } => format!(
+            "It is unknown how much of the large files it lacks: {why}. Start the node, stop it, and ask again.\n"
+        ),
+        BlockCount::Counted { bytes, missing_bytes, is_complete } => {
+            let mut text = format!("It lacks {} of {} in large files.\n", size(missing_bytes), size(bytes));
+            if !is_complete {
+                text += "It may lack more: the changes of files at the end of its log are not counted.\n";
+            }
+            if missing_bytes > 0 {
+                text += "Only the backup, or a former member that joins again with its disk, can bring those back.\n";
+            }
+            text
+        }
+    }
+}
+
 fn shown(config: &Config, recovered: &Recovered) -> String {
     let rows: Vec<[String; 4]> = recovered
         .databases
         .iter()
         .map(|(name, position, pages, page_size)| {
-            let size = super::output::size(u64::from(*pages) * u64::from(*page_size));
+            let size = size(u64::from(*pages) * u64::from(*page_size));
             [name.clone(), position.clone(), pages.to_string(), size]
         })
         .collect();
@@ -74,6 +92,7 @@ fn shown(config: &Config, recovered: &Recovered) -> String {
         or_dash(recovered.committed),
     );
     text += &table(["DATABASE", "POSITION", ">PAGES", ">SIZE"], &rows);
+    text.extend(recovered.blocks.as_ref().map(large_files));
     let end = match (&recovered.lost[..], recovered.done) {
         ([], _) => "It knows of no other member.\n".to_owned(),
         (lost, false) => format!("These would be removed for good: {}.\n", lost.join(", ")),

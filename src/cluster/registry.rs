@@ -36,9 +36,30 @@ pub enum Part {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Node {
     pub name: String,
-    /// `host:port` of its mesh.
+    /// `host:port` of its mesh. It is empty for a node that is [leaving](Self::leaving).
     pub address: String,
     pub part: Part,
+}
+
+impl Node {
+    /// The record of a voter that is to be removed as soon as that is safe. It stays a full member until then, and its
+    /// removal can be cancelled, whereas [`Part::Removed`] is final. Earlier versions could not read a fourth part, but
+    /// they leave a voter without an address as it is.
+    #[must_use]
+    pub fn leaving(name: String) -> Self {
+        Self { name, address: String::new(), part: Part::Voter }
+    }
+
+    #[must_use]
+    pub fn is_leaving(&self) -> bool {
+        self.part != Part::Removed && self.address.is_empty()
+    }
+
+    /// Whether the node is neither leaving nor removed.
+    #[must_use]
+    pub fn stays(&self) -> bool {
+        self.part != Part::Removed && !self.is_leaving()
+    }
 }
 
 /// A join token, which admits one node.

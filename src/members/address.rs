@@ -59,6 +59,11 @@ impl Membership {
         let id =
             id.ok_or_else(|| MemberRefusal::Unknown(format!("there is no member named {name:?}")))?;
         let name = known.name_of(id);
+        if self.raft.state().registry().nodes().get(&id).is_some_and(Node::is_leaving) {
+            return Err(MemberRefusal::Conflict(format!(
+                "{name} is being removed; cancel that first: litefs-py member promote {name}"
+            )));
+        }
         check(&known, Some(id), &address)?;
         let there = Peer { id, name: name.clone(), address: address.clone() };
         // An unreachable member may be moving to that address. A connected member has to answer at the new address, so

@@ -178,14 +178,7 @@ impl Membership {
         Ok(Told::Done { name, id })
     }
 
-    /// Applies a change of the registry to Raft's membership, and waits until `GET /members` on this node shows it.
-    pub async fn settle(&self) -> Result<(), MemberRefusal> {
-        self.reconcile().await.map_err(unavailable)?;
-        let _shown = self.current_members().await;
-        Ok(())
-    }
-
-    /// Makes a member a voter or a learner, or removes it.
+    /// Makes a member a voter or a learner, or removes it. Asking for its present role cancels a change that waits.
     async fn set_part(&self, name: &str, part: Part) -> Result<Told, MemberRefusal> {
         let one_change = self.busy.lock().await;
         let known = self.current_members().await;
@@ -193,11 +186,18 @@ impl Membership {
         let id =
             id.ok_or_else(|| MemberRefusal::Unknown(format!("there is no member named {name:?}")))?;
         let votes = known.voters.contains(&id);
+        let waits = self.waiting_change(id).is_some();
+        let is_removed = self.raft.state().registry().part(id) == Some(Part::Removed);
         match part {
-            Part::Voter if votes => {
+            Part::Voter | Part::Learner if is_removed => {
+                return Err(MemberRefusal::Conflict(format!(
+                    "the removal of {name} is final already; it can join again afterwards"
+                )));
+            }
+            Part::Voter if votes && !waits => {
                 return Err(MemberRefusal::Conflict(format!("{name} votes already")));
             }
-            Part::Learner if !votes => {
+            Part::Learner if !votes && !waits => {
                 return Err(MemberRefusal::Conflict(format!("{name} is a learner already")));
             }
             Part::Voter => self.check_quorum_with(&known, id, name)?,
@@ -209,7 +209,7 @@ impl Membership {
         if id == self.me && part != Part::Voter {
             // Another node has to lead first. The caller then asks that one.
             drop(one_change);
-            let to = self.hand_over().await.map_err(unavailable)?;
+            let to = self.hand_over(&known.voters).await.map_err(unavailable)?;
             tracing::info!(to = known.name_of(to), "handed over before leaving");
             return Err(MemberRefusal::NoLeader(
                 "the leadership was handed over to another node; try again".into(),
@@ -217,7 +217,11 @@ impl Membership {
         }
         let member = known.members.get(&id);
         let address = member.map(|member| member.address.clone()).unwrap_or_default();
-        let record = Node { name: known.name_of(id), address, part };
+        let record = if part == Part::Removed && votes && !is_removed {
+            Node::leaving(known.name_of(id))
+        } else {
+            Node { name: known.name_of(id), address, part }
+        };
         self.change(Change::Register { node: id, record }).await?;
         self.settle().await?;
         let what = match (part, self.raft.membership().borrow().voters.contains(&id)) {
@@ -228,7 +232,7 @@ impl Membership {
             _ => None,
         };
         if let Some(what) = what {
-            return Ok(Told::Accepted { what });
+            return Ok(Told::Accepted { what: format!("{what}; litefs-py status shows what it waits for") });
         }
         Ok(Told::Done { name: name.to_owned(), id })
     }

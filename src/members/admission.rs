@@ -16,6 +16,9 @@ use crate::mesh::{Admission, CLOCK_OFF, JoinAnswer, JoinRequest, secret_sha256};
 /// How long the leader may take to decide about a new node: less than the node waits for its answer.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 
+const STILL_LEAVING: &str = "; its removal still waits, and litefs-py status says why. A node with another name and \
+                             address can join now";
+
 impl Membership {
     /// Answers a node that wants to join and connected to this one.
     pub async fn join(&self, request: JoinRequest) -> JoinAnswer {
@@ -84,8 +87,10 @@ impl Membership {
                 node
             }
             _ => {
-                if known.by_name(&request.name).is_some() {
-                    return Err(refused(&Refused::NameTaken));
+                if let Some(other) = known.by_name(&request.name) {
+                    let leaves = state.registry().nodes().get(&other).is_some_and(|one| !one.stays());
+                    let advice = if leaves { STILL_LEAVING } else { "" };
+                    return Err(refused(&format!("{}{advice}", Refused::NameTaken)));
                 }
                 address::check(&known, None, &request.address)?;
                 let node = self.next_number(&known);
@@ -104,6 +109,9 @@ impl Membership {
         check_clock(&request.name, request.unix_ms);
         self.settle().await?;
         let members = self.raft.membership().borrow().members.clone();
+        if !members.contains_key(&node) {
+            return Err(unavailable("the leader has just changed; try again"));
+        }
         let members = members.into_iter().map(|(id, member)| crate::mesh::Member {
             id,
             name: member.name,

@@ -1,39 +1,90 @@
 //! Makes sure that a change of the members loses no blocks of large files.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use futures::future::join_all;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::membership::{Membership, unavailable};
+use super::steps::{Voters, has_quorum};
 use crate::core::members::{MemberRefusal, Told};
 use crate::core::{DatabaseName, NodeId};
+use crate::files::FileError;
 
 /// A change of the voters waits this long for nodes that lack only the last few blocks. Later it is tried each second.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Why the blocks allow no change of the voters now.
+pub(super) enum Shortage {
+    /// These nodes may lack blocks. Each comes with its progress, if it has answered.
+    On(BTreeMap<NodeId, Option<i64>>),
+    Starting,
+    Tree(FileError),
+}
+
 impl Membership {
-    /// Rule 66: whether a quorum of these nodes has every block, and will get every later one.
-    pub(super) async fn have_all_blocks(&self, voters: &BTreeSet<NodeId>) -> bool {
+    /// The index of the first set of voters in which a quorum has all blocks so far. Writers notice nothing of this
+    /// question, so a node that cannot store blocks does not hold them up.
+    pub(super) async fn first_with_blocks(&self, choices: &[Voters]) -> Result<usize, Shortage> {
         let Some(files) = self.files.get() else {
-            return !self.config.has_files()
-                || self.databases.find(&DatabaseName::of_tree()).is_none();
+            let has_tree =
+                self.config.has_files() && self.databases.find(&DatabaseName::of_tree()).is_some();
+            return if has_tree { Err(Shortage::Starting) } else { Ok(0) };
         };
+        self.wait_for_blocks(choices, files.last_published().map_err(Shortage::Tree)?).await
+    }
+
+    /// Rule 66: succeeds if a quorum of these nodes has every block, and will get every later one.
+    pub(super) async fn prepare_voters(&self, voters: &Voters) -> Result<(), Shortage> {
+        let Some(files) = self.files.get() else { return Ok(()) };
+        let needed = files.announce_voters(voters).await.map_err(Shortage::Tree)?;
+        self.wait_for_blocks(std::slice::from_ref(voters), needed).await.map(drop)
+    }
+
+    /// `needed` is the number of a publication, or `None` for a tree that cannot have blocks.
+    async fn wait_for_blocks(&self, choices: &[Voters], needed: Option<i64>) -> Result<usize, Shortage> {
+        let Some(needed) = needed else { return Ok(0) };
+        let present = self.raft.membership().borrow().voters.clone();
+        let asked = choices.iter().flatten().filter(|id| needed > 0 || !present.contains(id));
+        let mut lacking: BTreeMap<_, _> = asked.map(|id| (*id, None)).collect();
         let deadline = Instant::now() + FETCH_TIMEOUT;
         loop {
-            match files.prepare_voters(voters).await {
-                Ok(true) => return true,
-                Ok(false) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
-                waits => {
-                    tracing::debug!(
-                        ?waits,
-                        "the voters change when a quorum of them has all blocks"
-                    );
-                    return false;
-                }
+            let ask = async |id: NodeId| {
+                (id, timeout(FETCH_TIMEOUT, self.blocks.progress_of(id)).await.ok().flatten())
+            };
+            let questions: Vec<_> = lacking.into_keys().map(ask).collect();
+            lacking = join_all(questions).await.into_iter().collect();
+            lacking.retain(|_, progress| *progress < Some(needed));
+            let is_ready = |voters: &Voters| {
+                // A version without blocks never answers, and must not begin to vote.
+                voters.difference(&present).all(|id| lacking.get(id) != Some(&None))
+                    && has_quorum(voters, |id| !lacking.contains_key(&id))
+            };
+            if let Some(index) = choices.iter().position(is_ready) {
+                return Ok(index);
             }
+            if Instant::now() >= deadline {
+                return Err(Shortage::On(lacking));
+            }
+            sleep(POLL_INTERVAL).await;
         }
+    }
+
+    pub(super) fn explain(&self, shortage: &Shortage, voters: &Voters) -> String {
+        let lacking = match shortage {
+            Shortage::On(lacking) => lacking,
+            Shortage::Starting => return "the leader is starting".into(),
+            Shortage::Tree(error) => return format!("the leader cannot check the large files: {error}"),
+        };
+        let known = self.roster.now();
+        let fault = |id: &NodeId| {
+            let what = if lacking.get(id)?.is_some() { "lacks some" } else { "does not answer" };
+            Some(format!("{} {what}", known.name_of(*id)))
+        };
+        let faults: Vec<_> = voters.iter().filter_map(fault).collect();
+        format!("a quorum of the new voters needs all large files, but {}", faults.join(" and "))
     }
 
     pub(super) async fn settle_voters(&self, voters: &BTreeSet<NodeId>) {

@@ -147,6 +147,7 @@ pub async fn maintain_membership(membership: Arc<Membership>) {
             tracing::debug!(%error, "this node's address is not announced yet");
         }
         if !membership.leads() {
+            membership.ask_wait_reasons().await;
             continue;
         }
         adopt_configured_ca(&membership).await;

@@ -1,10 +1,10 @@
 //! What this node needs to manage the members, and the steps that all changes have in common.
 //!
 //! The leader makes every change. It first writes the intended members into the registry, with a log entry. Then it
-//! adjusts Raft's membership, one voter at a time ([`Membership::reconcile`]). After a failover, the next leader
+//! adjusts Raft's membership, step by step ([`Membership::reconcile`]). After a failover, the next leader
 //! continues the change.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -17,7 +17,6 @@ use super::group::NodeGroup;
 use super::leaders::Leaders;
 use super::methods::IDENTITY;
 use super::roster::{Known, Roster};
-use super::steps::{self, Step};
 use super::tasks::Tasks;
 use crate::blocks::Blocks;
 use crate::cluster::{Authority, Change, Refused, Root};
@@ -30,12 +29,8 @@ use crate::files::Files;
 use crate::mesh::{Ca, CallError, Mesh, PeerEventKind};
 use crate::raft::{ProposeError, RaftError, RaftNode};
 
-/// How long one change of Raft's membership may take.
-const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long another node, or this node's own log, may take to answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// A learner may vote once it lacks at most this many entries.
-const LAG_MAX_ENTRIES: u64 = 256;
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct Membership {
     pub me: NodeId,
@@ -54,6 +49,8 @@ pub struct Membership {
     pub files: OnceLock<Arc<Files>>,
     /// Held while the members are changed on this leader: one change at a time.
     pub busy: Mutex<()>,
+    /// For each member whose change waits, the reason that the leader found last.
+    pub wait_reasons: parking_lot::Mutex<BTreeMap<NodeId, String>>,
     /// Set to the reason when this node is removed from the cluster.
     pub removed: watch::Sender<Option<String>>,
     pub tasks: Tasks,
@@ -169,54 +166,14 @@ impl Membership {
         Ok(authority)
     }
 
-    /// Brings Raft's membership to what the registry says, as far as that is possible now. The caller holds
-    /// `busy`.
-    pub async fn reconcile(&self) -> Result<(), RaftError> {
-        loop {
-            let state = self.raft.state();
-            let present = self.raft.membership().borrow().clone();
-            let progress = self.raft.status();
-            let ready = |id: NodeId| self.is_up(id) && progress.has_caught_up(id, LAG_MAX_ENTRIES);
-            let Some(step) = steps::next(self.me, state.registry().nodes(), &present, ready) else {
-                self.settle_voters(&present.voters).await;
-                return Ok(());
-            };
-            if let Step::Voters { voters, .. } = &step
-                && !present.joint
-                && !self.have_all_blocks(voters).await
-            {
-                return Ok(());
-            }
-            tracing::info!(?step, "changing the members");
-            let late = |_| RaftError::Timeout(STEP_TIMEOUT);
-            match step {
-                Step::AddLearner(id, member) => {
-                    let added = self.raft.add_learner(id, member);
-                    timeout(STEP_TIMEOUT, added).await.map_err(late)??;
-                }
-                Step::Voters { voters, keep } => {
-                    let changed = self.raft.set_voters(voters, keep);
-                    timeout(STEP_TIMEOUT, changed).await.map_err(late)??;
-                }
-                Step::RemoveLearner(id) => {
-                    let removed = self.raft.remove_learner(id);
-                    timeout(STEP_TIMEOUT, removed).await.map_err(late)??;
-                }
-                Step::Move(id, member) => {
-                    let moved = self.raft.set_member(id, member);
-                    timeout(STEP_TIMEOUT, moved).await.map_err(late)??;
-                }
-                Step::HandOver => {
-                    self.hand_over().await?;
-                    return Ok(());
-                }
-            }
-        }
-    }
-
-    /// Hands the leadership over, because this node is being removed or demoted.
-    pub async fn hand_over(&self) -> Result<NodeId, RaftError> {
+    /// Hands the leadership over to the furthest of these voters, because this node is being removed or demoted.
+    pub async fn hand_over(&self, voters: &BTreeSet<NodeId>) -> Result<NodeId, RaftError> {
+        let peers = self.raft.status().peers.into_iter();
+        let peers = peers.filter(|(id, _)| *id != self.me && voters.contains(id) && self.is_up(*id));
+        let (to, _) = peers.max_by_key(|(_, peer)| peer.matched).ok_or_else(|| {
+            RaftError::Membership("no voter that could lead is reachable".into())
+        })?;
         let asked = format!("a change of the members, on {}", self.roster.now().name_of(self.me));
-        self.leaders.hand_over(None, Cause::Switchover, Some(asked)).await
+        self.leaders.hand_over(Some(to), Cause::Switchover, Some(asked)).await
     }
 }

@@ -1,13 +1,16 @@
 //! The steps from the present members to those that the registry wants.
 //!
-//! Each step changes at most one voter, so that the old and the new configuration always have a majority in common
-//! (Raft paper, section 6).
+//! Only a change of the voters can have to wait, so all other steps come first. Raft changes the voters by way of a joint
+//! configuration (Raft paper, section 6), so several of them may change at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cluster::{Node, Part};
 use crate::core::NodeId;
+use crate::core::members::MemberChange;
 use crate::raft::{Member, Membership};
+
+pub type Voters = BTreeSet<NodeId>;
 
 /// What the leader does next.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -15,64 +18,72 @@ pub enum Step {
     AddLearner(NodeId, Member),
     /// Only these vote. `keep`: a member that no longer votes stays as a learner.
     Voters {
-        voters: BTreeSet<NodeId>,
+        voters: Voters,
         keep: bool,
     },
     RemoveLearner(NodeId),
     /// The member has another address.
     Move(NodeId, Member),
-    /// The leader itself is to stop voting: another node has to lead first.
-    HandOver,
 }
 
-/// The next step; `None`: the members are as wanted, or the rest has to wait. `ready`: whether a node answers and
-/// has caught up, so that it may vote.
-pub fn next(
-    me: NodeId,
-    wanted: &BTreeMap<NodeId, Node>,
-    present: &Membership,
-    ready: impl Fn(NodeId) -> bool,
-) -> Option<Step> {
-    let is = |id: &NodeId, part| wanted.get(id).is_some_and(|node| node.part == part);
-    let without = |gone: &NodeId| present.voters.iter().copied().filter(|id| id != gone).collect();
+/// The next of the steps that wait for nothing.
+pub fn next(wanted: &BTreeMap<NodeId, Node>, present: &Membership) -> Option<Step> {
     if present.joint {
-        // A former leader did not finish its change of the voters. This step finishes or reverts it.
-        let stays = |id: &NodeId| !is(id, Part::Removed) && !is(id, Part::Learner);
-        let voters: BTreeSet<_> = present.voters.iter().copied().filter(stays).collect();
-        return (!voters.is_empty()).then_some(Step::Voters { voters, keep: true });
+        // A former leader did not finish its change. Rule 66 was checked for these voters, and for no others.
+        return Some(Step::Voters { voters: present.next_voters.clone(), keep: true });
     }
-    for (part, keep) in [(Part::Removed, false), (Part::Learner, true)] {
-        // The last voter stays until there is another.
-        let goes = present.voters.iter().find(|id| is(id, part));
-        if let Some(id) = goes.filter(|_| present.voters.len() > 1) {
-            let voters: BTreeSet<_> = without(id);
-            return Some(if *id == me { Step::HandOver } else { Step::Voters { voters, keep } });
-        }
-    }
-    let votes = |id: &&NodeId| present.voters.contains(id);
-    let gone = present.members.keys().filter(|id| !votes(id)).find(|id| is(id, Part::Removed));
+    let mut learners = present.members.keys().filter(|id| !present.voters.contains(id));
+    let gone = learners.find(|id| wanted.get(id).is_some_and(|node| !node.stays()));
     if let Some(id) = gone {
         return Some(Step::RemoveLearner(*id));
     }
     for (id, node) in wanted {
-        if node.part != Part::Removed && !present.members.contains_key(id) {
+        if node.stays() && !present.members.contains_key(id) {
             let member = Member { name: node.name.clone(), address: node.address.clone() };
             return Some(Step::AddLearner(*id, member));
         }
     }
     for (id, member) in &present.members {
-        let node = wanted.get(id).filter(|node| node.part != Part::Removed);
-        if let Some(node) =
-            node.filter(|node| node.address != member.address && !node.address.is_empty())
-        {
+        let node = wanted.get(id).filter(|node| node.stays());
+        if let Some(node) = node.filter(|node| node.address != member.address) {
             let member = Member { address: node.address.clone(), ..member.clone() };
             return Some(Step::Move(*id, member));
         }
     }
-    let learners = present.members.keys().filter(|id| !present.voters.contains(id));
-    let next = learners.filter(|id| is(id, Part::Voter)).find(|id| ready(**id))?;
-    let voters = present.voters.iter().chain([next]).copied().collect();
-    Some(Step::Voters { voters, keep: true })
+    None
+}
+
+/// What has yet to happen to a member with this record.
+pub fn change_of(node: &Node, votes: bool) -> Option<MemberChange> {
+    match node.part {
+        _ if !node.stays() => Some(MemberChange::Removal),
+        Part::Voter if !votes => Some(MemberChange::Promotion),
+        Part::Learner if votes => Some(MemberChange::Demotion),
+        _ => None,
+    }
+}
+
+/// The members that are to stop voting, and then those that are to begin. [`next`] must have no step left.
+pub fn changing(wanted: &BTreeMap<NodeId, Node>, present: &Membership) -> Vec<NodeId> {
+    let change = |id: &NodeId| Some((change_of(wanted.get(id)?, present.voters.contains(id))?, *id));
+    let changes: BTreeSet<_> = present.members.keys().filter_map(change).collect();
+    changes.into_iter().map(|(_, id)| id).collect()
+}
+
+/// The sets of voters that may come next, the best first: with one of the changes, with two, and with all.
+///
+/// Two changes can be safe together when neither is alone. If one voter of three is dead and another lacks blocks, neither
+/// the two that are left nor four with a new one have a quorum with all blocks, but three with the new one do.
+pub fn choices(voters: &Voters, changing: &[NodeId]) -> Vec<Voters> {
+    let mut changes: Vec<Voters> = changing.iter().map(|id| [*id].into()).collect();
+    for (index, one) in changing.iter().enumerate() {
+        changes.extend(changing.iter().skip(index + 1).map(|other| Voters::from([*one, *other])));
+    }
+    if changing.len() > 2 {
+        changes.push(changing.iter().copied().collect());
+    }
+    // One voter has to stay, and lead during the change.
+    changes.iter().map(|change| voters ^ change).filter(|next| !next.is_disjoint(voters)).collect()
 }
 
 /// Whether these voters keep their majority, when only some of them answer.
@@ -101,6 +112,7 @@ mod tests {
             members: members.map(|id| (NodeId(*id), Member::default())).collect(),
             voters: ids(voters),
             joint: false,
+next_voters: ids(voters),
             index: None,
         }
     }
@@ -123,42 +135,55 @@ mod tests {
                 assert!(!membership.voters.contains(id));
                 membership.members.remove(id);
             }
-            Step::HandOver => {}
         }
     }
 
+    /// The step that the leader takes when nothing has to wait.
+    fn best(wanted: &BTreeMap<NodeId, Node>, present: &Membership) -> Option<Step> {
+        next(wanted, present).or_else(|| {
+            let voters = choices(&present.voters, &changing(wanted, present)).into_iter().next()?;
+            Some(Step::Voters { voters, keep: true })
+        })
+    }
+
     #[test]
-    fn a_new_voter_becomes_a_learner_first() {
-        let wanted = BTreeMap::from([(NodeId(4), node(Part::Voter))]);
+    fn a_new_voter_becomes_a_learner_first_even_while_a_removal_waits() {
+        let wanted =
+            BTreeMap::from([(NodeId(2), Node::leaving("n".into())), (NodeId(4), node(Part::Voter))]);
         let mut members = present(&[1, 2, 3], &[]);
-        let step = next(NodeId(1), &wanted, &members, |_| true).unwrap();
+        let step = next(&wanted, &members).unwrap();
         assert!(matches!(step, Step::AddLearner(NodeId(4), _)));
         take(&step, &mut members);
-        assert_eq!(next(NodeId(1), &wanted, &members, |_| false), None, "it has not caught up");
-        let step = next(NodeId(1), &wanted, &members, |_| true).unwrap();
-        assert_eq!(step, Step::Voters { voters: ids(&[1, 2, 3, 4]), keep: true });
+        assert_eq!(next(&wanted, &members), None);
+        assert_eq!(
+            choices(&members.voters, &changing(&wanted, &members)),
+            [ids(&[1, 3]), ids(&[1, 2, 3, 4]), ids(&[1, 3, 4])]
+        );
     }
 
     #[test]
     fn a_member_that_moved_is_reached_there() {
         let wanted = BTreeMap::from([(NodeId(2), node(Part::Voter))]);
         let mut members = present(&[1, 2], &[]);
-        let step = next(NodeId(1), &wanted, &members, |_| true).unwrap();
+        let step = best(&wanted, &members).unwrap();
         assert!(matches!(&step, Step::Move(NodeId(2), member) if member.address == "h:1"));
         take(&step, &mut members);
-        assert_eq!(next(NodeId(1), &wanted, &members, |_| true), None);
+        assert_eq!(best(&wanted, &members), None);
     }
 
     #[test]
-    fn a_removed_leader_hands_over_and_the_last_voter_stays() {
-        let wanted = BTreeMap::from([(NodeId(1), node(Part::Removed))]);
-        assert_eq!(
-            next(NodeId(1), &wanted, &present(&[1, 2], &[]), |_| true),
-            Some(Step::HandOver)
-        );
-        let step = next(NodeId(2), &wanted, &present(&[1, 2], &[]), |_| true);
-        assert_eq!(step, Some(Step::Voters { voters: ids(&[2]), keep: false }));
-        assert_eq!(next(NodeId(1), &wanted, &present(&[1], &[]), |_| true), None);
+    fn the_last_voter_stays_until_there_is_another() {
+        assert!(choices(&ids(&[1]), &[NodeId(1)]).is_empty());
+        assert_eq!(choices(&ids(&[1]), &[NodeId(1), NodeId(2)]), [ids(&[1, 2])]);
+    }
+
+    /// Rule 66.
+    #[test]
+    fn finishing_a_change_takes_no_waiting_removal_along() {
+        let wanted = BTreeMap::from([(NodeId(2), node(Part::Removed))]);
+        let members = Membership { joint: true, ..present(&[1, 2, 3, 4], &[]) };
+        let step = Step::Voters { voters: ids(&[1, 2, 3, 4]), keep: true };
+        assert_eq!(next(&wanted, &members), Some(step));
     }
 
     #[test]
@@ -190,21 +215,17 @@ mod tests {
                 learners.into_iter().filter(|id| !voters.contains(id)).collect();
             let mut members = present(&voters, &learners);
             members.joint = joint;
-            let mut leader = members.voters.iter().next().copied().unwrap();
             for _ in 0..40 {
                 let was = members.clone();
-                let Some(step) = next(leader, &wanted, &members, |_| true) else { break };
+                let Some(step) = best(&wanted, &members) else { break };
                 take(&step, &mut members);
-                if step == Step::HandOver {
-                    leader = *members.voters.iter().find(|id| **id != leader).unwrap();
-                }
                 if !was.joint {
                     let changed = was.voters.symmetric_difference(&members.voters).count();
                     prop_assert!(changed <= 1);
                 }
                 prop_assert!(!members.voters.is_empty());
             }
-            prop_assert!(next(leader, &wanted, &members, |_| true).is_none());
+            prop_assert!(best(&wanted, &members).is_none());
             let last = |id: &NodeId| members.voters == BTreeSet::from([*id]);
             for (id, node) in &wanted {
                 let (there, votes) =
@@ -214,7 +235,7 @@ mod tests {
                     Part::Learner => (true, false),
                     Part::Removed => (false, false),
                 };
-                prop_assert!(last(id) || (there, votes) == meant || members.joint);
+                prop_assert!(last(id) || (there, votes) == meant);
             }
         }
     }

@@ -52,6 +52,10 @@ impl Membership {
         to: Option<NodeId>,
         asked: String,
     ) -> Result<NodeId, SwitchoverError> {
+        if to.is_none() && self.raft.membership().borrow().voters.len() == 1 {
+            let why = "there is no other voter that could lead; add a node, or promote a learner";
+            return Err(SwitchoverError::Refused(why.into()));
+        }
         let name = to.map(|to| self.roster.now().name_of(to)).unwrap_or_default();
         if let Some(to) = to.filter(|to| *to != self.me) {
             if !self.is_up(to) {

@@ -8,10 +8,11 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use serde::Serialize;
 
+use super::block_count::{BlockCount, count_blocks};
 use super::data_folder::DataFolder;
 use super::error::NodeError;
 use crate::backup::Claims;
-use crate::core::NodeId;
+use crate::core::{DatabaseName, NodeId};
 use crate::core::config::Config;
 use crate::members::{self, Certificates, Known, MEMBERS_FILE, Named, Roster, make_mesh};
 use crate::mesh::PeerEventKind;
@@ -32,6 +33,8 @@ pub struct Recovered {
     pub committed: Option<u64>,
     /// Name, position, number of pages, and page size.
     pub databases: Vec<(String, String, u32, u32)>,
+    /// `None`: the cluster has no ordinary files.
+    pub blocks: Option<BlockCount>,
     /// The other members, by name.
     pub lost: Vec<String>,
     pub done: bool,
@@ -64,11 +67,13 @@ pub fn recover(
         (name.to_string(), state.position.to_string(), state.pages, state.page_size)
     });
     let lost = survivor.members.iter().filter(|(id, _)| **id != me);
+    let tree = survivor.databases.get(&DatabaseName::of_tree());
     let recovered = Recovered {
         at: now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs()),
         last: survivor.last.map(|id| id.index),
         committed: survivor.committed.map(|id| id.index),
         databases: databases.collect(),
+        blocks: tree.map(|tree| count_blocks(folder, tree.position.checksum)),
         lost: lost.map(|(_, member)| member.name.clone()).collect(),
         done: go,
     };

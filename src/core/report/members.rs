@@ -121,6 +121,36 @@ pub struct WaitsFor {
     pub why: String,
 }
 
+/// A change of a member that was accepted, and is not done yet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct WaitingChange {
+    pub change: MemberChange,
+    /// What it waits for, in words.
+    pub why: String,
+}
+
+/// The kinds of changes, in the order in which the leader tries them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum MemberChange {
+    Removal,
+    Demotion,
+    Promotion,
+}
+
+impl WaitingChange {
+    /// A line for operators about the member with this name.
+    #[must_use]
+    pub fn describe(&self, name: &str) -> String {
+        let (change, undo) = match self.change {
+            MemberChange::Removal => ("removal", "promote"),
+            MemberChange::Demotion => ("demotion", "promote"),
+            MemberChange::Promotion => ("promotion", "demote"),
+        };
+        format!("the {change} of {name} waits: {}; litefs-py member {undo} {name} cancels it", self.why)
+    }
+}
+
 /// A token, without its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TokenStatus {

@@ -145,6 +145,9 @@ pub struct Diverged {
     pub why: String,
     /// The total size of their files.
     pub bytes: u64,
+    /// How much of that size is blocks of large files.
+    #[serde(default)]
+    pub block_bytes: u64,
     pub databases: Vec<DivergedDatabase>,
 }
 

@@ -60,6 +60,9 @@ pub fn go_on_alone(
     let term = log.vote().map_or(0, |vote| vote.term).max(survivor.last.map_or(0, |id| id.term));
     let term = term.saturating_add(1);
     let first = survivor.last.map_or(0, |id| id.index.saturating_add(1));
+    // The survivor may have been a learner, or about to leave.
+    let record = Node { name: me.name.clone(), address: me.address.clone(), part: Part::Voter };
+    let stays = Payload::Normal(Proposal::Change(Change::Register { node: id, record }));
     let alone = Membership::new(vec![[id.0].into()], BTreeMap::from([(id.0, me)]))
         .map_err(|error| RaftError::Membership(error.to_string()))?;
     let gone = survivor.members.iter().filter(|(other, _)| **other != id).map(|(other, member)| {
@@ -67,7 +70,7 @@ pub fn go_on_alone(
         let record = Node { name, address, part: Part::Removed };
         Payload::Normal(Proposal::Change(Change::Register { node: *other, record }))
     });
-    let payloads = std::iter::once(Payload::Membership(alone)).chain(gone);
+    let payloads = std::iter::once(Payload::Membership(alone)).chain(gone).chain([stays]);
     let entries = (first..)
         .zip(payloads)
         .map(|(index, payload)| Entry { log_id: log_id(EntryId { term, index }), payload });

@@ -35,6 +35,19 @@ impl StoppedDatabase {
         Ok(found)
     }
 
+    /// The database file, which lacks what is only in the WAL.
+    pub fn path(&self) -> PathBuf {
+        self.folder.join("database")
+    }
+
+    /// Opens the database with the transactions in its WAL. Only its checksum can tell which state that is.
+    ///
+    /// # Errors
+    /// The files cannot be read.
+    pub fn open_with_wal(&self) -> Result<SqliteFile, SqliteFileError> {
+        SqliteFile::open_parts(&self.path(), &self.folder.join("wal"), &self.folder.join("none"))
+    }
+
     /// Opens the database and compares it with its record. Ignores the WAL and the journal (Rule
     /// 9).
     ///
@@ -47,7 +60,7 @@ impl StoppedDatabase {
             return Err(damaged(why.to_owned()));
         }
         let none = self.folder.join("none");
-        let file = SqliteFile::open_parts(&self.folder.join("database"), &none, &none)?;
+        let file = SqliteFile::open_parts(&self.path(), &none, &none)?;
         let (expected, found) = (self.record.position.checksum, file.checksum()?);
         if file.pages() != self.record.pages || found != expected {
             return Err(damaged(format!(

@@ -1,0 +1,165 @@
+//! The leader takes the [`steps`] that are possible, and tells every node why the others wait.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::timeout;
+
+use super::membership::{ANSWER_TIMEOUT, Membership, unavailable};
+use super::methods::WAITING;
+use super::steps::{self, Step, Voters};
+use crate::cluster::{Change, Node, Part};
+use crate::core::NodeId;
+use crate::core::members::{MemberRefusal, WaitingChange};
+use crate::raft::{self, RaftError};
+
+/// How long one change of Raft's membership may take.
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+/// A learner may vote once it lacks at most this many entries.
+const LAG_MAX_ENTRIES: u64 = 256;
+
+type Reasons = BTreeMap<NodeId, String>;
+
+async fn in_time(step: impl Future<Output = Result<(), RaftError>>) -> Result<(), MemberRefusal> {
+    let done = timeout(STEP_TIMEOUT, step).await;
+    done.unwrap_or(Err(RaftError::Timeout(STEP_TIMEOUT))).map_err(unavailable)
+}
+
+/// Gives the reason to those members of a change that have none yet.
+fn note(reasons: &mut Reasons, present: &Voters, next: &Voters, why: &str) {
+    for id in present.symmetric_difference(next) {
+        reasons.entry(*id).or_insert_with(|| why.to_owned());
+    }
+}
+
+impl Membership {
+    /// Applies a change of the registry to Raft's membership, and waits until `GET /members` on this node shows it.
+    pub async fn settle(&self) -> Result<(), MemberRefusal> {
+        self.reconcile().await?;
+        let _shown = self.current_members().await;
+        Ok(())
+    }
+
+    /// Brings Raft's membership to what the registry says, as far as that is possible now. The caller holds `busy`.
+    pub async fn reconcile(&self) -> Result<(), MemberRefusal> {
+        while self.leads() {
+            let (present, mut reasons) = (self.raft.membership().borrow().clone(), Reasons::new());
+            let step = steps::next(self.raft.state().registry().nodes(), &present);
+            let changed = match step {
+                Some(step) => self.take(step).await.map(|()| true),
+                None => self.change_voters(&present, &mut reasons).await,
+            };
+            match &changed {
+                Ok(true) => continue,
+                Ok(false) => {}
+                Err(error) => {
+                    reasons.extend(present.members.keys().map(|id| (*id, error.to_string())));
+                }
+            }
+            *self.wait_reasons.lock() = reasons;
+            return changed.map(drop);
+        }
+        Ok(())
+    }
+
+    async fn take(&self, step: Step) -> Result<(), MemberRefusal> {
+        tracing::info!(?step, "changing the members");
+        match step {
+            Step::AddLearner(id, member) => in_time(self.raft.add_learner(id, member)).await,
+            Step::Move(id, member) => in_time(self.raft.set_member(id, member)).await,
+            Step::Voters { voters, keep } => in_time(self.raft.set_voters(voters, keep)).await,
+            Step::RemoveLearner(id) => {
+                self.make_removal_final(id).await?;
+                in_time(self.raft.remove_learner(id)).await
+            }
+        }
+    }
+
+    /// Makes the first change of the voters that is safe now. Returns whether there was one.
+    async fn change_voters(
+        &self,
+        present: &raft::Membership,
+        reasons: &mut Reasons,
+    ) -> Result<bool, MemberRefusal> {
+        let mut choices = self.choices_with_quorum(present, reasons);
+        while !choices.is_empty() {
+            let voters = match self.first_with_blocks(&choices).await {
+                Ok(index) => choices.remove(index),
+                Err(shortage) => {
+                    for voters in &choices {
+                        note(reasons, &present.voters, voters, &self.explain(&shortage, voters));
+                    }
+                    break;
+                }
+            };
+            let why = if !voters.contains(&self.me) {
+                match self.hand_over(&(&voters & &present.voters)).await {
+                    Ok(_) => return Ok(false),
+                    Err(error) => format!("another node has to lead first: {error}"),
+                }
+            } else if let Err(shortage) = self.prepare_voters(&voters).await {
+                self.explain(&shortage, &voters)
+            } else {
+                let mut keep = voters.is_superset(&present.voters);
+                for id in &present.voters - &voters {
+                    self.make_removal_final(id).await?;
+                    keep |= self.raft.state().registry().part(id) != Some(Part::Removed);
+                }
+                return self.take(Step::Voters { voters, keep }).await.map(|()| true);
+            };
+            note(reasons, &present.voters, &voters, &why);
+        }
+        self.settle_voters(&present.voters).await;
+        Ok(false)
+    }
+
+    /// The sets of voters to which the Raft log allows a change now.
+    fn choices_with_quorum(&self, present: &raft::Membership, reasons: &mut Reasons) -> Vec<Voters> {
+        let (state, progress) = (self.raft.state(), self.raft.status());
+        let mut changing = steps::changing(state.registry().nodes(), present);
+        for id in changing.iter().filter(|id| !present.voters.contains(id)) {
+            if !self.is_up(*id) {
+                reasons.insert(*id, "the leader cannot reach it".into());
+            } else if !progress.has_caught_up(*id, LAG_MAX_ENTRIES) {
+                reasons.insert(*id, "it has not caught up with the log yet".into());
+            }
+        }
+        changing.retain(|id| !reasons.contains_key(id));
+        let mut choices = steps::choices(&present.voters, &changing);
+        choices.retain(|voters| steps::has_quorum(voters, |id| self.is_up(id)));
+        let possible: BTreeSet<_> = choices.iter().flat_map(|next| next ^ &present.voters).collect();
+        for id in changing.into_iter().filter(|id| !possible.contains(id)) {
+            reasons.insert(id, "the cluster would be left without a reachable quorum".into());
+        }
+        choices
+    }
+
+    /// If the node is leaving, the members refuse it from now on, and it sets its data aside when it hears of that.
+    async fn make_removal_final(&self, node: NodeId) -> Result<(), MemberRefusal> {
+        let record = self.raft.state().registry().nodes().get(&node).cloned();
+        let Some(record) = record.filter(Node::is_leaving) else { return Ok(()) };
+        self.change(Change::Register { node, record: Node { part: Part::Removed, ..record } }).await
+    }
+
+    /// The change of this member that was accepted and is not done yet.
+    pub fn waiting_change(&self, id: NodeId) -> Option<WaitingChange> {
+        let state = self.raft.state();
+        let votes = self.roster.now().voters.contains(&id);
+        let change = steps::change_of(state.registry().nodes().get(&id)?, votes)?;
+        let why = self.wait_reasons.lock().get(&id).cloned();
+        Some(WaitingChange { change, why: why.unwrap_or_else(|| "no leader has said why".into()) })
+    }
+
+    /// On a follower: asks the leader why changes wait, if any do.
+    pub(super) async fn ask_wait_reasons(&self) {
+        let ask = async {
+            self.roster.now().members.keys().find_map(|id| self.waiting_change(*id))?;
+            let leader = self.leader().ok()?;
+            let answer = self.mesh.call(leader, WAITING, Bytes::new(), ANSWER_TIMEOUT).await;
+            postcard::from_bytes(&answer.ok()?).ok()
+        };
+        let reasons: Option<Reasons> = ask.await;
+        *self.wait_reasons.lock() = reasons.unwrap_or_default();
+    }
+}

@@ -1,0 +1,61 @@
+//! Counts which blocks of its large files a stopped node has.
+
+use std::fs::{self, File};
+use std::io;
+
+use serde::Serialize;
+
+use super::data_folder::{BLOCKS, DataFolder};
+use crate::blocks::{Block, BlockStore};
+use crate::core::{Checksum, DatabaseName};
+use crate::files::TreeCopy;
+use crate::store::StoppedDatabase;
+
+#[derive(Debug, Clone, Serialize)]
+#[serde(tag = "state", rename_all = "snake_case")]
+pub enum BlockCount {
+    Counted {
+        /// The size of the blocks that files use.
+        bytes: u64,
+        missing_bytes: u64,
+        /// If false, the log has later changes of the tree, whose blocks are not counted.
+        is_complete: bool,
+    },
+    Unknown {
+        why: String,
+    },
+}
+
+/// `in_log` is the checksum that the tree has at the end of the node's log.
+pub fn count_blocks(folder: &DataFolder, in_log: Checksum) -> BlockCount {
+    let store = BlockStore::new(folder.part(BLOCKS));
+    match used_blocks(folder) {
+        Ok((rows, checksum)) => {
+            let blocks = || rows.iter().map(|(_, block)| block);
+            BlockCount::Counted {
+                bytes: blocks().map(|block| block.bytes).sum(),
+                missing_bytes: blocks().filter(|one| !store.has(one)).map(|one| one.bytes).sum(),
+                is_complete: checksum == in_log,
+            }
+        }
+        Err(error) => BlockCount::Unknown { why: error.to_string() },
+    }
+}
+
+/// The blocks that the tree on this disk uses, and the checksum of that tree.
+fn used_blocks(folder: &DataFolder) -> io::Result<(Vec<(i64, Block)>, Checksum)> {
+    let all = StoppedDatabase::list(&folder.part("dbs")).map_err(io::Error::other)?;
+    let tree = all.iter().find(|one| one.record.name == DatabaseName::of_tree());
+    let tree = tree.ok_or_else(|| io::Error::other("the list of the files is only in its log"))?;
+    let file = tree.open_with_wal().map_err(io::Error::other)?;
+    let checksum = file.checksum().map_err(io::Error::other)?;
+    if file.pages_since(0).is_empty() {
+        return Ok((TreeCopy::used_blocks(&tree.path())?, checksum));
+    }
+    // The node was killed. SQLite does not find the WAL under the daemon's name for it, so it reads a copy.
+    let copy = folder.part("tree-copy");
+    let copied = io::copy(&mut file.reader(), &mut File::create(&copy)?);
+    let rows = copied.and_then(|_| TreeCopy::used_blocks(&copy));
+    fs::remove_file(&copy)?;
+    Ok((rows?, checksum))
+}
