@@ -79,6 +79,7 @@ fn primary() -> Status {
         reachable: true,
         matched: Some(120),
         lag: Some(0),
+        waiting: None,
     };
     Status {
         cluster: "app".into(),

@@ -162,7 +162,7 @@ mod tests {
             set_aside: 1_764_300_000,
             why: "damaged:\npage 2".to_owned(),
             bytes: 4096,
-block_bytes: 0,
+            block_bytes: 0,
             databases: vec![database(name), database(None)],
         };
         assert_eq!(

@@ -95,7 +95,9 @@ pub fn init(args: &InitArgs) -> Result<(), Failure> {
     let tls = config.mesh.tls.clone();
     let ca_key = tls.ca.with_file_name("ca.key");
     let ca = Ca::create(&args.cluster).map_err(|error| certificate(&error))?;
-    let identity = ca.issue(&place.name).map_err(|error| certificate(&error))?;
+    let (key_pem, request) = request_certificate().map_err(|error| certificate(&error))?;
+    let (chain_pem, _) =
+        ca.sign(&place.name, &request, tls.validity).map_err(|error| certificate(&error))?;
     let restored = args.backup.download(&config)?;
     // This comes last, because from here on only the disk can fail.
     let kept = DataFolder::vacate(data_dir).map_err(failed)?;
@@ -117,8 +119,8 @@ pub fn init(args: &InitArgs) -> Result<(), Failure> {
         &[
             (ca_key.clone(), ca.key_pem(), true),
             (tls.ca.clone(), ca.certificate_pem().to_owned(), false),
-            (tls.key.clone(), identity.key_pem, true),
-            (tls.cert.clone(), identity.chain_pem, false),
+            (tls.key.clone(), key_pem, true),
+            (tls.cert.clone(), chain_pem, false),
         ],
         Some(ca_key.clone()),
     )?;

@@ -3,7 +3,7 @@
 use hyper::Method;
 
 use super::client::Client;
-use super::output::{json, or_dash, print, table};
+use super::output::{json, or_dash, print, table, tell};
 use super::target::Target;
 use super::{Failure, block_on};
 use crate::core::engine::MemberStatus;
@@ -42,9 +42,9 @@ enum Command {
     },
     /// Remove a node, whether it is running or not. The cluster refuses it from then on, and its data is set aside.
     Remove(Named),
-    /// Make a learner a voter.
+    /// Make a learner a voter, or cancel the removal or demotion of a voter while it waits.
     Promote(Named),
-    /// Make a voter a learner.
+    /// Make a voter a learner, or cancel the promotion of a learner while it waits.
     Demote(Named),
 }
 
@@ -99,6 +99,12 @@ fn list(common: &CommonArgs) -> Result<String, Failure> {
         block_on(async { common.target.client().await?.get("/members").await })?;
     if common.json {
         return json(&members);
+    }
+    // Scripts search standard output for names and roles.
+    for member in &members {
+        if let Some(change) = &member.waiting {
+            tell(&change.describe(&member.name));
+        }
     }
     let rows: Vec<[String; 6]> = members
         .iter()

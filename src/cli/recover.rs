@@ -63,7 +63,8 @@ fn large_files(count: &BlockCount) -> String {
             "It is unknown how much of the large files it lacks: {why}. Start the node, stop it, and ask again.\n"
         ),
         BlockCount::Counted { bytes, missing_bytes, is_complete } => {
-            let mut text = format!("It lacks {} of {} in large files.\n", size(missing_bytes), size(bytes));
+            let mut text =
+                format!("It lacks {} of {} in large files.\n", size(missing_bytes), size(bytes));
             if !is_complete {
                 text += "It may lack more: the changes of files at the end of its log are not counted.\n";
             }

@@ -40,6 +40,9 @@ pub fn cluster(status: &Status) -> String {
     for difference in &status.config_differences {
         let _ = writeln!(text, "{difference}; {}", difference.advice());
     }
+    for member in &status.members {
+        text.extend(member.waiting.iter().map(|change| change.describe(&member.name) + "\n"));
+    }
     for failure in &status.catch_up_failures {
         let _ = writeln!(text, "{} cannot catch up: {}", failure.node, failure.why);
     }

@@ -3,13 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use futures::future::join_all;
-
 use super::error::Result;
 use super::queue::Kind;
 use super::state::Files;
 use super::tables::{Format, Tables};
-use crate::blocks::{Block, BlockId, GROUP_IDS, Quorums};
+use crate::blocks::{Block, BlockId, GROUP_IDS};
 use crate::core::NodeId;
 
 /// A block that arrives after its row has expired is found by a sweep after this time at the latest.
@@ -88,30 +86,20 @@ impl Files {
         self.tree.expiry
     }
 
-    /// Rule 66: makes the writers of all nodes count these voters, too. Returns whether a quorum of them has every
-    /// block that was published before. A new voter also has to know blocks at all.
-    pub async fn prepare_voters(&self, voters: &BTreeSet<NodeId>) -> Result<bool> {
+    /// The number of the last publication of a block, or 0. `None`: the tree cannot have blocks.
+    pub fn last_published(&self) -> Result<Option<i64>> {
+        self.has_format_two()?.then(|| self.tree.read(|tables| tables.last_published())).transpose()
+    }
+
+    /// Rule 66: makes the writers of all nodes count these voters, too. Returns the [`Self::last_published`] of that moment.
+    pub async fn announce_voters(&self, voters: &BTreeSet<NodeId>) -> Result<Option<i64>> {
         if !self.has_format_two()? {
-            return Ok(true);
+            return Ok(None);
         }
-        let (next, present) = (voters.clone(), self.tree.databases.shared().group.voters());
-        let ask = async |node: &NodeId| (*node, self.tree.blocks.progress_of(*node).await);
-        // A version without blocks never answers, and writers must not wait for it.
-        let newcomers = join_all(voters.difference(&present).map(ask).collect::<Vec<_>>()).await;
-        if newcomers.iter().any(|(_, progress)| progress.is_none()) {
-            return Ok(false);
-        }
+        let next = voters.clone();
         let announce =
             move |tables: &Tables<'_>| tables.set_next_voters(&next).and(tables.last_published());
-        let needed = self.queue.submit(Kind::Small, announce).await?;
-        if needed == 0 {
-            return Ok(true);
-        }
-        let answers = join_all(voters.iter().map(ask).collect::<Vec<_>>()).await;
-        let quorums = Quorums { others: Vec::new(), voters: vec![voters.clone()] };
-        let has_all =
-            |node: &NodeId| answers.iter().any(|(one, at)| one == node && *at >= Some(needed));
-        Ok(quorums.is_met(has_all))
+        self.queue.submit(Kind::Small, announce).await.map(Some)
     }
 
     /// No change of the voters is under way. Takes back one that was prepared and has not happened.

@@ -232,7 +232,9 @@ impl Membership {
             _ => None,
         };
         if let Some(what) = what {
-            return Ok(Told::Accepted { what: format!("{what}; litefs-py status shows what it waits for") });
+            return Ok(Told::Accepted {
+                what: format!("{what}; litefs-py status shows what it waits for"),
+            });
         }
         Ok(Told::Done { name: name.to_owned(), id })
     }

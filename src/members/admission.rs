@@ -88,7 +88,8 @@ impl Membership {
             }
             _ => {
                 if let Some(other) = known.by_name(&request.name) {
-                    let leaves = state.registry().nodes().get(&other).is_some_and(|one| !one.stays());
+                    let leaves =
+                        state.registry().nodes().get(&other).is_some_and(|one| !one.stays());
                     let advice = if leaves { STILL_LEAVING } else { "" };
                     return Err(refused(&format!("{}{advice}", Refused::NameTaken)));
                 }

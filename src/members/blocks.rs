@@ -44,7 +44,11 @@ impl Membership {
     }
 
     /// `needed` is the number of a publication, or `None` for a tree that cannot have blocks.
-    async fn wait_for_blocks(&self, choices: &[Voters], needed: Option<i64>) -> Result<usize, Shortage> {
+    async fn wait_for_blocks(
+        &self,
+        choices: &[Voters],
+        needed: Option<i64>,
+    ) -> Result<usize, Shortage> {
         let Some(needed) = needed else { return Ok(0) };
         let present = self.raft.membership().borrow().voters.clone();
         let asked = choices.iter().flatten().filter(|id| needed > 0 || !present.contains(id));
@@ -76,7 +80,9 @@ impl Membership {
         let lacking = match shortage {
             Shortage::On(lacking) => lacking,
             Shortage::Starting => return "the leader is starting".into(),
-            Shortage::Tree(error) => return format!("the leader cannot check the large files: {error}"),
+            Shortage::Tree(error) => {
+                return format!("the leader cannot check the large files: {error}");
+            }
         };
         let known = self.roster.now();
         let fault = |id: &NodeId| {

@@ -169,10 +169,11 @@ impl Membership {
     /// Hands the leadership over to the furthest of these voters, because this node is being removed or demoted.
     pub async fn hand_over(&self, voters: &BTreeSet<NodeId>) -> Result<NodeId, RaftError> {
         let peers = self.raft.status().peers.into_iter();
-        let peers = peers.filter(|(id, _)| *id != self.me && voters.contains(id) && self.is_up(*id));
-        let (to, _) = peers.max_by_key(|(_, peer)| peer.matched).ok_or_else(|| {
-            RaftError::Membership("no voter that could lead is reachable".into())
-        })?;
+        let peers =
+            peers.filter(|(id, _)| *id != self.me && voters.contains(id) && self.is_up(*id));
+        let (to, _) = peers
+            .max_by_key(|(_, peer)| peer.matched)
+            .ok_or_else(|| RaftError::Membership("no voter that could lead is reachable".into()))?;
         let asked = format!("a change of the members, on {}", self.roster.now().name_of(self.me));
         self.leaders.hand_over(Some(to), Cause::Switchover, Some(asked)).await
     }

@@ -28,6 +28,9 @@ pub const PAGE: u8 = 72;
 /// I can be reached at this address. Earlier versions do not know this call.
 pub const HERE: u8 = 73;
 
+/// Why do changes of the members wait? The answer is postcard. Earlier versions do not know this call.
+pub const WAITING: u8 = 74;
+
 /// I hand leadership over to you, and this is why.
 pub const HAND_OVER: u8 = 80;
 

@@ -4,8 +4,8 @@
 //! write path. [`Membership`] combines them with Raft and the mesh. It carries out operators' requests, admits new
 //! nodes, renews certificates, and runs the node's periodic checks as [`Tasks`].
 //!
-//! Promises: a cluster is founded only once, and a node that is a stale copy stops (one-history). The leader changes
-//! one voter at a time, and refuses a change that would cost the cluster its quorum.
+//! Promises: a cluster is founded only once, and a node that is a stale copy stops (one-history). The leader refuses a
+//! change that would cost the cluster its quorum. A change that has to wait holds up no other.
 //!
 //! May depend on: `files`, `blocks`, `commit`, `raft`, `store`, `mesh`, `cluster`, `core`.
 
@@ -25,6 +25,7 @@ mod mesh;
 pub mod methods;
 mod peer_watch;
 mod raft_port;
+mod reconciling;
 mod resizing;
 mod roster;
 mod rotation;

@@ -115,7 +115,11 @@ impl Membership {
     }
 
     /// The sets of voters to which the Raft log allows a change now.
-    fn choices_with_quorum(&self, present: &raft::Membership, reasons: &mut Reasons) -> Vec<Voters> {
+    fn choices_with_quorum(
+        &self,
+        present: &raft::Membership,
+        reasons: &mut Reasons,
+    ) -> Vec<Voters> {
         let (state, progress) = (self.raft.state(), self.raft.status());
         let mut changing = steps::changing(state.registry().nodes(), present);
         for id in changing.iter().filter(|id| !present.voters.contains(id)) {
@@ -128,7 +132,8 @@ impl Membership {
         changing.retain(|id| !reasons.contains_key(id));
         let mut choices = steps::choices(&present.voters, &changing);
         choices.retain(|voters| steps::has_quorum(voters, |id| self.is_up(id)));
-        let possible: BTreeSet<_> = choices.iter().flat_map(|next| next ^ &present.voters).collect();
+        let possible: BTreeSet<_> =
+            choices.iter().flat_map(|next| next ^ &present.voters).collect();
         for id in changing.into_iter().filter(|id| !possible.contains(id)) {
             reasons.insert(id, "the cluster would be left without a reachable quorum".into());
         }

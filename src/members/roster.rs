@@ -203,7 +203,7 @@ mod tests {
             members: ids.iter().map(|id| (NodeId(*id), member(*id))).collect(),
             voters: ids.iter().map(|id| NodeId(*id)).collect(),
             joint: false,
-next_voters: BTreeSet::new(),
+            next_voters: BTreeSet::new(),
             index: Some(index),
         }
     }

@@ -65,7 +65,8 @@ pub fn change_of(node: &Node, votes: bool) -> Option<MemberChange> {
 
 /// The members that are to stop voting, and then those that are to begin. [`next`] must have no step left.
 pub fn changing(wanted: &BTreeMap<NodeId, Node>, present: &Membership) -> Vec<NodeId> {
-    let change = |id: &NodeId| Some((change_of(wanted.get(id)?, present.voters.contains(id))?, *id));
+    let change =
+        |id: &NodeId| Some((change_of(wanted.get(id)?, present.voters.contains(id))?, *id));
     let changes: BTreeSet<_> = present.members.keys().filter_map(change).collect();
     changes.into_iter().map(|(_, id)| id).collect()
 }
@@ -112,7 +113,7 @@ mod tests {
             members: members.map(|id| (NodeId(*id), Member::default())).collect(),
             voters: ids(voters),
             joint: false,
-next_voters: ids(voters),
+            next_voters: ids(voters),
             index: None,
         }
     }
@@ -148,8 +149,10 @@ next_voters: ids(voters),
 
     #[test]
     fn a_new_voter_becomes_a_learner_first_even_while_a_removal_waits() {
-        let wanted =
-            BTreeMap::from([(NodeId(2), Node::leaving("n".into())), (NodeId(4), node(Part::Voter))]);
+        let wanted = BTreeMap::from([
+            (NodeId(2), Node::leaving("n".into())),
+            (NodeId(4), node(Part::Voter)),
+        ]);
         let mut members = present(&[1, 2, 3], &[]);
         let step = next(&wanted, &members).unwrap();
         assert!(matches!(step, Step::AddLearner(NodeId(4), _)));

@@ -49,7 +49,7 @@ fn used_blocks(folder: &DataFolder) -> io::Result<(Vec<(i64, Block)>, Checksum)>
     let tree = tree.ok_or_else(|| io::Error::other("the list of the files is only in its log"))?;
     let file = tree.open_with_wal().map_err(io::Error::other)?;
     let checksum = file.checksum().map_err(io::Error::other)?;
-    if file.pages_since(0).is_empty() {
+    if file.wal_end() == 0 {
         return Ok((TreeCopy::used_blocks(&tree.path())?, checksum));
     }
     // The node was killed. SQLite does not find the WAL under the daemon's name for it, so it reads a copy.

@@ -15,6 +15,7 @@
 mod accounts;
 mod applications;
 mod backup;
+mod block_count;
 mod console;
 mod conversion;
 mod data_folder;
@@ -42,6 +43,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch::{Sender, channel as watch_channel};
 
+pub use block_count::BlockCount;
 pub use conversion::{Conversion, ConvertError, Converted, ConvertedDatabase, Part, convert};
 pub use data_folder::{BLOCKS, DataFolder, DataFolderError};
 use engines::{Ended, embedded, litefs};
@@ -209,6 +211,7 @@ async fn start(
         blocks,
         files: OnceLock::new(),
         busy: tokio::sync::Mutex::default(),
+        wait_reasons: parking_lot::Mutex::default(),
         removed: Sender::default(),
         tasks: tasks.clone(),
     });

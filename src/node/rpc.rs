@@ -20,7 +20,7 @@ use crate::litefs::{Litefs, METHOD as LITEFS_METHOD};
 use crate::members::Membership;
 use crate::members::methods::{
     ADMINISTER, APPLICATIONS, BACKUP, CHECK, CURSORS, EVENTS, HAND_OVER, HERE, HISTORY, IDENTITY,
-    JOIN, LEAVE, PAGE, RENEW, REPORT, STANDING, SWITCHOVER,
+    JOIN, LEAVE, PAGE, RENEW, REPORT, STANDING, SWITCHOVER, WAITING,
 };
 use crate::mesh::{
     HandlerError, Handlers, JoinAnswer, JoinHandler, JoinRequest, NoStreams, RpcHandler,
@@ -67,7 +67,7 @@ impl RpcHandler for Calls {
                 let why = format!("{}: the engine is embedded", unknown_method(method));
                 Box::pin(std::future::ready(Err(HandlerError::failed(why))))
             }
-            SWITCHOVER..=HERE | HAND_OVER..=APPLICATIONS => {
+            SWITCHOVER..=WAITING | HAND_OVER..=APPLICATIONS => {
                 Box::pin(self.answer(from, method, request))
             }
             _ => self.raft.call(from, method, request),
@@ -111,6 +111,7 @@ impl Calls {
                 membership.mesh.look_for(from, address.to_owned());
                 Ok(Bytes::new())
             }
+            WAITING => to_answer(postcard::to_allocvec(&*membership.wait_reasons.lock())),
             PAGE => send_page(membership, &request).await,
             LEAVE => {
                 let why =

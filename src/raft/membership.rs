@@ -27,7 +27,7 @@ impl Membership {
             members: membership.nodes().map(|(id, member)| (NodeId(*id), member.clone())).collect(),
             voters: membership.voter_ids().map(NodeId).collect(),
             joint: membership.get_joint_config().len() > 1,
-next_voters: newest.into_iter().flatten().copied().map(NodeId).collect(),
+            next_voters: newest.into_iter().flatten().copied().map(NodeId).collect(),
             index: stored.log_id().as_ref().map(|id| id.index),
         }
     }

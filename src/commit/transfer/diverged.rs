@@ -81,7 +81,7 @@ fn told(kept: &AsideGroup) -> Diverged {
         set_aside: kept.since,
         why: kept.why.clone(),
         bytes: kept.bytes,
-block_bytes: kept.block_bytes,
+        block_bytes: kept.block_bytes,
         databases: kept.databases.iter().map(database).collect(),
     }
 }

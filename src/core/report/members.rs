@@ -130,7 +130,9 @@ pub struct WaitingChange {
 }
 
 /// The kinds of changes, in the order in which the leader tries them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum MemberChange {
     Removal,
@@ -147,7 +149,10 @@ impl WaitingChange {
             MemberChange::Demotion => ("demotion", "promote"),
             MemberChange::Promotion => ("promotion", "demote"),
         };
-        format!("the {change} of {name} waits: {}; litefs-py member {undo} {name} cancels it", self.why)
+        format!(
+            "the {change} of {name} waits: {}; litefs-py member {undo} {name} cancels it",
+            self.why
+        )
     }
 }
 

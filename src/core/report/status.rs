@@ -220,6 +220,8 @@ pub struct MemberStatus {
     pub matched: Option<u64>,
     /// How many log entries the member does not have yet. Only the leader reports it.
     pub lag: Option<u64>,
+    /// Its promotion, demotion or removal, if one was accepted and is not done yet.
+    pub waiting: Option<super::members::WaitingChange>,
 }
 
 /// A member's role. `voter` means a voter that is not the leader.

@@ -39,6 +39,8 @@ pub struct AsideGroup {
     pub why: String,
     /// Size of all files, in bytes.
     pub bytes: u64,
+    /// How much of that is blocks of large files.
+    pub block_bytes: u64,
     pub databases: Vec<AsideDatabase>,
 }
 
@@ -118,7 +120,16 @@ fn group_in(folder: &Path) -> Result<AsideGroup, StoreError> {
             .and_then(|file| file.take(WHY_BYTES_MAX).read_to_string(&mut why));
         if read.is_ok() { why } else { "not known".to_owned() }
     };
-    Ok(AsideGroup { since: since(&id, folder), id, why, bytes: bytes_below(folder)?, databases })
+    let blocks = folder.join("blocks");
+    let block_bytes = if blocks.is_dir() { bytes_below(&blocks)? } else { 0 };
+    Ok(AsideGroup {
+        since: since(&id, folder),
+        id,
+        why,
+        block_bytes,
+        bytes: bytes_below(folder)?,
+        databases,
+    })
 }
 
 fn database_in(folder: &Path) -> Result<AsideDatabase, StoreError> {

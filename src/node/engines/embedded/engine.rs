@@ -127,6 +127,7 @@ impl EmbeddedEngine {
                         || self.membership.mesh.peer_state(*id) == Some(PeerEventKind::Up),
                     matched: matched.map(|entry| entry.index),
                     lag: progress.map(|progress| progress.lag),
+                    waiting: self.membership.waiting_change(*id),
                 }
             })
             .collect()
