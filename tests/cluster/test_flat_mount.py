@@ -3,7 +3,7 @@
 import pytest
 from refusals import filled, logged, node, refused, unharmed  # noqa: F401
 
-from harness import LOG_SCHEMA, SqlError, run, shell, wait_for
+from harness import LOG_SCHEMA, Client, SqlError, run, shell, wait_for
 
 BASH = "bash"
 
@@ -118,3 +118,14 @@ def test_names_with_a_leading_dot_are_reserved(cluster, node):
     assert run("touch", node.db(".hidden"), check=False).returncode != 0
     assert run(BASH, "-c", f"echo n1 > {node.db('.primary')}", check=False).returncode != 0
     assert run("ls", node.db(".hidden"), check=False).returncode != 0
+
+
+def test_a_copy_of_a_closed_database_is_complete_on_another_node(cluster, db, tmp_path):
+    writer, other = cluster.nodes[:2]
+    cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
+    for rows in (1, 2, 3):
+        writer.sql(db, "INSERT INTO t VALUES (randomblob(9000))")
+        other.barrier()
+        run("cp", other.db(db), copy := tmp_path / f"{rows}.db")
+        with Client(copy) as client:
+            assert client.run("SELECT count(*) FROM t") == [[rows]]

@@ -1,12 +1,14 @@
 """File calls on databases, case by case. test_reference_model.py generates sequences of them."""
 
 import shutil
+import sqlite3
 import sys
 import time
+from contextlib import closing
 
 import pytest
 
-from harness import wait_for
+from harness import LONG, wait_for
 
 COUNT = "SELECT count(*) FROM t"
 INSERT = "INSERT INTO t VALUES (1)"
@@ -210,3 +212,48 @@ def test_a_database_that_is_being_deleted_is_whole_or_gone(programs, settle):
                 smallest""")
         a(f"os.unlink('{name}')")
         assert [watcher.finish() for watcher in (b, c)] == [{"value": 4096}] * 2
+
+
+@pytest.mark.parametrize("copy", ["rsync -I app.db {}", "dd iflag=nofollow if=app.db of={}"])
+def test_a_copy_of_a_closed_database_is_complete_on_another_node(programs, tmp_path, copy):
+    """database-is-a-file: these programs open the file with the same flags as a read-only connection."""
+    a, b, _ = programs
+    sql(a, "app.db", "PRAGMA journal_mode = wal", *NEW)
+    for rows in (2, 3, 4):
+        assert sql(a, "app.db", "INSERT INTO t VALUES (randomblob(9000))", COUNT) == [[rows]]
+        b.node.barrier()
+        b.sh(copy.format(tmp_path / "copy.db"))
+        with closing(sqlite3.connect(tmp_path / "copy.db")) as copied:
+            assert copied.execute(COUNT).fetchall() == [(rows,)]
+
+
+def test_a_directory_is_removed_while_its_database_is_open(programs, settle):
+    """database-is-a-file."""
+    a, b, _ = programs
+    a("os.mkdir('tenant')")
+    a(f"calls.connect('tenant/app.db', 'rwc', 'PRAGMA journal_mode = wal', *{NEW})")
+    a.sh("rm -r tenant")
+    settle()
+    assert a("os.listdir()") == b("os.listdir()") == []
+    a("calls.disconnect('tenant/app.db'); os.mkdir('tenant')")
+    assert sql(a, "tenant/app.db", *NEW, COUNT) == [[1]]
+
+
+def test_a_wal_database_with_two_names_is_open_on_one_node_at_a_time(programs, settle):
+    """It stays an ordinary file. Programs that mapped its wal-index on two nodes could get SIGBUS."""
+    a, b, c = programs
+
+    def is_refused(answer):
+        # The file is busy until the first node has published its writes.
+        assert answer in ("SQLITE_BUSY", "SQLITE_PROTOCOL")
+        return answer == "SQLITE_PROTOCOL"
+
+    a("calls.put_as_cp('app.db', 'wal'); os.link('app.db', 'kept.db')")
+    assert a(f"calls.connect('app.db', 'rw', {INSERT!r}, {COUNT!r})") == [[7]]
+    settle()
+    wait_for(lambda: is_refused(sql(b, "app.db", INSERT)), LONG, "the refusal")
+    assert "use it on one node at a time" in b.node.log()
+    a("calls.disconnect('app.db')")
+    for rows, program in [(8, b), (9, c)]:
+        settle()
+        assert sql(program, "app.db", INSERT, COUNT) == [[rows]]

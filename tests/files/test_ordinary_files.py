@@ -186,3 +186,38 @@ def test_git_works_on_the_mount(programs, settle):
     b.sh(f"seq 5 >> f; {git} commit -qam two; git gc -q")
     settle()
     assert a.sh("git fsck; git status --short; git log --format=%s").stdout == "two\none\n"
+
+
+def test_lseek_finds_data_and_holes(programs, settle):
+    a, b, _ = programs
+    piece, island, size = 64 << 10, 11 << 30, (20 << 30) + 5
+
+    def data_and_hole(program, offset):
+        calls = (f"os.lseek(fd, {offset}, os.SEEK_{what})" for what in ("DATA", "HOLE"))
+        return [answer.get("errno", answer.get("value")) for answer in map(program.answer, calls)]
+
+    # A database has no holes. It comes first, because the kernel stops asking if one file cannot answer.
+    a("sqlite3.connect('app.db').executescript('CREATE TABLE t(x)').connection.close()")
+    a("fd = os.open('app.db', os.O_RDONLY)")
+    assert [data_and_hole(a, offset) for offset in (5, 8192)] == [[5, 8192], ["ENXIO"] * 2]
+
+    a(f"fd = os.open('image', os.O_RDWR | os.O_CREAT); os.ftruncate(fd, {size})")
+    a(f"os.pwrite(fd, b'data', {island + 9})")
+    expected = {
+        0: [island, 0],
+        island + 7: [island + 7, island + piece],
+        island + piece: ["ENXIO", island + piece],
+        size: ["ENXIO", "ENXIO"],
+        -1: ["ENXIO", "ENXIO"],
+    }
+    assert {offset: data_and_hole(a, offset) for offset in expected} == expected
+    a("os.fsync(fd)")
+    settle()
+    b("fd = os.open('image', os.O_RDONLY)")
+    assert {offset: data_and_hole(b, offset) for offset in expected} == expected
+
+    a(f"view = mmap.mmap(fd, {4 * piece}); view[{2 * piece}] = 1")
+    assert data_and_hole(a, 0) == [2 * piece, 0]
+    a(f"os.pwrite(fd, b'!', {size - 1})")
+    assert data_and_hole(a, size - 1) == [size - 1, size]
+    a("view.close(); os.close(fd); os.unlink('image')")
