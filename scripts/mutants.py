@@ -65,6 +65,7 @@ PROMISES = [
     "authenticated-access",
     "newest-wins",
     "written-back",
+    "file-before-row",
     "lock-protects",
     "database-is-a-file",
     "programs-run",

@@ -7,7 +7,7 @@ use std::fs;
 
 use crate::source::{files_below, rooms, root};
 
-const PROMISES: [&str; 16] = [
+const PROMISES: [&str; 17] = [
     "no-lost-ack",
     "one-history",
     "invisible-until-committed",
@@ -20,6 +20,7 @@ const PROMISES: [&str; 16] = [
     "authenticated-access",
     "newest-wins",
     "written-back",
+    "file-before-row",
     "lock-protects",
     "database-is-a-file",
     "programs-run",
