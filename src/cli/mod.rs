@@ -142,6 +142,9 @@ enum Command {
     /// Runs LiteFS for the daemon, and ends it when the daemon is silent.
     #[command(name = "litefs-guard", hide = true)]
     LitefsGuard(litefs_guard::Args),
+    /// Makes the daemon's calls that may wait for its own mount.
+    #[command(hide = true)]
+    MountHelper,
     /// Runs an application for `run`, and kills it when the grant runs out.
     #[command(hide = true)]
     RunWatchdog(run::WatchdogArgs),
@@ -196,6 +199,9 @@ impl Cli {
             Command::Completions(args) => manual::completions(&args, Self::command()),
             Command::Man(args) => manual::pages(&args, Self::command()),
             Command::DevChild(args) => Err(supervision::run_child(&args)),
+            Command::MountHelper => crate::node::run_mount_helper().map_err(|error| {
+                Failure::new(Exit::OsError, format!("the mount's helper has failed: {error}"))
+            }),
             Command::LitefsGuard(args) => litefs_guard::run(&args),
         }
     }

@@ -52,6 +52,13 @@ pub trait KernelCache: Send + Sync {
     /// Drops the given bytes of the database file, and its cached attributes. `len` 0: to the end.
     fn invalidate(&self, offset: u64, len: u64);
 
+    /// Like [`Self::invalidate`] for each offset and length, but cheaper.
+    fn invalidate_ranges(&self, ranges: &[(u64, u64)]) {
+        for &(offset, len) in ranges {
+            self.invalidate(offset, len);
+        }
+    }
+
     /// Tells the kernel that the database file has these bytes now, so that it learns the new size.
     /// Call this before readers can reach the bytes, and before [`Self::invalidate`].
     fn grown(&self, offset: u64, bytes: &[u8]);

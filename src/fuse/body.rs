@@ -106,3 +106,13 @@ fn since_1970(time: SystemTime) -> (i64, u32) {
     };
     (nanos.div_euclid(1_000_000_000) as i64, nanos.rem_euclid(1_000_000_000) as u32)
 }
+
+/// `struct fuse_out_header`.
+const HEADER_LEN: usize = 16;
+
+pub(super) fn header(unique: u64, error: i32, body_len: usize) -> Body {
+    Body(Vec::with_capacity(HEADER_LEN))
+        .u32((HEADER_LEN + body_len) as u32)
+        .u32(error.cast_unsigned())
+        .u64(unique)
+}

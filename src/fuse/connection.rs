@@ -1,11 +1,14 @@
 //! The connection between a mount and this process.
 
-use std::io::{self, IoSlice};
+use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::Arc;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use super::device::Device;
+use super::helper::{Call, Helper};
 
 /// All descriptors of one mount. The kernel ends the mount when the last copy of them is closed, in whichever
 /// process that is.
@@ -16,11 +19,12 @@ pub struct Connection {
     pub(super) max_write: u32,
     /// The connection is left to the next daemon, together with its unanswered requests and its backing files.
     left: AtomicBool,
+    helper: OnceLock<Helper>,
 }
 
 impl Connection {
     pub(super) fn new(devices: Vec<Device>, max_write: u32) -> Arc<Self> {
-        Arc::new(Self { devices, max_write, left: AtomicBool::new(false) })
+        Arc::new(Self { devices, max_write, left: AtomicBool::new(false), helper: OnceLock::new() })
     }
 
     /// Adopts the previous daemon's connection. `max_write` is the value that this daemon had negotiated.
@@ -67,9 +71,44 @@ impl Connection {
         BackingId { connection: Arc::clone(self), id }
     }
 
-    /// Sends a notification to the kernel.
-    pub(super) fn notify(&self, parts: &[IoSlice<'_>]) -> io::Result<()> {
-        self.first()?.write(parts)
+    /// Starts the [helper](super::helper) of the mount at `path`. If this process dies, the next daemon may take
+    /// `resume_timeout` to answer. `maps_own_files` says that this process uses files of the mount itself.
+    ///
+    /// # Errors
+    /// The process cannot be started.
+    pub fn start_helper(
+        &self,
+        path: &Path,
+        resume_timeout: Duration,
+        maps_own_files: bool,
+    ) -> io::Result<()> {
+        let helper = Helper::start(path, resume_timeout)?;
+        if maps_own_files {
+            helper.watch(&self.devices)?;
+        }
+        self.helper.get_or_init(|| helper);
+        Ok(())
+    }
+
+    /// Has the kernel write the changed pages of the mount at `path`. They stay in its cache.
+    pub fn write_back(&self, path: &Path) -> io::Result<()> {
+        self.call(&Call::WriteBack(path.into()))
+    }
+
+    /// Causes a request about a file of the mount, and waits for its answer.
+    pub fn stat(&self, path: &Path) -> io::Result<()> {
+        self.call(&Call::Stat(path.into()))
+    }
+
+    /// Rule 75: the helper makes each call that may wait for the mount. If it cannot, serving goes first.
+    pub(super) fn call(&self, call: &Call) -> io::Result<()> {
+        let helped = self.helper.get().and_then(|helper| helper.call(call, &self.devices));
+        helped.unwrap_or_else(|| call.make(&self.devices))
+    }
+
+    /// Sends a notification that never waits for a request.
+    pub(super) fn notify(&self, message: &[u8]) -> io::Result<()> {
+        self.first()?.notify(message)
     }
 
     fn first(&self) -> io::Result<&Device> {

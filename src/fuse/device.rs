@@ -6,6 +6,7 @@
 use std::fs::File;
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -57,12 +58,19 @@ impl Device {
         Ok(())
     }
 
+    /// Sends a notification.
+    pub fn notify(&self, message: &[u8]) -> io::Result<()> {
+        match self.write(&[IoSlice::new(message)]) {
+            // The kernel does not know the inode, so it has nothing cached.
+            Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(()),
+            sent => sent,
+        }
+    }
+
     /// Whether the connection has ended: nothing is mounted any more.
     pub fn has_ended(&self) -> bool {
-        let mut polled = [PollFd::new(&self.0, PollFlags::empty())];
-        let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
-        poll(&mut polled, Some(&at_once)).is_ok()
-            && polled[0].revents().intersects(PollFlags::ERR | PollFlags::HUP | PollFlags::NVAL)
+        wait_for_input(self, Some(Duration::ZERO))
+            .intersects(PollFlags::ERR | PollFlags::HUP | PollFlags::NVAL)
     }
 
     /// Registers a file for passthrough; returns its number.
@@ -82,6 +90,13 @@ impl AsFd for Device {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }
+}
+
+/// poll(2) for one descriptor. There are no events after a timeout or a signal.
+pub(super) fn wait_for_input(file: impl AsFd, timeout: Option<Duration>) -> PollFlags {
+    let mut polled = [PollFd::new(&file, PollFlags::IN)];
+    let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
+    poll(&mut polled, timeout.as_ref()).map_or(PollFlags::empty(), |_| polled[0].revents())
 }
 
 /// Takes ownership of inherited descriptors (`sd_listen_fds(3)`). Numbers that are not open are skipped.

@@ -80,6 +80,6 @@ pub(super) fn negotiate(
 }
 
 fn answer(device: &Device, unique: u64, body: &Body) -> io::Result<()> {
-    let header = super::reply::header(unique, 0, body.0.len());
+    let header = super::body::header(unique, 0, body.0.len());
     device.write(&[IoSlice::new(&header.0), IoSlice::new(&body.0)])
 }

@@ -15,6 +15,7 @@
 mod body;
 mod connection;
 mod device;
+mod helper;
 mod init;
 mod mounting;
 mod notifier;
@@ -25,6 +26,7 @@ mod types;
 
 pub use connection::{BackingId, Connection};
 pub use device::inherited_descriptors;
+pub use helper::run_helper;
 pub use init::Limits;
 pub use mounting::{MountOptions, mount, set_exec};
 pub use notifier::Notifier;

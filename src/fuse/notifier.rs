@@ -1,13 +1,13 @@
 //! Notifications to the kernel.
 
 use std::ffi::OsStr;
-use std::io::{self, IoSlice};
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
-use super::body::Body;
+use super::body::{Body, header};
 use super::connection::Connection;
-use super::reply::header;
+use super::helper::Call;
 use super::types::INodeNo;
 
 /// `enum fuse_notify_code`. The code is in the field where an answer has its error.
@@ -15,6 +15,9 @@ const INVALIDATE_INODE: i32 = 2;
 const STORE: i32 = 4;
 const DELETE: i32 = 6;
 const RESEND: i32 = 7;
+
+/// How many notifications the helper gets at a time.
+const BATCH_MAX: usize = 256;
 
 #[derive(Debug, Clone)]
 pub struct Notifier(Arc<Connection>);
@@ -24,37 +27,51 @@ impl Notifier {
         Self(Arc::clone(connection))
     }
 
-    /// Drops a file's attributes and a range of its pages from the kernel's cache. A `len` of 0 means "to the end".
-    pub fn inval_inode(&self, inode: INodeNo, offset: i64, len: i64) -> io::Result<()> {
-        let body = Body::new().inode(inode).u64(offset.cast_unsigned()).u64(len.cast_unsigned());
-        self.tell(INVALIDATE_INODE, &body, &[])
+    /// Drops a file's attributes from the kernel's cache. With a negative offset the kernel leaves the pages alone, and
+    /// takes no lock of the inode (`fuse_reverse_inval_inode`).
+    pub fn drop_attributes(&self, inode: INodeNo) -> io::Result<()> {
+        self.0.notify(&invalidation(inode, -1, 0))
     }
 
-    /// Puts bytes of a file into the kernel's cache.
-    pub fn store(&self, inode: INodeNo, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let len = u32::try_from(bytes.len()).map_err(io::Error::other)?;
-        self.tell(STORE, &Body::new().inode(inode).u64(offset).u32(len).u32(0), bytes)
+    /// Drops the attributes and pages of files from the kernel's cache. Each range has an offset and a length, which is
+    /// 0 for "to the end". The kernel waits for pages that are being read or written.
+    pub fn drop_pages(&self, ranges: &[(INodeNo, u64, u64)]) -> io::Result<()> {
+        // The kernel's numbers are signed. An offset that overflows lies beyond every page.
+        let encode = |&(inode, offset, len): &(INodeNo, u64, u64)| {
+            Some(invalidation(inode, offset.try_into().ok()?, len.try_into().unwrap_or(0)))
+        };
+        let mut outcome = Ok(());
+        for batch in ranges.chunks(BATCH_MAX) {
+            outcome =
+                outcome.and(self.0.call(&Call::Notify(batch.iter().filter_map(encode).collect())));
+        }
+        outcome
     }
 
-    /// Makes the kernel forget a name in a directory.
+    /// Raises the size that the kernel knows. A store of no bytes does that, and locks no page (`fuse_notify_store`).
+    pub fn grow(&self, inode: INodeNo, size: u64) -> io::Result<()> {
+        self.0.notify(&message(STORE, &Body::new().inode(inode).u64(size).u32(0).u32(0), &[]))
+    }
+
+    /// Makes the kernel forget a name in a directory. The kernel waits for the directory's lock.
     pub fn delete(&self, folder: INodeNo, inode: INodeNo, name: &OsStr) -> io::Result<()> {
         let len = u32::try_from(name.len()).map_err(io::Error::other)?;
         let name = [name.as_bytes(), &[0]].concat();
-        self.tell(DELETE, &Body::new().inode(folder).inode(inode).u32(len).u32(0), &name)
+        let body = Body::new().inode(folder).inode(inode).u32(len).u32(0);
+        self.0.call(&Call::Notify(vec![message(DELETE, &body, &name)]))
     }
 
     /// Makes the kernel resend all requests that were read but not answered (Linux 6.9).
     pub fn resend(&self) -> io::Result<()> {
-        self.tell(RESEND, &Body(Vec::new()), &[])
+        self.0.notify(&message(RESEND, &Body(Vec::new()), &[]))
     }
+}
 
-    fn tell(&self, code: i32, body: &Body, more: &[u8]) -> io::Result<()> {
-        let header = header(0, code, body.0.len() + more.len());
-        let parts = [&header.0, &body.0, more].map(IoSlice::new);
-        match self.0.notify(&parts) {
-            // The kernel does not know the inode, so it has nothing cached.
-            Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(()),
-            told => told,
-        }
-    }
+fn invalidation(inode: INodeNo, offset: i64, len: i64) -> Vec<u8> {
+    let body = Body::new().inode(inode).u64(offset.cast_unsigned()).u64(len.cast_unsigned());
+    message(INVALIDATE_INODE, &body, &[])
+}
+
+fn message(code: i32, body: &Body, more: &[u8]) -> Vec<u8> {
+    [&header(0, code, body.0.len() + more.len()).0, &body.0, more].concat()
 }

@@ -6,12 +6,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::body::Body;
+use super::body::{Body, header};
 use super::connection::{BackingId, Connection};
 use super::types::{Errno, FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo};
-
-/// `struct fuse_out_header`.
-const HEADER_LEN: usize = 16;
 
 /// `struct fuse_entry_out`, and `struct fuse_dirent` without its name.
 const ENTRY_LEN: usize = 128;
@@ -51,13 +48,6 @@ impl Opened<'_> {
             .u32((self.flags | passthrough).0)
             .u32(self.backing.map_or(0, |backing| backing.id))
     }
-}
-
-pub(super) fn header(unique: u64, error: i32, body_len: usize) -> Body {
-    Body(Vec::with_capacity(HEADER_LEN))
-        .u32((HEADER_LEN + body_len) as u32)
-        .u32(error.cast_unsigned())
-        .u64(unique)
 }
 
 impl Reply {

@@ -32,10 +32,15 @@ pub struct Parts {
     pub raft: Arc<RaftNode>,
     pub settings: Settings,
     pub unmount: Unmount,
+    pub prepare_mount_point: PrepareMountPoint,
 }
 
 /// Removes a mount whose server has ended. Blocks.
 pub type Unmount = Arc<dyn Fn(&Path) -> io::Result<()> + Send + Sync>;
+
+/// Empties and protects the directory beneath the mount. Keep the result until LiteFS has mounted. Blocks.
+pub type PrepareMountPoint = Arc<dyn Fn(&Path) -> io::Result<PreparedMountPoint> + Send + Sync>;
+pub type PreparedMountPoint = Box<dyn Send>;
 
 /// LiteFS on this node.
 pub struct Litefs {
@@ -49,6 +54,7 @@ pub struct Litefs {
     pub(super) client: Client,
     pub(super) tunnels: Tunnels,
     pub(super) unmount: Unmount,
+    pub(super) prepare_mount_point: PrepareMountPoint,
 
     // What is known at present.
     pub(super) process: ProcessState,
@@ -114,7 +120,7 @@ pub struct Tasks {
 impl Litefs {
     #[must_use]
     pub fn new(parts: Parts) -> Arc<Self> {
-        let Parts { me, mesh, raft, settings, unmount } = parts;
+        let Parts { me, mesh, raft, settings, unmount, prepare_mount_point } = parts;
         let process = ProcessState {
             status: Mutex::default(),
             is_mounted: Mutex::new(false),
@@ -131,6 +137,7 @@ impl Litefs {
             raft,
             settings,
             unmount,
+            prepare_mount_point,
             process,
             lease: LeaseState::default(),
             attachment: AttachmentState::default(),

@@ -21,7 +21,7 @@ pub struct MountConfig {
     pub exec: bool,
     /// Whether to use passthrough for the shm, if the kernel supports it.
     pub passthrough: bool,
-    /// Whether to make the mount point immutable, so that no program creates files in it while nothing is mounted.
+    /// Whether to protect the mount point, so that no program creates files in it while nothing is mounted.
     pub immutable: bool,
     /// The data directory. The mount reports the space of its file system, and tests passthrough with a file in it.
     pub data: PathBuf,
@@ -29,4 +29,12 @@ pub struct MountConfig {
     pub first_handle: u64,
     /// It is `None` unless `mount.files` is set.
     pub files: Option<Arc<Files>>,
+    /// It is `None` in a program other than `litefs-py`, which cannot run the mount's helper.
+    pub helper: Option<HelperConfig>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct HelperConfig {
+    /// Whether an fd store keeps the mount for the next daemon.
+    pub has_fd_store: bool,
 }

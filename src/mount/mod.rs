@@ -34,15 +34,15 @@
 //! request to this daemon. The write path has to follow these rules:
 //! - Use pread and pwrite, which reach the same page cache that applications map. A mapping must not be unmapped before
 //!   [`Mount::stop`] has returned. Unmapping waits for the kernel's writeback while it holds the lock of the process's
-//!   memory, and the worker that should answer needs that lock as soon as it allocates. On Linux 6.18 this hangs, even
-//!   after SIGKILL, until the connection is aborted from outside, as the next start does. According to their source,
-//!   the older kernels that lack passthrough copy the pages and do not wait (not tested).
+//!   memory, and the worker that should answer needs that lock as soon as it allocates. When the daemon exits or is
+//!   killed, the mount's helper in `fuse` answers instead (Rule 75).
 //! - Never use the file on a FUSE worker, of which there are only two, or under a lock that `read` or `write` needs.
 //! - If the file is not mapped, close it before [`Mount::stop`]. Otherwise that waits for it and then aborts the
 //!   connection, after which a mapping is unusable too.
 //!
 //! May know: `core`, `fuse`, `files`, `commit::file_api`.
 
+mod bare;
 mod config;
 mod content;
 mod database_requests;
@@ -68,8 +68,12 @@ mod waiting;
 #[cfg(test)]
 mod tests;
 
-pub use config::MountConfig;
-pub use mountpoint::{MountError, clear as clear_mount, clear_litefs, end_by_force};
+pub use crate::fuse::run_helper as run_mount_helper;
+pub use bare::{BareFolder, BareRecord, IfForeign, Protection, aside_of};
+pub use config::{HelperConfig, MountConfig};
+pub use mountpoint::{
+    MountError, clear as clear_mount, clear_litefs, end_by_force, is_fuse_mounted,
+};
 pub use record::NotResumable;
 pub use restart::{InheritedMount, PausedMount};
 pub use session::Mount;

@@ -1,18 +1,19 @@
 //! Checks that the mount point can be used, and clears stale mounts that a dead daemon has left on it.
 
 use std::io;
+use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use rustix::fs::{IFlags, Mode, OFlags};
+use rustix::fs::{Mode, OFlags};
 use rustix::mount::{UnmountFlags, unmount};
-
-use crate::store::bare::{self, Left};
 
 /// The source that `mount` shows. It identifies a mount of litefs-py.
 pub(super) const SOURCE: &str = "litefs-py";
+/// The source of the read-only file system that may lie beneath the mount. It is never unmounted here.
+pub(super) const COVER: &str = "litefs-py-cover";
 const DEVICE: &str = "/dev/fuse";
 /// The FUSE control file system, through which connections are aborted.
 const CONNECTIONS: &str = "/sys/fs/fuse/connections";
@@ -21,8 +22,6 @@ const STAT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait for the mount of a daemon that is exiting. It stays until the daemon's last thread has ended.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// An error names at most this many of the files in the mount point.
-const NAMES_SHOWN_MAX: usize = 5;
 /// The maximum number of stacked stale mounts that are cleared. More than that points to another problem.
 const STALE_MOUNTS_MAX: usize = 16;
 
@@ -34,7 +33,7 @@ pub enum MountError {
     #[error("the mount point {path:?} is not a directory")]
     NotAFolder { path: PathBuf },
     #[error(
-        "the mount point {path:?} is not empty (it holds {found}); move what is in it away: \
+        "the mount point {path:?} is not empty (it holds {found}); correct mount.path, or move what is in it away: \
          it would be hidden, and databases in it are not replicated"
     )]
     NotEmpty { path: PathBuf, found: String },
@@ -75,7 +74,7 @@ pub(super) fn prepare(path: &Path) -> Result<(), MountError> {
     let mut cleared = 0;
     while cleared < STALE_MOUNTS_MAX {
         let left = match stat(path)? {
-            Some(Ok(true)) => match check_empty(path) {
+            Some(Ok(true)) => match check_unused(path) {
                 Err(MountError::InUse { .. }) if Instant::now() < deadline => {
                     std::thread::sleep(POLL_INTERVAL);
                     continue;
@@ -83,8 +82,10 @@ pub(super) fn prepare(path: &Path) -> Result<(), MountError> {
                 checked => return checked,
             },
             Some(Ok(false)) => return Err(MountError::NotAFolder { path: path.to_owned() }),
-            // fuse(4): the connection of a file system whose daemon has ended.
-            Some(Err(error)) if error.raw_os_error() == Some(libc::ENOTCONN) => {
+            // fuse(4): the connection of a file system whose daemon has ended, or ends during the request.
+            Some(Err(error))
+                if matches!(error.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED)) =>
+            {
                 UnmountFlags::DETACH
             }
             Some(Err(error)) if error.kind() == io::ErrorKind::NotFound => {
@@ -102,22 +103,6 @@ pub(super) fn prepare(path: &Path) -> Result<(), MountError> {
     }
     let source = io::Error::other("too many stale mounts are stacked on it");
     Err(MountError::Stale { path: path.to_owned(), source })
-}
-
-/// Does what `chattr +i` does, where that is possible (`ioctl_iflags(2)`). A program that runs while nothing is mounted
-/// then gets an error, instead of creating a database that is never replicated.
-pub(super) fn make_immutable(path: &Path) {
-    let set = || {
-        let folder = rustix::fs::open(path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
-        let flags = rustix::fs::ioctl_getflags(&folder)?;
-        if flags.contains(IFlags::IMMUTABLE) {
-            return Ok(());
-        }
-        rustix::fs::ioctl_setflags(&folder, flags | IFlags::IMMUTABLE)
-    };
-    if let Err(error) = set() {
-        tracing::debug!(?path, %error, "the bare mount point is not made immutable");
-    }
 }
 
 /// Whether the path is a directory. Returns `None` after a timeout. The `stat` runs on its own thread, because a daemon
@@ -139,24 +124,32 @@ fn mounts(path: &Path) -> Result<String, MountError> {
     Ok(String::from_utf8_lossy(&table).into_owned())
 }
 
-fn check_empty(path: &Path) -> Result<(), MountError> {
-    let look = |source| MountError::Look { path: path.to_owned(), source };
-    let real = path.canonicalize().map_err(look)?;
-    if is_ours(&mounts(path)?, &real) {
+fn check_unused(path: &Path) -> Result<(), MountError> {
+    if is_ours(&mounts(path)?, &resolve(path)) {
         return Err(MountError::InUse { path: path.to_owned() });
     }
-    match bare::clear(path).map_err(look)? {
-        Left::Nothing => Ok(()),
-        Left::InUse(found) => Err(MountError::BareInUse { path: path.to_owned(), found }),
-        Left::Files(names) => {
-            let mut found: Vec<String> =
-                names.iter().take(NAMES_SHOWN_MAX).map(|name| format!("{name:?}")).collect();
-            if names.len() > NAMES_SHOWN_MAX {
-                found.push(format!("{} more", names.len() - NAMES_SHOWN_MAX));
-            }
-            Err(MountError::NotEmpty { path: path.to_owned(), found: found.join(", ") })
-        }
-    }
+    Ok(())
+}
+
+/// The path as the kernel's table has it. With `O_PATH`, a mount on it gets no request (open(2)).
+fn resolve(path: &Path) -> PathBuf {
+    let opened = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok();
+    let link =
+        opened.and_then(|it| std::fs::read_link(format!("/proc/self/fd/{}", it.as_raw_fd())).ok());
+    link.unwrap_or_else(|| path.to_owned())
+}
+
+/// Whether either engine has a mount on the path, which may be dead.
+pub fn is_fuse_mounted(path: &Path) -> bool {
+    mounts(path).is_ok_and(|table| is_fuse(&table, &resolve(path)))
+}
+
+/// Whether the path has a cover, and nothing of a node on top of it.
+pub(super) fn is_covered(path: &Path) -> bool {
+    let path = &resolve(path);
+    mounts(path).is_ok_and(|table| {
+        any_mount(&table, path, |_, source| source == COVER) && !is_fuse(&table, path)
+    })
 }
 
 /// `proc_pid_mountinfo(5)`: the fifth field is the mount point. The type, the source and the options follow a field
@@ -217,17 +210,17 @@ fn clear_if(path: &Path, there: bool) -> Result<bool, MountError> {
 
 /// Unmounts with umount(2), or with fusermount3 if that is not permitted.
 pub(super) fn detach(path: &Path, flags: UnmountFlags) -> io::Result<()> {
+    if is_covered(path) {
+        // This is the error for a directory on which nothing is mounted.
+        return Err(rustix::io::Errno::INVAL.into());
+    }
     match unmount(path, flags) {
         Err(rustix::io::Errno::PERM) => {
             // fusermount3 cannot unmount by force.
             if flags.contains(UnmountFlags::FORCE)
                 && let Err(error) = end_connection(path)
             {
-                tracing::warn!(
-                    ?path, %error,
-                    "cannot abort the mount's connection; processes that wait for it may hang \
-                     until root aborts it (mount -t fusectl none {CONNECTIONS})"
-                );
+                tracing::debug!(?path, %error, "cannot abort the mount's connection; it ends with its daemon");
             }
             fusermount(path, flags.contains(UnmountFlags::DETACH))
         }

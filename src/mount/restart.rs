@@ -3,7 +3,6 @@
 //!
 //! This needs passthrough. Without it, the daemon itself has files of its mount open, and those are lost when it exits.
 
-use std::fs;
 use std::io;
 use std::os::fd::RawFd;
 use std::path::Path;
@@ -13,7 +12,7 @@ use std::time::Duration;
 use super::config::MountConfig;
 use super::mountpoint::{self, MountError};
 use super::record::{self, NotResumable};
-use super::session::Mount;
+use super::session::{Mount, start_helper};
 use super::shared::Shared;
 use super::waiting;
 use crate::commit::file_api::Databases;
@@ -58,7 +57,7 @@ impl InheritedMount {
         }
     }
 
-    /// How much longer programs may be descriptors waiting for [`PausedMount::serve`].
+    /// How much longer programs may be kept waiting for [`PausedMount::serve`].
     pub fn time_left(&self) -> Duration {
         self.time_left
     }
@@ -67,6 +66,7 @@ impl InheritedMount {
     pub fn connect(self, config: MountConfig, databases: Arc<dyn Databases>) -> PausedMount {
         let shared = Shared::of(&config, databases);
         shared.set_passthrough(true);
+        start_helper(&self.connection, &config, true);
         shared.inodes.resume(&self.connection);
         PausedMount { connection: self.connection, shared, config }
     }
@@ -130,8 +130,8 @@ impl Mount {
         let path = self.path.join(Special::Lag.name());
         while !session.is_finished() {
             // A worker exits after its next request, so this causes one.
-            let asked = path.clone();
-            std::thread::spawn(move || fs::metadata(asked));
+            let (connection, asked) = (Arc::clone(&self.connection), path.clone());
+            std::thread::spawn(move || connection.stat(&asked));
             std::thread::sleep(POLL_INTERVAL);
         }
     }

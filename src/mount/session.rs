@@ -12,11 +12,13 @@ use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 use tokio::sync::watch;
 
+use super::bare::{BareFolder, IfForeign};
 use super::config::MountConfig;
 use super::dispatcher::Dispatcher;
 use super::mountpoint::{self, MountError, SOURCE};
 use super::record;
 use super::shared::Shared;
+use super::waiting::WAIT_MAX;
 use crate::commit::file_api::Databases;
 use crate::files::Files;
 use crate::fuse::{self, Connection, Features, Limits, MountOptions};
@@ -60,15 +62,16 @@ impl Mount {
     /// The mount point is not an empty directory or has an active mount, `/dev/fuse` is missing, or the kernel refuses.
     pub fn start(config: MountConfig, databases: Arc<dyn Databases>) -> Result<Self, MountError> {
         mountpoint::prepare(&config.path)?;
-        if config.immutable {
-            mountpoint::make_immutable(&config.path);
-        }
+        let bare =
+            BareFolder::prepare(&config.path, &config.data, config.immutable, IfForeign::Refuse)?;
         let shared = Shared::of(&config, databases);
         let connection = mount(&config, &shared)?;
+        drop(bare);
         shared.inodes.use_connection(&connection);
         if shared.passthrough() {
             shared.set_passthrough(supports_passthrough(&connection, &config.data));
         }
+        start_helper(&connection, &config, shared.passthrough());
         Self::run(connection, shared, config)
     }
 
@@ -182,6 +185,16 @@ impl Drop for Mount {
         if let Err(error) = self.end() {
             tracing::error!(%error, "cannot unmount; a stale mount remains");
         }
+    }
+}
+
+/// Starts the process that lets this daemon die at once if it is killed (Rule 75).
+pub(super) fn start_helper(connection: &Connection, config: &MountConfig, passthrough: bool) {
+    let Some(helper) = config.helper else { return };
+    // The wait of the programs is counted only from the next daemon's start.
+    let resume_timeout = if helper.has_fd_store { WAIT_MAX * 2 } else { Duration::ZERO };
+    if let Err(error) = connection.start_helper(&config.path, resume_timeout, !passthrough) {
+        tracing::warn!(%error, "cannot start the mount's helper; the node may hang if it is killed");
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::core::clock::since_boot;
 
 /// A healthy node starts in less time. After it, programs get errors (bounded-answer).
-const WAIT_MAX: Duration = Duration::from_secs(30);
+pub const WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// The file in the data directory that says when the wait began, in seconds since boot.
 const NAME: &str = "mount-waits";

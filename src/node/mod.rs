@@ -66,8 +66,11 @@ use crate::members::{
     self, Certificates, FirstStep, LeaderHistory, Leaders, Membership, NodeGroup, Roster, Tasks,
 };
 pub use crate::members::{file_of as founding_file, known_members};
+pub use crate::mount::{
+    BareRecord, Protection, aside_of, clear_litefs, clear_mount, end_by_force, is_fuse_mounted,
+    run_mount_helper,
+};
 use crate::mount::{InheritedMount, PausedMount};
-pub use crate::mount::{clear_litefs, clear_mount, end_by_force};
 use crate::raft::{RaftNode, has_log};
 
 /// How long a stopping node goes on applying what its log has.

@@ -1,8 +1,8 @@
 //! Opens the data directory at a start, also when the previous daemon was killed and still holds it.
 //!
-//! Without FUSE passthrough a killed daemon may be unable to exit: the kernel waits for it to answer for pages
-//! of a shm file that was mapped through its own mount. Its lock on the data directory would then be held for
-//! ever. So its mount is ended by force first (bounded-answer).
+//! A daemon without FUSE passthrough that was killed together with the mount's helper may be unable to exit: the
+//! kernel waits for it to answer for pages of a shm file that was mapped through its own mount. Its lock on the data
+//! directory would then be held for ever. So its mount is ended by force first (bounded-answer).
 
 use std::time::{Duration, Instant};
 

@@ -17,9 +17,8 @@ const DATABASES_MAX: usize = 3;
 /// A healthy follower lags by less than this.
 const LAG_HEALTHY_MS: u64 = 1000;
 
-/// Says that the node is ready, and reports its state until the node stops.
+/// Reports the node's state until it stops.
 pub async fn report(engine: Arc<dyn Engine>) {
-    notify(&[NotifyState::Ready]);
     let watchdog = sd_notify::watchdog_enabled().map(|limit| limit / 3);
     let systemd = std::env::var_os("NOTIFY_SOCKET").is_some();
     let interval = watchdog.map_or(POLL_INTERVAL, |limit| limit.min(POLL_INTERVAL));
@@ -44,6 +43,10 @@ pub async fn report(engine: Arc<dyn Engine>) {
         }
         tokio::time::sleep(interval).await;
     }
+}
+
+pub fn report_ready() {
+    notify(&[NotifyState::Ready]);
 }
 
 pub fn report_stopping() {

@@ -317,6 +317,7 @@ impl Cluster {
             exec: true,
             passthrough: true,
             immutable: false,
+            helper: None,
             data,
             files: Some(files),
             first_handle: 1,

@@ -138,6 +138,7 @@ fn inspect(known: &Environment) -> Vec<Check> {
         system::clock(),
         mount_point::inspect(config, node.is_some()),
     ]);
+    checks.extend(mount_point::set_aside(config));
     checks.extend(disk::inspect(&config.data_dir));
     if missing.is_none() {
         checks.extend(identity::inspect(config));

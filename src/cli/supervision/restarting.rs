@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use rustix::process::Signal;
+use rustix::process::{Signal, WaitOptions, wait};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::fd_store::FdStore;
@@ -45,6 +45,8 @@ async fn supervise(program: &NodeProgram, fd_store: &FdStore) -> Result<(), Fail
     let (mut term, mut int) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
     let mut again = listen(SignalKind::user_defined2())?;
     loop {
+        // The first process of a container inherits the helpers of earlier daemons. tokio has no child at this moment.
+        while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
         let mut node = Process::start(program, fd_store)?;
         let request = tokio::select! {
             () = node.wait() => None,

@@ -25,7 +25,7 @@ use crate::core::clock::unix_seconds;
 use crate::core::{Backoff, DatabaseName, Position};
 use crate::litefs::data::{finish_litefs_commits, litefs_positions, set_litefs_aside};
 use crate::litefs::error::SetAsideError;
-use crate::litefs::node::Litefs;
+use crate::litefs::node::{Litefs, PreparedMountPoint};
 use crate::litefs::positions::LitefsStatus;
 use crate::litefs::timing;
 use crate::store::durable;
@@ -73,7 +73,7 @@ enum RunError {
     Config { path: PathBuf, source: io::Error },
     #[error("cannot unmount: {0}")]
     Unmount(io::Error),
-    #[error("cannot create the mount point: {0}")]
+    #[error("cannot prepare the mount point: {0}")]
     MountPoint(io::Error),
     /// Starting a process, or waiting for one, has failed.
     #[error(transparent)]
@@ -145,9 +145,9 @@ impl Litefs {
         consul_url: &str,
         is_first: bool,
     ) -> Result<i32, RunError> {
-        let program = self.prepare(consul_url, is_first).await?;
+        let (program, mount_point) = self.prepare(consul_url, is_first).await?;
         let mut guarded = self.start_process(launcher, &program).map_err(RunError::Process)?;
-        let end = self.watch_process(&mut guarded).await;
+        let end = self.watch_process(&mut guarded, mount_point).await;
         // Closing the guard's input makes it kill LiteFS, if it still runs.
         drop(guarded.orders);
         let status = timeout(KILL_TIMEOUT, guarded.guard.wait()).await;
@@ -172,16 +172,17 @@ impl Litefs {
     }
 
     /// Writes the configuration file, and removes everything that could keep LiteFS from starting.
-    /// Returns the program's path.
+    /// Returns the program's path, and the mount point.
     async fn prepare(
         self: &Arc<Self>,
         consul_url: &str,
         is_first: bool,
-    ) -> Result<PathBuf, RunError> {
+    ) -> Result<(PathBuf, PreparedMountPoint), RunError> {
         let settings = self.settings.clone();
         let config = settings.render(consul_url);
         let unmount = Arc::clone(&self.unmount);
-        let program = tokio::task::spawn_blocking(move || {
+        let prepare_mount_point = Arc::clone(&self.prepare_mount_point);
+        let prepared = tokio::task::spawn_blocking(move || {
             end_leftover(&settings.own.join("pid"), KILL_TIMEOUT).map_err(RunError::Process)?;
             let program = find(settings.binary.as_deref())?;
             if is_first {
@@ -197,14 +198,15 @@ impl Litefs {
                 unmount(&settings.mount).map_err(RunError::Unmount)?;
             }
             std::fs::create_dir_all(&settings.mount).map_err(RunError::MountPoint)?;
-            Ok::<_, RunError>(program)
+            let mount_point = prepare_mount_point(&settings.mount).map_err(RunError::MountPoint)?;
+            Ok::<_, RunError>((program, mount_point))
         });
-        let program = program.await??;
+        let prepared = prepared.await??;
         // If the daemon ended together with LiteFS, nobody has done this yet.
         self.finish_commits().await;
         self.end_session(End::Died, RELEASE_TIMEOUT).await;
         self.set_unopenable_aside().await?;
-        Ok(program)
+        Ok(prepared)
     }
 
     /// Finishes commits that LiteFS had acknowledged when it ended.
@@ -300,10 +302,14 @@ impl Litefs {
     }
 
     /// Waits until LiteFS ends, hangs, or has to stop. Returns why its session ends.
-    async fn watch_process(self: &Arc<Self>, guarded: &mut Guarded) -> End {
+    async fn watch_process(
+        self: &Arc<Self>,
+        guarded: &mut Guarded,
+        mount_point: PreparedMountPoint,
+    ) -> End {
         let mut beat = interval(BEAT);
         let stopping = &self.tasks.stopping;
-        let health = watch_health(Arc::clone(self));
+        let health = watch_health(Arc::clone(self), mount_point);
         tokio::pin!(health);
         let mut stop_sent: Option<Instant> = None;
         loop {
@@ -334,7 +340,8 @@ impl Litefs {
 }
 
 /// Polls the status of LiteFS. Returns the reason when LiteFS has to be killed.
-async fn watch_health(litefs: Arc<Litefs>) -> String {
+async fn watch_health(litefs: Arc<Litefs>, mount_point: PreparedMountPoint) -> String {
+    let mut mount_point = Some(mount_point);
     let mut last_answer: Option<Instant> = None;
     let mut first_answer: Option<Instant> = None;
     let mut lag_read: Option<Instant> = None;
@@ -352,6 +359,9 @@ async fn watch_health(litefs: Arc<Litefs>) -> String {
                 let mount = litefs.settings.mount.clone();
                 let mounted = tokio::task::spawn_blocking(move || is_mounted(&mount));
                 let mounted = mounted.await.unwrap_or(true);
+                if let Some(mount_point) = mount_point.take_if(|_| mounted) {
+                    let _ = tokio::task::spawn_blocking(move || drop(mount_point)).await;
+                }
                 *litefs.process.is_mounted.lock() = mounted;
                 if !mounted && first_answer.elapsed() > MOUNT_TIMEOUT {
                     return "something has removed its mount".to_owned();
@@ -398,7 +408,7 @@ fn write_private(path: &Path, text: &str) -> io::Result<()> {
     })
 }
 
-/// Whether anything is mounted there, by the kernel's table. The path is the fifth field of
+/// Whether a FUSE file system is mounted there, by the kernel's table. The path is the fifth field of
 /// `mountinfo`, with blanks and backslashes in octal (proc(5)).
 fn is_mounted(path: &Path) -> bool {
     let table = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
@@ -406,7 +416,7 @@ fn is_mounted(path: &Path) -> bool {
     let is_there = |line: &str| {
         let point = line.split(' ').nth(4).unwrap_or_default();
         let point = point.replace("\\040", " ").replace("\\134", "\\");
-        Path::new(&point) == path
+        Path::new(&point) == path && line.contains(" - fuse")
     };
     table.lines().any(is_there)
 }
@@ -416,8 +426,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mounts_are_found_in_the_kernels_table() {
-        assert!(is_mounted(Path::new("/proc")));
+    fn another_file_system_is_not_taken_for_litefs() {
+        assert!(!is_mounted(Path::new("/proc")));
         assert!(!is_mounted(Path::new("/proc/self")));
     }
 }

@@ -12,7 +12,7 @@ use crate::core::Position;
 use crate::files::{
     Asked, CacheTimes, Entry, FileError, FileId, Files, Instance, Opener, ROOT, RequestId, Stat,
 };
-use crate::fuse::{Connection, FileAttr, FileHandle, INodeNo, Notifier, OpenFlags, Request};
+use crate::fuse::{Connection, FileAttr, FileHandle, INodeNo, OpenFlags, Request};
 use crate::mount::nodes::attributes::of_entry;
 use crate::mount::nodes::inodes::{instance_of, node_of};
 use crate::mount::process;
@@ -42,8 +42,7 @@ pub(in crate::mount) struct Folders {
 
 impl Folders {
     pub fn new(shared: Arc<Shared>, files: Arc<Files>, connection: &Arc<Connection>) -> Self {
-        let cache =
-            FileCache { notifier: Notifier::new(connection), mount_point: shared.path.clone() };
+        let cache = FileCache::new(connection, shared.path.clone());
         let _ = files.kernel.set(Arc::new(cache));
         Self {
             shared,

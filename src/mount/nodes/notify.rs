@@ -80,28 +80,28 @@ impl DatabaseCache {
 
 impl KernelCache for DatabaseCache {
     fn invalidate(&self, offset: u64, len: u64) {
-        // The kernel's numbers are signed. A length of 0 means "to the end", which also serves for a length that
-        // overflows. An offset that overflows lies beyond every page.
-        let Ok(offset) = i64::try_from(offset) else { return };
-        let len = i64::try_from(len).unwrap_or(0);
-        if let Err(error) = self.notifier.inval_inode(self.inode, offset, len) {
+        self.invalidate_ranges(&[(offset, len)]);
+    }
+
+    fn invalidate_ranges(&self, ranges: &[(u64, u64)]) {
+        let ranges: Vec<_> =
+            ranges.iter().map(|&(offset, len)| (self.inode, offset, len)).collect();
+        if let Err(error) = self.notifier.drop_pages(&ranges) {
             report(&error);
         }
     }
 
     /// Invalidating is not enough when a file grows. A read beyond the known size makes the kernel ask for the size
     /// (GETATTR). If the attributes are invalidated meanwhile, the kernel discards the answer and reads only up to the
-    /// old size. SQLite then takes the missing bytes for zeros, and reports a malformed database. Storing a page
-    /// updates the size at once.
+    /// old size. SQLite then takes the missing bytes for zeros, and reports a malformed database. So the size is
+    /// set at once.
     fn grown(&self, offset: u64, bytes: &[u8]) {
-        if let Err(error) = self.notifier.store(self.inode, offset, bytes) {
+        if let Err(error) = self.notifier.grow(self.inode, offset + bytes.len() as u64) {
             report(&error);
         }
     }
 
-    /// This locks the directory, so it does not start while a removal is in progress (bounded-answer). A thread that
-    /// waits for that lock cannot be killed. A killed daemon would wait for that thread, while the removal waits for
-    /// the daemon's answer.
+    /// This locks the directory, so it does not start while a removal is in progress (bounded-answer).
     fn deleted(&self) -> bool {
         if self.removals.0.load(Ordering::Acquire) > 0 {
             return false;

@@ -19,7 +19,7 @@ use crate::fuse::{Connection, Errno, INodeNo, Notifier};
 use crate::mount::nodes::bindings::Bindings;
 use crate::mount::nodes::inodes::{self, Inode};
 use crate::mount::nodes::names::Part;
-use crate::mount::nodes::notify::{DatabaseCache, Removals};
+use crate::mount::nodes::notify::{DatabaseCache, Removals, report};
 use crate::mount::nodes::shm::Shm;
 
 /// The size of the hash table that remembers which threads have looked a database up.
@@ -184,12 +184,11 @@ impl InodeTable {
     /// Drops what the kernel has cached of databases that no application has open.
     pub(in crate::mount) fn invalidate_closed_databases(&self) {
         let known: Vec<_> = self.known.read().values().cloned().collect();
-        for known in known {
-            if !known.files.is_open()
-                && let Some(cache) = self.cache_of(&known)
-            {
-                cache.invalidate(0, 0);
-            }
+        let closed = known.iter().filter(|known| !known.files.is_open());
+        let ranges: Vec<_> =
+            closed.filter_map(|known| Some((self.cache_of(known)?.inode, 0, 0))).collect();
+        if let Some(connection) = self.connection.get() {
+            Notifier::new(connection).drop_pages(&ranges).unwrap_or_else(|error| report(&error));
         }
     }
 

@@ -37,6 +37,7 @@ pub fn config(path: &Path, data: &Path, passthrough: bool) -> MountConfig {
         exec: false,
         passthrough,
         immutable: false,
+        helper: None,
         data: data.to_owned(),
         files: None,
         first_handle: 1,

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -25,6 +26,11 @@ const LAG_MAX: Duration = Duration::from_secs(2);
 /// Other guards may change the application between a fence and the report that follows it.
 const FENCES_MAX: usize = 4;
 
+/// How long a stopping node waits for its instances. This covers a guard's default `--stop-timeout`, and leaves time
+/// for the rest of the stop within the 30 s that the unit and the Compose file allow.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(12);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 type Result<T> = std::result::Result<T, ApplicationError>;
 
 /// The guard of one application.
@@ -42,13 +48,45 @@ pub struct Guards {
     /// from before then are dead.
     first_index_of_mount: u64,
     by_name: Mutex<HashMap<String, LocalGuard>>,
+    is_mount_ending: AtomicBool,
 }
 
 impl Guards {
     pub fn new(leader: &Arc<Leader>, files: Arc<Files>, is_new_mount: bool) -> Self {
         let applied = leader.membership.databases.applied().borrow().index;
         let first_index_of_mount = if is_new_mount { applied + 1 } else { 0 };
-        Self { leader: Arc::clone(leader), files, first_index_of_mount, by_name: Mutex::default() }
+        Self {
+            leader: Arc::clone(leader),
+            files,
+            first_index_of_mount,
+            by_name: Mutex::default(),
+            is_mount_ending: AtomicBool::new(false),
+        }
+    }
+
+    /// Ends the grants of this node, and waits until they are released. The node gets no new one, because it is
+    /// stopping.
+    pub async fn hand_over(&self) {
+        self.is_mount_ending.store(true, Ordering::Relaxed);
+        let deadline = Instant::now() + HANDOVER_TIMEOUT;
+        while let Some(application) = self.awaited() {
+            if Instant::now() >= deadline {
+                return tracing::warn!(
+                    application,
+                    "an application has not stopped in time, and loses its files"
+                );
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// An application that this node still holds. The grant of a dead guard expires. Without a quorum, no guard gets an
+    /// answer and no grant can be released, so there is nothing to wait for.
+    fn awaited(&self) -> Option<String> {
+        let (all, membership) = (self.leader.applications(), &self.leader.membership);
+        let (name, _) = all.all().find(|(_, one)| one.holder() == Some(membership.me))?;
+        let voters = membership.raft.membership().borrow().voters.clone();
+        membership.mesh.reaches_majority(&voters).then(|| name.clone())
     }
 
     /// Rule 60: where the instance of this epoch listens, if it runs here and is ready.
@@ -187,7 +225,9 @@ impl Guards {
     async fn prepare(&self, report: &Report, mut answer: GuardAnswer) -> GuardAnswer {
         let Some(epoch) = answer.epoch else { return answer };
         let databases = &self.leader.membership.databases;
-        if epoch < self.first_index_of_mount || databases.shared().is_read_only() {
+        let loses_files =
+            epoch < self.first_index_of_mount || self.is_mount_ending.load(Ordering::Relaxed);
+        if loses_files || databases.shared().is_read_only() {
             answer.is_ending = true;
         }
         if answer.is_ending || !matches!(report.instance, InstanceReport::Idle { .. }) {

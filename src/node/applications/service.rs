@@ -55,6 +55,13 @@ impl ApplicationService {
         self.guards.get_or_init(|| Guards::new(&self.leader, files, is_new_mount));
     }
 
+    /// Has the instances on this machine stop and release their grants, because the mount is about to end.
+    pub async fn hand_over(&self) {
+        if let Some(guards) = self.guards.get() {
+            guards.hand_over().await;
+        }
+    }
+
     pub fn list(&self) -> Vec<ApplicationStatus> {
         let (all, known) = (self.leader.applications(), self.leader.membership.roster.now());
         all.all().map(|(name, one)| status::describe(&all, (name, one), &known)).collect()

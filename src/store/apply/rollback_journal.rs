@@ -104,10 +104,7 @@ impl Database {
 
     /// Drops from the kernel's cache everything that the overlay had changed (Rule 16).
     pub(in crate::store) fn invalidate(&self, overlay: &Overlay) {
-        let cache = self.cache();
-        for (offset, len) in overlay.ranges() {
-            cache.invalidate(offset, len);
-        }
+        self.cache().invalidate_ranges(&overlay.ranges());
     }
 
     /// Tells the kernel the new size of the file (Rule 16).

@@ -304,9 +304,7 @@ impl Target {
             let end = written.iter().map(|(offset, len)| offset + len).max().unwrap_or(0);
             cache.invalidate(start, end - start);
         } else {
-            for (offset, len) in written {
-                cache.invalidate(offset, len);
-            }
+            cache.invalidate_ranges(&written);
         }
     }
 }

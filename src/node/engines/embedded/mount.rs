@@ -10,7 +10,7 @@ use crate::blocks::Blocks;
 use crate::commit::AllDatabases;
 use crate::core::config::{Config, Immutable, Passthrough};
 use crate::files::{Files, Lease, Permissions, Timing};
-use crate::mount::{Mount, MountConfig, MountError, PausedMount};
+use crate::mount::{HelperConfig, Mount, MountConfig, MountError, PausedMount};
 use crate::node::accounts;
 use crate::node::data_folder::DataFolder;
 use crate::node::error::{NodeError, run_blocking};
@@ -61,6 +61,7 @@ pub fn mount_config(
         exec: settings.exec && config.has_files(),
         passthrough: settings.passthrough == Passthrough::Auto,
         immutable: settings.immutable == Immutable::Auto,
+        helper: Some(HelperConfig { has_fd_store: fd_store::is_available() }),
         data: folder.path().to_owned(),
         // Each start has a higher boot number, and opens fewer files than its range has handles.
         first_handle: folder.boot().0 << HANDLE_BITS,

@@ -72,6 +72,7 @@ pub async fn run(
         parts.services.applications.admit_guards(files, is_new_mount);
     }
     let api = start_services(config, parts, runtime_config, &engine, set_level).await?;
+    sd_status::report_ready();
     parts.tasks.spawn(sd_status::report(Arc::clone(&engine) as _));
     let raft = Arc::clone(&parts.membership.raft);
     parts.tasks.spawn(watch_lag(engine, raft, config.data_dir.clone()));
@@ -111,6 +112,9 @@ pub async fn run(
         api.stop(API_TIMEOUT).await;
         wiring::pause_for_restart(databases, move || mount.leave()).await?;
         return Ok(outcome);
+    }
+    if matches!(outcome, Ended::Stopped(_)) {
+        parts.services.applications.hand_over().await;
     }
     finish_writes(databases, mount.files.clone()).await?;
     if parts.membership.leads() {

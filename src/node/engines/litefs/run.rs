@@ -11,10 +11,10 @@ use crate::api;
 use crate::cluster::{Lease, State};
 use crate::commit::before_stopping;
 use crate::core::NodeId;
-use crate::core::config::{Config, EngineKind, LogLevel};
+use crate::core::config::{Config, EngineKind, Immutable, LogLevel};
 use crate::litefs::{Application, Litefs, Parts as LitefsParts, Settings};
 use crate::mesh::Mesh;
-use crate::mount::end_by_force;
+use crate::mount::{BareFolder, IfForeign, end_by_force};
 use crate::node::accounts;
 use crate::node::console::NodeConsole;
 use crate::node::data_folder::DataFolder;
@@ -33,6 +33,8 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the API may take to answer the requests that it has.
 const API_TIMEOUT: Duration = Duration::from_secs(2);
 
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 /// What the daemon keeps about its LiteFS, in the data directory.
 const OWN_FOLDER: &str = "litefs-daemon";
 
@@ -46,12 +48,17 @@ pub fn build(
     if config.engine != EngineKind::Litefs {
         return None;
     }
+    let (data, protects) = (folder.path().to_owned(), config.mount.immutable == Immutable::Auto);
     Some(Litefs::new(LitefsParts {
         me: NodeId(config.node.id),
         mesh: mesh.clone(),
         raft: Arc::clone(raft),
         settings: Settings::new(config, folder.part(OWN_FOLDER), folder.part("aside")),
         unmount: Arc::new(end_by_force),
+        prepare_mount_point: Arc::new(move |path| {
+            let bare = BareFolder::prepare(path, &data, protects, IfForeign::Hide);
+            Ok(Box::new(bare.map_err(std::io::Error::other)?))
+        }),
     }))
 }
 
@@ -96,6 +103,7 @@ pub async fn run(
     let services = &parts.services;
     let console = NodeConsole::new(Arc::clone(&engine) as _, &services.events, &services.reports);
     let api = api::serve(Arc::clone(&engine) as _, console, options).await?;
+    parts.tasks.spawn(report_ready_when_mounted(Arc::clone(litefs)));
     parts.tasks.spawn(sd_status::report(engine));
 
     let mut application = Application::new(litefs);
@@ -125,6 +133,14 @@ pub async fn run(
     parts.hand_over().await;
     api.stop(API_TIMEOUT).await;
     Ok(outcome)
+}
+
+/// systemd starts the applications when the node is ready, and they must not find the bare directory.
+async fn report_ready_when_mounted(litefs: Arc<Litefs>) {
+    while !litefs.mounted() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    sd_status::report_ready();
 }
 
 /// Makes sure that LiteFS's mount is ended first if the process has to exit at once.

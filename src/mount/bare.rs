@@ -1,0 +1,303 @@
+//! The directory beneath the mount. It is protected, so that a program that runs while nothing is mounted gets an
+//! error instead of saving data that is never replicated. What is found in it all the same is set aside.
+
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
+use rustix::mount::MountFlags;
+use rustix::process::geteuid;
+use serde::{Deserialize, Serialize};
+
+use super::mountpoint::{COVER, MountError, is_covered};
+use crate::core::clock::unix_seconds;
+use crate::store::bare::{self, Left};
+use crate::store::durable;
+
+/// The name of the [`BareRecord`] in the data directory.
+const RECORD: &str = "mount-point";
+/// A message names at most this many files.
+const NAMES_SHOWN_MAX: usize = 5;
+const WRITABLE: u32 = 0o222;
+
+/// What keeps programs from writing into the directory. The node uses the first one that works.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Protection {
+    /// `chattr +i`, which needs `CAP_LINUX_IMMUTABLE` and a file system that has the flag (`ioctl_iflags(2)`).
+    Immutable,
+    /// An empty read-only tmpfs, which needs only the right to mount. It lasts until the machine restarts.
+    Covered,
+    /// `chmod a-w`, for a node without root. It does not hold back root.
+    ReadOnly,
+    None,
+}
+
+impl Protection {
+    /// Inspects a mount point on which the node is not mounted.
+    pub fn of(path: &Path) -> Self {
+        let flags = File::open(path).ok().and_then(|folder| ioctl_getflags(folder).ok());
+        if flags.is_some_and(|flags| flags.contains(IFlags::IMMUTABLE)) {
+            Self::Immutable
+        } else if is_covered(path) {
+            Self::Covered
+        } else if fs::metadata(path).is_ok_and(|found| found.mode() & WRITABLE == 0) {
+            Self::ReadOnly
+        } else {
+            Self::None
+        }
+    }
+}
+
+/// The directory as the node last left it. Nobody can look at it while it is mounted on.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BareRecord {
+    path: PathBuf,
+    pub protection: Protection,
+    /// The node has once found the directory empty, so whatever is in it was meant for the mount.
+    pub was_empty: bool,
+    /// The names of what the mount hides.
+    pub hidden: Option<String>,
+}
+
+impl BareRecord {
+    /// Returns `None` unless the node of this data directory has used this mount point last.
+    pub fn read(data: &Path, path: &Path) -> Option<Self> {
+        let record: Self = serde_json::from_slice(&fs::read(data.join(RECORD)).ok()?).ok()?;
+        (record.path == path).then_some(record)
+    }
+}
+
+/// Where the content of a mount point is set aside. Moving it there is atomic and needs no space, and a program that
+/// still has one of the files open loses no write.
+pub fn aside_of(path: &Path) -> PathBuf {
+    let mut name = path.file_name().unwrap_or_default().to_owned();
+    name.push(".aside");
+    path.with_file_name(name)
+}
+
+/// What happens to a directory that has never been empty. It may be a user's data and a wrong `mount.path`, so it is
+/// never changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IfForeign {
+    Refuse,
+    /// LiteFS mounts over anything.
+    Hide,
+}
+
+/// A directory that is ready to be mounted on. Keep this until the mount is there: fusermount3 needs write permission
+/// until then, and the open directory keeps LiteFS, which begins with an unmount, from removing the cover.
+#[derive(Debug)]
+pub struct BareFolder {
+    folder: File,
+    protection: Protection,
+}
+
+impl BareFolder {
+    /// Empties the directory, and protects it if `protects` is set. `data` is the data directory.
+    ///
+    /// # Errors
+    /// The directory cannot be read, or is refused because of its content.
+    pub fn prepare(
+        path: &Path,
+        data: &Path,
+        protects: bool,
+        if_foreign: IfForeign,
+    ) -> Result<Self, MountError> {
+        let look = |source| MountError::Look { path: path.to_owned(), source };
+        let last = BareRecord::read(data, path);
+        let was_empty = last.as_ref().is_some_and(|last| last.was_empty);
+        let hidden = if is_covered(path) {
+            last.as_ref().and_then(|last| last.hidden.clone())
+        } else if was_empty {
+            empty_own(path).map_err(look)?
+        } else {
+            empty_new(path, if_foreign)?
+        };
+        if let Some(found) = &hidden {
+            tracing::warn!(
+                ?path,
+                found,
+                "the mount hides files that are not replicated; stop the node and move them away"
+            );
+        }
+        let was_empty = was_empty || hidden.is_none();
+        if was_empty {
+            allow_owner(path);
+        }
+        let protection = if protects && was_empty { protect(path) } else { Protection::of(path) };
+        let record = BareRecord { path: path.to_owned(), protection, was_empty, hidden };
+        if last.as_ref() != Some(&record) {
+            let bytes = serde_json::to_vec(&record).map_err(io::Error::from);
+            if let Err(error) = bytes.and_then(|bytes| durable::write(&data.join(RECORD), &bytes)) {
+                tracing::warn!(?data, %error, "cannot record the state of the mount point");
+            }
+        }
+        Ok(Self { folder: File::open(path).map_err(look)?, protection })
+    }
+}
+
+impl Drop for BareFolder {
+    fn drop(&mut self) {
+        if self.protection == Protection::ReadOnly
+            && let Err(error) = change_mode(&self.folder, |mode| mode & !WRITABLE)
+        {
+            tracing::warn!(%error, "cannot make the directory beneath the mount read-only");
+        }
+    }
+}
+
+fn protect(path: &Path) -> Protection {
+    if is_covered(path) {
+        return Protection::Covered;
+    }
+    let Err(error) = set_immutable(path, true) else { return Protection::Immutable };
+    let flags = MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
+    if rustix::mount::mount(COVER, path, "tmpfs", flags, c"mode=755,size=4k").is_ok() {
+        tracing::warn!(
+            ?path, %error,
+            "cannot make the directory beneath the mount immutable, so a read-only file system covers it until the \
+             machine restarts; give a container the capability LINUX_IMMUTABLE"
+        );
+        return Protection::Covered;
+    }
+    if fs::metadata(path).is_ok_and(|found| found.uid() == geteuid().as_raw()) {
+        return Protection::ReadOnly;
+    }
+    tracing::warn!(?path, %error, "programs can write into the mount point while nothing is mounted; let the node's user own it");
+    Protection::None
+}
+
+fn set_immutable(path: &Path, is_immutable: bool) -> io::Result<()> {
+    let folder = File::open(path)?;
+    let flags = ioctl_getflags(&folder)?;
+    if flags.contains(IFlags::IMMUTABLE) != is_immutable {
+        ioctl_setflags(&folder, flags ^ IFlags::IMMUTABLE)?;
+    }
+    Ok(())
+}
+
+/// Undoes [`Protection::ReadOnly`]. If that fails, the step that needs the permission reports it.
+fn allow_owner(path: &Path) {
+    if !geteuid().is_root() {
+        let _ = File::open(path).and_then(|folder| change_mode(&folder, |mode| mode | 0o200));
+    }
+}
+
+fn change_mode(folder: &File, change: impl FnOnce(u32) -> u32) -> io::Result<()> {
+    folder.set_permissions(Permissions::from_mode(change(folder.metadata()?.mode())))
+}
+
+/// Removes empty databases from a directory that the node has not used yet. Returns the names of what stays.
+fn empty_new(path: &Path, if_foreign: IfForeign) -> Result<Option<String>, MountError> {
+    let path = path.to_owned();
+    match (bare::clear(&path), if_foreign) {
+        (Ok(Left::Nothing), _) => Ok(None),
+        (Ok(Left::InUse(found)), IfForeign::Hide) => Ok(Some(shown(&[found]))),
+        (Ok(Left::Files(names)), IfForeign::Hide) => Ok(Some(shown(&names))),
+        (Ok(Left::InUse(found)), IfForeign::Refuse) => Err(MountError::BareInUse { path, found }),
+        (Ok(Left::Files(names)), IfForeign::Refuse) => {
+            Err(MountError::NotEmpty { path, found: shown(&names) })
+        }
+        (Err(source), _) => Err(MountError::Look { path, source }),
+    }
+}
+
+/// Removes empty databases, and sets everything else aside (nothing-discarded). Returns the names of what stays.
+fn empty_own(path: &Path) -> io::Result<Option<String>> {
+    let Some(found) = content(path)? else { return Ok(None) };
+    // If this fails and matters, the move fails too.
+    let _ = set_immutable(path, false);
+    allow_owner(path);
+    if !matches!(bare::clear(path), Ok(Left::Nothing)) {
+        match set_aside(path) {
+            Ok(kept) => tracing::error!(
+                ?path,
+                found,
+                ?kept,
+                "files beneath the mount point were set aside; they are not replicated, so copy what you need \
+                 into the mount, and restart the programs that wrote them"
+            ),
+            Err(error) => {
+                tracing::error!(?path, to = ?aside_of(path), %error, "cannot set aside the files beneath the mount point");
+            }
+        }
+    }
+    content(path)
+}
+
+fn set_aside(path: &Path) -> io::Result<PathBuf> {
+    let aside = aside_of(path);
+    // The mount point's own permissions may have kept the files private.
+    DirBuilder::new().recursive(true).mode(0o700).create(&aside)?;
+    let mut places = (unix_seconds()..u64::MAX).map(|seconds| aside.join(seconds.to_string()));
+    let kept = places.find(|place| !place.exists()).ok_or(io::ErrorKind::AlreadyExists)?;
+    durable::make_folder(&kept)?;
+    for entry in fs::read_dir(path)?.collect::<io::Result<Vec<_>>>()? {
+        if let Err(error) = fs::rename(entry.path(), kept.join(entry.file_name())) {
+            // This removes them only if they are empty.
+            let _ = fs::remove_dir(&kept).and_then(|()| fs::remove_dir(&aside));
+            return Err(error);
+        }
+    }
+    durable::sync_folder(&kept)?;
+    durable::sync_folder(path)?;
+    Ok(kept)
+}
+
+fn content(path: &Path) -> io::Result<Option<String>> {
+    let names =
+        fs::read_dir(path)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+    let mut names = names.collect::<io::Result<Vec<_>>>()?;
+    names.sort_unstable();
+    Ok((!names.is_empty()).then(|| shown(&names)))
+}
+
+fn shown(names: &[String]) -> String {
+    let mut found: Vec<String> =
+        names.iter().take(NAMES_SHOWN_MAX).map(|name| format!("{name:?}")).collect();
+    if names.len() > NAMES_SHOWN_MAX {
+        found.push(format!("{} more", names.len() - NAMES_SHOWN_MAX));
+    }
+    found.join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_directory_that_was_empty_once_is_set_aside() {
+        let folder = tempfile::tempdir().unwrap();
+        let [own, other] = ["own", "other"].map(|name| folder.path().join(name));
+        let prepare = |path, foreign| BareFolder::prepare(path, folder.path(), false, foreign);
+        fs::create_dir(&own).unwrap();
+        prepare(&own, IfForeign::Refuse).unwrap();
+        for count in 1..=2 {
+            fs::write(own.join("upload"), "stray").unwrap();
+            prepare(&own, IfForeign::Refuse).unwrap();
+            assert_eq!(content(&own).unwrap(), None);
+            assert_eq!(fs::read_dir(aside_of(&own)).unwrap().count(), count);
+        }
+        fs::create_dir_all(other.join("photos")).unwrap();
+        for _ in 0..2 {
+            assert!(matches!(prepare(&other, IfForeign::Refuse), Err(MountError::NotEmpty { .. })));
+            prepare(&other, IfForeign::Hide).unwrap();
+            assert!(other.join("photos").exists());
+        }
+    }
+
+    #[test]
+    fn what_cannot_be_moved_stays_and_is_recorded() {
+        let folder = tempfile::tempdir().unwrap();
+        let (data, path) = (folder.path(), folder.path().join("mount"));
+        fs::create_dir(&path).unwrap();
+        BareFolder::prepare(&path, data, false, IfForeign::Refuse).unwrap();
+        fs::write(aside_of(&path), "in the way").unwrap();
+        fs::write(path.join("upload"), "stray").unwrap();
+        BareFolder::prepare(&path, data, false, IfForeign::Refuse).unwrap();
+        assert!(path.join("upload").exists());
+        assert_eq!(BareRecord::read(data, &path).unwrap().hidden.unwrap(), "\"upload\"");
+    }
+}
