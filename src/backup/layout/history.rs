@@ -29,6 +29,9 @@ pub struct LineRecord {
     /// It is a line of a tree of format 2.
     #[serde(default)]
     pub has_blocks: bool,
+    /// Some of its blocks could not be sent, because they were lost. Each leader tries them again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_blocks: bool,
 }
 
 impl LineRecord {

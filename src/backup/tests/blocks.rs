@@ -96,3 +96,29 @@ fn each_stored_tree_has_its_blocks_wherever_a_leader_is_paused() {
         states.check(&world);
     }
 }
+
+/// The tree does not change when the blocks turn up.
+#[test]
+fn lost_blocks_reach_the_backup_when_they_turn_up() {
+    for occasion in ["request", "time", "next leader"] {
+        let (world, states) = (World::new(), States::default());
+        let mut leader = world.leader(View::default());
+        leader.node.view.lock().are_blocks_lost = true;
+        // One block is skipped when the line begins, and one when it is extended.
+        for _ in 0..2 {
+            states.change(&world, &leader);
+            world.settle(&mut leader);
+        }
+        assert!(stored_blocks(&world.backup().0).unwrap().is_empty());
+        leader.node.view.lock().are_blocks_lost = false;
+        match occasion {
+            "request" => leader.tenure.as_mut().unwrap().hurry(),
+            "time" => _ = world.pass(60_000),
+            _ => leader = world.next_leader(&leader.node),
+        }
+        world.settle(&mut leader);
+        let (target, catalog) = world.backup();
+        assert_eq!(stored_blocks(&target).unwrap().len(), 2, "{occasion}");
+        assert!(!catalog.live_line(&DatabaseName::of_tree()).unwrap().lacks_blocks);
+    }
+}

@@ -40,6 +40,8 @@ pub struct View {
     pub databases: BTreeMap<DatabaseName, Database>,
     /// The blocks of the tree. The id of each is also the number of its publication.
     pub blocks: Vec<(Block, Content)>,
+    /// No node has any of them.
+    pub are_blocks_lost: bool,
     pub claims: Claims,
     pub is_replaced: bool,
     /// How wrong this leader's clock is, and those of the two other nodes.
@@ -148,7 +150,8 @@ impl Cluster for Node {
 
     fn read_block(&self, block: &Block) -> Result<Option<Content>, BackupError> {
         let view = self.view.lock();
-        Ok(view.blocks.iter().find(|(one, _)| one == block).map(|(_, content)| content.clone()))
+        let found = view.blocks.iter().find(|(one, _)| one == block && !view.are_blocks_lost);
+        Ok(found.map(|(_, content)| content.clone()))
     }
 
     fn watch(&self, name: &DatabaseName) -> Result<Box<dyn Watch>, BackupError> {

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use parking_lot::Mutex;
+
 use super::file::Route;
 use crate::backup::claims::Claim;
 use crate::backup::cluster::BlockList;
@@ -16,16 +18,20 @@ use crate::core::DatabaseName;
 /// How many blocks are sent at the same time.
 const THREADS_MAX: usize = 4;
 
-/// Rule 68: returns when the target has all of these.
-pub fn send_blocks(route: &Route, blocks: &[&Block]) -> Result<(), BackupError> {
-    let next = AtomicUsize::new(0);
+/// The blocks that were not sent, because they are lost. The other files are backed up without them.
+pub type Skipped = BTreeSet<BlockId>;
+
+/// Rule 68: returns when the target has all of these that are not lost.
+pub fn send_blocks(route: &Route, blocks: &[&Block]) -> Result<Skipped, BackupError> {
+    let (next, skipped) = (AtomicUsize::new(0), Mutex::new(Skipped::new()));
     let send_next = || {
         while let Some(block) = blocks.get(next.fetch_add(1, Ordering::Relaxed)) {
-            // The other files are backed up without a block that is lost. The drills report it.
             let sent = route.cluster.read_block(block).and_then(|content| {
-                let put =
-                    |content| put_block(&route.target, block, &content, route.cluster.now_ms());
-                content.map_or(Ok(()), put)
+                let Some(content) = content else {
+                    skipped.lock().insert(block.id);
+                    return Ok(());
+                };
+                put_block(&route.target, block, &content, route.cluster.now_ms())
             });
             sent.inspect_err(|_| next.store(blocks.len(), Ordering::Relaxed))?;
         }
@@ -41,7 +47,8 @@ pub fn send_blocks(route: &Route, blocks: &[&Block]) -> Result<(), BackupError> 
         threads
             .into_iter()
             .fold(own, |all, thread| all.and(thread.join().unwrap_or_else(|_| busy())))
-    })
+    })?;
+    Ok(skipped.into_inner())
 }
 
 /// Sends the published blocks of a list that the target lacks, or has in a damaged copy.
@@ -49,7 +56,7 @@ pub fn send_missing(
     route: &Route,
     list: &BlockList,
     damaged: &BTreeSet<BlockId>,
-) -> Result<(), BackupError> {
+) -> Result<Skipped, BackupError> {
     let stored = stored_blocks(&route.target)?;
     let published =
         list.blocks.iter().filter(|(published, _)| *published > 0).map(|(_, block)| block);
@@ -65,9 +72,11 @@ pub fn begin_line(
     line: &LineRecord,
     list: &BlockList,
     damaged: &BTreeSet<BlockId>,
-) -> Result<(), BackupError> {
-    send_missing(route, list, damaged)?;
-    FirstBlocks { last_number: list.last_number, ids: list.pin.to_vec() }.put(&route.target, line)
+) -> Result<Skipped, BackupError> {
+    let skipped = send_missing(route, list, damaged)?;
+    FirstBlocks { last_number: list.last_number, ids: list.pin.to_vec() }
+        .put(&route.target, line)?;
+    Ok(skipped)
 }
 
 /// Rule 69. The catalog is read after the blocks are listed, so that no block of a later writer is among them.

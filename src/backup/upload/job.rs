@@ -35,6 +35,8 @@ pub struct Upload {
     pub before: Option<LineRecord>,
     pub floor_ms: i64,
     pub damaged_blocks: BTreeSet<BlockId>,
+    /// The job also tries the blocks that were lost, which answers the request with this number.
+    pub block_retry: Option<u64>,
     /// It is dropped as soon as the read transaction has begun.
     pub pause: Option<Pause>,
     /// Afterwards: the line that was begun.
@@ -66,6 +68,9 @@ impl Upload {
         if let Some(line) = &mut self.line
             && line.extend(route, pause)?
         {
+            if self.block_retry.is_some() {
+                line.retry_skipped(route)?;
+            }
             let is_there = line.stored.covers(&self.wanted);
             return if is_there { Ok(()) } else { Err(BackupError::Busy(self.database.clone())) };
         }

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use super::base::{Base, put_sums};
-use super::blocks;
+use super::blocks::{self, Skipped};
 use super::file::{LocalFile, Route};
 use crate::backup::cluster::{Pause, Version, Watch};
 use crate::backup::error::BackupError;
@@ -41,6 +41,8 @@ pub struct Line {
     folder: String,
     /// The target has the blocks that were published up to this number. `None`: the line has no blocks.
     blocks_sent: Option<i64>,
+    /// The exceptions to that.
+    skipped: Skipped,
     /// The last attempt to send blocks has failed, perhaps after many of them.
     has_failed: bool,
     watch: Box<dyn Watch>,
@@ -92,6 +94,7 @@ impl Line {
             is_damaged: false,
             ended_ms: None,
             has_blocks: list.is_some(),
+            lacks_blocks: false,
         };
         let folder = record.folder(database);
         let make = |name, changed| LocalFile::make(route, &*image, &folder, name, changed, time_ms);
@@ -105,8 +108,9 @@ impl Line {
             // Best effort: retention removes what is left.
             let _ = target.storage.remove_folder(&folder);
         };
+        let mut skipped = Skipped::new();
         if let Some(list) = &list {
-            blocks::begin_line(route, &record, list, damaged).inspect_err(discard)?;
+            skipped = blocks::begin_line(route, &record, list, damaged).inspect_err(discard)?;
         }
         file.map_or(Ok(()), |file| file.send(target)).inspect_err(discard)?;
         match &base {
@@ -114,7 +118,7 @@ impl Line {
             Some((_, base)) => {
                 if let Err(error) = base.copy_to(target, &folder).inspect_err(discard) {
                     tracing::warn!(%database, %error, "the target does not copy files; uploading the whole database");
-                    return Self::begin(route, database, wanted, None, time_ms, &BTreeSet::new());
+                    return Self::begin(route, database, wanted, None, time_ms, &skipped);
                 }
             }
         }
@@ -128,6 +132,7 @@ impl Line {
                 database,
                 folder,
                 blocks_sent,
+                skipped,
                 has_failed: false,
                 watch,
                 levels,
@@ -136,6 +141,19 @@ impl Line {
             },
             record,
         ))
+    }
+
+    pub fn lacks_blocks(&self) -> bool {
+        !self.skipped.is_empty()
+    }
+
+    /// Sends the lost blocks of which a copy has turned up, and forgets those that have expired.
+    pub fn retry_skipped(&mut self, route: &Route) -> Result<(), BackupError> {
+        let list = route.cluster.list_blocks(None, since_boot())?;
+        let all = list.iter().flat_map(|list| &list.blocks).map(|(_, block)| block);
+        let skipped: Vec<_> = all.filter(|block| self.skipped.contains(&block.id)).collect();
+        self.skipped = blocks::send_blocks(route, &skipped)?;
+        Ok(())
     }
 
     /// Sends what is new. Returns false if the database needs a new line, because it was replaced (Rule 23).
@@ -182,14 +200,13 @@ impl Line {
         }
         drop(image);
         if let Some(list) = list {
-            if std::mem::replace(&mut self.has_failed, true) && !list.blocks.is_empty() {
-                blocks::send_missing(route, &list, &BTreeSet::new())?;
+            let is_retry = std::mem::replace(&mut self.has_failed, true);
+            self.skipped.extend(if is_retry && !list.blocks.is_empty() {
+                blocks::send_missing(route, &list, &BTreeSet::new())?
             } else {
-                blocks::send_blocks(
-                    route,
-                    &list.blocks.iter().map(|(_, block)| block).collect::<Vec<_>>(),
-                )?;
-            }
+                let all: Vec<_> = list.blocks.iter().map(|(_, block)| block).collect();
+                blocks::send_blocks(route, &all)?
+            });
             (self.blocks_sent, self.has_failed) = (Some(list.last_number), false);
         }
         for (file, level) in files.into_iter().zip(&mut self.levels) {

@@ -30,6 +30,9 @@ const REVISION_PERIOD_MS: i64 = 60_000;
 const UPLOAD_DELAY_MAX_MS: i64 = 30_000;
 const REMOVAL_DELAY_MS: i64 = 10 * 60_000;
 
+/// How often the blocks that were lost are tried again.
+const BLOCK_RETRY_PERIOD_MS: i64 = 60_000;
+
 /// A database that stays busy for this long is reported.
 const BUSY_REPORTED_MS: i64 = 10_000;
 
@@ -54,6 +57,15 @@ struct Failure {
     retry_ms: i64,
 }
 
+/// Counts the requests to try lost blocks again. A job answers only those that were made before it began.
+#[derive(Default)]
+struct BlockRetries {
+    requested: u64,
+    answered: u64,
+    /// When the next one is made without anybody asking.
+    due_ms: i64,
+}
+
 pub struct Tenure {
     pub route: Route,
     pub catalog: Catalog,
@@ -74,6 +86,7 @@ pub struct Tenure {
     removal_ms: Option<i64>,
     /// The blocks that a drill could not read. The next line of the tree sends them again.
     damaged_blocks: BTreeSet<BlockId>,
+    block_retries: BlockRetries,
     /// The catalog has a change without which a restore would be wrong.
     must_write: bool,
     /// Files were sent since the last commit.
@@ -97,6 +110,7 @@ impl Tenure {
             removals: given_up(&catalog),
             removal_ms: Some(0),
             damaged_blocks: BTreeSet::new(),
+            block_retries: BlockRetries::default(),
             must_write: false,
             must_check: false,
             written_ms: route.cluster.now_ms(),
@@ -121,6 +135,10 @@ impl Tenure {
     /// Compares the cluster with the catalog. It makes no request to the target.
     pub fn plan(&mut self, settings: &BackupSettings) -> Result<(), BackupError> {
         let now_ms = check_clock(&self.route, &self.catalog)?;
+        let retries = &mut self.block_retries;
+        if retries.answered == retries.requested && retries.due_ms <= now_ms {
+            retries.requested += 1;
+        }
         self.compare(settings, now_ms);
         let keep_ms = i64::try_from(settings.keep.as_millis()).unwrap_or(i64::MAX);
         self.expire(now_ms.saturating_sub(keep_ms));
@@ -190,10 +208,19 @@ impl Tenure {
 
     /// Whether the target has this state, or a later one. An unchanged database is never sent again (Rule 30).
     fn has(&self, name: &DatabaseName, version: &Version) -> bool {
-        self.catalog.live_line(name).is_some_and(|line| {
-            let is_further = self.lines.get(name).is_some_and(|line| line.stored.covers(version));
-            !line.is_stale && !line.is_damaged && (line.position == version.position || is_further)
-        })
+        !self.must_retry_blocks(name)
+            && self.catalog.live_line(name).is_some_and(|line| {
+                let is_further =
+                    self.lines.get(name).is_some_and(|line| line.stored.covers(version));
+                !line.is_stale
+                    && !line.is_damaged
+                    && (line.position == version.position || is_further)
+            })
+    }
+
+    fn must_retry_blocks(&self, name: &DatabaseName) -> bool {
+        self.block_retries.answered < self.block_retries.requested
+            && self.catalog.live_line(name).is_some_and(|line| line.lacks_blocks)
     }
 
     /// Ends the lines of databases that are gone, and closes those that are old or damaged.
@@ -261,6 +288,7 @@ impl Tenure {
             if database.is_tree() { self.damaged_blocks.clone() } else { BTreeSet::new() };
         Some(Job::Upload(Box::new(Upload {
             damaged_blocks,
+            block_retry: self.must_retry_blocks(&database).then_some(self.block_retries.requested),
             database,
             wanted,
             line,
@@ -292,7 +320,11 @@ impl Tenure {
     }
 
     fn finish_upload(&mut self, upload: Upload, outcome: Result<(), BackupError>, now_ms: i64) {
-        let Upload { database, line, begun, damaged_blocks, .. } = upload;
+        let Upload { database, line, begun, damaged_blocks, block_retry, .. } = upload;
+        if let Some(request) = block_retry.filter(|_| outcome.is_ok()) {
+            self.block_retries.answered = request;
+            self.block_retries.due_ms = now_ms + BLOCK_RETRY_PERIOD_MS;
+        }
         // Rule 24: the catalog names a line only when the target has all of its first state.
         if let Some(record) = begun {
             self.catalog.change(&database).lines.push(record);
@@ -300,7 +332,11 @@ impl Tenure {
             self.must_write = true;
         }
         if let Some(line) = line {
-            self.catalog.change_line(&database, |record| record.position = line.stored.position);
+            self.catalog.change_line(&database, |record| {
+                self.must_write |= record.lacks_blocks != line.lacks_blocks();
+                (record.position, record.lacks_blocks) =
+                    (line.stored.position, line.lacks_blocks());
+            });
             self.catalog.summary.time_ms = self.catalog.summary.time_ms.max(line.time_ms);
             let arrived_ms = outcome.is_ok().then_some(line.time_ms);
             self.catalog.summary.stored_ms = self.catalog.summary.stored_ms.max(arrived_ms);
@@ -328,6 +364,7 @@ impl Tenure {
     /// Makes the next round try everything that has failed, and look at the target even if nothing is new.
     pub fn hurry(&mut self) {
         self.must_check = true;
+        self.block_retries.requested += 1;
         for failure in self.pending.values_mut().filter_map(|pending| pending.failure.as_mut()) {
             failure.retry_ms = 0;
         }
@@ -353,7 +390,12 @@ impl Tenure {
         self.moments.keep_uploads(|name| self.pending.contains_key(name));
         self.moments.write(&self.route.target, now_ms)?;
         let oldest = self.pending.values().map(|pending| pending.backlog).min();
-        Ok(oldest.map_or((self.moment_index, None), |backlog| (backlog.index, Some(backlog.since))))
+        let mut index = oldest.map_or(self.moment_index, |backlog| backlog.index);
+        // A block can turn up without a new entry in the log, and whoever waits for the backup has to wait for it.
+        if self.must_retry_blocks(&DatabaseName::of_tree()) {
+            index = index.saturating_sub(1);
+        }
+        Ok((index, oldest.map(|backlog| backlog.since)))
     }
 
     /// Why a database does not get to the target.
