@@ -12,12 +12,15 @@ use super::fetching::{Fetcher, ScrubBudget};
 use super::open::OpenFile;
 use super::queue::Kind;
 use super::state::Files;
-use super::tables::{HOLE, block_of};
+use super::tables::{ExpiryTimers, HOLE, Tables, block_of};
 use super::writeback::MAPPINGS_PERIOD;
 use crate::core::{DatabaseName, Position};
 
 const FETCH_PERIOD: Duration = Duration::from_secs(1);
 const COMMIT_TIMES_PERIOD: Duration = Duration::from_secs(2);
+
+/// How many expired rows one transaction deletes.
+const EXPIRED_AT_ONCE: usize = 256;
 
 impl Files {
     /// The threads end with the node. `scrub_interval`: how often all blocks are read; zero for never.
@@ -54,8 +57,11 @@ impl Files {
         self.every(COMMIT_TIMES_PERIOD, "files-times", move |files| {
             files.ask_commit_times(&mut asked)
         })?;
-        let mut checked = BTreeSet::new();
-        self.every(tidy_period, "files-tidy", move |files| files.tidy(&mut checked))
+        let (mut timers, mut checked) = (ExpiryTimers::default(), BTreeSet::new());
+        self.every(tidy_period, "files-tidy", move |files| {
+            files.expire(&mut timers)?;
+            files.tidy(&mut checked)
+        })
     }
 
     fn every(
@@ -156,6 +162,28 @@ impl Files {
         kept.into_iter().collect()
     }
 
+    /// Rule 74. Only the leader deletes, but all nodes run the timers, so that a change of leader does not restart them.
+    #[expect(
+        clippy::redundant_closure_for_method_calls,
+        reason = "the method is for one lifetime only"
+    )]
+    fn expire(&self, timers: &mut ExpiryTimers) -> Result<()> {
+        // Without a quorum nobody could renew.
+        if !self.exists() || !self.tree.databases.hears_majority() {
+            *timers = ExpiryTimers::default();
+            return Ok(());
+        }
+        let unused = self.tree.read(|tables| tables.unused_rows())?;
+        let expired = timers.update(&unused, Instant::now(), self.tree.expiry);
+        for rows in expired.chunks(EXPIRED_AT_ONCE).take_while(|_| self.leads()) {
+            let rows = rows.to_vec();
+            let delete =
+                move |tables: &Tables<'_>| rows.iter().try_for_each(|row| tables.expire(*row));
+            block_on(self.queue.submit(Kind::Small, delete))?;
+        }
+        Ok(())
+    }
+
     /// On the leader. `checked`: the databases whose directories it has seen.
     #[expect(
         clippy::redundant_closure_for_method_calls,
@@ -164,9 +192,6 @@ impl Files {
     fn tidy(&self, checked: &mut BTreeSet<DatabaseName>) -> Result<()> {
         if !self.leads() {
             return Ok(());
-        }
-        while self.tree.read(|tables| tables.has_expired())? {
-            block_on(self.queue.submit(Kind::Small, |tables| tables.expire()))?;
         }
         while self.tree.read(|tables| tables.has_pages_to_give_back())? {
             block_on(self.queue.submit(Kind::Small, |tables| tables.give_pages_back()))?;

@@ -114,11 +114,10 @@ impl Tables<'_> {
         self.run(add, [change, self.now_ns + self.expiry_ns, id]).map(drop)
     }
 
-    pub(super) fn expired_blocks(&self, count: i64) -> Result<Vec<(i64, Block)>> {
-        self.blocks_where("uses = 0 AND expires_ns <= ? LIMIT ?", [self.now_ns, count])
-    }
-
-    pub(super) fn delete_block(&self, published: i64, block: &Block) -> Result<()> {
+    pub(super) fn delete_block(&self, id: BlockId) -> Result<()> {
+        let Some((published, block)) = self.blocks_where("id = ?", [id])?.pop() else {
+            return Ok(());
+        };
         let bytes = if published > 0 { block.bytes.cast_signed() } else { 0 };
         self.run("UPDATE block_totals SET bytes = bytes - ?, removed = removed + 1", [bytes])?;
         self.run("DELETE FROM blocks WHERE id = ?", [block.id]).map(drop)

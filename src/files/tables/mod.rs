@@ -2,6 +2,7 @@
 
 mod blocks;
 mod entries;
+mod expiry;
 mod layout;
 mod locks;
 mod pieces;
@@ -12,6 +13,7 @@ mod upkeep;
 mod xattrs;
 
 pub use entries::{Entry, FileId, Permissions, ROOT, Subject, TOMBSTONE, join};
+pub use expiry::ExpiryTimers;
 pub use layout::{
     HOLE, PieceId, RANGE_PIECES, block_of, from_bytes, in_block, is_loose, is_worth_a_block,
     pieces_of_range, to_bytes,

@@ -1,6 +1,7 @@
 //! The content of files. Equal pieces are stored once, so of a large file only what changed travels.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use rusqlite::params;
 use sha2::{Digest, Sha256};
@@ -12,7 +13,15 @@ use crate::blocks::{BlockId, PIECE_BYTES};
 use crate::files::error::{FileError, Result};
 
 /// How long a piece stays that was sent ahead of its file.
-const AHEAD_NS: i64 = 3_600_000_000_000;
+pub(super) const AHEAD: Duration = Duration::from_hours(1);
+
+const SECOND_NS: i64 = 1_000_000_000;
+
+/// The `expires_ns` of a piece that was sent ahead is a whole second, and that of any other piece is odd. So a node can
+/// tell them apart without knowing the writer's clock.
+pub(super) fn is_sent_ahead(expires_ns: i64) -> bool {
+    expires_ns % SECOND_NS == 0
+}
 
 /// The directory for versions that lost against another one (nothing-discarded).
 const ASIDE: &[u8] = b"lost+found";
@@ -77,7 +86,7 @@ impl Tables<'_> {
     }
 
     pub fn store(&self, piece: &Piece) -> Result<PieceId> {
-        let expires_ns = self.now_ns + AHEAD_NS;
+        let expires_ns = (self.now_ns / SECOND_NS + AHEAD.as_secs().cast_signed()) * SECOND_NS;
         if let Some(id) = self.value("SELECT id FROM pieces WHERE sha256 = ?", [piece.sha256])? {
             self.run(
                 "UPDATE pieces SET expires_ns = ? WHERE id = ? AND uses = 0",
@@ -116,7 +125,7 @@ impl Tables<'_> {
         }
         for (id, change) in of_pieces.into_iter().filter(|(_, change)| *change != 0) {
             let add = "UPDATE pieces SET uses = uses + ?, expires_ns = ? WHERE id = ?";
-            if self.run(add, [change, self.now_ns + self.expiry_ns, id])? == 0 {
+            if self.run(add, [change, (self.now_ns + self.expiry_ns) | 1, id])? == 0 {
                 return Err(FileError::PieceGone);
             }
         }
@@ -178,8 +187,7 @@ impl Tables<'_> {
     }
 
     /// Stores a version as a separate file in `lost+found`, and returns its new path. That repeats the directories of
-    /// `path`, the file's own path. Expired pieces become zeros. `owner` owns these directories, and nobody else may
-    /// enter them.
+    /// `path`, the file's own path. `owner` owns these directories, and nobody else may enter them.
     pub fn set_aside(
         &self,
         version: &Entry,
@@ -205,10 +213,8 @@ impl Tables<'_> {
             Some(entry) => entry,
             None => self.insert(folder, &name, version.permissions, b"")?,
         };
-        let left: Result<Vec<_>> =
-            pieces.iter().map(|id| Ok(self.uses(*id)?.map_or(HOLE, |_| *id))).collect();
         entry.mtime_ns = version.mtime_ns;
-        self.set_content(&mut entry, &left?, version.size)?;
+        self.set_content(&mut entry, pieces, version.size)?;
         Ok(String::from_utf8_lossy(&self.path(entry.id)?).into_owned())
     }
 }

@@ -1,3 +1,5 @@
+use std::time::{Duration, Instant};
+
 use rusqlite::Connection;
 
 use super::*;
@@ -18,6 +20,52 @@ fn on(sql: &Connection, node: i64, seconds: i64) -> Tables<'_> {
     // It fails before the tables are created.
     let _ = tables.check_format();
     tables
+}
+
+/// Tidies as a leader does, so many seconds after its start. Its wall clock is a day ahead.
+fn leader(sql: &Connection) -> impl FnMut(u64) {
+    let (mut timers, start) = (ExpiryTimers::default(), Instant::now());
+    move |seconds| {
+        let tables = on(sql, 1, 86_400 + seconds.cast_signed());
+        // The second pass finds what the first has freed.
+        for _ in 0..2 {
+            let now = start + Duration::from_secs(seconds);
+            for row in timers.update(&tables.unused_rows().unwrap(), now, EXPIRY) {
+                tables.expire(row).unwrap();
+            }
+        }
+    }
+}
+
+/// Rule 74.
+#[test]
+fn content_stays_equally_long_whatever_the_writers_clock_says() {
+    for clock in [0, 86_400, 9_000_000] {
+        let sql = tree();
+        let (writer, mut tidy) = (on(&sql, 2, clock), leader(&sql));
+        let (block, _) = writer.register_block([7; 32], 9).unwrap();
+        let ahead = writer.store(&Piece::new(vec![1])).unwrap();
+        let mut left_at = |seconds| {
+            tidy(seconds);
+            (writer.block(block.id).unwrap().is_some(), writer.piece(ahead).is_ok())
+        };
+        assert_eq!([0, 119].map(&mut left_at), [(true, true); 2]);
+        on(&sql, 2, clock + 119).renew_block(block.id).unwrap();
+        assert_eq!([120, 239].map(&mut left_at), [(true, true); 2]);
+        assert_eq!([240, 3599].map(&mut left_at), [(false, true); 2]);
+        assert_eq!(left_at(3600), (false, false));
+    }
+}
+
+#[test]
+fn a_block_that_is_renewed_just_before_its_deletion_stays() {
+    let sql = tree();
+    let tables = on(&sql, 1, 0);
+    let (block, _) = tables.register_block([7; 32], 9).unwrap();
+    let row = tables.unused_rows().unwrap()[0];
+    on(&sql, 2, 1).renew_block(block.id).unwrap();
+    tables.expire(row).unwrap();
+    assert_eq!(tables.block(block.id).unwrap(), Some(block));
 }
 
 /// Rule 31: each of these changes was valid for the kernel that asked for it.
@@ -46,14 +94,18 @@ fn a_piece_expires_after_its_last_file_and_is_not_used_again() {
     assert_eq!(piece, same);
     tables.set_content(&mut a, &[piece, piece], PIECE_BYTES + 7).unwrap();
     tables.set_content(&mut b, &[piece], 7).unwrap();
-    let is_there_at =
-        |seconds| on(&sql, 1, seconds).expire().and_then(|()| tables.piece(piece)).is_ok();
+    let mut tidy = leader(&sql);
+    let mut is_there_at = |seconds| {
+        tidy(seconds);
+        tables.piece(piece).is_ok()
+    };
     tables.remove(&a, false).unwrap();
-    assert!(is_there_at(5000) && is_there_at(10_000));
+    assert!(is_there_at(0) && is_there_at(5000) && is_there_at(9000));
     tables.remove(&b, false).unwrap();
-    assert!(is_there_at(10_000) && is_there_at(10_119) && !is_there_at(10_120));
+    assert!(is_there_at(9990) && is_there_at(10_000));
+    assert!(is_there_at(10_119) && !is_there_at(10_120));
     assert!(matches!(tables.set_content(&mut c, &[piece], 7), Err(FileError::PieceGone)));
-    assert!(!on(&sql, 1, 99_999).has_expired().unwrap());
+    assert_eq!(tables.unused_rows().unwrap(), []);
 }
 
 #[test]
@@ -96,14 +148,16 @@ fn a_block_expires_after_its_last_file_and_its_id_does_not_return() {
     let pieces = [0, 1].map(|index| in_block(block.id, index));
     tables.set_content(&mut a, &pieces, block.bytes).unwrap();
     assert_eq!(tables.published_after(0, 9).unwrap(), [(tables.last_published().unwrap(), block)]);
-    let is_there_at = |seconds| {
-        on(&sql, 1, seconds).expire().unwrap();
+    let mut tidy = leader(&sql);
+    let mut is_there_at = |seconds| {
+        tidy(seconds);
         tables.block(block.id).unwrap().is_some()
     };
-    assert!(is_there_at(5000));
+    assert!(is_there_at(0) && is_there_at(5000));
     assert_eq!(tables.block_totals().unwrap().bytes, block.bytes);
     tables.remove(&a, false).unwrap();
-    assert!(is_there_at(10_000) && is_there_at(10_119) && !is_there_at(10_120));
+    assert!(is_there_at(9990) && is_there_at(10_000));
+    assert!(is_there_at(10_119) && !is_there_at(10_120));
     assert_eq!(tables.block_totals().unwrap().bytes, 0);
     assert!(matches!(tables.set_content(&mut b, &pieces, 7), Err(FileError::PieceGone)));
     assert!(tables.register_block([7; 32], block.bytes).unwrap().0.id > block.id);

@@ -1,59 +1,18 @@
-//! What the leader tidies in the tables: expired rows, free pages, and files whose content should be in blocks.
+//! What the leader tidies in the tables: free pages, and files whose content should be in blocks.
 
-use super::entries::{Entry, FileId, REMOVED};
-use super::layout::PieceId;
+use super::entries::FileId;
 use super::schema::Tables;
 use crate::blocks::PIECE_BYTES;
 use crate::files::error::Result;
 
-/// How many entries, pieces and blocks one transaction deletes, and how many files it examines.
-const ROWS_AT_ONCE: i64 = 128;
+/// How many entries one transaction examines.
+const ROWS_AT_ONCE: i64 = 1024;
 
 /// The tree keeps this many free pages for its next changes, and one transaction gives this many back.
 const FREE_PAGES_MAX: i64 = 256;
 const VACUUM_PAGES: i64 = 128;
 
 impl Tables<'_> {
-    /// A removed entry stays for a twelfth of the expiry, for programs that have just looked it up.
-    fn expired(&self) -> Result<(Vec<Entry>, Vec<PieceId>)> {
-        let unused = "SELECT id FROM pieces WHERE uses = 0 AND expires_ns <= ? LIMIT ?";
-        Ok((
-            self.entries(
-                "parent = ? AND ctime_ns <= ? LIMIT ?",
-                [REMOVED, self.now_ns - self.expiry_ns / 12, ROWS_AT_ONCE],
-            )?,
-            self.rows(unused, [self.now_ns, ROWS_AT_ONCE], |row| row.get(0))?,
-        ))
-    }
-
-    pub fn has_expired(&self) -> Result<bool> {
-        Ok(self.expired()? != Default::default() || !self.expired_blocks(1)?.is_empty())
-    }
-
-    /// Deletes some of what has expired.
-    pub fn expire(&self) -> Result<()> {
-        let (entries, pieces) = self.expired()?;
-        for entry in entries {
-            if entry.is_file() {
-                self.set_pieces(entry.id, &[])?;
-            }
-            self.run("DELETE FROM entries WHERE id = ?", [entry.id])?;
-            self.run("DELETE FROM appends WHERE file = ?", [entry.id])?;
-            self.run("DELETE FROM lock_waiters WHERE file = ?", [entry.id])?;
-            if self.has_blocks() {
-                self.run("DELETE FROM xattrs WHERE file = ?", [entry.id])?;
-            }
-        }
-        for id in pieces {
-            self.run("DELETE FROM pieces WHERE id = ?", [id])?;
-            self.run("DELETE FROM piece_bytes WHERE id = ?", [id])?;
-        }
-        for (published, block) in self.expired_blocks(ROWS_AT_ONCE)? {
-            self.delete_block(published, &block)?;
-        }
-        Ok(())
-    }
-
     /// SQLite answers some pragmas when it compiles them, so the statement is not cached.
     fn pragma(&self, name: &str) -> Result<i64> {
         Ok(self.sql.pragma_query_value(None, name, |row| row.get(0))?)
@@ -107,7 +66,7 @@ impl Tables<'_> {
     pub fn examine_old_files(&self) -> Result<()> {
         let entries = self.entries(
             "id <= ? ORDER BY id DESC LIMIT ?",
-            [self.unexamined_up_to()?, 8 * ROWS_AT_ONCE],
+            [self.unexamined_up_to()?, ROWS_AT_ONCE],
         )?;
         for entry in entries.iter().filter(|entry| entry.is_file() && entry.size > PIECE_BYTES) {
             self.note_looseness(entry.id, &self.pieces(entry.id)?)?;
