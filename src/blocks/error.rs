@@ -11,7 +11,7 @@ pub enum BlockError {
     #[error("the block {} is missing or damaged on this node", .0.file_name())]
     Missing(Block),
     #[error(
-        "the block {} is lost, because neither a quorum of the nodes nor the backup has it; restore or remove its file",
+        "the block {} is lost, because neither a quorum of the nodes nor the backup has it; let a former member that has it join again, or restore or remove its file",
         .0.file_name()
     )]
     Lost(Block),

@@ -6,6 +6,7 @@
 //!
 //! May know: `store` for durable files, and the network of `raft` and `mesh`.
 
+mod aside;
 mod block;
 mod error;
 mod peer;

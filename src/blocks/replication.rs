@@ -140,8 +140,8 @@ impl Blocks {
         }
     }
 
-    /// Gets a block that this node lacks, from another node or else from the backup, and stores it. If the disk does
-    /// not take it, it stays in memory for a while.
+    /// Gets a block that this node lacks, from `aside`, another node or else the backup, and stores it. If the disk
+    /// does not take it, it stays in memory for a while.
     pub async fn fetch(
         self: &Arc<Self>,
         block: Block,
@@ -177,6 +177,9 @@ impl Blocks {
     }
 
     async fn find(self: &Arc<Self>, block: Block, quorums: Quorums) -> Result<Content, BlockError> {
+        if let Some(content) = self.on_disk(move |me| Ok(me.store.read_aside(&block))).await? {
+            return Ok(content);
+        }
         let (mut others, mut lacking) = (quorums.others.clone(), BTreeSet::from([self.me]));
         others.shuffle(&mut rand::rng());
         for node in others {

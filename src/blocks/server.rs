@@ -53,7 +53,7 @@ impl Blocks {
                 })
                 .await
             }
-            Request::Get(block) => match self.on_disk(move |me| me.store.read(&block)).await {
+            Request::Get(block) => match self.on_disk(move |me| me.store.read_any(&block)).await {
                 Ok(content) => {
                     let answer = Answer::Content(content.sums.clone());
                     return wire::send(stream, &answer, Some(&content)).await;

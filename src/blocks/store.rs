@@ -47,11 +47,11 @@ pub fn reserve_on(disk_bytes: u64, reserve_bytes: u64) -> u64 {
     reserve_bytes * (disk_bytes >> 20).min(2048) / 2048
 }
 
-fn failed(path: &Path) -> impl Fn(io::Error) -> BlockError {
+pub(super) fn failed(path: &Path) -> impl Fn(io::Error) -> BlockError {
     |source| BlockError::Io { path: path.to_owned(), source }
 }
 
-fn names_in(folder: &Path) -> Result<Vec<String>, BlockError> {
+pub(super) fn names_in(folder: &Path) -> Result<Vec<String>, BlockError> {
     let entries = match fs::read_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.map_err(failed(folder))?,
@@ -84,7 +84,7 @@ impl BlockStore {
         self.folder.join(format!("{group:x}"))
     }
 
-    fn path_of(&self, block: &Block) -> PathBuf {
+    pub(super) fn path_of(&self, block: &Block) -> PathBuf {
         self.folder_of(block.id / GROUP_IDS).join(block.file_name())
     }
 
@@ -130,18 +130,37 @@ impl BlockStore {
         read().map_err(|error| self.unreadable(block, error))
     }
 
+    /// Unlike [`Self::read`], it neither notes nor logs damage.
+    pub(super) fn read_file(&self, block: &Block) -> io::Result<Content> {
+        let file = File::open(self.path_of(block))?;
+        let (mut sums, mut bytes) = (vec![0; block.pieces() * 8], vec![0; block.bytes as usize]);
+        file.read_exact_at(&mut sums, 0)?;
+        file.read_exact_at(&mut bytes, HEADER_BYTES as u64)?;
+        let sums = sums.as_chunks().0.iter().copied().map(u64::from_be_bytes).collect();
+        let content = Content { sha256: block.sha256, chunks: into_chunks(bytes.into()), sums };
+        if content.is_of(block) { Ok(content) } else { Err(wrong_checksum()) }
+    }
+
     pub fn read(&self, block: &Block) -> Result<Content, BlockError> {
-        let read = || {
-            let file = File::open(self.path_of(block))?;
-            let (mut sums, mut bytes) =
-                (vec![0; block.pieces() * 8], vec![0; block.bytes as usize]);
-            file.read_exact_at(&mut sums, 0)?;
-            file.read_exact_at(&mut bytes, HEADER_BYTES as u64)?;
-            let sums = sums.as_chunks().0.iter().copied().map(u64::from_be_bytes).collect();
-            let content = Content { sha256: block.sha256, chunks: into_chunks(bytes.into()), sums };
-            if content.is_of(block) { Ok(content) } else { Err(wrong_checksum()) }
-        };
-        read().map_err(|error| self.unreadable(block, error))
+        let content = self.read_file(block).map_err(|error| self.unreadable(block, error))?;
+        // Somebody may have copied a sound file into its place.
+        self.forget_damage(block.id);
+        Ok(content)
+    }
+
+    /// Reads a block whose hash and size have gone with its row. `None`: it is missing or damaged, or another history
+    /// has left a block with the same id.
+    pub fn read_expired(&self, id: BlockId) -> Result<Option<Content>, BlockError> {
+        let folder = self.folder_of(id / GROUP_IDS);
+        let mut names = names_in(&folder)?;
+        names.retain(|name| Block::id_in(name) == Some(id));
+        let [name] = names.as_slice() else { return Ok(None) };
+        let path = folder.join(name);
+        let file = fs::read(&path).map_err(failed(&path))?;
+        let content = unpadded(name, &file).map(|bytes| Content::of_bytes(bytes.to_vec()));
+        Ok(content.filter(|content| {
+            Block { id, sha256: content.sha256, bytes: content.bytes() }.file_name() == *name
+        }))
     }
 
     /// Reads a block that should be here. If it is damaged or gone, it is among the [`Self::damaged`] ones afterwards.
@@ -166,7 +185,7 @@ impl BlockStore {
         durable::sync_folder(&folder).map_err(failed(&folder))
     }
 
-    fn durable_folder_of(&self, block: &Block) -> Result<PathBuf, BlockError> {
+    pub(super) fn durable_folder_of(&self, block: &Block) -> Result<PathBuf, BlockError> {
         let (group, folder) = (block.id / GROUP_IDS, self.folder_of(block.id / GROUP_IDS));
         if !self.groups.lock().contains(&group) || !folder.exists() {
             durable::make_folder(&self.folder).map_err(failed(&self.folder))?;
@@ -270,6 +289,20 @@ impl BlockStore {
     }
 }
 
+/// The content in the file of a block. It ends where the checksum of its last piece fits.
+fn unpadded<'a>(name: &str, file: &'a [u8]) -> Option<&'a [u8]> {
+    let (header, padded) = file.split_at_checked(HEADER_BYTES)?;
+    let (index, last) = padded.chunks(PIECE_BYTES as usize).enumerate().next_back()?;
+    let sum = u64::from_be_bytes(*header.as_chunks().0.get(index)?);
+    // The checksums depend only on the first eight bytes of the hash.
+    let (mut sha256, digits) = ([0; 32], name.split_once('-')?.1.get(..16)?);
+    sha256[..8].copy_from_slice(&u64::from_str_radix(digits, 16).ok()?.to_be_bytes());
+    let zeros = last.iter().rev().take(HEADER_BYTES).take_while(|byte| **byte == 0).count();
+    let fits = |padding: &usize| sum_of(&sha256, index, &last[..last.len() - padding]) == sum;
+    let padding = [0].into_iter().chain((1..=zeros).rev()).find(fits)?;
+    Some(&padded[..padded.len() - padding])
+}
+
 fn wrong_checksum() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "its checksum is wrong")
 }
@@ -293,12 +326,23 @@ mod tests {
             assert!(matches!(store.read(&block), Err(BlockError::Missing(_))));
             store.put(&block, &content).unwrap();
             assert_eq!(store.read(&block).unwrap().chunks, content.chunks);
+            assert_eq!(store.read_expired(block.id).unwrap().unwrap().chunks, content.chunks);
             for index in [0, block.pieces() - 1, block.pieces()] {
                 assert_eq!(store.read_piece(&block, index).unwrap(), content.piece(index));
             }
         }
         assert_eq!(store.groups().unwrap(), [0, 1, 2]);
         assert_eq!(store.list(1).unwrap().len(), 2);
+    }
+
+    #[test]
+    fn a_block_that_is_copied_into_place_counts_again() {
+        let folder = tempfile::tempdir().unwrap();
+        let [store, operator] = [(); 2].map(|()| BlockStore::new(folder.path().to_owned()));
+        let (block, content) = sample(5, 9);
+        store.scrub(&block).unwrap();
+        operator.put(&block, &content).unwrap();
+        assert!(store.read(&block).is_ok() && store.has(&block));
     }
 
     #[test]
@@ -311,6 +355,7 @@ mod tests {
         file.write_all_at(b"??", HEADER_BYTES as u64 + PIECE_BYTES).unwrap();
         assert!(matches!(store.read_piece(&block, 1), Err(BlockError::Missing(_))));
         assert!(store.confirm(&block).is_err() && !store.has(&block));
+        assert!(store.read_expired(block.id).unwrap().is_none());
         assert_eq!(store.read_piece(&block, 2).unwrap(), content.piece(2));
         store.put(&block, &content).unwrap();
         assert!(store.confirm(&block).is_ok() && store.damaged().is_empty());

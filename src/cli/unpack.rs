@@ -30,7 +30,7 @@ fn block_source(source: SourceArgs) -> BlockSource {
         let open_store =
             || source.config().ok().map(|config| BlockStore::new(config.data_dir.join(BLOCKS)));
         if let Some(Ok(content)) =
-            store.get_or_init(open_store).as_ref().map(|store| store.read(block))
+            store.get_or_init(open_store).as_ref().map(|store| store.read_any(block))
         {
             return Ok(content);
         }

@@ -11,6 +11,7 @@
 //!
 //! May know: `commit`, `blocks`, `store`, `locks`.
 
+mod adoption;
 mod attributes;
 mod cached_entries;
 mod caching;
@@ -33,6 +34,7 @@ mod process;
 mod publish;
 mod queue;
 mod retention;
+mod salvage;
 mod sending;
 mod state;
 mod tables;

@@ -14,7 +14,7 @@ use super::open::{Change, DraftState, OpenFile, Sent};
 use super::process::is_killed;
 use super::queue::Kind;
 use super::state::Files;
-use super::tables::{Entry, HOLE, PieceId, Tables, now_ns};
+use super::tables::{Entry, HOLE, PIECE_BYTES, PieceId, Tables, now_ns};
 
 /// Appends of up to this size are published in one transaction, so no other node's append comes between them.
 const APPEND_BYTES_MAX: u64 = 2 << 20;
@@ -173,6 +173,13 @@ impl Files {
                 let is_temporary =
                     error.is_unavailable() || matches!(error, FileError::VotersChanged);
                 draft.state.is_fenced |= is_waited_for && !is_temporary;
+                // A draft that is on its way to `lost+found` already must not be dropped for lack of room.
+                let is_named = || matches!(self.tree.named(open.instance.file), Ok(Some(_)));
+                draft.state.has_found_no_room |=
+                    error.errno() == libc::ENOSPC && (!draft.state.is_overdue || is_named());
+                if !draft.state.is_overdue && !draft.state.has_found_no_room {
+                    self.copy_tree_pieces(&mut draft);
+                }
                 draft.make_durable()?;
                 Err(error)
             }
@@ -183,7 +190,7 @@ impl Files {
         let (open, state) = (&attempt.open, &attempt.state);
         let file = state.entry.id;
         let is_gone = move |tables: &Tables<'_>| Ok(tables.named(file)?.is_none());
-        if !state.is_overdue
+        if !state.outlives_its_file()
             && self.tree.named(file)?.is_none()
             && self.queue.submit(Kind::Small, is_gone).await?
         {
@@ -196,7 +203,7 @@ impl Files {
         }
         // A piece that the tree already had may expire meanwhile, and the second attempt sends it. If this node lacks
         // it too, it is lost.
-        let (mut attempts, mut deadline) = (0, None);
+        let (mut attempts, mut deadline, mut lost) = (0, None, Vec::new());
         while attempts < 2 {
             match self.replace(&attempt).await {
                 Err(FileError::PieceGone) => attempts += 1,
@@ -208,8 +215,17 @@ impl Files {
             }
             open.draft.lock().sent = Sent::default();
             self.follow_packing(open)?;
+            let (files, open) = (self.shared()?, Arc::clone(open));
+            lost = self.block_pool.run(move || files.salvage(&open)).await??;
         }
-        open.draft.lock().fence();
+        if !lost.is_empty() {
+            open.draft.lock().give_up_pieces(&lost)?;
+            tracing::warn!(
+                path = %String::from_utf8_lossy(&state.users.path),
+                bytes = lost.len() as u64 * PIECE_BYTES,
+                "unchanged parts of a draft have expired; its copy in lost+found has zeros in their place"
+            );
+        }
         self.replace(&attempt).await
     }
 
@@ -356,7 +372,7 @@ impl Files {
                 let is_same = entry.size == own.size && tables.pieces(own.id)? == pieces;
                 (state.handles.is_empty() && (is_same || own.size == 0), tables.path(own.id)?)
             }
-            None => (!state.is_overdue, state.users.path.clone()),
+            None => (!state.outlives_its_file(), state.users.path.clone()),
         };
         if is_needless {
             return Ok(Outcome::Nameless);

@@ -39,7 +39,7 @@ impl Files {
         if last.is_some_and(|(then, at)| then == removed && at.elapsed() < FULL_SWEEP_PERIOD) {
             return Ok(());
         }
-        let mut is_complete = true;
+        let (mut is_complete, of_drafts) = (true, self.blocks_of_drafts());
         for group in blocks.store.groups()? {
             let mut names = blocks.store.list(group)?;
             let ids = group * GROUP_IDS..(group + 1) * GROUP_IDS;
@@ -53,7 +53,9 @@ impl Files {
                 self.tree.databases.shared().group.sync_committed_mark()?;
             }
             for name in names {
-                if Block::id_in(&name).is_some_and(|id| blocks.is_pinned(id)) {
+                if Block::id_in(&name)
+                    .is_some_and(|id| blocks.is_pinned(id) || of_drafts.contains(&id))
+                {
                     is_complete = false;
                 } else {
                     blocks.store.remove(group, &name)?;

@@ -169,6 +169,10 @@ impl Draft {
     /// Rule 34: makes the draft survive a power loss until it is published.
     pub fn make_durable(&mut self) -> io::Result<()> {
         self.state.is_overdue = true;
+        self.sync()
+    }
+
+    pub fn sync(&mut self) -> io::Result<()> {
         self.save()?;
         self.spool()?.sync()
     }
@@ -234,17 +238,29 @@ impl Draft {
         let Some(id) = self.pieces.get(index).copied().filter(|id| *id != LOCAL) else {
             return Ok(());
         };
+        let bytes = if id == HOLE { Vec::new() } else { tree.read(|tables| tables.piece(id))? };
+        self.store_copies(&[(index, &bytes)])
+    }
+
+    /// Makes pieces local. Each comes with its index and its present content.
+    pub fn store_copies(&mut self, copies: &[(usize, &[u8])]) -> Result<()> {
         check_reserve(&self.folder, FREE_BYTES_MIN)?;
-        if id != HOLE {
-            let bytes = tree.read(|tables| tables.piece(id))?;
-            self.spool()?.write(index as u64 * PIECE_BYTES, &bytes)?;
-            // After a power loss an overdue draft is published, and must not have zeros in place of these bytes.
-            if self.state.is_overdue {
-                self.spool()?.sync()?;
-            }
+        for (index, bytes) in copies {
+            self.spool()?.write(*index as u64 * PIECE_BYTES, bytes)?;
         }
-        self.sent.unsent_bytes += PIECE_BYTES;
-        Ok(self.set_piece(index, LOCAL)?)
+        // After a power loss an overdue draft is published, and must not have zeros in place of these bytes.
+        if self.state.is_overdue && copies.iter().any(|(_, bytes)| !bytes.is_empty()) {
+            self.spool()?.sync()?;
+        }
+        self.sent.unsent_bytes += copies.len() as u64 * PIECE_BYTES;
+        Ok(copies.iter().try_for_each(|(index, _)| self.set_piece(*index, LOCAL))?)
+    }
+
+    /// Puts zeros in place of pieces that nobody has any more. The draft can only be set aside then.
+    pub fn give_up_pieces(&mut self, indices: &[usize]) -> io::Result<()> {
+        self.state.is_fenced = true;
+        self.sync()?;
+        indices.iter().try_for_each(|index| self.set_piece(*index, HOLE))
     }
 
     fn set_piece(&mut self, index: usize, id: PieceId) -> io::Result<()> {

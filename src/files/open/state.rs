@@ -52,6 +52,9 @@ pub struct DraftState {
     /// A program has changed the permissions in `entry`, and they are published with the content. It follows those two.
     #[serde(skip)]
     pub has_new_permissions: bool,
+    /// An attempt to publish it has failed with ENOSPC. It comes last in the spool.
+    #[serde(skip)]
+    pub has_found_no_room: bool,
 }
 
 /// The part of the state that stays when the draft is rebased.
@@ -86,6 +89,12 @@ impl DraftState {
         self.change != Change::None && !self.is_nameless
     }
 
+    /// Whether it goes to `lost+found` if another node removes its file. One that has found no room does not, because
+    /// removing the file is the cure for a full disk.
+    pub fn outlives_its_file(&self) -> bool {
+        self.is_overdue && !self.has_found_no_room
+    }
+
     /// Whether `O_TMPFILE` has made it, and it has never had a name.
     pub fn is_unnamed(&self) -> bool {
         self.entry.name.is_empty()
@@ -100,15 +109,17 @@ impl DraftState {
     }
 
     pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
-        postcard::to_allocvec(&(self, &self.users, &self.edits, self.has_new_permissions))
-            .map_err(io::Error::other)
+        let flags = [self.has_new_permissions, self.has_found_no_room];
+        postcard::to_allocvec(&(self, &self.users, &self.edits, flags)).map_err(io::Error::other)
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let (mut state, rest) = postcard::take_from_bytes::<Self>(bytes).ok()?;
         if let Ok((added, rest)) = postcard::take_from_bytes(rest) {
             (state.users, state.edits) = added;
-            state.has_new_permissions = postcard::from_bytes(rest).unwrap_or(false);
+            // Each flag is one byte, and earlier versions wrote fewer.
+            [state.has_new_permissions, state.has_found_no_room] =
+                [0, 1].map(|at| rest.get(at) == Some(&1));
             return Some(state);
         }
         // Version 0.1.0 kept no ranges, and published a draft as a whole.

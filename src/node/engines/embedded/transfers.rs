@@ -78,7 +78,16 @@ impl Transfers for EmbeddedEngine {
 
     fn drop_diverged(&self, id: String) -> BoxedFuture<'_, Result<Diverged, TransferError>> {
         let databases = Arc::clone(&self.databases);
-        Box::pin(blocking(move || databases.drop_diverged(&id)))
+        Box::pin(async move {
+            if let Some(files) = &self.files {
+                files.adopt_blocks(id.clone()).await.map_err(|error| {
+                    TransferError::Unavailable(format!(
+                        "{id} may have the last copy of a large file, and was not deleted: {error}"
+                    ))
+                })?;
+            }
+            blocking(move || databases.drop_diverged(&id)).await
+        })
     }
 }
 
