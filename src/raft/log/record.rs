@@ -163,6 +163,14 @@ pub fn write_record(
     out.resize(end, 0);
 }
 
+/// Whether the bytes at `offset` have the zeros and the `synced` of a record's header. This costs far less than a CRC.
+pub fn has_plausible_header(segment: &[u8], offset: usize) -> bool {
+    let synced = u32_at(segment, offset + 12).unwrap_or_default() as usize;
+    segment.get(offset + 9..offset + 12) == Some(&[0; 3])
+        && synced.is_multiple_of(ALIGN)
+        && (SEGMENT_HEADER..=offset).contains(&synced)
+}
+
 /// The record at `offset` of a segment, if it is complete and its CRC is right.
 pub fn read_record(segment: &[u8], nonce: u64, offset: usize) -> Option<Record<'_>> {
     parse_record(segment.get(offset..)?, nonce, offset)
@@ -206,6 +214,16 @@ mod tests {
         for cut in 64..88 {
             assert_eq!(read_record(&bytes[..cut], 7, 64), None, "cut at {cut}");
         }
+    }
+
+    #[test]
+    fn old_pages_with_a_length_and_a_kind_are_no_plausible_headers() {
+        let mut bytes = vec![0; 64];
+        write_record(&mut bytes, 7, 64, Kind::Entry, 64, b"hello");
+        bytes.extend([[0, 0, 16, 0, 0, 0, 0, 0], [2, 0, 0, 0, 0, 0, 0, 0]].concat().repeat(100));
+        let offsets = (0..bytes.len()).step_by(ALIGN);
+        let plausible: Vec<_> = offsets.filter(|at| has_plausible_header(&bytes, *at)).collect();
+        assert_eq!(plausible, [64]);
     }
 
     #[test]

@@ -17,7 +17,8 @@ use super::LogError;
 use super::disk::{Disk, DiskFile};
 use super::memory::{Memory, Place, Slot};
 use super::record::{
-    HeaderError, Kind, RECORD_HEADER, Record, SEGMENT_HEADER, SegmentHeader, read_record,
+    HeaderError, Kind, RECORD_HEADER, Record, SEGMENT_HEADER, SegmentHeader, has_plausible_header,
+    read_record,
 };
 use super::segments::{Segment, Spare, file_name, parse_name};
 use crate::core::EntryId;
@@ -124,7 +125,9 @@ fn check_tail(name: &str, bytes: &[u8], nonce: u64, end: usize) -> Result<(), Lo
             offset += EMPTY.len() - RECORD_HEADER;
             continue;
         }
-        let Some(record) = read_record(bytes, nonce, offset) else {
+        // A reused file has old pages here, and many of their words look like the length of a record of megabytes.
+        let record = has_plausible_header(bytes, offset).then(|| read_record(bytes, nonce, offset));
+        let Some(record) = record.flatten() else {
             offset += 8;
             continue;
         };
