@@ -269,19 +269,27 @@ impl AllDatabases {
             true,
         ) = (command, verdict, fresh)
         {
-            self.last_deletion.store(entry.index, Ordering::Release);
-            self.last_index.lock().remove(database);
-            // Rule 10: a database's files are removed only once the log's deletion would survive a power loss.
-            if let Err(error) = self.shared.group.sync_committed_mark() {
-                tracing::error!(%database, %error, "the log's mark cannot be synced; stopping");
-                super::stop::stop_to_recover();
-            }
-            self.remove(database);
+            self.apply_deletion(database, entry);
             self.shared.proposer.decide(*id, verdict, entry);
         } else {
             self.shared.proposer.decide(command.id(), verdict, entry);
         }
         self.shared.arbiter().proposal_finished(command.id());
+    }
+
+    fn apply_deletion(&self, database: &DatabaseName, entry: EntryId) {
+        self.last_deletion.store(entry.index, Ordering::Release);
+        // Recovery: files that hold a later entry belong to a newer database of this name, which programs may have open.
+        if self.find(database).is_some_and(|found| found.store().applied().index > entry.index) {
+            return;
+        }
+        self.last_index.lock().remove(database);
+        // Rule 10: a database's files are removed only once the log's deletion would survive a power loss.
+        if let Err(error) = self.shared.group.sync_committed_mark() {
+            tracing::error!(%database, %error, "the log's mark cannot be synced; stopping");
+            super::stop::stop_to_recover();
+        }
+        self.remove(database);
     }
 
     fn enqueue(&self, entry: EntryId, commit: &crate::cluster::Commit, incarnation: Incarnation) {

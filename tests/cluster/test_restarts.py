@@ -2,6 +2,7 @@
 
 import collections
 import contextlib
+import os
 import random
 import signal
 import time
@@ -69,6 +70,20 @@ def test_a_connection_survives(cluster, restart, node, db, mode):
             assert count(client) == ROWS + number
         assert client.one("PRAGMA integrity_check") == "ok"
         client.run("DELETE FROM t")
+    cluster.same(db)
+
+
+def test_the_replay_of_a_deletion_spares_a_newer_database_of_that_name(cluster, node, db):
+    make(cluster, db)
+    os.unlink(node.db(db))
+    for other in cluster.nodes:
+        other.barrier()
+    make(cluster, db)
+    with node.client(db) as client:
+        client.run("INSERT INTO t VALUES ('before')")
+        after_a_crash(cluster, node)
+        client.run("INSERT INTO t VALUES ('after')")
+        assert count(client) == ROWS + 2
     cluster.same(db)
 
 
