@@ -1,6 +1,8 @@
 """Every patch here still applies, and every promise and rule has one. That each is caught is for
 `scripts/mutants.py` to show, which takes longer."""
 
+import functools
+import re
 import sys
 
 # Cargo's root is two folders up; the script is the one that runs them.
@@ -32,20 +34,35 @@ def test_mutants_name_only_known_promises_and_rules() -> None:
     assert {kept for mutant in ALL for kept in mutant.keeps} <= known
 
 
+@functools.cache
+def rust_tests(target):
+    """The full names of the tests of a cargo target, from the paths of its files and their inline modules."""
+    top = ROOT / "src" if target == "lib" else ROOT / "tests" / target
+    files = {path: path.relative_to(top).with_suffix("").parts for path in top.rglob("*.rs")}
+    files |= dict.fromkeys((ROOT / "tests").glob(f"{target}.rs"), ())
+    item = r"^(?:pub\S* )?mod (\w+) \{|#\[(?:tokio::)?test\b.*?\bfn (\w+)"
+    names = []
+    for path, parts in files.items():
+        modules, inline = [part for part in parts if part not in ("mod", "main")], []
+        for module, test in re.findall(item, path.read_text(), re.MULTILINE | re.DOTALL):
+            if module:
+                inline = [module]
+            else:
+                names.append("::".join([*modules, *inline, test]))
+    return names
+
+
 @pytest.mark.parametrize("mutant", ALL, ids=lambda mutant: mutant.name)
 def test_the_named_test_exists(mutant: mutants.Mutant) -> None:
-    """This checks only the file and the name."""
-    target, rest = mutant.test.split(maxsplit=1)
-    if target in mutants.PYTHON:
-        file, _, function = rest.partition("::")
-        assert f"def {function}" in (ROOT / "tests" / target / file).read_text()
-    elif target == "lib":
-        folder = ROOT / "src" / rest.split("::")[0]
-        assert folder.is_dir()
-    else:
-        files = [ROOT / "tests" / f"{target}.rs", *(ROOT / "tests" / target).glob("**/*.rs")]
-        text = "\n".join(str(path) + path.read_text() for path in files if path.is_file())
-        assert rest.startswith("-") or rest.split("::")[-1] in text
+    """pytest needs the whole name of a test, and cargo a part of it. The simulation takes seeds."""
+    target, *filters = mutant.test.split()
+    for wanted in filters:
+        if target in mutants.PYTHON:
+            file, _, function = wanted.partition("[")[0].partition("::")
+            text = (ROOT / "tests" / target / file).read_text()
+            assert not function or f"def {function}(" in text
+        elif target != "simulation":
+            assert any(wanted in name for name in rust_tests(target))
 
 
 def test_the_table_is_up_to_date() -> None:
