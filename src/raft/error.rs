@@ -31,6 +31,8 @@ pub enum RaftError {
     NoLeader,
     #[error("this node is not the leader")]
     NotLeader,
+    #[error("no quorum has confirmed the leader")]
+    NoQuorum,
     #[error("no answer within {0:?}")]
     Timeout(Duration),
     #[error("node {node} is behind by {entries} entries, and did not catch up within {waited:?}")]

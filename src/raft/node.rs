@@ -16,7 +16,7 @@ use super::config::{Compaction, RaftConfig};
 use super::group::bootstrap::bootstrap;
 use super::group::joiner::Joiner;
 use super::group::joining::Joining;
-use super::group::read_index::read_index_here;
+use super::group::read_index::ReadIndex;
 use super::group::status::{Leadership, RaftStatus};
 use super::group::{campaign, members, metrics, transfer};
 use super::log::Log;
@@ -147,6 +147,7 @@ impl RaftNode {
             inbox: Inbox::new(&config.folder, Arc::clone(&replica), Arc::clone(&transfers)),
             health: ReplicationHealth::default(),
             pacer: Arc::default(),
+            read_index: ReadIndex::new(config.id, Arc::clone(&links)),
         });
         begin_replay(&replica, &now).await?;
         let machine = Arc::new(SharedMachine::new(replica, file, log.clone(), now));
@@ -342,7 +343,7 @@ impl RaftNode {
         let deadline = Instant::now() + within;
         let ask = async {
             if self.inner.leadership.borrow().me_leading {
-                return read_index_here(&self.inner.raft).await;
+                return self.inner.services.read_index.read(&self.inner.raft).await;
             }
             let leader = self.leader().ok_or(RaftError::NoLeader)?;
             let left = deadline.saturating_duration_since(Instant::now());

@@ -1,18 +1,113 @@
 //! The read index (Raft dissertation §6.4): reads at this index see everything that was committed
 //! before.
 //!
-//! It needs no lease and no clock: the leader asks a quorum whether it still leads.
+//! Rule 72: the leader asks a quorum whether it still leads, and counts only answers to heartbeats that it has sent after
+//! the read began. That needs no clock.
+//!
+//! openraft's `ReadPolicy::ReadIndex` is not enough. It credits the answer to an append request with the time of the last
+//! queued request that ends at the same entry (`drain_acked` in `replication/inflight_append_queue.rs`, 0.10.0-alpha.37),
+//! and the follower may never have seen that request.
 
-use openraft::ReadPolicy;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use openraft::async_runtime::WatchReceiver;
+use openraft::raft::linearizable_read::LinearizerOption;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
 
 use crate::core::{EntryId, NodeId};
-use crate::raft::RaftError;
+use crate::raft::links::Links;
 use crate::raft::state::machine::Raft;
 use crate::raft::types::entry_id;
+use crate::raft::wire::{WireAppend, WireAppended, WireVote, decode, encode};
+use crate::raft::{RaftError, methods};
 
-/// The read index of this node, if it leads.
-pub async fn read_index_here(raft: &Raft) -> Result<EntryId, RaftError> {
-    match raft.get_read_log_id(ReadPolicy::ReadIndex).await {
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The outcome of the last heartbeat to one voter.
+#[derive(Default)]
+struct Probe {
+    /// The number of reads that had begun when the heartbeat was sent.
+    reads: u64,
+    /// The leadership that the voter has acknowledged, if any.
+    acknowledged: Option<WireVote>,
+}
+
+/// Confirms this node's leadership for reads. Each voter has at most one heartbeat in flight, and all reads that arrive
+/// meanwhile share the next one.
+pub struct ReadIndex {
+    me: NodeId,
+    links: Arc<dyn Links>,
+    reads: AtomicU64,
+    probes: Mutex<BTreeMap<u64, Arc<tokio::sync::Mutex<Probe>>>>,
+}
+
+impl ReadIndex {
+    pub fn new(me: NodeId, links: Arc<dyn Links>) -> Self {
+        Self { me, links, reads: AtomicU64::new(0), probes: Mutex::default() }
+    }
+
+    /// The read index of this node, if it leads.
+    pub async fn read(&self, raft: &Raft) -> Result<EntryId, RaftError> {
+        let index = unconfirmed_index(raft).await?;
+        let vote = WireVote { term: index.term, node: self.me.0, committed: true };
+        let mut server = raft.server_metrics();
+        let voter_sets = voter_sets(raft).await?;
+        tokio::select! {
+            biased;
+            confirmed = self.confirm(vote, &voter_sets) => confirmed.map(|()| index),
+            _ = server.wait_until(|now| now.vote.leader_id.term > vote.term) => Err(RaftError::NotLeader),
+        }
+    }
+
+    async fn confirm(&self, vote: WireVote, voter_sets: &[BTreeSet<u64>]) -> Result<(), RaftError> {
+        let read = self.reads.fetch_add(1, Ordering::SeqCst) + 1;
+        let mut agreed = BTreeSet::from([self.me.0]);
+        let voters: BTreeSet<u64> = voter_sets.iter().flatten().copied().collect();
+        let mut answers: FuturesUnordered<_> =
+            voters.difference(&agreed).map(|voter| self.ask(*voter, vote, read)).collect();
+        while !voter_sets.iter().all(|set| set.intersection(&agreed).count() > set.len() / 2) {
+            agreed.extend(answers.next().await.ok_or(RaftError::NoQuorum)?);
+        }
+        Ok(())
+    }
+
+    /// Returns the voter if it acknowledges a heartbeat that is sent after the read of this number began.
+    async fn ask(&self, voter: u64, vote: WireVote, read: u64) -> Option<u64> {
+        let probe = Arc::clone(self.probes.lock().entry(voter).or_default());
+        let mut probe = probe.lock_owned().await;
+        if probe.reads < read {
+            let (links, reads) = (Arc::clone(&self.links), self.reads.load(Ordering::SeqCst));
+            // The task holds the lock until the voter answers, even if the other voters have confirmed the read by then.
+            let sent = tokio::spawn(async move {
+                let acknowledged = acknowledges(&*links, voter, vote).await.then_some(vote);
+                *probe = Probe { reads, acknowledged };
+                probe
+            });
+            probe = sent.await.ok()?;
+        }
+        (probe.acknowledged == Some(vote)).then_some(voter)
+    }
+}
+
+async fn acknowledges(links: &dyn Links, voter: u64, vote: WireVote) -> bool {
+    let heartbeat =
+        WireAppend { vote, previous: None, commit: None, entries: Vec::new(), quiet: false };
+    let answer = links.call(voter, methods::APPEND, encode(&heartbeat), HEARTBEAT_TIMEOUT).await;
+    answer.is_ok_and(|answer| {
+        matches!(decode("an answer to a heartbeat", &answer), Ok(WireAppended::Success))
+    })
+}
+
+/// The commit index, or the first entry of this leader's term if that is later. This fails on a leader that has not heard
+/// from a quorum lately, so its reads send no heartbeats that would keep the others from an election.
+async fn unconfirmed_index(raft: &Raft) -> Result<EntryId, RaftError> {
+    match raft.get_read_log_id(LinearizerOption::new(None, true)).await {
         Ok((read, _)) => Ok(entry_id(read.log_id())),
         Err(error) => match error.forward_to_leader() {
             Some(forward) => match forward.leader_id {
@@ -22,7 +117,103 @@ pub async fn read_index_here(raft: &Raft) -> Result<EntryId, RaftError> {
                 }),
                 None => Err(RaftError::NoLeader),
             },
+            None if error.api_error().is_some() => Err(RaftError::NoQuorum),
             None => Err(RaftError::Stopped(error.to_string())),
         },
+    }
+}
+
+/// The voters, in two sets while they change. `Raft::with_raft_state` would log an error for each cancelled read.
+async fn voter_sets(raft: &Raft) -> Result<Vec<BTreeSet<u64>>, RaftError> {
+    let (sender, sets) = oneshot::channel();
+    let asked = raft.external_request(|state| {
+        let membership = state.membership_state.effective().membership();
+        let _cancelled = sender.send(membership.get_joint_config().clone());
+    });
+    asked.await.map_err(|error| RaftError::Stopped(error.to_string()))?;
+    sets.await.map_err(|error| RaftError::Stopped(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use futures::FutureExt;
+    use futures::future::BoxFuture;
+    use tokio::sync::mpsc;
+    use tokio::task::JoinHandle;
+
+    use super::*;
+    use crate::mesh::Purpose;
+    use crate::raft::links::{LinkError, Stream};
+
+    const VOTE: WireVote = WireVote { term: 3, node: 1, committed: true };
+    const REPLACED: WireAppended =
+        WireAppended::HigherVote(WireVote { term: 4, node: 2, committed: true });
+
+    type Call = (u64, oneshot::Sender<WireAppended>);
+
+    /// Hands each call to the test, which answers it.
+    struct Held(mpsc::UnboundedSender<Call>);
+
+    impl Links for Held {
+        fn call(
+            &self,
+            to: u64,
+            _: u8,
+            _: Bytes,
+            _: Duration,
+        ) -> BoxFuture<'_, Result<Bytes, LinkError>> {
+            let (sender, answer) = oneshot::channel();
+            self.0.send((to, sender)).unwrap();
+            async move { Ok(encode(&answer.await.unwrap())) }.boxed()
+        }
+
+        fn stream(&self, _: u64, _: Purpose) -> BoxFuture<'_, Result<Stream, LinkError>> {
+            std::future::pending().boxed()
+        }
+    }
+
+    fn leader() -> (Arc<ReadIndex>, mpsc::UnboundedReceiver<Call>) {
+        let (sender, calls) = mpsc::unbounded_channel();
+        (Arc::new(ReadIndex::new(NodeId(1), Arc::new(Held(sender)))), calls)
+    }
+
+    fn read(leader: &Arc<ReadIndex>, sets: &[&[u64]]) -> JoinHandle<bool> {
+        let sets: Vec<_> = sets.iter().map(|set| set.iter().copied().collect()).collect();
+        let leader = Arc::clone(leader);
+        tokio::spawn(async move { leader.confirm(VOTE, &sets).await.is_ok() })
+    }
+
+    /// Rule 72.
+    #[tokio::test]
+    async fn an_answer_to_an_earlier_heartbeat_confirms_no_later_read() {
+        let (leader, mut calls) = leader();
+        let first = read(&leader, &[&[1, 2]]);
+        let (_, held) = calls.recv().await.unwrap();
+        let later = [read(&leader, &[&[1, 2]]), read(&leader, &[&[1, 2]])];
+        while leader.reads.load(Ordering::SeqCst) < 3 {
+            tokio::task::yield_now().await;
+        }
+        held.send(WireAppended::Success).unwrap();
+        assert!(first.await.unwrap());
+        // Both later reads share one heartbeat.
+        tokio::spawn(async move { calls.recv().await.unwrap().1.send(REPLACED) });
+        for read in later {
+            assert!(!read.await.unwrap());
+        }
+    }
+
+    #[tokio::test]
+    async fn a_read_needs_a_majority_of_the_old_and_of_the_new_voters() {
+        for (agreeing, is_confirmed) in [([2, 3], false), ([4, 5], false), ([2, 5], true)] {
+            let (leader, mut calls) = leader();
+            let read = read(&leader, &[&[1, 2, 3], &[1, 4, 5]]);
+            for _ in 0..4 {
+                let (voter, answer) = calls.recv().await.unwrap();
+                let agrees = agreeing.contains(&voter);
+                answer.send(if agrees { WireAppended::Success } else { REPLACED }).unwrap();
+            }
+            assert_eq!(read.await.unwrap(), is_confirmed, "{agreeing:?}");
+        }
     }
 }

@@ -14,7 +14,7 @@ use super::replication_health::ReplicationHealth;
 use crate::core::NodeId;
 use crate::mesh::{Connection, HandlerError, LogThrottle, Purpose, RpcHandler, StreamHandler};
 use crate::raft::group::joining::Joining;
-use crate::raft::group::read_index::read_index_here;
+use crate::raft::group::read_index::ReadIndex;
 use crate::raft::links::{LinkError, Stream};
 use crate::raft::log::Log;
 use crate::raft::methods;
@@ -48,6 +48,7 @@ pub struct Services {
     pub inbox: Inbox,
     pub health: ReplicationHealth,
     pub pacer: Arc<Pacer>,
+    pub read_index: ReadIndex,
 }
 
 impl Services {
@@ -125,7 +126,8 @@ impl Services {
             }
             methods::READ_INDEX => {
                 self.pacer.hurry(from, tokio::time::Instant::now());
-                let asked = tokio::time::timeout(READ_INDEX_TIMEOUT, read_index_here(raft)).await;
+                let asked =
+                    tokio::time::timeout(READ_INDEX_TIMEOUT, self.read_index.read(raft)).await;
                 let index = asked.map_err(|_| HandlerError::failed("no quorum answered"))?;
                 Ok(encode(&index.map_err(HandlerError::failed)?))
             }
