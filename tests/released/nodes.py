@@ -42,12 +42,14 @@ DATABASES = {
     "deleted.db": (WAL, ""),
     "shop/orders.db": (WAL, ""),
 }
-# A file of each kind: of several pieces, empty, sparse, appended to, replaced, renamed, and of another user.
+# A file of each kind: of several pieces, in blocks, linked, empty, sparse, appended to, replaced, renamed, and of another
+# user.
 FILES = """
 cd /litefs
 mkdir -p shop/uploads/2026 shop/empty shop/gone
 seq 40000 >shop/uploads/2026/numbers.txt
 printf 'é\\0\\377' >'shop/uploads/Grüße und mehr.bin'
+yes block | head -c 200K >shop/uploads/video && ln shop/uploads/video shop/video
 touch shop/.hidden
 truncate -s 3M shop/sparse && echo end >>shop/sparse
 echo first >shop/log && echo old >shop/settings.yml && echo gone >shop/gone/file
@@ -60,6 +62,11 @@ LATER_FILES = """
 cd /litefs/shop
 echo second >>log && echo new >settings.new && mv settings.new settings.yml
 rm -r gone && mv uploads/2026/numbers.txt uploads/2026/renamed.txt
+echo edited | dd of=video bs=1K seek=100 conv=notrunc status=none
+"""
+# Each instance of the application records its epoch.
+GUARD = """
+litefs-py run web --data /litefs/web --lease 1m -- sh -c 'echo $LITEFS_PY_APP_EPOCH >>/litefs/web/epochs; exec sleep 600'
 """
 
 
@@ -132,6 +139,23 @@ def fill(places):
     n1.sh("litefs-py token create --learner\nlitefs-py config set write.lock_wait 60ms")
     sql(n1, "staged.db", FILL.format(500))
     n1.sh(FILES)
+    run_application(n1)
+
+
+def run_application(place):
+    """Runs one instance of the application, and returns the epochs of all its instances so far."""
+
+    def epochs():
+        return [int(line) for line in place.sh("cat /litefs/web/epochs || true").stdout.split()]
+
+    before = epochs()
+    guard = place.begin(GUARD)
+    try:
+        wait_for(lambda: epochs() != before, 120, "an instance of the application")
+    finally:
+        guard.terminate()
+        guard.wait(60)
+    return epochs()
 
 
 def change(places):
@@ -147,12 +171,14 @@ def told(place):
     place.sh("litefs-py barrier")
     databases = json.loads(place.sh("litefs-py databases --json").stdout)
     paths = " ".join(f"/litefs/{one['name']}" for one in databases)
+    applications = json.loads(place.sh("litefs-py app list --json").stdout)
     files = place.sh("ls /litefs").stdout.split()
     return {
         "tree": json.loads(place.sh(f"{sys.executable} {HERE / 'tree.py'} /litefs").stdout),
         "databases": {one["name"]: one["position"] for one in databases},
         "files": sorted(name for name in files if name.endswith(".db")),
         "contents": json.loads(place.sh(f"{sys.executable} {HERE / 'contents.py'} {paths}").stdout),
+        "applications": {one["name"]: one["options"]["directory"] for one in applications},
         "members": sorted(members(place)),
         "changed settings": json.loads(place.sh("litefs-py config diff --json").stdout),
     }

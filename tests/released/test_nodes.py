@@ -59,6 +59,9 @@ def test_the_nodes_of_a_release_start_with_their_data(places, archive):
         told = nodes.told(place)
         for what, value in expected[name].items():
             assert told[what] == value, f"{what} on {name}"
+    if expected["n1"].get("applications"):
+        recorded, newest = nodes.run_application(places["n2"])
+        assert newest > recorded
     names = list(expected["n1"]["databases"])
     for name, place in places.items():
         for database in names:
@@ -106,8 +109,12 @@ def test_the_files_of_format_1_are_upgraded(places):
     wait_for(is_begun, 60, "the beginning of the upgrade")
     assert "have format 2" in second.sh("litefs-py files upgrade", deadline=180).stdout
     assert all(nodes.told(place)["tree"] == before["tree"] for place in places.values())
-    tree = json.loads(first.sh("curl -s '127.0.0.1:8008/databases?tree=true'").stdout)
-    assert next(one["pages"] for one in tree if one["name"] == ".litefs-files") < 500
+
+    def tree_pages():
+        tree = json.loads(first.sh("curl -s '127.0.0.1:8008/databases?tree=true'").stdout)
+        return next(one["pages"] for one in tree if one["name"] == ".litefs-files")
+
+    wait_for(lambda: tree_pages() < 500, 60, "the expiry of the old pieces")
     first.sh("ln /litefs/shop/large /litefs/shop/link")
     after = nodes.told(first)
     backups.take(places)
