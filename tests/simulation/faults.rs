@@ -10,8 +10,6 @@ pub enum Fault {
     CutOff,
     /// Messages from one node to another are lost, but not those in the other direction.
     OneWay,
-    /// The leader is isolated, and gets old answers of its followers after it has been replaced.
-    HeldAnswers,
     /// The process is killed. What it has written survives.
     Kill,
     /// The machine is off: what was not synced may be gone.
@@ -37,15 +35,14 @@ pub enum Fault {
 }
 
 use Fault::{
-    AllPowerLoss, ClockJumps, CutOff, Delays, DiskFull, DiskSlow, Doubles, Heal, HeldAnswers, Kill,
-    Lies, Loses, OneWay, Pause, PowerLoss, Restart, Switchover, SyncFails,
+    AllPowerLoss, ClockJumps, CutOff, Delays, DiskFull, DiskSlow, Doubles, Heal, Kill, Lies, Loses,
+    OneWay, Pause, PowerLoss, Restart, Switchover, SyncFails,
 };
 
 /// Each fault with its weight. A seed leaves some of them out.
-const ALL: [(Fault, u64); 18] = [
+const ALL: [(Fault, u64); 17] = [
     (CutOff, 6),
     (OneWay, 5),
-    (HeldAnswers, 5),
     (Kill, 6),
     (PowerLoss, 5),
     (AllPowerLoss, 1),

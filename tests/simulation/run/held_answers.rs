@@ -3,16 +3,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use litefs_py::cluster::Command;
+use litefs_py::core::{Boot, NodeId, TransactionId};
+
 use super::{Do, MILLI, World};
 use crate::os::threads::machine;
 
 impl World {
-    /// Partitions the leader, first from the answers of its followers, so that some of them are on their way.
+    /// Partitions the leader, first from the answers of its followers, so that some of them are on their way. The random
+    /// faults begin afterwards.
     pub(super) fn hold_answers(&self) {
+        self.after(1_400 * MILLI, Do::Heal);
+        self.after(1_500 * MILLI, Do::Fault);
         let Some(leader) = self.leader() else { return };
+        self.append_entry(leader);
         let chance = &mut machine().chance;
         // This is enough for an election, and too short for the streams to break.
-        let mut time = chance.between(900, 1_200) * MILLI;
+        let mut time = chance.between(750, 1_000) * MILLI;
         self.after(time, Do::Read(leader));
         for follower in self.nodes().filter(|node| *node != leader) {
             self.sim.net.cut(follower, leader, true);
@@ -20,6 +27,17 @@ impl World {
             time += chance.between(20, 60) * MILLI;
             self.after(time, Do::Release(follower, leader));
         }
+    }
+
+    /// Appends an entry that changes no database.
+    fn append_entry(&self, leader: usize) {
+        let Some(up) = self.up(leader) else { return };
+        let raft = Arc::clone(&up.raft);
+        up.runtime.spawn(async move {
+            let id = TransactionId { node: NodeId(99), boot: Boot(1), sequence: 1 };
+            let term = raft.leadership().borrow().term;
+            let _taken = raft.submit(NodeId(leader as u64), term, Command::Abandon { id }).await;
+        });
     }
 
     /// Asks a node for a read index, which must cover everything that any node has applied by now.

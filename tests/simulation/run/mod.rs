@@ -41,6 +41,8 @@ enum Do {
     DiskWell(usize),
     Join(usize, usize),
     Died(usize, usize),
+    HoldAnswers,
+    Heal,
     Read(usize),
     Cut(usize, usize),
     Release(usize, usize),
@@ -62,6 +64,8 @@ impl Do {
             Do::Read(a) => (11, a, 0),
             Do::Cut(a, b) => (12, a, b),
             Do::Release(a, b) => (13, a, b),
+            Do::HoldAnswers => (14, 0, 0),
+            Do::Heal => (15, 0, 0),
         };
         what | (a as u64) << 8 | (b as u64) << 16
     }
@@ -81,7 +85,9 @@ impl Do {
             10 => Do::Died(a, b),
             11 => Do::Read(a),
             12 => Do::Cut(a, b),
-            _ => Do::Release(a, b),
+            13 => Do::Release(a, b),
+            14 => Do::HoldAnswers,
+            _ => Do::Heal,
         }
     }
 }
@@ -168,7 +174,7 @@ pub fn run(seed: u64, base: &Path, verbose: bool) -> ! {
     for node in 1..=nodes {
         world.start(node);
     }
-    world.after(2 * SECOND, Do::Fault);
+    world.after(2 * SECOND, if seed % 10 < 2 { Do::HoldAnswers } else { Do::Fault });
     world.after(LOOK, Do::Look);
     world.after(lasts, Do::Calm);
     world.go_on_until_the_end()
@@ -309,8 +315,10 @@ impl World {
                 self.look();
                 self.after(LOOK, Do::Look);
             }
+            Do::HoldAnswers => self.hold_answers(),
+            Do::Heal => self.sim.net.heal(),
             Do::Read(node) => self.read(node),
-            Do::Cut(from, to) => self.sim.net.cut(from, to, !self.calm),
+            Do::Cut(from, to) => self.sim.net.cut(from, to, true),
             Do::Release(from, to) => self.sim.net.release(from, to),
             Do::Calm => self.calm(),
             Do::Quiet => {
@@ -420,7 +428,6 @@ impl World {
                 }
             }
             Fault::OneWay => net.cut(one, other, one != other),
-            Fault::HeldAnswers => self.hold_answers(),
             Fault::Heal => {
                 net.heal();
                 let mut inner = net.inner();
