@@ -6,7 +6,8 @@ services:
     image: litefs-py:0.2.0
     network_mode: host
     devices: [/dev/fuse]
-    cap_add: [SYS_ADMIN]
+    # To mount, and to keep programs from writing into the mount point while nothing is mounted.
+    cap_add: [SYS_ADMIN, LINUX_IMMUTABLE]
     # Docker's default AppArmor profile forbids mounting.
     security_opt: ["apparmor=unconfined"]
     restart: always

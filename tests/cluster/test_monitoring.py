@@ -5,7 +5,6 @@ import json
 import os
 import re
 import signal
-import socket
 import subprocess
 import time
 
@@ -16,6 +15,7 @@ from harness import ROOT, die_with_parent, end_process, wait_for
 from harness.backups import Target, back_up, backing_up
 from harness.event_stream import Receiver
 from harness.guards import running
+from harness.systemd import Systemd
 
 DOCS = ROOT / "docs"
 
@@ -228,28 +228,6 @@ def test_a_lost_quorum_is_logged(cluster):
 
 
 # systemd
-
-
-class Systemd:
-    """The notification socket of sd_notify(3), and the messages that it has received."""
-
-    def __init__(self, path):
-        self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-        self.socket.bind(str(path))
-        self.path, self.seen = str(path), []
-
-    def read(self):
-        self.socket.settimeout(0.01)
-        try:
-            while True:
-                self.seen += self.socket.recv(65536).decode().splitlines()
-        except TimeoutError:
-            return self.seen
-
-    def status(self):
-        """The last line that `systemctl status` would show."""
-        said = [x.removeprefix("STATUS=") for x in self.read() if x.startswith("STATUS=")]
-        return said[-1] if said else ""
 
 
 def test_systemd_is_notified(make_cluster, tmp_path):

@@ -39,18 +39,15 @@ def device():
 
 
 @pytest.fixture(scope="module")
-def control():
-    """The FUSE control file system, which systemd mounts and some containers lack."""
-    if any(CONNECTIONS.iterdir()):
-        yield
-        return
-    run("mount", "-t", "fusectl", "none", CONNECTIONS)
+def no_control():
+    """Hides the FUSE control file system, which some containers lack. Only root can then abort a connection."""
+    run("mount", "-t", "tmpfs", "-o", "ro", "none", CONNECTIONS)
     yield
     run("umount", "-l", CONNECTIONS)
 
 
 @pytest.fixture(scope="module")
-def cluster(device, control):
+def cluster(device, no_control):
     if reason := why_not():
         pytest.skip(reason)
     folder = Path(tempfile.mkdtemp(prefix="litefs-py-user-"))
@@ -58,7 +55,12 @@ def cluster(device, control):
     program = PROGRAM
     if run(*AS_NOBODY, "test", "-x", program, check=False).returncode:
         program = shutil.copy(PROGRAM, folder / "litefs-py")
-    made = DevCluster(folder / "dev", program=program, user=NOBODY)
+    made = DevCluster(
+        folder / "dev",
+        program=program,
+        user=NOBODY,
+        settings={'immutable: "off"': "immutable: auto"},
+    )
     try:
         yield made.start()
         code = made.stop()
@@ -143,11 +145,12 @@ def test_a_stale_mount_is_cleared(cluster):
 
 
 def test_a_stop_leaves_no_mount(cluster):
-    """A clean stop unmounts by fusermount3."""
+    """A clean stop unmounts by fusermount3, and the user's programs cannot write into the directory."""
     node = cluster.leader()
     cluster.kill(node, signal.SIGTERM)
     mounts = Path("/proc/self/mountinfo").read_text()
     assert str(node.mount) not in mounts
+    assert "denied" in run(*AS_NOBODY, "touch", node.mount / "stray", check=False).stderr
     cluster.restart(node)
     wait_for(node.is_ready, 30, "ready again")
     same(cluster, "app.db", 4)

@@ -22,6 +22,8 @@ from here, and the others from their modules:
     guards.py            `litefs-py run`, with counter.py as its application
     plugin.py            namespaces, a known environment and processor time, for every test that pytest runs
     crashes.py           a daemon that is killed between its work and its answer; answer_killer.py does that
+    mount_points.py      checks of the directory beneath the mount
+    systemd.py           the socket on which systemd is notified
     exit_codes.py        the exit codes of litefs-py
 
 Ways to start nodes:

@@ -7,6 +7,7 @@ import hashlib
 import json
 import os
 import signal
+from contextlib import suppress
 
 import pytest
 from conftest import need
@@ -215,7 +216,9 @@ def test_a_container_serves_stops_and_starts_again(ran):
         sql(ran, f"insert into t values ({number})")
         assert sql(ran, "select count(*) from t") == str(number)
         assert ran.ends(how) == 0, ran.log()
-        assert not os.path.ismount(ran.mount)
+        # crun gives it no CAP_LINUX_IMMUTABLE, so a read-only file system stays there.
+        assert "fuse" not in run("findmnt", "-no", "FSTYPE", ran.mount, check=False).stdout
+        assert run("mkdir", ran.mount / "stray", check=False).returncode
 
 
 def test_a_container_without_a_configuration_says_what_to_do(ran):
@@ -231,7 +234,12 @@ def test_applications_outlive_the_daemon_of_a_container(ran):
 
     def daemon():
         first = ran.first()
-        return open(f"/proc/{first}/task/{first}/children").read().strip()
+        # The first process also inherits the helpers of earlier daemons.
+        for pid in open(f"/proc/{first}/task/{first}/children").read().split():
+            with suppress(OSError):
+                if open(f"/proc/{pid}/comm").read() == "litefs-py\n":
+                    return pid
+        return ""
 
     with Client(ran.mount / "app.db", timeout=20) as client:
         client.run("create table t(a)")

@@ -42,6 +42,7 @@ def test_no_setting_of_the_unit_hides_the_mount():
 def test_the_drop_in_for_applications_removes_all_hardening():
     there = {name for name, _ in settings()}
     taken_back = dict(settings(UNIT.with_name("exec.conf")))
+    assert taken_back.pop("KillMode") == "mixed"
     assert set(taken_back) == there & INHERITED
     assert set(taken_back.values()) == {"", "no", "~", "auto"}
 
@@ -107,7 +108,7 @@ def test_systemd_analyze_rates_the_exposure(measured):
             "CAP_SYS_ADMIN CAP_LINUX_IMMUTABLE CAP_CHOWN CAP_DAC_OVERRIDE CAP_FOWNER",
         ),
         ("DevicePolicy", "closed"),
-        ("KillMode", "mixed"),
+        ("KillMode", "process"),
         ("RestartPreventExitStatus", "78"),
         ("Environment", "LITEFS_PY_CONFIG=/etc/litefs-py/config.yml"),
         ("Wants", "litefs-py.target"),

@@ -1,0 +1,124 @@
+"""Rule 75: a killed daemon dies without anybody's help, even while it waits for its own mount."""
+
+import os
+import platform
+import signal
+import sys
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from harness import LONG, PROGRAM, Client, is_alive, isolation, wait_for
+from harness.machine import Machine, taken_down
+from harness.processes import children, end_process, spawn
+
+CALLS = {"x86_64": {"syncfs": 306, "writev": 20}, "aarch64": {"syncfs": 267, "writev": 66}}
+
+# The node has the kernel write a mapping by syncfs each second, and by a notification before it releases a lock.
+MAPPER = """
+import fcntl, itertools, mmap, sys, time
+file = open(sys.argv[1], "w+b")
+file.truncate(4 << 20)
+memory = mmap.mmap(file.fileno(), 0)
+for turn in itertools.count():
+    memory[::8192] = bytes([turn % 256]) * 512
+    if sys.argv[2] == "writev":
+        fcntl.flock(file, fcntl.LOCK_EX)
+        fcntl.flock(file, fcntl.LOCK_UN)
+    print(turn, flush=True)
+    time.sleep(0.05)
+"""
+
+
+def is_gone(pid):
+    """The main thread of a process that is stuck is a zombie too."""
+    with suppress(FileNotFoundError, ProcessLookupError):
+        return not is_alive(pid) and len(os.listdir(f"/proc/{pid}/task")) <= 1
+    return True
+
+
+def helper_of(node):
+    """Returns a list, which is empty if the helper has ended."""
+    while True:
+        # A thread may end while its children are read.
+        with suppress(FileNotFoundError, ProcessLookupError):
+            return children(node.pid)
+
+
+def waits_in(pid, call):
+    """Whether a thread of the process is in this system call, and cannot be interrupted."""
+    for task in Path(f"/proc/{pid}/task").iterdir():
+        with suppress(OSError):
+            if (task / "syscall").read_text().startswith(f"{CALLS[platform.machine()][call]} "):
+                return "State:\tD" in (task / "status").read_text()
+    return False
+
+
+@contextmanager
+def killed_in(node, call):
+    """Kills the daemon during the call, and waits for its end. Yields its helper, and the output of the mapper."""
+    log, helper = node.folder / f"{call}.log", helper_of(node)
+    mapper = spawn(sys.executable, "-c", MAPPER, node.mount / call, call, log=log)
+    try:
+        wait_for(lambda: any(waits_in(pid, call) for pid in (node.pid, *helper)), 120, call)
+        os.kill(node.pid, signal.SIGKILL)
+        node.killed = True
+        wait_for(lambda: is_gone(node.pid), LONG, "the end of the daemon")
+        yield helper, log
+    except BaseException:
+        isolation.end_mount(node.mount)
+        raise
+    finally:
+        mapper.kill()
+        end_process(mapper)
+
+
+@contextmanager
+def lone_node(folder, passthrough):
+    """A node whose mount no fd store keeps."""
+    with taken_down([Machine(folder, "n1", PROGRAM)]) as (node,):
+        try:
+            yield node.init(mount=["immutable: off", f"passthrough: {passthrough}"]).start()
+        except BaseException:
+            isolation.end_mount(node.mount)
+            raise
+
+
+@pytest.mark.parametrize("call", ["syncfs", "writev"])
+def test_the_next_daemon_answers_what_the_killed_one_waited_for(make_cluster, call, monkeypatch):
+    monkeypatch.setenv("LITEFS_PY_DEV_KEEP_MS", "600000")
+    cluster = make_cluster(nodes=1)
+    (node,) = cluster.nodes
+    with killed_in(node, call) as (helper, log):
+        cluster.restart(node)
+        wait_for(lambda: all(map(is_gone, helper)), LONG, "the end of its helper")
+        if "applications go on" in node.log():
+            turns = len(log.read_text().split())
+            wait_for(lambda: len(log.read_text().split()) > turns + 1, LONG, "further writes")
+            assert "Error" not in log.read_text()
+
+
+@pytest.mark.parametrize("passthrough", ["auto", "off"])
+def test_nothing_stays_without_a_next_daemon(tmp_path, passthrough):
+    with lone_node(tmp_path, passthrough) as node, killed_in(node, "writev") as (helper, _):
+        wait_for(lambda: all(map(is_gone, helper)), LONG, "the end of its helper")
+
+
+def test_a_daemon_that_maps_its_own_mount_dies(tmp_path):
+    with lone_node(tmp_path, "off") as node:
+        with Client(node.db("app.db"), timeout=60) as client:
+            client.run("PRAGMA journal_mode=wal")
+            client.run("CREATE TABLE t AS SELECT 1")
+            assert node.stop(signal.SIGKILL, LONG) == -signal.SIGKILL
+        assert node.start().cli_sqlite("app.db", "SELECT * FROM t").stdout == "1\n"
+
+
+def test_a_node_serves_without_its_helper(tmp_path):
+    with lone_node(tmp_path, "auto") as node:
+        os.kill(helper_of(node)[0], signal.SIGKILL)
+        wait_for(lambda: "helper has ended" in node.log(), LONG, "a warning")
+        node.sql("app.db", "CREATE TABLE t AS SELECT 1")
+        assert len(node.sql("app.db", "SELECT * FROM t")) == 1
+        assert node.stop() == 0
+        assert "refused a cache notification" not in node.log()
