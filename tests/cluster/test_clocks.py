@@ -9,6 +9,7 @@ import time
 import pytest
 
 from harness import LOG_SCHEMA, PROGRAM, Machine, Writer, taken_down, token, wait_for
+from harness.applications import Program
 from harness.exit_codes import UNAVAILABLE
 
 OFF = 600
@@ -118,3 +119,32 @@ def test_clock_skew_is_reported_and_the_cluster_keeps_working(three, library, tm
     # A token from the node with the wrong clock is valid on other nodes.
     fourth = Machine(tmp_path, "n4", PROGRAM)
     assert fourth.join(token(third), first, third).returncode == 0
+
+
+def test_blocks_expire_neither_early_nor_late(library, tmp_path, monkeypatch):
+    """Rule 74. The leader's clock is ahead of the writer's at first, and behind it afterwards."""
+    monkeypatch.setenv("LITEFS_PY_DEV_EXPIRY_MS", "6000")
+    with taken_down([Machine(tmp_path, name, PROGRAM) for name in ("n1", "n2")]) as (ahead, right):
+        ahead.init().environment = moved(library, OFF)
+        right.become_member(ahead.start())
+
+        def blocks():
+            return set(right.data.glob("blocks/*/0*"))
+
+        with Program(right.mount) as program:
+            program("write('closed', os.urandom(200_000))")
+            (closed,) = blocks()
+            program("write('open', content := os.urandom(200_000)); file = open('open', 'rb')")
+            program("os.unlink('open'); os.unlink('closed'); write('last', os.urandom(200_000))")
+            wait_for(lambda: not closed.exists(), 60, "the removal of the unused block")
+            program("os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)")
+            assert program("file.read() == content")
+
+        def has_switched():
+            right.ask_cli("switchover", "--to", "n2", check=False)
+            return right.is_primary()
+
+        wait_for(has_switched, 60, "the other leader")
+        ahead.barrier()
+        (ahead.mount / "last").unlink()
+        wait_for(lambda: not blocks(), 60, "the removal of all blocks")

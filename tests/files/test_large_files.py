@@ -3,10 +3,11 @@
 import re
 import shutil
 import signal
+from contextlib import ExitStack
 
 import pytest
 
-from harness import PROGRAM, Machine, taken_down, wait_for
+from harness import PROGRAM, Machine, run, taken_down, token, wait_for
 from harness.backups import ROWS, TABLE, Target, back_up, backing_up, configure, refusal, status
 
 TREE = ".litefs-files"
@@ -255,6 +256,80 @@ def test_voters_change_only_when_a_quorum_of_them_has_the_blocks(tmp_path, progr
         assert len(blocks_of(second)) == 2
 
 
+def test_dropping_what_was_set_aside_keeps_the_last_copy_of_a_block(cluster, programs):
+    a, b, _ = programs
+    write_random(a, "f", MIB)
+    until_all_have(cluster, 1)
+    aside = a.node.data / "aside" / "earlier"
+    shutil.copytree(a.node.data / "blocks", aside / "blocks")
+    for node in cluster.nodes:
+        damage(blocks_of(node)[0])
+    cluster.command("diverged", "drop", aside.name, "--config", a.node.config)
+    assert not aside.exists()
+    b.node.barrier()
+    assert has_random(b, "f", MIB)
+
+
+# Drafts that could not be published
+
+
+def unpublished(node):
+    return node.by_socket("/cluster")[1]["unpublished_files"]
+
+
+def test_a_removal_on_another_node_ends_a_draft_that_found_no_room(cluster, programs, folder):
+    a, b, c = programs
+    with ExitStack() as small_disks:
+        for blocks in (b.node.data / "blocks", c.node.data / "blocks"):
+            blocks.mkdir(exist_ok=True)
+            run("mount", "-t", "tmpfs", "-o", "size=128k", "tmpfs", blocks)
+            small_disks.callback(run, "umount", "-l", blocks)
+        assert a.errno("write('f', os.urandom(1 << 20))") == "ENOSPC"
+        cluster.restart(a.node)
+        assert unpublished(a.node) == [f"{folder}/f"]
+        b.node.barrier()
+        b("os.unlink('f')")
+        wait_for(lambda: not unpublished(a.node), 60, "the end of the draft")
+    assert not (a.node.mount / "lost+found" / folder).exists()
+
+
+def test_a_late_draft_is_set_aside_whole_after_its_blocks_have_expired(
+    cluster, programs, program_on, folder
+):
+    a, *others = programs
+    # The size of each file and of its edit. The first ends with a piece in the tree, and the second with a padded block.
+    files = {"small-edit": (4 * MIB + 1000, 100), "large-edit": (MIB + 7, MIB // 2)}
+    for name, (size, _) in files.items():
+        write_random(a, name, size)
+    until_all_have(cluster, 2)
+    a(f"files = {{name: os.open(name, os.O_RDWR) for name in {list(files)}}}")
+    for other in others:
+        other.kill()
+        cluster.kill(other.node)
+    for name, (_, edit) in files.items():
+        a(f"os.write(files[{name!r}], b'x' * {edit})")
+        assert a.errno(f"os.close(files[{name!r}])") == "EIO"
+    cluster.kill(a.node)
+    for other in others:
+        cluster.restart(other.node)
+    wait_for(others[0].node.is_ready, 60, "a quorum")
+    b = program_on(others[0].node)
+    b(f"for name in {list(files)}: write(name, 'replaced')")
+    wait_for(lambda: not blocks_of(b.node), 60, "the expiry")
+    cluster.restart(a.node)
+    aside = b.node.mount / "lost+found" / folder
+    try:
+        wait_for(lambda: not unpublished(a.node), 60, "the end of the drafts")
+        b.node.barrier()
+        for name, (size, edit) in files.items():
+            (copy,) = aside.glob(f"*-{name}")
+            b(f"expected = b'x' * {edit} + random.Random({name!r}).randbytes({size})[{edit}:]")
+            assert b(f"open('{copy}', 'rb').read() == expected")
+            assert b(f"read({name!r})") == "replaced"
+    finally:
+        shutil.rmtree(aside, ignore_errors=True)
+
+
 # The backup
 
 
@@ -329,3 +404,34 @@ def test_a_drill_finds_damaged_and_missing_blocks_and_they_are_sent_again(
         configure(cluster.nodes, drill_interval="1s")
         wait_for(lambda: status(cluster.leader())["proven_ms"], 60, "a drill that passes")
     assert (first.read_bytes(), second.read_bytes()) == sound
+
+
+def test_blocks_that_a_recovery_has_lost_return_and_reach_the_backup(tmp_path, program_in):
+    """One is written again, and the other comes with a former member."""
+    target = Target.in_folder(tmp_path / "backup")
+    with taken_down([Machine(tmp_path, name, PROGRAM) for name in ("n1", "n2")]) as (first, second):
+        second.become_member(first.init().start())
+        with program_in(first.mount) as program:
+            write_random(program, "f", MIB)
+            write_random(program, "g", MIB)
+        first.stop()
+        second.stop()
+        shutil.rmtree(first.data / "blocks")
+        first.ask_cli("recover", "--i-accept-data-loss")
+        first.start()
+        configure([first], targets=[target.settings], drill_interval="0s")
+        back_up(first)
+        assert not stored(target)
+        with program_in(first.mount) as program:
+            program("write('again', random.Random('f').randbytes(1 << 20))")
+            back_up(first)
+            assert len(stored(target)) == 1
+            assert program.errno("open('g', 'rb').read()") == "EIO"
+            second.start(ready=False).ends()
+            second.join(token(first), first, check=True, replace=True)
+            second.start()
+            configure([second], targets=[target.settings], drill_interval="0s")
+            wait_for(lambda: len(blocks_of(first)) == 2, 60, "the block that was set aside")
+            assert has_random(program, "g", MIB)
+        wait_for(lambda: back_up(first, check=False).returncode == 0, 60, "a backup")
+        assert len(stored(target)) == 2
