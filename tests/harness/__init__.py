@@ -24,6 +24,7 @@ from here, and the others from their modules:
     crashes.py           a daemon that is killed between its work and its answer; answer_killer.py does that
     mount_points.py      checks of the directory beneath the mount
     systemd.py           the socket on which systemd is notified
+    small_disk.py        a disk that runs out of room for blocks
     exit_codes.py        the exit codes of litefs-py
 
 Ways to start nodes:

@@ -83,8 +83,9 @@ function showMembers() {
       : status.serving && !status.not_ready.length ? ["ready", "good"]
       : ["not ready", "warn"];
     const disk = report?.disk_bytes && `${size(report.disk_free_bytes)} of ${size(report.disk_bytes)}`;
+    const { role, waiting } = member;
     return [
-      member.name, member.role, state, member.address,
+      member.name, waiting ? [`${role}; its ${waiting.change} waits: ${waiting.why}`, "warn"] : role, state, member.address,
       status?.lag_ms == null ? null : duration(status.lag_ms),
       status?.version, status && duration(status.uptime_seconds * 1e3),
       [disk, report && isDiskLow(report) ? "bad" : ""],

@@ -18,6 +18,14 @@ class Quorum:
 
 
 @dataclass(frozen=True)
+class WaitingChange:
+    """A change of a member that was accepted, and is not done yet."""
+
+    change: Literal["removal", "demotion", "promotion"]
+    why: str
+
+
+@dataclass(frozen=True)
 class Member:
     """A member, as the node that was asked sees it."""
 
@@ -28,6 +36,7 @@ class Member:
     reachable: bool
     matched: int | None = None
     lag: int | None = None
+    waiting: WaitingChange | None = None
 
 
 @dataclass(frozen=True)
