@@ -97,7 +97,7 @@ def test_a_read_only_connection_cannot_write(cluster, node, filled):
 
 
 def test_unlinking_the_wal_or_shm_loses_nothing(cluster, node, filled):
-    """The unlink is refused while a connection is open, and is harmless otherwise."""
+    """The files stay while a connection is open."""
     with node.client(filled) as client:
         client.run("INSERT INTO t VALUES ('more')")
         run("rm", "-f", f"{node.db(filled)}-shm", check=False)
