@@ -50,9 +50,8 @@ fn refused(why: String) -> Result<(), MemberRefusal> {
 }
 
 impl Membership {
-    /// On the leader: changes a member's address.
+    /// On the leader: changes a member's address. The caller holds `busy`.
     pub async fn set_address(&self, name: &str, address: String) -> Result<Told, MemberRefusal> {
-        let _one_change = self.busy.lock().await;
         check_member(name, &address)?;
         let known = self.current_members().await;
         let id = known.by_name(name);

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::address;
 use super::membership::{Membership, unavailable};
@@ -26,6 +26,12 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest that a token may be valid: a month.
 const TOKEN_SECONDS_MAX: u64 = 31 * 24 * 3600;
+
+/// These requests are decided with [`Membership::busy`] held.
+fn changes_a_member(wish: &MemberRequest) -> bool {
+    use MemberRequest::{Add, Demote, Promote, Remove, SetAddress};
+    matches!(wish, Add { .. } | Remove { .. } | Promote { .. } | Demote { .. } | SetAddress { .. })
+}
 
 impl Membership {
     /// Does what an operator asked for, here or by way of the leader. Waits up to `time` for a leader.
@@ -91,7 +97,14 @@ impl Membership {
         if !self.leads() {
             return Err(MemberRefusal::NoLeader("the leader has just changed; try again".into()));
         }
-        let decided = timeout(time, self.decide(wish)).await;
+        let deadline = Instant::now() + time;
+        // A request that never got its turn must not be reported as accepted.
+        let turn =
+            async { if changes_a_member(&wish) { Some(self.busy.lock().await) } else { None } };
+        let late =
+            |_| unavailable("the leader is busy with another change of the members; try again");
+        let _one_change = timeout_at(deadline, turn).await.map_err(late)?;
+        let decided = timeout_at(deadline, self.decide(wish)).await;
         decided.unwrap_or_else(|_| {
             Ok(Told::Accepted {
                 what: "the change was not done in time; it continues in the background".into(),
@@ -161,7 +174,6 @@ impl Membership {
         address: String,
         learner: bool,
     ) -> Result<Told, MemberRefusal> {
-        let _one_change = self.busy.lock().await;
         crate::core::config::check_member(&name, &address)?;
         let known = self.current_members().await;
         if known.by_name(&name).is_some() {
@@ -180,7 +192,6 @@ impl Membership {
 
     /// Makes a member a voter or a learner, or removes it. Asking for its present role cancels a change that waits.
     async fn set_part(&self, name: &str, part: Part) -> Result<Told, MemberRefusal> {
-        let one_change = self.busy.lock().await;
         let known = self.current_members().await;
         let id = known.by_name(name);
         let id =
@@ -208,7 +219,6 @@ impl Membership {
         }
         if id == self.me && part != Part::Voter {
             // Another node has to lead first. The caller then asks that one.
-            drop(one_change);
             let to = self.hand_over(&known.voters).await.map_err(unavailable)?;
             tracing::info!(to = known.name_of(to), "handed over before leaving");
             return Err(MemberRefusal::NoLeader(
