@@ -10,6 +10,7 @@
 #     nextest  cargo-nextest in target/tools
 #     web     nginx and Chromium, for the page and the examples of python/
 #     go      Go and its LTX module, for the test that exchanges LTX files with it
+#     litefs  LiteFS in target/tools, built by Go, for the tests of that engine
 #     s3      MinIO in target/tools/minio, for the tests of the backup; needs micromamba
 #     static  the target of static programs, and a C compiler for it
 #     aarch64  the same for that machine, by Zig of PyPI in target/tools/zig
@@ -39,6 +40,7 @@ ZIGBUILD=0.24.1
 PJDFSTEST=0.2.2
 FSX=0.3.2
 GITEA=1.25.5
+LITEFS=0.5.14
 
 say() { printf 'setup: %s\n' "$*"; }
 fail() {
@@ -149,6 +151,17 @@ setup_go() {
     # The test itself has no network.
     if command -v go >/dev/null; then
         (cd tests/ltx_go && GOTOOLCHAIN=local go mod download)
+    fi
+}
+
+setup_litefs() {
+    [[ -x target/tools/bin/litefs && $(cat target/tools/.litefs 2>/dev/null) == "$LITEFS" ]] && return
+    command -v go >/dev/null || optional golang-go
+    say "building LiteFS $LITEFS into target/tools"
+    if CGO_ENABLED=0 GOBIN=$PWD/target/tools/bin go install "github.com/superfly/litefs/cmd/litefs@v$LITEFS"; then
+        echo "$LITEFS" >target/tools/.litefs
+    else
+        say "missing: LiteFS. Install Go 1.21 or later, or put litefs on PATH."
     fi
 }
 
@@ -318,11 +331,11 @@ setup_applications() {
     PATH="$PATH:target/tools/bin" command -v prometheus >/dev/null || unpack_prometheus prometheus
 }
 
-(($# > 0)) || set -- system rust python uv nextest web go s3 packages deny nix
+(($# > 0)) || set -- system rust python uv nextest web go litefs s3 packages deny nix
 for part in "$@"; do
     case $part in
     system | rust | python | uv | nextest | web | go | s3 | static | aarch64 | packages | images | deny | nix | \
-        posix | applications | keepalived | gluster)
+        litefs | posix | applications | keepalived | gluster)
         "setup_$part"
         ;;
     *) fail "there is no part '$part'; see the head of this file" ;;
