@@ -3,8 +3,8 @@
     with Balanced(folder, command, environment) as site:
         print(site.url)
 
-nginx is Debian's, and knows nothing of the cluster. It asks another server when one does not answer, or answers 503:
-that is what our middleware says when nothing was committed, so that also a POST may be sent again.
+nginx is Debian's, and knows nothing of the cluster. It sends a POST to another server only if it could not connect,
+or after a 503 with `Retry-After`, which is what our middleware says when nothing was committed.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import sys
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from litefs_py.cluster import Cluster, ClusterNode, wait_for
@@ -34,17 +34,37 @@ http {{
   }}
   server {{
     listen 127.0.0.1:{port};
-    location / {{
-      proxy_pass http://application;
-      proxy_set_header Host $http_host;
-      proxy_set_header X-Forwarded-For $remote_addr;
-      proxy_connect_timeout 1s;
-      proxy_next_upstream {retries};
-    }}
+    proxy_set_header X-Forwarded-For $remote_addr;
+    proxy_connect_timeout 1s;
+    {locations}
   }}
 }}
 """
-RETRIES = "error timeout http_502 http_503 non_idempotent"
+# docs/django.md explains these lines.
+RETRIES = """\
+proxy_set_header Host $http_host;
+proxy_next_upstream error timeout http_503;
+proxy_intercept_errors on;
+recursive_error_pages on;
+error_page 503 = @retry;
+
+location / {
+    proxy_pass http://application;
+}
+location @retry {
+    if ($upstream_http_retry_after = "") { return 503 "The service is unavailable."; }
+    if ($upstream_status ~ "(503.*){5}") { return 503 "Please try again later."; }
+    proxy_pass http://application;
+}
+"""
+NO_RETRIES = """
+proxy_set_header Host $http_host;
+location / { proxy_pass http://application; proxy_next_upstream off; }
+"""
+# A view that may run twice is also retried if its server dies before it answers.
+IDEMPOTENT = """
+location = {path} {{ proxy_pass http://application; proxy_next_upstream error timeout http_503 non_idempotent; }}
+"""
 
 
 def free_port() -> int:
@@ -64,9 +84,12 @@ class Balanced:
         environment: Callable[[ClusterNode], dict[str, str]],
         prepare: Callable[[ClusterNode], None],
         retries: bool = True,
+        idempotent_paths: Iterable[str] = (),
     ) -> None:
         self.folder, self.command, self.environment = folder, command, environment
-        self.prepare, self.retries = prepare, RETRIES if retries else "off"
+        self.prepare = prepare
+        idempotent = "".join(IDEMPOTENT.format(path=path) for path in idempotent_paths)
+        self.locations = RETRIES + idempotent if retries else NO_RETRIES
         self.cluster = Cluster(folder / "cluster")
         self.ports = {name: free_port() for name in ("n1", "n2", "n3")}
         self.port = free_port()
@@ -111,26 +134,7 @@ class Balanced:
 
     def balance(self) -> None:
         """nginx in front of all three."""
-        program = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin")
-        if program is None:
-            raise SystemExit("no nginx: apt-get install nginx")
-        servers = [
-            f"server 127.0.0.1:{port} max_fails=1 fail_timeout=1s;" for port in self.ports.values()
-        ]
-        text = NGINX.format(
-            folder=self.folder, servers=" ".join(servers), port=self.port, retries=self.retries
-        )
-        (self.folder / "nginx.conf").write_text(text)
-        self.nginx = subprocess.Popen(
-            [
-                program,
-                "-c",
-                str(self.folder / "nginx.conf"),
-                "-e",
-                str(self.folder / "nginx-error.log"),
-            ],
-            start_new_session=True,
-        )
+        self.nginx = start_nginx(self.folder, self.port, self.ports.values(), self.locations)
         wait_for(lambda: answers(self.url), 30, "nginx")
 
     def kill(self, node: ClusterNode) -> None:
@@ -143,6 +147,20 @@ class Balanced:
         """Restarts the machine's daemon and application."""
         self.cluster.restart(node)
         self.serve(node)
+
+
+def start_nginx(
+    folder: Path, port: int, upstreams: Iterable[int], locations: str
+) -> subprocess.Popen[bytes]:
+    """Starts nginx on `port`, in front of the servers on the ports `upstreams`."""
+    program = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin")
+    if program is None:
+        raise SystemExit("no nginx: apt-get install nginx")
+    servers = " ".join(f"server 127.0.0.1:{one} max_fails=1 fail_timeout=1s;" for one in upstreams)
+    config = folder / "nginx.conf"
+    config.write_text(NGINX.format(folder=folder, servers=servers, port=port, locations=locations))
+    command = [program, "-c", str(config), "-e", str(folder / "nginx-error.log")]
+    return subprocess.Popen(command, start_new_session=True)
 
 
 def end(process: subprocess.Popen[bytes]) -> None:

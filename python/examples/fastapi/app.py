@@ -31,6 +31,16 @@ def put(id: uuid.UUID, text: str) -> Note:
         return note
 
 
+@app.post("/notes")
+def post(text: str) -> Note:
+    """Each call stores a new note, so an unknown outcome stays an error."""
+    with Session(engine, expire_on_commit=False) as session:
+        note = Note(id=uuid.uuid4(), text=text)
+        session.add(note)
+        session.commit()
+        return note
+
+
 @app.get("/notes")
 def notes() -> list[Note]:
     with Session(engine) as session:

@@ -58,7 +58,8 @@ def _check_database(alias: str, database: dict[str, Any]) -> list[CheckMessage]:
     where = f"DATABASES[{alias!r}]"
     path = Path(name)
     # DEV has a mount in its own directory. It is not looked up here, because that would start the node.
-    elsewhere = path.parent != Path(".") and not conf.name_within(conf.litefs().mount, path)
+    on_mount = conf.relative_name(name) or conf.name_within(conf.litefs().mount, path)
+    elsewhere = path.parent != Path(".") and not on_mount
     if conf.litefs().enabled and elsewhere and ":memory:" not in name and "mode=memory" not in name:
         hint = f'Use only the name, "{path.name}". The backend adds the path of the mount.'
         found.append(Error(f"{where}: {name} is not on the mount", hint=hint, id="litefs.E002"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from functools import lru_cache
 from pathlib import Path
@@ -12,6 +13,8 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
 from litefs_py import Mount, SettingsError
 from litefs_py.framework import AppSettings
+
+_SOCKET = "/run/litefs-py/api.sock"
 
 _lock = threading.Lock()
 
@@ -41,10 +44,29 @@ def _mount() -> Mount:
     return litefs().open_mount()
 
 
+def admin_mount() -> Mount:
+    """Returns the mount for a command that changes the cluster.
+
+    The default API refuses changes without a token, so the node's socket takes its place. The socket cannot be the
+    default for servers, because only root and the socket's group may open it.
+    """
+    given = litefs()
+    if given.dev or not given.enabled or given.token_file or "api" in given.model_fields_set:
+        return mount()
+    return Mount(given.mount, f"unix:{_SOCKET}") if os.access(_SOCKET, os.W_OK) else mount()
+
+
 def name_within(folder: Path, path: Path) -> str | None:
     """Returns a database's name, given its full path, or None if it is outside the directory."""
     is_within = folder in path.parents and ".." not in path.relative_to(folder).parts
     return str(path.relative_to(folder)) if is_within else None
+
+
+def relative_name(name: str) -> str | None:
+    """Returns a relative NAME in its normal form, or None if it is absolute, a URI, or leaves its directory."""
+    path = Path(name)
+    is_elsewhere = path.is_absolute() or name.startswith("file:") or ".." in path.parts
+    return None if is_elsewhere else str(path)
 
 
 def database_names() -> dict[str, str]:

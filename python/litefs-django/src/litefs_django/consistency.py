@@ -141,8 +141,8 @@ def read_your_writes(token: Token | None = None, *, timeout: float = 10.0) -> Re
 def idempotent(view: F) -> F:
     """Marks a view as safe to run twice with the same request.
 
-    A COMMIT with an unknown outcome then gives 503 instead of an error page, so that a load balancer tries another
-    node.
+    A failure of the cluster then gives 503 instead of an error page even if the request has or may have committed,
+    so that a load balancer tries another node.
     """
     view.litefs_idempotent = True  # type: ignore[attr-defined]
     return view

@@ -69,8 +69,10 @@ class LitefsMiddleware:
         for mode in _modes(request):
             request._litefs_error = None
             with writes.watching() as names, errors.watching() as raised, transaction.mode(mode):
+                request._litefs_written = names
                 response = self.get_response(request)
             _detect_session_failure(request, response, raised)
+            _fail_if_committed(request, response)
             if not _was_overtaken(request, names):
                 break
         step = _step_after(request, response)
@@ -95,8 +97,10 @@ class LitefsMiddleware:
         for mode in _modes(request):
             request._litefs_error = None
             with writes.watching() as names, errors.watching() as raised, transaction.mode(mode):
+                request._litefs_written = names
                 response = await self.get_response(request)
             _detect_session_failure(request, response, raised)
+            _fail_if_committed(request, response)
             if not _was_overtaken(request, names):
                 break
         step = _step_after(request, response)
@@ -146,6 +150,15 @@ def _detect_session_failure(
         request._litefs_error = raised[-1]
 
 
+def _fail_if_committed(request: HttpRequest, response: HttpResponse) -> None:
+    """Turns a failure into an error page if the request has committed. Other middleware may do so after the view."""
+    error = request._litefs_error
+    if error is not None and not _may_be_repeated(request, error):
+        request._litefs_error = None
+        if response.status_code != 500:
+            raise error
+
+
 def _wait(token: Token | None) -> None:
     # If the primary lacks a position, it was lost with the previous primary and will never arrive.
     if token and not conf.mount().is_primary():
@@ -192,10 +205,12 @@ def _answer(
 
 
 def _may_be_repeated(request: HttpRequest, error: BaseException | None) -> bool:
-    if isinstance(error, CommitOutcomeUnknown):
-        match = request.resolver_match
-        return bool(match and getattr(match.func, "litefs_idempotent", False))
-    return isinstance(error, SAFE_TO_REPEAT)
+    match = request.resolver_match
+    if match and getattr(match.func, "litefs_idempotent", False):
+        return isinstance(error, (*SAFE_TO_REPEAT, CommitOutcomeUnknown))
+    # The error describes only the last transaction of the request.
+    written = getattr(request, "_litefs_written", writes.Written())
+    return isinstance(error, SAFE_TO_REPEAT) and not written.committed
 
 
 def _record_exception(sender: Any, request: HttpRequest | None = None, **_: Any) -> None:

@@ -103,7 +103,7 @@ class LitefsMiddleware:
                 await self.app(scope, receive, with_cookie)
             except Exception as error:
                 failure = failures.safe_to_repeat(error)
-                if begun or failure is None:
+                if begun or failure is None or names.committed:
                     raise
             else:
                 return True

@@ -148,6 +148,7 @@ class _Hooks:
         info = connection.info
         info["litefs_began"] = time.time()
         info["litefs_transaction"] = None
+        info["litefs_commits"] = writes.Commits()
         raw = connection.connection.dbapi_connection
         if raw.isolation_level is None:
             # AUTOCOMMIT: each statement is a transaction of its own.
@@ -166,6 +167,7 @@ class _Hooks:
     def end(self, connection: Any) -> None:
         if connection.closed or connection.invalidated:
             return
+        _commits(connection.info).settle()
         transaction = connection.info.get("litefs_transaction")
         if transaction is not None:
             transaction.end()
@@ -236,8 +238,10 @@ class _Hooks:
         context: Any,
         many: bool,
     ) -> None:
-        connection.info["litefs_began"] = time.time()
-        connection.info["litefs_committing"] = False
+        info = connection.info
+        info["litefs_began"] = time.time()
+        in_transaction = info.get("litefs_transaction") is not None
+        info["litefs_committing"] = _commits(info).before(statement, in_transaction, many)
 
     def after_execute(
         self,
@@ -248,6 +252,7 @@ class _Hooks:
         context: Any,
         many: bool,
     ) -> None:
+        _commits(connection.info).settle()
         if changes_rows(statement) or not is_read(statement):
             writes.wrote(self.name)
 
@@ -255,6 +260,7 @@ class _Hooks:
         self.end(connection)
         connection.info["litefs_began"] = time.time()
         connection.info["litefs_committing"] = True
+        _commits(connection.info).before("COMMIT", in_transaction=True)
 
     def failed(self, context: Any) -> None:
         error = context.original_exception
@@ -266,20 +272,27 @@ class _Hooks:
         info = context.connection.info if context.connection is not None else {}
         device = info.get("litefs", (self.device, 0))[0]
         began = info.get("litefs_began", time.time())
-        if context.statement is None:
-            committing = bool(info.get("litefs_committing"))
-        else:
+        committing = bool(info.get("litefs_committing"))
+        if context.statement is not None:
             # Without a transaction around it, a statement ends with a COMMIT of its own.
             alone = "litefs_transaction" in info and info["litefs_transaction"] is None
-            committing = alone and not is_read(context.statement)
+            committing |= alone and not is_read(context.statement)
         replica, said = bool(info.get("litefs_replica")), str(error)
         better = self.mount.explain(error, self.name, device, began, committing, replica)
+        # Fetching the rows of an earlier query can fail after a COMMIT has succeeded.
+        is_fetch = context.statement is None and context.execution_context is not None
+        if not is_fetch:
+            _commits(info).failed(better or error)
         if better is not None:
             context.is_disconnect = isinstance(better, NodeDown)
             raise better from error
         if str(error) != said:
             # The holder of the write lock was added to the error after SQLAlchemy had built its message.
             raise exc.OperationalError(context.statement, context.parameters, error) from error
+
+
+def _commits(info: dict[str, Any]) -> writes.Commits:
+    return info.get("litefs_commits") or writes.Commits()
 
 
 def _require_no_rebuild(cursor: Any, table: str) -> None:

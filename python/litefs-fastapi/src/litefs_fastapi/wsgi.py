@@ -80,7 +80,7 @@ class LitefsWsgiMiddleware:
                 return self.app(environ, with_cookie)
             except Exception as error:
                 failure = failures.safe_to_repeat(error)
-                if begun or failure is None:
+                if begun or failure is None or names.committed:
                     raise
         headers = forwarding.of_environ(environ)
         if failures.was_overtaken(failure, names, headers) and not write:

@@ -137,6 +137,7 @@ class Connection:
         self._closed = False
         # The reads of a transaction that began without the write lock.
         self._reads: Reads | None = None
+        self._commits = writes.Commits()
         self._ready()
 
     # PEP 249
@@ -161,6 +162,7 @@ class Connection:
         """Commits the open transaction, if there is one."""
         self._reads = None
         if self._raw is not None:
+            self._commits.before("COMMIT", self._raw.in_transaction)
             with self._explained(committing=True):
                 self._raw.commit()
 
@@ -358,6 +360,8 @@ class Connection:
     ) -> Any:
         """Opens a BLOB for incremental I/O. Needs Python 3.11."""
         open_blob = _newer(self._ready("BEGIN" if not readonly else "SELECT"), "blobopen")
+        if not readonly:
+            self._commits.before("UPDATE", self.in_transaction)
         return open_blob(table, column, row, readonly=readonly, name=name)
 
     def serialize(self, *, name: str = "main") -> bytes:
@@ -459,6 +463,7 @@ class Connection:
             better = self.mount.explain(
                 error, self.name, self._device, began, committing, self._replica
             )
+            self._commits.failed(better or error)
             if code_of(error) in (Code.IOERR, Code.CANTOPEN) and not self.in_transaction:
                 self._drop()
             if better is None:
@@ -488,10 +493,12 @@ class Cursor:
         """Executes one statement once for each set of parameters."""
         # A retry needs the parameters again.
         rows = parameters if self.connection._reads is None else list(parameters)
-        return self._run(statement, lambda cursor: cursor.executemany(statement, rows))
+        return self._run(statement, lambda cursor: cursor.executemany(statement, rows), many=True)
 
     def executescript(self, script: str) -> Cursor:
         """Executes a script. Like `sqlite3`, it commits first."""
+        # A script that fails may have committed its earlier statements.
+        writes.committed()
         return self._run("COMMIT", lambda cursor: cursor.executescript(script))
 
     def _run(
@@ -499,11 +506,14 @@ class Cursor:
         statement: str,
         work: Callable[[sqlite3.Cursor], object],
         parameters: Parameters = (),
+        many: bool = False,
     ) -> Cursor:
         raw = self.connection._ready(statement)
         self._raw = raw.cursor()
         alone = raw.isolation_level is None and not raw.in_transaction
         committing = _commits(statement, raw.in_transaction) or (alone and not is_read(statement))
+        in_transaction = raw.in_transaction or (not alone and changes_rows(statement))
+        committing |= self.connection._commits.before(statement, in_transaction, many)
         with self.connection._explained(committing):
             reads, cursor = self.connection._reads, self._raw
             if reads is not None and raw.in_transaction:

@@ -110,7 +110,7 @@ class Mount:
         try:
             return os.stat(self.path).st_dev
         except OSError as error:
-            raise NodeDown(f"{self.path}: {error.strerror}") from error
+            raise NodeDown(f"{self.path}: {error.strerror}; is the node running?") from error
 
     def require(self) -> int:
         """Returns the device number, or raises `NodeDown` if no node is mounted.

@@ -1,5 +1,8 @@
-"""Tracks which databases a request wrote. A backend calls `wrote`, and a middleware collects with `watching`."""
+"""Tracks what a request wrote and committed.
 
-from litefs_py.usecases.writes import watching, wrote
+A backend reports with `wrote` and `Commits`, and a middleware collects with `watching`.
+"""
 
-__all__ = ["watching", "wrote"]
+from litefs_py.usecases.writes import Commits, Written, committed, watching, wrote
+
+__all__ = ["Commits", "Written", "committed", "watching", "wrote"]

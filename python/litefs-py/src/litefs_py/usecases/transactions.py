@@ -15,6 +15,7 @@ from litefs_py.domain.errors import (
     SerializationFailure,
 )
 from litefs_py.domain.sqlite_codes import Code, code_of
+from litefs_py.usecases import writes
 
 T = TypeVar("T")
 C = TypeVar("C", bound="Transactional")
@@ -49,14 +50,18 @@ def run_in_transaction(
 
     It retries for up to `timeout` seconds while the database is busy, there is no leader, or the daemon is restarting.
     In those cases nothing was committed. `CommitOutcomeUnknown` is retried only with `retry_unknown`, which declares
-    that running twice is harmless. `NotPrimaryError` is retried only if this node has become the primary since.
+    that running twice is harmless. The same applies if `work` has itself committed, as `executescript` does.
+    `NotPrimaryError` is retried only if this node has become the primary since.
     """
     end = clock() + timeout
     pause = _FIRST_PAUSE
     while True:
         try:
-            return _once(connection, work)
+            with writes.watching() as written:
+                return _once(connection, work)
         except Exception as error:
+            if written.committed and not retry_unknown:
+                raise
             if not _should_retry(error, retry_unknown) or clock() + pause > end:
                 raise
         sleep(pause * random.uniform(0.5, 1.0))

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.db import connections
 from litefs_py import Conflict, LitefsError
 from litefs_py.framework import import_file
 
@@ -39,10 +40,14 @@ class Command(BaseCommand):
                 self.stdout.write(f"{done} of {size} bytes")
 
         try:
-            made = import_file(conf.mount().client, options["file"], name, progress)
+            if "/" in name:
+                conf.mount().require()
+                connections[options["database"]].make_directory()
+            made = import_file(conf.admin_mount().client, options["file"], name, progress)
         except Conflict as error:
             raise CommandError(
-                f"there is a database {name} already; nothing was changed"
+                f"there is a database {name} already; nothing was changed. If it is only the empty one that "
+                f"`migrate` created, remove {conf.mount().file(name)} and import again"
             ) from error
         except LitefsError as error:
             raise command_error(error) from error

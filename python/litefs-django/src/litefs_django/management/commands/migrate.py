@@ -14,7 +14,7 @@ from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
 from django.core.management.commands import migrate
-from litefs_py import connect
+from litefs_py import NodeDown, connect
 from litefs_py.framework.sql import Code, code_of
 
 from litefs_django import conf
@@ -34,6 +34,16 @@ class Command(migrate.Command):
             default=300.0,
             help="Seconds to wait for a migration that runs on another node.",
         )
+
+    def execute(self, *args: Any, **options: Any) -> Any:
+        """Says what to do without a node. The system checks may open the database before `handle` does."""
+        try:
+            return super().execute(*args, **options)
+        except NodeDown as error:
+            raise CommandError(
+                f"{error}\nStart this machine's node, and check LITEFS['MOUNT']. For development, set "
+                'LITEFS = {"DEV": True}, or {"ENABLED": False} for plain SQLite.'
+            ) from error
 
     def handle(self, *args: Any, **options: Any) -> Any:
         """Runs Django's command while holding the lock."""

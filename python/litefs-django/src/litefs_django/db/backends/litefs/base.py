@@ -49,10 +49,9 @@ class DatabaseWrapper(base.DatabaseWrapper):
         name = str(self.settings_dict["NAME"])
         if not conf.litefs().enabled or self.is_in_memory_db():
             return None
-        path = Path(name)
-        if path.parent == Path("."):
+        if Path(name).parent == Path("."):
             return name
-        return conf.name_within(self._folder(), path)
+        return conf.relative_name(name) or conf.name_within(self._folder(), Path(name))
 
     def file_of(self, name: Any) -> Any:
         """Returns the file that a NAME refers to."""
@@ -64,6 +63,24 @@ class DatabaseWrapper(base.DatabaseWrapper):
     def _folder(self) -> Path:
         settings = conf.litefs()
         return conf.mount().path if settings.enabled else settings.folder
+
+    def make_directory(self) -> None:
+        """Creates the directory of a NAME such as "site/db.sqlite3". The caller has checked that the node is mounted."""
+        name = conf.relative_name(str(self.settings_dict["NAME"]))
+        if name is None or "/" not in name:
+            return
+        directory = (self._folder() / name).parent
+        try:
+            if not directory.is_dir():
+                directory.mkdir(parents=True, exist_ok=True)
+        except PermissionError as error:
+            raise ImproperlyConfigured(
+                f"DATABASES[{self.alias!r}]: cannot create {directory}: {error.strerror}. Create it as root, and give "
+                "it to this user. A flat mount has no directories."
+            ) from error
+        except OSError:
+            # Opening the database fails next, and the node is then asked for the cause.
+            pass
 
     # Opening and closing
 
@@ -92,6 +109,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
             conf.mount().require_database(name)
         if name is None and not conf.litefs().enabled:
             make_folder(conf.litefs().folder)
+        self.make_directory()
         began = time.time()
         raw, replica = None, False
         try:
@@ -242,4 +260,5 @@ class ErrorWrapper(DatabaseErrorWrapper):
         found = conf.mount().explain(
             error, raw.name, raw.device, raw.began, raw.committing, raw.replica
         )
+        raw.commits.failed(found or error)
         return raised(of_django(found)) if found is not None else None

@@ -26,6 +26,7 @@ class Connection(sqlite3.Connection):
     name: str
     device: int
     process: int
+    commits: writes.Commits
     began = 0.0
     committing = False
     # If the role matters, `is_replica` looks it up. `replica` is its result when the last transaction began.
@@ -35,19 +36,32 @@ class Connection(sqlite3.Connection):
     reads: Reads | None = None
     _changes = 0
 
+    @property
+    def look(self) -> Callable[[], bool] | None:
+        """The name of `is_replica` in 0.1.0."""
+        return self.is_replica
+
+    @look.setter
+    def look(self, value: Callable[[], bool] | None) -> None:
+        self.is_replica = value
+
     def opened(self, name: str, device: int) -> None:
         """Records the database, the mount and the process of a new connection."""
         self.name, self.device, self.process = name, device, os.getpid()
+        self.commits = writes.Commits()
 
-    def before(self, statement: str) -> None:
-        """A statement is about to run."""
+    def before(self, statement: str, many: bool = False) -> None:
+        """A statement is about to run, with `many` once for each set of parameters."""
+        self.commits.settle()
         if self.is_replica is not None and not self.in_transaction and may_write(statement):
             self.follow_role(self.is_replica())
         # With RETURNING, the count increases only after the last row is fetched. That belongs to the previous
         # statement.
         self._changes = self.total_changes
         self.began = time.time()
-        self.committing = not self.in_transaction and not is_read(statement)
+        begins = self.isolation_level is not None and changes_rows(statement)
+        commits = self.commits.before(statement, self.in_transaction or begins, many)
+        self.committing = commits or (not self.in_transaction and not is_read(statement))
 
     def follow_role(self, replica: bool) -> None:
         """Makes a write on a replica fail at the statement rather than at COMMIT."""
@@ -64,6 +78,12 @@ class Connection(sqlite3.Connection):
         self.reads = Reads(
             lambda sql, params: self.cursor(SQLiteCursorWrapper).execute(sql, params)
         )
+
+    def commit(self) -> None:
+        """Commits, and reports that to the middleware."""
+        self.commits.before("COMMIT", self.in_transaction)
+        super().commit()
+        self.commits.settle()
 
     def rollback(self) -> None:
         """Rolls back, and forgets the recorded reads."""
@@ -95,15 +115,35 @@ class Cursor(SQLiteCursorWrapper):
         self.connection.before(query)
         execute = super().execute
         result = self.connection.run(query, params, lambda: execute(query, params))
+        # With RETURNING, the statement commits only when its rows are fetched.
+        if self.description is None:
+            self.connection.commits.settle()
         self.connection.after(query)
         return result
 
     def executemany(self, query: str, param_list: Any) -> Any:
         """Executes the query, and reports it to the connection."""
-        self.connection.before(query)
+        self.connection.before(query, many=True)
         # A retry needs the parameters again.
         rows = param_list if self.connection.reads is None else list(param_list)
         execute = super().executemany
         result = self.connection.run(query, rows, lambda: execute(query, rows))
         self.connection.after(query)
         return result
+
+    def executescript(self, script: str) -> Any:
+        """Executes a script, which counts as committed even if it fails halfway."""
+        writes.committed()
+        return super().executescript(script)
+
+    def fetchone(self) -> Any:
+        """Returns the next row."""
+        row = super().fetchone()
+        self.connection.commits.settle()
+        return row
+
+    def fetchall(self) -> Any:
+        """Returns the remaining rows."""
+        rows = super().fetchall()
+        self.connection.commits.settle()
+        return rows
