@@ -59,15 +59,15 @@ test: ## the tests that find most, within 12 minutes; ends with one table
 	@python3 scripts/steps.py test $(STEPS)
 
 verify: ## the other tests and lints that CI runs
-	@scripts/setup.sh system rust web go s3 packages
+	@scripts/setup.sh system rust web go litefs s3 packages
 	@python3 scripts/steps.py verify $(STEPS)
 
 torture: ## what takes longer, in parts of at most 40 minutes; PART=nemesis-3 for one; goes on where it was
-	@scripts/setup.sh system rust python uv s3 packages images aarch64
+	@scripts/setup.sh system rust python uv litefs s3 packages images aarch64
 	@python3 scripts/torture.py $(PART)
 
 bench: static ## measures beside plain SQLite, into bench/results; half an hour, 40 GB; PART='writes --quick'
-	@scripts/setup.sh system rust s3 keepalived gluster
+	@scripts/setup.sh system rust litefs s3 keepalived gluster
 	python3 bench/bench.py $(PART)
 
 demo: ## three nodes, real data and a web application, with machines killed; cleans up after itself

@@ -2,12 +2,14 @@
 
 import http.server
 import os
+import sqlite3
 import sys
 import threading
 from pathlib import Path
 
 import hypothesis
 import pytest
+from litefs_py import QuorumLost
 from litefs_py.adapters.mount import Mount
 
 # Namespaces and a known environment, as in the tests of the node.
@@ -79,3 +81,20 @@ def serve_primary():
         server.shutdown()
         thread.join()
         server.server_close()
+
+
+@pytest.fixture
+def refuse(monkeypatch):
+    """`refuse(connection, what)` makes each "INSERT" or "COMMIT" of an SQLite connection fail as without a quorum."""
+
+    def start(connection, what, error=QuorumLost):
+        monkeypatch.setattr(Mount, "explain", lambda *_: error("there is no leader"))
+
+        def authorize(action, argument, *_):
+            word = "INSERT" if action == sqlite3.SQLITE_INSERT else argument
+            # SQLITE_DENY gives a DatabaseError. A result that SQLite does not know gives an OperationalError.
+            return -1 if word == what else sqlite3.SQLITE_OK
+
+        connection.set_authorizer(authorize)
+
+    return start

@@ -15,6 +15,8 @@ from skips import SKIPS_FILE, AllowedSkips
 
 ROOT = Path(__file__).resolve().parent.parent
 LOGS = ROOT / "target" / "test-logs"
+# What `scripts/setup.sh litefs` installs.
+LITEFS = ROOT / "target" / "tools" / "bin" / "litefs"
 
 # So many tests run at the same time. Most tests of real nodes wait more than they compute.
 SLOTS = 4
@@ -55,6 +57,8 @@ def last_lines(log: Path, number: int) -> str:
 def run_commands(step: Step, log: Path) -> tuple[bool, float]:
     """Whether all commands succeeded, and the processor time that they and their children used."""
     environment = {**os.environ, "CARGO_TERM_COLOR": "never", **step.environment}
+    if LITEFS.exists():
+        environment.setdefault("LITEFS_PY_TEST_LITEFS", str(LITEFS))
     # Without bytecode, each of the thousands of Python programs that the tests start compiles its imports.
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
     # sched(7): SCHED_IDLE runs only when nothing else wants to.

@@ -10,6 +10,8 @@ ROOT = Path(__file__).resolve().parents[2]
 BUILDS = {profile: ROOT / "target" / profile / "litefs-py" for profile in ("release", "debug")}
 # What the tests run: LITEFS_PY, or the build of `cargo build-for-tests`.
 PROGRAM = Path(os.environ.get("LITEFS_PY", BUILDS["debug"]))
+# Where scripts/setup.sh installs programs.
+TOOLS = ROOT / "target" / "tools" / "bin"
 # What `go install` builds.
 POCKETBASE = "github.com/pocketbase/pocketbase/examples/base@v0.30.0"
 
@@ -42,15 +44,15 @@ def why_no_cluster(program=PROGRAM, tools=()):
 
 
 def find_litefs():
-    """Returns (path, None) for the LiteFS in LITEFS_PY_TEST_LITEFS or on PATH, or (None, reason) if there is none."""
+    """Returns (path, None) for the LiteFS in LITEFS_PY_TEST_LITEFS, in target/tools or on PATH, or (None, reason)."""
     named = os.environ.get("LITEFS_PY_TEST_LITEFS")
-    folders = [Path(folder) / "litefs" for folder in os.get_exec_path() if folder]
+    folders = [Path(folder) / "litefs" for folder in (TOOLS, *os.get_exec_path()) if folder]
     for path in [Path(named)] if named else folders:
         if os.access(path, os.X_OK) and path.is_file():
             return path.resolve(), None
     if named:
         return None, f"LITEFS_PY_TEST_LITEFS names {named}, which is no program"
-    return None, "there is no LiteFS: set LITEFS_PY_TEST_LITEFS, or put litefs on PATH"
+    return None, "there is no LiteFS: run scripts/setup.sh litefs, or set LITEFS_PY_TEST_LITEFS"
 
 
 @functools.cache

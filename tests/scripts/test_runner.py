@@ -18,7 +18,7 @@ from skips import AllowedSkips  # noqa: E402
 from steps import test_steps as steps_of_make_test  # noqa: E402
 from steps import verify_steps  # noqa: E402
 
-NO_LITEFS = "there is no LiteFS: set LITEFS_PY_TEST_LITEFS, or put litefs on PATH"
+NO_NIXPKGS = "LITEFS_PY_TEST_NIXPKGS names no copy of nixpkgs"
 
 
 def totals(logs, *steps):
@@ -35,9 +35,9 @@ def printing(text, name="script"):
 @pytest.mark.parametrize(
     ("skip", "counts", "code"),
     [
-        (f"SKIPPED litefs.test_engine::test_it: {NO_LITEFS}", (2, 0, 1), 0),
-        (f"SKIPPED cluster.test_basics::test_it: {NO_LITEFS}", (2, 1, 0), 1),
-        ("SKIPPED litefs.test_engine::test_it: the server did not start", (2, 1, 0), 1),
+        (f"SKIPPED packaging.test_nix::test_it: {NO_NIXPKGS}", (2, 0, 1), 0),
+        (f"SKIPPED cluster.test_basics::test_it: {NO_NIXPKGS}", (2, 1, 0), 1),
+        ("SKIPPED packaging.test_nix::test_it: the server did not start", (2, 1, 0), 1),
         ("", (2, 1, 0), 1),
     ],
     ids=["listed", "another test", "another reason", "no reason"],

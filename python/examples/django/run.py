@@ -37,7 +37,9 @@ def prepare(node):
 
 def site(folder, **options):
     command = ["gunicorn", "--workers", "1", "--threads", "4", "--bind", "{address}", "wsgi"]
-    return Balanced(Path(folder), command, environment, prepare, idempotent_paths=["/add"], **options)
+    return Balanced(
+        Path(folder), command, environment, prepare, idempotent_paths=["/add"], **options
+    )
 
 
 if __name__ == "__main__":

@@ -27,7 +27,9 @@ def put(id: uuid.UUID, text: str) -> Note:
             session.commit()
         except CommitOutcomeUnknown as error:
             # The load balancer sends it again, to another node.
-            raise HTTPException(503, "not known whether it was kept") from error
+            raise HTTPException(
+                503, "not known whether it was kept", {"Retry-After": "1"}
+            ) from error
         return note
 
 

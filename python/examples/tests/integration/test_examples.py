@@ -1,10 +1,11 @@
-"""Both examples behind nginx, while a node dies: what was acknowledged is there, and no error page is seen."""
+"""Both examples behind nginx, while a node dies: what was acknowledged is there, and nothing is there twice."""
 
 import importlib.util
 import shutil
 import threading
 import uuid
-from contextlib import closing
+from collections import Counter
+from contextlib import closing, suppress
 from pathlib import Path
 
 import httpx
@@ -69,6 +70,7 @@ def test_notes(tmp_path, monkeypatch):
     run = example("fastapi", monkeypatch)
     with run.site(tmp_path) as site:
         kept, codes, over = [], [], threading.Event()
+        posted = set()
 
         def write():
             with httpx.Client(base_url=site.url, timeout=60) as client:
@@ -78,6 +80,10 @@ def test_notes(tmp_path, monkeypatch):
                     codes.append(answer.status_code)
                     if answer.status_code == 200:
                         kept.append(note)
+                    # A POST fails if its server dies, because nobody knows whether it was stored.
+                    with suppress(httpx.RemoteProtocolError):
+                        if client.post("/notes", params={"text": str(note)}).status_code == 200:
+                            posted.add(str(note))
 
         thread = threading.Thread(target=write)
         thread.start()
@@ -87,7 +93,14 @@ def test_notes(tmp_path, monkeypatch):
             over.set()
             thread.join()
         assert set(codes) == {200}
-        assert httpx.get(f"{site.url}/count", timeout=60).json() == len(kept)
+        for node in site.cluster.nodes:
+            node.mount.barrier(60)
+        with closing(site.cluster.nodes[0].connect("notes.db")) as connection:
+            stored = Counter(text for (text,) in connection.execute("SELECT text FROM note"))
+        assert httpx.get(f"{site.url}/count", timeout=60).json() == stored.total()
+        assert stored.pop("x") == len(kept)
+        assert set(stored.values()) == {1}
+        assert posted <= set(stored)
 
 
 @pytest.fixture

@@ -109,10 +109,12 @@ def test_fastapi(machine):
         "url=http://127.0.0.1:8000\n"
         "for i in $(seq 300); do curl -sf $url/health/readiness >ready.json && break; sleep 0.1; done\n"
         """curl -sSf --json '{"text": "kept"}' $url/notes && curl -sSf $url/notes\n"""
+        "curl -s --json '{}' --write-out 'status %{http_code}' $url/notes\n"
     )
     # The note that was added, and the list with it.
     said = machine.run("bash", "-c", script)
     assert said.count('"text":"kept"') == said.count('"id":1') == 2, said
+    assert "status 422" in said
 
 
 def test_sqlalchemy(machine):
@@ -140,18 +142,73 @@ def test_sqlalchemy(machine):
     assert "[(1, 1, 1, None, '1')]" in machine.python(look)
 
 
-def test_django(machine):
-    settings, receiver = blocks("django.md")
-    machine.run("django-admin", "startproject", "site1", ".")
-    with (machine.folder / "site1/settings.py").open("a") as file:
-        file.write(settings)
-    manage = ["python", "manage.py"]
-    assert "no issues" in machine.run(*manage, "check", "--tag", "litefs")
-    assert "Applying auth.0001_initial" in machine.run(*manage, "migrate")
-    machine.run(*manage, "shell", "-c", receiver)
-    if shutil.which("sqlite3"):
-        shown = machine.run(*manage, "dbshell", "--", "SELECT count(*) > 9 FROM auth_permission")
-        assert shown.strip() == "1"
+UPLOADS = """
+from django.contrib.auth.models import Group
+from django.core.files.storage import default_storage
+from django.http import HttpResponse
+from django.views.decorators.csrf import csrf_exempt
+
+@csrf_exempt
+def uploads(request):
+    for file in request.FILES.values():
+        Group.objects.create(name=default_storage.save(file.name, file))
+    return HttpResponse(default_storage.open(group.name).read() for group in Group.objects.order_by("id"))
+
+urlpatterns += [path("uploads", uploads)]
+"""
+MANAGE = ("python", "manage.py")
+
+
+def append(path, text):
+    path.write_text(path.read_text() + text)
+
+
+def test_django_from_an_existing_site_to_production(machine):
+    settings, _, receiver = blocks("django.md")
+    machine.run("django-admin", "startproject", "mysite", ".")
+    append(machine.folder / "mysite/urls.py", UPLOADS)
+    machine.run(*MANAGE, "migrate", "auth")
+    machine.run("sqlite3", "db.sqlite3", "INSERT INTO auth_group(name) VALUES ('old.txt')")
+    (machine.folder / "media").mkdir()
+    (machine.folder / "media/old.txt").write_text("an old upload, ")
+    (machine.folder / "new.txt").write_text("a new upload")
+
+    append(machine.folder / "mysite/settings.py", settings)
+    said = machine.run("bash", "-c", commands("django.md", "litefs_import"))
+    assert "Applying sessions.0001" in said
+    assert "Applying auth" not in said
+    script = (
+        f"{commands('django.md', 'gunicorn').strip()} & server=$!; trap 'kill $server; wait $server' EXIT\n"
+        "url=http://127.0.0.1:8000/uploads\n"
+        "until curl -s $url >/dev/null; do kill -0 $server || exit; sleep 0.2; done\n"
+        "curl -sS --form file=@new.txt $url\n"
+    )
+    assert "an old upload, a new upload" in machine.run("bash", "-c", script)
+    # This Python may be in root's home, so other programs try what the site's user has to do.
+    machine.run(
+        "setpriv", "--reuid=www-data", "--regid=www-data", "--clear-groups", "sh", "-ec",
+        "cd /litefs/mysite; cat ../.lag db.sqlite3-pos media/old.txt >media/own.txt\n"
+        "sqlite3 -cmd '.timeout 60000' db.sqlite3 'DELETE FROM auth_group WHERE id = 1'",
+        PATH="/usr/bin:/bin",
+    )  # fmt: skip
+    machine.run(*MANAGE, "litefs_check")
+    machine.run(*MANAGE, "shell", "-c", receiver)
+    assert machine.run(*MANAGE, "dbshell", "--", "SELECT name FROM auth_group") == "new.txt\n"
+
+
+def test_django_on_a_laptop(machine):
+    production, laptop, _ = blocks("django.md")
+    machine.run("django-admin", "startproject", "mysite", ".")
+    settings = machine.folder / "mysite/settings.py"
+    append(settings, "".join(production.splitlines(keepends=True)[:-2]))
+    append(settings, 'LITEFS = {"MOUNT": BASE_DIR / "no-node"}\n')
+    said = machine.run(*MANAGE, "migrate", check=False)
+    assert '{"DEV": True}' in said
+    assert "Traceback" not in said
+    for line in laptop.splitlines(keepends=True):
+        append(settings, line)
+        assert "Applying sessions.0001" in machine.run(*MANAGE, "migrate", "sessions")
+    assert (machine.folder / ".litefs/mysite/db.sqlite3").is_file()
 
 
 @pytest.fixture(scope="module")
@@ -161,6 +218,8 @@ def checkout(tmp_path_factory):
     tool = REPOSITORY / "python/tools/wheels.py"
     command = [sys.executable, tool, "--program", "/bin/true", "--into", folder / "python/dist"]
     subprocess.run(command, check=True, capture_output=True)
+    for package in (REPOSITORY / "python").glob("litefs-*"):
+        (folder / "python" / package.name).symlink_to(package)
     (folder / "bin").mkdir()
     shutil.copy("/bin/true", folder / "bin/litefs-py")
     return folder
@@ -187,13 +246,13 @@ def installed(checkout, command, into):
 
 @pytest.mark.parametrize("page", ["python.md", "django.md", "fastapi.md", "sqlalchemy.md"])
 def test_how_it_is_installed(page, checkout, tmp_path):
-    command = commands(page, "python/dist").replace(" sqlmodel uvicorn", "")
+    command = commands(page, "./python/litefs-py").replace(" sqlmodel uvicorn", "")
     expected = {"litefs_py", f"litefs_{page.removesuffix('.md')}"} & MODULES or {"litefs_py"}
     if page == "sqlalchemy.md":
         expected = {"litefs_py", "litefs_fastapi"}
     assert installed(checkout, command, tmp_path) == expected
 
 
-def test_how_it_is_installed_from_git(checkout, tmp_path):
-    command = commands("python.md", "git+$REPOSITORY")
-    assert installed(checkout, command, tmp_path) == {"litefs_py", "litefs_django"}
+@pytest.mark.parametrize("source", ["git+$REPOSITORY", "python/dist"], ids=["git", "wheels"])
+def test_how_all_packages_are_installed(source, checkout, tmp_path):
+    assert installed(checkout, commands("python.md", source), tmp_path) == MODULES

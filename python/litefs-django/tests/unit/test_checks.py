@@ -43,6 +43,8 @@ def test_invalid_settings_are_reported(litefs, settings, said):
     [
         ({"NAME": "/elsewhere/app.db"}, ["litefs.E002"]),
         ({"NAME": "/litefs/app.db"}, []),
+        ({"NAME": "site/app.db"}, []),
+        ({"NAME": "site/../../app.db"}, ["litefs.E002"]),
         ({"NAME": ":memory:"}, []),
         ({"NAME": "a.db", "OPTIONS": {"init_command": "PRAGMA journal_mode = DELETE"}}, ["litefs.E003"]),
         ({"NAME": "a.db", "OPTIONS": {"init_command": "PRAGMA journal_mode=WAL"}}, []),

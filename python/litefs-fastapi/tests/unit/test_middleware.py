@@ -219,6 +219,36 @@ def test_a_get_that_reads_and_then_writes_is_retried(make, litefs, tmp_path):
     engine.dispose()
 
 
+@both
+@pytest.mark.parametrize("commits", [0, 1])
+@pytest.mark.parametrize(
+    ("isolation", "failing"),
+    [("SERIALIZABLE", "INSERT"), ("SERIALIZABLE", "COMMIT"), ("AUTOCOMMIT", "INSERT")],
+)
+def test_a_retry_is_invited_only_without_a_commit(
+    make, litefs, tmp_path, refuse, commits, isolation, failing
+):
+    plain = Litefs(enabled=False, folder=tmp_path)
+    engine = plain.create_engine("app.db", isolation_level=isolation)
+    with engine.begin() as connection:
+        connection.execute(text("CREATE TABLE orders(x)"))
+
+    def hit():
+        with engine.begin() as connection:
+            connection.execute(text("INSERT INTO orders VALUES (1)" if commits else "SELECT 1"))
+        with engine.begin() as connection:
+            refuse(connection.connection.dbapi_connection, failing)
+            connection.execute(text("INSERT INTO orders VALUES (2)"))
+
+    try:
+        status = make(litefs, hit)("GET", "/hit").status_code
+    except QuorumLost:
+        # Under WSGI, the server makes the error page.
+        status = 500
+    engine.dispose()
+    assert status == (500 if commits else 503)
+
+
 def test_bodies_are_streamed_through(litefs):
     """Each piece arrives before the next one is made."""
     order = []

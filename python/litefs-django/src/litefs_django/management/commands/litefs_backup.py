@@ -29,7 +29,7 @@ class Command(BaseCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         """Prints a line for each target, and fails if one reports a failure."""
         try:
-            client = conf.mount().client
+            client = conf.admin_mount().client
             only_looks = options["status"]
             targets = client.status().backups if only_looks else client.backup(options["timeout"])
         except LitefsError as error:

@@ -35,7 +35,7 @@ class Command(BaseCommand):
         bad = 0
         for alias, name in names.items():
             try:
-                checked = conf.mount().client.check(name, options["timeout"])
+                checked = conf.admin_mount().client.check(name, options["timeout"])
             except LitefsError as error:
                 raise CommandError(f"{name}: {error}") from error
             self.stdout.write(f"{alias} ({name}): {'sound' if checked.sound else 'NOT SOUND'}")

@@ -57,7 +57,7 @@ class Command(BaseCommand):
             done = restore(
                 name,
                 in_place=in_place,
-                api=conf.mount().api[0],
+                api=conf.admin_mount().api[0],
                 token_file=conf.litefs().token_file,
                 **{key: options[key] for key in passed},
             )
@@ -74,7 +74,7 @@ class Command(BaseCommand):
         try:
             contents = list_backup(
                 path,
-                api=conf.mount().api[0],
+                api=conf.admin_mount().api[0],
                 token_file=conf.litefs().token_file,
                 **{key: options[key] for key in ("at", "url", "credentials", "key_file")},
             )

@@ -27,7 +27,7 @@ class Command(BaseCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         """Switches over, and prints the new leader."""
         try:
-            done = conf.mount().client.switchover(options["node"], options["timeout"])
+            done = conf.admin_mount().client.switchover(options["node"], options["timeout"])
         except LitefsError as error:
             raise command_error(error) from error
         said = (
