@@ -12,26 +12,41 @@ use hyper_util::rt::TokioIo;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
-use tokio::sync::Semaphore;
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::answer::error;
 use super::request::{PathParams, QueryParams, TimeoutQuery, read_body};
 use crate::core::applications::{
-    ApplicationAction, ApplicationError, ApplicationStatus, GuardAnswer, GuardReport,
+    ApplicationAction, ApplicationError, ApplicationStatus, CHUNKED_TUNNEL, GuardAnswer,
+    GuardReport,
 };
 use crate::core::engine::{BoxedFuture, Engine};
 
 /// How long a request waits for a change of an application.
 const WATCH_TIME: Duration = Duration::from_secs(5);
 
-/// This limit keeps the connections of clients from using up the node's file descriptors.
-const TUNNELS_MAX: usize = 8192;
-static TUNNELS: Semaphore = Semaphore::const_new(TUNNELS_MAX);
-
 /// Any kind of connection.
 pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
+
+/// What a guard wants to be connected to.
+#[derive(Debug, Clone, Copy)]
+pub struct TunnelRequest {
+    pub epoch: u64,
+    /// The position among the application's ports, from 0.
+    pub port: usize,
+    /// The guard understands [`CHUNKED_TUNNEL`].
+    pub has_chunks: bool,
+}
+
+/// A connection to an instance on another machine.
+pub struct Tunnel {
+    pub stream: Box<dyn ByteStream>,
+    pub has_chunks: bool,
+    /// It counts towards the node's limit until this is dropped.
+    pub place: OwnedSemaphorePermit,
+}
 
 type Outcome<'a, T> = BoxedFuture<'a, Result<T, ApplicationError>>;
 
@@ -63,8 +78,8 @@ pub trait Applications: Send + Sync {
 
     fn report<'a>(&'a self, name: &'a str, report: GuardReport) -> Outcome<'a, GuardAnswer>;
 
-    /// Connects to the instance of this epoch, on another machine.
-    fn connect<'a>(&'a self, name: &'a str, epoch: u64) -> Outcome<'a, Box<dyn ByteStream>>;
+    /// Connects to the instance, on another machine.
+    fn connect<'a>(&'a self, name: &'a str, request: TunnelRequest) -> Outcome<'a, Tunnel>;
 }
 
 /// `None`: the node has a flat mount, or LiteFS as its engine.
@@ -216,6 +231,8 @@ pub(super) async fn report(
 #[serde(deny_unknown_fields)]
 pub(super) struct ConnectQuery {
     epoch: u64,
+    #[serde(default)]
+    port: usize,
 }
 
 /// Turns the connection into a tunnel to the instance, by an HTTP upgrade (RFC 9110, 7.8).
@@ -225,26 +242,25 @@ pub(super) async fn connect(
     QueryParams(query): QueryParams<ConnectQuery>,
     request: Request,
 ) -> Result<Response, Rejection> {
-    if !request.headers().contains_key(header::UPGRADE) {
+    let Some(offered) = request.headers().get(header::UPGRADE) else {
         return Err(Rejection(
             StatusCode::BAD_REQUEST,
             "this needs the header \"Upgrade: tcp\"".to_owned(),
         ));
-    }
-    let full = |_| {
-        ApplicationError::Unavailable(format!(
-            "the node already forwards {TUNNELS_MAX} connections"
-        ))
     };
-    let place = TUNNELS.try_acquire().map_err(full)?;
-    let mut instance = supported(service)?.connect(&name, query.epoch).await?;
+    let has_chunks =
+        offered.to_str().is_ok_and(|all| all.split(',').any(|one| one.trim() == CHUNKED_TUNNEL));
+    let wanted = TunnelRequest { epoch: query.epoch, port: query.port, has_chunks };
+    let Tunnel { mut stream, has_chunks, place } =
+        supported(service)?.connect(&name, wanted).await?;
     tokio::spawn(async move {
         if let Ok(client) = hyper::upgrade::on(request).await {
             // An error needs no report, because both sides see their connection end.
-            let _ = copy_bidirectional(&mut TokioIo::new(client), &mut instance).await;
+            let _ = copy_bidirectional(&mut TokioIo::new(client), &mut stream).await;
         }
         drop(place);
     });
-    let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, "tcp")];
+    let protocol = if has_chunks { CHUNKED_TUNNEL } else { "tcp" };
+    let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, protocol)];
     Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
 }

@@ -37,7 +37,7 @@ pub(crate) mod fake;
 mod tests;
 
 pub use access::{TokenFileError, read_token_now};
-pub use applications::{Applications, ByteStream};
+pub use applications::{Applications, ByteStream, Tunnel, TunnelRequest};
 pub use openapi::document;
 pub use server::{ApiError, Options, Serving, serve};
 pub use socket::{ShortPath, bind_socket};

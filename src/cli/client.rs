@@ -144,10 +144,17 @@ impl Client {
         Ok(head.headers)
     }
 
-    /// Asks the node to turn a new connection into a plain stream of bytes.
-    pub async fn upgrade(&self, path: &str) -> Result<impl ByteStream + use<>, Failure> {
-        let request =
-            self.request(Method::POST, path).header(CONNECTION, "upgrade").header(UPGRADE, "tcp");
+    /// Asks the node to turn a new connection into this protocol, or else into a plain stream of bytes. Returns whether
+    /// it knows the protocol, too.
+    pub async fn upgrade(
+        &self,
+        path: &str,
+        protocol: &str,
+    ) -> Result<(impl ByteStream + use<>, bool), Failure> {
+        let request = self
+            .request(Method::POST, path)
+            .header(CONNECTION, "upgrade")
+            .header(UPGRADE, format!("{protocol}, tcp"));
         let response = self.within(READ_TIMEOUT, self.send(request, None)).await?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             return Err(self
@@ -155,7 +162,9 @@ impl Client {
                 .await?
                 .refusal(&self.address));
         }
-        hyper::upgrade::on(response).await.map(TokioIo::new).map_err(|error| self.broken(&error))
+        let is_known = response.headers().get(UPGRADE).is_some_and(|chosen| chosen == protocol);
+        let stream = hyper::upgrade::on(response).await.map_err(|error| self.broken(&error))?;
+        Ok((TokioIo::new(stream), is_known))
     }
 
     /// Sends a request and returns the answer, whatever its status code.

@@ -14,13 +14,15 @@ use super::client::{Answer, Client, READ_TIMEOUT};
 use super::target::Target;
 use super::{Exit, Failure, arguments, block_on, logging};
 use crate::core::applications::{
-    ApplicationError, ApplicationOptions, ApplicationStatus, GuardAnswer, GuardReport, check_guard,
+    ApplicationError, ApplicationOptions, ApplicationStatus, CHUNKED_TUNNEL, GuardAnswer,
+    GuardReport, check_guard,
 };
 use crate::core::config::Config;
 use crate::core::engine::BoxedFuture;
 use crate::guard::{
-    self, AddressSpec, GuardError, HealthUrl, Node, Payload, Settings, Tunnel, Unit,
+    self, AddressSpec, GuardError, Health, HealthUrl, Node, Payload, Probe, Settings, Unit,
 };
+use crate::mesh::relay::Side;
 
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("payload").required(true))]
@@ -30,12 +32,13 @@ pub struct Args {
     /// The application's directory on the mount. Only the machine that runs the application can write there.
     #[arg(long, value_name = "DIRECTORY")]
     data: PathBuf,
-    /// Accept clients here, such as :3000, and forward them to wherever the application runs.
+    /// Accept clients here, such as :3000, and forward them to wherever the application runs. For several ports, repeat
+    /// --listen and --to, in the same order on all machines.
     #[arg(long, value_name = "ADDRESS", requires = "to", value_parser = listen_address)]
-    listen: Option<SocketAddr>,
+    listen: Vec<SocketAddr>,
     /// Where the application listens on this machine, such as 127.0.0.1:3001.
     #[arg(long, value_name = "ADDRESS", value_parser = target_address)]
-    to: Option<SocketAddr>,
+    to: Vec<SocketAddr>,
     /// Tell the application each client's address, with version 1 of the PROXY protocol.
     #[arg(long, requires = "to")]
     proxy_protocol: bool,
@@ -45,9 +48,23 @@ pub struct Args {
     /// The interface for --address. By default, it is the one in that network.
     #[arg(long, value_name = "NAME", requires = "address")]
     interface: Option<String>,
-    /// The application is healthy while this URL answers with 2xx or 3xx. By default, --to has to accept connections.
+    /// The application is healthy while this HTTP or HTTPS URL answers with 2xx, 3xx or 429. It may have a user and a
+    /// password. By default, the first --to has to accept connections.
+    // It is parsed later, because clap would print a bad value with its password.
     #[arg(long, value_name = "URL")]
-    health: Option<HealthUrl>,
+    health: Option<String>,
+    /// The application is healthy while this shell command exits with 0.
+    #[arg(long, value_name = "COMMAND", conflicts_with = "health")]
+    health_command: Option<OsString>,
+    /// The pause between two health checks.
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = arguments::duration)]
+    health_interval: Duration,
+    /// How long a health check may take.
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = arguments::duration)]
+    health_timeout: Duration,
+    /// After this many failed health checks in a row, the application is stopped and moves.
+    #[arg(long, value_name = "COUNT", default_value = "3", value_parser = clap::value_parser!(u32).range(1..))]
+    health_failures: u32,
     /// Run the application on this node whenever it is available.
     #[arg(long, value_name = "NODE")]
     prefer: Option<String>,
@@ -172,10 +189,20 @@ impl Args {
         let usage =
             |why: &str| Failure::new(Exit::Usage, format!("cannot run {:?}: {why}", self.name));
         check_guard(&self.name, &options, self.app_version.as_deref()).map_err(usage)?;
-        if let (Some(listen), Some(to)) = (self.listen, self.to)
-            && listen.port() == to.port()
-            && (listen.ip().is_unspecified() || listen.ip() == to.ip())
-        {
+        if !self.listen.is_empty() && self.listen.len() != self.to.len() {
+            return Err(usage("give one --to for each --listen"));
+        }
+        if self.health_interval.is_zero() || self.health_timeout.is_zero() {
+            return Err(usage("--health-interval and --health-timeout have to be longer than 0s"));
+        }
+        let probe = match self.health.as_deref().map(str::parse::<HealthUrl>) {
+            Some(url) => Probe::Url(url.map_err(|error| usage(&error.to_string()))?),
+            None => self.health_command.clone().map_or(Probe::Port, Probe::Command),
+        };
+        let is_same = |listen: &SocketAddr, to: &SocketAddr| {
+            listen.port() == to.port() && (listen.ip().is_unspecified() || listen.ip() == to.ip())
+        };
+        if self.listen.iter().any(|listen| self.to.iter().any(|to| is_same(listen, to))) {
             return Err(usage(
                 "--listen and --to are the same port; let the application listen on another one",
             ));
@@ -188,11 +215,16 @@ impl Args {
             options,
             version: self.app_version.clone(),
             payload: payload(self.unit.as_ref(), &self.command),
-            listen: self.listen,
-            to: self.to,
+            listen: self.listen.clone(),
+            to: self.to.clone(),
             address: self.address,
             interface: self.interface.clone(),
-            health: self.health.clone(),
+            health: Health {
+                probe,
+                interval: self.health_interval,
+                timeout: self.health_timeout,
+                failures_max: self.health_failures,
+            },
             start_timeout: self.start_timeout,
             stop_timeout: self.stop_timeout,
         })
@@ -240,13 +272,15 @@ impl Node for ApiNode {
         })
     }
 
-    fn connect(&self, epoch: u64) -> BoxedFuture<'_, Result<Box<dyn Tunnel>, ApplicationError>> {
+    fn connect(&self, epoch: u64, port: usize) -> BoxedFuture<'_, Result<Side, ApplicationError>> {
         Box::pin(async move {
-            let upgraded =
-                self.client.upgrade(&format!("{}/connections?epoch={epoch}", self.path)).await;
-            let tunnel =
+            // A node of version 0.2 refuses this parameter.
+            let port = if port == 0 { String::new() } else { format!("&port={port}") };
+            let path = format!("{}/connections?epoch={epoch}{port}", self.path);
+            let upgraded = self.client.upgrade(&path, CHUNKED_TUNNEL).await;
+            let (tunnel, has_chunks) =
                 upgraded.map_err(|failure| ApplicationError::Unavailable(failure.message))?;
-            Ok(Box::new(tunnel) as Box<dyn Tunnel>)
+            Ok(Side::tunnel(tunnel, has_chunks))
         })
     }
 }

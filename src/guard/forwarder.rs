@@ -10,14 +10,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
-use tokio::io::{AsyncWriteExt, copy_bidirectional};
+use rustix::process::{Resource, getrlimit};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
 use super::error::GuardError;
 use super::health::proxy_header;
-use super::node::{Node, Tunnel};
+use super::node::Node;
+use crate::mesh::relay::{Side, relay};
 
 /// How long a connection waits for an instance.
 const HOLD_TIMEOUT: Duration = Duration::from_mins(1);
@@ -28,6 +29,9 @@ const LINGER_TIME: Duration = Duration::from_millis(250);
 
 /// How many tunnels are being opened at a time. They must not crowd out the guard's reports in the node's API.
 const OPENING_MAX: usize = 32;
+
+/// The descriptors that clients cannot take, because the guard needs them for its reports, checks and processes.
+const RESERVED_DESCRIPTORS: usize = 64;
 
 const BACKLOG: i32 = 4096;
 
@@ -45,12 +49,14 @@ pub struct Route {
 
 pub struct Forwarder {
     node: Arc<dyn Node>,
-    to: Option<SocketAddr>,
+    to: Vec<SocketAddr>,
     proxy_protocol: bool,
     pub route: watch::Sender<Route>,
     /// How many connections are open.
     pub open: watch::Sender<usize>,
     opening: Semaphore,
+    /// Clients that find no place wait in the backlog.
+    places: Arc<Semaphore>,
 }
 
 fn bind(address: SocketAddr) -> io::Result<TcpListener> {
@@ -85,8 +91,12 @@ pub fn listen(address: SocketAddr) -> Result<TcpListener, GuardError> {
 }
 
 impl Forwarder {
-    pub fn new(node: Arc<dyn Node>, to: Option<SocketAddr>, proxy_protocol: bool) -> Arc<Self> {
+    pub fn new(node: Arc<dyn Node>, to: Vec<SocketAddr>, proxy_protocol: bool) -> Arc<Self> {
         let (route, open) = (watch::Sender::default(), watch::Sender::default());
+        // A connection takes two descriptors. So does a listener, with the client that is next.
+        let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) as usize;
+        let places =
+            (descriptors.saturating_sub(RESERVED_DESCRIPTORS) / 2).saturating_sub(to.len());
         Arc::new(Self {
             node,
             to,
@@ -94,35 +104,39 @@ impl Forwarder {
             route,
             open,
             opening: Semaphore::new(OPENING_MAX),
+            places: Arc::new(Semaphore::new(places.clamp(1, Semaphore::MAX_PERMITS))),
         })
     }
 
-    pub async fn serve(self: Arc<Self>, listener: TcpListener) {
+    /// `port` is the listener's position among the application's ports.
+    pub async fn serve(self: Arc<Self>, listener: TcpListener, port: usize) {
         loop {
             let Ok((client, _)) = listener.accept().await else {
                 // There may be no free file descriptor.
                 sleep(RETRY_DELAY).await;
                 continue;
             };
+            let place = Arc::clone(&self.places).acquire_owned().await;
             let forwarder = Arc::clone(&self);
             tokio::spawn(async move {
                 forwarder.open.send_modify(|open| *open += 1);
-                if let Err(error) = forwarder.forward(client).await {
+                if let Err(error) = forwarder.forward(client, port).await {
                     tracing::debug!(%error, "a connection ended early");
                 }
                 forwarder.open.send_modify(|open| *open -= 1);
+                drop(place);
             });
         }
     }
 
-    async fn forward(&self, mut client: TcpStream) -> io::Result<()> {
+    async fn forward(&self, client: TcpStream, port: usize) -> io::Result<()> {
         client.set_nodelay(true)?;
         sockopt::set_socket_keepalive(&client, true)?;
         sockopt::set_tcp_keepidle(&client, CLIENT_IDLE_TIME)?;
-        let (mut instance, remote_epoch) = timeout(HOLD_TIMEOUT, self.connect()).await?;
+        let (mut instance, remote_epoch) = timeout(HOLD_TIMEOUT, self.connect(port)).await?;
         if self.proxy_protocol {
             let header = proxy_header(client.peer_addr()?, client.local_addr()?);
-            instance.write_all(header.as_bytes()).await?;
+            instance.send(&header).await?;
         }
         // A local instance closes its connections by ending. A remote one may be frozen, or behind a network partition.
         let epoch_ends = async {
@@ -132,10 +146,8 @@ impl Forwarder {
             self.until(is_over).await;
             sleep(LINGER_TIME).await;
         };
-        tokio::select! {
-            copied = copy_bidirectional(&mut client, &mut instance) => copied.map(drop),
-            () = epoch_ends => Ok(()),
-        }
+        relay(Side::Tcp(client), instance, epoch_ends).await;
+        Ok(())
     }
 
     async fn until(&self, is_so: impl FnMut(&Route) -> bool) {
@@ -144,11 +156,11 @@ impl Forwarder {
     }
 
     /// Waits until an instance has accepted a connection. Returns its epoch, too, if it is on another machine.
-    async fn connect(&self) -> (Box<dyn Tunnel>, Option<u64>) {
+    async fn connect(&self, port: usize) -> (Side, Option<u64>) {
         loop {
             let route = *self.route.borrow();
             let attempt = async {
-                let connected = self.connect_by(route).await;
+                let connected = self.connect_by(route, port).await;
                 if connected.is_none() {
                     sleep(RETRY_DELAY).await;
                 }
@@ -161,17 +173,17 @@ impl Forwarder {
         }
     }
 
-    async fn connect_by(&self, route: Route) -> Option<(Box<dyn Tunnel>, Option<u64>)> {
+    async fn connect_by(&self, route: Route, port: usize) -> Option<(Side, Option<u64>)> {
         match route {
             // A machine that was paused may hear of a later epoch before its own instance is killed.
             Route { local: Some(own), remote } if remote.is_none_or(|(epoch, _)| epoch < own) => {
-                let instance = TcpStream::connect(self.to?).await.ok()?;
+                let instance = TcpStream::connect(self.to.get(port)?).await.ok()?;
                 instance.set_nodelay(true).ok()?;
-                Some((Box::new(instance), None))
+                Some((Side::Tcp(instance), None))
             }
             Route { remote: Some((epoch, true)), .. } => {
                 let _place = self.opening.acquire().await;
-                Some((self.node.connect(epoch).await.ok()?, Some(epoch)))
+                Some((self.node.connect(epoch, port).await.ok()?, Some(epoch)))
             }
             _ => std::future::pending().await,
         }

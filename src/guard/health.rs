@@ -1,29 +1,68 @@
 //! Checks whether the instance is ready for clients.
 
-use std::io;
+use std::ffi::OsString;
 use std::net::SocketAddr;
+use std::process::Stdio;
 use std::str::FromStr;
 use std::time::Duration;
+use std::{fmt, io};
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use http_body_util::Empty;
-use hyper::header::{CONNECTION, HOST, USER_AGENT};
-use hyper::{Request, Uri};
+use hyper::header::{AUTHORIZATION, CONNECTION, HOST, USER_AGENT};
+use hyper::{Request, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
+use rustix::process::{Pid, Signal, WaitOptions, kill_process_group, waitpgid};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
+use tokio::process::Command;
 
-const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::mesh::http::percent_decode;
+use crate::mesh::relay::Stream;
+use crate::mesh::unverified_tls;
+
 const PORT_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone)]
+pub struct Health {
+    pub probe: Probe,
+    pub interval: Duration,
+    pub timeout: Duration,
+    /// After this many failed checks in a row, the instance is stopped.
+    pub failures_max: u32,
+}
+
+/// A URL or a command may hold a secret anywhere, so no message shows any part of them.
+#[derive(Clone)]
+pub enum Probe {
+    /// The first port accepts a connection. An instance without ports is always healthy.
+    Port,
+    Url(HealthUrl),
+    /// A command of the shell exits with 0.
+    Command(OsString),
+}
+
+impl fmt::Debug for Probe {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Probe").finish_non_exhaustive()
+    }
+}
+
+#[derive(Clone)]
 pub struct HealthUrl {
+    has_tls: bool,
+    host: String,
     /// `host:port`.
     address: String,
-    uri: Uri,
+    path: String,
+    authorization: Option<String>,
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("write a URL such as http://127.0.0.1:3001/healthz; https is not supported")]
+#[error(
+    "--health takes a URL such as http://127.0.0.1:3001/healthz, with special characters percent-encoded"
+)]
 pub struct BadUrl;
 
 impl FromStr for HealthUrl {
@@ -31,8 +70,22 @@ impl FromStr for HealthUrl {
 
     fn from_str(text: &str) -> Result<Self, BadUrl> {
         let uri: Uri = text.parse().map_err(|_| BadUrl)?;
-        let host = uri.host().filter(|_| uri.scheme_str() == Some("http")).ok_or(BadUrl)?;
-        Ok(Self { address: format!("{host}:{}", uri.port_u16().unwrap_or(80)), uri })
+        let (has_tls, default_port) = match uri.scheme_str() {
+            Some("http") => (false, 80),
+            Some("https") => (true, 443),
+            _ => return Err(BadUrl),
+        };
+        let authority = uri.authority().ok_or(BadUrl)?;
+        let host = authority.host().to_owned();
+        let is_without_port = authority.as_str().ends_with(&host);
+        let port = uri.port_u16().or(is_without_port.then_some(default_port)).ok_or(BadUrl)?;
+        // RFC 7617, 2.
+        let authorization = authority.as_str().rsplit_once('@').map(|(login, _)| {
+            let login = if login.contains(':') { login.to_owned() } else { format!("{login}:") };
+            format!("Basic {}", STANDARD.encode(percent_decode(&login)))
+        });
+        let path = uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
+        Ok(Self { has_tls, address: format!("{host}:{port}"), host, path, authorization })
     }
 }
 
@@ -43,41 +96,104 @@ pub fn proxy_header(client: SocketAddr, server: SocketAddr) -> String {
     format!("PROXY {family} {from} {to} {} {}\r\n", client.port(), server.port())
 }
 
-pub async fn is_listened_on(address: SocketAddr) -> bool {
-    matches!(tokio::time::timeout(PORT_CHECK_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)))
+/// The first of these addresses on which something listens.
+pub async fn first_in_use(addresses: &[SocketAddr]) -> Option<SocketAddr> {
+    for address in addresses {
+        if let Ok(Ok(_)) =
+            tokio::time::timeout(PORT_CHECK_TIMEOUT, TcpStream::connect(address)).await
+        {
+            return Some(*address);
+        }
+    }
+    None
 }
 
-pub struct Health<'a> {
-    pub url: Option<&'a HealthUrl>,
-    /// Without a URL, the instance is healthy if it accepts a connection here.
-    pub to: Option<SocketAddr>,
+/// The processes of a command. They end when this is dropped.
+struct ProcessGroup(Pid);
+
+impl Drop for ProcessGroup {
+    fn drop(&mut self) {
+        let group = self.0;
+        if kill_process_group(group, Signal::KILL).is_ok() {
+            // The guard adopts orphans, so it has to reap them.
+            tokio::task::spawn_blocking(
+                move || while waitpgid(group, WaitOptions::empty()).is_ok() {},
+            );
+        }
+    }
+}
+
+/// The check of one instance.
+pub struct Check<'a> {
+    pub health: &'a Health,
+    pub to: &'a [SocketAddr],
     /// Connections to `to` begin with a header.
     pub proxy_protocol: bool,
+    /// The variables that a command gets.
+    pub environment: &'a [(&'static str, OsString)],
 }
 
-impl Health<'_> {
-    pub async fn check(&self) -> io::Result<()> {
-        let late = |_| io::Error::other(format!("no answer within {CHECK_TIMEOUT:?}"));
-        tokio::time::timeout(CHECK_TIMEOUT, self.ask()).await.map_err(late)?
+impl Check<'_> {
+    pub async fn run(&self) -> io::Result<()> {
+        let late = |_| io::Error::other(format!("no answer within {:?}", self.health.timeout));
+        tokio::time::timeout(self.health.timeout, self.ask()).await.map_err(late)?
     }
 
     async fn ask(&self) -> io::Result<()> {
-        let mut stream = match (self.url, self.to) {
-            (Some(url), _) => TcpStream::connect(&url.address).await?,
-            (None, Some(to)) => TcpStream::connect(to).await?,
-            (None, None) => return Ok(()),
-        };
+        match (&self.health.probe, self.to.first()) {
+            (Probe::Port, None) => Ok(()),
+            (Probe::Port, Some(to)) => self.connect(&to.to_string()).await.map(drop),
+            (Probe::Command(command), _) => self.execute(command).await,
+            (Probe::Url(url), _) => {
+                let stream = self.connect(&url.address).await?;
+                if url.has_tls {
+                    url.get(Box::new(unverified_tls(stream, &url.host).await?)).await
+                } else {
+                    url.get(Box::new(stream)).await
+                }
+            }
+        }
+    }
+
+    async fn connect(&self, address: &str) -> io::Result<TcpStream> {
+        let mut stream = TcpStream::connect(address).await?;
         let server = stream.peer_addr()?;
-        if self.proxy_protocol && self.to.is_some_and(|to| to.port() == server.port()) {
+        if self.proxy_protocol && self.to.iter().any(|to| to.port() == server.port()) {
             stream.write_all(proxy_header(stream.local_addr()?, server).as_bytes()).await?;
         }
-        let Some(HealthUrl { address, uri }) = self.url else { return Ok(()) };
-        let request = Request::get(uri.path_and_query().map_or("/", |path| path.as_str()))
-            .header(HOST, address)
+        Ok(stream)
+    }
+
+    async fn execute(&self, command: &OsString) -> io::Result<()> {
+        let mut child = Command::new("/bin/sh")
+            .arg("-c")
+            .arg(command)
+            .envs(self.environment.iter().cloned())
+            .env_remove("NOTIFY_SOCKET")
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .process_group(0)
+            .spawn()?;
+        let _group = child.id().and_then(|id| Pid::from_raw(id.cast_signed())).map(ProcessGroup);
+        let status = child.wait().await?;
+        if status.success() {
+            return Ok(());
+        }
+        Err(io::Error::other(format!("the command ended with {status}")))
+    }
+}
+
+impl HealthUrl {
+    async fn get(&self, stream: Box<dyn Stream>) -> io::Result<()> {
+        let mut request = Request::get(&self.path)
+            .header(HOST, &self.address)
             .header(USER_AGENT, "litefs-py")
-            .header(CONNECTION, "close")
-            .body(Empty::<&[u8]>::new())
-            .map_err(io::Error::other)?;
+            .header(CONNECTION, "close");
+        if let Some(authorization) = &self.authorization {
+            request = request.header(AUTHORIZATION, authorization);
+        }
+        let request = request.body(Empty::<&[u8]>::new()).map_err(io::Error::other)?;
         let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream));
         let (mut sender, connection) = handshake.await.map_err(io::Error::other)?;
         let exchange = async {
@@ -88,16 +204,28 @@ impl Health<'_> {
             Ok::<_, io::Error>(head.status)
         };
         let status = tokio::join!(exchange, connection).0?;
-        if status.is_success() || status.is_redirection() {
+        // Forwarded clients have the same address as the check, so they can use up its share of a rate limit.
+        if status.is_success() || status.is_redirection() || status == StatusCode::TOO_MANY_REQUESTS
+        {
             return Ok(());
         }
-        Err(io::Error::other(format!("{uri} answered {status}")))
+        Err(io::Error::other(format!("the URL answered {status}")))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_url_gives_its_address_and_its_login() {
+        let url: HealthUrl = "https://Aladdin:open%20sesame@[::1]/up?a=b".parse().unwrap();
+        assert_eq!((&*url.address, &*url.path), ("[::1]:443", "/up?a=b"));
+        assert_eq!(url.authorization.unwrap(), "Basic QWxhZGRpbjpvcGVuIHNlc2FtZQ==");
+        for text in ["/up", "ftp://host/", "http://host:99999/", "http://ada:pass/word@host/"] {
+            assert!(text.parse::<HealthUrl>().is_err(), "{text}");
+        }
+    }
 
     #[test]
     fn the_header_names_an_ipv4_client_of_a_dual_stack_port_as_ipv4() {

@@ -1,6 +1,6 @@
 //! One run of the application on this machine, as the guard controls it through its [watchdog](super::watchdog).
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
@@ -9,13 +9,14 @@ use std::process::Command;
 use std::time::Duration;
 
 use rustix::fs::{Access, access, statfs};
+use rustix::process::Signal;
 use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
 
 use super::error::GuardError;
 use super::processes::{MARKER_VARIABLE, kill_descendants, kill_marked};
 use super::settings::{Payload, Settings};
-use super::watchdog::{OWN_PROGRAM, TERMINATE};
+use super::watchdog::{OWN_PROGRAM, SIGNAL_MAX, TERMINATE};
 
 /// What systemd tells the guard is not meant for the instance (`sd_notify(3)`).
 const NOT_INHERITED: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC"];
@@ -28,6 +29,17 @@ pub struct Instance {
 
 fn marker(settings: &Settings) -> String {
     format!("{}/{}/{}:{}", settings.cluster, settings.node, settings.name, settings.mount.display())
+}
+
+/// The variables of the instance and of its health command.
+pub fn environment(settings: &Settings, epoch: u64) -> [(&'static str, OsString); 5] {
+    [
+        (MARKER_VARIABLE, marker(settings).into()),
+        ("LITEFS_PY_APP", settings.name.clone().into()),
+        ("LITEFS_PY_APP_DATA", settings.data().into()),
+        ("LITEFS_PY_APP_NODE", settings.node.clone().into()),
+        ("LITEFS_PY_APP_EPOCH", epoch.to_string().into()),
+    ]
 }
 
 /// Whether a path is on a FUSE mount whose daemon answers.
@@ -107,25 +119,23 @@ impl Instance {
         for variable in NOT_INHERITED {
             command.env_remove(variable);
         }
-        command
-            .env(MARKER_VARIABLE, marker(settings))
-            .env("LITEFS_PY_APP", &settings.name)
-            .env("LITEFS_PY_APP_DATA", settings.data())
-            .env("LITEFS_PY_APP_NODE", &settings.node)
-            .env("LITEFS_PY_APP_EPOCH", epoch.to_string())
-            .stdin(OwnedFd::from(theirs))
-            .process_group(0);
+        command.envs(environment(settings, epoch)).stdin(OwnedFd::from(theirs)).process_group(0);
         // `kill` reaps it.
         command.spawn().map(|_| instance)
     }
 
     /// The watchdog kills the instance at this time of [`since_boot`](super::clock::since_boot).
     pub fn run_until(&self, deadline: Duration) {
-        self.order(u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX).max(TERMINATE + 1));
+        self.order(u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX).max(SIGNAL_MAX + 1));
     }
 
     pub fn terminate(&self) {
         self.order(TERMINATE);
+    }
+
+    /// Sends a signal to the main process.
+    pub fn signal(&self, signal: Signal) {
+        self.order(signal.as_raw().unsigned_abs().into());
     }
 
     fn order(&self, order: u64) {

@@ -8,7 +8,7 @@
 //! The guard decides nothing about data. The log refuses the writes of an instance that has lost its grant, whatever
 //! the guard does (one-instance).
 //!
-//! May know: `core`. It reaches its node through the trait [`Node`], which `cli` implements.
+//! May know: `mesh` and `core`. It reaches its node through the trait [`Node`], which `cli` implements.
 
 mod address;
 mod clock;
@@ -22,15 +22,16 @@ mod processes;
 mod restarts;
 mod run;
 mod settings;
+mod signals;
 mod supervisor;
 mod unit;
 mod watchdog;
 
 pub use address::AddressSpec;
 pub use error::GuardError;
-pub use health::HealthUrl;
+pub use health::{Health, HealthUrl, Probe};
 pub use instance::is_mounted;
-pub use node::{Node, Tunnel};
+pub use node::Node;
 pub use run::run;
 pub use settings::{Payload, Settings};
 pub use unit::{Unit, is_permitted};

@@ -1,14 +1,8 @@
 //! What a guard asks of the node on its machine.
 
-use tokio::io::{AsyncRead, AsyncWrite};
-
 use crate::core::applications::{ApplicationError, ApplicationStatus, GuardAnswer, GuardReport};
 use crate::core::engine::BoxedFuture;
-
-/// A connection to the instance.
-pub trait Tunnel: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Tunnel for T {}
+use crate::mesh::relay::Side;
 
 /// The node's API for one application. Each method returns within a few seconds.
 pub trait Node: Send + Sync {
@@ -20,6 +14,6 @@ pub trait Node: Send + Sync {
     /// The status, as soon as its index is above `after`, or after some seconds without a change.
     fn watch(&self, after: u64) -> BoxedFuture<'_, Result<ApplicationStatus, ApplicationError>>;
 
-    /// Connects to the instance of this epoch, on another machine.
-    fn connect(&self, epoch: u64) -> BoxedFuture<'_, Result<Box<dyn Tunnel>, ApplicationError>>;
+    /// Connects to the instance of this epoch, on another machine. `port` is a position among its ports.
+    fn connect(&self, epoch: u64, port: usize) -> BoxedFuture<'_, Result<Side, ApplicationError>>;
 }

@@ -1,28 +1,36 @@
 //! The main loop of a guard: it checks its settings, registers, serves one grant after the other, and leaves.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustix::process::{Resource, Rlimit, getpid, getrlimit, set_child_subreaper, setrlimit};
+use rustix::process::{
+    Resource, Rlimit, Signal, getpid, getrlimit, set_child_subreaper, setrlimit,
+};
 use sd_notify::NotifyState;
-use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::watch;
+use tokio::sync::{broadcast, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::address::FloatingAddress;
 use super::error::GuardError;
 use super::forwarder::{self, Forwarder};
-use super::health::is_listened_on;
+use super::health::first_in_use;
 use super::heartbeat::{Heartbeat, Renewal};
 use super::instance;
 use super::node::Node;
 use super::settings::Settings;
+use super::signals::{Meaning, Signals};
 use super::supervisor::Supervisor;
 use crate::core::applications::{GuardReport, InstanceReport, TEXT_BYTES_MAX};
 
 /// How long a guard that exits waits for the leader to hear of it. Otherwise its grant expires.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
+
+const LINK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How many signals can wait to be passed on.
+const SIGNALS_MAX: usize = 16;
 
 struct Guard {
     settings: Arc<Settings>,
@@ -30,23 +38,27 @@ struct Guard {
     forwarder: Arc<Forwarder>,
     address: Option<FloatingAddress>,
     is_stopping: watch::Sender<bool>,
+    signals: broadcast::Sender<Signal>,
     open_files: Option<u64>,
 }
 
-/// Runs until SIGTERM, SIGINT or SIGHUP. `on_start` is called once the guard has passed its checks and is registered.
+/// Runs until a signal stops it. `on_start` is called once the guard has passed its checks and is registered.
 pub async fn run(
     settings: Settings,
     node: Arc<dyn Node>,
     on_start: impl FnOnce(),
 ) -> Result<(), GuardError> {
     instance::check(&settings.payload)?;
-    let listener = settings.listen.map(forwarder::listen).transpose()?;
+    let signals = Signals::new().map_err(GuardError::system("handle signals"))?;
+    let open_files = raise_open_files();
+    let listeners = settings.listen.iter().copied().map(forwarder::listen);
+    let listeners = listeners.collect::<Result<Vec<_>, _>>()?;
     let address = settings
         .address
         .map(|spec| FloatingAddress::new(spec, settings.interface.as_deref()))
         .transpose()?;
-    if let (Some(address), Some(listener)) = (&address, &listener) {
-        address.keep_answering(listener)?;
+    if let Some(address) = &address {
+        listeners.iter().try_for_each(|listener| address.keep_answering(listener))?;
     }
     check_unused(&settings, &*node, address.as_ref()).await?;
     set_child_subreaper(Some(getpid()))
@@ -55,24 +67,28 @@ pub async fn run(
         guard: rand::random(),
         options: settings.options.clone(),
         version: settings.version.clone(),
-        to: settings.to.map(|to| to.to_string()),
+        to: settings.to.first().map(ToString::to_string),
+        further_to: settings.to.iter().skip(1).map(ToString::to_string).collect(),
         instance: InstanceReport::Unknown,
         is_leaving: false,
+        is_cut_off: false,
     };
     let guard = Guard {
         heartbeat: Heartbeat::new(Arc::clone(&node), settings.lease(), first),
-        forwarder: Forwarder::new(node, settings.to, settings.options.proxy_protocol),
+        forwarder: Forwarder::new(node, settings.to.clone(), settings.options.proxy_protocol),
         address,
         is_stopping: watch::Sender::new(false),
-        open_files: raise_open_files(),
+        signals: broadcast::Sender::new(SIGNALS_MAX),
+        open_files,
         settings: Arc::new(settings),
     };
-    if let Some(listener) = listener {
-        tokio::spawn(Arc::clone(&guard.forwarder).serve(listener));
+    for (port, listener) in listeners.into_iter().enumerate() {
+        tokio::spawn(Arc::clone(&guard.forwarder).serve(listener, port));
     }
     tokio::spawn(notify_systemd());
     let outcome = tokio::select! {
-        error = guard.listen_for_signals() => Err(error),
+        never = guard.obey(signals) => match never {},
+        never = guard.watch_link() => match never {},
         outcome = guard.serve(on_start) => outcome,
         error = guard.heartbeat.beat() => Err(error),
         error = guard.heartbeat.follow(&guard.settings.node, &guard.forwarder) => Err(error),
@@ -101,10 +117,8 @@ async fn check_unused(
     {
         return Err(GuardError::AddressInUse(address.ip()));
     }
-    match settings.to {
-        Some(to) if is_listened_on(to).await && !has_run().await => {
-            Err(GuardError::TargetInUse(to))
-        }
+    match first_in_use(&settings.to).await {
+        Some(to) if !has_run().await => Err(GuardError::TargetInUse(to)),
         _ => Ok(()),
     }
 }
@@ -128,15 +142,31 @@ async fn notify_systemd() {
 }
 
 impl Guard {
-    async fn listen_for_signals(&self) -> GuardError {
-        let kinds = [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()];
-        let mut signals = match kinds.map(signal).into_iter().collect::<Result<Vec<_>, _>>() {
-            Ok(signals) => signals,
-            Err(error) => return GuardError::system("handle signals")(error),
-        };
-        futures::future::select_all(signals.iter_mut().map(|one| Box::pin(one.recv()))).await;
-        self.is_stopping.send_replace(true);
-        std::future::pending().await
+    async fn obey(&self, mut signals: Signals) -> Infallible {
+        loop {
+            match signals.receive().await {
+                Meaning::Stop => _ = self.is_stopping.send_replace(true),
+                // Without an instance on this machine, nobody gets it.
+                Meaning::PassOn(signal) => _ = self.signals.send(signal),
+            }
+        }
+    }
+
+    /// Tells the leader whether clients could reach the floating address here.
+    async fn watch_link(&self) -> Infallible {
+        let Some(address) = &self.address else { return std::future::pending().await };
+        loop {
+            let obstacle = address.obstacle();
+            if self.heartbeat.report.borrow().is_cut_off != obstacle.is_some() {
+                self.heartbeat.report.send_modify(|report| report.is_cut_off = obstacle.is_some());
+                if let Some(why) = obstacle {
+                    tracing::warn!("clients cannot reach this machine: {why}");
+                } else {
+                    tracing::info!("clients can reach this machine again");
+                }
+            }
+            sleep(LINK_CHECK_INTERVAL).await;
+        }
     }
 
     /// `None`: the guard has to exit.
@@ -170,6 +200,7 @@ impl Guard {
                 forwarder: &self.forwarder,
                 address: self.address.as_ref(),
                 is_stopping: &self.is_stopping,
+                signals: &self.signals,
                 open_files: self.open_files,
                 epoch,
             };

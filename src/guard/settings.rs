@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::address::AddressSpec;
-use super::health::HealthUrl;
+use super::health::Health;
 use super::unit::Unit;
 use crate::core::applications::ApplicationOptions;
 
@@ -27,11 +27,12 @@ pub struct Settings {
     pub options: ApplicationOptions,
     pub version: Option<String>,
     pub payload: Payload,
-    pub listen: Option<SocketAddr>,
-    pub to: Option<SocketAddr>,
+    /// Each of these leads to the address at the same position of `to`.
+    pub listen: Vec<SocketAddr>,
+    pub to: Vec<SocketAddr>,
     pub address: Option<AddressSpec>,
     pub interface: Option<String>,
-    pub health: Option<HealthUrl>,
+    pub health: Health,
     pub start_timeout: Duration,
     pub stop_timeout: Duration,
 }

@@ -4,7 +4,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use rustix::process::Signal;
+use tokio::sync::{broadcast, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -12,7 +13,7 @@ use super::address::FloatingAddress;
 use super::clock::{CHECK_INTERVAL, since_boot};
 use super::error::GuardError;
 use super::forwarder::Forwarder;
-use super::health::{Health, is_listened_on};
+use super::health::{Check, first_in_use};
 use super::heartbeat::{Heartbeat, Renewal};
 use super::instance::{self, Instance};
 use super::restarts::Restarts;
@@ -22,11 +23,9 @@ use crate::core::applications::InstanceReport;
 /// How long the node may take to prepare the directory.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The health is checked often during the start, and then every second. After `HEALTH_FAILURES_MAX` failures in a row,
-/// the application moves.
+/// During the start, the health is checked at an interval that grows between these two.
 const START_CHECK_INTERVAL: Duration = Duration::from_millis(20);
-const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
-const HEALTH_FAILURES_MAX: u32 = 3;
+const START_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// Before a planned stop, requests that are under way get this long to finish.
 const DRAIN_TIME: Duration = Duration::from_millis(100);
@@ -50,6 +49,8 @@ pub struct Supervisor<'a> {
     pub address: Option<&'a FloatingAddress>,
     /// It turns true when the guard has to exit.
     pub is_stopping: &'a watch::Sender<bool>,
+    /// The signals that are meant for the application.
+    pub signals: &'a broadcast::Sender<Signal>,
     pub open_files: Option<u64>,
     pub epoch: u64,
 }
@@ -62,6 +63,8 @@ impl Supervisor<'_> {
         match end {
             End::Requested => {
                 tracing::info!(epoch = self.epoch, "the application has stopped here");
+                // If that is why it has to move, the status shows it.
+                return self.address.and_then(FloatingAddress::obstacle);
             }
             End::Lost => tracing::warn!(
                 epoch = self.epoch,
@@ -113,12 +116,8 @@ impl Supervisor<'_> {
         }
         self.set_ready(false);
         // Otherwise the clients would be sent to whatever listens there.
-        match self.settings.to {
-            Some(to) if is_listened_on(to).await => {
-                Err(End::Failed(GuardError::TargetInUse(to).to_string()))
-            }
-            _ => Ok(()),
-        }
+        let in_use = first_in_use(&self.settings.to).await;
+        in_use.map_or(Ok(()), |to| Err(End::Failed(GuardError::TargetInUse(to).to_string())))
     }
 
     /// Runs the instance until it exits. Returns how, and for how long it had been ready.
@@ -136,9 +135,14 @@ impl Supervisor<'_> {
         let instance = instance.map_err(|error| failed("it cannot be started", error))?;
         let mut ready_since = None;
         let watched = async {
-            tokio::select! {
-                () = instance.exited() => None,
-                why = self.watch_health(&mut ready_since) => Some(why),
+            let mut signals = self.signals.subscribe();
+            let mut unhealthy = pin!(self.watch_health(&mut ready_since));
+            loop {
+                tokio::select! {
+                    () = instance.exited() => return None,
+                    why = &mut unhealthy => return Some(why),
+                    signal = signals.recv() => if let Ok(signal) = signal { instance.signal(signal) },
+                }
             }
         };
         let end = match self.while_granted(Some(&instance), watched).await {
@@ -148,7 +152,7 @@ impl Supervisor<'_> {
             Ok(Some(why)) => End::Failed(why),
             Err(end) => end,
         };
-        if matches!(end, End::Requested) {
+        if !matches!(end, End::Lost) {
             self.stop(&instance).await;
         }
         Err(end)
@@ -157,27 +161,31 @@ impl Supervisor<'_> {
     /// Returns why the instance is unhealthy.
     async fn watch_health(&self, ready_since: &mut Option<Instant>) -> String {
         let Settings { health, to, options, start_timeout, .. } = &*self.settings;
-        let health =
-            Health { url: health.as_ref(), to: *to, proxy_protocol: options.proxy_protocol };
+        let environment = &instance::environment(&self.settings, self.epoch);
+        let check = Check { health, to, proxy_protocol: options.proxy_protocol, environment };
         let started = Instant::now();
-        while let Err(error) = health.check().await {
+        while let Err(error) = check.run().await {
             if started.elapsed() > *start_timeout {
                 return format!("it was not ready within {start_timeout:?} ({error})");
             }
-            sleep((started.elapsed() / 20).clamp(START_CHECK_INTERVAL, HEALTH_INTERVAL)).await;
+            sleep((started.elapsed() / 20).clamp(START_CHECK_INTERVAL, START_CHECK_INTERVAL_MAX))
+                .await;
         }
         *ready_since = Some(Instant::now());
         self.set_ready(true);
         tracing::info!(epoch = self.epoch, "the application is ready");
         let mut failures = 0;
         loop {
-            sleep(HEALTH_INTERVAL).await;
-            match health.check().await {
+            sleep(health.interval).await;
+            match check.run().await {
                 Ok(()) => failures = 0,
-                Err(error) if failures + 1 >= HEALTH_FAILURES_MAX => {
+                Err(error) if failures + 1 >= health.failures_max => {
                     return format!("its health check fails ({error})");
                 }
-                Err(_) => failures += 1,
+                Err(error) => {
+                    failures += 1;
+                    tracing::warn!(%error, failures, "a health check has failed");
+                }
             }
         }
     }

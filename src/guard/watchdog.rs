@@ -2,7 +2,8 @@
 //! happens even if the guard is killed or frozen (Rule 57).
 //!
 //! Its standard input is a socket. The guard sends numbers of 8 bytes, big-endian: a deadline in milliseconds of
-//! [`since_boot`], or [`TERMINATE`]. When the instance has exited, the watchdog answers with a text that says how.
+//! [`since_boot`], [`TERMINATE`], or a signal. When the instance has exited, the watchdog answers with a text
+//! that says how.
 
 use std::ffi::OsString;
 use std::io;
@@ -12,20 +13,24 @@ use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use rustix::process::{Pid, WaitOptions, getpid, set_child_subreaper, wait};
+use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, set_child_subreaper, wait};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::watch;
+use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use super::clock::{CHECK_INTERVAL, since_boot};
 use super::processes::{kill_descendants, terminate_descendants};
 use super::settings::Payload;
+use super::signals::Signals;
 use super::unit::Unit;
 
 /// Asks the instance to stop by itself.
 pub const TERMINATE: u64 = 0;
+
+/// The other numbers up to this one are signals for the main process.
+pub const SIGNAL_MAX: u64 = 64;
 
 /// This program, even if its file has been replaced by an upgrade.
 pub const OWN_PROGRAM: &str = "/proc/self/exe";
@@ -36,8 +41,7 @@ const UNIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 pub async fn run(payload: &Payload) -> io::Result<()> {
     set_child_subreaper(Some(getpid()))?;
     // systemd and terminals signal all processes at once. The guard then stops the instance gracefully.
-    let _ignored =
-        [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()].map(signal);
+    let _ignored = Signals::new()?;
     let guard = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     guard.set_nonblocking(true)?;
     let mut guard = UnixStream::from_std(guard)?;
@@ -47,16 +51,16 @@ pub async fn run(payload: &Payload) -> io::Result<()> {
         Payload::Command(_) => None,
     };
     unit.iter().try_for_each(|unit| unit.permit(deadline))?;
-    let (terminate, terminates) = watch::channel(false);
+    let (pass_on, orders) = mpsc::unbounded_channel();
     let instance = async {
         match payload {
-            Payload::Command(command) => run_command(command, terminates).await,
-            Payload::Unit(unit) => run_unit(unit, terminates).await,
+            Payload::Command(command) => run_command(command, orders).await,
+            Payload::Unit(unit) => run_unit(unit, orders).await,
         }
     };
     let how = tokio::select! {
         how = instance => how.unwrap_or_else(|error| error.to_string()),
-        () = obey(&mut guard, deadline, unit, &terminate) => "its grant expired".to_owned(),
+        () = obey(&mut guard, deadline, unit, &pass_on) => "its grant expired".to_owned(),
     };
     // The guard may be gone.
     let _ = guard.write_all(how.as_bytes()).await;
@@ -71,7 +75,7 @@ async fn obey(
     guard: &mut UnixStream,
     mut deadline: Duration,
     unit: Option<&Unit>,
-    terminate: &watch::Sender<bool>,
+    pass_on: &mpsc::UnboundedSender<u64>,
 ) {
     let mut received = Vec::new();
     loop {
@@ -82,8 +86,9 @@ async fn obey(
         }
         while let Some(order) = received.first_chunk().copied().map(u64::from_be_bytes) {
             received.drain(..size_of::<u64>());
-            if order == TERMINATE {
-                terminate.send_replace(true);
+            if order <= SIGNAL_MAX {
+                // It fails if the instance has ended.
+                let _ = pass_on.send(order);
             } else {
                 deadline = Duration::from_millis(order);
                 // Without a new permit the service keeps running, and only its restarts fail.
@@ -93,11 +98,19 @@ async fn obey(
     }
 }
 
+fn send_signal(pid: u32, order: u64) {
+    let signal = i32::try_from(order).ok().and_then(Signal::from_named_raw);
+    if let (Some(pid), Some(signal)) = (Pid::from_raw(pid.cast_signed()), signal) {
+        // It fails if the process has just ended.
+        let _ = kill_process(pid, signal);
+    }
+}
+
 /// Returns how the main process ended. After [`TERMINATE`], it waits for all processes, because the main one may be a
 /// shell.
 async fn run_command(
     command: &[OsString],
-    mut terminates: watch::Receiver<bool>,
+    mut orders: mpsc::UnboundedReceiver<u64>,
 ) -> io::Result<String> {
     let mut child_ended = signal(SignalKind::child())?;
     let child = Command::new(OWN_PROGRAM)
@@ -106,11 +119,16 @@ async fn run_command(
         .stdin(Stdio::null())
         .process_group(0)
         .spawn()?;
-    let (main, mut how) = (Pid::from_child(&child), None);
+    let (main, mut how, mut is_terminating) = (Pid::from_child(&child), None, false);
     loop {
         tokio::select! {
             _ = child_ended.recv() => {}
-            Ok(()) = terminates.changed() => terminate_descendants(),
+            Some(order) = orders.recv() => if order == TERMINATE {
+                is_terminating = true;
+                terminate_descendants();
+            } else if how.is_none() {
+                send_signal(child.id(), order);
+            },
         }
         let has_children = loop {
             match wait(WaitOptions::NOHANG) {
@@ -121,7 +139,7 @@ async fn run_command(
                 waited => break waited.is_ok(),
             }
         };
-        if let Some(how) = how.take_if(|_| !has_children || !*terminates.borrow()) {
+        if let Some(how) = how.take_if(|_| !has_children || !is_terminating) {
             return Ok(how);
         }
     }
@@ -135,10 +153,17 @@ async fn on_unit<T: Send + 'static>(
     tokio::task::spawn_blocking(move || work(&unit)).await?
 }
 
-async fn run_unit(unit: &Unit, mut terminates: watch::Receiver<bool>) -> io::Result<String> {
+async fn run_unit(unit: &Unit, mut orders: mpsc::UnboundedReceiver<u64>) -> io::Result<String> {
+    let until_terminated = async {
+        while let Some(order) = orders.recv().await.filter(|order| *order != TERMINATE) {
+            if let Ok(state) = on_unit(unit, Unit::state).await {
+                send_signal(state.main_pid, order);
+            }
+        }
+    };
     tokio::select! {
         ended = until_unit_fails(unit) => return ended,
-        _ = terminates.changed() => {}
+        () = until_terminated => {}
     }
     on_unit(unit, Unit::begin_to_stop).await?;
     while !matches!(on_unit(unit, Unit::state).await?.active.as_str(), "inactive" | "failed") {

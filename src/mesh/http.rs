@@ -35,6 +35,19 @@ pub async fn read_body(body: Incoming) -> Result<Bytes, BoxError> {
     Ok(Limited::new(body, BODY_BYTES_MAX).collect().await?.to_bytes())
 }
 
+/// Decodes a part of a URL. A percent sign that begins no code stands for itself.
+pub fn percent_decode(text: &str) -> Vec<u8> {
+    let mut parts = text.split('%');
+    let mut bytes = Vec::from(parts.next().unwrap_or_default());
+    for part in parts {
+        let code = part.get(..2).filter(|code| code.bytes().all(|digit| digit.is_ascii_hexdigit()));
+        let byte = code.and_then(|code| u8::from_str_radix(code, 16).ok());
+        bytes.push(byte.unwrap_or(b'%'));
+        bytes.extend(part.bytes().skip(code.map_or(0, str::len)));
+    }
+    bytes
+}
+
 /// Encodes a name for the path or the query of a URL (RFC 3986, 2.1).
 pub fn percent_encode(name: &str) -> String {
     name.bytes().fold(String::with_capacity(name.len()), |mut text, byte| {

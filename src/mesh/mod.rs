@@ -42,10 +42,12 @@ mod members;
 mod node;
 mod outgoing;
 pub mod purpose;
+pub mod relay;
 mod shared;
 #[cfg(test)]
 mod tests;
 pub mod tls;
+mod unverified;
 
 pub use calls::unknown_method::unknown_method;
 pub use error::{CallError, MeshError, Rejection};
@@ -70,3 +72,4 @@ pub use node::{Mesh, MeshConfig};
 pub use outgoing::{agent_for, certificate_advice};
 pub use purpose::Purpose;
 pub use tls::{crypto_provider, is_signed_by};
+pub use unverified::unverified_tls;

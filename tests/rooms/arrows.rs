@@ -31,7 +31,7 @@ const ROOMS: [(&str, &[&str]); 23] = [
             "store", "mesh", "cluster", "blocks",
         ],
     ),
-    ("guard", &[]),
+    ("guard", &["mesh"]),
     ("cli", &["node", "guard", "api", "backup", "files", "blocks"]),
 ];
 

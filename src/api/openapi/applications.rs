@@ -137,7 +137,10 @@ fn for_guards(paths: &mut Paths) {
         id: "connect_to_application".to_owned(),
         summary: "For litefs-py run: with Upgrade: tcp, turn this connection into one to the instance",
         access: Access::Change,
-        parameters: vec![number("epoch", "The epoch of the instance.", true)],
+        parameters: vec![
+            number("epoch", "The epoch of the instance.", true),
+            number("port", "The position among its ports, from 0.", false),
+        ],
         body: None,
         answers: vec![(101, "The instance has accepted the connection.", None)],
     };

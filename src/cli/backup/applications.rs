@@ -22,8 +22,7 @@ impl<'a> Stopped<'a> {
         let mut stopped = Self { node, names: Vec::new() };
         for application in status.applications {
             let directory = Path::new(&application.options.directory);
-            let is_down =
-                matches!(application.state, ApplicationState::Stopped | ApplicationState::Failed);
+            let is_down = application.state == ApplicationState::Stopped;
             if is_down || !(directory.starts_with(root) || root.starts_with(directory)) {
                 continue;
             }

@@ -1,7 +1,7 @@
 //! `litefs-py node --restart`: restarts a node as systemd would, on machines without systemd.
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::process::{Signal, WaitOptions, wait};
 use tokio::signal::unix::{SignalKind, signal};
@@ -11,9 +11,13 @@ use super::process::{NodeProgram, Process};
 use crate::cli::config_file::load_config;
 use crate::cli::output::tell;
 use crate::cli::{Exit, Failure, block_on, file_failure};
+use crate::core::Backoff;
 
 /// The delay before a node that exited by itself is restarted (`RestartSec` in the unit).
 const RESTART_DELAY: Duration = Duration::from_millis(100);
+
+/// The delay doubles up to this, until a node has run for as long.
+const RESTART_DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// What a signal asks the supervisor to do with the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,10 +48,11 @@ async fn supervise(program: &NodeProgram, fd_store: &FdStore) -> Result<(), Fail
     };
     let (mut term, mut int) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
     let mut again = listen(SignalKind::user_defined2())?;
+    let mut backoff = Backoff::new(RESTART_DELAY, RESTART_DELAY_MAX);
     loop {
         // The first process of a container inherits the helpers of earlier daemons. tokio has no child at this moment.
         while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
-        let mut node = Process::start(program, fd_store)?;
+        let (mut node, started) = (Process::start(program, fd_store)?, Instant::now());
         let request = tokio::select! {
             () = node.wait() => None,
             _ = term.recv() => Some(Request::Stop),
@@ -67,9 +72,21 @@ async fn supervise(program: &NodeProgram, fd_store: &FdStore) -> Result<(), Fail
                 code => std::process::exit(code.unwrap_or(Exit::Software as i32)),
             };
         }
+        if started.elapsed() >= RESTART_DELAY_MAX {
+            backoff.reset();
+        }
         if request.is_none() {
-            tell(&format!("litefs-py: the node ended ({}); starting it again", end.how));
-            tokio::time::sleep(RESTART_DELAY).await;
+            let delay = backoff.next_delay();
+            tell(&format!(
+                "litefs-py: the node ended ({}); starting it again in {delay:?}",
+                end.how
+            ));
+            tokio::select! {
+                () = tokio::time::sleep(delay) => {}
+                _ = again.recv() => {}
+                _ = term.recv() => return Ok(()),
+                _ = int.recv() => return Ok(()),
+            }
         }
     }
 }

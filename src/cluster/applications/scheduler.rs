@@ -9,7 +9,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::table::{
-    Application, ApplicationChange, Applications, Conflict, Goal, Grant, Guard, Move, Step,
+    Application, ApplicationChange, Applications, Conflict, FAILURES_MAX, Goal, Grant, Guard, Move,
+    Step,
 };
 use crate::core::applications::{ApplicationOptions, InstanceReport};
 use crate::core::{NodeId, TransactionId};
@@ -27,8 +28,10 @@ const RETURN_DELAY: Duration = Duration::from_secs(10);
 /// Failures are forgotten when an instance has been ready for this long.
 const STABLE_TIME: Duration = Duration::from_mins(1);
 
-/// Rule 61: the cluster gives up when the application has failed this often on every machine.
-const FAILURES_MAX: u32 = 2;
+/// An application leaves a machine that has been cut off from the clients for this long, for one that has had its link
+/// for as long. So neither a restart of the network nor one of a shared switch moves it.
+const LINK_DELAY: Duration = Duration::from_secs(5);
+
 const BACKOFF_UNIT: Duration = Duration::from_millis(250);
 
 /// Rule 54: a node's statement that it has fenced all handles in the application's directory.
@@ -51,6 +54,9 @@ pub struct Report {
     pub is_leaving: bool,
     /// The node may write, and is up to date.
     pub is_fit: bool,
+    /// Clients could not reach the floating address on this machine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_cut_off: bool,
     pub fenced: Option<Fenced>,
 }
 
@@ -69,8 +75,10 @@ pub enum Decision {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Heard {
     at: Duration,
-    /// The time since which the guard has been able to take the application without interruption.
+    /// The time since which the guard has been able to take the application without interruption, and without a change
+    /// of its link.
     available_since: Option<Duration>,
+    is_cut_off: bool,
 }
 
 /// The grant as the scheduler last saw it, and since when it has been like that.
@@ -97,7 +105,7 @@ fn change(name: &str, application: &Application, step: Step) -> ApplicationChang
 
 /// Rule 61: the first failure moves the application at once. Each further one doubles the pause, up to 8 s.
 fn backoff(application: &Application) -> Duration {
-    match application.failures.values().sum::<u32>() {
+    match application.failure_count() {
         0 | 1 => Duration::ZERO,
         count => BACKOFF_UNIT * 2_u32.pow((count - 1).min(5)),
     }
@@ -206,7 +214,16 @@ impl Scheduler {
         if report.is_leaving {
             return if known.is_some() { take(Step::Leave(node)) } else { Decision::Wait };
         }
-        if known != Some(&report.guard) {
+        // A machine that is cut off from the clients is no standby, but it is better than none.
+        let is_listed = !report.is_cut_off
+            || (application.grant.is_none()
+                && self
+                    .choose(now, all, name, None)
+                    .is_none_or(|best| self.is_cut_off(name, best)));
+        if !is_listed && known.is_some() {
+            return take(Step::Leave(node));
+        }
+        if is_listed && known != Some(&report.guard) {
             return take(Step::Join(node, report.guard.clone()));
         }
         let first = report.fenced.filter(|fenced| fenced.index == application.index);
@@ -218,11 +235,8 @@ impl Scheduler {
         if !is_vacant || self.choose(now, all, name, Some(node)) != Some(node) {
             return Decision::Wait;
         }
-        let has_failed = |node: &NodeId| application.failures_on(*node) >= FAILURES_MAX;
-        if all.standbys(application).iter().all(has_failed) {
-            return take(Step::GiveUp);
-        }
-        if has_failed(&node) || self.phase_age(now, name, application) < backoff(application) {
+        let has_failed = application.failures_on(node) > 0;
+        if has_failed && self.phase_age(now, name, application) < backoff(application) {
             return Decision::Wait;
         }
         first.map_or(Decision::Fence, |first| take(Step::Grant(first)))
@@ -260,16 +274,24 @@ impl Scheduler {
         if let Some(node) = guards.find(|node| self.silence(now, name, **node) > limit) {
             return Some(Step::Leave(*node));
         }
+        if application.goal == Goal::GiveUp {
+            return Some(Step::Start { reset_version: false });
+        }
         let grant = application.grant.filter(|_| !application.is_ending())?;
         if grant.is_ready && age >= STABLE_TIME && application.last_failure.is_some() {
             return Some(Step::ClearFailures);
         }
-        let to = self.choose(now, all, name, None)?;
-        let available_since = self.heard.get(&(name.to_owned(), to))?.available_since?;
+        let to = self.choose(now, all, name, None).filter(|to| !self.is_cut_off(name, *to))?;
+        let steady_for = |node| {
+            Some(now.saturating_sub(self.heard.get(&(name.to_owned(), node))?.available_since?))
+        };
+        let available_for = steady_for(to)?;
         let returns = application.guards.get(&to)?.is_preferred
             && !grant.is_pinned
-            && now.saturating_sub(available_since) >= RETURN_DELAY;
-        (returns || all.drained().contains(&grant.node))
+            && available_for >= RETURN_DELAY;
+        let has_better_link = self.is_cut_off(name, grant.node)
+            && steady_for(grant.node).is_some_and(|time| time.min(available_for) >= LINK_DELAY);
+        (returns || has_better_link || all.drained().contains(&grant.node))
             .then_some(Step::Move(Move { to, is_requested: false }))
     }
 
@@ -304,10 +326,15 @@ impl Scheduler {
         asking: Option<NodeId>,
     ) -> Option<NodeId> {
         let application = all.get(name)?;
+        let last_failed = application.last_failure.as_ref().map(|(node, _)| *node);
         let rank = |node: &NodeId| {
+            let failures = application.failures_on(*node).min(FAILURES_MAX);
             (
+                self.is_cut_off(name, *node),
                 application.planned_move.is_none_or(|planned| planned.to != *node),
-                application.failures_on(*node),
+                failures,
+                // Rule 61: the machines on which it keeps failing take turns.
+                (failures == FAILURES_MAX).then_some((Some(*node) <= last_failed, *node)),
                 application.guards.get(node).is_none_or(|guard| !guard.is_preferred),
                 all.all().filter(|(_, other)| other.holder() == Some(*node)).count(),
                 asking != Some(*node),
@@ -321,8 +348,17 @@ impl Scheduler {
         let key = (report.name.clone(), report.node);
         let last =
             self.heard.get(&key).filter(|last| now.saturating_sub(last.at) <= REPORT_AGE_MAX);
+        let is_cut_off = report.is_cut_off;
+        let last = last.filter(|last| last.is_cut_off == is_cut_off);
         let since = last.and_then(|last| last.available_since).unwrap_or(now);
-        self.heard.insert(key, Heard { at: now, available_since: is_available.then_some(since) });
+        self.heard.insert(
+            key,
+            Heard { at: now, available_since: is_available.then_some(since), is_cut_off },
+        );
+    }
+
+    fn is_cut_off(&self, name: &str, node: NodeId) -> bool {
+        self.heard.get(&(name.to_owned(), node)).is_some_and(|heard| heard.is_cut_off)
     }
 
     fn silence(&self, now: Duration, name: &str, node: NodeId) -> Duration {

@@ -13,12 +13,15 @@ use crate::core::{NodeId, TransactionId};
 
 const APPLICATIONS_MAX: usize = 256;
 
+/// Rule 61: an application counts as failed after this many failures for each machine that has tried it.
+pub(super) const FAILURES_MAX: u32 = 2;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Goal {
     Run,
     /// An operator has stopped it.
     Stop,
-    /// It has failed everywhere.
+    /// A leader of version 0.2 has given it up. A later one starts it again.
     GiveUp,
 }
 
@@ -120,7 +123,7 @@ pub enum Conflict {
     Options(&'static str),
     #[error("it is stopped; start it first")]
     Stopped,
-    #[error("no guard is ready there; start litefs-py run on that machine")]
+    #[error("no guard is ready there; start litefs-py run on that machine, or read its log")]
     NoGuard,
     #[error("no other machine can take it; start litefs-py run on one")]
     NoStandby,
@@ -161,11 +164,23 @@ impl Application {
         match (self.grant, self.goal) {
             (Some(_), _) if self.is_ending() => ApplicationState::Stopping,
             (Some(grant), _) if grant.is_ready => ApplicationState::Running,
+            (_, Goal::Run) if self.keeps_failing() => ApplicationState::Failed,
             (Some(_), _) => ApplicationState::Starting,
             (None, Goal::Run) => ApplicationState::Waiting,
             (None, Goal::Stop) => ApplicationState::Stopped,
             (None, Goal::GiveUp) => ApplicationState::Failed,
         }
+    }
+
+    /// It stays true during further attempts, unless they are on a machine where it has not failed.
+    fn keeps_failing(&self) -> bool {
+        let next = self.holder().or(self.planned_move.map(|planned| planned.to));
+        self.failure_count() >= FAILURES_MAX * self.failures.len().max(1) as u32
+            && next.is_none_or(|node| self.failures_on(node) > 0)
+    }
+
+    pub(super) fn failure_count(&self) -> u32 {
+        self.failures.values().copied().fold(0, u32::saturating_add)
     }
 
     pub fn holder(&self) -> Option<NodeId> {

@@ -33,6 +33,7 @@ fn idle(node: u64) -> Report {
         instance: InstanceReport::Idle { last_epoch: 0, failure: None },
         is_leaving: false,
         is_fit: true,
+        is_cut_off: false,
         fenced: None,
     }
 }
@@ -235,28 +236,83 @@ fn a_decision_on_an_outdated_state_is_refused() {
     assert_eq!(leader.web().holder(), Some(NodeId(1)));
 }
 
-/// Rule 61.
-#[test]
-fn failures_move_the_application_with_growing_pauses_and_then_end_it() {
-    let mut leader = Leader::new();
-    let (mut last_epochs, mut starts) = ([0; 3], Vec::new());
-    leader.hear(Report { is_fit: false, ..idle(2) });
-    for quarter in 0..40 {
-        for node in [1, 2] {
-            if let Some(epoch) = leader.hear(ended(node, last_epochs[node as usize], Some("no"))) {
-                last_epochs[node as usize] = epoch;
+/// Lets each start on these nodes fail. Returns the node of each start, and its time in quarters of a second.
+fn fail_for(leader: &mut Leader, nodes: &[u64], seconds: u32) -> Vec<(u64, u32)> {
+    let mut starts = Vec::new();
+    for quarter in 0..4 * seconds {
+        for node in nodes.iter().copied() {
+            if let Some(epoch) = leader.hear(idle(node)) {
                 starts.push((node, quarter));
+                leader.hear(ended(node, epoch, Some("no")));
             }
-            leader.hear(idle(3 - node));
         }
         leader.pass(250);
     }
-    let nodes: Vec<u64> = starts.iter().map(|(node, _)| *node).collect();
-    assert_eq!((&nodes[..2], nodes.len()), (&[1, 2][..], 4), "{starts:?}");
-    assert!(starts[2].1 - starts[1].1 >= 2 && starts[3].1 - starts[2].1 >= 4, "{starts:?}");
+    starts
+}
+
+/// Rule 61.
+#[test]
+fn failures_move_the_application_with_growing_pauses_and_never_end_it() {
+    let mut leader = Leader::new();
+    leader.hear(idle(1)).unwrap();
+    leader.hear(idle(2));
+    let starts = fail_for(&mut leader, &[1, 2], 600);
+    let pauses: Vec<u32> = starts.windows(2).map(|pair| pair[1].1 - pair[0].1).collect();
+    assert!(pauses[0] == 0 && pauses[1] >= 2 && pauses[2] >= 4, "{starts:?}");
+    assert!(pauses.len() > 70 && pauses[5..].iter().all(|pause| (32..=33).contains(pause)));
     assert_eq!(leader.web().state(), ApplicationState::Failed);
-    leader.take(Step::Start { reset_version: false });
-    assert!(leader.hear(ended(1, last_epochs[1], None)).is_some());
+    let epoch = (0..100).find_map(|_| {
+        leader.pass(250);
+        leader.hear(idle(1))
+    });
+    assert_eq!(leader.web().state(), ApplicationState::Failed, "an attempt does not end the alert");
+    leader.hear(running(1, epoch.unwrap()));
+    assert_eq!(leader.web().state(), ApplicationState::Running);
+}
+
+/// Rule 61.
+#[test]
+fn a_machine_that_joins_is_tried_at_once_and_then_takes_turns() {
+    let mut leader = Leader::new();
+    fail_for(&mut leader, &[1, 2], 600);
+    let starts = fail_for(&mut leader, &[3, 1, 2], 60);
+    assert_eq!(starts[0], (3, 0));
+    assert_eq!(
+        starts.iter().map(|(node, _)| *node).take(6).collect::<Vec<_>>(),
+        [3, 3, 1, 2, 3, 1]
+    );
+}
+
+#[test]
+fn an_application_that_an_earlier_version_gave_up_is_tried_again() {
+    let mut leader = Leader::new();
+    leader.hear(Report { is_fit: false, ..idle(1) });
+    leader.take(Step::GiveUp);
+    leader.pass(100);
+    assert!(leader.hear(idle(1)).is_some());
+}
+
+#[test]
+fn an_application_leaves_a_machine_without_a_link_only_for_a_better_one() {
+    let mut leader = Leader::new();
+    let epoch =
+        leader.hear(Report { is_cut_off: true, ..idle(1) }).expect("it is better than none");
+    let mut run = |holder, standby, seconds| {
+        for _ in 0..seconds {
+            leader.hear(Report { is_cut_off: holder, ..running(1, epoch) });
+            leader.hear(Report { is_cut_off: standby, ..idle(2) });
+            leader.pass(1000);
+        }
+        (leader.web().is_ending(), leader.state.applications().standbys(leader.web()).len())
+    };
+    assert_eq!(run(true, true, 60), (false, 0));
+    assert_eq!(run(true, false, 4), (false, 1), "the ports of a switch return one by one");
+    assert_eq!(run(false, false, 60), (false, 1));
+    assert_eq!(run(true, false, 4), (false, 1));
+    assert_eq!(run(true, false, 1), (true, 1));
+    assert_eq!(leader.hear(Report { is_cut_off: true, ..ended(1, epoch, None) }), None);
+    assert!(leader.hear(idle(2)).is_some());
 }
 
 /// Rule 62.

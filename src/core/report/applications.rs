@@ -12,6 +12,9 @@ const LEASE_MS_MAX: u64 = 600_000;
 /// The longest version, or description of a failure.
 pub const TEXT_BYTES_MAX: usize = 256;
 
+/// The protocol of a tunnel that carries resets too, in the header `Upgrade`.
+pub const CHUNKED_TUNNEL: &str = "litefs-py-chunks";
+
 /// The options on which all guards of an application have to agree.
 // The log stores this type, so a new field needs a new format.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
@@ -99,7 +102,7 @@ pub enum ApplicationState {
     Stopping,
     /// An operator has stopped it.
     Stopped,
-    /// It has failed on every machine, and stays down until an operator starts it.
+    /// It keeps failing on every machine. The cluster goes on trying.
     Failed,
 }
 
@@ -128,7 +131,7 @@ pub struct ApplicationStatus {
     pub epoch: Option<u64>,
     /// How many grants there have been.
     pub grants: u64,
-    /// The nodes on whose machines a guard runs.
+    /// The nodes on whose machines a guard runs, except standbys that clients cannot reach.
     pub guards: Vec<String>,
     /// The nodes that could take the application over.
     pub standbys: Vec<String>,
@@ -168,9 +171,15 @@ pub struct GuardReport {
     pub version: Option<String>,
     /// Where the instance on this machine listens, as `host:port`.
     pub to: Option<String>,
+    /// The same for its further ports.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub further_to: Vec<String>,
     pub instance: InstanceReport,
     /// The guard is about to exit.
     pub is_leaving: bool,
+    /// Clients could not reach the floating address on this machine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_cut_off: bool,
 }
 
 impl GuardReport {

@@ -8,12 +8,15 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use super::announce::{allow_any_source, announce, open_socket};
-use super::netlink::{self, Address};
+use super::netlink::{self, Address, Link};
 use crate::guard::error::GuardError;
 
 /// The first renewals all announce the address, because a broadcast may be lost. After them, every tenth one does.
 const FIRST_ANNOUNCEMENTS: u32 = 10;
 const ANNOUNCEMENT_PERIOD: u32 = 10;
+
+/// A renewal can fail because the network is being changed at that moment. Only this many in a row are an error.
+const FAILURES_MAX: u32 = 10;
 
 /// How long another machine that has the address may take to answer.
 const PROBE_TIME: Duration = Duration::from_millis(200);
@@ -56,11 +59,23 @@ impl FromStr for AddressSpec {
     }
 }
 
+/// The machine's own address in the network of `ip`, on this interface or on any.
+fn own_address(all: &[(Address, bool)], ip: IpAddr, interface: Option<u32>) -> Option<Address> {
+    let fits = |own: &Address| {
+        own.ip != ip && is_in_network(ip, *own) && interface.is_none_or(|it| it == own.interface)
+    };
+    all.iter().map(|(own, _)| *own).filter(fits).max_by_key(|own| own.prefix_len)
+}
+
 pub struct FloatingAddress {
-    address: Address,
-    /// The interface has no address of its own in that network.
-    adds_route: bool,
+    ip: IpAddr,
+    prefix_len: u8,
+    /// The name is looked up each time, because an interface that is made anew has another index.
+    interface: String,
+    /// The user has named the interface, so it needs no address of its own in that network.
+    is_named: bool,
     renewals: AtomicU32,
+    failures: AtomicU32,
 }
 
 impl FloatingAddress {
@@ -77,21 +92,45 @@ impl FloatingAddress {
         if all.iter().any(|(own, is_permanent)| own.ip == ip && *is_permanent) {
             return Err(GuardError::AddressInUse(ip));
         }
-        let fits = |own: &Address| {
-            own.ip != ip && is_in_network(ip, *own) && named.is_none_or(|it| it == own.interface)
-        };
-        let own = all.iter().map(|(own, _)| *own).filter(fits).max_by_key(|own| own.prefix_len);
+        let own = own_address(&all, ip, named);
         let interface =
             named.or(own.map(|own| own.interface)).ok_or(GuardError::NoInterface(ip))?;
         let prefix_len = prefix_len.or(own.map(|own| own.prefix_len)).unwrap_or(bits(ip).1);
         let address = Address { interface, ip, prefix_len };
         // This needs CAP_NET_ADMIN, and does no harm.
         address.forget_neighbour().map_err(failed)?;
-        Ok(Self { address, adds_route: own.is_none(), renewals: AtomicU32::new(0) })
+        let name = rustix::net::netdevice::index_to_name(&socket, interface);
+        Ok(Self {
+            ip,
+            prefix_len,
+            interface: name.map_err(|_| GuardError::NoInterface(ip))?,
+            is_named: named.is_some(),
+            renewals: AtomicU32::new(0),
+            failures: AtomicU32::new(0),
+        })
     }
 
     pub fn ip(&self) -> IpAddr {
-        self.address.ip
+        self.ip
+    }
+
+    /// The interface as it is now, and whether it has an address of its own in the network.
+    fn look(&self) -> io::Result<(Link, bool)> {
+        let link = netlink::link(&self.interface)?;
+        Ok((link, own_address(&netlink::addresses()?, self.ip, Some(link.index)).is_some()))
+    }
+
+    /// Why clients could not reach the address on this machine.
+    pub fn obstacle(&self) -> Option<String> {
+        let what = match self.look() {
+            Err(error) => format!("cannot be found ({error})"),
+            Ok((link, _)) if !link.has_carrier => "has no carrier".to_owned(),
+            Ok((_, false)) if !self.is_named => {
+                format!("has no address in the network of {}", self.ip)
+            }
+            Ok(_) => return None,
+        };
+        Some(format!("the interface {} {what}", self.interface))
     }
 
     fn failed(&self, source: io::Error) -> GuardError {
@@ -115,7 +154,7 @@ impl FloatingAddress {
         let _ = UdpSocket::bind((any, 0))
             .and_then(|socket| socket.send_to(&[], (self.ip(), DISCARD_PORT)));
         tokio::time::sleep(PROBE_TIME).await;
-        self.address.is_reachable_neighbour().map_err(|error| self.failed(error))
+        netlink::is_reachable_neighbour(self.ip).map_err(|error| self.failed(error))
     }
 
     /// Keeps the address on this machine for at most `time`. It is added again each time, because systemd-networkd
@@ -126,22 +165,48 @@ impl FloatingAddress {
         if seconds == 0 {
             return Ok(());
         }
-        self.address.add(seconds, self.adds_route).map_err(|error| self.failed(error))?;
-        let renewals = self.renewals.fetch_add(1, Ordering::Relaxed);
-        if renewals < FIRST_ANNOUNCEMENTS || renewals.is_multiple_of(ANNOUNCEMENT_PERIOD) {
-            let Address { interface, ip, .. } = self.address;
-            let hardware =
-                netlink::hardware_address(interface).map_err(|error| self.failed(error))?;
-            if let Some(Err(error)) = hardware.map(|hardware| announce(ip, interface, hardware)) {
-                tracing::debug!(%error, "the address was not announced this time");
+        match self.renew(seconds) {
+            Ok(()) => self.failures.store(0, Ordering::Relaxed),
+            Err(error) if self.failures.fetch_add(1, Ordering::Relaxed) + 1 >= FAILURES_MAX => {
+                return Err(self.failed(error));
             }
+            Err(error) => tracing::debug!(%error, "the address was not renewed this time"),
+        }
+        Ok(())
+    }
+
+    fn renew(&self, seconds: u32) -> io::Result<()> {
+        let is_usable =
+            |(link, has_own): &(Link, bool)| *has_own || (self.is_named && link.has_carrier);
+        // An interface that is being set up is left to its network manager.
+        let Some((link, has_own)) = self.look().ok().filter(is_usable) else {
+            return self.withdraw();
+        };
+        let address = Address { interface: link.index, ip: self.ip, prefix_len: self.prefix_len };
+        address.add(seconds, !has_own)?;
+        if !link.has_carrier {
+            self.renewals.store(0, Ordering::Relaxed);
+            return Ok(());
+        }
+        let renewals = self.renewals.fetch_add(1, Ordering::Relaxed);
+        if (renewals < FIRST_ANNOUNCEMENTS || renewals.is_multiple_of(ANNOUNCEMENT_PERIOD))
+            && let Some(hardware) = link.hardware
+            && let Err(error) = announce(self.ip, link.index, hardware)
+        {
+            tracing::debug!(%error, "the address was not announced this time");
         }
         Ok(())
     }
 
     pub fn remove(&self) -> Result<(), GuardError> {
+        self.withdraw().map_err(|error| self.failed(error))
+    }
+
+    fn withdraw(&self) -> io::Result<()> {
         self.renewals.store(0, Ordering::Relaxed);
-        self.address.remove().map_err(|error| self.failed(error))
+        let all = netlink::addresses()?;
+        let mut ours = all.iter().filter(|(one, is_permanent)| one.ip == self.ip && !is_permanent);
+        ours.try_for_each(|(one, _)| one.remove())
     }
 }
 

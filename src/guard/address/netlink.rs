@@ -2,7 +2,7 @@
 //! briefly.
 
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with,
@@ -23,6 +23,9 @@ const IFA_FLAGS: u16 = 8;
 const IFA_F_NODAD: u32 = 0x02;
 const IFA_F_PERMANENT: u8 = 0x80;
 const IFA_F_NOPREFIXROUTE: u32 = 0x200;
+
+/// The metric of a route that the guard adds. The routes of network managers have lower ones, and so win.
+const ROUTE_METRIC: u32 = 1 << 20;
 
 /// An address on an interface.
 #[derive(Debug, Clone, Copy)]
@@ -59,10 +62,11 @@ fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     bytes.get(at..)?.first_chunk().copied().map(u32::from_ne_bytes)
 }
 
-/// All values here have a multiple of four bytes, so they need no padding.
 fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     let len = (ATTRIBUTE_HEADER_BYTES + value.len()) as u16;
-    [&len.to_ne_bytes(), &kind.to_ne_bytes(), value].concat()
+    let mut bytes = [&len.to_ne_bytes(), &kind.to_ne_bytes(), value].concat();
+    bytes.resize(bytes.len().next_multiple_of(4), 0);
+    bytes
 }
 
 fn find_attribute(message: &[u8], fixed_bytes: usize, kind: u16) -> Option<&[u8]> {
@@ -120,13 +124,37 @@ pub fn addresses() -> io::Result<Vec<(Address, bool)>> {
         .collect())
 }
 
-/// `None`: the interface is not like Ethernet.
-pub fn hardware_address(interface: u32) -> io::Result<Option<[u8; 6]>> {
-    let link = [&[0; 4][..], &interface.to_ne_bytes(), &[0; 8]].concat();
-    let answers = request(libc::RTM_GETLINK, 0, &link)?;
-    Ok(answers
-        .iter()
-        .find_map(|link| find_attribute(link, LINK_BYTES, libc::IFLA_ADDRESS)?.try_into().ok()))
+/// An interface.
+#[derive(Debug, Clone, Copy)]
+pub struct Link {
+    pub index: u32,
+    /// It is up, and can pass packets (`IFF_RUNNING`, `Documentation/networking/operstates.rst`).
+    pub has_carrier: bool,
+    /// `None`: it is not like Ethernet.
+    pub hardware: Option<[u8; 6]>,
+}
+
+/// The interface that has this name now.
+pub fn link(name: &str) -> io::Result<Link> {
+    let name = attribute(libc::IFLA_IFNAME, &[name.as_bytes(), &[0]].concat());
+    let parse = |message: &Vec<u8>| {
+        let hardware = find_attribute(message, LINK_BYTES, libc::IFLA_ADDRESS);
+        Some(Link {
+            index: u32_at(message, 4)?,
+            has_carrier: u32_at(message, 8)?.cast_signed() & libc::IFF_RUNNING != 0,
+            hardware: hardware.and_then(|bytes| bytes.try_into().ok()),
+        })
+    };
+    let answers = request(libc::RTM_GETLINK, 0, &[&[0; LINK_BYTES][..], &name].concat())?;
+    answers.iter().find_map(parse).ok_or_else(|| io::Error::from_raw_os_error(libc::ENODEV))
+}
+
+/// These error numbers mean that there was nothing to do.
+fn done_despite<T>(numbers: &[i32], outcome: io::Result<T>) -> io::Result<()> {
+    match outcome {
+        Err(error) if !error.raw_os_error().is_some_and(|it| numbers.contains(&it)) => Err(error),
+        _ => Ok(()),
+    }
 }
 
 impl Address {
@@ -138,7 +166,33 @@ impl Address {
 
     /// Adds the address, or renews its lifetime. Its preferred lifetime is 0, so IPv6 never picks it as a source (RFC
     /// 6724, 5, rule 3). IPv4 takes the source from the route, which names the interface's own address.
+    ///
+    /// An IPv4 address always gets a network of its own. Among the addresses of one network, the first is the primary
+    /// one: only it has a route, and the others are deleted with it (`__inet_del_ifa`, `net/ipv4/devinet.c`).
     pub fn add(&self, valid_seconds: u32, adds_route: bool) -> io::Result<()> {
+        let IpAddr::V4(ip) = self.ip else { return self.put(valid_seconds, adds_route) };
+        Self { prefix_len: 32, ..*self }.put(valid_seconds, false)?;
+        if adds_route && self.prefix_len < 32 { self.add_route(ip) } else { Ok(()) }
+    }
+
+    /// The kernel removes the route together with its source address (`fib_sync_down_addr`).
+    fn add_route(&self, source: Ipv4Addr) -> io::Result<()> {
+        let network = source.to_bits() & !(u32::MAX >> self.prefix_len);
+        let body = [
+            // These three are `rtmsg`.
+            vec![family(self.ip), self.prefix_len, 0, 0],
+            vec![libc::RT_TABLE_MAIN, libc::RTPROT_KERNEL, libc::RT_SCOPE_LINK, libc::RTN_UNICAST],
+            vec![0; 4],
+            attribute(libc::RTA_DST, &network.to_be_bytes()),
+            attribute(libc::RTA_OIF, &self.interface.to_ne_bytes()),
+            attribute(libc::RTA_PREFSRC, &source.octets()),
+            attribute(libc::RTA_PRIORITY, &ROUTE_METRIC.to_ne_bytes()),
+        ];
+        let flags = libc::NLM_F_CREATE | libc::NLM_F_APPEND;
+        done_despite(&[libc::EEXIST], request(libc::RTM_NEWROUTE, flags, &body.concat()))
+    }
+
+    fn put(&self, valid_seconds: u32, adds_route: bool) -> io::Result<()> {
         let lifetimes = [0, valid_seconds, 0, 0].map(u32::to_ne_bytes).concat();
         let flags = IFA_F_NODAD | if adds_route { 0 } else { IFA_F_NOPREFIXROUTE };
         let body = [
@@ -151,10 +205,8 @@ impl Address {
     }
 
     pub fn remove(&self) -> io::Result<()> {
-        match request(libc::RTM_DELADDR, 0, &self.message()) {
-            Err(error) if error.raw_os_error() != Some(libc::EADDRNOTAVAIL) => Err(error),
-            _ => Ok(()),
-        }
+        let gone = [libc::EADDRNOTAVAIL, libc::ENODEV];
+        done_despite(&gone, request(libc::RTM_DELADDR, 0, &self.message()))
     }
 
     fn neighbour(&self) -> Vec<u8> {
@@ -165,19 +217,16 @@ impl Address {
 
     /// Makes this machine forget who has the address.
     pub fn forget_neighbour(&self) -> io::Result<()> {
-        match request(libc::RTM_DELNEIGH, 0, &self.neighbour()) {
-            Err(error) if error.raw_os_error() != Some(libc::ENOENT) => Err(error),
-            _ => Ok(()),
-        }
+        done_despite(&[libc::ENOENT], request(libc::RTM_DELNEIGH, 0, &self.neighbour()))
     }
+}
 
-    /// Whether another machine has just answered for the address.
-    pub fn is_reachable_neighbour(&self) -> io::Result<bool> {
-        let all = [&[family(self.ip)][..], &[0; NEIGHBOUR_BYTES - 1]].concat();
-        let is_it = |message: &Vec<u8>| {
-            find_attribute(message, NEIGHBOUR_BYTES, libc::NDA_DST).and_then(ip_of) == Some(self.ip)
-                && u16_at(message, 8) == Some(libc::NUD_REACHABLE)
-        };
-        Ok(request(libc::RTM_GETNEIGH, libc::NLM_F_DUMP, &all)?.iter().any(is_it))
-    }
+/// Whether another machine has just answered for the address.
+pub fn is_reachable_neighbour(ip: IpAddr) -> io::Result<bool> {
+    let all = [&[family(ip)][..], &[0; NEIGHBOUR_BYTES - 1]].concat();
+    let is_it = |message: &Vec<u8>| {
+        find_attribute(message, NEIGHBOUR_BYTES, libc::NDA_DST).and_then(ip_of) == Some(ip)
+            && u16_at(message, 8) == Some(libc::NUD_REACHABLE)
+    };
+    Ok(request(libc::RTM_GETNEIGH, libc::NLM_F_DUMP, &all)?.iter().any(is_it))
 }

@@ -90,12 +90,14 @@ impl Guards {
     }
 
     /// Rule 60: where the instance of this epoch listens, if it runs here and is ready.
-    pub fn address_of(&self, name: &str, epoch: u64) -> Option<String> {
+    pub fn address_of(&self, name: &str, epoch: u64, port: usize) -> Option<String> {
         let all = self.leader.applications();
         all.get(name).filter(|application| !application.is_ending())?;
         all.holder_in(name, epoch)?;
         let ready = InstanceReport::Running { epoch, is_ready: true };
-        self.by_name.lock().get(name).filter(|guard| guard.last.instance == ready)?.last.to.clone()
+        let guards = self.by_name.lock();
+        let last = &guards.get(name).filter(|guard| guard.last.instance == ready)?.last;
+        last.to.iter().chain(&last.further_to).nth(port).cloned()
     }
 
     pub async fn report(&self, name: &str, from_guard: GuardReport) -> Result<GuardAnswer> {
@@ -152,7 +154,7 @@ impl Guards {
     /// Completes a guard's report with what only the node knows.
     fn complete(&self, name: &str, report: &GuardReport) -> Result<Report> {
         let membership = &self.leader.membership;
-        let GuardReport { options, version, instance, is_leaving, .. } = report.clone();
+        let GuardReport { options, version, instance, is_leaving, is_cut_off, .. } = report.clone();
         let is_new = self.leader.applications().get(name).is_none_or(|it| it.options != options);
         if let Some(preferred) = options.preferred.as_deref().filter(|_| is_new) {
             self.leader.member(preferred)?;
@@ -170,6 +172,7 @@ impl Guards {
             instance,
             is_leaving,
             is_fit,
+            is_cut_off,
             fenced: None,
         })
     }

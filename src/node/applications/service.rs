@@ -11,7 +11,7 @@ use super::leader::Leader;
 use super::leadership::follow_writes;
 use super::messages::{Answer, Request, unavailable};
 use super::{status, tunnels};
-use crate::api::{self, ByteStream};
+use crate::api::{self, Tunnel, TunnelRequest};
 use crate::cluster::applications::{Application, Applications, Goal};
 use crate::core::NodeId;
 use crate::core::applications::{
@@ -31,7 +31,7 @@ pub struct ApplicationService {
     guards: OnceLock<Guards>,
 }
 
-/// Whether nothing more will happen to the application by itself.
+/// Whether the application has reached a state that may last.
 fn is_settled(all: &Applications, application: &Application) -> bool {
     match application.state() {
         ApplicationState::Running | ApplicationState::Stopped | ApplicationState::Failed => true,
@@ -203,9 +203,9 @@ impl api::Applications for ApplicationService {
     fn connect<'a>(
         &'a self,
         name: &'a str,
-        epoch: u64,
-    ) -> BoxedFuture<'a, Result<Box<dyn ByteStream>>> {
-        Box::pin(tunnels::open(&self.leader, name, epoch))
+        request: TunnelRequest,
+    ) -> BoxedFuture<'a, Result<Tunnel>> {
+        Box::pin(tunnels::open(&self.leader, name, request))
     }
 }
 

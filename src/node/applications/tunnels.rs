@@ -1,69 +1,148 @@
 //! Carries a client's connection through the mesh, to the machine that runs the application.
 //!
-//! The first frame names the application and the epoch. An empty frame answers that the instance has accepted the
-//! connection. From then on, the bytes are those of the client and the application.
+//! The first frame names the application and the epoch, followed by [`Wishes`]. The answer says that the instance has
+//! accepted the connection. From then on, the bytes are those of [`relay`]. Version 0.2 sends no wishes, ignores them,
+//! and answers with an empty frame.
 
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::select_ok;
+use rustix::process::{Resource, getrlimit};
+use serde::{Deserialize, Serialize};
 use tokio::io::copy_bidirectional;
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{sleep, timeout};
 
 use super::guards::Guards;
 use super::leader::Leader;
 use super::messages::unavailable;
-use crate::api::ByteStream;
+use crate::api::{Tunnel, TunnelRequest};
+use crate::core::NodeId;
 use crate::core::applications::ApplicationError;
+use crate::mesh::relay::{Side, relay};
 use crate::mesh::{Connection, Purpose};
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// While the holder does not answer, one more node is asked for a detour at this interval.
+const DETOUR_DELAY: Duration = Duration::from_secs(1);
+
 /// The last answers of an instance that has ended may still be on their way.
 const LINGER_TIME: Duration = Duration::from_secs(1);
 
-/// Connects to the instance of this epoch.
-pub async fn open(
-    leader: &Leader,
-    name: &str,
-    epoch: u64,
-) -> Result<Box<dyn ByteStream>, ApplicationError> {
-    let holder = leader.applications().holder_in(name, epoch);
-    let holder = holder.ok_or_else(|| unavailable("that epoch is not the present one"))?;
-    let open = async {
-        let connected = leader.membership.mesh.connect(holder, Purpose::Application).await;
-        let mut connection = connected.map_err(|error| unavailable(&error))?;
-        let request = postcard::to_allocvec(&(name, epoch)).map_err(|error| unavailable(&error))?;
-        connection.sender.send(request.into()).await.map_err(|error| unavailable(&error))?;
-        match connection.receiver.recv().await {
-            Ok(Some(_)) => Ok(Box::new(connection.into_stream()) as Box<dyn ByteStream>),
-            _ => Err(unavailable("the instance does not accept connections")),
-        }
-    };
-    timeout(OPEN_TIMEOUT, open)
-        .await
-        .map_err(|_| unavailable("its machine did not answer in time"))?
+const WISHES_MET: &[u8] = &[1];
+
+/// A tunnel takes two file descriptors, and all tunnels together get at most half of the node's.
+const TUNNELS_MAX: u64 = 32_768;
+static PLACES: LazyLock<Arc<Semaphore>> = LazyLock::new(|| {
+    let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    Arc::new(Semaphore::new((descriptors / 4).min(TUNNELS_MAX) as usize))
+});
+
+type Result<T> = std::result::Result<T, ApplicationError>;
+
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+struct Wishes {
+    port: usize,
+    has_chunks: bool,
+    /// The sender cannot reach the holder, and asks the receiver to pass the tunnel on.
+    is_detour: bool,
 }
 
-/// Serves a tunnel that another node has opened. Rule 60: it leads only to the instance on this machine, never to
+fn take_place() -> Result<OwnedSemaphorePermit> {
+    let place = Arc::clone(&PLACES).try_acquire_owned();
+    place.map_err(|_| unavailable("the node forwards as many connections as it can"))
+}
+
+fn holder(leader: &Leader, name: &str, epoch: u64) -> Result<NodeId> {
+    let holder = leader.applications().holder_in(name, epoch);
+    holder.ok_or_else(|| unavailable("that epoch is not the present one"))
+}
+
+async fn dial(leader: &Leader, node: NodeId) -> Result<Connection> {
+    let connected = leader.membership.mesh.connect(node, Purpose::Application).await;
+    connected.map_err(|error| unavailable(&error))
+}
+
+/// Returns the connection with the answer.
+async fn ask(
+    mut connection: Connection,
+    name: &str,
+    epoch: u64,
+    wishes: Wishes,
+) -> Result<(Connection, Bytes)> {
+    let request =
+        postcard::to_allocvec(&(name, epoch, wishes)).map_err(|error| unavailable(&error))?;
+    connection.sender.send(request.into()).await.map_err(|error| unavailable(&error))?;
+    match connection.receiver.recv().await {
+        Ok(Some(answer)) if answer == WISHES_MET || wishes.port == 0 => Ok((connection, answer)),
+        _ => Err(unavailable("the instance does not accept connections")),
+    }
+}
+
+/// Connects to the instance of an epoch, through a third node if the holder cannot be reached.
+pub async fn open(leader: &Leader, name: &str, request: TunnelRequest) -> Result<Tunnel> {
+    let TunnelRequest { epoch, port, has_chunks } = request;
+    let (membership, holder, place) =
+        (&leader.membership, holder(leader, name, epoch)?, take_place()?);
+    let attempt = |node: NodeId, turn: u32| {
+        async move {
+            if turn > 0 {
+                sleep(DETOUR_DELAY * turn).await;
+            }
+            let wishes = Wishes { port, has_chunks, is_detour: node != holder };
+            let answer = ask(dial(leader, node).await?, name, epoch, wishes).await;
+            // The holder's own refusal is final.
+            if wishes.is_detour { answer.map(Ok) } else { Ok(answer) }
+        }
+        .boxed()
+    };
+    let mut attempts = vec![attempt(holder, 0)];
+    let known = membership.roster.now();
+    let is_third =
+        |node: &NodeId| ![holder, membership.me].contains(node) && membership.is_up(*node);
+    let turns = u32::from(membership.is_up(holder))..;
+    for (node, turn) in known.members.keys().copied().filter(is_third).zip(turns) {
+        attempts.push(attempt(node, turn));
+    }
+    let first = timeout(OPEN_TIMEOUT, select_ok(attempts)).await;
+    let (opened, _) = first.map_err(|_| unavailable("its machine did not answer in time"))??;
+    let (connection, answer) = opened?;
+    let has_chunks = has_chunks && answer == WISHES_MET;
+    Ok(Tunnel { stream: Box::new(connection.into_stream()), has_chunks, place })
+}
+
+/// Serves a tunnel that another node has opened. Rule 60: it leads to the instance by one detour at most, never to
 /// another forwarder, and it ends with the epoch.
 pub async fn serve(leader: &Leader, guards: &Guards, mut connection: Connection) -> Option<()> {
-    let accept = async {
-        let request = connection.receiver.recv().await.ok()??;
-        let (name, epoch): (String, u64) = postcard::from_bytes(&request).ok()?;
-        let instance = TcpStream::connect(guards.address_of(&name, epoch)?).await.ok()?;
-        instance.set_nodelay(true).ok()?;
-        connection.sender.send(Bytes::new()).await.ok()?;
-        Some((name, epoch, instance))
-    };
-    let (name, epoch, mut instance) = timeout(OPEN_TIMEOUT, accept).await.ok()??;
-    let mut client = connection.into_stream();
-    let epoch_ends = async {
-        leader.until(|all| all.holder_in(&name, epoch).is_none()).await;
-        tokio::time::sleep(LINGER_TIME).await;
-    };
-    tokio::select! {
-        copied = copy_bidirectional(&mut client, &mut instance) => copied.ok().map(drop),
-        () = epoch_ends => None,
+    let _place = take_place().ok()?;
+    let request = timeout(OPEN_TIMEOUT, connection.receiver.recv()).await.ok()?.ok()??;
+    let ((name, epoch), rest): ((&str, u64), _) = postcard::take_from_bytes(&request).ok()?;
+    let wishes =
+        if rest.is_empty() { Wishes::default() } else { postcard::from_bytes(rest).ok()? };
+    if wishes.is_detour {
+        let onward = async {
+            let onward = dial(leader, holder(leader, name, epoch)?).await?;
+            ask(onward, name, epoch, Wishes { is_detour: false, ..wishes }).await
+        };
+        let (onward, answer) = timeout(OPEN_TIMEOUT, onward).await.ok()?.ok()?;
+        connection.sender.send(answer).await.ok()?;
+        let (mut client, mut instance) = (connection.into_stream(), onward.into_stream());
+        return copy_bidirectional(&mut client, &mut instance).await.ok().map(drop);
     }
+    let address = guards.address_of(name, epoch, wishes.port)?;
+    let instance = timeout(OPEN_TIMEOUT, TcpStream::connect(address)).await.ok()?.ok()?;
+    instance.set_nodelay(true).ok()?;
+    connection.sender.send(Bytes::from_static(WISHES_MET)).await.ok()?;
+    let epoch_ends = async {
+        leader.until(|all| all.holder_in(name, epoch).is_none()).await;
+        sleep(LINGER_TIME).await;
+    };
+    let client = Side::tunnel(connection.into_stream(), wishes.has_chunks);
+    relay(client, Side::Tcp(instance), epoch_ends).await;
+    Some(())
 }

@@ -106,6 +106,7 @@ impl World {
             },
             is_leaving: false,
             is_fit: true,
+            is_cut_off: false,
             fenced: None,
         };
         self.machines[node].answer = loop {
