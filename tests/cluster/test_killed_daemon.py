@@ -13,21 +13,19 @@ from harness import LONG, PROGRAM, Client, is_alive, isolation, wait_for
 from harness.machine import Machine, taken_down
 from harness.processes import children, end_process, spawn
 
-CALLS = {"x86_64": {"syncfs": 306, "writev": 20}, "aarch64": {"syncfs": 267, "writev": 66}}
+WRITEV = {"x86_64": 20, "aarch64": 66}
 
 # The node has the kernel write a mapping by syncfs each second, and by a notification before it releases a lock.
 MAPPER = """
-import fcntl, itertools, mmap, sys, time
+import fcntl, itertools, mmap, sys
 file = open(sys.argv[1], "w+b")
 file.truncate(4 << 20)
 memory = mmap.mmap(file.fileno(), 0)
 for turn in itertools.count():
     memory[::8192] = bytes([turn % 256]) * 512
-    if sys.argv[2] == "writev":
-        fcntl.flock(file, fcntl.LOCK_EX)
-        fcntl.flock(file, fcntl.LOCK_UN)
+    fcntl.flock(file, fcntl.LOCK_EX)
+    fcntl.flock(file, fcntl.LOCK_UN)
     print(turn, flush=True)
-    time.sleep(0.05)
 """
 
 
@@ -46,32 +44,39 @@ def helper_of(node):
             return children(node.pid)
 
 
-def waits_in(pid, call):
-    """Whether a thread of the process is in this system call, and cannot be interrupted."""
+def is_notifying(pid):
+    """Whether a thread of the process waits in a notification, where it cannot be killed."""
+    states = ""
     for task in Path(f"/proc/{pid}/task").iterdir():
         with suppress(OSError):
-            if (task / "syscall").read_text().startswith(f"{CALLS[platform.machine()][call]} "):
-                return "State:\tD" in (task / "status").read_text()
-    return False
+            if (task / "syscall").read_text().startswith(f"{WRITEV[platform.machine()]} "):
+                states += (task / "status").read_text()
+    return "State:\tD" in states
 
 
 @contextmanager
-def killed_in(node, call):
-    """Kills the daemon during the call, and waits for its end. Yields its helper, and the output of the mapper."""
-    log, helper = node.folder / f"{call}.log", helper_of(node)
-    mapper = spawn(sys.executable, "-c", MAPPER, node.mount / call, call, log=log)
+def mapping(node):
+    """Runs the mapper, and yields the path of its output."""
+    log = node.folder / "mapper.log"
+    mapper = spawn(sys.executable, "-c", MAPPER, node.mount / "mapped", log=log)
     try:
-        wait_for(lambda: any(waits_in(pid, call) for pid in (node.pid, *helper)), 120, call)
-        os.kill(node.pid, signal.SIGKILL)
-        node.killed = True
-        wait_for(lambda: is_gone(node.pid), LONG, "the end of the daemon")
-        yield helper, log
+        yield log
     except BaseException:
         isolation.end_mount(node.mount)
         raise
     finally:
         mapper.kill()
         end_process(mapper)
+
+
+def kill_while_notifying(node):
+    """Waits for the daemon's end, and returns its helper."""
+    helper = helper_of(node)
+    wait_for(lambda: any(map(is_notifying, (node.pid, *helper))), 120, "a notification")
+    os.kill(node.pid, signal.SIGKILL)
+    node.killed = True
+    wait_for(lambda: is_gone(node.pid), LONG, "the end of the daemon")
+    return helper
 
 
 @contextmanager
@@ -85,12 +90,12 @@ def lone_node(folder, passthrough):
             raise
 
 
-@pytest.mark.parametrize("call", ["syncfs", "writev"])
-def test_the_next_daemon_answers_what_the_killed_one_waited_for(make_cluster, call, monkeypatch):
+def test_the_next_daemon_answers_what_the_killed_one_waited_for(make_cluster, monkeypatch):
     monkeypatch.setenv("LITEFS_PY_DEV_KEEP_MS", "600000")
     cluster = make_cluster(nodes=1)
     (node,) = cluster.nodes
-    with killed_in(node, call) as (helper, log):
+    with mapping(node) as log:
+        helper = kill_while_notifying(node)
         cluster.restart(node)
         wait_for(lambda: all(map(is_gone, helper)), LONG, "the end of its helper")
         if "applications go on" in node.log():
@@ -101,8 +106,21 @@ def test_the_next_daemon_answers_what_the_killed_one_waited_for(make_cluster, ca
 
 @pytest.mark.parametrize("passthrough", ["auto", "off"])
 def test_nothing_stays_without_a_next_daemon(tmp_path, passthrough):
-    with lone_node(tmp_path, passthrough) as node, killed_in(node, "writev") as (helper, _):
+    with lone_node(tmp_path, passthrough) as node, mapping(node):
+        helper = kill_while_notifying(node)
         wait_for(lambda: all(map(is_gone, helper)), LONG, "the end of its helper")
+
+
+def test_the_helper_calls_syncfs(tmp_path):
+    """The call is too short on some kernels to kill the daemon in it."""
+    with lone_node(tmp_path, "auto") as node, mapping(node):
+        (helper,), log = helper_of(node), tmp_path / "trace"
+        tracer = spawn("strace", "-f", "-e", "trace=syncfs", "-p", helper, log=log)
+        try:
+            wait_for(lambda: "syncfs(" in log.read_text(), LONG, "the call")
+        finally:
+            tracer.kill()
+            end_process(tracer)
 
 
 def test_a_daemon_that_maps_its_own_mount_dies(tmp_path):
