@@ -1,13 +1,18 @@
 """`litefs-py run` and `litefs-py app`: what operators and clients see. test_run_faults.py has the failures of machines."""
 
+import base64
+import http.server
 import json
 import os
 import shutil
 import signal
 import socket
+import ssl
+import struct
 import threading
 import zlib
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 
 import pytest
 
@@ -15,7 +20,7 @@ from harness import LONG, PROGRAM, SqlError, is_alive, run, wait_for
 from harness.applications import Program
 from harness.backups import Target, back_up, backing_up
 from harness.event_stream import Subscriber
-from harness.guards import COUNTER, LONG_LEASE, Guard, check_counts, status_of, wait_for_state
+from harness.guards import COUNTER, LONG_LEASE, Guard, check_counts, get, status_of, wait_for_state
 from harness.processes import TIMEOUT_FACTOR, free_port
 
 
@@ -94,6 +99,72 @@ def test_bytes_and_a_half_close_pass_through_another_machine(app):
             client.sendall(b"GET /echo HTTP/1.1\r\n\r\n" + content)
             client.shutdown(socket.SHUT_WR)
             assert client.makefile("rb").read() == content
+
+
+def begin(guard, path):
+    client = socket.create_connection(("127.0.0.1", guard.port), LONG * TIMEOUT_FACTOR)
+    client.sendall(f"GET {path} HTTP/1.1\r\n\r\n".encode())
+    return client
+
+
+def wait_for_line(guard, text, count=1):
+    wait_for(lambda: guard.log().count(text) >= count, LONG, f"{text!r} in the log of {guard}")
+
+
+def test_an_early_answer_reaches_a_client_that_is_still_sending(app):
+    for guard in app.start(count=2) * 10:
+        with begin(guard, "/refuse") as client:
+            with pytest.raises(ConnectionError):
+                while True:
+                    client.sendall(bytes(1 << 16))
+            assert client.recv(12) == b"HTTP/1.1 413"
+
+
+def test_a_reset_arrives_as_a_reset_in_both_directions(app):
+    guards = app.start(count=2)
+    for count, guard in enumerate(guards, 1):
+        with begin(guard, "/reset") as client:
+            assert client.recv(4) == b"half"
+            with pytest.raises(ConnectionResetError):
+                client.recv(1)
+        with begin(guard, "/upload") as client:
+            assert client.recv(1) == b"!"
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        wait_for_line(guards[0], "upload reset", count)
+
+
+def test_a_download_that_was_sent_whole_survives_a_move(app):
+    """Rule 60."""
+    first, second = app.start(count=2)
+    with begin(second, "/download") as client:
+        wait_for_line(first, "download sent")
+        for _ in range(3):
+            app.steer("move")
+        assert len(client.makefile("rb").read()) == 24 << 20
+
+
+def test_each_of_several_ports_leads_to_its_own_target(cluster, app):
+    ports = [(free_port(), free_port()) for _ in range(2)]
+    for node, (listen, to) in zip(cluster.nodes, ports, strict=False):
+        guard = app.guard(node, "--listen", f":{listen}", "--to", f":{to}")
+        guard.command += ["--second-port", to]
+        assert guard.start().get()["port"] == app.guards[0].to
+        assert get("127.0.0.1", listen)["port"] == ports[0][1]
+
+
+def test_more_clients_than_descriptors_wait_and_harm_nobody(cluster, app, tmp_path):
+    checks = tmp_path / "checks"
+    health = ["--health-command", f"echo >>{checks}", "--health-interval", "20ms"]
+    guard = app.guard(cluster.nodes[0], *health, inside=["prlimit", "--nofile=128"])
+    pid = guard.start().get()["pid"]
+    with ExitStack() as stack:
+        clients = [stack.enter_context(begin(guard, "/")) for _ in range(100)]
+        before = checks.stat().st_size
+        wait_for(lambda: checks.stat().st_size > before + 10, LONG, "further checks")
+        for client in clients:
+            assert client.recv(4096).startswith(b"HTTP/1.1 200")
+            client.close()
+    assert guard.get()["pid"] == pid and "Too many open files" not in guard.log()
 
 
 def test_the_proxy_protocol_names_the_client(cluster, app):
@@ -219,25 +290,82 @@ def test_a_failing_health_check_moves_the_application(cluster, app):
     first, second = (app.guard(node) for node in cluster.nodes[:2])
     for guard in (first, second):
         guard.options += ["--health", f"http://127.0.0.1:{guard.to}/health"]
+        guard.options += ["--health-interval", "100ms"]
+        guard.command.append("--signals")
         guard.start().get()
     pid = second.get("/sicken")["pid"]
     status = app.wait("running", node="n2")
     assert (
         status["failure"].startswith("on n1, its health check fails") and "503" in status["failure"]
     )
-    assert not is_alive(pid)
+    assert not is_alive(pid) and "got SIGTERM" in first.log()
 
 
-def test_starts_that_fail_everywhere_end_in_an_alert(cluster, app, tmp_path):
+def test_a_check_by_https_logs_in_and_forgives_short_lapses(cluster, app, tmp_path):
+    codes, logins, pem = [200, 503, 503, 200, 503, 503, 429, 429, 429], [], tmp_path / "pem"
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            logins.append(self.headers["Authorization"])
+            self.send_response_only(codes.pop(0) if codes else 200)
+            self.end_headers()
+
+    key = ["-newkey", "ed25519", "-nodes", "-keyout", tmp_path / "key"]
+    run("openssl", "req", "-x509", *key, "-subj", "/CN=app.example", "-out", pem)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(pem, tmp_path / "key")
+    with http.server.HTTPServer(("127.0.0.1", 0), Handler) as server, ExitStack() as stack:
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        stack.callback(server.shutdown)
+        url = f"https://ada:sesame%21@127.0.0.1:{server.server_port}/?token=sesame"
+        (guard,) = app.start("--health", url, "--health-interval", "20ms", count=1)
+        wait_for(lambda: len(logins) > 10, LONG, "the checks")
+        assert status_of(guard.node, app.name)["grants"] == 1
+        codes += [500] * 3
+        failure = wait_for(lambda: status_of(guard.node, app.name).get("failure"), LONG)
+        guard.stop()
+    assert set(logins) == {"Basic " + base64.b64encode(b"ada:sesame!").decode()}
+    assert "500" in failure and "sesame" not in failure + guard.log()
+
+
+def test_a_health_command_that_hangs_fails_and_is_killed(app, tmp_path):
+    hangs, pids = tmp_path / "hangs", tmp_path / "pids"
+    command = f"if [ -e {hangs} ]; then sleep 600 & echo $! >>{pids}; wait; fi"
+    limits = ["--health-interval", "20ms", "--health-timeout", "1s", "--health-failures", "999"]
+    (guard,) = app.start("--health-command", command, *limits, count=1)
+    pids.touch()
+    hangs.touch()
+    pid = wait_for(lambda: pids.read_text().split(), LONG, "a check that hangs")[0]
+    wait_for(lambda: not os.path.exists(f"/proc/{pid}"), LONG, "its end")
+    wait_for_line(guard, "no answer within 1s")
+
+
+def test_reload_signals_reach_the_application(cluster, app):
+    holder, standby = (app.guard(node) for node in cluster.nodes[:2])
+    holder.command.append("--signals")
+    pid = holder.start().get()["pid"]
+    standby.start()
+    for how in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP):
+        for guard in (standby, holder):
+            guard.process.send_signal(how)
+        wait_for_line(holder, f"got {how.name}")
+    assert standby.get()["pid"] == pid
+
+
+def test_starts_that_fail_everywhere_raise_an_alert_and_go_on(cluster, app, tmp_path):
     """Rule 61."""
     repaired = tmp_path / "repaired"
     for node in cluster.nodes[:2]:
         guard = app.guard(node)
         guard.command = ["sh", "-c", 'test -e "$0" || exit 3; exec "$@"', repaired, *guard.command]
         guard.start()
+    wait_for_line(guard, "the application has failed here", 2)
+    for node in cluster.nodes:
+        node.barrier()
     status = app.wait("failed", 60)
     assert (
-        status["grants"] == 4 and "exits before it is ready (exit status: 3)" in status["failure"]
+        status["grants"] >= 4 and "exits before it is ready (exit status: 3)" in status["failure"]
     )
     assert (
         f'litefs_py_application_failed{{application="{app.name}"}} 1'
@@ -245,6 +373,7 @@ def test_starts_that_fail_everywhere_end_in_an_alert(cluster, app, tmp_path):
     )
     assert f"litefs-py app start {app.name}" in app.command("status").stdout
     repaired.touch()
+    app.wait("running")
     app.steer("start")
     assert app.wait("running")["failure"] is None
 
@@ -355,6 +484,8 @@ def test_bad_input_is_refused_in_one_line_and_starts_nothing(cluster, app, tmp_p
     assert "the same port" in refusal(port=(port := free_port()), to=port)
     assert "cannot find the command" in refusal(command=["no-such-program"])
     assert "cannot find the command" in refusal(command=[COUNTER[-1]])
+    assert "one --to for each" in refusal("--listen", f":{free_port()}")
+    assert "sesame" not in refusal("--health", "ftp://ada:sesame@127.0.0.1/")
     assert "a name has up to" in refusal(name="a b")
     assert "there is no member" in refusal("--prefer", "n9")
     assert "no interface" in refusal("--address", "10.77.0.50/24")

@@ -15,8 +15,9 @@ import pytest
 from harness import LONG, PROGRAM, SqlError, is_alive, run, wait_for
 from harness.applications import Program
 from harness.guards import LONG_LEASE, check_counts, get, status_of, wait_for_state
+from harness.machine import Machine
 from harness.partitions import between
-from harness.processes import TIMEOUT_FACTOR, children
+from harness.processes import TIMEOUT_FACTOR, children, end_process, spawn
 from harness.site import ADDRESS, PORT, TO, Site
 
 
@@ -227,6 +228,14 @@ def test_a_forwarder_closes_its_connections_to_a_frozen_instance(site, name):
     assert site.answer(host=third.address, other_than=holder)
 
 
+def test_clients_reach_the_instance_across_a_cut_between_two_followers(site, name):
+    """Rule 60."""
+    holder, third = site.followers()
+    _, before = start(site, name, holder, *LONG_LEASE, standbys=[third], address=None)
+    site.network.cut(between([holder.name], [third.name]))
+    assert site.get(host=third.address, timeout=LONG * TIMEOUT_FACTOR).get("pid") == before["pid"]
+
+
 class SlowRelay(socketserver.ThreadingUnixStreamServer):
     """A proxy between a guard and its node that delays the first response with a grant."""
 
@@ -352,3 +361,87 @@ def test_the_address_follows_a_move_and_is_never_a_source(site, name, address, p
 @pytest.mark.parametrize("address", ["10.77.0.1/24", "10.77.0.4/24", "fd77::4"])
 def test_an_address_in_use_is_refused(site, name, address):
     assert "is in use" in site.guard(site.node("n1"), name, address=address).refusal()
+
+
+# A floating address in a network of the clients, apart from that of the cluster.
+FRONT = "10.78.0.50"
+
+
+def ip(machine, words, check=True):
+    return run("ip", "-n", getattr(machine, "name", machine), *words.split(), check=check).stdout
+
+
+def add_own_address(site, name):
+    ip(name, f"address add 10.78.0.{site.network.names.index(name) + 1}/24 dev eth1")
+
+
+def plug_in(site, name):
+    ip("hub", f"link add front-{name} type veth peer name eth1 netns {name}")
+    ip("hub", f"link set front-{name} master front up")
+    ip(name, "link set eth1 up")
+    add_own_address(site, name)
+
+
+@pytest.fixture
+def two_networks(site):
+    ip("hub", "link add front up type bridge")
+    for name in site.network.names:
+        plug_in(site, name)
+    yield
+    for name in site.network.names:
+        ip(name, "link delete eth1", check=False)
+    ip("hub", "link delete front")
+
+
+@pytest.mark.parametrize("options", [[], ["--interface", "eth1"]])
+def test_the_address_does_not_displace_the_machines_own(site, name, two_networks, options):
+    """Rule 59. A network manager takes the machine's own address away for a moment."""
+    holder = site.node("n1")
+    guard, before = start(
+        site, name, holder, *LONG_LEASE, *options, standbys=[], address=f"{FRONT}/24"
+    )
+    site.answer(host=FRONT)
+    ip(holder, "address flush dev eth1")
+    if options:
+        site.answer(host=FRONT)
+    else:
+        wait_for(lambda: "eth1 has no address" in guard.log(), LONG, "the guard to notice")
+    add_own_address(site, "n1")
+    assert site.answer(host=FRONT)["pid"] == before["pid"]
+    assert "src 10.78.0.1 " in ip(holder, "route get 10.78.0.4")
+    guard.stop()
+    assert ip(holder, "-4 -brief address show eth1").split()[2:] == ["10.78.0.1/24"]
+    (route,) = ip(holder, "route show dev eth1").splitlines()
+    assert route.startswith("10.78.0.0/24 ")
+
+
+def test_the_address_returns_to_an_interface_that_is_made_anew(site, name, two_networks):
+    holder = site.followers()[0]
+    _, before = start(site, name, holder, *LONG_LEASE, standbys=[], address=FRONT)
+    ip(holder, "link delete eth1")
+    plug_in(site, holder.name)
+    assert site.answer(host=FRONT)["pid"] == before["pid"]
+
+
+def test_a_machine_without_a_carrier_gives_way_and_is_no_standby(site, name, two_networks):
+    first, _, third = site.nodes
+    start(site, name, first, *LONG_LEASE, address=FRONT)
+    ip("hub", "link set front-n2 down")
+    wait_for_state(third, name, "running", standbys=["n3"])
+    ip("hub", "link set front-n1 down")
+    status = wait_for_state(third, name, "running", node="n3", standbys=[])
+    assert status["failure"] == "on n1, the interface eth1 has no carrier"
+    assert site.answer(host=FRONT)["node"] == "n3"
+    ip("hub", "link set front-n1 up")
+    wait_for_state(third, name, "running", standbys=["n1"])
+
+
+def test_a_node_that_keeps_ending_is_restarted_ever_more_slowly(tmp_path):
+    machine, log = Machine(tmp_path, "broken", PROGRAM).init(), tmp_path / "restarts"
+    broken = ["env", "LITEFS_PY_DEV_NODE_PROGRAM=false", PROGRAM]
+    process = spawn(*broken, "node", "--restart", "--config", machine.config, log=log)
+    try:
+        wait_for(lambda: "starting it again in 800ms" in log.read_text(), LONG, "a longer pause")
+    finally:
+        process.terminate()
+        end_process(process)
