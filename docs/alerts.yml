@@ -143,7 +143,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.application }} has failed on every machine."
-          description: litefs-py app list says why. It stays down until you run litefs-py app start.
+          description: litefs-py app list says why. The cluster keeps trying to start it.
       - alert: LitefsPyApplicationDown
         expr: max by (cluster, application) (litefs_py_application_running + litefs_py_application_stopped + litefs_py_application_failed) == 0
         for: 3m

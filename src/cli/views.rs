@@ -158,7 +158,7 @@ pub fn trouble(application: &ApplicationStatus) -> Option<String> {
     let ApplicationStatus { name, state, guards, standbys, failure, .. } = application;
     Some(match (state, failure) {
         (ApplicationState::Failed, Some(why)) => {
-            format!("it failed on every machine, last {why}; repair it, and run litefs-py app start {name}")
+            format!("it failed on every machine, last {why}; the cluster keeps trying, and litefs-py app start {name} tries at once")
         }
         (ApplicationState::Waiting, _) if guards.is_empty() => "no guard is running; start litefs-py run on a machine".to_owned(),
         (ApplicationState::Waiting, _) if standbys.is_empty() => {

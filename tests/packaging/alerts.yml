@@ -136,7 +136,7 @@ tests:
           - exp_labels: { cluster: app, application: broken, severity: critical }
             exp_annotations:
               summary: broken has failed on every machine.
-              description: litefs-py app list says why. It stays down until you run litefs-py app start.
+              description: litefs-py app list says why. The cluster keeps trying to start it.
       - eval_time: 4m
         alertname: LitefsPyApplicationDown
         exp_alerts:
