@@ -26,5 +26,6 @@ pub mod mesh;
 pub mod mount;
 pub mod node;
 pub mod raft;
+pub mod restore;
 pub mod sqlite;
 pub mod store;

@@ -10,7 +10,9 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::error::{BackupError, io_at};
-use super::layout::{Catalog, DrillCursor, block_name, missing_block, read_block, stored_blocks};
+use super::layout::{
+    Catalog, DrillCursor, block_name, check_stored_block, missing_block, read_block, stored_blocks,
+};
 use super::restore::{Plan, Wanted, download};
 use super::scratch::prepare_folder;
 use super::target::Target;
@@ -28,7 +30,7 @@ pub type BlockLister<'a> = &'a dyn Fn(&Path) -> std::io::Result<Vec<(i64, Block)
 #[derive(Clone, Copy)]
 pub struct BlockCheck<'a> {
     pub list: BlockLister<'a>,
-    /// Every block is read, whatever earlier drills have read.
+    /// Every block is read, whatever earlier drills have read, and even if only earlier states use it.
     pub reads_all: bool,
 }
 
@@ -75,14 +77,13 @@ fn choose(
     (new.iter().chain(sample).map(|(_, block)| *block).collect(), cursor)
 }
 
-/// Checks the blocks of the tree that is restored at `path`. Returns the first damage after it has looked for all.
+/// Checks the blocks of the restored tree. Returns the first damage after it has looked for all.
 fn check_blocks(
     target: &Target,
-    path: &Path,
-    (list, cursor): (BlockLister<'_>, DrillCursor),
+    blocks: &[(i64, Block)],
+    cursor: DrillCursor,
     findings: &mut Findings,
 ) -> Result<(), BackupError> {
-    let blocks = list(path).map_err(io_at("reading the blocks of", path))?;
     if blocks.is_empty() {
         return Ok(());
     }
@@ -92,7 +93,7 @@ fn check_blocks(
         let missing = blocks.iter().find(|(_, block)| !stored.contains(&block_name(target, block)));
         damage = missing.map(|(_, block)| missing_block(target, block));
     }
-    let (chosen, cursor) = choose(&blocks, cursor, findings.is_of_all);
+    let (chosen, cursor) = choose(blocks, cursor, findings.is_of_all);
     for block in chosen {
         match read_block(target, &block) {
             Err(error) if error.is_damage() => {
@@ -120,6 +121,7 @@ pub fn drill(
         if blocks.reads_all { DrillCursor::default() } else { catalog.summary.drill_cursor };
     let mut findings = Findings { is_of_all: only.is_none(), ..Findings::default() };
     let path = scratch.join(format!("drill-{:016x}", rand::random::<u64>()));
+    let mut used = Vec::new();
     for (name, line) in
         catalog.live().filter(|(name, _)| only.is_none_or(|only| only.contains(*name)))
     {
@@ -133,7 +135,8 @@ pub fn drill(
             prepare_folder(scratch, plan.bytes())?;
             download(target, &plan, &path, &|_| {})?;
             if line.has_blocks {
-                check_blocks(target, &path, (blocks.list, cursor), &mut findings)
+                used = (blocks.list)(&path).map_err(io_at("reading the blocks of", &path))?;
+                check_blocks(target, &used, cursor, &mut findings)
             } else {
                 Ok(())
             }
@@ -156,7 +159,18 @@ pub fn drill(
             _ => {}
         }
     }
+    if blocks.reads_all && findings.failure.is_none() {
+        let failure = check_earlier_blocks(target, &used).err();
+        findings.failure =
+            failure.map(|error| format!("a file of an earlier state cannot be restored: {error}"));
+    }
     findings
+}
+
+/// Reads the blocks in the target that the newest state does not use.
+fn check_earlier_blocks(target: &Target, used: &[(i64, Block)]) -> Result<(), BackupError> {
+    let used = used.iter().map(|(_, block)| block_name(target, block)).collect();
+    stored_blocks(target)?.difference(&used).try_for_each(|name| check_stored_block(target, name))
 }
 
 #[cfg(test)]

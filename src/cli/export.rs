@@ -133,13 +133,6 @@ impl NewFile {
         Ok(Self { path, temporary, file, force, bytes: 0, is_finished: false })
     }
 
-    /// Takes over a file that was written under a temporary name.
-    pub fn adopt(temporary: PathBuf, path: &Path, force: bool) -> Result<Self, Failure> {
-        let file =
-            File::open(&temporary).map_err(|error| cannot(Exit::Io, "open", &temporary, &error))?;
-        Ok(Self { path: path.to_owned(), temporary, file, force, bytes: 0, is_finished: false })
-    }
-
     fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         self.bytes += bytes.len() as u64;
         self.file.write_all(bytes).map_err(|error| self.cannot_write(&error))

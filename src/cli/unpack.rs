@@ -3,12 +3,13 @@
 use std::cell::OnceCell;
 use std::path::PathBuf;
 
-use super::backup::source::{SourceArgs, block_from};
+use super::backup::source::SourceArgs;
 use super::output::print;
 use super::{Exit, Failure};
 use crate::blocks::{Block, BlockError, BlockStore};
 use crate::files::{BlockSource, FileError, unpack};
 use crate::node::BLOCKS;
+use crate::restore::block_from;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

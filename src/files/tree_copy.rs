@@ -10,9 +10,10 @@ use std::path::{Path, PathBuf};
 use rusqlite::{Connection, OpenFlags};
 
 use super::error::{FileError, Result};
-use super::tables::{Entry, Format, HOLE, PIECE_BYTES, PieceId, ROOT, Tables};
+use super::extent::Extent;
+use super::tables::{Entry, Format, HOLE, PIECE_BYTES, PieceId, ROOT, Tables, block_of};
 use crate::blocks::{Block, BlockError, Content};
-use crate::store::{immutable_uri, read_or_zeros};
+use crate::store::immutable_uri;
 
 pub(super) fn write_out(
     file: &File,
@@ -124,19 +125,32 @@ impl TreeCopy {
         Ok(first.is_some_and(|first| first.starts_with(bytes)))
     }
 
-    /// Whether a file of the same size has the same content.
-    pub fn is_equal(&self, entry: &Entry, file: &File) -> Result<bool> {
-        let (tables, mut theirs) = (self.tables(), Vec::new());
-        let mut pieces = tables.pieces(entry.id)?.into_iter();
-        for offset in (0..entry.size).step_by(PIECE_BYTES as usize) {
-            let mut ours = pieces.next().map(|id| self.piece(id)).transpose()?.unwrap_or_default();
-            ours.resize(PIECE_BYTES.min(entry.size - offset) as usize, 0);
-            theirs.resize(ours.len(), 0);
-            read_or_zeros(file, &mut theirs, offset)?;
-            if ours != theirs {
-                return Ok(false);
+    /// All of a file but its holes, in order. Other kinds of entries have no extents.
+    pub fn extents(&self, entry: &Entry) -> Result<Vec<Extent>> {
+        let (tables, mut extents, mut offset) = (self.tables(), Vec::new(), 0);
+        let pieces = if entry.is_file() { tables.pieces(entry.id)? } else { Vec::new() };
+        let follows = |a: &PieceId, b: &PieceId| match block_of(*a) {
+            Some((block, index)) => block_of(*b) == Some((block, index + 1)),
+            None => *a == HOLE && *b == HOLE,
+        };
+        for run in pieces.chunk_by(follows) {
+            let (first, len) = (run[0], (run.len() as u64 * PIECE_BYTES).min(entry.size - offset));
+            if first != HOLE && len > 0 {
+                let block =
+                    block_of(first).map(|(id, _)| tables.block(id)?.ok_or(FileError::PieceGone));
+                extents.push(Extent { offset, len, block: block.transpose()?, first });
             }
+            offset += len;
         }
-        Ok(true)
+        Ok(extents)
+    }
+
+    pub fn read(&self, extent: &Extent) -> Result<Vec<u8>> {
+        if let Some(block) = &extent.block {
+            return Ok(extent.cut_from(&(self.source)(block)?));
+        }
+        let mut bytes = self.piece(extent.first)?;
+        bytes.resize(extent.len as usize, 0);
+        Ok(bytes)
     }
 }

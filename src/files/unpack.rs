@@ -8,12 +8,19 @@ use std::os::unix::fs::{
 };
 use std::path::Path;
 
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags, lgetxattr, lsetxattr, utimensat};
+use rustix::fs::{
+    AtFlags, CWD, Timespec, Timestamps, XattrFlags, lgetxattr, llistxattr, lremovexattr, lsetxattr,
+    utimensat,
+};
 use rustix::io::Errno;
 
 use super::error::Result;
 use super::tables::{Entry, Permissions};
 use super::tree_copy::{BlockSource, TreeCopy};
+use super::xattrs::is_stored_xattr;
+
+/// The longest list of the names of extended attributes (listxattr(2)).
+const XATTR_LIST_BYTES_MAX: usize = 64 << 10;
 
 /// `tree`: an export or a restore of it. `into` is made, and must not exist. Returns how many names it has then.
 pub fn unpack(tree: &Path, source: BlockSource, into: &Path) -> Result<usize> {
@@ -35,12 +42,7 @@ pub fn unpack(tree: &Path, source: BlockSource, into: &Path) -> Result<usize> {
 /// Makes a file, a link or an empty directory under a name that is free. A directory gets its attributes after its
 /// content. `link_to`: another name of the same file, which is there already. A file system without hard links gets a
 /// copy.
-pub fn unpack_entry(
-    tree: &TreeCopy,
-    entry: &Entry,
-    path: &Path,
-    link_to: Option<&Path>,
-) -> Result<()> {
+fn unpack_entry(tree: &TreeCopy, entry: &Entry, path: &Path, link_to: Option<&Path>) -> Result<()> {
     if link_to.is_some_and(|first| fs::hard_link(first, path).is_ok()) {
         return Ok(());
     }
@@ -78,6 +80,28 @@ pub fn set_xattrs(tree: &TreeCopy, entry: &Entry, path: &Path) -> Result<()> {
             ) => {
                 let (path, name) = (path.display(), String::from_utf8_lossy(&name));
                 eprintln!("warning: {path} does not get its extended attribute {name:?}: {error}");
+            }
+            Err(error) => return Err(io::Error::from(error).into()),
+        }
+    }
+    Ok(())
+}
+
+/// Removes the extended attributes that an entry does not have, except those that this user may not remove.
+pub fn remove_other_xattrs(tree: &TreeCopy, entry: &Entry, path: &Path) -> Result<()> {
+    let (wanted, mut names) = (tree.xattrs(entry)?, vec![0_u8; XATTR_LIST_BYTES_MAX]);
+    let len = match llistxattr(path, &mut names[..]) {
+        Err(Errno::OPNOTSUPP) => 0,
+        len => len.map_err(io::Error::from)?,
+    };
+    let is_other =
+        |name: &&[u8]| is_stored_xattr(name) && wanted.iter().all(|(one, _)| one != name);
+    for name in names[..len].split(|byte| *byte == 0).filter(is_other) {
+        match lremovexattr(path, name) {
+            Ok(()) | Err(Errno::NODATA) => {}
+            Err(error @ (Errno::PERM | Errno::ACCESS)) => {
+                let (path, name) = (path.display(), String::from_utf8_lossy(name));
+                eprintln!("warning: {path} keeps its extended attribute {name:?}: {error}");
             }
             Err(error) => return Err(io::Error::from(error).into()),
         }

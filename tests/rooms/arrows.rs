@@ -3,7 +3,7 @@
 use crate::source::rooms;
 
 /// The rooms that each room may depend on. Every room may also depend on `core`.
-const ROOMS: [(&str, &[&str]); 23] = [
+const ROOMS: [(&str, &[&str]); 24] = [
     ("core", &[]),
     ("durable", &[]),
     ("ltx", &[]),
@@ -19,6 +19,7 @@ const ROOMS: [(&str, &[&str]); 23] = [
     ("blocks", &["raft", "store", "mesh"]),
     ("files", &["commit", "blocks", "store", "locks"]),
     ("backup", &["blocks", "store", "ltx", "mesh"]),
+    ("restore", &["backup", "files", "blocks", "store"]),
     ("events", &["cluster", "store", "mesh"]),
     ("litefs", &["raft", "mesh", "cluster"]),
     ("mount", &["fuse", "files", "commit", "store"]),
@@ -32,7 +33,7 @@ const ROOMS: [(&str, &[&str]); 23] = [
         ],
     ),
     ("guard", &["mesh"]),
-    ("cli", &["node", "guard", "api", "backup", "files", "blocks"]),
+    ("cli", &["node", "guard", "api", "restore", "backup", "files", "blocks"]),
 ];
 
 /// Further dependencies, each with its reason. The test fails if one of them is no longer used.

@@ -60,6 +60,24 @@ pub fn read_block(target: &Target, block: &Block) -> Result<Content, BackupError
     Ok(content)
 }
 
+/// Reads a block of which only the name is known. That has a part of its hash, unless the cipher checks the content.
+pub fn check_stored_block(target: &Target, name: &str) -> Result<(), BackupError> {
+    // An upload to a directory has a longer name until it is complete.
+    let is_complete = name.split_once('-').is_some_and(|(_, tag)| tag.len() == 32);
+    let Some(id) = Block::id_in(name).filter(|_| is_complete) else { return Ok(()) };
+    let path = path_of(name);
+    let content = match target.read_all(&path) {
+        // It has expired since it was listed.
+        Err(error) if error.is_damage() && !target.has(&path)? => return Ok(()),
+        bytes => Content::of_bytes(bytes?),
+    };
+    let block = Block { id, sha256: content.sha256, bytes: content.bytes() };
+    if target.is_encrypted() || block.file_name() == name {
+        return Ok(());
+    }
+    Err(BackupError::Damaged { place: target.place(&path), why: "its hash is wrong".into() })
+}
+
 pub fn missing_block(target: &Target, block: &Block) -> BackupError {
     let place = target.place(&path_of(&block_name(target, block)));
     BackupError::Damaged { place, why: "it is gone".into() }

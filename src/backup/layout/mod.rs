@@ -17,7 +17,8 @@ mod moments;
 mod names;
 
 pub use blocks::{
-    FirstBlocks, block_name, missing_block, put_block, read_block, remove_blocks, stored_blocks,
+    FirstBlocks, block_name, check_stored_block, missing_block, put_block, read_block,
+    remove_blocks, stored_blocks,
 };
 pub use catalog::{Catalog, Drill, DrillCursor};
 pub use history::{History, LineRecord};

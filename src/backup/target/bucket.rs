@@ -3,6 +3,7 @@
 use std::fmt::{Display, Write as _};
 use std::io::{self, Read, SeekFrom};
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine;
@@ -16,7 +17,7 @@ use ureq::{Agent, Body, SendBody};
 
 use super::address::Address;
 use super::credentials::credentials;
-use super::retry::{Retries, is_transient_answer, is_transient_error};
+use super::retry::{Patience, Retries, is_transient_answer, is_transient_error};
 use super::signature::{Request, escape};
 use super::storage::{ALL, Content, Reader, Storage};
 use crate::backup::error::{BackupError, io_at};
@@ -45,6 +46,7 @@ pub struct Bucket {
     agent: Agent,
     address: Address,
     settings: BackupTarget,
+    patience: Option<Patience>,
 }
 
 enum Payload<'a> {
@@ -62,7 +64,12 @@ impl Bucket {
             .timeout_recv_response(Some(ANSWER_TIMEOUT))
             .timeout_per_read(Some(ANSWER_TIMEOUT))
             .timeout_per_write(Some(ANSWER_TIMEOUT));
-        Ok(Self { agent: agent.build().new_agent(), address, settings: settings.clone() })
+        Ok(Self {
+            agent: agent.build().new_agent(),
+            address,
+            settings: settings.clone(),
+            patience: None,
+        })
     }
 
     /// The key of a file in the bucket.
@@ -128,7 +135,11 @@ impl Bucket {
                 if is_file { Ok((answer, false)) } else { read_whole(answer) }
             });
             let is_transient = answer.as_ref().map_or_else(is_transient_error, |answer| answer.1);
-            if !is_transient || !retries.back_off() {
+            let why = || match &answer {
+                Ok((answer, _)) => failed(format!("the storage answered {}", answer.status())),
+                Err(error) => failed(error.to_string()),
+            };
+            if !is_transient || !retries.back_off(self.patience.as_ref(), &why()) {
                 let failure = |error| failed(format!("{error}{}", certificate_advice(&error)));
                 return answer.map(|(answer, _)| answer).map_err(failure);
             }
@@ -301,6 +312,10 @@ impl Storage for Bucket {
         if options.is_empty() { place } else { format!("{place}?{options}") }
     }
 
+    fn patient(&self, patience: Patience) -> Option<Arc<dyn Storage>> {
+        Some(Arc::new(Self { patience: Some(patience), ..self.clone() }))
+    }
+
     fn level(&self, level: u8) -> String {
         format!("{level:04x}")
     }
@@ -422,7 +437,11 @@ impl Read for Download {
                 // It must not look like a file that is too short.
                 Err(error) => io::Error::other(error),
             };
-            if !self.retries.get_or_insert_with(Retries::new).back_off() {
+            let (retries, why) = (
+                self.retries.get_or_insert_with(Retries::new),
+                self.bucket.failed("reading", &self.name, &error),
+            );
+            if !retries.back_off(self.bucket.patience.as_ref(), &why) {
                 return Err(error);
             }
             self.body =

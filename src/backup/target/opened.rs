@@ -7,6 +7,7 @@ use std::sync::Arc;
 use super::bucket::Bucket;
 use super::cipher::{HEADER_BYTES, Key, MAGIC, Opener, Sealer, sealed_range};
 use super::folder::Folder;
+use super::retry::Patience;
 use super::storage::{ALL, Reader, Storage};
 use crate::backup::error::{BackupError, io_at};
 use crate::core::config::BackupTarget;
@@ -31,6 +32,12 @@ impl Target {
     #[cfg(test)]
     pub fn of(storage: Arc<dyn Storage>) -> Self {
         Self { storage, key: None }
+    }
+
+    /// The same target, with requests that are retried for minutes.
+    #[must_use]
+    pub fn patient(self, patience: Patience) -> Self {
+        Self { storage: self.storage.patient(patience).unwrap_or(self.storage), key: self.key }
     }
 
     /// The URL of a file or a directory.

@@ -1,6 +1,8 @@
 //! Decides whether a request to S3 is sent again, and waits before that.
 
+use std::fmt::Display;
 use std::io;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const FIRST_DELAY: Duration = Duration::from_millis(100);
@@ -8,6 +10,13 @@ const RETRIES_MAX: u32 = 5;
 
 /// No attempt begins later than this after the first one. A service that does not answer takes a minute for each.
 const RETRY_TIME_MAX: Duration = Duration::from_mins(2);
+
+/// The same limit for a patient request. S3 accepts its signature for 15 minutes.
+const PATIENT_TIME_MAX: Duration = Duration::from_mins(10);
+const DELAY_MAX: Duration = Duration::from_secs(10);
+
+/// Makes requests outlast an outage. It is told the failure whenever a request would have given up without it.
+pub type Patience = Arc<dyn Fn(&str) + Send + Sync>;
 
 pub struct Retries {
     began: Instant,
@@ -19,15 +28,27 @@ impl Retries {
         Self { began: Instant::now(), count: 0 }
     }
 
-    /// Waits before the next attempt, each time about twice as long. Returns false if no retry is left.
-    pub fn back_off(&mut self) -> bool {
-        if self.count >= RETRIES_MAX || self.began.elapsed() > RETRY_TIME_MAX {
-            return false;
+    /// Waits before the next attempt. Returns false if no retry is left.
+    pub fn back_off(&mut self, patience: Option<&Patience>, why: &dyn Display) -> bool {
+        let elapsed = self.began.elapsed();
+        let Some(longest) = delay(self.count, elapsed, patience.is_some()) else { return false };
+        if let Some(tell) = patience.filter(|_| delay(self.count, elapsed, false).is_none()) {
+            tell(&why.to_string());
         }
-        std::thread::sleep((FIRST_DELAY * (1 << self.count)).mul_f64(rand::random_range(0.5..1.0)));
+        std::thread::sleep(longest.mul_f64(rand::random_range(0.5..1.0)));
         self.count += 1;
         true
     }
+}
+
+/// The wait after this many retries, each time twice as long. `None`: no retry is left.
+fn delay(count: u32, elapsed: Duration, is_patient: bool) -> Option<Duration> {
+    let goes_on = if is_patient {
+        elapsed <= PATIENT_TIME_MAX
+    } else {
+        count < RETRIES_MAX && elapsed <= RETRY_TIME_MAX
+    };
+    goes_on.then(|| DELAY_MAX.min(FIRST_DELAY * 2_u32.saturating_pow(count)))
 }
 
 /// Whether the service, or a gateway before it, may answer otherwise next time. S3 answers 400 with the code
@@ -44,5 +65,21 @@ pub fn is_transient_error(error: &ureq::Error) -> bool {
         Io(error) => error.kind() != io::ErrorKind::InvalidData,
         ConnectionFailed | HostNotFound | Protocol(_) | Timeout(_) => true,
         _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_patient_request_outlasts_ten_minutes_and_another_one_seconds() {
+        for (is_patient, seconds) in [(false, 3..4), (true, 600..611)] {
+            let (mut count, mut elapsed) = (0, Duration::ZERO);
+            while let Some(wait) = delay(count, elapsed, is_patient) {
+                (count, elapsed) = (count + 1, elapsed + wait);
+            }
+            assert!(seconds.contains(&elapsed.as_secs()), "{elapsed:?}");
+        }
     }
 }

@@ -2,7 +2,9 @@
 
 use std::io::{Read, Seek};
 use std::ops::Range;
+use std::sync::Arc;
 
+use super::retry::Patience;
 use crate::backup::error::BackupError;
 
 /// The range of a whole file.
@@ -19,6 +21,11 @@ impl<T: Read + Seek> Content for T {}
 pub trait Storage: Send + Sync {
     /// The URL of a name, as people and Litestream write it.
     fn place(&self, name: &str) -> String;
+
+    /// The same storage, with requests that outlast an outage. `None`: it retries nothing.
+    fn patient(&self, _patience: Patience) -> Option<Arc<dyn Storage>> {
+        None
+    }
 
     /// The directory of a level in a line: Litestream has two ways to name it.
     fn level(&self, level: u8) -> String;

@@ -1,44 +1,62 @@
 //! Stops the applications whose directories a restore changes, and starts them again afterwards.
+//!
+//! An empty file marks each application until it is started again. So the repetition of an interrupted restore can tell
+//! it from one that the operator has stopped.
 
-use std::path::Path;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
 
 use crate::cli::output::tell;
 use crate::cli::target::Target;
-use crate::cli::{Exit, Failure, block_on};
+use crate::cli::{Exit, Failure, block_on, file_failure};
 use crate::core::applications::{ApplicationState, ApplicationStatus};
 use crate::core::engine::Status;
 use crate::mesh::http::percent_encode;
+use crate::restore::{name_for, private_folder};
 
 /// The applications that were stopped for a restore.
 pub struct Stopped<'a> {
     node: &'a Target,
-    pub names: Vec<String>,
+    applications: Vec<Application>,
+}
+
+struct Application {
+    name: String,
+    mark: PathBuf,
+    /// An earlier attempt has stopped it, and may have changed a part of its directory.
+    is_inherited: bool,
 }
 
 impl<'a> Stopped<'a> {
     /// `root` is the path on the mount that will be written.
-    pub fn stop_for(node: &'a Target, root: &Path) -> Result<Self, Failure> {
+    pub fn stop_for(node: &'a Target, mount: &Path, root: &Path) -> Result<Self, Failure> {
         let status: Status = block_on(async { node.client().await?.get("/cluster").await })?;
-        let mut stopped = Self { node, names: Vec::new() };
+        let (mut stopped, folder) = (Self { node, applications: Vec::new() }, private_folder()?);
         for application in status.applications {
             let directory = Path::new(&application.options.directory);
-            let is_down = application.state == ApplicationState::Stopped;
-            if is_down || !(directory.starts_with(root) || root.starts_with(directory)) {
-                continue;
-            }
-            tell(&format!("stopping {} for the restore", application.name));
-            let outcome = stopped.control(&application.name, "stop").and_then(|status| {
-                let late = || {
-                    Failure::new(Exit::TryAgain, format!("{} has not stopped in time", status.name))
-                };
-                (status.state == ApplicationState::Stopped).then_some(()).ok_or_else(late)
-            });
-            stopped.names.push(application.name);
-            if let Err(failure) = outcome {
-                return stopped.start().and(Err(failure));
+            if directory.starts_with(root) || root.starts_with(directory) {
+                // A mark is void once the application has run again.
+                let key = name_for(&(mount, root, &application.name, application.grants));
+                let mark = folder.join(format!("stopped-{key}"));
+                stopped.stop(application, mark).inspect_err(|_| stopped.take_back())?;
             }
         }
         Ok(stopped)
+    }
+
+    fn stop(&mut self, status: ApplicationStatus, mark: PathBuf) -> Result<(), Failure> {
+        let (name, is_inherited) = (status.name, mark.exists());
+        if status.state == ApplicationState::Stopped && !is_inherited {
+            tell(&format!("{name} is stopped, and stays so; litefs-py app start {name} starts it"));
+            return Ok(());
+        }
+        File::create(&mark).map_err(|error| file_failure("make", &mark, &error))?;
+        self.applications.push(Application { name: name.clone(), mark, is_inherited });
+        tell(&format!("stopping {name} for the restore"));
+        match self.control(&name, "stop")?.state {
+            ApplicationState::Stopped => Ok(()),
+            _ => Err(Failure::new(Exit::TryAgain, format!("{name} has not stopped in time"))),
+        }
     }
 
     fn control(&self, name: &str, verb: &str) -> Result<ApplicationStatus, Failure> {
@@ -46,19 +64,39 @@ impl<'a> Stopped<'a> {
         block_on(async { self.node.client().await?.post(&path, None).await })
     }
 
-    pub fn start(&self) -> Result<(), Failure> {
-        for name in &self.names {
-            tell(&format!("{name} is {}", self.control(name, "start")?.state.word()));
-        }
+    fn start(&self, Application { name, mark, .. }: &Application) -> Result<(), Failure> {
+        tell(&format!("{name} is {}", self.control(name, "start")?.state.word()));
+        // Best effort: the next grant makes it void.
+        let _ = fs::remove_file(mark);
         Ok(())
+    }
+
+    /// Tries each application, and returns the first failure.
+    pub fn start_all(&self) -> Result<(), Failure> {
+        let mut outcome = Ok(());
+        for application in &self.applications {
+            outcome = outcome.and(self.start(application));
+        }
+        outcome
+    }
+
+    /// After a restore that has changed nothing, starts the applications that ran before it.
+    pub fn take_back(&self) {
+        for application in &self.applications {
+            if application.is_inherited || self.start(application).is_err() {
+                tell_stopped(application);
+            }
+        }
     }
 
     /// After a restore that stopped halfway, the applications must not run on a mixture of two states.
     pub fn leave_stopped(&self) {
-        for name in &self.names {
-            tell(&format!(
-                "{name} stays stopped; repeat the restore, and then run litefs-py app start {name}"
-            ));
-        }
+        self.applications.iter().for_each(tell_stopped);
     }
+}
+
+fn tell_stopped(Application { name, .. }: &Application) {
+    tell(&format!(
+        "{name} stays stopped until you repeat the restore, or run litefs-py app start {name}"
+    ));
 }

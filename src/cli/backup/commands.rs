@@ -7,7 +7,6 @@ use serde::Serialize;
 
 use super::listing::list;
 use super::now::back_up;
-use super::scratch::private_folder;
 use super::source::SourceArgs;
 use super::time;
 use crate::backup::{BlockCheck, Findings};
@@ -17,6 +16,7 @@ use crate::cli::{Exit, Failure, block_on, views};
 use crate::core::config::parse_duration;
 use crate::core::engine::{BackupRequest, BackupStatus, Status};
 use crate::files::TreeCopy;
+use crate::restore::private_folder;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

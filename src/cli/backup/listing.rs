@@ -4,13 +4,13 @@ use std::path::Path;
 
 use serde::Serialize;
 
-use super::contents::{Contents, Item, database_name};
-use super::source::{Source, SourceArgs};
+use super::source::SourceArgs;
 use super::time::read_time;
 use crate::cli::Failure;
 use crate::cli::output::{json, or_dash, print, size, table, utc};
 use crate::core::DatabaseName;
 use crate::core::console::{BackupContents, BackupEntry, EntryKind};
+use crate::restore::{Contents, Item, Source, Workspace, database_name};
 
 /// A line of a database, which is one continuous history in the backup.
 #[derive(Serialize)]
@@ -43,12 +43,13 @@ pub fn list(
             as_json,
         );
     }
-    let contents = Contents::read(&source, &root, at_ms)?;
+    let workspace = Workspace::private(&rand::random::<u64>())?;
+    let contents = Contents::read(&source, &workspace, &root, at_ms)?;
     match at_ms {
         _ if !contents.items.is_empty() => list_contents(&contents, as_json),
         // Programs use this form to ask whether a database has a backup.
         None if as_json => list_lines(&source, |_| false, true),
-        _ => Err(source.lacks(&root, at_ms)),
+        _ => Err(source.lacks(&root, at_ms).into()),
     }
 }
 

@@ -2,14 +2,12 @@
 
 mod applications;
 pub mod commands;
-mod contents;
-mod copy_out;
-mod in_place;
+mod failure;
 mod listing;
 mod live_mount;
 pub mod new_cluster;
 mod now;
+mod progress;
 pub mod restore;
-mod scratch;
 pub mod source;
 mod time;

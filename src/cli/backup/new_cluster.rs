@@ -1,19 +1,19 @@
 //! `litefs-py init --restore`: the first node of a new cluster begins with the databases of a backup.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use super::contents::{as_of, warn_of_time};
-use super::source::{Secrets, Source};
+use super::failure::with_advice;
+use super::progress::damage_lines;
+use super::source::Secrets;
 use super::time::{self, read_time};
-use crate::backup::{Claims, JointPlan, check_room, read_block};
+use crate::backup::Claims;
 use crate::blocks::BlockStore;
 use crate::cli::failure::file_failure;
-use crate::cli::output::{print, show_progress, size, tell, utc};
+use crate::cli::output::{print, size, tell, utc};
 use crate::cli::{Exit, Failure};
-use crate::core::clock::signed_unix_ms;
 use crate::core::config::{BackupTarget, Config, EngineKind};
-use crate::files::TreeCopy;
 use crate::node::{BLOCKS, DataFolder, FirstDatabase, found_with};
+use crate::restore::{NewCluster, as_of};
 use crate::store::durable;
 
 #[derive(Debug, clap::Args)]
@@ -24,6 +24,9 @@ pub struct RestoreArgs {
     restore: Option<String>,
     #[arg(long, value_name = "TIME", help = time::HELP, requires = "restore", allow_hyphen_values = true)]
     at: Option<String>,
+    /// If a part of the backup is damaged, start with the sound files and databases, and list the others.
+    #[arg(long, requires = "restore")]
+    skip_damaged: bool,
     #[command(flatten)]
     secrets: Secrets,
 }
@@ -43,85 +46,36 @@ impl RestoreArgs {
             return Err(Failure::new(Exit::Config, "--restore needs engine: embedded"));
         }
         let at_ms = self.at.as_deref().map(|text| read_time(text, false)).transpose()?;
-        let source = Source::open(BackupTarget::at(url), &self.secrets)?;
-        let joint = JointPlan::new(&source.target, &source.catalog, at_ms, &|_| true)?;
-        if joint.plans.is_empty() {
-            return Err(source.lacks(Path::new(""), at_ms));
-        }
-        warn_of_time(&source, &joint, at_ms);
-        print(&format!("The cluster begins {}\n", as_of(&joint)))?;
-        // This machine's clock may be behind those of the original.
-        let newest = JointPlan::one_by_one(&source.target, &source.catalog, None, &|_| true);
-        let restored_ms = signed_unix_ms().max(newest.map_or(0, |newest| newest.time_ms));
-        let plans = joint.plans;
-        let folder = config.data_dir.join("restoring");
-        let disk = folder.ancestors().find(|path| path.exists()).unwrap_or(&folder);
-        let file = |number: usize| folder.join(number.to_string());
-        let there = |number| file(number).metadata().map_or(0, |file| file.len());
-        check_room(
-            disk,
-            plans
-                .iter()
-                .enumerate()
-                .map(|(number, (_, plan))| plan.bytes().saturating_sub(there(number)))
-                .sum(),
-        )?;
+        let source = self.secrets.open(BackupTarget::at(url))?.for_restore(self.skip_damaged);
+        let mut new = NewCluster::plan(&source, at_ms, config.data_dir.join("restoring"))?;
+        print(&format!("The cluster begins {}\n", as_of(&new.joint)))?;
         DataFolder::make(&config.data_dir)
             .map_err(|error| file_failure("make", &config.data_dir, &error))?;
-        std::fs::create_dir_all(&folder).map_err(|error| file_failure("make", &folder, &error))?;
+        new.download(&source, &BlockStore::new(new.folder.join(BLOCKS))).map_err(with_advice)?;
         let mut databases = Vec::new();
-        for (number, (name, plan)) in plans.into_iter().enumerate() {
-            source.download(&name, &plan, &file(number))?;
+        for (name, plan) in &new.joint.plans {
             print(&format!(
                 "{name} as of {}, at {}: {}\n",
                 utc(plan.time_ms),
                 plan.position,
                 size(plan.bytes())
             ))?;
-            if name.is_tree() {
-                download_blocks(&source, &file(number), &folder.join(BLOCKS))?;
+            if name.is_tree() && new.block_bytes > 0 {
+                print(&format!("large files: {}\n", size(new.block_bytes)))?;
             }
             databases.push(FirstDatabase {
-                name,
+                name: name.clone(),
                 position: plan.position,
                 page_size: plan.page_size,
                 pages: plan.pages,
-                file: file(number),
+                file: new.file(name),
             });
         }
-        let claims = Claims::of_original(source.catalog.summary.claim, restored_ms);
-        Ok(Some(Downloaded { folder, databases, claims }))
-    }
-}
-
-/// Downloads the blocks of a restored tree, except those that an earlier try has stored.
-fn download_blocks(source: &Source, tree: &Path, folder: &Path) -> Result<(), Failure> {
-    let store = BlockStore::new(folder.to_owned());
-    let mut blocks =
-        TreeCopy::used_blocks(tree).map_err(|error| file_failure("read", tree, &error))?;
-    let all_bytes: u64 = blocks.iter().map(|(_, block)| block.bytes).sum();
-    blocks.retain(|(_, block)| !store.has(block));
-    let mut left_bytes = blocks.iter().map(|(_, block)| block.bytes).sum();
-    check_room(tree, left_bytes)?;
-    for (_, block) in blocks {
-        show_progress(&format!(
-            "large files: {} of {}",
-            size(all_bytes - left_bytes),
-            size(all_bytes)
-        ));
-        left_bytes -= block.bytes;
-        match read_block(&source.target, &block) {
-            // One damaged block must not keep all other data from coming back.
-            Err(error) if error.is_damage() => {
-                tell(&format!("warning: a part of a file is lost: {error}"));
-            }
-            content => store
-                .put(&block, &content?)
-                .map_err(|error| Failure::new(Exit::Io, error.to_string()))?,
+        for line in damage_lines(&new.damage) {
+            tell(&format!("warning: {line}"));
         }
+        Ok(Some(Downloaded { folder: new.folder, databases, claims: new.claims }))
     }
-    show_progress("");
-    if all_bytes > 0 { print(&format!("large files: {}\n", size(all_bytes))) } else { Ok(()) }
 }
 
 impl Downloaded {

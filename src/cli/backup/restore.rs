@@ -1,21 +1,25 @@
 //! `litefs-py restore`: restores a file, a database or a directory, to a new place or into the cluster.
 
-use std::cell::Cell;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
 use super::applications::Stopped;
-use super::contents::{Contents, Item, database_name, warn_of_time};
-use super::copy_out::copy_out;
-use super::in_place::{InPlace, Options, Outcome, name_is_taken};
+use super::failure::with_advice;
 use super::live_mount::LiveMount;
-use super::source::{Source, SourceArgs};
+use super::progress::damage_lines;
+use super::source::SourceArgs;
 use super::time::{self, read_time};
-use crate::backup::{BackupError, Wanted};
+use crate::backup::Wanted;
+use crate::cli::export::NewFile;
 use crate::cli::output::{json, print, size, utc};
 use crate::cli::{Exit, Failure};
+use crate::core::console::SkippedPath;
 use crate::core::{Checksum, DatabaseName, Position, Txid};
+use crate::restore::{
+    Contents, InPlace, Item, Mount, Options, Outcome, RestoreError, Source, Workspace, copy_out,
+    find, warn_of_time,
+};
 
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 #[derive(Debug, clap::Args)]
@@ -47,6 +51,9 @@ pub struct Args {
     /// Overwrite an existing file, or replace data in the cluster even if it cannot be backed up first.
     #[arg(long)]
     force: bool,
+    /// If a part of the backup is damaged, restore the sound files and databases, list the others, and exit with 65.
+    #[arg(long)]
+    skip_damaged: bool,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -72,6 +79,8 @@ struct Restored {
     undo_position: Option<String>,
     /// A restore to this time undoes the restore of a file or a directory.
     undo_at: Option<String>,
+    /// What `--skip-damaged` has left out.
+    skipped: Vec<SkippedPath>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -88,116 +97,140 @@ fn position(text: &str) -> Result<Wanted, InvalidPosition> {
     })
 }
 
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error(transparent)]
+    Restore(#[from] RestoreError),
+    #[error(transparent)]
+    Command(#[from] Failure),
+}
+
 pub fn run(args: &Args) -> Result<(), Failure> {
     let at_ms = args.at.as_deref().map(|text| read_time(text, args.json)).transpose()?;
     let root = args.source.path_on_mount(args.path.as_deref().unwrap_or(Path::new(".")))?;
-    let source = args.source.open()?;
-    let mount = args.destination.is_none().then(|| LiveMount::open(&args.source)).transpose()?;
-    let needs_owner = mount.as_ref().is_some_and(|mount| !mount.databases.contains_key(&root));
-    let mut contents = find(&source, &root, at_ms, args.position, needs_owner)?;
-    warn_of_time(&source, &contents.joint, at_ms);
-    let (place, outcome) = match (mount, &args.destination) {
-        (Some(mount), _) => with_applications_stopped(&source, &mut contents, mount, args)?,
-        (None, to) => {
-            let to = to.clone().unwrap_or_default();
-            let resumed_bytes = copy_out(&source, &contents, &to, args.force)?;
-            (to, Outcome { resumed_bytes, ..Outcome::default() })
+    let source = args.source.open()?.for_restore(args.skip_damaged);
+    let destination = match &args.destination {
+        Some(to) => {
+            // This removes a trailing slash.
+            let to: PathBuf = to.components().collect();
+            Destination::Path(Workspace::beside(&to)?, to)
+        }
+        None => Destination::Mount(Box::new(LiveMount::open(&args.source)?.mount)),
+    };
+    let workspace = Workspace::private(&match &destination {
+        Destination::Path(_, to) => std::env::current_dir().unwrap_or_default().join(to),
+        Destination::Mount(mount) => mount.place(args.new_name.as_ref().unwrap_or(&root)),
+    })?;
+    match restore(args, &source, &workspace, &destination, &root, at_ms) {
+        Ok(()) => Ok(()),
+        Err(Error::Restore(error)) if error.can_resume() => {
+            Err(keep_downloads(error, workspace, destination))
+        }
+        Err(Error::Restore(error)) => Err(error.into()),
+        Err(Error::Command(failure)) => Err(failure),
+    }
+}
+
+enum Destination {
+    /// A new file or directory, and the workspace beside it.
+    Path(Workspace, PathBuf),
+    Mount(Box<Mount>),
+}
+
+fn keep_downloads(error: RestoreError, workspace: Workspace, destination: Destination) -> Failure {
+    let staging = match destination {
+        Destination::Path(staging, _) => staging.keep(),
+        Destination::Mount(_) => None,
+    };
+    let kept: Vec<_> = staging
+        .into_iter()
+        .chain(workspace.keep())
+        .map(|path| path.display().to_string())
+        .collect();
+    if kept.is_empty() {
+        return error.into();
+    }
+    let Failure { exit, message } = with_advice(error);
+    Failure::new(exit, format!("{message} (the downloads stay in {})", kept.join(" and ")))
+}
+
+fn restore(
+    args: &Args,
+    source: &Source,
+    workspace: &Workspace,
+    destination: &Destination,
+    root: &Path,
+    at_ms: Option<i64>,
+) -> Result<(), Error> {
+    let needs_owner =
+        matches!(destination, Destination::Mount(mount) if !mount.databases.contains_key(root));
+    let mut contents = find(source, workspace, root, at_ms, args.position, needs_owner)?;
+    warn_of_time(source, &contents.joint, at_ms);
+    let (place, outcome) = match destination {
+        Destination::Path(staging, to) => {
+            if !contents.is_folder() {
+                NewFile::check_name(to, args.force)?;
+            }
+            (to.clone(), copy_out(source, &contents, staging, to, args.force)?)
+        }
+        Destination::Mount(mount) => {
+            choose_place(&mut contents, mount, args)?;
+            let prepared = InPlace::prepare(source, &contents, workspace, mount)?;
+            let outcome = with_applications_stopped(prepared, &contents, mount, args)?;
+            (mount.path.iter().chain(&contents.root).collect(), outcome)
         }
     };
-    let report = Report { contents: &contents, root: &root, place: &place, outcome, at_ms };
+    let skipped = Failure::new(Exit::Data, damage_lines(&outcome.skipped).join("\n"));
+    if outcome.skipped.contains_key(&contents.root) {
+        return Err(skipped.into());
+    }
+    contents.items.retain(|path, _| !outcome.skipped.contains_key(path));
+    let report = Report { contents: &contents, root, place: &place, outcome, at_ms };
     print(&match (args.json, args.all) {
         (true, true) => json(&report.databases())?,
         (true, false) => json(&report.of(&contents.root))?,
         (false, _) => report.describe(args),
-    })
+    })?;
+    if report.outcome.skipped.is_empty() { Ok(()) } else { Err(skipped.into()) }
 }
 
-/// Finds what the path held. A single database needs no recorded moment, so more of its states can be restored.
-fn find(
-    source: &Source,
-    root: &Path,
-    at_ms: Option<i64>,
-    position: Option<Wanted>,
-    needs_owner: bool,
-) -> Result<Contents, Failure> {
-    let wanted = at_ms.map(Wanted::At).or(position).unwrap_or(Wanted::Newest);
-    let (name, mut absence) = (database_name(root), None);
-    if let Some(name) = &name {
-        match source.plan(name, wanted) {
-            Err(error) if error.is_absence() && position.is_none() => absence = Some(error),
-            plan => {
-                let plan = plan?;
-                let at_ms = position.map(|_| plan.time_ms).or(at_ms);
-                return Contents::of_database(source, name, plan, at_ms, needs_owner);
-            }
-        }
-    } else if position.is_some() {
-        let why = "--position is for one database; restore a file or a directory with --at";
-        return Err(Failure::new(Exit::Usage, why));
-    }
-    let contents = Contents::read(source, root, at_ms)?;
-    if !contents.items.is_empty() {
-        return Ok(contents);
-    }
-    let deleted_ms =
-        name.as_ref().and_then(|name| source.catalog.databases().get(name)?.lines.last()?.ended_ms);
-    match (name, deleted_ms, absence) {
-        (Some(name), Some(deleted_ms), _) if at_ms.is_none() => {
-            let plan = source.plan(&name, Wanted::At(deleted_ms - 1))?;
-            Contents::of_database(source, &name, plan, Some(deleted_ms - 1), needs_owner)
-        }
-        (_, _, Some(error @ (BackupError::Deleted { .. } | BackupError::TooEarly { .. }))) => {
-            Err(error.into())
-        }
-        _ => Err(source.lacks(root, at_ms)),
-    }
-}
-
-/// Restores into the cluster, and returns the path of the result.
 fn with_applications_stopped(
-    source: &Source,
-    contents: &mut Contents,
-    mut mount: LiveMount<'_>,
+    prepared: InPlace<'_>,
+    contents: &Contents,
+    mount: &Mount,
     args: &Args,
-) -> Result<(PathBuf, Outcome), Failure> {
-    choose_place(contents, &mount, args)?;
-    let (root, has_begun) = (&contents.root, Cell::new(false));
-    let stopped = Stopped::stop_for(&args.source.node, root)?;
+) -> Result<Outcome, Error> {
+    let root = &contents.root;
+    let stopped = Stopped::stop_for(&args.source.node, &mount.path, root)?;
     let restore = || {
-        if !stopped.names.is_empty() {
-            // The applications have written since the mount was looked at.
-            mount = mount.reopen()?;
-        }
+        let mut live = LiveMount::open(&args.source)?;
         if args.in_place && matches!(contents.items.get(root), Some(Item::Database(..))) {
-            mount = mount.with_database(root)?;
+            live = live.with_database(root)?;
         }
         let options =
             Options { force: args.force, removes: !args.all, is_new: args.new_name.is_some() };
-        let outcome =
-            InPlace { source, contents, mount: &mount, options, has_begun: &has_begun }.run()?;
-        Ok((mount.path.iter().chain(root).collect(), outcome))
+        Ok(prepared.run(&live.mount, &live, options)?)
     };
-    let restored = restore();
-    if restored.is_err() && has_begun.get() {
-        stopped.leave_stopped();
-        return restored;
+    let restored: Result<_, Error> = restore();
+    match &restored {
+        Ok(_) => stopped.start_all()?,
+        Err(Error::Restore(RestoreError::Incomplete { .. })) => stopped.leave_stopped(),
+        Err(_) => stopped.take_back(),
     }
-    let started = stopped.start();
-    restored.and_then(|restored| started.map(|()| restored))
+    restored
 }
 
 /// Checks that the mount can take the contents, and moves them to the path of `--as`.
-fn choose_place(
-    contents: &mut Contents,
-    mount: &LiveMount<'_>,
-    args: &Args,
-) -> Result<(), Failure> {
+fn choose_place(contents: &mut Contents, mount: &Mount, args: &Args) -> Result<(), Failure> {
     if contents.root == Path::new(DatabaseName::TREE) {
         let why = "is not an application's database; restore a directory by its path, or use --all";
         return Err(Failure::new(Exit::Usage, format!("{} {why}", DatabaseName::TREE)));
     }
     if !mount.config.has_files()
-        && contents.items.values().any(|item| !matches!(item, Item::Database(..)))
+        && contents
+            .items
+            .values()
+            .any(|item| !matches!(item, Item::Database(..) | Item::Damaged(_)))
     {
         let why = "this mount holds no directories and files; set mount.files, or restore to a plain directory";
         return Err(Failure::new(Exit::Config, why));
@@ -207,7 +240,7 @@ fn choose_place(
         let place = mount.path.join(&new_root);
         // An empty file may be a database that a program has only opened so far.
         if place.symlink_metadata().is_ok_and(|found| !found.is_file() || found.len() > 0) {
-            return Err(name_is_taken(&place));
+            return Err(RestoreError::Taken(place).into());
         }
         contents.move_to(new_root);
     }
@@ -235,6 +268,7 @@ impl Report<'_> {
             base.iter().chain(within).collect::<PathBuf>().to_string_lossy().into_owned()
         };
         let below = items.range(path.to_owned()..).take_while(|(other, _)| other.starts_with(path));
+        let skipped = self.outcome.skipped.iter().filter(|(other, _)| other.starts_with(path));
         Restored {
             database: Some(text(self.root)).filter(|text| !text.is_empty()).unwrap_or(".".into()),
             position: plan.map_or(Position::EMPTY, |plan| plan.position).to_string(),
@@ -246,6 +280,12 @@ impl Report<'_> {
             file: text(self.place),
             undo_position: self.outcome.undo_positions.get(path).cloned(),
             undo_at: self.outcome.undo_ms.map(|ms| utc(ms).replace(' ', "T")),
+            skipped: skipped
+                .map(|(path, why)| SkippedPath {
+                    path: path.to_string_lossy().into_owned(),
+                    why: why.clone(),
+                })
+                .collect(),
         }
     }
 

@@ -1,17 +1,15 @@
-//! Finds the backup that a command reads, and restores from it with progress.
+//! Finds the backup that a command reads.
 
 use std::path::{Component, Path, PathBuf};
 
-use super::scratch::Scratch;
-use crate::backup::{self, BackupError, Catalog, Plan, Wanted};
-use crate::blocks::{Block, BlockError, Content};
+use super::progress::STANDARD_ERROR;
 use crate::cli::config_file::load_config;
-use crate::cli::output::{show_progress, size, tell, utc};
+use crate::cli::output::tell;
 use crate::cli::target::Target;
 use crate::cli::{Exit, Failure, block_on};
-use crate::core::DatabaseName;
 use crate::core::config::{BackupTarget, Config};
 use crate::core::engine::Status;
+use crate::restore::Source;
 
 /// The secrets for reading a target.
 #[derive(Debug, Clone, clap::Args)]
@@ -22,6 +20,14 @@ pub struct Secrets {
     /// The file with the key of an encrypted backup.
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
+}
+
+impl Secrets {
+    pub fn open(&self, mut settings: BackupTarget) -> Result<Source, Failure> {
+        settings.credentials = self.credentials.clone().or(settings.credentials);
+        settings.key_file = self.key_file.clone().or(settings.key_file);
+        Ok(Source::open(&settings, &STANDARD_ERROR)?)
+    }
 }
 
 /// Where a backup is.
@@ -82,7 +88,7 @@ impl SourceArgs {
         let is_meant = self.url.as_ref().is_none_or(|named| named == url);
         let secrets =
             if is_meant { &self.secrets } else { &Secrets { credentials: None, key_file: None } };
-        let source = Source::open(configured.unwrap_or_else(|| BackupTarget::at(url)), secrets)?;
+        let source = secrets.open(configured.unwrap_or_else(|| BackupTarget::at(url)))?;
         Ok(Source { exclude: settings.exclude, ..source })
     }
 
@@ -114,113 +120,5 @@ impl SourceArgs {
     pub fn config(&self) -> Result<Config, Failure> {
         let running = self.node.running_config();
         running.or_else(|failure| load_config(self.node.file().ok_or(failure)?))
-    }
-}
-
-pub struct Source {
-    pub target: backup::Target,
-    pub catalog: Catalog,
-    /// The node's `backup.exclude`, if there is a node.
-    pub exclude: Vec<String>,
-}
-
-impl Source {
-    pub fn open(mut settings: BackupTarget, secrets: &Secrets) -> Result<Self, Failure> {
-        settings.credentials = secrets.credentials.clone().or(settings.credentials);
-        settings.key_file = secrets.key_file.clone().or(settings.key_file);
-        let target = backup::Target::open(&settings)?;
-        Ok(Self { catalog: Catalog::read(&target)?, target, exclude: Vec::new() })
-    }
-
-    pub fn plan(&self, database: &DatabaseName, wanted: Wanted) -> Result<Plan, BackupError> {
-        Plan::new(&self.target, &self.catalog, database, wanted)
-    }
-
-    /// The failure for a path that did not exist at that time.
-    pub fn lacks(&self, path: &Path, at_ms: Option<i64>) -> Failure {
-        let what =
-            if path.as_os_str().is_empty() { "anything".into() } else { path.to_string_lossy() };
-        let when = match at_ms {
-            Some(ms) => {
-                format!("as of {}; litefs-py backup list --at TIME shows what there is", utc(ms))
-            }
-            None => "now; if it was deleted, name a time before that with --at".to_owned(),
-        };
-        Failure::new(
-            Exit::NoInput,
-            format!("there is no backup of {what} in {} {when}", self.target.place("")),
-        )
-    }
-
-    /// Also returns how many bytes an earlier try had restored.
-    pub fn download_to_scratch(
-        &self,
-        database: &DatabaseName,
-        plan: &Plan,
-    ) -> Result<(Scratch, u64), Failure> {
-        Scratch::resume(plan.position.checksum.0, |path| self.download(database, plan, path))
-    }
-
-    /// Returns how many bytes an earlier try had restored.
-    pub fn download(
-        &self,
-        database: &DatabaseName,
-        plan: &Plan,
-        path: &Path,
-    ) -> Result<u64, Failure> {
-        let progress = |bytes| {
-            show_progress(&format!("{database}: {} of {}", size(bytes), size(plan.bytes())));
-        };
-        let done = backup::download(&self.target, plan, path, &progress);
-        show_progress("");
-        done.map_err(|error| {
-            let mut failure = Failure::from(error);
-            if path.exists() {
-                failure.message += "; run the same command again to resume";
-            }
-            failure
-        })
-    }
-}
-
-pub fn block_from(target: &backup::Target, block: &Block) -> Result<Content, BlockError> {
-    backup::read_block(target, block)
-        .map_err(|error| BlockError::Backup { block: *block, why: error.to_string() })
-}
-
-impl From<BackupError> for Failure {
-    fn from(error: BackupError) -> Self {
-        use BackupError as E;
-        let exit = match error {
-            E::Url { .. } | E::BucketUrl { .. } => Exit::Usage,
-            E::NoFolder { .. }
-            | E::NoCatalog { .. }
-            | E::NoBackup(_)
-            | E::Deleted { .. }
-            | E::TooEarly { .. }
-            | E::Expired { .. }
-            | E::NoPosition { .. } => Exit::NoInput,
-            E::OtherCluster { .. }
-            | E::Fork { .. }
-            | E::OriginalLives { .. }
-            | E::CredentialsFile { .. }
-            | E::NoCredentials { .. }
-            | E::KeyFile { .. }
-            | E::Key { .. }
-            | E::ClocksApart
-            | E::ClockBehind { .. } => Exit::Config,
-            E::Litestream { .. }
-            | E::Newer { .. }
-            | E::Gap { .. }
-            | E::Damaged { .. }
-            | E::CorruptPage { .. } => Exit::Data,
-            E::Io { .. } | E::NoRoom { .. } | E::Store(_) => Exit::Io,
-            E::Storage { .. }
-            | E::Displaced { .. }
-            | E::NoMajority(_)
-            | E::Busy(_)
-            | E::Block(_) => Exit::Unavailable,
-        };
-        Self::new(exit, error.to_string())
     }
 }

@@ -19,6 +19,9 @@ pub struct RestoreRequest {
     /// Restore to this path. By default, the original path is backed up and then replaced.
     #[serde(default)]
     pub new_name: Option<String>,
+    /// If a part of the backup is damaged, restore the sound files and databases, and list the others in `skipped`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub skip_damaged: bool,
 }
 
 /// A restore. It is in progress while `restored` and `failure` are both null.
@@ -42,6 +45,18 @@ pub struct RestoredState {
     pub index: Option<u64>,
     /// The time to restore to in order to undo the restore of a file or a directory.
     pub undo_at: Option<String>,
+    /// What `skip_damaged` has left out.
+    #[serde(default)]
+    pub skipped: Vec<SkippedPath>,
+}
+
+/// A file or a database that was not restored, because its backup is damaged.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct SkippedPath {
+    /// The path on the mount.
+    pub path: String,
+    /// What is wrong with its backup.
+    pub why: String,
 }
 
 /// What a path held at some time.

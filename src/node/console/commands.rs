@@ -117,12 +117,13 @@ impl Commands {
 
     /// Builds the command so that no text of the request can be read as an option.
     fn restore_command(&self, request: &RestoreRequest) -> Command {
-        let RestoreRequest { database, at, position, new_name } = request;
+        let RestoreRequest { database, at, position, new_name, skip_damaged } = request;
         let mut command = self.command(&["restore"]);
         command.args(at.iter().map(|at| format!("--at={at}")));
         command.args(position.iter().map(|position| format!("--position={position}")));
         command
             .arg(new_name.as_ref().map_or("--in-place".to_owned(), |name| format!("--as={name}")));
+        command.args(skip_damaged.then_some("--skip-damaged"));
         command.args(["--", database.as_str()]);
         command
     }

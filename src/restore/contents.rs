@@ -3,18 +3,21 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use super::scratch::Scratch;
+use super::error::{RestoreError, Result};
 use super::source::{Source, block_from};
+use super::workspace::{Workspace, is_staging_name};
 use crate::backup::{JointPlan, Plan};
-use crate::cli::output::{tell, utc};
-use crate::cli::{Exit, Failure};
 use crate::core::DatabaseName;
+use crate::core::date::utc;
 use crate::core::patterns::fits;
 use crate::files::{Entry, FileError, TreeCopy};
 use crate::store::beside;
 
 /// The files that SQLite keeps beside a database, and that have a part of its content.
 pub const JOURNALS: [&str; 2] = ["-wal", "-journal"];
+
+/// SQLite file format, 1.3.1.
+pub const SQLITE_MAGIC: &[u8; 16] = b"SQLite format 3\0";
 
 /// The restore of one database reads its owner and mode from the tree, unless the tree is larger than both this limit
 /// and the database.
@@ -30,6 +33,8 @@ pub enum Item {
     Entry(Entry),
     /// A directory that exists only because it contains a database.
     ImpliedFolder,
+    /// A database whose state cannot be found in the backup, and why.
+    Damaged(String),
 }
 
 impl Item {
@@ -42,7 +47,7 @@ impl Item {
         match self {
             Self::Database(_, _, entry) => entry.as_ref(),
             Self::Entry(entry) => Some(entry),
-            Self::ImpliedFolder => None,
+            Self::ImpliedFolder | Self::Damaged(_) => None,
         }
     }
 
@@ -55,28 +60,15 @@ impl Item {
     }
 }
 
-pub struct DownloadedTree {
-    pub copy: TreeCopy,
-    _file: Scratch,
-}
-
-impl DownloadedTree {
-    fn download(source: &Source, joint: &JointPlan) -> Result<Option<Self>, Failure> {
-        let name = DatabaseName::of_tree();
-        let Some(plan) = joint.plans.get(&name) else { return Ok(None) };
-        let (file, _) = source.download_to_scratch(&name, plan)?;
-        let target = source.target.clone();
-        let copy = TreeCopy::open(file.path(), Box::new(move |block| block_from(&target, block)));
-        Ok(Some(Self { copy: copy.map_err(unreadable)?, _file: file }))
-    }
-}
-
-#[expect(clippy::needless_pass_by_value, reason = "for map_err")]
-pub fn unreadable(error: FileError) -> Failure {
-    Failure::new(
-        Exit::Data,
-        format!("the backup of the directories and files cannot be read: {error}"),
-    )
+fn download_tree(
+    source: &Source,
+    workspace: &Workspace,
+    joint: &JointPlan,
+) -> Result<Option<TreeCopy>> {
+    let Some(plan) = joint.plans.get(&DatabaseName::of_tree()) else { return Ok(None) };
+    let (file, target) = (workspace.path().join("tree"), source.target.clone());
+    source.download(plan, &file, &source.progress("downloading the tree", plan.bytes()))?;
+    Ok(Some(TreeCopy::open(&file, Box::new(move |block| block_from(&target, block)))?))
 }
 
 pub struct Contents {
@@ -88,25 +80,34 @@ pub struct Contents {
     /// The tree's entries for the directories above the root.
     pub parents: BTreeMap<PathBuf, Entry>,
     /// `None`: the backup has no ordinary files.
-    pub tree: Option<DownloadedTree>,
+    pub tree: Option<TreeCopy>,
     pub joint: JointPlan,
 }
 
 impl Contents {
     /// Reads everything as of one moment. There are no items if the path did not exist.
-    pub fn read(source: &Source, root: &Path, at_ms: Option<i64>) -> Result<Self, Failure> {
+    pub fn read(
+        source: &Source,
+        workspace: &Workspace,
+        root: &Path,
+        at_ms: Option<i64>,
+    ) -> Result<Self> {
         let is_needed = |name: &DatabaseName| is_needed_for(root, name);
-        let mut joint = JointPlan::new(&source.target, &source.catalog, at_ms, &is_needed)?;
+        let (mut joint, damage) = source.joint_plan(at_ms, &is_needed)?;
         if joint.index.is_none() {
             joint.exclude.clone_from(&source.exclude);
         }
-        let tree = DownloadedTree::download(source, &joint)?;
+        let tree = download_tree(source, workspace, &joint)?;
         let mut contents = Self::new(root, tree, joint)?;
-        contents.add_entries().map_err(unreadable)?;
+        contents.add_entries()?;
         for (name, plan) in contents.joint.plans.clone() {
             if !name.is_tree() {
                 contents.add_database(name, plan);
             }
+        }
+        contents.items.extend(damage.into_iter().map(|(path, why)| (path, Item::Damaged(why))));
+        if !contents.items.is_empty() && !root.as_os_str().is_empty() {
+            contents.items.entry(root.to_owned()).or_insert(Item::ImpliedFolder);
         }
         Ok(contents)
     }
@@ -115,58 +116,65 @@ impl Contents {
     /// downloaded for them.
     pub fn of_database(
         source: &Source,
+        workspace: &Workspace,
         name: &DatabaseName,
         plan: Plan,
         at_ms: Option<i64>,
         needs_owner: bool,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self> {
         let read_tree = || {
             let joint =
                 JointPlan::new(&source.target, &source.catalog, at_ms, &DatabaseName::is_tree)?;
             let bytes: u64 = joint.plans.values().map(Plan::bytes).sum();
             if !needs_owner && bytes > SMALL_TREE_BYTES.max(plan.bytes()) {
-                return Err(Failure::new(Exit::Data, "that would download all ordinary files"));
+                return Err(RestoreError::LargeTree);
             }
-            DownloadedTree::download(source, &joint)
+            download_tree(source, workspace, &joint)
         };
-        let tree = if name.is_tree() { Ok(None) } else { read_tree() }.unwrap_or_else(|failure| {
-            tell(&format!(
-                "the owner and the mode of {name} are not restored: {}",
-                failure.message
-            ));
-            None
-        });
+        let tree = match if name.is_tree() { Ok(None) } else { read_tree() } {
+            Err(error) if !error.can_resume() => {
+                source
+                    .observer
+                    .warn(&format!("the owner and the mode of {name} are not restored: {error}"));
+                None
+            }
+            tree => tree?,
+        };
         let (root, plans) = (Path::new(name.as_str()), [(name.clone(), plan.clone())].into());
         let joint = JointPlan { plans, time_ms: plan.time_ms, index: None, exclude: Vec::new() };
         let mut contents = Self::new(root, tree, joint)?;
-        let entry = contents.tree.as_ref().map(|tree| tree.copy.entry(root)).transpose();
-        let entry = entry.map_err(unreadable)?.flatten().filter(Entry::is_file);
+        let entry = contents.tree.as_ref().map(|tree| tree.entry(root)).transpose();
+        let entry = entry?.flatten().filter(Entry::is_file);
         contents.items.insert(root.to_owned(), Item::Database(name.clone(), plan, entry));
         Ok(contents)
     }
 
-    fn new(root: &Path, tree: Option<DownloadedTree>, joint: JointPlan) -> Result<Self, Failure> {
+    fn new(root: &Path, tree: Option<TreeCopy>, joint: JointPlan) -> Result<Self> {
         let mut parents = BTreeMap::new();
         for folder in root.ancestors().skip(1) {
-            let entry = tree.as_ref().map(|tree| tree.copy.entry(folder)).transpose();
-            let entry = entry.map_err(unreadable)?.flatten().filter(Entry::is_folder);
+            let entry = tree.as_ref().map(|tree| tree.entry(folder)).transpose();
+            let entry = entry?.flatten().filter(Entry::is_folder);
             parents.extend(entry.map(|entry| (folder.to_owned(), entry)));
         }
         Ok(Self { root: root.to_owned(), items: BTreeMap::new(), parents, tree, joint })
     }
 
     fn add_entries(&mut self) -> Result<(), FileError> {
-        let Some(DownloadedTree { copy, .. }) = &self.tree else { return Ok(()) };
+        let Some(copy) = &self.tree else { return Ok(()) };
         let mut entries = copy.below(&self.root)?;
         if let Some(entry) = copy.entry(&self.root)? {
             // A database that was copied onto the mount is an ordinary file until SQLite uses it.
-            for suffix in if is_sqlite_file(copy, &entry)? { &JOURNALS[..] } else { &[] } {
-                let path = beside(&self.root, suffix);
-                entries
-                    .extend(copy.entry(&path)?.filter(Entry::is_file).map(|entry| (path, entry)));
+            for path in JOURNALS.map(|suffix| beside(&self.root, suffix)) {
+                if let Some(journal) = copy.entry(&path)?.filter(Entry::is_file)
+                    && is_sqlite_file(copy, &entry)?
+                {
+                    entries.push((path, journal));
+                }
             }
             entries.push((self.root.clone(), entry));
         }
+        // The backup may have caught another restore at work.
+        entries.retain(|(path, _)| !path.iter().any(is_staging_name));
         for (path, entry) in entries {
             let is_database =
                 database_name(&path).is_some_and(|name| self.joint.plans.contains_key(&name));
@@ -211,16 +219,23 @@ impl Contents {
         self.root = root;
     }
 
-    /// Maps each additional name of a hard-linked file to its first name.
-    pub fn hard_links(&self) -> BTreeMap<&Path, &Path> {
-        let (mut first_names, mut links) = (BTreeMap::new(), BTreeMap::new());
-        for (path, item) in &self.items {
-            if let Item::Entry(entry @ Entry { hard_links: 1.., .. }) = item {
-                let first = *first_names.entry(entry.id).or_insert(path.as_path());
-                links.extend((first != path).then_some((path.as_path(), first)));
+    /// The ordinary files and symbolic links, each with all of its names.
+    pub(super) fn files(&self) -> Vec<(&Entry, Vec<&Path>)> {
+        let mut files = BTreeMap::new();
+        for (path, item) in self.items.iter().filter(|(_, item)| !item.is_folder()) {
+            if let Item::Entry(entry) = item {
+                files.entry(entry.id).or_insert((entry, Vec::new())).1.push(path.as_path());
             }
         }
-        links
+        files.into_values().collect()
+    }
+
+    /// The entry of an ordinary file.
+    pub(super) fn file(&self, path: &Path) -> Option<&Entry> {
+        match self.items.get(path) {
+            Some(Item::Entry(entry)) if entry.is_file() => Some(entry),
+            _ => None,
+        }
     }
 
     /// Whether `backup.exclude` left a database of this path out at that time.
@@ -234,9 +249,8 @@ impl Contents {
     }
 
     /// Returns the tree, from which every `Item::Entry` comes.
-    pub fn tree_copy(&self) -> Result<&TreeCopy, Failure> {
-        let missing = || Failure::new(Exit::Software, "the backup has no directories and files");
-        self.tree.as_ref().map(|tree| &tree.copy).ok_or_else(missing)
+    pub fn tree_copy(&self) -> Result<&TreeCopy> {
+        self.tree.as_ref().ok_or(RestoreError::NoTree)
     }
 
     /// `as of 2026-11-29 12:00:00.000Z (entry 4711 of the log)`.
@@ -253,7 +267,7 @@ pub fn as_of(joint: &JointPlan) -> String {
 /// Warns if the databases are not from one moment, or if the backup has a much newer state of one of them.
 pub fn warn_of_time(source: &Source, joint: &JointPlan, at_ms: Option<i64>) {
     if joint.index.is_none() && joint.plans.len() > 1 {
-        return tell(
+        return source.observer.warn(
             "warning: the backup has no common state for that time, so each database, and the files, are as of their \
              own last upload before it",
         );
@@ -271,7 +285,7 @@ pub fn warn_of_time(source: &Source, joint: &JointPlan, at_ms: Option<i64>) {
         let differs = joint.plans.get(&name).is_some_and(|common| common.position != plan.position);
         if differs && plan.time_ms > joint.time_ms + LATER_STATE_MS {
             let time = utc(plan.time_ms);
-            tell(&format!(
+            source.observer.warn(&format!(
                 "warning: the backup also has {name} as of {time}; restore it by itself to get that"
             ));
         }
@@ -287,9 +301,8 @@ pub fn database_name(path: &Path) -> Option<DatabaseName> {
     DatabaseName::of_path(path.to_str()?).ok()
 }
 
-/// SQLite file format, 1.3.1.
 pub fn is_sqlite_file(tree: &TreeCopy, entry: &Entry) -> Result<bool, FileError> {
-    Ok(entry.is_file() && tree.begins_with(entry, b"SQLite format 3\0")?)
+    Ok(entry.is_file() && tree.begins_with(entry, SQLITE_MAGIC)?)
 }
 
 /// What follows the name of the database in the path of its journal.

@@ -1,0 +1,68 @@
+//! The mount of this machine's node, as a restore finds it.
+
+use std::collections::BTreeMap;
+use std::fs::{self, Metadata};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use crate::core::Position;
+use crate::core::config::Config;
+use crate::files::Permissions;
+use crate::restore::contents::{Contents, database_name};
+use crate::restore::error::{NodeError, Result, cannot};
+
+/// Backs up what a restore is about to replace.
+pub trait Undo {
+    /// Waits until one target has all that is committed.
+    fn back_up(&self) -> Result<(), NodeError>;
+
+    /// Backs up the present content of a path, and returns the time that restores it.
+    fn back_up_moment(&self, root: &Path) -> Result<i64, NodeError>;
+}
+
+pub struct Mount {
+    pub config: Config,
+    pub path: PathBuf,
+    /// The positions of the databases, by their paths on the mount.
+    pub databases: BTreeMap<PathBuf, Position>,
+}
+
+impl Mount {
+    pub fn place(&self, path: &Path) -> PathBuf {
+        self.path.join(path)
+    }
+
+    /// What is at a path now. No symbolic link is followed on the way.
+    pub fn found(&self, path: &Path) -> Option<Metadata> {
+        let is_folder =
+            |folder: &Path| self.place(folder).symlink_metadata().is_ok_and(|found| found.is_dir());
+        let found = self.place(path).symlink_metadata().ok()?;
+        path.ancestors().skip(1).all(is_folder).then_some(found)
+    }
+
+    /// A database that has no backup could not be brought back.
+    pub fn is_excluded(&self, contents: &Contents, path: &Path) -> bool {
+        let is_excluded = |name| self.config.backup.excludes(&name) || contents.was_excluded(path);
+        self.databases.contains_key(path) && database_name(path).is_some_and(is_excluded)
+    }
+
+    /// The permissions from the settings, for a database or a directory that has no entry in the tree.
+    pub fn default_permissions(&self, is_folder: bool) -> Result<Permissions> {
+        let top = fs::metadata(&self.path).map_err(cannot("read", &self.path))?;
+        let mode = u32::from(self.config.mount.mode.0);
+        let search = if is_folder { (mode & 0o444) >> 2 } else { 0 };
+        Ok(Permissions { mode: mode | search, uid: top.uid(), gid: top.gid() })
+    }
+
+    /// Whether a restore leaves this database alone, because it has no backup and was not asked for by its name.
+    pub fn is_left(&self, contents: &Contents, path: &Path) -> bool {
+        self.is_excluded(contents, path) && path != contents.root
+    }
+
+    /// The place of the deepest directory that exists at or above a path.
+    pub fn nearest_folder(&self, path: &Path) -> PathBuf {
+        let folder =
+            path.ancestors().find(|path| self.found(path).is_some_and(|found| found.is_dir()));
+        self.place(folder.unwrap_or(Path::new("")))
+    }
+}

@@ -1,0 +1,164 @@
+//! The steps of a restore in place, up to its first change.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use super::compare::Comparison;
+use super::mount::{Mount, Undo};
+use super::staging::Staging;
+use super::switch::{Options, StagedFile, Switch, Work};
+use crate::backup::check_room;
+use crate::core::date::utc;
+use crate::files::{set_attributes, set_xattrs};
+use crate::restore::contents::{Contents, Item, JOURNALS};
+use crate::restore::downloads::{Downloads, Outcome};
+use crate::restore::error::{RestoreError, Result, cannot};
+use crate::restore::source::Source;
+use crate::restore::workspace::{Workspace, name_for, remove};
+use crate::store::beside;
+
+pub struct InPlace<'a> {
+    source: &'a Source,
+    contents: &'a Contents,
+    workspace: &'a Workspace,
+    comparison: Comparison<'a>,
+    downloads: Downloads<'a>,
+}
+
+impl<'a> InPlace<'a> {
+    /// Downloads what differs now, and changes nothing. Applications may run meanwhile.
+    pub fn prepare(
+        source: &'a Source,
+        contents: &'a Contents,
+        workspace: &'a Workspace,
+        mount: &Mount,
+    ) -> Result<Self> {
+        let comparison = Comparison::new(source, contents);
+        let downloads = Downloads::new(source, contents, workspace);
+        let mut restore = Self { source, contents, workspace, comparison, downloads };
+        restore.fetch_changed(mount)?;
+        Ok(restore)
+    }
+
+    /// `mount` has to be looked at anew, because programs have written during the download. Every error but
+    /// [`RestoreError::Incomplete`] leaves the mount as it was (Rule 77).
+    pub fn run(mut self, mount: &Mount, undo: &dyn Undo, options: Options) -> Result<Outcome> {
+        let changed = self.fetch_changed(mount)?;
+        let (contents, observer) = (self.contents, self.source.observer);
+        let work = self.work(mount, &changed)?;
+        let mut staging = Staging::new(mount, &contents.root, contents.is_folder())?;
+        check_room(&mount.path, work.file_bytes + work.database_bytes)?;
+        let skipped = &self.downloads.damage;
+        let switch = Switch { contents, mount, undo, options, observer, work: &work, skipped };
+        let mut outcome = Outcome {
+            resumed_bytes: self.downloads.resumed_bytes,
+            skipped: skipped.clone(),
+            ..Outcome::default()
+        };
+        if skipped.contains_key(&contents.root) {
+            return Ok(outcome);
+        }
+        outcome.undo_ms = switch.back_up()?;
+        let files = self.stage(&work, &mut staging)?;
+        switch.check()?;
+        match switch.run(staging, &files, &mut outcome) {
+            Ok(()) => Ok(outcome),
+            // The transaction has not begun.
+            Err(error @ (RestoreError::NoUndo { .. } | RestoreError::Taken(_)))
+                if !contents.is_folder() =>
+            {
+                Err(error)
+            }
+            Err(error) => {
+                let undo_at = outcome.undo_ms.map(|ms| utc(ms).replace(' ', "T"));
+                Err(RestoreError::Incomplete { source: Box::new(error), undo_at })
+            }
+        }
+    }
+
+    /// Returns the paths that differ, and can be restored.
+    fn fetch_changed(&mut self, mount: &Mount) -> Result<BTreeSet<&'a Path>> {
+        let is_in_the_way =
+            |folder: &&Path| mount.found(folder).is_some_and(|found| !found.is_dir());
+        if let Some(path) = self.contents.root.ancestors().skip(1).find(is_in_the_way) {
+            return Err(RestoreError::NoFolder(mount.place(path)));
+        }
+        let mut changed = self.comparison.changed(mount)?;
+        self.downloads.fetch(|path| changed.contains(path), 0)?;
+        changed.retain(|path| !self.downloads.damage.contains_key(*path));
+        Ok(changed)
+    }
+
+    fn work(&self, mount: &Mount, changed: &BTreeSet<&Path>) -> Result<Work<'a>> {
+        let mut work = Work::default();
+        for (path, item) in
+            self.contents.items.iter().filter(|(path, _)| changed.contains(path.as_path()))
+        {
+            let copy = match (item, self.downloads.copy(path)) {
+                (Item::Database(..), Some(copy)) => copy.to_owned(),
+                // SQLite has used the file since, and programs may have it open.
+                (Item::Entry(entry), _)
+                    if mount.databases.contains_key(path)
+                        && self.downloads.is_sqlite_file(path, entry)? =>
+                {
+                    work.absorbed.extend(
+                        JOURNALS.into_iter().chain(["-shm"]).map(|suffix| beside(path, suffix)),
+                    );
+                    self.copy_with_journals(path)?
+                }
+                _ => continue,
+            };
+            work.database_bytes += item.bytes();
+            work.databases.insert(path, copy);
+        }
+        for (entry, mut names) in self.contents.files() {
+            names.retain(|path| {
+                changed.contains(path)
+                    && !work.databases.contains_key(path)
+                    && !work.absorbed.contains(*path)
+            });
+            if !names.is_empty() {
+                let extents = self.contents.tree_copy()?.extents(entry)?;
+                work.file_bytes += extents.iter().map(|extent| extent.len).sum::<u64>();
+                work.files.push((entry, names));
+            }
+        }
+        Ok(work)
+    }
+
+    fn copy_with_journals(&self, path: &Path) -> Result<PathBuf> {
+        let folder = self.workspace.path().join(name_for(&path));
+        remove(&folder).and_then(|()| fs::create_dir(&folder)).map_err(cannot("make", &folder))?;
+        let copy = folder.join("database");
+        for suffix in JOURNALS.into_iter().chain([""]) {
+            let path = beside(path, suffix);
+            if let Some(entry) = self.contents.file(&path) {
+                let progress = self.source.progress("copying", entry.size);
+                self.downloads.write(&path, entry, &beside(&copy, suffix), &progress)?;
+            }
+        }
+        Ok(copy)
+    }
+
+    /// Gives the cluster all new files under temporary names. Returns them in the order of their paths.
+    fn stage(&self, work: &Work<'a>, staging: &mut Staging) -> Result<Vec<StagedFile<'a>>> {
+        let (progress, mut files) =
+            (self.source.progress("writing files", work.file_bytes), Vec::new());
+        for (entry, names) in &work.files {
+            let (path, first) = (names[0], staging.new_name()?);
+            self.downloads.write(path, entry, &first, &progress)?;
+            set_xattrs(self.contents.tree_copy()?, entry, &first).map_err(cannot("write", path))?;
+            set_attributes(entry, &first).map_err(cannot("write", path))?;
+            let is_sqlite_file = self.downloads.is_sqlite_file(path, entry)?;
+            for path in &names[1..] {
+                let staged = staging.new_name()?;
+                fs::hard_link(&first, &staged).map_err(cannot("link", path))?;
+                files.push(StagedFile { path, staged, is_sqlite_file });
+            }
+            files.push(StagedFile { path, staged: first, is_sqlite_file });
+        }
+        files.sort_unstable_by_key(|file| file.path);
+        Ok(files)
+    }
+}

@@ -1,0 +1,355 @@
+//! The changes that a restore in place makes, once all that it needs is at hand.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::fs::{Access, access};
+
+use super::mount::{Mount, Undo};
+use super::staging::Staging;
+use crate::files::{Entry, remove_other_xattrs, set_attributes, set_permissions, set_xattrs};
+use crate::restore::contents::{Contents, Item, JOURNALS, database_name};
+use crate::restore::downloads::Outcome;
+use crate::restore::error::{Damage, NodeError, RestoreError, Result, cannot};
+use crate::restore::progress::{Observer, Progress};
+use crate::restore::workspace::remove;
+use crate::store::{beside, replace};
+
+/// How long a restore waits for programs to release a database's lock.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Names in the top directory that belong to the mount itself.
+const OWN_NAMES: [&str; 3] = [".primary", ".lag", "lost+found"];
+
+#[derive(Clone, Copy)]
+pub struct Options {
+    /// Whether to continue if the present content cannot be backed up.
+    pub force: bool,
+    /// Whether to remove files that were created after the restored state.
+    pub removes: bool,
+    /// Whether the destination must not exist yet.
+    pub is_new: bool,
+}
+
+/// What has to be written.
+#[derive(Default)]
+pub struct Work<'a> {
+    /// Each file with its names, of which there is at least one.
+    pub files: Vec<(&'a Entry, Vec<&'a Path>)>,
+    /// Each database with its downloaded copy.
+    pub databases: BTreeMap<&'a Path, PathBuf>,
+    /// Journals that went into one of these copies.
+    pub absorbed: BTreeSet<PathBuf>,
+    pub file_bytes: u64,
+    pub database_bytes: u64,
+}
+
+impl Work<'_> {
+    fn file_paths(&self) -> impl Iterator<Item = &Path> {
+        self.files.iter().flat_map(|(_, names)| names).copied()
+    }
+}
+
+pub struct StagedFile<'a> {
+    pub path: &'a Path,
+    pub staged: PathBuf,
+    pub is_sqlite_file: bool,
+}
+
+pub struct Switch<'a> {
+    pub contents: &'a Contents,
+    pub mount: &'a Mount,
+    pub undo: &'a dyn Undo,
+    pub options: Options,
+    pub observer: &'static dyn Observer,
+    pub work: &'a Work<'a>,
+    /// Whatever is at these paths stays.
+    pub skipped: &'a Damage,
+}
+
+impl Switch<'_> {
+    /// Backs up what will be replaced, and returns the time that restores it.
+    pub fn back_up(&self) -> Result<Option<i64>> {
+        let root = &self.contents.root;
+        if self.is_one_database() || self.mount.found(root).is_none() {
+            return Ok(None);
+        }
+        match self.undo.back_up_moment(root) {
+            Err(_) if !self.replaces_anything()? => Ok(None),
+            backed_up => self.unless_forced(root, backed_up),
+        }
+    }
+
+    /// Looks for what would stop the switch halfway: a directory that this user may not change, or a database that a
+    /// program keeps locked.
+    pub fn check(&self) -> Result<()> {
+        let databases = self.work.databases.iter().map(|(path, copy)| (*path, copy));
+        let (present, new): (Vec<_>, Vec<_>) =
+            databases.partition(|(path, _)| self.mount.databases.contains_key(*path));
+        let paths = self.work.file_paths().chain(new.iter().map(|(path, _)| *path));
+        for parent in paths.filter_map(Path::parent).collect::<BTreeSet<_>>() {
+            let folder = self.mount.nearest_folder(parent);
+            access(&folder, Access::WRITE_OK).map_err(cannot("write in", &folder))?;
+        }
+        for (path, copy) in present {
+            // The error makes it release the lock without having written.
+            let _ = replace(copy, &self.mount.place(path), LOCK_TIMEOUT, || Err::<(), ()>(()))?;
+        }
+        Ok(())
+    }
+
+    pub fn run(
+        &self,
+        staging: Staging,
+        files: &[StagedFile<'_>],
+        outcome: &mut Outcome,
+    ) -> Result<()> {
+        self.make_folders()?;
+        for file in files {
+            self.give_name(file).map_err(cannot("write", &self.mount.place(file.path)))?;
+        }
+        staging.finish()?;
+        let backs_up = self.is_one_database() || outcome.undo_ms.is_some();
+        let progress = Progress::new(self.observer, "writing databases", self.work.database_bytes);
+        for (path, item) in self.contents.items.iter().filter(|(path, _)| self.is_restored(path)) {
+            let undo = match (self.work.databases.get(path.as_path()), item) {
+                (Some(copy), _) => {
+                    progress.show_ahead(0);
+                    self.write_database(path, copy, backs_up)
+                        .inspect(|_| progress.add(item.bytes()))?
+                }
+                (None, Item::Database(..)) if backs_up => position_of(&self.mount.place(path)),
+                _ => None,
+            };
+            outcome.undo_positions.extend(undo.map(|position| (path.clone(), position)));
+        }
+        outcome.written = files.len() + self.work.databases.len();
+        if self.contents.is_folder() {
+            outcome.later = self.visit_later(&self.contents.root, self.options.removes)?;
+        }
+        self.set_all_attributes()
+    }
+
+    /// One database is backed up under its write lock, and needs no moment.
+    fn is_one_database(&self) -> bool {
+        let root = &self.contents.root;
+        matches!(self.contents.items.get(root), Some(Item::Database(..)))
+            && self.mount.databases.contains_key(root)
+    }
+
+    fn is_restored(&self, path: &Path) -> bool {
+        !self.skipped.contains_key(path) && !self.mount.is_left(self.contents, path)
+    }
+
+    /// Whether the restore would overwrite or remove something.
+    fn replaces_anything(&self) -> Result<bool> {
+        let mut written = self.work.file_paths().chain(self.work.databases.keys().copied());
+        let mut folders = self.contents.items.iter().filter(|(_, item)| item.is_folder());
+        let removes = self.options.removes && self.contents.is_folder();
+        Ok(written.any(|path| self.mount.found(path).is_some())
+            || folders.any(|(path, _)| self.mount.found(path).is_some_and(|found| !found.is_dir()))
+            || (removes && self.visit_later(&self.contents.root, false)? > 0))
+    }
+
+    fn unless_forced<T>(&self, path: &Path, backed_up: Result<T, NodeError>) -> Result<Option<T>> {
+        match backed_up {
+            Ok(value) => Ok(Some(value)),
+            Err(_) if self.options.force => Ok(None),
+            Err(source) => Err(RestoreError::NoUndo { path: self.mount.place(path), source }),
+        }
+    }
+
+    fn make_folders(&self) -> Result<()> {
+        let mut parents: Vec<&Path> = self.contents.root.ancestors().skip(1).collect();
+        parents.reverse();
+        let parents = parents.into_iter().map(|path| (path, self.contents.parents.get(path)));
+        let folders = self.contents.items.iter().filter(|(_, item)| item.is_folder());
+        for (path, entry) in
+            parents.chain(folders.map(|(path, item)| (path.as_path(), item.entry())))
+        {
+            if !self.mount.found(path).is_some_and(|found| found.is_dir()) {
+                let permissions = entry.map_or_else(
+                    || self.mount.default_permissions(true),
+                    |entry| Ok(entry.permissions),
+                )?;
+                let place = self.mount.place(path);
+                let made = remove(&place).and_then(|()| fs::create_dir(&place));
+                made.and_then(|()| set_permissions(permissions, &place))
+                    .map_err(cannot("make", &place))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn give_name(&self, file: &StagedFile<'_>) -> io::Result<()> {
+        let place = self.mount.place(file.path);
+        if self.mount.databases.contains_key(file.path)
+            || self.mount.found(file.path).is_some_and(|found| found.is_dir())
+        {
+            remove(&place)?;
+        }
+        if file.is_sqlite_file {
+            self.remove_journals(file.path)?;
+        }
+        fs::rename(&file.staged, &place)
+    }
+
+    /// SQLite would apply a later journal to the earlier database.
+    fn remove_journals(&self, path: &Path) -> io::Result<()> {
+        let journals = JOURNALS.map(|suffix| beside(path, suffix));
+        let mut later = journals.iter().filter(|journal| {
+            !self.contents.items.contains_key(*journal)
+                && self.mount.found(journal).is_some_and(|found| found.is_file())
+        });
+        later.try_for_each(|journal| remove(&self.mount.place(journal)))
+    }
+
+    /// Returns the position that was replaced, if the backup has it.
+    fn write_database(&self, path: &Path, copy: &Path, backs_up: bool) -> Result<Option<String>> {
+        let place = self.mount.place(path);
+        if !self.mount.databases.contains_key(path) {
+            let entry = self.contents.items.get(path).and_then(Item::entry);
+            let permissions = entry.map_or_else(
+                || self.mount.default_permissions(false),
+                |entry| Ok(entry.permissions),
+            )?;
+            let make = || {
+                if !self.options.is_new {
+                    self.remove_journals(path).and_then(|()| remove(&place))?;
+                }
+                // The permissions are set before the content is written, so that it is never readable by others.
+                File::options().append(true).create(true).open(&place)?;
+                if self.mount.config.has_files() {
+                    set_permissions(permissions, &place)
+                } else {
+                    Ok(())
+                }
+            };
+            make().map_err(cannot("make", &place))?;
+        }
+        // This runs under the write lock, so no transaction comes between the backup and the restore.
+        let before = || match position_of(&place) {
+            Some(_) if self.options.is_new => Err(RestoreError::Taken(place.clone())),
+            Some(position) if backs_up => self.back_up_database(path, position),
+            _ => Ok(None),
+        };
+        replace(copy, &place, LOCK_TIMEOUT, before)?
+    }
+
+    /// Returns the position of a database, if the backup has it afterwards.
+    fn back_up_database(&self, path: &Path, position: String) -> Result<Option<String>> {
+        let is_as_found =
+            self.mount.databases.get(path).is_some_and(|at| at.to_string() == position);
+        let backed_up =
+            if database_name(path).is_some_and(|name| self.mount.config.backup.excludes(&name)) {
+                Err("backup.exclude leaves it out".into())
+            } else if is_as_found && !self.is_one_database() {
+                Ok(())
+            } else {
+                self.undo.back_up()
+            };
+        match backed_up {
+            // The directory has been backed up, and its files are replaced by now. To stop would leave a mixture.
+            Err(error) if self.contents.is_folder() => {
+                let path = path.display();
+                self.observer.warn(&format!(
+                    "warning: what was written to {path} during the restore has no backup: {error}"
+                ));
+                Ok(None)
+            }
+            backed_up => self.unless_forced(path, backed_up.map(|()| position)),
+        }
+    }
+
+    /// Counts the files and databases in this directory that were created later, and removes them if `removes` is set.
+    fn visit_later(&self, folder: &Path, removes: bool) -> Result<usize> {
+        let failed = |error: io::Error| cannot("read", &self.mount.place(folder))(error);
+        let listed: io::Result<Vec<_>> =
+            fs::read_dir(self.mount.place(folder)).map_err(failed)?.collect();
+        let mut count = 0;
+        for found in listed.map_err(failed)? {
+            let (path, kind) = (folder.join(found.file_name()), found.file_type().map_err(failed)?);
+            if self.skipped.contains_key(&path)
+                || self.is_companion(&path)
+                || OWN_NAMES.iter().any(|name| path == Path::new(name))
+            {
+                continue;
+            }
+            if kind.is_dir() {
+                count += self.visit_later(&path, removes)?;
+            }
+            // The backup has no sockets and pipes, and may have no ordinary files at all.
+            let has_backup = if self.mount.databases.contains_key(&path) {
+                !self.mount.is_excluded(self.contents, &path)
+            } else {
+                self.contents.tree.is_some()
+                    && (kind.is_dir() || kind.is_file() || kind.is_symlink())
+            };
+            // An empty file whose name `backup.exclude` covers is not among the items.
+            let may_have_been = self.contents.was_excluded(&path)
+                && found.metadata().is_ok_and(|file| file.is_file() && file.len() == 0);
+            if !has_backup || may_have_been || self.contents.items.contains_key(&path) {
+                continue;
+            }
+            count += usize::from(!kind.is_dir());
+            if removes {
+                let place = found.path();
+                match if kind.is_dir() { fs::remove_dir(&place) } else { remove(&place) } {
+                    Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
+                    removed => removed.map_err(cannot("remove", &place))?,
+                }
+            }
+        }
+        Ok(count)
+    }
+
+    /// Whether this is one of the files that the mount shows beside a database.
+    fn is_companion(&self, path: &Path) -> bool {
+        let is_database = |path: &Path| {
+            self.mount.databases.contains_key(path)
+                || self.skipped.contains_key(path)
+                || matches!(self.contents.items.get(path), Some(Item::Database(..)))
+        };
+        let base = |suffix| path.to_str()?.strip_suffix(suffix).map(Path::new);
+        JOURNALS.into_iter().chain(["-shm", "-pos"]).filter_map(base).any(is_database)
+    }
+
+    /// Directories come after their content, because changing the content updates their times.
+    fn set_all_attributes(&self) -> Result<()> {
+        let is_written = |path: &Path| !self.work.absorbed.contains(path) && self.is_restored(path);
+        for (path, item) in self.contents.items.iter().rev().filter(|(path, _)| is_written(path)) {
+            let place = self.mount.place(path);
+            if let Some(entry) = item.entry().filter(|_| self.mount.config.has_files()) {
+                let tree = self.contents.tree_copy()?;
+                remove_other_xattrs(tree, entry, &place)
+                    .and_then(|()| set_xattrs(tree, entry, &place))
+                    .map_err(cannot("set the extended attributes of", &place))?;
+            }
+            let set = match item {
+                _ if !self.mount.config.has_files() => Ok(()),
+                Item::Entry(entry) => set_attributes(entry, &place),
+                Item::Database(_, _, Some(entry)) => set_permissions(entry.permissions, &place),
+                _ => Ok(()),
+            };
+            match set {
+                // Only the owner may set attributes. The content is correct anyway, so this is not a failure.
+                Err(error)
+                    if error.kind() == io::ErrorKind::PermissionDenied
+                        && !rustix::process::geteuid().is_root() => {}
+                set => {
+                    set.map_err(cannot("set the attributes of", &place))?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The position of a database on the mount, unless it is missing or empty.
+fn position_of(file: &Path) -> Option<String> {
+    let text = fs::read_to_string(beside(file, "-pos")).ok()?;
+    (!text.starts_with("0000000000000000")).then(|| text.trim().to_owned())
+}

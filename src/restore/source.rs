@@ -1,0 +1,123 @@
+//! The backup from which a restore reads.
+
+use std::cell::Cell;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::error::{Damage, RestoreError, Result};
+use super::progress::{Observer, Progress};
+use crate::backup::{self, BackupError, Catalog, JointPlan, Plan, Target, Wanted};
+use crate::blocks::{Block, BlockError, Content};
+use crate::core::DatabaseName;
+use crate::core::config::BackupTarget;
+use crate::core::date::utc;
+
+pub struct Source {
+    pub target: Target,
+    pub catalog: Catalog,
+    /// The node's `backup.exclude`, if there is a node.
+    pub exclude: Vec<String>,
+    pub observer: &'static dyn Observer,
+    /// Whether a restore leaves out what is damaged, instead of failing.
+    pub skips_damaged: bool,
+}
+
+impl Source {
+    pub fn open(settings: &BackupTarget, observer: &'static dyn Observer) -> Result<Self> {
+        let target = Target::open(settings)?;
+        let catalog = Catalog::read(&target)?;
+        Ok(Self { target, catalog, exclude: Vec::new(), observer, skips_damaged: false })
+    }
+
+    /// The catalog has been read, so the URL and the secrets are right. From now on, an outage is worth waiting for.
+    #[must_use]
+    pub fn for_restore(self, skips_damaged: bool) -> Self {
+        let observer = self.observer;
+        let target = self.target.patient(Arc::new(move |why| observer.waits(why)));
+        Self { target, skips_damaged, ..self }
+    }
+
+    pub fn plan(&self, database: &DatabaseName, wanted: Wanted) -> Result<Plan, BackupError> {
+        Plan::new(&self.target, &self.catalog, database, wanted)
+    }
+
+    /// The failure for a path that did not exist at that time.
+    pub fn lacks(&self, path: &Path, at_ms: Option<i64>) -> RestoreError {
+        let what =
+            if path.as_os_str().is_empty() { "anything".into() } else { path.to_string_lossy() };
+        let when = match at_ms {
+            Some(ms) => {
+                format!("as of {}; litefs-py backup list --at TIME shows what there is", utc(ms))
+            }
+            None => "now; if it was deleted, name a time before that with --at".to_owned(),
+        };
+        RestoreError::Absent { what: what.into_owned(), place: self.target.place(""), when }
+    }
+
+    /// The states of the needed databases, and those that are skipped because no plan can be made for them.
+    pub(super) fn joint_plan(
+        &self,
+        at_ms: Option<i64>,
+        is_needed: &dyn Fn(&DatabaseName) -> bool,
+    ) -> Result<(JointPlan, Damage)> {
+        let plan = |is_needed: &dyn Fn(&DatabaseName) -> bool| {
+            JointPlan::new(&self.target, &self.catalog, at_ms, is_needed)
+        };
+        let mut damage = Damage::new();
+        match plan(is_needed) {
+            Err(error) if error.is_damage() && self.skips_damaged => {}
+            joint => return Ok((joint?, damage)),
+        }
+        for name in
+            self.catalog.databases().keys().filter(|name| is_needed(name) && !name.is_tree())
+        {
+            if let Err(why) = unless_damaged(plan(&|other| other == name))? {
+                damage.insert(name.as_str().into(), why);
+            }
+        }
+        let joint =
+            plan(&|name| is_needed(name) && !damage.contains_key(Path::new(name.as_str())))?;
+        Ok((joint, damage))
+    }
+
+    /// Rule 77: damage ends a restore before it has changed anything, unless the user has asked for the rest.
+    pub(super) fn accept(&self, damage: &Damage) -> Result<()> {
+        let Some((path, why)) = damage.first_key_value().filter(|_| !self.skips_damaged) else {
+            return Ok(());
+        };
+        let paths = match damage.len() - 1 {
+            0 => path.display().to_string(),
+            more => format!("{} and {more} more", path.display()),
+        };
+        Err(RestoreError::Damaged { paths, why: why.clone() })
+    }
+
+    pub(super) fn progress(&self, step: &'static str, all_bytes: u64) -> Progress {
+        Progress::new(self.observer, step, all_bytes)
+    }
+
+    /// Downloads a database. Returns how many bytes an earlier attempt had restored.
+    pub(super) fn download(
+        &self,
+        plan: &Plan,
+        path: &Path,
+        progress: &Progress,
+    ) -> Result<u64, BackupError> {
+        let counted = Cell::new(0);
+        let count = |bytes: u64| progress.add(bytes.saturating_sub(counted.replace(bytes)));
+        backup::download(&self.target, plan, path, &count).inspect(|_| count(plan.bytes()))
+    }
+}
+
+/// Separates damage, which concerns one file or database, from the errors that end a restore.
+pub fn unless_damaged<T>(read: Result<T, BackupError>) -> Result<Result<T, String>> {
+    match read {
+        Err(error) if error.is_damage() => Ok(Err(error.to_string())),
+        read => Ok(Ok(read?)),
+    }
+}
+
+pub fn block_from(target: &Target, block: &Block) -> Result<Content, BlockError> {
+    backup::read_block(target, block)
+        .map_err(|error| BlockError::Backup { block: *block, why: error.to_string() })
+}
