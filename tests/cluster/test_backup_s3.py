@@ -1,12 +1,13 @@
 """Backups to a real S3 server that is killed, full, slow or overloaded, or denies access."""
 
 import ssl
+import sys
 import threading
 import time
 
 import pytest
 
-from harness import PROGRAM, run, wait_for
+from harness import PROGRAM, Machine, end_process, run, spawn, taken_down, wait_for
 from harness.backups import (
     LITESTREAMS,
     ROWS,
@@ -15,10 +16,12 @@ from harness.backups import (
     backing_up,
     compare_with_litestream,
     litestream,
+    moment,
     refusal,
     rows,
     status,
 )
+from harness.guards import running, status_of, wait_for_state
 from harness.s3 import SECRET, Minio, Relay, find_minio
 
 WAL = "PRAGMA journal_mode = wal"
@@ -196,6 +199,126 @@ def test_backup_resumes_after_the_server_was_full_or_killed(node, db, s3, tmp_pa
         s3.start()
         recovers(node, target, db, file)
     assert len(target.lines(db)) == 1, "it is not sent whole again"
+
+
+@pytest.fixture(scope="module")
+def photos(make_cluster, s3):
+    """A node whose backup in `backups/photos` has twelve files of one block each, and their checksums."""
+    node = make_cluster(nodes=1).nodes[0]
+    script = 'mkdir "$1"; for name in $(seq 12); do head -c 100000 /dev/urandom > "$1/$name"; done'
+    run("sh", "-ec", script, "sh", node.mount / "photos")
+    with backing_up([node], s3.target("backups/photos")):
+        back_up(node)
+    return node, checksums(node.mount / "photos")
+
+
+def checksums(folder):
+    return run("sh", "-ec", 'cd "$1"; sha256sum *', "sh", folder).stdout
+
+
+def block_requests(relay):
+    return [path for _, path in relay.requests if "/blocks/" in path]
+
+
+@pytest.mark.parametrize("into", ["directory", "mount", "cluster"])
+def test_blocks_are_fetched_in_parallel_and_only_once(photos, s3, relay, tmp_path, into):
+    (node, expected), target = photos, s3.target("backups/photos", relay.server_port)
+    together, are_many = [], threading.Event()
+
+    def refuses_the_last(path):
+        if "/blocks/" not in path:
+            return False
+        if len(block_requests(relay)) >= 4:
+            are_many.set()
+        together.append(are_many.wait(50))
+        return block_requests(relay).index(path) == 11 and 400
+
+    with taken_down([Machine(tmp_path, "new", PROGRAM)]) as (new,):
+
+        def restore():
+            if into == "cluster":
+                source = ["--restore", target.url, *target.secrets]
+                return new.cli("init", "--cluster", "new", *new.place(), *source)
+            to = [result] if into == "directory" else ["--as", "copy", "--config", node.config]
+            return target.command("restore", "photos", *to, check=False)
+
+        places = {"directory": tmp_path / "copy", "mount": node.mount / "copy"}
+        result, relay.is_refused = places.get(into, new.mount / "photos"), refuses_the_last
+        assert "again to resume" in refusal(restore())
+        assert all(together) and not result.exists()
+        relay.is_refused = lambda path: False
+        relay.requests.clear()
+        done = restore()
+        assert done.returncode == 0 and len(block_requests(relay)) == 1, done
+        if into == "cluster":
+            new.configure().start()
+        assert checksums(result) == expected
+
+
+def test_a_restore_outlasts_an_outage_and_shows_progress(photos, s3, relay, tmp_path):
+    target, log = s3.target("backups/photos", relay.server_port), tmp_path / "log"
+    relay.is_refused = lambda path: "/blocks/" in path and "keeps trying" not in log.read_text()
+    on_terminal = (
+        "import os, pty, sys; sys.exit(os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:])))"
+    )
+    command = [
+        PROGRAM,
+        "restore",
+        "photos",
+        tmp_path / "copy",
+        "--from",
+        target.url,
+        *target.secrets,
+    ]
+    assert end_process(spawn(sys.executable, "-c", on_terminal, *command, log=log), 120) == 0, (
+        log.read_text()
+    )
+    assert "503" in log.read_text() and "downloading: 97.6 KiB of 1.1 MiB" in log.read_text()
+    assert checksums(tmp_path / "copy") == photos[1]
+
+
+def test_a_restore_does_not_wait_for_a_wrong_target(s3, relay, tmp_path):
+    relay.is_refused = lambda path: "closed"
+    for target in (
+        s3.target("backups/a", relay.server_port),
+        s3.target("backups/a", secret="wrong"),
+    ):
+        done = target.command("restore", "photos", tmp_path / "copy", check=False)
+        assert "keeps trying" not in refusal(done)
+
+
+def test_a_repeated_restore_starts_the_application_that_it_stopped(photos, s3, relay, tmp_path):
+    node, released = photos[0], threading.Event()
+    with running(node, "shop"), backing_up([node], s3.target("backups/shop", relay.server_port)):
+        back_up(node)
+        command = [
+            PROGRAM,
+            "restore",
+            "shop",
+            "--in-place",
+            "--at",
+            moment(),
+            "--config",
+            node.config,
+        ]
+
+        def holds_while_stopped(_):
+            if status_of(node, "shop").get("state") == "stopped":
+                released.wait()
+
+        relay.is_refused = holds_while_stopped
+        first = spawn(*command, log=tmp_path / "log")
+        try:
+            wait_for_state(node, "shop", "stopped")
+        finally:
+            first.kill()
+            end_process(first)
+            released.set()
+        assert "shop is running" in run(*command).stderr
+        run(PROGRAM, "app", "stop", "shop", "--config", node.config)
+        wait_for_state(node, "shop", "stopped")
+        assert "litefs-py app start shop" in run(*command).stderr
+        assert status_of(node, "shop")["state"] == "stopped"
 
 
 @pytest.mark.parametrize("is_encrypted", [False, True])
