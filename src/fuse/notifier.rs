@@ -48,7 +48,14 @@ impl Notifier {
         outcome
     }
 
-    /// Raises the size that the kernel knows. A store of no bytes does that, and locks no page (`fuse_notify_store`).
+    /// Puts a byte of a file into the kernel's cache, which raises the size that the kernel knows. The kernel waits for
+    /// the page's lock (`fuse_notify_store`).
+    pub fn store(&self, inode: INodeNo, offset: u64, byte: u8) -> io::Result<()> {
+        let body = Body::new().inode(inode).u64(offset).u32(1).u32(0);
+        self.0.call(&Call::Notify(vec![message(STORE, &body, &[byte])]))
+    }
+
+    /// Raises the size that the kernel knows by a store of no bytes, which locks no page. Linux 7.3 ignores it.
     pub fn grow(&self, inode: INodeNo, size: u64) -> io::Result<()> {
         self.0.notify(&message(STORE, &Body::new().inode(inode).u64(size).u32(0).u32(0), &[]))
     }

@@ -93,10 +93,11 @@ impl KernelCache for DatabaseCache {
 
     /// Invalidating is not enough when a file grows. A read beyond the known size makes the kernel ask for the size
     /// (GETATTR). If the attributes are invalidated meanwhile, the kernel discards the answer and reads only up to the
-    /// old size. SQLite then takes the missing bytes for zeros, and reports a malformed database. So the size is
-    /// set at once.
+    /// old size. SQLite then takes the missing bytes for zeros, and reports a malformed database. Storing the last
+    /// byte sets the size at once.
     fn grown(&self, offset: u64, bytes: &[u8]) {
-        if let Err(error) = self.notifier.grow(self.inode, offset + bytes.len() as u64) {
+        let Some((last, before)) = bytes.split_last() else { return };
+        if let Err(error) = self.notifier.store(self.inode, offset + before.len() as u64, *last) {
             report(&error);
         }
     }
