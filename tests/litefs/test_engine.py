@@ -355,7 +355,7 @@ def test_another_engine_is_refused(cluster):
         config.write_text(text.replace("engine: litefs", "engine: embedded"))
         ended = cluster.command("node", "--config", config, check=False, deadline=20)
         assert ended.returncode == 78, ended
-        assert "of a cluster with the engine litefs" in ended.stderr
+        assert "belongs to a cluster with the engine litefs" in ended.stderr
     finally:
         config.write_text(text)
     cluster.restart(node)

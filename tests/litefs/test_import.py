@@ -16,7 +16,9 @@ def make(path, rows=500, mode="delete", size=4096):
     connection.execute(f"PRAGMA page_size = {size}")
     connection.execute(f"PRAGMA journal_mode = {mode}")
     connection.execute("CREATE TABLE t(id INTEGER PRIMARY KEY, b)")
+    connection.execute("BEGIN")
     connection.executemany("INSERT INTO t(b) VALUES (?)", [(f"{i:0900}",) for i in range(rows)])
+    connection.execute("COMMIT")
     connection.close()
     return path
 

@@ -122,7 +122,7 @@ def test_a_server_refuses_a_database_outside_the_mount(litefs, monkeypatch, tmp_
     """A server runs no system checks."""
     litefs(MOUNT=str(tmp_path / "mount"))
     connection.close()
-    for name in (str(tmp_path / "app.db"), "sub/app.db"):
+    for name in (str(tmp_path / "app.db"), "../app.db"):
         monkeypatch.setitem(connection.settings_dict, "NAME", name)
         with pytest.raises(ImproperlyConfigured, match="not on the mount"):
             one("SELECT 1")
