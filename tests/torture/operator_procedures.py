@@ -1,0 +1,131 @@
+"""The procedures of docs/operations.md and docs/backup.md. The operator waits only for what those pages say.
+
+A machine fails only when `member can-stop` says that the cluster can do without it, so nothing may ever be lost. There is
+a backup only for the restores, because it would hide blocks that the nodes have lost.
+"""
+
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from random import Random
+
+from operator_site import PATIENCE, OperatedSite
+from operator_uploads import DB, Uploads
+
+from harness import run
+from harness.backups import Target, backing_up, moment
+
+
+def wipe_in_turn(site: OperatedSite, uploads: Uploads, rng: Random) -> None:
+    with uploads.arriving():
+        for machine in rng.sample(site.members, 3):
+            site.wait_until_it_may_go(machine)
+            machine.stop()
+            machine.wipe()
+            machine.start(ready=False)
+
+
+def replace_working(site: OperatedSite, uploads: Uploads, rng: Random) -> None:
+    old = rng.choice(site.members)
+    with uploads.arriving():
+        site.add(site.spare())
+        site.wait_until_it_may_go(old)
+        site.remove(old)
+        site.wait_for_the_list()
+        old.stop()
+        old.reinstall()
+
+
+def replace_dead(site: OperatedSite, uploads: Uploads, rng: Random) -> None:
+    """The new machine has the name and the address of the dead one."""
+    dead = rng.choice(site.members)
+    with uploads.arriving():
+        site.wait_until_it_may_go(dead)
+        dead.fail()
+        dead.reinstall()
+        site.remove(dead)
+        site.wait_for_the_list()
+        site.add(dead)
+        site.wait_for_the_list()
+
+
+def replace_beside_full_disk(site: OperatedSite, uploads: Uploads, rng: Random) -> None:
+    """The removal of the dead machine waits, until a new one has joined."""
+    (dead, full), new = rng.sample(site.members, 2), site.spare()
+    site.wait_until_it_may_go(dead)
+    full.disk.fill()
+    uploads.add()
+    dead.fail()
+    dead.reinstall()
+    site.remove(dead)
+    site.add(new)
+    site.wait_for_the_list()
+    uploads.add()
+    full.disk.free()
+
+
+def recover(site: OperatedSite, uploads: Uploads, rng: Random) -> None:
+    """The survivor has the whole log, but lacks blocks. The lost machines come back later, with their disks."""
+    survivor, *lost = rng.sample(site.members, 3)
+    site.wait_until_it_may_go(survivor)
+    uploads.current(survivor).disk.fill()
+    uploads.add()
+    uploads.current(survivor)
+    for machine in lost:
+        machine.fail()
+    survivor.stop()
+    survivor.disk.free()
+    recovered = survivor.answer("recover", "--i-accept-data-loss")
+    assert recovered["blocks"]["state"] == "counted", recovered
+    site.members = [survivor.start(ready=False)]
+    for machine in lost:
+        site.add(machine)
+    site.wait_for_the_list()
+    for machine in lost:
+        site.wait_until_it_may_go(machine)
+    for machine in map(uploads.current, lost):
+        for kept in machine.answer("diverged", "list"):
+            machine.ask_cli("diverged", "drop", kept["id"])
+
+
+@contextmanager
+def backed_up(site: OperatedSite, uploads: Uploads) -> Iterator[Target]:
+    target = Target.in_folder(Path(tempfile.mkdtemp(prefix="backup-", dir=site.folder)))
+    with backing_up([uploads.current(one) for one in site.members], target):
+        site.ask("backup", "now")
+        yield target
+
+
+def restore_in_place(site: OperatedSite, uploads: Uploads, rng: Random) -> None:
+    """Somebody deletes the rows, removes a file and cuts another one short."""
+    machine = rng.choice(site.members)
+    with backed_up(site, uploads):
+        before, (oldest, *_, newest) = moment(), uploads.files
+        machine.sql(DB, "DELETE FROM uploads", timeout=PATIENCE)
+        run("rm", machine.mount / "app" / oldest)
+        run("truncate", "--size=1000", machine.mount / "app" / newest)
+        site.ask("restore", "app", "--in-place", "--at", before)
+        uploads.check(machine)
+
+
+def restore_all_machines(site: OperatedSite, uploads: Uploads, rng: Random) -> None:
+    with backed_up(site, uploads) as target:
+        for machine in site.members:
+            machine.fail()
+            machine.reinstall()
+    site.found("--restore", target.url)
+
+
+PROCEDURES = {
+    procedure.__name__.replace("_", "-"): procedure
+    for procedure in (
+        wipe_in_turn,
+        replace_working,
+        replace_dead,
+        replace_beside_full_disk,
+        recover,
+        restore_in_place,
+        restore_all_machines,
+    )
+}
