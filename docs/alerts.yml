@@ -4,6 +4,13 @@
 groups:
   - name: litefs-py
     rules:
+      - alert: LitefsPyNotSafe
+        expr: max by (cluster, area) (litefs_py_safety_problems) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster is not safe, because of its {{ $labels.area }}."
+          description: litefs-py status lists the problems.
       - alert: LitefsPyNoPrimary
         # Where no node of a cluster answers there is nothing to sum, but `up`.
         expr: (sum by (cluster) (litefs_py_primary) or 0 * sum by (cluster) (up{job=~"litefs.*"})) == 0

@@ -7,15 +7,35 @@ use axum::body::Body;
 use axum::extract::Extension;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use serde::Deserialize;
 
 use super::answer::error;
-use super::request::{QueryParams, TimeoutQuery, read};
+use super::request::{PathParams, QueryParams, TimeoutQuery, read};
 use crate::core::console::{Console, ContentsRequest, ReportedNode, RestoreRequest, RestoreStatus};
 
 type Shared = Extension<Arc<dyn Console>>;
 
 pub(super) async fn nodes(Extension(console): Shared) -> Json<Vec<ReportedNode>> {
     Json(console.nodes().await)
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct StopQuery {
+    #[serde(default)]
+    wipe: bool,
+}
+
+/// `GET /members/n3/can-stop?wipe=true`.
+pub(super) async fn can_stop(
+    Extension(console): Shared,
+    PathParams(name): PathParams<String>,
+    QueryParams(query): QueryParams<StopQuery>,
+) -> Response {
+    match console.can_stop(name.clone(), query.wipe).await {
+        Some(check) => Json(check).into_response(),
+        None => error(StatusCode::NOT_FOUND, &format!("there is no member named {name:?}")),
+    }
 }
 
 pub(super) async fn doctor(Extension(console): Shared) -> Response {

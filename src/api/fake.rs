@@ -15,7 +15,8 @@ use crate::core::console::{
 use crate::core::engine::{
     BackupRefusal, BackupRequest, BackupStatus, BarrierPassed, BoxedFuture, CheckedDatabase, Copy,
     DatabaseStatus, Disk, Engine, JournalMode, Latency, Machine, MemberRole, MemberStatus, Metrics,
-    Quorum, RaftRole, Role, Status, Switchover, SwitchoverError, Unavailable, Writer,
+    Quorum, RaftRole, Role, Safety, Status, StopCheck, Switchover, SwitchoverError, Unavailable,
+    Writer,
 };
 use crate::core::history::{Cause, LeaderChange};
 use crate::core::members::{CaStep, MemberRefusal, MemberRequest, Told};
@@ -102,6 +103,7 @@ fn primary() -> Status {
         catch_up_failures: Vec::new(),
         applications: Vec::new(),
         drained: Vec::new(),
+        safety: Safety::default(),
         members: vec![member(1, MemberRole::Leader), member(2, MemberRole::Voter)],
         indeterminate: Vec::new(),
         snapshots: Vec::new(),
@@ -260,6 +262,11 @@ impl Engine for FakeEngine {
 }
 
 impl Console for FakeEngine {
+    fn can_stop(&self, _: String, _: bool) -> BoxedFuture<'_, Option<StopCheck>> {
+        let check = StopCheck { can_stop: true, reasons: Vec::new(), needs_more_members: false };
+        Box::pin(std::future::ready(Some(check)))
+    }
+
     /// One event, one that the filter has dropped, and then silence.
     fn events(&self, start: EventStart, filter: EventFilter) -> BoxedFuture<'_, EventStream> {
         *self.subscribed.lock().unwrap() = Some((start, filter));

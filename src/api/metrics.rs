@@ -19,7 +19,8 @@ use super::answer::error;
 use super::process::{Process, to_float};
 use crate::core::applications::{ApplicationState, ApplicationStatus};
 use crate::core::engine::{
-    BackupStatus, BlockStatus, DatabaseStatus, Engine, Latency, RaftRole, Role,
+    BackupStatus, BlockStatus, DatabaseStatus, Engine, Latency, RaftRole, Role, Safety, SafetyArea,
+    SafetyLevel,
 };
 
 const OPENMETRICS: &str = "application/openmetrics-text";
@@ -182,6 +183,7 @@ fn cluster(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
     let help = "The age of the oldest write to a file that only this node has";
     seconds(to, "unpublished_age_seconds", help, s.unpublished_age_ms)?;
     blocks(to, &s.blocks)?;
+    safety(to, &s.safety)?;
     let up = s.members.iter().filter(|member| member.reachable).count() as u64;
     gauge(to, "members", "Members of the cluster", s.members.len() as u64)?;
     gauge(to, "members_up", "Members that this node is connected to, and itself", up)?;
@@ -364,6 +366,25 @@ fn blocks(to: &mut DescriptorEncoder, blocks: &BlockStatus) -> fmt::Result {
     gauge(to, "block_under_replicated_bytes", help, blocks.under_replicated_bytes)?;
     let help = "Content of large files that neither a quorum nor the backup has";
     gauge(to, "block_lost_bytes", help, blocks.lost_bytes)
+}
+
+fn safety(to: &mut DescriptorEncoder, safety: &Safety) -> fmt::Result {
+    let is_safe = safety.level == SafetyLevel::Safe;
+    gauge(to, "safe", "1 when the cluster is known to be safe", u64::from(is_safe))?;
+    let count = |area| safety.problems.iter().filter(|one| one.area == area).count() as u64;
+    let areas = [
+        ("quorum", SafetyArea::Quorum),
+        ("files", SafetyArea::Files),
+        ("applications", SafetyArea::Applications),
+        ("backup", SafetyArea::Backup),
+    ];
+    family(
+        to,
+        "safety_problems",
+        "Reasons why the cluster is not known to be safe",
+        MetricType::Gauge,
+        areas.map(|(name, area)| ([("area", name)], count(area))),
+    )
 }
 
 fn gauge(to: &mut DescriptorEncoder, name: &str, help: &str, number: u64) -> fmt::Result {

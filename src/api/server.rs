@@ -206,6 +206,7 @@ fn router(
         .route("/openapi.json", get(openapi::serve))
         .route("/diverged", get(transfer::diverged))
         .route("/events", get(events::events))
+        .route("/members/{name}/can-stop", get(console::can_stop))
         .route("/nodes", get(console::nodes))
         .route("/doctor", get(console::doctor))
         .route("/restore", get(console::last_restore))

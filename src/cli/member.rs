@@ -5,7 +5,7 @@ use hyper::Method;
 use super::client::Client;
 use super::output::{json, or_dash, print, table, tell};
 use super::target::Target;
-use super::{Failure, block_on};
+use super::{Failure, block_on, can_stop};
 use crate::core::engine::MemberStatus;
 use crate::core::members::Told;
 
@@ -19,6 +19,8 @@ pub struct Args {
 enum Command {
     /// List the members of the cluster.
     List(CommonArgs),
+    /// Check whether the cluster can do without a machine now. The exit code is 0 if it can, and 75 if it cannot yet.
+    CanStop(can_stop::Args),
     /// Add a node that already has a certificate of this cluster. Other nodes use `join`.
     Add {
         /// The name in the node's certificate.
@@ -68,6 +70,7 @@ pub struct CommonArgs {
 pub fn run(args: &Args) -> Result<(), Failure> {
     let text = match &args.command {
         Command::List(common) => list(common)?,
+        Command::CanStop(args) => return can_stop::run(args),
         Command::Add { name, address, learner, common } => {
             let body = serde_json::json!({"name": name, "address": address, "learner": learner});
             change(common, Method::POST, "/members", Some(&body), "was added")?

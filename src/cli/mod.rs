@@ -10,6 +10,7 @@ mod app;
 mod arguments;
 mod backup;
 mod barrier;
+mod can_stop;
 mod check;
 mod client;
 mod config;

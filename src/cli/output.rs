@@ -8,6 +8,7 @@ use unicode_width::UnicodeWidthStr;
 
 use super::{Exit, Failure};
 pub use crate::core::date::utc;
+pub use crate::core::report::size;
 
 /// Writes to standard output. A closed pipe, as with `| head`, is no failure.
 pub fn print(text: &str) -> Result<(), Failure> {
@@ -118,25 +119,6 @@ pub fn table<const N: usize>(head: [&str; N], rows: &[[String; N]]) -> String {
         text.push('\n');
     }
     text
-}
-
-/// A size in the largest unit that fits, such as `2.1 GiB`.
-pub fn size(bytes: u64) -> String {
-    let mut unit = "B";
-    let mut shown = bytes;
-    let mut rest = 0;
-    for next in ["KiB", "MiB", "GiB", "TiB"] {
-        if shown < 1024 {
-            break;
-        }
-        rest = shown % 1024;
-        shown /= 1024;
-        unit = next;
-    }
-    match unit {
-        "B" => format!("{shown} B"),
-        _ => format!("{shown}.{} {unit}", rest * 10 / 1024),
-    }
 }
 
 /// A duration in its two largest units, such as `1m 30s`.

@@ -81,6 +81,7 @@ async fn status_by_the_socket_of_the_configuration() {
          NAME  ROLE    STATE      ADDRESS        MATCHED  LAG\n\
          n1    leader  reachable  10.0.0.1:4321      120    0\n\
          n2    voter   reachable  10.0.0.2:4321      120    0\n\n\
+         safety: unknown\n\n\
          app.db is locked by n2: python3 1234, for 5 s\n"
     );
     node.engine.change(|s| {

@@ -21,7 +21,7 @@ pub fn role(role: Role) -> &'static str {
     }
 }
 
-/// The node, its members, the backup, and databases that are being sent.
+/// The node, its members, the backup, databases that are being sent, and whether the cluster is safe.
 pub fn cluster(status: &Status) -> String {
     let mut text = summary(status) + "\n" + &members(status);
     let applications = applications(status);
@@ -56,6 +56,10 @@ pub fn cluster(status: &Status) -> String {
     text += &blocks(&status.blocks);
     for snapshot in &status.snapshots {
         let _ = writeln!(text, "{}", progress(snapshot));
+    }
+    let _ = writeln!(text, "\nsafety: {}", status.safety.level.words());
+    for problem in &status.safety.problems {
+        let _ = writeln!(text, "  {}", problem.text);
     }
     text
 }

@@ -8,6 +8,7 @@ pub use super::report::doctor::*;
 pub use super::report::events::*;
 pub use super::report::nodes::*;
 pub use super::report::restore::*;
+use super::report::safety::StopCheck;
 
 /// The room `node` implements it. Every method returns within a few seconds, or its `timeout` (bounded-answer).
 pub trait Console: Send + Sync {
@@ -16,6 +17,9 @@ pub trait Console: Send + Sync {
 
     /// Asks every member for its report.
     fn nodes(&self) -> BoxedFuture<'_, Vec<ReportedNode>>;
+
+    /// Asks all members whether the cluster can do without this one. Returns `None` if there is no such member.
+    fn can_stop(&self, name: String, wipe: bool) -> BoxedFuture<'_, Option<StopCheck>>;
 
     /// What `litefs-py doctor` finds on this machine.
     fn doctor(&self) -> BoxedFuture<'_, Result<Vec<Check>, Unavailable>>;

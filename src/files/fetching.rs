@@ -1,6 +1,6 @@
 //! Fetches the blocks that this node lacks, in the order of their publication, and reads all blocks for damage.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,6 @@ use super::state::Files;
 use super::tables::Format;
 use crate::blocks::{Block, BlockError, BlockId};
 use crate::core::Position;
-use crate::core::engine::BlockStatus;
 
 /// How many rows are read in one transaction, and how many blocks are fetched at the same time.
 const ROWS_AT_ONCE: i64 = 512;
@@ -27,10 +26,6 @@ const SCRUB_CURSOR: &str = "scrub-cursor";
 
 #[derive(Default)]
 pub(super) struct Fetcher {
-    /// This node has had all blocks that were published up to this number, except for those below.
-    cursor: i64,
-    /// The blocks that could not be fetched or repaired, and whether each one is lost.
-    failed: BTreeMap<BlockId, (Block, bool)>,
     retried: Option<Instant>,
     /// The position of the tree at the last round that left nothing to do.
     settled: Option<Position>,
@@ -41,11 +36,6 @@ pub(super) struct Fetcher {
 pub(super) struct ScrubBudget(f64, Option<Instant>);
 
 impl Files {
-    /// What this node knows of its own blocks. It answers from memory.
-    pub fn block_status(&self) -> BlockStatus {
-        self.block_status.lock().clone()
-    }
-
     /// Calls `visit` with the blocks that were published after `cursor`, some at a time.
     fn for_published(
         &self,
@@ -67,77 +57,60 @@ impl Files {
         if !self.exists() || (fetcher.settled == Some(position) && damaged.is_empty()) {
             return Ok(());
         }
-        let (format, totals) =
-            self.tree.read(|tables| Ok((tables.format(), tables.block_totals()?)))?;
         let is_retry_due = fetcher.retried.is_none_or(|at| at.elapsed() >= self.tree.expiry / 12);
-        let mut again = Vec::new();
-        for id in fetcher.failed.keys().copied().chain(damaged).collect::<BTreeSet<_>>() {
+        let (mut again, failed) = (Vec::new(), self.fetched.lock().failed.clone());
+        for id in failed.keys().copied().chain(damaged).collect::<BTreeSet<_>>() {
             match self.tree.read(|tables| tables.block(id))?.filter(|block| !store.has(block)) {
                 None => {
-                    fetcher.failed.remove(&id);
+                    self.fetched.lock().failed.remove(&id);
                     store.forget_damage(id);
                 }
-                Some(block) if is_retry_due || !fetcher.failed.contains_key(&id) => {
-                    fetcher.failed.entry(id).or_insert((block, false));
+                Some(block) if is_retry_due || !failed.contains_key(&id) => {
+                    self.fetched.lock().failed.entry(id).or_insert(false);
                     again.push(block);
                 }
                 Some(_) => {}
             }
         }
-        let mut waiting_bytes = 0;
-        self.for_published(fetcher.cursor, |rows| {
-            for (number, block) in rows {
-                if !store.has(block) {
-                    waiting_bytes += block.bytes;
-                } else if waiting_bytes == 0 {
-                    // The scan that fetches begins at the first missing block. Usually there is none.
-                    fetcher.cursor = *number;
-                }
-            }
-            Ok(())
-        })?;
-        let report = |fetcher: &Fetcher, waiting_bytes: u64| {
-            let failed = || fetcher.failed.values();
-            if failed().all(|(_, is_lost)| *is_lost) {
-                self.tree.blocks.progress.store(fetcher.cursor, Ordering::Release);
-            } else {
-                self.tree.blocks.progress.store(0, Ordering::Release);
-            }
-            *self.block_status.lock() = BlockStatus {
-                format: format as u32,
-                bytes: totals.bytes,
-                missing_bytes: waiting_bytes + failed().map(|(block, _)| block.bytes).sum::<u64>(),
-                lost_bytes: failed()
-                    .filter(|(_, is_lost)| *is_lost)
-                    .map(|(block, _)| block.bytes)
-                    .sum(),
-                ..BlockStatus::default()
-            };
-        };
-        report(fetcher, waiting_bytes);
+        let cursor = self.fetched.lock().cursor;
+        self.report_progress(cursor);
         for blocks in again.chunks(FETCHES_AT_ONCE) {
             fetcher.retried = Some(Instant::now());
-            self.fetch_some(fetcher, blocks)?;
+            self.fetch_some(blocks)?;
+            self.report_progress(cursor);
         }
-        self.for_published(fetcher.cursor, |rows| {
-            for rows in rows.chunks(FETCHES_AT_ONCE) {
-                let blocks = rows.iter().map(|(_, block)| *block);
-                let missing: Vec<_> = blocks.filter(|block| !store.has(block)).collect();
-                self.fetch_some(fetcher, &missing)?;
-                fetcher.cursor = rows.last().map_or(fetcher.cursor, |(number, _)| *number);
-                waiting_bytes =
-                    waiting_bytes.saturating_sub(missing.iter().map(|one| one.bytes).sum());
-                report(fetcher, waiting_bytes);
+        self.for_published(cursor, |rows| {
+            // The cursor passes the blocks that are here, even if the next one cannot be fetched.
+            let mut rest = rows;
+            while let Some((number, block)) = rest.first() {
+                if store.has(block) {
+                    self.report_progress(*number);
+                    rest = &rest[1..];
+                    continue;
+                }
+                let next;
+                (next, rest) = rest.split_at(rest.len().min(FETCHES_AT_ONCE));
+                let blocks = next.iter().map(|(_, block)| *block);
+                self.fetch_some(&blocks.filter(|block| !store.has(block)).collect::<Vec<_>>())?;
+                self.report_progress(next.last().map_or(*number, |(last, _)| *last));
             }
             Ok(())
         })?;
-        report(fetcher, 0);
-        fetcher.settled = fetcher.failed.is_empty().then_some(position);
+        self.count_blocks()?;
+        fetcher.settled = self.fetched.lock().failed.is_empty().then_some(position);
         Ok(())
     }
 
+    /// Moves the cursor. Other nodes may rely on it only if all blocks that could not be fetched are lost.
+    fn report_progress(&self, cursor: i64) {
+        let mut fetched = self.fetched.lock();
+        fetched.cursor = cursor;
+        let is_complete = fetched.failed.values().all(|is_lost| *is_lost);
+        self.tree.blocks.progress.store(if is_complete { cursor } else { 0 }, Ordering::Release);
+    }
+
     /// It fails only if no other block could be fetched now either.
-    fn fetch_some(&self, fetcher: &mut Fetcher, blocks: &[Block]) -> Result<()> {
+    fn fetch_some(&self, blocks: &[Block]) -> Result<()> {
         if blocks.is_empty() {
             return Ok(());
         }
@@ -149,18 +122,17 @@ impl Files {
         let fetches = blocks.iter().map(|block| all.fetch(*block, self.quorums()));
         for (block, fetched) in blocks.iter().zip(block_on(join_all(fetches))) {
             if fetched.is_ok() && all.store.has(block) {
-                fetcher.failed.remove(&block.id);
+                self.fetched.lock().failed.remove(&block.id);
                 continue;
             }
             // The other nodes may have removed it, and this node has not applied that yet.
             block_on(self.catch_up());
             if self.tree.read(|tables| tables.block(block.id))?.is_none() {
-                fetcher.failed.remove(&block.id);
+                self.fetched.lock().failed.remove(&block.id);
                 continue;
             }
             let is_lost = matches!(fetched, Err(BlockError::Lost(_)));
-            let was_lost =
-                fetcher.failed.insert(block.id, (*block, is_lost)).is_some_and(|old| old.1);
+            let was_lost = self.fetched.lock().failed.insert(block.id, is_lost) == Some(true);
             if let Some(error) = fetched.err().filter(|_| is_lost && !was_lost) {
                 tracing::error!(%error, "a part of a file cannot be read");
             }

@@ -16,6 +16,7 @@ mod attributes;
 mod cached_entries;
 mod caching;
 mod content;
+mod counting;
 mod epochs;
 mod error;
 mod extent;

@@ -67,6 +67,15 @@ pub trait Kernel: Send + Sync {
     fn write_back(&self) -> io::Result<()>;
 }
 
+/// How far this node has got with fetching blocks.
+#[derive(Default)]
+pub(super) struct Fetched {
+    /// This node has had all blocks that were published up to this number, except for those below.
+    pub cursor: i64,
+    /// The blocks that could not be fetched or repaired, and whether each one is lost.
+    pub failed: BTreeMap<BlockId, bool>,
+}
+
 /// The last file that was found to be no database. SQLite asks again and again.
 #[derive(Default)]
 pub(super) struct LastUnfit {
@@ -99,6 +108,7 @@ pub struct Files {
     pub(super) sending_slots: Semaphore,
     /// What the last round of fetching has found.
     pub(super) block_status: Mutex<BlockStatus>,
+    pub(super) fetched: Mutex<Fetched>,
     pub kernel: OnceLock<Arc<dyn Kernel>>,
     /// For calls that wait for the kernel.
     pub kernel_pool: Pool,
@@ -159,6 +169,7 @@ impl Files {
             cached_versions: Mutex::default(),
             sending_slots: Semaphore::new(SENDING_MAX),
             block_status: Mutex::default(),
+            fetched: Mutex::default(),
             block_pool: Pool::new(&runtime, POOL_THREADS),
             kernel: OnceLock::new(),
             kernel_pool: Pool::new(&runtime, POOL_THREADS),

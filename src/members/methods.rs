@@ -55,3 +55,6 @@ pub const STANDING: u8 = 86;
 
 /// A request about applications; JSON. Earlier versions do not know this call.
 pub const APPLICATIONS: u8 = 87;
+
+/// Are you ready, and which blocks do you lack? JSON. Earlier versions do not know this call.
+pub const CONDITION: u8 = 88;

@@ -30,6 +30,7 @@ mod restart;
 mod restoration;
 mod rpc;
 mod runtime_config;
+mod safety;
 mod scrub;
 mod sd_status;
 mod settings;
@@ -270,6 +271,7 @@ fn services(
         webhooks: events::Webhooks::new(&events, folder.part("webhook-cursors")),
         events,
         reports: Arc::default(),
+        survey: safety::Survey::new(membership),
         standings: standing::Standings::new(membership, config, fd_store::is_available()),
     }
 }

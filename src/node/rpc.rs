@@ -11,6 +11,7 @@ use super::applications::ApplicationService;
 use super::backup::Backups;
 use super::console::Reports;
 use super::events::{EventSource, Webhooks};
+use super::safety::Survey;
 use super::scrub::{check_copy, send_page};
 use super::standing::Standings;
 use crate::commit::{METHOD as COMMIT_METHOD, Service};
@@ -19,8 +20,8 @@ use crate::core::{DatabaseName, NodeId};
 use crate::litefs::{Litefs, METHOD as LITEFS_METHOD};
 use crate::members::Membership;
 use crate::members::methods::{
-    ADMINISTER, APPLICATIONS, BACKUP, CHECK, CURSORS, EVENTS, HAND_OVER, HERE, HISTORY, IDENTITY,
-    JOIN, LEAVE, PAGE, RENEW, REPORT, STANDING, SWITCHOVER, WAITING,
+    ADMINISTER, APPLICATIONS, BACKUP, CHECK, CONDITION, CURSORS, EVENTS, HAND_OVER, HERE, HISTORY,
+    IDENTITY, JOIN, LEAVE, PAGE, RENEW, REPORT, STANDING, SWITCHOVER, WAITING,
 };
 use crate::mesh::{
     HandlerError, Handlers, JoinAnswer, JoinHandler, JoinRequest, NoStreams, RpcHandler,
@@ -37,6 +38,7 @@ pub struct Services {
     pub webhooks: Arc<Webhooks>,
     pub reports: Arc<Reports>,
     pub standings: Arc<Standings>,
+    pub survey: Arc<Survey>,
 }
 
 struct Calls {
@@ -67,7 +69,7 @@ impl RpcHandler for Calls {
                 let why = format!("{}: the engine is embedded", unknown_method(method));
                 Box::pin(std::future::ready(Err(HandlerError::failed(why))))
             }
-            SWITCHOVER..=WAITING | HAND_OVER..=APPLICATIONS => {
+            SWITCHOVER..=WAITING | HAND_OVER..=CONDITION => {
                 Box::pin(self.answer(from, method, request))
             }
             _ => self.raft.call(from, method, request),
@@ -98,6 +100,7 @@ impl Calls {
             REPORT => to_answer(self.services.reports.answer().await),
             STANDING => to_answer(self.services.standings.answer(from, &request).await),
             APPLICATIONS => to_answer(self.services.applications.answer(&request).await),
+            CONDITION => to_answer(self.services.survey.answer(&request).await),
             CHECK => {
                 let (name, timeout_ms): (DatabaseName, u64) = postcard::from_bytes(&request)?;
                 let copy = check_copy(membership, name, Duration::from_millis(timeout_ms)).await;

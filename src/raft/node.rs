@@ -252,6 +252,11 @@ impl RaftNode {
         Ok(())
     }
 
+    /// False while this node recovers from the loss of its log.
+    pub fn may_vote(&self) -> bool {
+        self.inner.services.joining.is_member()
+    }
+
     /// The handlers for calls and streams of other nodes.
     pub fn handlers(&self) -> RaftHandlers {
         RaftHandlers { services: Arc::clone(&self.inner.services) }

@@ -103,7 +103,7 @@ def test_the_open_page_shows_nodes_that_die(cluster, visit):
     for other in cluster.nodes:
         if other is not node:
             cluster.kill(other, signal.SIGKILL)
-    expect(verdict).to_contain_text("Writes wait")
+    expect(verdict).to_contain_text("Failing. Writes wait")
     # Neither is ready without the other.
     for process in [cluster.restarting(one) for one in cluster.nodes if one is not node]:
         process.wait(60)
@@ -174,7 +174,8 @@ def test_on_a_new_cluster_a_login_restores_a_folder_from_a_phone(make_cluster, v
     node = cluster.leader()
     run("sh", "-c", 'mkdir "$1/shop" && echo first > "$1/shop/a.txt"', "sh", node.mount)
     page = visit(node, viewport={"width": 360, "height": 740})
-    expect(page.locator("#problems")).to_contain_text("There is no backup")
+    expect(page.locator("#problems")).to_contain_text("there is no backup")
+    expect(page.locator("#verdict")).to_contain_text(re.compile("At risk|Failing"))
     expect(page.locator("#files")).to_contain_text("iB on each node")
     expect(page.locator("#doctor-node")).to_contain_text(node.name)
     assert page.locator("html").evaluate("html => html.scrollHeight") < 3000

@@ -36,6 +36,7 @@ NOT_BASE = (
 )
 # The labels and their allowed values. At most a thousand databases get a label.
 LABELS = {
+    "area",
     "outcome",
     "role",
     "member",

@@ -3,6 +3,23 @@ rule_files:
   - ../../docs/alerts.yml
 evaluation_interval: 30s
 tests:
+  - name: one node reports a problem with the files
+    interval: 30s
+    input_series:
+      - series: 'litefs_py_safety_problems{instance="a", area="files"}'
+        values: 1x40
+      - series: 'litefs_py_safety_problems{instance="b", area="files"}'
+        values: 0x40
+      - series: 'litefs_py_safety_problems{instance="a", area="backup"}'
+        values: 0x40
+    alert_rule_test:
+      - eval_time: 16m
+        alertname: LitefsPyNotSafe
+        exp_alerts:
+          - exp_labels: { area: files, severity: warning }
+            exp_annotations:
+              summary: The cluster is not safe, because of its files.
+              description: litefs-py status lists the problems.
   - name: two clusters; one has a leader, the other none
     interval: 30s
     input_series:

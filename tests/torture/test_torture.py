@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from harness import isolation
+from harness import isolation, run
 from harness.processes import TIMEOUT_FACTOR
 from harness.programs import newest_build
 
@@ -56,3 +56,12 @@ def test_the_promises_hold_under_a_nemesis(tmp_path, seed, nodes, seconds, which
     assert report["transactions"]["acknowledged"] > 500, said
     assert (folder / "timeline.svg").read_text().startswith("<svg")
     assert (report["lost"], report["duplicated"]) == (0, 0)
+
+
+def test_an_operator_who_wipes_all_machines_in_turn_loses_nothing(tmp_path):
+    """Rule 76."""
+    if reason := isolation.why_not(newest_build()):
+        pytest.skip(reason)
+    options = ["--procedures", "wipe-in-turn", "--folder", tmp_path]
+    done = run(sys.executable, HERE / "operator_run.py", *options, check=False, deadline=BEYOND)
+    assert done.returncode == 0, done.stderr + done.stdout

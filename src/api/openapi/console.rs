@@ -2,12 +2,13 @@
 
 use serde_json::{Value, json};
 
-use super::operation::{Operation, Paths, timeout};
+use super::operation::{Operation, Paths, path_parameters, timeout};
 use crate::api::access::Access;
 use crate::api::answer::ErrorBody;
 use crate::core::console::{
     BackupContents, Check, Event, EventType, Login, ReportedNode, RestoreRequest, RestoreStatus,
 };
+use crate::core::engine::StopCheck;
 
 pub fn describe(paths: &mut Paths) {
     let (nodes, checks) = (paths.schema::<Vec<ReportedNode>>(), paths.schema::<Vec<Check>>());
@@ -29,10 +30,35 @@ pub fn describe(paths: &mut Paths) {
             answers: vec![(200, "The requested information.", Some(schema))],
         });
     }
+    can_stop(paths);
     restore(paths);
     backup_contents(paths);
     logins(paths);
     events(paths);
+}
+
+fn can_stop(paths: &mut Paths) {
+    let (check, error) = (paths.schema::<StopCheck>(), paths.schema::<ErrorBody<'static>>());
+    let path = "/members/{name}/can-stop";
+    let mut parameters = path_parameters(path);
+    parameters.push(json!({
+        "name": "wipe", "in": "query", "required": false,
+        "description": "The machine will lose its data, or will not come back.",
+        "schema": {"type": "boolean", "default": false},
+    }));
+    paths.add(Operation {
+        path,
+        method: "get",
+        id: "can_stop".to_owned(),
+        summary: "Whether the cluster can do without a member now",
+        access: Access::Read,
+        parameters,
+        body: None,
+        answers: vec![
+            (200, "The answer, which may be no.", Some(check)),
+            (404, "There is no such member.", Some(error)),
+        ],
+    });
 }
 
 fn restore(paths: &mut Paths) {

@@ -18,50 +18,38 @@ const bytes = (database) => database.pages * database.page_size;
 const expiresSoon = (seconds) => seconds * 1e3 - Date.now() < 14 * DAY_MS;
 const isDiskLow = (report) => report.disk_bytes && report.disk_free_bytes < Math.max(2 ** 30, report.disk_bytes / 20);
 
+// The problems that make the cluster unsafe come first. The others need attention, but put nothing at risk yet.
 function findProblems() {
-  const problems = [];
+  const problems = view.status.safety.problems.map(({ text }) => text);
   const add = (condition, text) => condition && problems.push(text);
   for (const { name, report, error } of view.nodes) {
     add(error, `${name}: ${error}`);
     if (!report) continue;
-    const { stuck, not_ready, unpublished_files } = report.status;
-    for (const why of [stuck, ...not_ready]) add(why, `${name} is not ready: ${why}`);
     add(isDiskLow(report), `${name} has only ${size(report.disk_free_bytes)} of free disk`);
     for (const [which, seconds] of Object.entries(report.certificates_expire_seconds)) {
       add(expiresSoon(seconds), `${name}: the certificate "${which}" is valid until ${utc(seconds * 1e3)}`);
     }
-    for (const path of unpublished_files) problems.push(`only ${name} has the newest content of ${isolated(path)}`);
+    for (const path of report.status.unpublished_files) problems.push(`only ${name} has the newest content of ${isolated(path)}`);
   }
-  for (const target of [...view.status.backups, ...webhooks()]) {
+  for (const target of webhooks()) {
     const why = target.failure ?? (target.behind_ms > BEHIND_MAX_MS && `${duration(target.behind_ms)} behind`);
     add(why, `${target.url}: ${why}`);
-    add(target.drill_failure, `${target.url}: the last drill failed: ${target.drill_failure}`);
   }
-  const { missing_bytes_by_member, lost_bytes } = view.status.blocks;
-  for (const [name, missing] of Object.entries(missing_bytes_by_member)) {
-    problems.push(`${size(missing)} in large files have no reachable copy on ${name}`);
-  }
-  add(lost_bytes, `${size(lost_bytes)} in large files are lost`);
   for (const { key, nodes } of view.status.config_differences) problems.push(`${key} differs on ${nodes.join(" and ")}`);
   const failures = reports().flatMap((report) => report.status.catch_up_failures);
   for (const [node, why] of new Map(failures.map(({ node, why }) => [node, why]))) problems.push(`${node} cannot catch up: ${why}`);
-  for (const { name, state, failure } of view.status.applications) {
-    add(state === "failed", `${name} has failed on every machine, last ${failure}`);
-    add(state === "waiting", `${name} is not running on any machine`);
-  }
   for (const node of view.status.drained) problems.push(`${node} is drained, and runs no applications`);
-  add(!view.status.backups.length, "There is no backup, so deleted data cannot be restored. Set backup.targets.");
-  return problems;
+  return [...new Set(problems)];
 }
 
 function showVerdict() {
-  const { cluster, name, leader, term, quorum, members } = view.status;
+  const { cluster, name, leader, term, quorum, members, safety } = view.status;
   const problems = findProblems();
   const up = `${members.filter((member) => member.reachable).length} of ${counted(members.length, "member")} up`;
-  const [text, tone] =
-    !leader || !quorum.ok ? [`Writes wait: ${name} reaches no leader with a majority. ${up}.`, "bad"]
-    : problems.length ? [`${leader} leads, ${up}. ${counted(problems.length, "problem")}:`, "warn"]
-    : [`All is well. ${leader} leads, ${up}.`, "good"];
+  const level = { safe: "Safe", unknown: "Safety unknown", at_risk: "At risk", failing: "Failing" }[safety.level];
+  const state = leader && quorum.ok ? `${leader} leads` : "Writes wait";
+  const text = `${level}. ${state}, ${up}.${problems.length ? ` ${counted(problems.length, "problem")}:` : ""}`;
+  const tone = safety.level === "failing" ? "bad" : problems.length ? "warn" : "good";
   setText(byId("verdict"), text, tone);
   setText(byId("title"), `Cluster ${cluster}`);
   setText(byId("seen-from"), `as ${name} sees it, term ${term}`);

@@ -14,5 +14,9 @@ pub mod metrics;
 pub mod nodes;
 pub mod position_text;
 pub mod restore;
+pub mod safety;
+mod size;
 pub mod status;
 pub mod transfer;
+
+pub use size::size;

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::applications::ApplicationStatus;
 use super::backup::BackupStatus;
+use super::safety::Safety;
 use crate::core::{DatabaseName, NodeId};
 
 /// A node's role, as health checks show it.
@@ -88,6 +89,9 @@ pub struct Status {
     /// The nodes that run no applications, because an operator has drained them.
     #[serde(default)]
     pub drained: Vec<String>,
+    /// Whether the cluster is safe, according to what the members reported in the last few seconds.
+    #[serde(default)]
+    pub safety: Safety,
 }
 
 /// The blocks, which hold the content of large files.
@@ -101,7 +105,7 @@ pub struct BlockStatus {
     pub missing_bytes: u64,
     /// The size of the blocks that neither a quorum of the nodes nor the backup has.
     pub lost_bytes: u64,
-    /// The largest number of bytes that any member is missing. An unreachable member counts as missing all blocks.
+    /// The largest number of bytes that any member is missing. A member that has not reported counts as missing all blocks.
     pub under_replicated_bytes: u64,
     /// The number of missing bytes of each member that does not have all blocks.
     pub missing_bytes_by_member: BTreeMap<String, u64>,

@@ -58,6 +58,12 @@ impl Tables<'_> {
         self.blocks_where("published > ? ORDER BY published LIMIT ?", [number, count])
     }
 
+    /// The size of all blocks that were published after this number.
+    pub fn bytes_published_after(&self, number: i64) -> Result<u64> {
+        let query = "SELECT coalesce(sum(bytes), 0) FROM blocks WHERE published > ?";
+        Ok(self.value(query, [number])?.map_or(0, i64::cast_unsigned))
+    }
+
     /// The blocks that files use, in the order of their publication.
     pub fn used_blocks(&self) -> Result<Vec<(i64, Block)>> {
         self.blocks_where("uses > 0 ORDER BY published", [])

@@ -13,29 +13,34 @@ use crate::core::console::{
     BackupContents, Check, Console, ContentsRequest, EventFilter, EventStart, EventStream,
     ReportedNode, RestoreRequest, RestoreStatus, RestoreUnderWay,
 };
-use crate::core::engine::{BoxedFuture, Engine, Unavailable};
+use crate::core::engine::{BoxedFuture, Engine, StopCheck, Unavailable};
 use crate::node::events::{EventSource, subscribe};
+use crate::node::safety::Survey;
 
 pub struct NodeConsole {
     engine: Arc<dyn Engine>,
     events: Arc<EventSource>,
     reports: Arc<Reports>,
+    survey: Arc<Survey>,
     commands: Commands,
 }
 
 impl NodeConsole {
-    /// From now on the other nodes get this one's report.
+    /// From now on the other nodes get this one's report and condition.
     pub fn new(
         engine: Arc<dyn Engine>,
         events: &Arc<EventSource>,
         reports: &Arc<Reports>,
+        survey: &Arc<Survey>,
     ) -> Arc<Self> {
         reports.set_engine(&engine);
+        survey.start(&engine);
         let membership = &events.membership;
         Arc::new(Self {
             engine,
             events: Arc::clone(events),
             reports: Arc::clone(reports),
+            survey: Arc::clone(survey),
             commands: Commands::new(&membership.config.api.socket, membership.tasks.clone()),
         })
     }
@@ -48,6 +53,10 @@ impl Console for NodeConsole {
 
     fn nodes(&self) -> BoxedFuture<'_, Vec<ReportedNode>> {
         Box::pin(self.reports.collect(&self.events.membership))
+    }
+
+    fn can_stop(&self, name: String, wipe: bool) -> BoxedFuture<'_, Option<StopCheck>> {
+        Box::pin(async move { self.survey.check_stop(self.engine.as_ref(), &name, wipe).await })
     }
 
     fn doctor(&self) -> BoxedFuture<'_, Result<Vec<Check>, Unavailable>> {

@@ -13,7 +13,7 @@ use super::message::{Message, NoAnswer, Restart, Room, Standing};
 use super::room::{MemberRoom, room_of, size_limit};
 use crate::cluster::{CRASH_RETURN_TIME, RETURN_TIME};
 use crate::core::config::{ChangeError, shared_digests};
-use crate::core::engine::{BlockStatus, ConfigDifference, Disk};
+use crate::core::engine::{ConfigDifference, Disk};
 use crate::core::{DatabaseName, NodeId};
 use crate::members::Membership;
 use crate::node::runtime_config::RuntimeConfig;
@@ -119,29 +119,6 @@ impl Standings {
         own.keys().filter_map(difference).collect()
     }
 
-    fn own_blocks(&self) -> BlockStatus {
-        self.membership.files.get().map(|files| files.block_status()).unwrap_or_default()
-    }
-
-    /// The blocks of this node, and what the other members said last of theirs.
-    pub fn blocks(&self) -> BlockStatus {
-        let (membership, mut status) = (&self.membership, self.own_blocks());
-        let (known, heard) = (membership.roster.now(), self.heard.lock());
-        for (id, member) in &known.members {
-            let standing = heard.get(id).filter(|_| membership.is_up(*id));
-            let missing_bytes = match standing {
-                _ if *id == membership.me => status.missing_bytes,
-                Some(standing) => standing.missing_block_bytes,
-                None => status.bytes,
-            };
-            if missing_bytes > 0 {
-                status.missing_bytes_by_member.insert(member.name.clone(), missing_bytes);
-                status.under_replicated_bytes = status.under_replicated_bytes.max(missing_bytes);
-            }
-        }
-        status
-    }
-
     fn message(&self) -> Message {
         let config = self.config.running();
         let standing = Standing {
@@ -149,7 +126,11 @@ impl Standings {
             has_files: config.has_files(),
             restart: *self.restart.lock(),
             room: *self.room.lock(),
-            missing_block_bytes: self.own_blocks().missing_bytes,
+            missing_block_bytes: self
+                .membership
+                .files
+                .get()
+                .map_or(0, |files| files.block_status().missing_bytes),
         };
         Message { standing: Some(standing), settings: self.settings.known() }
     }

@@ -26,7 +26,7 @@ pub struct Standing {
     pub restart: Restart,
     /// `None` if the file system does not report its size.
     pub room: Option<Room>,
-    /// How many bytes of blocks it lacks.
+    /// How many bytes of blocks it lacks. Only version 0.2.0 reads this.
     #[serde(default)]
     pub missing_block_bytes: u64,
 }

@@ -40,7 +40,7 @@ def main():
     folder = Path(sys.argv[1])
     (folder / "root").mkdir()
     enter_own_root(folder / "root", ["/litefs", "/run/litefs-py"])
-    with Cluster(folder / "cluster") as cluster:
+    with Cluster(folder / "cluster", settings={"mount": {"group": "www-data"}}) as cluster:
         node = cluster.nodes[0]
         sockets = Path(node.socket.removeprefix("unix:")).parent
         binds = {"/litefs": node.mount.path, "/run/litefs-py": sockets}

@@ -52,6 +52,8 @@ def test_joined_tokens_keep_the_higher_position(one, other):
         (status.Backup, "BackupStatus"),
         (status.ConfigDifference, "ConfigDifference"),
         (status.CatchUpFailure, "CatchUpFailure"),
+        (status.Safety, "Safety"),
+        (status.SafetyProblem, "SafetyProblem"),
         (status.Blocks, "BlockStatus"),
         (status.Application, "ApplicationStatus"),
         (status.ApplicationOptions, "ApplicationOptions"),

@@ -11,8 +11,8 @@ use crate::core::config::{ChangeError, Config, ConfigView};
 use crate::core::engine::{
     BackupRefusal, BackupRequest, BackupStatus, BarrierPassed, BoxedFuture, CatchUpFailure,
     CheckedDatabase, Copy, DatabaseStatus, Engine, JournalMode, MemberRole, MemberStatus, Metrics,
-    Quorum, RaftRole, Role, SnapshotStage, Status, Switchover, SwitchoverError, Unavailable,
-    Writer,
+    Quorum, RaftRole, Role, Safety, SnapshotStage, Status, Switchover, SwitchoverError,
+    Unavailable, Writer,
 };
 use crate::core::history::LeaderChange;
 use crate::core::members::{MemberRefusal, MemberRequest, Told};
@@ -45,7 +45,7 @@ pub struct EmbeddedEngine {
     pub uploads: Arc<Uploads>,
     machine: Arc<MachineWatch>,
     runtime_config: Arc<RuntimeConfig>,
-    services: Services,
+    pub services: Services,
     pub files: Option<Arc<Files>>,
 }
 
@@ -140,10 +140,9 @@ impl EmbeddedEngine {
             age_ms: age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
         }
     }
-}
 
-impl Engine for EmbeddedEngine {
-    fn status(&self) -> Status {
+    /// The status without what the other members report.
+    pub fn own_status(&self) -> Status {
         let raft = self.raft.status();
         let quorum = self.quorum();
         let stopping = self.membership.tasks.is_stopping();
@@ -213,13 +212,20 @@ impl Engine for EmbeddedEngine {
                 .files
                 .as_ref()
                 .map_or(0, |files| files.unpublished_age().as_millis() as u64),
-            blocks: self.services.standings.blocks(),
+            blocks: self.files.as_deref().map(Files::block_status).unwrap_or_default(),
             webhooks: self.services.webhooks.status(),
             config_differences: self.services.standings.differences(),
             catch_up_failures,
             applications: self.services.applications.list(),
             drained: self.services.applications.drained(),
+            safety: Safety::default(),
         }
+    }
+}
+
+impl Engine for EmbeddedEngine {
+    fn status(&self) -> Status {
+        self.services.survey.complete(self.own_status())
     }
 
     fn databases(&self) -> Vec<DatabaseStatus> {

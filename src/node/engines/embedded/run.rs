@@ -153,7 +153,7 @@ async fn start_services(
     let expose_metrics = Arc::clone(&options.expose_metrics);
     let (raft, writes) =
         (Arc::clone(&parts.membership.raft), engine.databases.shared().settings.clone());
-    let Services { backups, events, webhooks, reports, standings, applications } =
+    let Services { backups, events, webhooks, reports, standings, survey, applications } =
         parts.services.clone();
     options.applications = engine.files.is_some().then_some(applications as _);
     parts.tasks.spawn(Arc::clone(&backups).run());
@@ -167,7 +167,7 @@ async fn start_services(
         webhooks.set(&config.webhooks);
     });
     parts.tasks.spawn(standings.run());
-    let console = NodeConsole::new(Arc::clone(engine) as _, &events, &reports);
+    let console = NodeConsole::new(Arc::clone(engine) as _, &events, &reports, &survey);
     Ok(api::serve(Arc::clone(engine) as _, console, options).await?)
 }
 

@@ -118,7 +118,7 @@ impl LitefsEngine {
 
 impl Engine for LitefsEngine {
     fn status(&self) -> Status {
-        let mut status = self.common.status();
+        let mut status = self.common.own_status();
         let (seen, lease) = (self.litefs.seen(), self.litefs.lease());
         let holder = lease.holder().map(|holder| holder.node);
         // What LiteFS reported is some moments old; the lease is up to date.
@@ -139,7 +139,7 @@ impl Engine for LitefsEngine {
             status.not_ready.push("LiteFS is not attached to the primary".to_owned());
         }
         status.serving = seen.running && mounted && !self.tasks.is_stopping();
-        status
+        self.common.services.survey.complete(status)
     }
 
     fn databases(&self) -> Vec<DatabaseStatus> {

@@ -101,7 +101,12 @@ pub async fn run(
         raft.set_compaction(compaction(config));
     });
     let services = &parts.services;
-    let console = NodeConsole::new(Arc::clone(&engine) as _, &services.events, &services.reports);
+    let console = NodeConsole::new(
+        Arc::clone(&engine) as _,
+        &services.events,
+        &services.reports,
+        &services.survey,
+    );
     let api = api::serve(Arc::clone(&engine) as _, console, options).await?;
     parts.tasks.spawn(report_ready_when_mounted(Arc::clone(litefs)));
     parts.tasks.spawn(sd_status::report(engine));

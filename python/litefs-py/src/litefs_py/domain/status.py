@@ -192,6 +192,23 @@ class Application:
 
 
 @dataclass(frozen=True)
+class SafetyProblem:
+    """One reason why the cluster is not safe."""
+
+    area: Literal["quorum", "files", "applications", "backup"]
+    level: Literal["unknown", "at_risk", "failing"]
+    text: str
+
+
+@dataclass(frozen=True)
+class Safety:
+    """Whether the cluster would survive the loss of a machine, and is backed up. Before 0.3.0, that is unknown."""
+
+    level: Literal["safe", "unknown", "at_risk", "failing"] = "unknown"
+    problems: list[SafetyProblem] = field(default_factory=list)
+
+
+@dataclass(frozen=True)
 class Status:
     """A node, and the cluster as it sees it."""
 
@@ -223,6 +240,7 @@ class Status:
     applications: list[Application] = field(default_factory=list)
     drained: list[str] = field(default_factory=list)
     blocks: Blocks = field(default_factory=Blocks)
+    safety: Safety = field(default_factory=Safety)
 
     @property
     def can_write(self) -> bool:

@@ -1,0 +1,66 @@
+//! `litefs-py member can-stop`: tells a script whether the cluster can do without a machine.
+
+use std::time::Duration;
+
+use super::output::{json, print, tell};
+use super::target::Target;
+use super::{Exit, Failure, block_on};
+use crate::core::engine::StopCheck;
+use crate::mesh::http::percent_encode;
+
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// The name of the member.
+    name: String,
+    /// The machine will lose its data, or will not come back.
+    #[arg(long)]
+    wipe: bool,
+    /// Wait until the answer is yes, also for a node that is still starting.
+    #[arg(long)]
+    wait: bool,
+    #[command(flatten)]
+    target: Target,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+pub fn run(args: &Args) -> Result<(), Failure> {
+    let check = block_on(final_answer(args))?;
+    let (name, action) = (&args.name, if args.wipe { "be wiped" } else { "stop" });
+    if args.json {
+        print(&json(&check)?)?;
+    } else if check.can_stop {
+        print(&format!("{name} can {action} now\n"))?;
+    }
+    if check.can_stop {
+        return Ok(());
+    }
+    let (exit, when) = if check.needs_more_members {
+        (Exit::Unavailable, "while the cluster has fewer than three members")
+    } else {
+        (Exit::TryAgain, "now")
+    };
+    Err(Failure::new(exit, format!("{name} cannot {action} {when}\n{}", check.reasons.join("\n"))))
+}
+
+async fn final_answer(args: &Args) -> Result<StopCheck, Failure> {
+    let path = format!("/members/{}/can-stop?wipe={}", percent_encode(&args.name), args.wipe);
+    let mut shown = String::new();
+    loop {
+        let answer = async { args.target.client().await?.get::<StopCheck>(&path).await };
+        let why = match answer.await {
+            answer if !args.wait => return answer,
+            Ok(check) if !check.can_stop && !check.needs_more_members => check.reasons.join("; "),
+            Err(Failure { exit: Exit::Unavailable | Exit::TryAgain, message }) => message,
+            answer => return answer,
+        };
+        if why != shown {
+            tell(&format!("waiting: {why}"));
+            shown = why;
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}

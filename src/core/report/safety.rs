@@ -1,0 +1,68 @@
+//! Whether the cluster is safe, and whether it can do without a member.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// Whether the data and the applications would survive the loss of any one machine, and are backed up.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Safety {
+    /// The worst level among the problems, or `safe` if there are none.
+    pub level: SafetyLevel,
+    /// The worst problems come first.
+    pub problems: Vec<SafetyProblem>,
+}
+
+/// How safe the cluster is, from best to worst.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum SafetyLevel {
+    Safe,
+    /// Something could not be checked.
+    #[default]
+    Unknown,
+    /// Everything works, but a copy, a standby or the backup is missing.
+    AtRisk,
+    /// Writes wait, data cannot be read, or an application is down.
+    Failing,
+}
+
+impl SafetyLevel {
+    pub fn words(self) -> &'static str {
+        match self {
+            Self::Safe => "safe",
+            Self::Unknown => "unknown",
+            Self::AtRisk => "at risk",
+            Self::Failing => "failing",
+        }
+    }
+}
+
+/// What a problem concerns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum SafetyArea {
+    Quorum,
+    Files,
+    Applications,
+    Backup,
+}
+
+/// One reason why the cluster is not safe.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct SafetyProblem {
+    pub area: SafetyArea,
+    pub level: SafetyLevel,
+    pub text: String,
+}
+
+/// Whether a member's machine may go now.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct StopCheck {
+    pub can_stop: bool,
+    /// Why it may not.
+    pub reasons: Vec<String>,
+    /// The cluster has too few members to do without this one, so waiting does not help.
+    pub needs_more_members: bool,
+}

@@ -1,0 +1,53 @@
+//! Counts the blocks that this node lacks. The count does not wait for the fetcher, which a slow link can hold up.
+
+use std::collections::BTreeSet;
+
+use super::error::Result;
+use super::state::Files;
+use super::tables::Tables;
+use crate::core::engine::BlockStatus;
+
+/// So many blocks after the fetcher's cursor are looked up on the disk. Later ones count as missing.
+const LOOKUPS_MAX: i64 = 2048;
+
+impl Files {
+    /// The result of the last count. It answers from memory.
+    pub fn block_status(&self) -> BlockStatus {
+        self.block_status.lock().clone()
+    }
+
+    /// Rule 76: a published block counts as missing unless it was seen on the disk. Blocks.
+    pub fn count_blocks(&self) -> Result<BlockStatus> {
+        if !self.exists() {
+            return Ok(BlockStatus::default());
+        }
+        // The lock also keeps an earlier count from replacing a later one.
+        let (store, fetched) = (&self.tree.blocks.store, self.fetched.lock());
+        let count = |tables: &Tables<'_>| {
+            let mut status = BlockStatus {
+                format: tables.format() as u32,
+                bytes: tables.block_totals()?.bytes,
+                ..BlockStatus::default()
+            };
+            let mut rows = tables.published_after(fetched.cursor, LOOKUPS_MAX)?;
+            if let Some((last, _)) = rows.last() {
+                status.missing_bytes = tables.bytes_published_after(*last)?;
+            }
+            for id in fetched.failed.keys().copied().chain(store.damaged()).collect::<BTreeSet<_>>()
+            {
+                let row = tables.blocks_in(id..id + 1, 1)?.pop();
+                rows.extend(row.filter(|(number, _)| (1..=fetched.cursor).contains(number)));
+            }
+            for (_, block) in rows.iter().filter(|(_, block)| !store.has(block)) {
+                status.missing_bytes += block.bytes;
+                if fetched.failed.get(&block.id) == Some(&true) {
+                    status.lost_bytes += block.bytes;
+                }
+            }
+            Ok(status)
+        };
+        let status = self.tree.read(count)?;
+        self.block_status.lock().clone_from(&status);
+        Ok(status)
+    }
+}

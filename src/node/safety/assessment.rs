@@ -1,0 +1,129 @@
+//! Derives the cluster's safety from a node's status and the members' conditions.
+
+use std::cmp::Reverse;
+
+use super::condition::{Conditions, NoCondition};
+use crate::core::applications::{ApplicationState, ApplicationStatus};
+use crate::core::engine::SafetyLevel::{self, AtRisk, Failing, Safe, Unknown};
+use crate::core::engine::{
+    BackupStatus, BlockStatus, MemberRole, Safety, SafetyArea, SafetyProblem, Status,
+};
+use crate::core::report::size;
+
+const BACKUP_BEHIND_MAX_MS: u64 = 60_000;
+
+type Finding = (SafetyLevel, String);
+
+pub fn assess(status: &Status, conditions: &Conditions) -> Safety {
+    let applications = status.applications.iter().filter_map(|one| application(one, conditions));
+    let mut problems = Vec::new();
+    for (area, findings) in [
+        (SafetyArea::Quorum, quorum(status, conditions)),
+        (SafetyArea::Files, files(status, conditions)),
+        (SafetyArea::Applications, applications.collect()),
+        (SafetyArea::Backup, backup(status)),
+    ] {
+        let findings = findings.into_iter();
+        problems.extend(findings.map(|(level, text)| SafetyProblem { area, level, text }));
+    }
+    problems.sort_by_key(|problem| Reverse(problem.level));
+    Safety { level: problems.first().map_or(Safe, |worst| worst.level), problems }
+}
+
+/// Adds what each member lacks to this node's own count. A member also lacks the blocks that it has not heard of.
+pub fn count_copies(status: &Status, conditions: &Conditions) -> BlockStatus {
+    let held = |blocks: &BlockStatus| blocks.bytes.saturating_sub(blocks.missing_bytes);
+    let bytes = conditions.most_bytes(|blocks| blocks.bytes).max(status.blocks.bytes);
+    let missing_bytes = bytes - held(&status.blocks);
+    let mut all = BlockStatus { bytes, missing_bytes, ..status.blocks.clone() };
+    for member in &status.members {
+        let missing_bytes = match conditions.of(&member.name) {
+            _ if member.id == status.id => missing_bytes,
+            Ok(condition) => bytes - held(&condition.blocks),
+            Err(_) => bytes,
+        };
+        if missing_bytes > 0 {
+            all.missing_bytes_by_member.insert(member.name.clone(), missing_bytes);
+            all.under_replicated_bytes = all.under_replicated_bytes.max(missing_bytes);
+        }
+    }
+    all
+}
+
+fn quorum(status: &Status, conditions: &Conditions) -> Vec<Finding> {
+    let mut found = Vec::new();
+    if status.leader.is_none() || !status.quorum.ok {
+        found.push((Failing, format!("{} reaches no leader with a quorum", status.name)));
+    }
+    if status.members.iter().filter(|one| one.role != MemberRole::Learner).count() < 3 {
+        let text = "with fewer than three voters, the loss of one machine stops all writes";
+        found.push((AtRisk, text.to_owned()));
+    }
+    for member in &status.members {
+        let level = match conditions.of(&member.name) {
+            Ok(_) | Err(NoCondition::Unreachable) => AtRisk,
+            Err(_) => Unknown,
+        };
+        found.extend(conditions.ready(&member.name).err().map(|why| (level, why)));
+    }
+    found
+}
+
+fn files(status: &Status, conditions: &Conditions) -> Vec<Finding> {
+    let mut found = Vec::new();
+    if let lost_bytes @ 1.. = conditions.most_bytes(|blocks| blocks.lost_bytes) {
+        found.push((Failing, format!("{} in large files are lost", size(lost_bytes))));
+    }
+    let has_blocks = conditions.most_bytes(|blocks| blocks.bytes).max(status.blocks.bytes) > 0;
+    for name in status.members.iter().map(|member| &member.name) {
+        let condition = conditions.of(name).ok();
+        if let Some(one) = condition.filter(|one| one.blocks.missing_bytes > 0) {
+            found.push((AtRisk, one.describe_missing(name)));
+        } else if has_blocks && conditions.ready(name).is_err() {
+            found.push((Unknown, format!("{name} may lack large files")));
+        }
+        found.extend(condition.and_then(|one| Some((AtRisk, one.describe_unpublished(name)?))));
+    }
+    found
+}
+
+fn application(application: &ApplicationStatus, conditions: &Conditions) -> Option<Finding> {
+    let ApplicationStatus { name, state, standbys, .. } = application;
+    Some(match state {
+        ApplicationState::Stopped => return None,
+        ApplicationState::Failed => (Failing, format!("{name} has failed on every machine")),
+        ApplicationState::Waiting => (Failing, format!("{name} is not running on any machine")),
+        ApplicationState::Starting | ApplicationState::Stopping => {
+            (Failing, format!("{name} is {}, and serves no clients", state.word()))
+        }
+        ApplicationState::Running if standbys.iter().any(|on| conditions.ready(on).is_ok()) => {
+            return None;
+        }
+        ApplicationState::Running => (AtRisk, format!("{name} has no standby that is ready")),
+    })
+}
+
+fn backup(status: &Status) -> Vec<Finding> {
+    let mut found: Vec<_> = status.backups.iter().filter_map(target).collect();
+    if status.backups.is_empty() {
+        found.push((AtRisk, "there is no backup, so deleted data cannot be restored".to_owned()));
+    }
+    let differences = status.config_differences.iter().filter(|one| one.key.starts_with("backup"));
+    found.extend(differences.map(|one| (AtRisk, one.to_string())));
+    found
+}
+
+fn target(target: &BackupStatus) -> Option<Finding> {
+    let (level, why) = if let Some(why) = &target.failure {
+        (AtRisk, why.clone())
+    } else if let Some(why) = &target.drill_failure {
+        (AtRisk, format!("the last drill failed: {why}"))
+    } else if target.behind_ms > BACKUP_BEHIND_MAX_MS {
+        (AtRisk, format!("the backup is {} s behind", target.behind_ms / 1000))
+    } else if target.stored_ms.is_none() {
+        (Unknown, "nothing is known to be in the backup yet".to_owned())
+    } else {
+        return None;
+    };
+    Some((level, format!("{}: {why}", target.url)))
+}

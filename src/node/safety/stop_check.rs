@@ -1,0 +1,59 @@
+//! Decides whether the cluster can do without a member.
+
+use super::condition::{Condition, Conditions};
+use crate::core::applications::{ApplicationState, ApplicationStatus};
+use crate::core::engine::{MemberRole, Status, StopCheck};
+use crate::core::report::size;
+
+/// With `wipe`, the member does not come back with its data.
+pub fn check_stop(status: &Status, conditions: &Conditions, name: &str, wipe: bool) -> StopCheck {
+    let voters = status.members.iter().filter(|member| member.role != MemberRole::Learner);
+    let voters: Vec<_> = voters.map(|member| member.name.as_str()).collect();
+    let quorum = voters.len() / 2 + 1;
+    let (mut ready, mut not_ready) = (Vec::new(), Vec::new());
+    for other in voters.iter().copied().filter(|voter| *voter != name) {
+        match conditions.ready(other) {
+            Ok(condition) => ready.push((other, condition)),
+            Err(why) => not_ready.push(why),
+        }
+    }
+    let mut reasons = Vec::new();
+    if ready.len() < quorum {
+        reasons.push(format!("without {name}, the voters that are ready would be no quorum"));
+        reasons.extend(not_ready);
+    } else if wipe {
+        reasons.extend(lacking(&ready, quorum));
+    } else {
+        // One copy keeps the files readable until the member is back.
+        reasons.extend(lacking(&ready, 1));
+    }
+    if wipe {
+        reasons.extend(conditions.of(name).ok().and_then(|own| own.describe_unpublished(name)));
+        if let bytes @ 1.. = conditions.most_bytes(|blocks| blocks.lost_bytes) {
+            reasons.push(format!(
+                "{} in large files are lost, and the disk of {name} may have them; restore or remove those files",
+                size(bytes)
+            ));
+        }
+    }
+    let stranded = status.applications.iter().filter(|one| depends_on(one, conditions, name));
+    reasons.extend(stranded.map(|ApplicationStatus { name: application, .. }| {
+        format!("no other machine could run {application}; start its guard on one, or run litefs-py app stop {application}")
+    }));
+    let needs_more_members = voters.contains(&name) && status.members.len() < 3;
+    StopCheck { can_stop: reasons.is_empty(), reasons, needs_more_members }
+}
+
+/// Describes what the voters lack, unless `copies` of them have every block that is not lost.
+fn lacking(ready: &[(&str, &Condition)], copies: usize) -> Vec<String> {
+    let lacking = ready.iter().filter(|(_, one)| one.blocks.missing_bytes > one.blocks.lost_bytes);
+    let lacking: Vec<_> = lacking.map(|(name, one)| one.describe_missing(name)).collect();
+    if ready.len() - lacking.len() < copies { lacking } else { Vec::new() }
+}
+
+fn depends_on(application: &ApplicationStatus, conditions: &Conditions, name: &str) -> bool {
+    let machines = || application.node.iter().chain(&application.standbys);
+    application.state != ApplicationState::Stopped
+        && machines().any(|machine| machine == name)
+        && !machines().any(|machine| machine != name && conditions.ready(machine).is_ok())
+}

@@ -1,0 +1,180 @@
+//! Measures this node's condition, and asks the other members for theirs.
+
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::future::join_all;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::broadcast::error::RecvError;
+use tokio::time::{sleep, timeout};
+
+use super::assessment::{assess, count_copies};
+use super::condition::{Condition, Conditions, NoCondition};
+use super::stop_check::check_stop;
+use crate::core::NodeId;
+use crate::core::engine::{BlockStatus, Engine, Status, StopCheck};
+use crate::members::Membership;
+use crate::members::methods::CONDITION;
+use crate::mesh::CallError;
+
+const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
+/// An older survey is not used. That happens only if this node has been paused.
+const SURVEY_AGE_MAX: Duration = Duration::from_secs(12);
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct Request {
+    /// The member is ready only if it shows everything that was committed before this request.
+    barrier: bool,
+}
+
+pub struct Survey {
+    membership: Arc<Membership>,
+    /// The other nodes can ask before there is an engine.
+    engine: OnceLock<Weak<dyn Engine>>,
+    /// The last survey, and when it began.
+    last: Mutex<(Conditions, Instant)>,
+    /// With this lock, a disk that hangs blocks one thread instead of one for each request.
+    measuring: Arc<tokio::sync::Mutex<()>>,
+}
+
+fn failed(error: impl std::fmt::Display) -> NoCondition {
+    NoCondition::Failed(format!("{error}"))
+}
+
+impl Survey {
+    pub fn new(membership: &Arc<Membership>) -> Arc<Self> {
+        Arc::new(Self {
+            membership: Arc::clone(membership),
+            engine: OnceLock::new(),
+            last: Mutex::new((Conditions::default(), Instant::now())),
+            measuring: Arc::default(),
+        })
+    }
+
+    /// Answers and asks the other members until the node stops.
+    pub fn start(self: &Arc<Self>, engine: &Arc<dyn Engine>) {
+        self.engine.get_or_init(|| Arc::downgrade(engine));
+        self.membership.tasks.spawn(Arc::clone(self).run());
+    }
+
+    async fn run(self: Arc<Self>) {
+        let mut events = self.membership.mesh.peer_events();
+        loop {
+            let round = async {
+                let began = Instant::now();
+                let conditions = self.ask_all(Request { barrier: false }).await;
+                *self.last.lock() = (conditions, began);
+                sleep(SURVEY_INTERVAL).await;
+            };
+            // Rule 76: an answer holds only for its connection, because the member may come back with an empty disk.
+            tokio::select! {
+                biased;
+                event = events.recv() => match event {
+                    Ok(event) => {
+                        let name = self.membership.roster.now().name_of(event.node);
+                        self.last.lock().0.0.remove(&name);
+                    }
+                    Err(RecvError::Lagged(_)) => self.last.lock().0 = Conditions::default(),
+                    Err(RecvError::Closed) => return,
+                },
+                () = round => {}
+            }
+        }
+    }
+
+    /// Completes a status that has only this node's own blocks with the result of the last survey.
+    pub fn complete(&self, mut status: Status) -> Status {
+        let (mut conditions, began) = self.last.lock().clone();
+        if began.elapsed() > SURVEY_AGE_MAX {
+            conditions = Conditions::default();
+        }
+        for member in status.members.iter().filter(|member| !member.reachable) {
+            conditions.0.insert(member.name.clone(), Err(NoCondition::Unreachable));
+        }
+        status.safety = assess(&status, &conditions);
+        status.blocks = count_copies(&status, &conditions);
+        status
+    }
+
+    /// Rule 76: asks all members anew. Returns `None` if there is no such member.
+    pub async fn check_stop(
+        &self,
+        engine: &dyn Engine,
+        name: &str,
+        wipe: bool,
+    ) -> Option<StopCheck> {
+        let conditions = self.ask_all(Request { barrier: true }).await;
+        let status = engine.status();
+        let member = status.members.iter().find(|one| one.name.eq_ignore_ascii_case(name));
+        // Otherwise this node's lists of members and applications may be out of date.
+        let doubt = conditions.ready(&status.name).err().or_else(|| {
+            let is_joint = self.membership.raft.membership().borrow().joint;
+            is_joint.then(|| "the voters are changing".to_owned())
+        });
+        Some(match doubt {
+            Some(why) => {
+                StopCheck { can_stop: false, reasons: vec![why], needs_more_members: false }
+            }
+            None => check_stop(&status, &conditions, &member?.name, wipe),
+        })
+    }
+
+    async fn ask_all(&self, request: Request) -> Conditions {
+        let ask = async |id: NodeId, name: String| {
+            let answer = timeout(ANSWER_TIMEOUT, self.ask(id, request)).await;
+            (name, answer.unwrap_or(Err(NoCondition::NoAnswer)))
+        };
+        let known = self.membership.roster.now();
+        let asked: Vec<_> =
+            known.members.iter().map(|(id, one)| ask(*id, one.name.clone())).collect();
+        Conditions(join_all(asked).await.into_iter().collect())
+    }
+
+    async fn ask(&self, node: NodeId, request: Request) -> Result<Condition, NoCondition> {
+        if node == self.membership.me {
+            return self.measure(request).await;
+        }
+        if !self.membership.is_up(node) {
+            return Err(NoCondition::Unreachable);
+        }
+        let request = Bytes::from(serde_json::to_vec(&request).map_err(failed)?);
+        match self.membership.mesh.call(node, CONDITION, request, ANSWER_TIMEOUT).await {
+            Ok(answer) => serde_json::from_slice(&answer).map_err(failed)?,
+            Err(CallError::UnknownMethod { .. }) => Err(NoCondition::EarlierVersion),
+            Err(_) => Err(NoCondition::NoAnswer),
+        }
+    }
+
+    /// Answers another node.
+    pub async fn answer(&self, request: &[u8]) -> serde_json::Result<Vec<u8>> {
+        let measured = timeout(ANSWER_TIMEOUT, self.measure(serde_json::from_slice(request)?));
+        serde_json::to_vec(&measured.await.unwrap_or(Err(NoCondition::NoAnswer)))
+    }
+
+    async fn measure(&self, request: Request) -> Result<Condition, NoCondition> {
+        let engine = self.engine.get().and_then(Weak::upgrade).ok_or(NoCondition::NoAnswer)?;
+        let behind =
+            if request.barrier { engine.barrier(BARRIER_TIMEOUT).await.err() } else { None };
+        let turn = Arc::clone(&self.measuring).lock_owned().await;
+        let membership = Arc::clone(&self.membership);
+        let measure = move || {
+            let (_turn, status) = (turn, engine.status());
+            let is_joining = !membership.raft.may_vote();
+            let not_ready = (status.stuck.or(status.not_ready.into_iter().next()))
+                .or_else(|| {
+                    is_joining.then(|| "it began without a log, and may not vote yet".to_owned())
+                })
+                .or_else(|| behind.map(|why| why.to_string()));
+            let blocks = match membership.files.get() {
+                Some(files) => files.count_blocks().map_err(failed)?,
+                None => BlockStatus::default(),
+            };
+            Ok(Condition { not_ready, blocks, unpublished_files: status.unpublished_files.len() })
+        };
+        tokio::task::spawn_blocking(measure).await.map_err(failed)?
+    }
+}

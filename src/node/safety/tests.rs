@@ -1,0 +1,136 @@
+use serde_json::json;
+
+use super::assessment::{assess, count_copies};
+use super::condition::{Condition, Conditions, NoCondition};
+use super::stop_check::check_stop;
+use crate::core::applications::ApplicationState;
+use crate::core::engine::SafetyArea::{Applications, Backup, Files, Quorum};
+use crate::core::engine::SafetyLevel::{AtRisk, Failing, Safe, Unknown};
+use crate::core::engine::{BlockStatus, MemberRole, Status};
+
+struct Cluster {
+    status: Status,
+    conditions: Conditions,
+}
+
+impl Cluster {
+    /// A safe cluster, as n1 sees it. The application runs on n1, and its standby is n2.
+    fn of(voters: u64) -> Self {
+        let member = |id| json!({"id": id, "name": format!("n{id}"), "address": "", "role": "voter", "reachable": true});
+        let blocks = BlockStatus { format: 2, bytes: 100, ..BlockStatus::default() };
+        let application = json!({
+            "name": "web", "state": "running", "node": "n1", "grants": 1, "guards": [], "standbys": ["n2"], "index": 1,
+            "options": {"directory": "web", "lease_ms": 1, "proxy_protocol": false, "keep_running": false},
+        });
+        let status = json!({
+            "cluster": "app", "id": 1, "name": "n1", "version": "", "uptime_seconds": 1, "role": "primary",
+            "raft_role": "leader", "term": 1, "leader": "n1", "quorum": {"ok": true}, "applied_index": 1,
+            "committed_index": 1, "serving": true, "not_ready": [], "indeterminate": [], "blocks": blocks,
+            "members": (1..=voters).map(member).collect::<Vec<_>>(), "applications": [application],
+            "backups": [{"url": "file:///backup", "behind_ms": 0, "stored_ms": 1}],
+        });
+        let condition = Condition { blocks, ..Condition::default() };
+        let conditions = (1..=voters).map(|id| (format!("n{id}"), Ok(condition.clone())));
+        Self {
+            status: serde_json::from_value(status).unwrap(),
+            conditions: Conditions(conditions.collect()),
+        }
+    }
+
+    fn member(&mut self, name: &str) -> &mut Condition {
+        self.conditions.0.get_mut(name).unwrap().as_mut().unwrap()
+    }
+
+    fn silence(&mut self, name: &str, why: NoCondition) {
+        self.conditions.0.insert(name.to_owned(), Err(why));
+    }
+
+    /// Whether it may stop, and whether it may be wiped.
+    fn can_stop(&self, name: &str) -> [bool; 2] {
+        [false, true].map(|wipe| check_stop(&self.status, &self.conditions, name, wipe).can_stop)
+    }
+}
+
+#[test]
+fn each_fault_makes_the_cluster_unsafe() {
+    let worst = |fault: fn(&mut Cluster)| {
+        let mut cluster = Cluster::of(3);
+        assert_eq!(assess(&cluster.status, &cluster.conditions).level, Safe);
+        fault(&mut cluster);
+        let safety = assess(&cluster.status, &cluster.conditions);
+        (safety.level, safety.problems[0].area)
+    };
+    assert_eq!(worst(|c| c.status.quorum.ok = false), (Failing, Quorum));
+    assert_eq!(worst(|c| c.status.members[2].role = MemberRole::Learner), (AtRisk, Quorum));
+    assert_eq!(worst(|c| c.silence("n3", NoCondition::Unreachable)), (AtRisk, Quorum));
+    assert_eq!(worst(|c| c.silence("n3", NoCondition::EarlierVersion)), (Unknown, Quorum));
+    assert_eq!(worst(|c| c.member("n3").not_ready = Some("slow".into())), (AtRisk, Quorum));
+    assert_eq!(worst(|c| c.member("n3").blocks.missing_bytes = 1), (AtRisk, Files));
+    assert_eq!(worst(|c| c.member("n3").blocks.lost_bytes = 1), (Failing, Files));
+    assert_eq!(worst(|c| c.member("n3").unpublished_files = 1), (AtRisk, Files));
+    assert_eq!(worst(|c| c.silence("n2", NoCondition::NoAnswer)), (AtRisk, Applications));
+    assert_eq!(
+        worst(|c| c.status.applications[0].state = ApplicationState::Failed),
+        (Failing, Applications)
+    );
+    assert_eq!(worst(|c| c.status.backups.clear()), (AtRisk, Backup));
+    assert_eq!(worst(|c| c.status.backups[0].behind_ms = 61_000), (AtRisk, Backup));
+    assert_eq!(worst(|c| c.status.backups[0].failure = Some("403".into())), (AtRisk, Backup));
+    assert_eq!(worst(|c| c.status.backups[0].drill_failure = Some("bad".into())), (AtRisk, Backup));
+    assert_eq!(worst(|c| c.status.backups[0].stored_ms = None), (Unknown, Backup));
+}
+
+#[test]
+fn the_status_of_an_earlier_version_is_not_safe() {
+    assert_eq!(Cluster::of(3).status.safety.level, Unknown);
+}
+
+/// Rule 76.
+#[test]
+fn rule_76_a_member_has_only_the_blocks_that_it_has_counted() {
+    let mut cluster = Cluster::of(3);
+    cluster.member("n2").blocks.bytes = 30;
+    cluster.conditions.0.remove("n3");
+    let missing = count_copies(&cluster.status, &cluster.conditions).missing_bytes_by_member;
+    assert_eq!(missing, [("n2".to_owned(), 70), ("n3".to_owned(), 100)].into());
+    assert_eq!(cluster.can_stop("n2"), [false, false]);
+    assert_eq!(cluster.can_stop("n3"), [true, true]);
+}
+
+#[test]
+fn a_stop_needs_one_copy_of_the_blocks_and_a_wipe_needs_a_quorum() {
+    let mut cluster = Cluster::of(3);
+    cluster.member("n3").blocks.missing_bytes = 1;
+    assert_eq!([cluster.can_stop("n1"), cluster.can_stop("n3")], [[true, false], [true, true]]);
+    cluster.member("n2").blocks.missing_bytes = 1;
+    assert_eq!(cluster.can_stop("n1"), [false, false]);
+    for name in ["n2", "n3"] {
+        cluster.member(name).blocks.lost_bytes = 1;
+    }
+    assert_eq!(cluster.can_stop("n1"), [true, false]);
+}
+
+#[test]
+fn unpublished_files_prevent_only_a_wipe() {
+    let mut cluster = Cluster::of(3);
+    cluster.member("n3").unpublished_files = 1;
+    assert_eq!([cluster.can_stop("n2"), cluster.can_stop("n3")], [[true, true], [true, false]]);
+}
+
+#[test]
+fn the_last_machine_of_an_application_has_to_stay() {
+    let mut cluster = Cluster::of(5);
+    cluster.silence("n2", NoCondition::Unreachable);
+    assert_eq!([cluster.can_stop("n1"), cluster.can_stop("n3")], [[false, false], [true, true]]);
+    cluster.status.applications[0].state = ApplicationState::Stopped;
+    assert_eq!(cluster.can_stop("n1"), [true, true]);
+}
+
+#[test]
+fn of_two_members_only_a_learner_may_stop() {
+    let mut cluster = Cluster::of(2);
+    assert!(check_stop(&cluster.status, &cluster.conditions, "n2", false).needs_more_members);
+    assert_eq!(cluster.can_stop("n2"), [false, false]);
+    cluster.status.members[1].role = MemberRole::Learner;
+    assert_eq!([cluster.can_stop("n1"), cluster.can_stop("n2")], [[false, false], [true, true]]);
+}
