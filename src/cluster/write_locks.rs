@@ -37,8 +37,9 @@ use crate::core::{Boot, DatabaseName, NodeId};
 pub const RESERVATION: Duration = Duration::from_millis(250);
 
 /// How long a node keeps its locks during a planned restart of its daemon. The application's connections outlive the
-/// daemon, and the next daemon resumes its transaction.
-pub const RETURN_TIME: Duration = Duration::from_secs(1);
+/// daemon, and the next daemon resumes its transaction. A busy machine needs more than a second to start it, and other
+/// writers usually have a busy timeout of 5 s.
+pub const RETURN_TIME: Duration = Duration::from_secs(4);
 
 /// How long a node keeps its locks after a crash of its daemon. Including the election, writers on other nodes wait for
 /// less than half a second.

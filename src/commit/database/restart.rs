@@ -23,7 +23,7 @@ use super::state::State;
 use crate::cluster::{Refusal, Verdict};
 use crate::commit::consensus::propose;
 use crate::commit::file_api::Errno;
-use crate::commit::gate::{Event, Hold, Phase, Queued};
+use crate::commit::gate::{Event, Hold, Life, Phase, Queued};
 use crate::core::{Position, TransactionId};
 use crate::store::{Inherited, StoreError};
 
@@ -179,7 +179,8 @@ impl Database {
             return exclusive_use::start_over(&self.storage, state, true);
         };
         match verdict {
-            Verdict::Accepted { index, .. } => {
+            // A deletion empties the queue, so the transaction can no longer be finished.
+            Verdict::Accepted { index, .. } if state.gate.life != Life::Deleted => {
                 self.finish_accepted(state, withheld, index, deferred);
             }
             Verdict::Refused(Refusal::Abandoned)
@@ -188,7 +189,7 @@ impl Database {
                 let built = self.build(base, &withheld);
                 self.propose(state, withheld, built, deferred);
             }
-            Verdict::Refused(_) => {
+            Verdict::Accepted { .. } | Verdict::Refused(_) => {
                 deferred.fail(withheld, Errno(libc::EIO));
                 self.step_in(state, Event::Refused, deferred);
                 exclusive_use::start_over(&self.storage, state, true);

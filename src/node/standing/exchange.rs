@@ -24,6 +24,9 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a restart waits for the other nodes to acknowledge its announcement.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// Version 0.1.0 does not announce restarts, so it keeps its locks this long whenever its daemon ends.
+const EARLIER_RETURN_TIME: Duration = Duration::from_secs(1);
+
 pub struct Standings {
     membership: Arc<Membership>,
     config: Arc<RuntimeConfig>,
@@ -141,8 +144,7 @@ impl Standings {
             Ok(answer) => self.hear(node, answer).await,
             Err(NoAnswer::EarlierVersion) => {
                 self.heard.lock().remove(&node);
-                // An earlier version does not announce restarts, so it always gets the longer time.
-                membership.arbiter.set_return_time(node, RETURN_TIME);
+                membership.arbiter.set_return_time(node, EARLIER_RETURN_TIME);
             }
             Err(NoAnswer::Failed) => {}
         };
