@@ -50,7 +50,7 @@ struct Marks {
     /// A write has met its reset. The kernel reports that only once (`sock_error`), so a read then finds a plain end.
     is_reset: AtomicBool,
     /// It takes no more bytes.
-    is_deaf: CancellationToken,
+    deaf: CancellationToken,
 }
 
 struct Half<'a, T> {
@@ -126,7 +126,7 @@ impl Reader<'_> {
     /// After the side has closed its half, waits until it takes no more bytes either.
     async fn until_gone(&mut self) {
         tokio::select! {
-            () = self.marks.is_deaf.cancelled() => {}
+            () = self.marks.deaf.cancelled() => {}
             _ = self.io.read_u8(), if self.has_chunks => {}
         }
     }
@@ -149,12 +149,12 @@ impl Writer<'_> {
 
     /// A failure ends nothing yet, because the side may have answered before it stopped reading.
     async fn pass_on(&mut self, chunk: &mut [u8]) {
-        if !self.marks.is_deaf.is_cancelled()
+        if !self.marks.deaf.is_cancelled()
             && let Err(error) = self.write(chunk).await
         {
             let is_reset = error.kind() == io::ErrorKind::ConnectionReset;
             self.marks.is_reset.store(is_reset, Ordering::Relaxed);
-            self.marks.is_deaf.cancel();
+            self.marks.deaf.cancel();
         }
     }
 
@@ -209,7 +209,7 @@ async fn pass_answers(
         }
         let left = deadline.saturating_duration_since(Instant::now());
         earned = (left + WAIT_PER_BYTE * len as u32).min(WAIT_MAX);
-        late_bytes += if ended.is_cancelled() || to.marks.is_deaf.is_cancelled() { len } else { 0 };
+        late_bytes += if ended.is_cancelled() || to.marks.deaf.is_cancelled() { len } else { 0 };
         to.pass_on(&mut buffer[..HEADER_BYTES + len]).await;
     }
     Err(io::ErrorKind::ConnectionAborted.into())
@@ -245,6 +245,6 @@ pub async fn relay(mut client: Side, mut instance: Side, epoch_ends: impl Future
         () = epoch_ends => {}
     }
     ended.cancel();
-    of_instance.is_deaf.cancel();
+    of_instance.deaf.cancel();
     work.await;
 }

@@ -209,7 +209,7 @@ impl<'a> Downloads<'a> {
             match outcome {
                 Ok(bytes) => self.resumed_bytes += bytes,
                 Err(why) => {
-                    damaged.extend(job.copies().into_iter().map(|copy| (copy, why.clone())))
+                    damaged.extend(job.copies().into_iter().map(|copy| (copy, why.clone())));
                 }
             }
         }

@@ -87,7 +87,7 @@ impl NewCluster {
             if store.confirm(block).is_err() {
                 match unless_damaged(read_block(&source.target, block))? {
                     Ok(content) => {
-                        store.put(block, &content).map_err(cannot("fill", store.folder()))?
+                        store.put(block, &content).map_err(cannot("fill", store.folder()))?;
                     }
                     Err(why) => return Ok(Some((block.id, why))),
                 }
