@@ -18,7 +18,7 @@ def test_the_promises_hold_under_a_nemesis(tmp_path, seed, seconds, faults, leas
     folder = tmp_path / "run"
     said = run_torture(
         "litefs_run.py", "--seed", seed, "--seconds", seconds, "--folder", folder, *faults,
-        deadline=seconds + 120,
+        "--faults-min", least, deadline=seconds + 120,
     )  # fmt: skip
     report = json.loads((folder / "report.json").read_text())
     assert report["problems"] == [] and report["finished"], said

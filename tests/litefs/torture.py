@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from harness import PROGRAM
+from harness.processes import TIMEOUT_FACTOR
 from harness.programs import find_litefs
 
 FOLDER = Path(__file__).parents[1] / "torture"
@@ -28,7 +29,7 @@ def run_torture(script, *arguments, deadline):
         },
     )
     try:
-        said, _ = process.communicate(timeout=deadline)
+        said, _ = process.communicate(timeout=deadline * TIMEOUT_FACTOR)
     finally:
         # Its namespaces end with it, and all that is in them.
         process.kill()

@@ -90,8 +90,8 @@ class LitefsRun(Run):
 
     def round(self, seconds):
         def torment(world, seed):
-            faults = self.options.faults
-            return nemesis.torment(world, seed, seconds, faults, lambda: self.stopping)
+            faults, faults_min = self.options.faults, self.options.faults_min
+            return nemesis.torment(world, seed, seconds, faults, lambda: self.stopping, faults_min)
 
         self.one_round(torment)
 
@@ -201,6 +201,9 @@ def parse():
     parser.add_argument("--round", type=float, default=60, help="seconds of one round")
     every = [*LOSING, *HARMLESS]
     parser.add_argument("--faults", default="", help=f"planned, or of {', '.join(every)}")
+    parser.add_argument(
+        "--faults-min", type=int, default=0, help="of a round, however long they take"
+    )
     parser.add_argument("--keep", action="store_true", help="the histories of good rounds too")
     parser.add_argument("--folder", type=Path, help="default: target/torture/litefs-seed-SEED")
     options = parser.parse_args()

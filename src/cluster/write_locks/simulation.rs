@@ -234,9 +234,7 @@ impl World {
                 Local::Idle => {}
             }
         }
-        self.call(None, |locks, now| {
-            locks.node_left(now, id(node), std::time::Duration::from_secs(1))
-        });
+        self.call(None, |locks, now| locks.node_left(now, id(node), Duration::from_secs(1)));
         if !was_heard {
             // Somebody was waiting for a lock that this node, the previous leader, had granted to itself.
             self.locks.was_waited_for(self.now, &name(0), id(node));
