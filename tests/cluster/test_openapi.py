@@ -178,6 +178,7 @@ def members_and_tokens(node, cluster):
     assert node.ask("DELETE", "/tokens/{id}", id=node.answer["id"]) == 200
     assert node.ask("DELETE", "/tokens/{id}", id="none") == 404
     follower = cluster.followers()[0]
+    assert node.ask("GET", "/members/{name}/can-stop?wipe=true", name=follower.name) == 200
     assert node.ask("POST", "/members/{name}/demote", name=follower.name) == 200
     assert node.ask("POST", "/members/{name}/promote", name=follower.name) in (200, 202)
     address = next(

@@ -1,7 +1,6 @@
 """Sequences of events that broke a promise on paper or in a prototype, as far as real processes can reproduce them.
 Each test names the rule that prevents the failure."""
 
-import os
 import signal
 import subprocess
 import sys
@@ -308,7 +307,7 @@ def test_a_snapshot_is_installed_while_connections_are_open(cluster, db):
 
 def test_no_database_is_hidden_under_the_mount_point(cluster):
     """While the daemon is dead, nobody may create a database under the mount point. If one is created after a clean
-    stop, the node refuses to start, and says why."""
+    stop, the node sets it aside, says so, and starts."""
     node = cluster.followers()[0]
     cluster.kill(node)
     assert run("touch", node.db("bare.db"), check=False).returncode != 0
@@ -316,12 +315,11 @@ def test_no_database_is_hidden_under_the_mount_point(cluster):
     assert run("ls", node.db("bare.db"), check=False).returncode != 0
 
     cluster.kill(node, signal.SIGTERM)
-    if shell(node.db("bare.db"), "CREATE TABLE t(x)", check=False).returncode == 0:
-        done = cluster.command("dev", "--dir", cluster.folder, "restart", node.name, check=False)
-        assert done.returncode != 0
-        assert "bare.db" in done.stderr
-        os.unlink(node.db("bare.db"))
+    # A development cluster does not protect its mount points.
+    shell(node.db("bare.db"), "CREATE TABLE t(x)")
     cluster.restart(node)
+    assert "bare.db" in node.log()
+    assert list(node.mount.with_suffix(".aside").glob("*/bare.db"))
 
 
 def test_freezing_each_node_in_turn_loses_no_row(cluster, db):
