@@ -75,13 +75,13 @@ class Bare:
         if self.process and self.process.poll() is None:
             self.process.send_signal(signal.SIGCONT)
             self.process.send_signal(how)
-            try:
-                self.process.wait(15)
-            except subprocess.TimeoutExpired:
-                self.process.kill()
-                self.process.wait(15)
-        subprocess.run(["umount", "-l", self.mount], check=False, stderr=subprocess.DEVNULL)
-        return self.process.returncode if self.process else None
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self.process.wait(0 if how == signal.SIGKILL else 15)
+            self.process.kill()
+        # A killed LiteFS can wait for its own mount (`fuse_launder_folio`) until --force aborts the connection.
+        unmount = ["umount", "--no-canonicalize", "--force", "--lazy", self.mount]
+        subprocess.run(unmount, check=False, stderr=subprocess.DEVNULL)
+        return self.process.wait(60) if self.process else None
 
 
 @contextlib.contextmanager

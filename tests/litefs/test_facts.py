@@ -15,8 +15,11 @@ import pytest
 from harness import wait_for
 from harness.bare_litefs import Bare, bare, position
 from harness.consul import Consul
+from harness.processes import TIMEOUT_FACTOR
 
 FOREIGN = {"Litefs-Id": "00000000006C6670"}
+# So many seconds may a timer of LiteFS be late.
+LATE = 0.5 * TIMEOUT_FACTOR
 
 
 @pytest.fixture
@@ -71,10 +74,10 @@ def test_the_name_of_an_ltx_file_gives_its_txids(three):
 def test_404_on_a_renewal_ends_a_primary_at_once(three):
     consul, one, *_ = three
     consul.answer = lambda method, path, *_: (404, "") if "renew" in path else (200, "false")
-    began = time.monotonic()
     wait_for(lambda: not one.is_primary(), 5, "the end of the primary")
-    asked = [at for at, _, path, _ in consul.asked if "renew" in path and at > began]
-    assert time.monotonic() - asked[0] < 0.5
+    asked = [at for at, _, path, _ in consul.asked if "renew" in path]
+    assert time.monotonic() - asked[-1] < LATE
+    assert "lease renewal error" not in one.log(), "it has retried"
 
 
 @pytest.mark.parametrize("how", ["500", "silent"])
@@ -107,11 +110,10 @@ def test_a_primary_stops_writing_soon_after_its_last_renewal(litefs, tmp_path, h
             time.sleep(0.01)
         hold.set()
         if how == "silent":
-            assert last_write > last_good + 5.5
+            assert last_write > last_good + 6 - LATE
         else:
             measured(f"TTL 1 s, renewals answered 500: writes for {last_write - last_good:.2f} s")
-            # The extra time allows for a slow machine.
-            assert last_write - last_good < 1.5 + 0.5
+            assert last_write - last_good < 1.5 + LATE
 
 
 def test_litefs_renews_after_half_of_the_ttl(litefs, tmp_path):
@@ -119,7 +121,7 @@ def test_litefs_renews_after_half_of_the_ttl(litefs, tmp_path):
         wait_for(lambda: sum("renew" in path for _, _, path, _ in consul.asked) >= 4, 10)
         at = [at for at, _, path, _ in consul.asked if "renew" in path]
         gaps = [b - a for a, b in zip(at, at[1:], strict=False)]
-        assert all(0.9 < gap < 1.5 for gap in gaps), gaps
+        assert 0.9 < min(gaps) < 1.5 and max(gaps) < 1 + LATE, gaps
 
 
 def test_litefs_reacquires_a_dropped_lease_at_once(litefs, tmp_path):

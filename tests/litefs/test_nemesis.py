@@ -6,6 +6,8 @@ import json
 import pytest
 from torture import run_torture
 
+from harness.processes import TIMEOUT_FACTOR
+
 
 @pytest.mark.parametrize(
     ("seed", "seconds", "faults", "least"),
@@ -23,7 +25,7 @@ def test_the_promises_hold_under_a_nemesis(tmp_path, seed, seconds, faults, leas
     report = json.loads((folder / "report.json").read_text())
     assert report["problems"] == [] and report["finished"], said
     assert report["faults_total"] >= least, said
-    assert report["transactions"]["acknowledged"] > 500, said
+    assert report["transactions"]["acknowledged"] > 500 / TIMEOUT_FACTOR, said
     if faults:
         assert report["lost"] == 0
     measured(

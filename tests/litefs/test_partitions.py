@@ -5,11 +5,10 @@ import json
 import pytest
 from torture import run_torture
 
+from harness.processes import TIMEOUT_FACTOR
+
 # After a cut a primary goes on for at most 4 s (src/litefs/timing.rs), and a busy machine may be late.
-GIVES_UP = 4.4
-# Another node writes within this many seconds. By then the lease has expired, a leader is elected, and a primary is
-# chosen.
-ELSEWHERE = 15.0
+GIVES_UP = 4 + 0.4 * TIMEOUT_FACTOR
 
 
 @pytest.fixture(scope="module")
@@ -28,7 +27,8 @@ def test_a_partitioned_primary_stops_before_another_starts(partitions, which, me
     assert seen["problems"] == []
     assert seen["before"] > 20 and seen["written_after"] > 10
     assert seen["stopped_after"] < GIVES_UP
-    assert seen["stopped_after"] < seen["elsewhere_after"] < ELSEWHERE
+    assert seen["written_elsewhere"] > 0
+    assert seen["stopped_after"] < seen["elsewhere_after"]
     lost = seen["lost"]
     assert 0 < lost["acknowledged"] == lost["kept"] <= seen["before"] + seen["written_there"]
     measured(

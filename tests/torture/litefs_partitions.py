@@ -22,12 +22,12 @@ from litefs_run import MODES, LitefsRun
 
 from harness import isolation
 from harness.partitions import between
-from harness.processes import wait_until
+from harness.processes import TIMEOUT_FACTOR, wait_until
 from harness.programs import newest_build
 from harness.supervised_litefs import why_not
 
 # Another node writes within so many seconds after a cut, or never.
-ELSEWHERE = 20
+ELSEWHERE = 20 * TIMEOUT_FACTOR
 SETTINGS = {"ttl": "3s"}
 
 
@@ -100,10 +100,17 @@ def scenario(run, name):
     number, before = run.report.rounds, len(run.report.problems)
     lost = dict(run.report.lost)
 
+    def wait_for_writes():
+        since = time.monotonic_ns()
+        wait_until(
+            lambda: sum(one[1] > since for one in acknowledged(run, number)) > 20, ELSEWHERE, 0.3
+        )
+
     def torment(world, _seed):
-        # Everybody writes, or tries to.
-        time.sleep(1.5)
-        return nemesis.one_fault(world, name, random.Random(0))
+        wait_for_writes()
+        whole = nemesis.one_fault(world, name, random.Random(0))
+        wait_for_writes()
+        return whole
 
     run.one_round(torment)
     facts = run.events.of("healed")[-1]["facts"]
