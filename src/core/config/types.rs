@@ -155,10 +155,10 @@ pub struct MountSettings {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Immutable {
-    /// It is made immutable if the node runs as root and the file system supports that.
+    /// It is made immutable. Where that fails, it is covered by a read-only tmpfs, or else made read-only.
     #[default]
     Auto,
-    /// It is never made immutable.
+    /// It is not protected.
     Off,
 }
 
