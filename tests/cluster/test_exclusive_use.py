@@ -412,6 +412,26 @@ def test_a_waiting_program_learns_who_holds_the_database(cluster, db):
             )
 
 
+@pytest.mark.parametrize(
+    "pragmas",
+    [
+        ["journal_mode = delete", "locking_mode = exclusive"],
+        ["locking_mode = exclusive", "shrink_memory", "journal_mode = delete"],
+    ],
+    ids=["journal-first", "cache-dropped"],
+)
+def test_leaving_wal_mode_as_the_manual_says_keeps_the_commits_of_others(cluster, db, pragmas):
+    """Rule 22: SQLite does not check its cached pages when it leaves WAL mode."""
+    started(cluster, db)
+    node, other = cluster.followers()
+    with node.client(db) as client:
+        client.run("INSERT INTO t VALUES (10)")
+        other.sql(db, "INSERT INTO t VALUES (20)")
+        node.barrier()
+        run_all(client, *(f"PRAGMA {one}" for one in pragmas), "INSERT INTO t VALUES (40)")
+        assert client.one("SELECT sum(x) FROM t WHERE x >= 10") == 70
+
+
 def test_the_change_counter_of_an_imported_file_does_not_repeat(cluster, db, tmp_path):
     """Rule 22: the connection that left WAL mode remembers the counter, which is ahead of the number of
     transactions."""

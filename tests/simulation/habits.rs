@@ -42,6 +42,11 @@ impl Habits {
             return pragma(connection, &format!("locking_mode={mode}")).map(drop);
         }
         let mode = chance().pick(&["wal", "wal", "delete", "truncate", "persist"]).unwrap();
+        if pragma(connection, "locking_mode")? == "exclusive" {
+            // `sqlite3PagerCloseWal` keeps cached pages that others have changed since the last read. That loses their
+            // commits on a plain disk too. Rule 22 helps only a connection that releases its lock afterwards.
+            connection.execute_batch("pragma shrink_memory")?;
+        }
         let before = pragma(connection, "journal_mode")?;
         if pragma(connection, &format!("journal_mode={mode}"))? != before {
             add(&COUNTS.mode_changes);
