@@ -210,7 +210,7 @@ fn held(number: u64) -> [(DatabaseName, Ticket); 1] {
 fn a_lock_survives_a_restart_of_its_node() {
     let mut locks = open();
     ask(&mut locks, 0, 1, 1);
-    assert_eq!(locks.node_left(ms(1), NodeId(1), ms(1000)), []);
+    assert_eq!(locks.node_left(ms(1), NodeId(1), Duration::from_secs(1)), []);
     assert_eq!(ask(&mut locks, 2, 2, 1), [], "nobody is there to be asked for it");
     assert!(locks.awaits(NodeId(1)));
     let returned = locks.node_returned(ms(300), NodeId(1), &held(1));
@@ -223,7 +223,7 @@ fn a_lock_survives_a_restart_of_its_node() {
 fn locks_that_the_next_daemon_does_not_claim_are_freed() {
     let mut locks = open();
     ask(&mut locks, 0, 1, 1);
-    locks.node_left(ms(1), NodeId(1), ms(1000));
+    locks.node_left(ms(1), NodeId(1), Duration::from_secs(1));
     ask(&mut locks, 2, 2, 1);
     assert_eq!(locks.node_returned(ms(3), NodeId(1), &[]).actions, [grant(2, 1)]);
 }
@@ -232,8 +232,8 @@ fn locks_that_the_next_daemon_does_not_claim_are_freed() {
 fn a_lock_is_freed_if_no_next_daemon_comes() {
     let mut locks = open();
     ask(&mut locks, 0, 1, 1);
-    locks.node_left(ms(0), NodeId(1), ms(1000));
-    locks.node_left(ms(400), NodeId(1), ms(1000));
+    locks.node_left(ms(0), NodeId(1), Duration::from_secs(1));
+    locks.node_left(ms(400), NodeId(1), Duration::from_secs(1));
     ask(&mut locks, 401, 2, 1);
     assert_eq!(locks.next_tick(), Some(ms(1000)), "from the first time on");
     assert_eq!(locks.tick(ms(999)), []);
@@ -244,7 +244,7 @@ fn a_lock_is_freed_if_no_next_daemon_comes() {
 /// A new leader's table, in which the previous leader (node 1) can still report its locks.
 fn after_the_death_of_the_leader() -> WriteLocks {
     let mut locks = WriteLocks::new(2, BTreeSet::from([NodeId(1), NodeId(2)]), ms(150));
-    locks.node_left(ms(0), NodeId(1), ms(1000));
+    locks.node_left(ms(0), NodeId(1), Duration::from_secs(1));
     locks.first_entry_applied(ms(0));
     locks.reclaim(ms(1), NodeId(2), &[]);
     assert!(locks.is_open() && locks.awaits(NodeId(1)));
@@ -285,7 +285,7 @@ fn a_lock_that_nobody_waited_for_is_free_after_the_death_of_the_leader() {
 #[test]
 fn the_claim_of_a_running_node_wins_over_the_previous_leader() {
     let mut locks = WriteLocks::new(2, BTreeSet::from([NodeId(1), NodeId(2)]), ms(150));
-    locks.node_left(ms(0), NodeId(1), ms(1000));
+    locks.node_left(ms(0), NodeId(1), Duration::from_secs(1));
     locks.was_waited_for(ms(1), &db(0), NodeId(1));
     assert_eq!(locks.reclaim(ms(2), NodeId(2), &held(4)), Reclaimed::default());
     assert_eq!(locks.holder(&db(0)), Some(NodeId(2)));
