@@ -1,6 +1,7 @@
 """Runs LiteFS without a litefs-py daemon, to observe its real behaviour."""
 
 import contextlib
+import ctypes
 import json
 import signal
 import sqlite3
@@ -10,6 +11,8 @@ from pathlib import Path
 from harness.consul import Consul
 from harness.litefs_cluster import litefs_json, litefs_request
 from harness.processes import free_port, spawn, wait_for
+
+MNT_FORCE, MNT_DETACH = 1, 2
 
 
 class Bare:
@@ -78,9 +81,9 @@ class Bare:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self.process.wait(0 if how == signal.SIGKILL else 15)
             self.process.kill()
-        # A killed LiteFS can wait for its own mount (`fuse_launder_folio`) until --force aborts the connection.
-        unmount = ["umount", "--no-canonicalize", "--force", "--lazy", self.mount]
-        subprocess.run(unmount, check=False, stderr=subprocess.DEVNULL)
+        # A killed LiteFS can wait for its own mount (`fuse_launder_folio`) until the connection is aborted. umount(8)
+        # would never start, because the child waits for the mount when it closes the test's databases.
+        ctypes.CDLL(None).umount2(bytes(self.mount), MNT_FORCE | MNT_DETACH)
         return self.process.wait(60) if self.process else None
 
 
