@@ -198,6 +198,9 @@ impl Database {
             state.transaction.as_mut().and_then(|transaction| transaction.withheld.take());
         let Some((withheld, change)) = withheld else { return };
         count(&self.shared.counters.committed);
+        // An earlier entry can only be of a deleted database of this name. A snapshot brings the verdict without
+        // that deletion.
+        state.gate.forget_queued(entry.index);
         let large = is_large(&withheld, &self.shared.settings.now(), self.store.page_size());
         match withheld {
             Withheld::WalWrite { offset, data, transaction, reply } => {
