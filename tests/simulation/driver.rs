@@ -1,6 +1,7 @@
 //! Runs many seeds, each in a process of its own.
 
 use std::collections::BTreeMap;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
@@ -116,7 +117,8 @@ fn child(seed: u64, verbose: bool) -> (bool, String) {
     let _ = std::fs::create_dir_all(&base);
     let Ok(program) = std::env::current_exe() else { return (false, String::new()) };
     let mut command = Command::new(program);
-    command.args(["--seed", &seed.to_string()]);
+    // The length of the program's path would move the heap, and so change the schedule.
+    command.arg0("simulation").args(["--seed", &seed.to_string()]);
     if verbose {
         command.arg("--verbose");
     }
