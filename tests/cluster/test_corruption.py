@@ -41,7 +41,7 @@ def test_a_corrupt_page_is_reported_and_repaired(cluster, db):
     before = leader.content(db)
     flip(victim, db, 20)
     wait_for(lambda: "a corrupt page was repaired" in victim.log(), 30, "a page mended")
-    assert "pages=[20]" in victim.log()
+    victim.wait_for_log("pages=[20]")
     assert victim.content(db) == before
     sound = json.loads(cluster.command("check", db, "--dir", cluster.folder, "--json").stdout)
     assert {copy["state"] for copy in sound[0]["copies"].values()} == {"sound"}
@@ -115,7 +115,7 @@ def test_a_corrupt_page_that_cannot_be_repaired_fails_the_read(make_cluster):
     # SQLite reports EIO from a file system as SQLITE_IOERR_CORRUPTFS.
     with pytest.raises(SqlError, match="malformed|I/O error"):
         node.sql(db, "SELECT sum(length(x)) FROM t WHERE hex(x) != ''")
-    assert "there is no other node" in node.log()
+    node.wait_for_log("there is no other node")
 
 
 def forget():

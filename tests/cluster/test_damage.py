@@ -73,7 +73,7 @@ def test_damaged_databases_are_fetched_while_the_cluster_writes(cluster, db, how
         for name in (quiet, db):
             (aside,) = asides(node, name)
             assert rotten(aside / "database") == damaged[name]
-            assert f"{aside}" in node.log()
+            node.wait_for_log(f"{aside}")
         node.sql(db, "INSERT INTO t VALUES ('after')")
     cluster.check_log(db, writers)
     cluster.same(quiet)
@@ -176,7 +176,7 @@ def test_a_single_node_serves_its_undamaged_databases(make_cluster):
     wait_for(lambda: node.ask("/health")[0] == 200, 30, "the node's start")
     assert refuses(node, "rotten.db")
     wait_for(lambda: try_write(node, "sound.db"), 20, "a write to the other database")
-    assert "no other node to fetch it from" in node.log()
+    node.wait_for_log("no other node to fetch it from")
     wait_for(lambda: run("rm", node.db("rotten.db"), check=False).returncode == 0, 20, "rm")
     assert restart.wait(60) == 0
     node.sql("rotten.db", "CREATE TABLE t(x)", "INSERT INTO t VALUES (1)")
@@ -203,7 +203,7 @@ def test_a_database_is_fetched_when_a_staged_transaction_is_lost(cluster, db):
     cluster.restart(node)
     cluster.same(db)
     assert node.sql(db, "SELECT count(*) FROM t") == [[60]]
-    assert "fetched anew" in node.log()
+    node.wait_for_log("fetched anew")
 
 
 def test_check_names_the_corrupt_copy_while_the_cluster_writes(cluster, db):

@@ -130,7 +130,7 @@ def test_a_checkpoint_does_not_overwrite_a_running_export(cluster, db, tmp_path)
         client.run("UPDATE last SET x = 2")
         with pytest.raises(SqlError):
             client.run("PRAGMA wal_checkpoint")
-        assert "next checkpoint does the work" in node.log()
+        node.wait_for_log("next checkpoint does the work")
         (tmp_path / db).write_bytes(export.read())
     assert shell(tmp_path / db, "SELECT x FROM last").stdout == "1\n"
     assert node.sql(db, "SELECT x FROM last") == [[2]]

@@ -54,7 +54,7 @@ def test_temporary_files_stay_outside_the_mount(cluster, node, filled):
     node.sql(filled, *spills, "VACUUM")
     with pytest.raises(SqlError):
         node.sql(filled, f"PRAGMA temp_store_directory = '{node.mount}'", *spills)
-    assert "SQLITE_TMPDIR" in node.log()
+    node.wait_for_log("SQLITE_TMPDIR")
     assert not list(node.mount.glob("etilqs*"))
     unharmed(cluster, filled)
 

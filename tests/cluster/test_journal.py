@@ -194,7 +194,7 @@ def test_two_databases_in_one_transaction_are_refused(cluster, db):
             check=False,
         )
         assert done.returncode != 0
-        assert "super-journal" in node.log()
+        node.wait_for_log("super-journal")
         for name in (db, other):
             cluster.same(name)
             assert cluster.nodes[0].sql(name, "SELECT count(*) FROM t") == [[0]]
@@ -229,7 +229,7 @@ def test_journal_modes_memory_and_off_cannot_write(cluster, db, unsafe):
             client.run(f"PRAGMA journal_mode = {unsafe}")
             with pytest.raises(SqlError):
                 client.run("INSERT INTO t VALUES (1)")
-        assert "refused" in node.log()
+        node.wait_for_log("refused")
     cluster.same(db)
     assert cluster.nodes[0].sql(db, "SELECT count(*) FROM t") == [[0]]
 

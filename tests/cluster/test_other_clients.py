@@ -142,7 +142,7 @@ def test_a_program_that_blocks_others_is_named(cluster, db):
         assert there.databases()[db]["writer"]["program"] == writer["program"]
         shown = cluster.command("databases", "--api", here.api).stdout
         assert f"{there.name}: {writer['program']} {holder.process.pid}, for " in shown
-        assert "another program has held its write lock for long" in here.log()
+        here.wait_for_log("another program has held its write lock for long")
 
 
 def test_a_bind_mount_of_the_file_alone_fails_with_advice(cluster, db, tmp_path):
@@ -153,7 +153,7 @@ def test_a_bind_mount_of_the_file_alone_fails_with_advice(cluster, db, tmp_path)
     script = 'mount --bind "$1" "$2" && exec sqlite3 "$2" "INSERT INTO t VALUES (1)"'
     answer = run("unshare", "--mount", "sh", "-c", script, "sh", node.db(db), bound, check=False)
     assert "disk I/O error" in answer.stderr
-    assert "Bind the folder" in node.log()
+    node.wait_for_log("Bind the folder")
 
 
 CLOSES_ITS_LAST_CONNECTION = """

@@ -318,7 +318,7 @@ def test_no_database_is_hidden_under_the_mount_point(cluster):
     # A development cluster does not protect its mount points.
     shell(node.db("bare.db"), "CREATE TABLE t(x)")
     cluster.restart(node)
-    assert "bare.db" in node.log()
+    node.wait_for_log("bare.db")
     assert list(node.mount.with_suffix(".aside").glob("*/bare.db"))
 
 

@@ -80,7 +80,7 @@ def test_files_leave_a_reserve_and_a_node_without_space_says_why(three):
         return written == before
 
     wait_for(is_refused, 30, "the limit of n3")
-    assert "the disk of n3 has room for only" in first.log()
+    first.wait_for_log("the disk of n3 has room for only")
 
     leave_free(small, RESERVE_MIB + 40)
     written = wait_for(lambda: (mib := fill(first, DISK_MIB)) > written and mib, 30, "more room")
@@ -111,7 +111,7 @@ def test_files_leave_a_reserve_and_a_node_without_space_says_why(three):
             )
 
         wait_for(reason, 60, f"the reason on {node}")
-    assert "this node cannot catch up" in small.log()
+    small.wait_for_log("this node cannot catch up")
     run("rm", "-r", first.mount / "all")
     (small.data / "ballast").unlink()
     wait_for(small.is_ready, 90, "n3 to catch up")

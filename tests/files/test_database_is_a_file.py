@@ -252,7 +252,7 @@ def test_a_wal_database_with_two_names_is_open_on_one_node_at_a_time(programs, s
     assert a(f"calls.connect('app.db', 'rw', {INSERT!r}, {COUNT!r})") == [[7]]
     settle()
     wait_for(lambda: is_refused(sql(b, "app.db", INSERT)), LONG, "the refusal")
-    assert "use it on one node at a time" in b.node.log()
+    b.node.wait_for_log("use it on one node at a time")
     a("calls.disconnect('app.db')")
     for rows, program in [(8, b), (9, c)]:
         settle()

@@ -116,7 +116,7 @@ def test_a_database_is_moved_or_replaced_unless_it_is_open(
         assert "busy" in a.sh(command, check=False).stderr
         user.run(ROWS)
         user.close()
-    assert f"a program on {b.node.name} has the database" in a.node.log()
+    a.node.wait_for_log(f"a program on {b.node.name} has the database")
     settle()
     # A move out of the mount is refused while the file alone is not complete.
     wait_for(lambda: a.sh(command, check="$OUT" not in command).returncode == 0, 20, "the move")

@@ -102,7 +102,7 @@ def test_a_corrupt_page_of_the_tree_is_repaired(programs, settle):
         rotten.seek(rotten.read().rindex(b"a rare text"))
         rotten.write(b"A")
     assert b("read('f') == 'a rare text ' * 5000")
-    assert "the disk changed it" in b.node.log()
+    b.node.wait_for_log("the disk changed it")
 
 
 def test_the_backup_has_the_files(cluster, programs, program_in, folder, tmp_path):

@@ -203,7 +203,7 @@ def test_a_damaged_block_is_repaired_when_it_is_read(cluster, programs):
     second.unlink()
     assert has_random(b, "f", 5 * MIB)
     assert (first.read_bytes(), second.read_bytes()) == sound
-    assert "a block is damaged" in b.node.log()
+    b.node.wait_for_log("a block is damaged")
 
 
 def test_the_scrub_repairs_blocks_that_nobody_reads(make_cluster, program_in):

@@ -28,7 +28,7 @@ def test_links_that_are_refused(programs, folder):
     assert a.errno("os.link('f', 'd')") == "EEXIST"
     for name in ("d", "app.db", "pipe"):
         assert a.errno(f"os.link('{name}', 'link')") == "EPERM", name
-    assert "cannot have hard links" in a.node.log()
+    a.node.wait_for_log("cannot have hard links")
 
 
 def test_extended_attributes_are_on_all_nodes(programs, settle):

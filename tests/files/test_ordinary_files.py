@@ -175,7 +175,7 @@ def test_calls_beyond_the_limits_fail_with_the_right_errno(programs):
         ("while True: os.mkdir('x' * 255); os.chdir('x' * 255)", "ENAMETOOLONG", "4095 bytes"),
     ]:
         assert a.errno(code) == errno, code
-        assert reason in a.node.log()
+        a.node.wait_for_log(reason)
 
 
 def test_git_works_on_the_mount(programs, settle):

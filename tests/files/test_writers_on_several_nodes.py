@@ -53,7 +53,7 @@ def test_the_last_close_wins_and_the_other_version_is_kept(programs, before_writ
     name, _ = before_writeback(lambda name: a(f"write('{name}', '..... end')"), contest)
     assert a(f"read('{name}')") == "later end"
     assert set_aside(a, name) == ["first end"]
-    assert "the earlier version is set aside" in a.node.log()
+    a.node.wait_for_log("the earlier version is set aside")
 
 
 def test_lost_and_found_keeps_the_path_of_a_version(programs, before_writeback, set_aside):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from harness.api import UnixConnection, request, try_request
 from harness.applications import BUSY, Client, content
-from harness.processes import LONG, end_process, is_alive, spawn
+from harness.processes import LONG, end_process, is_alive, spawn, wait_for
 
 
 class Node:
@@ -105,6 +105,10 @@ class Node:
 
     def log(self):
         return (self.folder / "log").read_text(errors="replace")
+
+    def wait_for_log(self, text):
+        """A node may log an event after its effect has become visible."""
+        wait_for(lambda: text in self.log(), LONG, f"{text!r} in the log of {self}")
 
     def memory_field(self, name):
         """Returns a field of /proc/PID/status, in bytes."""

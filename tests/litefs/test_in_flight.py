@@ -42,7 +42,7 @@ def test_a_commit_in_flight_survives_the_loss_of_all_nodes(cluster, db, tmp_path
     cluster.start()
     cluster.same(db)
     assert "in flight" in who_wrote(cluster.leader(), db)
-    assert "finished the commit that LiteFS had answered" in leader.log()
+    leader.wait_for_log("finished the commit that LiteFS had answered")
 
 
 def test_a_commit_in_flight_is_set_aside_after_a_failover(cluster, db, tmp_path):

@@ -90,7 +90,7 @@ def test_an_unauthorised_peer_is_rejected(fenced, authority, attack, target, oth
     elif who == "for another node":
         hello = mesh.hello(number(other), number(other))
     refused(fenced, target, mesh.context(certificate, purpose=purpose), hello)
-    assert "refused a connection" in target.log(), "the log never told of any"
+    target.wait_for_log("refused a connection")
 
 
 def test_a_member_is_let_in(fenced, target, other):
@@ -122,7 +122,7 @@ def test_a_rejected_peer_is_logged_once(fenced, attack, target):
         mesh.until_closed(stream, HANDSHAKE)
     told = [line for line in attack.lines(target) if "refused a connection" in line]
     assert len(told) <= 1, told
-    assert "refused a connection" in target.log()
+    target.wait_for_log("refused a connection")
 
 
 def test_a_stalled_handshake_is_disconnected(fenced, attack, target, other):
