@@ -1,6 +1,7 @@
 //! Simulates a power loss. It undoes what was not synced, except for what the seed keeps.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::{Change, Disk, DiskCounts, Name, What};
@@ -17,7 +18,14 @@ impl Disk {
         // By number, to find them by name.
         let mut paths = BTreeMap::new();
         find(&self.base.join(format!("n{node}")), &mut paths);
-        find(&self.base.join("graves"), &mut paths);
+        // Of the removed files, only those can come back whose removal is not durable.
+        for name in self.names.iter().filter(|name| name.node == node) {
+            if let What::Unlink { saved, .. } | What::Rename { saved: Some(saved), .. } = &name.what
+                && let Ok(meta) = saved.metadata()
+            {
+                paths.insert(meta.ino(), saved.clone());
+            }
+        }
         let mood = chance.below(4);
         for number in numbers {
             let Some(tracked) = self.files.get_mut(&number) else { continue };
@@ -68,7 +76,6 @@ impl Disk {
 }
 
 fn find(folder: &Path, paths: &mut BTreeMap<u64, PathBuf>) {
-    use std::os::unix::fs::MetadataExt;
     let Ok(entries) = std::fs::read_dir(folder) else { return };
     for entry in entries.flatten() {
         let Ok(meta) = entry.metadata() else { continue };
