@@ -1,7 +1,5 @@
 //! Counts the blocks that this node lacks. The count does not wait for the fetcher, which a slow link can hold up.
 
-use std::collections::BTreeSet;
-
 use super::error::Result;
 use super::state::Files;
 use super::tables::Tables;
@@ -16,10 +14,19 @@ impl Files {
         self.block_status.lock().clone()
     }
 
+    /// Whether the fetcher has found nothing missing, and neither the tree nor a block has changed since.
+    pub(super) fn has_all_blocks(&self) -> bool {
+        let position = self.position();
+        self.fetched.lock().settled == Some(position) && self.tree.blocks.store.damaged().is_empty()
+    }
+
     /// Rule 76: a published block counts as missing unless it was seen on the disk. Blocks.
     pub fn count_blocks(&self) -> Result<BlockStatus> {
         if !self.exists() {
             return Ok(BlockStatus::default());
+        }
+        if self.has_all_blocks() {
+            return Ok(self.block_status());
         }
         // The lock also keeps an earlier count from replacing a later one.
         let (store, fetched) = (&self.tree.blocks.store, self.fetched.lock());
@@ -33,14 +40,13 @@ impl Files {
             if let Some((last, _)) = rows.last() {
                 status.missing_bytes = tables.bytes_published_after(*last)?;
             }
-            for id in fetched.failed.keys().copied().chain(store.damaged()).collect::<BTreeSet<_>>()
-            {
+            for id in &fetched.failed | &store.damaged().into_iter().collect() {
                 let row = tables.blocks_in(id..id + 1, 1)?.pop();
                 rows.extend(row.filter(|(number, _)| (1..=fetched.cursor).contains(number)));
             }
             for (_, block) in rows.iter().filter(|(_, block)| !store.has(block)) {
                 status.missing_bytes += block.bytes;
-                if fetched.failed.get(&block.id) == Some(&true) {
+                if fetched.lost.contains(&block.id) {
                     status.lost_bytes += block.bytes;
                 }
             }

@@ -1,6 +1,5 @@
 //! Fetches the blocks that this node lacks, in the order of their publication, and reads all blocks for damage.
 
-use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -11,7 +10,6 @@ use super::error::{FileError, Result};
 use super::state::Files;
 use super::tables::Format;
 use crate::blocks::{Block, BlockError, BlockId};
-use crate::core::Position;
 
 /// How many rows are read in one transaction, and how many blocks are fetched at the same time.
 const ROWS_AT_ONCE: i64 = 512;
@@ -27,8 +25,6 @@ const SCRUB_CURSOR: &str = "scrub-cursor";
 #[derive(Default)]
 pub(super) struct Fetcher {
     retried: Option<Instant>,
-    /// The position of the tree at the last round that left nothing to do.
-    settled: Option<Position>,
 }
 
 /// How many bytes the scrub may read now, and when that was computed.
@@ -53,20 +49,20 @@ impl Files {
     /// Runs one round of fetching. Blocks.
     pub(super) fn fetch_blocks(&self, fetcher: &mut Fetcher) -> Result<()> {
         let (store, position) = (&self.tree.blocks.store, self.position());
-        let damaged = store.damaged();
-        if !self.exists() || (fetcher.settled == Some(position) && damaged.is_empty()) {
+        if !self.exists() || self.has_all_blocks() {
             return Ok(());
         }
+        self.fetched.lock().settled = None;
         let is_retry_due = fetcher.retried.is_none_or(|at| at.elapsed() >= self.tree.expiry / 12);
         let (mut again, failed) = (Vec::new(), self.fetched.lock().failed.clone());
-        for id in failed.keys().copied().chain(damaged).collect::<BTreeSet<_>>() {
+        for id in &failed | &store.damaged().into_iter().collect() {
             match self.tree.read(|tables| tables.block(id))?.filter(|block| !store.has(block)) {
                 None => {
-                    self.fetched.lock().failed.remove(&id);
+                    self.fetched.lock().forget(id);
                     store.forget_damage(id);
                 }
-                Some(block) if is_retry_due || !failed.contains_key(&id) => {
-                    self.fetched.lock().failed.entry(id).or_insert(false);
+                Some(block) if is_retry_due || !failed.contains(&id) => {
+                    self.fetched.lock().failed.insert(id);
                     again.push(block);
                 }
                 Some(_) => {}
@@ -97,7 +93,8 @@ impl Files {
             Ok(())
         })?;
         self.count_blocks()?;
-        fetcher.settled = self.fetched.lock().failed.is_empty().then_some(position);
+        let mut fetched = self.fetched.lock();
+        fetched.settled = fetched.failed.is_empty().then_some(position);
         Ok(())
     }
 
@@ -105,7 +102,7 @@ impl Files {
     fn report_progress(&self, cursor: i64) {
         let mut fetched = self.fetched.lock();
         fetched.cursor = cursor;
-        let is_complete = fetched.failed.values().all(|is_lost| *is_lost);
+        let is_complete = fetched.failed.len() == fetched.lost.len();
         self.tree.blocks.progress.store(if is_complete { cursor } else { 0 }, Ordering::Release);
     }
 
@@ -122,18 +119,22 @@ impl Files {
         let fetches = blocks.iter().map(|block| all.fetch(*block, self.quorums()));
         for (block, fetched) in blocks.iter().zip(block_on(join_all(fetches))) {
             if fetched.is_ok() && all.store.has(block) {
-                self.fetched.lock().failed.remove(&block.id);
+                self.fetched.lock().forget(block.id);
                 continue;
             }
             // The other nodes may have removed it, and this node has not applied that yet.
             block_on(self.catch_up());
             if self.tree.read(|tables| tables.block(block.id))?.is_none() {
-                self.fetched.lock().failed.remove(&block.id);
+                self.fetched.lock().forget(block.id);
                 continue;
             }
-            let is_lost = matches!(fetched, Err(BlockError::Lost(_)));
-            let was_lost = self.fetched.lock().failed.insert(block.id, is_lost) == Some(true);
-            if let Some(error) = fetched.err().filter(|_| is_lost && !was_lost) {
+            let mut known = self.fetched.lock();
+            known.failed.insert(block.id);
+            let Err(error @ BlockError::Lost(_)) = fetched else {
+                known.lost.remove(&block.id);
+                continue;
+            };
+            if known.lost.insert(block.id) {
                 tracing::error!(%error, "a part of a file cannot be read");
             }
         }

@@ -1,6 +1,6 @@
 //! What the operations on files share.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -72,8 +72,19 @@ pub trait Kernel: Send + Sync {
 pub(super) struct Fetched {
     /// This node has had all blocks that were published up to this number, except for those below.
     pub cursor: i64,
-    /// The blocks that could not be fetched or repaired, and whether each one is lost.
-    pub failed: BTreeMap<BlockId, bool>,
+    /// The blocks that could not be fetched or repaired.
+    pub failed: BTreeSet<BlockId>,
+    /// Those among them that no node has.
+    pub lost: BTreeSet<BlockId>,
+    /// The position of the tree at the last round that left nothing to do.
+    pub settled: Option<Position>,
+}
+
+impl Fetched {
+    pub fn forget(&mut self, block: BlockId) {
+        self.failed.remove(&block);
+        self.lost.remove(&block);
+    }
 }
 
 /// The last file that was found to be no database. SQLite asks again and again.

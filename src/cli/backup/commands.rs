@@ -10,7 +10,7 @@ use super::now::back_up;
 use super::source::SourceArgs;
 use super::time;
 use crate::backup::{BlockCheck, Findings};
-use crate::cli::output::{json, print};
+use crate::cli::output::{json, print, size};
 use crate::cli::target::Target;
 use crate::cli::{Exit, Failure, block_on, views};
 use crate::core::config::parse_duration;
@@ -88,7 +88,9 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         }
         Command::Now { take_over, timeout, node } => {
             let request = BackupRequest { take_over: *take_over, any_target: false };
-            show(&back_up(node, request, *timeout)?, args.json)
+            show(&back_up(node, request, *timeout)?, args.json)?;
+            let status: Status = block_on(async { node.client().await?.get("/cluster").await })?;
+            check_complete(&status)
         }
         Command::List { path, at, source } => {
             list(source, path.as_deref(), at.as_deref(), args.json)
@@ -105,6 +107,16 @@ fn show(targets: &[BackupStatus], as_json: bool) -> Result<(), Failure> {
         return Err(Failure::new(Exit::Unavailable, "there is no backup: backup.targets is empty"));
     }
     print(&targets.iter().map(views::backup).collect::<String>())
+}
+
+/// The backup goes on without blocks that are lost, but a script must not take it for complete.
+fn check_complete(status: &Status) -> Result<(), Failure> {
+    let lost_bytes @ 1.. = status.blocks.lost_bytes else { return Ok(()) };
+    let why = format!(
+        "the backup lacks {} in large files, which are lost; restore or remove the files that the node's log names",
+        size(lost_bytes)
+    );
+    Err(Failure::new(Exit::Data, why))
 }
 
 fn drill(args: &SourceArgs, as_json: bool) -> Result<(), Failure> {
