@@ -133,6 +133,7 @@ pub async fn maintain_membership(membership: Arc<Membership>) {
     let mut certificate_checked: Option<Instant> = None;
     let mut clocks_compared: Option<Instant> = None;
     let mut rotation_delay = RotationDelay::default();
+    let mut is_announced = false;
     loop {
         membership.databases.set_read_only(is_learner(&membership));
         sleep(POLL_INTERVAL).await;
@@ -143,8 +144,11 @@ pub async fn maintain_membership(membership: Arc<Membership>) {
             certificate_checked = Some(Instant::now());
             renew_certificate_if_due(&membership).await;
         }
-        if let Err(error) = announce_address(&membership).await {
-            tracing::debug!(%error, "this node's address is not announced yet");
+        if !is_announced {
+            is_announced = announce_address(&membership).await.unwrap_or_else(|error| {
+                tracing::debug!(%error, "this node's address is not announced yet");
+                false
+            });
         }
         if !membership.leads() {
             membership.ask_wait_reasons().await;
@@ -247,17 +251,17 @@ async fn compare_clocks(membership: &Membership) {
 }
 
 /// Tells the cluster this node's address, if its configuration has a new one. The address that was announced last
-/// is kept in a file: an operator may have changed it in the log since.
-async fn announce_address(membership: &Membership) -> Result<(), MemberRefusal> {
+/// is kept in a file: an operator may have changed it in the log since. Returns false while the log does not list this node.
+async fn announce_address(membership: &Membership) -> Result<bool, MemberRefusal> {
     let Membership { me, config, mesh, roster, .. } = membership;
     let own = config.members.iter().find(|member| member.id == config.node.id);
     let known = roster.now();
     let (Some(own), Some(listed), Some(_)) = (own, known.members.get(me), known.index) else {
-        return Ok(());
+        return Ok(false);
     };
     let path = config.data_dir.join(ANNOUNCED_FILE);
     if std::fs::read_to_string(&path).is_ok_and(|before| before.trim() == own.address) {
-        return Ok(());
+        return Ok(true);
     }
     if listed.address != own.address {
         // The log can change only with a majority, and there may be none until the others find this node.
@@ -269,7 +273,8 @@ async fn announce_address(membership: &Membership) -> Result<(), MemberRefusal> 
         tracing::info!(before = listed.address, now = own.address, "this node has moved");
     }
     let written = durable::write(&path, own.address.as_bytes());
-    written.map_err(|error| unavailable(format!("cannot write {}: {error}", path.display())))
+    written.map_err(|error| unavailable(format!("cannot write {}: {error}", path.display())))?;
+    Ok(true)
 }
 
 /// Gives the cluster its CA's key, if the configuration has it and the cluster does not.

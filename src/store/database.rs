@@ -25,6 +25,7 @@ use super::files::shm::View;
 use super::progress::AppliedState;
 use super::record::Record;
 use super::state::{HistoryPoint, State};
+use super::waiting::DiskMutex;
 use crate::core::ports::{
     ByteRange, CommittedMark, DaemonLocks, KernelCache, LockFile, LockKind, NoKernelCache, NoMark,
 };
@@ -62,11 +63,11 @@ pub struct Database {
     pub(super) id: u64,
     name: DatabaseName,
     folder: Mutex<PathBuf>,
-    pub(super) files: Mutex<Files>,
+    pub(super) files: DiskMutex<Files>,
     /// Uncommitted writes of a rollback-journal transaction.
     pub(super) overlay: Mutex<Option<Overlay>>,
     pub(super) journal: Mutex<Option<Arc<File>>>,
-    state: Mutex<State>,
+    state: DiskMutex<State>,
     ports: RwLock<(Arc<dyn DaemonLocks>, Arc<dyn KernelCache>)>,
     mark: RwLock<Arc<dyn CommittedMark>>,
     /// Held during a checkpoint and while the record is written.
@@ -163,10 +164,10 @@ impl Database {
             id,
             name: state.record.name.clone(),
             folder: Mutex::new(folder.to_owned()),
-            files: Mutex::new(files),
+            files: DiskMutex::new(files),
             overlay: Mutex::new(None),
             journal: Mutex::new(None),
-            state: Mutex::new(state),
+            state: DiskMutex::new(state),
             ports: RwLock::new((Arc::new(NoLocks), Arc::new(NoKernelCache))),
             mark: RwLock::new(Arc::new(NoMark)),
             checkpointing: Mutex::new(()),

@@ -15,6 +15,7 @@
 //! | [`read`] | whole databases on their way out, and corrupted pages |
 //! | [`files`] | the files of a database, without any knowledge of transactions |
 //! | [`external`] | SQLite files that no node serves |
+//! | [`waiting`] | waiting for a slow disk without stopping the node |
 //!
 //! A transaction takes one of these ways:
 //!
@@ -67,6 +68,7 @@ mod restart;
 mod state;
 #[cfg(test)]
 mod tests;
+mod waiting;
 
 pub use changed_pages::{PageSet, PageWatch};
 pub use checkpoint::{CheckpointMode, Checkpointed};
@@ -98,3 +100,4 @@ pub use record::Record;
 pub use crate::core::JournalMode;
 pub use crate::durable;
 pub use crate::sqlite::DatabaseHeader;
+pub use waiting::{DiskMutex, SyncTimer, off_worker};

@@ -8,8 +8,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use tokio::runtime::{Handle, RuntimeFlavor};
-
 use super::journal_choice::JournalChoice;
 use super::lifecycle::{Database, Deferred};
 use super::ltx_builder::{Built, LtxBuilder, is_large};
@@ -25,6 +23,7 @@ use crate::commit::file_api::{Errno, FileKind};
 use crate::commit::gate;
 use crate::commit::stop::stop_to_recover;
 use crate::core::{EntryId, Incarnation, Position, TransactionId};
+use crate::store::off_worker;
 
 impl Database {
     /// Withholds the operation that completes a transaction, and proposes the transaction.
@@ -224,7 +223,7 @@ impl Database {
                     JournalChoice::save(&self.storage, leaves);
                 }
                 let write = || self.store.overlay_commit(&change, entry);
-                let written = if large { run_blocking(write) } else { write() };
+                let written = if large { off_worker(write) } else { write() };
                 if let Err(error) = written.and_then(|()| state.read_on_without_wal(&self.storage))
                 {
                     self.storage.stop_after_quorum("writing the pages", &error);
@@ -339,14 +338,5 @@ impl Database {
             );
             stop_to_recover();
         }
-    }
-}
-
-/// Runs blocking work on a thread of the runtime, whose other tasks move to other threads meanwhile.
-fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
-    let flavor = Handle::try_current().map(|runtime| runtime.runtime_flavor());
-    match flavor {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
-        _ => work(),
     }
 }

@@ -19,7 +19,7 @@ use crate::commit::file_api::{Errno, Reply};
 use crate::commit::gate::{ClusterLock, Event, Gate, Life};
 use crate::core::ports::{ByteRange, DaemonLocks, LockFile, LockKind, NoKernelCache};
 use crate::core::{DatabaseName, Incarnation};
-use crate::store::{self, CommitTime};
+use crate::store::{self, CommitTime, DiskMutex};
 
 /// How often a database is checked while its log is replayed.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -34,7 +34,7 @@ pub struct Database {
     pub(super) store: Arc<store::Database>,
     pub(super) shared: Arc<Shared>,
     pub(in crate::commit) storage: Storage,
-    pub(in crate::commit) state: Mutex<State>,
+    pub(in crate::commit) state: DiskMutex<State>,
     pub(super) checkpointer: Checkpointer,
     pub(super) wal_switch: WalSwitch,
     /// Notified when a transaction was applied or became visible.
@@ -140,7 +140,7 @@ impl Database {
             slot: store.slot(),
             store,
             shared: Arc::clone(shared),
-            state: Mutex::new(State::new(Gate::new(incarnation, visible))),
+            state: DiskMutex::new(State::new(Gate::new(incarnation, visible))),
             checkpointer: Checkpointer::default(),
             wal_switch: WalSwitch::default(),
             applied: Notify::new(),
