@@ -28,6 +28,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A leader is up to date if a majority has answered it within this time: some heartbeats.
 const QUORUM_FRESH: Duration = Duration::from_millis(300);
 
+/// An answer that took longer was held up by an outage, not by distance.
+const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
+
 /// The time at which a heartbeat was sent is computed from its age, so it varies by up to this much.
 const CLOCK_NOISE: Duration = Duration::from_millis(1);
 
@@ -58,8 +61,7 @@ impl LagMeter {
     }
 }
 
-/// Without an answer of the other nodes for this long, no application gets the write lock. It is longer than one
-/// sync of a slow disk, which also delays a follower's answer to heartbeats.
+/// Without an answer of the other nodes for this long, no application gets the write lock.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The write path is started before Raft, which replays its log into it. Until Raft runs, nobody leads.
@@ -77,6 +79,8 @@ pub struct NodeGroup {
     in_touch: Mutex<Option<Instant>>,
     /// When a majority last answered this node, or elected a leader.
     heard: Mutex<Option<Instant>>,
+    /// On a leader: how long a majority took to answer the last heartbeat.
+    round_trip: Mutex<Duration>,
     pub pause: CommitPause,
 }
 
@@ -98,6 +102,7 @@ impl NodeGroup {
             up_to_date: Mutex::new(None),
             in_touch: Mutex::new(None),
             heard: Mutex::new(None),
+            round_trip: Mutex::default(),
             pause: CommitPause::default(),
         })
     }
@@ -115,7 +120,8 @@ impl NodeGroup {
     pub fn quorum_age(&self) -> Option<Duration> {
         let raft = self.raft.get()?;
         if raft.leadership().borrow().me_leading {
-            raft.quorum_age()
+            // Raft counts from the moment when the heartbeat was sent.
+            Some(raft.quorum_age()?.saturating_sub(*self.round_trip.lock()))
         } else {
             self.in_touch.lock().map(|at| at.elapsed())
         }
@@ -141,12 +147,14 @@ impl NodeGroup {
                 Some(leader) if leader == self.me => {
                     let age = raft.quorum_age();
                     let sent = age.and_then(|age| now.checked_sub(age));
-                    // A new answer counts however old its heartbeat is: a slow disk delays answers.
+                    // A new answer counts however old its heartbeat is.
                     if sent > acknowledged.map(|last: Instant| last + CLOCK_NOISE) {
                         acknowledged = sent;
+                        let round_trip = age.unwrap_or_default().saturating_sub(POLL_INTERVAL);
+                        *self.round_trip.lock() = round_trip.min(ROUND_TRIP_MAX);
                         self.hear_majority();
                     }
-                    if age.is_some_and(|age| age < QUORUM_FRESH) {
+                    if self.quorum_age().is_some_and(|age| age < QUORUM_FRESH) {
                         *self.up_to_date.lock() = Some(now);
                     }
                     lag_meter = LagMeter::default();

@@ -9,6 +9,11 @@ use super::log::LogConfig;
 use super::types::Members;
 use crate::core::NodeId;
 
+/// openraft's timers are longer than the configured ones by these times ([`super::group::elections`]). They limit how late
+/// an answer may be, and hold an election if that module fails to.
+const HEARTBEAT_PATIENCE: Duration = Duration::from_secs(1);
+const ELECTION_PATIENCE: Duration = Duration::from_secs(2);
+
 #[derive(Clone)]
 pub struct RaftConfig {
     pub id: NodeId,
@@ -78,9 +83,10 @@ impl RaftConfig {
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let config = openraft::Config {
             cluster_name: "litefs-py".into(),
-            heartbeat_interval: millis(self.heartbeat),
-            election_timeout_min: millis(self.election.0),
-            election_timeout_max: millis(self.election.1),
+            heartbeat_interval: millis(self.heartbeat + HEARTBEAT_PATIENCE),
+            enable_heartbeat: false,
+            election_timeout_min: millis(self.election.0 + ELECTION_PATIENCE),
+            election_timeout_max: millis(self.election.1 + ELECTION_PATIENCE),
             enable_pre_vote: Some(true),
             enable_elect: elect,
             // The leader sends entries to the others while its own disk still syncs them.

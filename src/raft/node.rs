@@ -14,6 +14,7 @@ use tokio::time::{Instant, timeout};
 use super::blocking::blocking;
 use super::config::{Compaction, RaftConfig};
 use super::group::bootstrap::bootstrap;
+use super::group::elections::Elections;
 use super::group::joiner::Joiner;
 use super::group::joining::Joining;
 use super::group::read_index::ReadIndex;
@@ -45,7 +46,7 @@ use crate::raft::snapshot::pages::inbox::Inbox;
 use crate::raft::staged_name::StagedName;
 use crate::raft::state_file::StateFile;
 use crate::raft::transfer_progress::DatabaseTransfer;
-use crate::raft::transfer_progress::DatabaseTransfers;
+use crate::store::SyncTimer;
 
 /// The longest entry, in bytes. It has to fit into a frame of the mesh.
 const ENTRY_MAX: usize = 8 << 20;
@@ -138,29 +139,27 @@ impl RaftNode {
         )?;
         align_log(&log, &now)?;
         let pins = Arc::new(Pins::default());
-        let transfers = Arc::new(DatabaseTransfers::default());
         let services = Arc::new(Services {
+            elections: Elections::new(&config, &links, &log, &joining, held),
             raft: OnceLock::new(),
             joining: Arc::clone(&joining),
             log: log.clone(),
             staged: StagedTransfer { links: Arc::clone(&links), files: Arc::clone(&staged) },
-            inbox: Inbox::new(&config.folder, Arc::clone(&replica), Arc::clone(&transfers)),
+            inbox: Inbox::new(&config.folder, Arc::clone(&replica), Arc::default()),
             health: ReplicationHealth::default(),
             pacer: Arc::default(),
             read_index: ReadIndex::new(config.id, Arc::clone(&links)),
         });
         begin_replay(&replica, &now).await?;
         let machine = Arc::new(SharedMachine::new(replica, file, log.clone(), now));
-        let pacer = Arc::clone(&services.pacer);
-        let network =
-            Network { links: Arc::clone(&links), pacer, pins: Arc::clone(&pins), transfers };
+        let network = network_of(&services, &pins);
         let raft =
             Raft::new(config.id.0, settings, network, log.clone(), Machine(Arc::clone(&machine)))
                 .await
                 .map_err(stopped)?;
         // Cannot fail: it is set only here.
         let _ = services.raft.set(raft.clone());
-        let mut tasks = Vec::new();
+        let mut tasks = Vec::from(services.elections.start(&raft));
         if !joining.is_member() {
             let joiner = Joiner {
                 joining,
@@ -245,6 +244,7 @@ impl RaftNode {
             bootstrap(raft, members).await?;
         }
         raft.runtime_config().elect(true);
+        self.inner.services.elections.release();
         if is_alone && !founds {
             // No other node can have a lease, so there is no need to wait.
             raft.trigger().elect(false).await.map_err(stopped)?;
@@ -542,6 +542,11 @@ impl RaftNode {
         self.inner.services.health.failure()
     }
 
+    /// How long the syncs of the log take.
+    pub fn sync_timer(&self) -> &SyncTimer {
+        self.inner.log.sync_timer()
+    }
+
     pub fn status(&self) -> RaftStatus {
         metrics::status(&self.inner.raft, self.inner.log.bytes())
     }
@@ -569,6 +574,16 @@ impl RaftNode {
 #[allow(clippy::needless_pass_by_value)] // for `map_err`
 fn stopped(error: impl ToString) -> RaftError {
     RaftError::Stopped(error.to_string())
+}
+
+fn network_of(services: &Services, pins: &Arc<Pins>) -> Network {
+    Network {
+        links: Arc::clone(&services.staged.links),
+        log: services.log.clone(),
+        pacer: Arc::clone(&services.pacer),
+        pins: Arc::clone(pins),
+        transfers: Arc::clone(&services.inbox.transfers),
+    }
 }
 
 async fn begin_replay(replica: &Arc<dyn Replica>, now: &Now) -> Result<(), RaftError> {

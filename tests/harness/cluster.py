@@ -21,7 +21,7 @@ from harness.processes import (
 
 # Settings below `raft` for tests that are not about the time of a failover. With the defaults of 150 and 300 ms, a node
 # that gets no processor for half a second loses its leadership in the middle of a test. The longer heartbeat lets an idle node
-# sleep longer, because openraft wakes up about five times in each interval (`Config::tick_interval`).
+# sleep longer.
 SLOW_ELECTIONS = {
     "heartbeat": "150ms",
     "election_timeout_min": "600ms",

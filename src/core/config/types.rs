@@ -237,7 +237,8 @@ pub struct RaftSettings {
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub election_timeout_min: Duration,
-    /// The longest time without a leader before a node starts an election.
+    /// The longest time without a leader before a node starts an election. A node is without a leader when the last
+    /// heartbeat is older than this too, plus up to 1s if recent heartbeats have been late.
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub election_timeout_max: Duration,

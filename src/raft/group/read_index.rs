@@ -18,8 +18,8 @@ use futures::stream::FuturesUnordered;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::linearizable_read::LinearizerOption;
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
 
+use super::view::View;
 use crate::core::{EntryId, NodeId};
 use crate::raft::links::Links;
 use crate::raft::state::machine::Raft;
@@ -57,7 +57,7 @@ impl ReadIndex {
         let index = unconfirmed_index(raft).await?;
         let vote = WireVote { term: index.term, node: self.me.0, committed: true };
         let mut server = raft.server_metrics();
-        let voter_sets = voter_sets(raft).await?;
+        let voter_sets = View::of(raft).await?.voter_sets;
         tokio::select! {
             biased;
             confirmed = self.confirm(vote, &voter_sets) => confirmed.map(|()| index),
@@ -123,23 +123,12 @@ async fn unconfirmed_index(raft: &Raft) -> Result<EntryId, RaftError> {
     }
 }
 
-/// The voters, in two sets while they change. `Raft::with_raft_state` would log an error for each cancelled read.
-async fn voter_sets(raft: &Raft) -> Result<Vec<BTreeSet<u64>>, RaftError> {
-    let (sender, sets) = oneshot::channel();
-    let asked = raft.external_request(|state| {
-        let membership = state.membership_state.effective().membership();
-        let _cancelled = sender.send(membership.get_joint_config().clone());
-    });
-    asked.await.map_err(|error| RaftError::Stopped(error.to_string()))?;
-    sets.await.map_err(|error| RaftError::Stopped(error.to_string()))
-}
-
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
     use futures::FutureExt;
     use futures::future::BoxFuture;
-    use tokio::sync::mpsc;
+    use tokio::sync::{mpsc, oneshot};
     use tokio::task::JoinHandle;
 
     use super::*;

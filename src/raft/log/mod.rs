@@ -49,6 +49,7 @@ use super::types::Entry;
 use super::wire::{WireEntry, WireVote, encode_body};
 use crate::core::EntryId;
 use crate::raft::staged_name::StagedName;
+use crate::store::SyncTimer;
 
 /// Sizes, all in bytes.
 #[derive(Debug, Clone, Copy)]
@@ -142,6 +143,7 @@ struct Shared {
     staged: Arc<dyn StagedFiles>,
     on_fatal: OnFatal,
     config: LogConfig,
+    sync_timer: SyncTimer,
 }
 
 /// The log. Clones are the same log.
@@ -323,6 +325,10 @@ impl Log {
     /// The staged files that entries of the log name (Rule 19).
     pub fn staged(&self) -> HashSet<[u8; 32]> {
         self.shared.state().memory.staged()
+    }
+
+    pub fn sync_timer(&self) -> &SyncTimer {
+        &self.shared.sync_timer
     }
 
     fn read_limit(&self) -> u64 {

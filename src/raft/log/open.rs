@@ -13,6 +13,7 @@ use super::segments::JanitorJobs;
 use super::staged::StagedFiles;
 use super::writer::Writer;
 use super::{Log, LogConfig, OnFatal, Owner, Shared, State};
+use crate::store::SyncTimer;
 
 impl Log {
     /// Opens the log, or begins one.
@@ -47,6 +48,7 @@ impl Log {
             staged,
             on_fatal,
             config,
+            sync_timer: SyncTimer::default(),
         });
         let janitor =
             JanitorJobs::start(Arc::clone(&disk), config.segment, found.spares, config.background)

@@ -217,7 +217,7 @@ impl Writer {
 
     fn sync(&mut self) -> io::Result<()> {
         if self.current.synced < self.current.end {
-            self.current.file.sync()?;
+            self.shared.sync_timer.measure(|| self.current.file.sync())?;
             self.current.synced = self.current.end;
         }
         Ok(())

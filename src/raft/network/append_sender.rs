@@ -13,20 +13,22 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::{BoxStream, unfold};
 use openraft::errors::RPCError;
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, Sleep, sleep_until};
+use tokio::time::{Instant, Sleep, sleep_until, timeout};
 
 use super::convert::rpc_error;
 use super::pace::Pace;
 use super::pacer::Pacer;
+use super::shortcut::Shortcut;
 use crate::mesh::Purpose;
 use crate::raft::links::{LinkError, Links, Stream};
 use crate::raft::types::{LogId, Types};
-use crate::raft::wire::{WireAppend, WireAppended, decode, encode};
+use crate::raft::wire::{WireAppend, WireAppended, WireVote, decode, encode};
 
 /// Requests in flight at once, at most.
 pub const REQUESTS_IN_FLIGHT_MAX: usize = 64;
@@ -58,6 +60,7 @@ struct Session<'s, S> {
     /// Keeps the stream for the next session, if this one ends cleanly.
     home: &'s mut Option<Stream>,
     stream: Option<Stream>,
+    shortcut: &'s mut Shortcut,
     /// The requests of openraft; `None` after the last one.
     input: Option<S>,
     in_flight: VecDeque<Sent>,
@@ -77,6 +80,7 @@ pub async fn session<'s, S>(
     pacer: &Arc<Pacer>,
     to: u64,
     home: &'s mut Option<Stream>,
+    shortcut: &'s mut Shortcut,
     input: S,
 ) -> Result<BoxStream<'s, Item>, RPCError<Types>>
 where
@@ -90,11 +94,14 @@ where
         // would try a dead node again and again without a pause.
         let Some(first) = input.next().await else { return Ok(futures::stream::empty().boxed()) };
         let stream = links.stream(to, Purpose::Raft).await;
-        (stream.map_err(|error| rpc_error(&error))?, Some(first))
+        let mut stream = stream.map_err(|error| rpc_error(&error))?;
+        try_shortcut(&mut stream, shortcut, &first).await.map_err(|error| rpc_error(&error))?;
+        (stream, Some(first))
     };
     let session = Session {
         home,
         stream: Some(stream),
+        shortcut,
         input: Some(futures::stream::iter(first).chain(input)),
         in_flight: VecDeque::new(),
         bytes: 0,
@@ -110,6 +117,39 @@ where
     .boxed())
 }
 
+/// Asks the follower for the candidates that would spare it the request `first`.
+async fn try_shortcut(
+    stream: &mut Stream,
+    shortcut: &mut Shortcut,
+    first: &AppendEntriesRequest<Types>,
+) -> Result<(), LinkError> {
+    let Some(last) = first.entries.last() else { return Ok(()) };
+    let (vote, mut candidates) = (WireVote::of(&first.vote), shortcut.candidates.clone());
+    candidates.retain(|candidate| candidate.index >= last.log_id.index);
+    for previous in candidates.iter().copied().map(Some) {
+        let request =
+            WireAppend { vote, previous, commit: None, entries: Vec::new(), quiet: false };
+        stream.sender.send(encode(&request)).await?;
+    }
+    for candidate in candidates {
+        let frame = timeout(SILENCE_MAX, stream.receiver.receive()).await.map_err(|_| silent())?;
+        if let AppendReply::Appended(WireAppended::Success) = reply(frame?)? {
+            shortcut.note_acknowledged(candidate);
+        }
+    }
+    Ok(())
+}
+
+fn reply(frame: Option<Bytes>) -> Result<AppendReply, LinkError> {
+    let frame = frame.ok_or_else(|| LinkError::new("the follower ended the stream"))?;
+    decode("an answer to an append request", &frame)
+        .map_err(|error| LinkError::new(error.to_string()))
+}
+
+fn silent() -> LinkError {
+    LinkError::new(format!("the follower sent nothing for {SILENCE_MAX:?}"))
+}
+
 impl<S> Session<'_, S>
 where
     S: futures::Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
@@ -118,8 +158,11 @@ where
     async fn next(&mut self) -> Option<Item> {
         let mut stream = self.stream.take()?;
         match self.answer(&mut stream).await {
-            Ok(answer) => {
-                let item = answer?;
+            Ok(None) => {
+                *self.home = Some(stream);
+                None
+            }
+            Ok(Some(item)) => {
                 let over = item.is_err();
                 if over && self.in_flight.is_empty() {
                     *self.home = Some(stream);
@@ -156,21 +199,21 @@ where
                 biased;
                 frame = stream.receiver.receive() => {
                     self.heard = Instant::now();
-                    let frame =
-                        frame?.ok_or_else(|| LinkError::new("the follower ended the stream"))?;
-                    if let Some(result) = self.received(&frame)? {
+                    if let Some(result) = self.received(reply(frame?)?)? {
                         return Ok(Some(result));
                     }
                 }
                 request = next(&mut self.input), if takes_more && self.input.is_some() => match request {
-                    Some(request) => self.pass(stream, request).await?,
+                    Some(request) => match self.shortcut.answer(&request) {
+                        Some(last) => return Ok(Some(Ok(Some(last)))),
+                        None => self.pass(stream, request).await?,
+                    },
                     None => self.input = None,
                 },
                 () = self.pace.hurried() => {}
                 () = &mut self.timer => {
                     if silence_ends.is_some_and(|ends| ends <= Instant::now()) {
-                        let why = format!("the follower sent nothing for {SILENCE_MAX:?}");
-                        return Err(LinkError::new(why));
+                        return Err(silent());
                     }
                 }
             }
@@ -216,9 +259,10 @@ where
         stream.sender.send(frame).await
     }
 
-    fn received(&mut self, frame: &[u8]) -> Result<Option<StreamAppendResult<Types>>, LinkError> {
-        let reply = decode("an answer to an append request", frame)
-            .map_err(|error| LinkError::new(error.to_string()))?;
+    fn received(
+        &mut self,
+        reply: AppendReply,
+    ) -> Result<Option<StreamAppendResult<Types>>, LinkError> {
         let AppendReply::Appended(appended) = reply else { return Ok(None) };
         let sent = self
             .in_flight
@@ -249,7 +293,6 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::time::Duration;
 
-    use bytes::Bytes;
     use futures::future::BoxFuture;
     use futures::{FutureExt, stream};
 
@@ -282,9 +325,12 @@ mod tests {
     #[test]
     fn a_dead_node_is_dialled_only_when_openraft_has_a_request() {
         let (nobody, mut home) = (Nobody::default(), None);
+        let shortcut = &mut Shortcut::default();
         let backing_off = stream::pending::<AppendEntriesRequest<Types>>();
         assert!(
-            session(&nobody, &Arc::default(), 2, &mut home, backing_off).now_or_never().is_none()
+            session(&nobody, &Arc::default(), 2, &mut home, shortcut, backing_off)
+                .now_or_never()
+                .is_none()
         );
         assert_eq!(nobody.0.load(Ordering::SeqCst), 0);
         let request = AppendEntriesRequest {
@@ -294,7 +340,8 @@ mod tests {
             leader_commit: None,
         };
         let tried =
-            session(&nobody, &Arc::default(), 2, &mut home, stream::iter([request])).now_or_never();
+            session(&nobody, &Arc::default(), 2, &mut home, shortcut, stream::iter([request]))
+                .now_or_never();
         assert!(tried.is_some_and(|tried| tried.is_err()));
         assert_eq!(nobody.0.load(Ordering::SeqCst), 1);
     }

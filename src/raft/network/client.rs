@@ -27,8 +27,10 @@ use serde::de::DeserializeOwned;
 use super::append_sender;
 use super::convert::{rpc_error, wire_error};
 use super::pacer::Pacer;
+use super::shortcut::Shortcut;
 use crate::mesh::LogThrottle;
 use crate::raft::links::{Links, Stream};
+use crate::raft::log::Log;
 use crate::raft::methods;
 use crate::raft::snapshot::data::SnapshotData;
 use crate::raft::snapshot::send::send_snapshot;
@@ -54,6 +56,7 @@ static FAILED_SNAPSHOTS: LogThrottle = LogThrottle::new();
 
 pub struct Network {
     pub links: Arc<dyn Links>,
+    pub log: Log,
     pub pacer: Arc<Pacer>,
     pub pins: Arc<Pins>,
     pub transfers: Arc<DatabaseTransfers>,
@@ -71,11 +74,13 @@ pub struct Client {
     to: u64,
     usage: Use,
     links: Arc<dyn Links>,
+    log: Log,
     pacer: Arc<Pacer>,
     pins: Arc<Pins>,
     transfers: Arc<DatabaseTransfers>,
     /// The append stream, kept between two sessions.
     stream: Option<Stream>,
+    shortcut: Shortcut,
 }
 
 impl Network {
@@ -87,7 +92,9 @@ impl Network {
             pacer: Arc::clone(&self.pacer),
             pins: Arc::clone(&self.pins),
             transfers: Arc::clone(&self.transfers),
+            log: self.log.clone(),
             stream: None,
+            shortcut: Shortcut::default(),
         }
     }
 }
@@ -151,8 +158,11 @@ impl RaftNetworkV2<Types> for Client {
         if self.usage == Use::Heartbeats {
             return stream_append_sequential(self, input, option);
         }
-        let to = self.to;
-        Box::pin(append_sender::session(&*self.links, &self.pacer, to, &mut self.stream, input))
+        let Self { to, links, log, pacer, stream, shortcut, .. } = self;
+        if stream.is_none() {
+            *shortcut = Shortcut::for_log(log);
+        }
+        Box::pin(append_sender::session(&**links, pacer, *to, stream, shortcut, input))
     }
 
     async fn vote(

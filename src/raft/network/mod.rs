@@ -13,3 +13,4 @@ mod pace;
 pub mod pacer;
 pub mod replication_health;
 pub mod server;
+mod shortcut;

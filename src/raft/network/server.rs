@@ -13,8 +13,10 @@ use super::pacer::Pacer;
 use super::replication_health::ReplicationHealth;
 use crate::core::NodeId;
 use crate::mesh::{Connection, HandlerError, LogThrottle, Purpose, RpcHandler, StreamHandler};
+use crate::raft::group::elections::Elections;
 use crate::raft::group::joining::Joining;
 use crate::raft::group::read_index::ReadIndex;
+use crate::raft::group::view::View;
 use crate::raft::links::{LinkError, Stream};
 use crate::raft::log::Log;
 use crate::raft::methods;
@@ -35,6 +37,9 @@ use crate::raft::wire::{
 /// The leader must find out within this time whether it still has a quorum.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// An answer to a heartbeat that takes longer is probably waiting for the disk.
+const DISK_WAIT_MAX: Duration = Duration::from_millis(10);
+
 /// Limits a log line: a node with a bad connection breaks off one transfer after the other.
 static FAILED_TRANSFERS: LogThrottle = LogThrottle::new();
 
@@ -43,6 +48,7 @@ pub struct Services {
     /// Set once openraft runs. Until then callers get an error and try again.
     pub raft: OnceLock<Raft>,
     pub joining: Arc<Joining>,
+    pub elections: Arc<Elections>,
     pub log: Log,
     pub staged: StagedTransfer,
     pub inbox: Inbox,
@@ -91,14 +97,16 @@ impl Services {
                         "a call cannot have entries; they come over a stream",
                     ));
                 }
-                let request = append.request().map_err(HandlerError::failed)?;
-                let response = raft.append_entries(request).await.map_err(HandlerError::failed)?;
-                Ok(encode(&WireAppended::of(&response)))
+                self.elections.timers.note_heartbeat(append.vote, tokio::time::Instant::now());
+                Ok(encode(&answer_heartbeat(raft, append).await?))
             }
             methods::VOTE => {
-                let request: WireVoteRequest =
+                let mut request: WireVoteRequest =
                     decode("a request for a vote", request).map_err(HandlerError::failed)?;
                 self.check_candidate(from, request.vote).map_err(HandlerError::failed)?;
+                // openraft's lease is longer than this node's, and only a transfer passes it.
+                let view = View::of(raft).await.map_err(HandlerError::failed)?;
+                request.transfer |= self.elections.has_no_leader(raft, &view);
                 let response = raft.vote(request.request()).await.map_err(HandlerError::failed)?;
                 Ok(encode(&WireVoteResponse::of(&response)))
             }
@@ -106,9 +114,8 @@ impl Services {
                 let request: WireVoteRequest =
                     decode("a request for a pre-vote", request).map_err(HandlerError::failed)?;
                 self.check_candidate(from, request.vote).map_err(HandlerError::failed)?;
-                let response =
-                    raft.pre_vote(request.request()).await.map_err(HandlerError::failed)?;
-                Ok(encode(&WireVoteResponse::of(&response)))
+                let response = self.elections.answer_pre_vote(raft, &request).await;
+                Ok(encode(&response.map_err(HandlerError::failed)?))
             }
             methods::TRANSFER => {
                 let request: WireTransfer =
@@ -210,6 +217,25 @@ impl Services {
         let installed = self.raft()?.install_full_snapshot(vote.vote(), snapshot).await;
         Ok(installed.map_err(|error| text(&error))?.vote)
     }
+}
+
+/// openraft answers only when all earlier entries are on the disk (`handle_append_entries` in `engine/engine_impl.rs`). But
+/// the answer to a heartbeat acknowledges no entry. It says that this node has voted for no later leader (Rule 72).
+async fn answer_heartbeat(
+    raft: &Raft,
+    heartbeat: WireAppend,
+) -> Result<WireAppended, HandlerError> {
+    let vote = heartbeat.vote;
+    let request = heartbeat.request().map_err(HandlerError::failed)?;
+    let mut response = std::pin::pin!(raft.append_entries(request));
+    let response = match tokio::time::timeout(DISK_WAIT_MAX, &mut response).await {
+        Ok(response) => response,
+        Err(_) if View::of(raft).await.is_ok_and(|view| view.vote == vote) => {
+            return Ok(WireAppended::Success);
+        }
+        Err(_) => response.await,
+    };
+    Ok(WireAppended::of(&response.map_err(HandlerError::failed)?))
 }
 
 /// Raft's handlers for the mesh.

@@ -1,0 +1,204 @@
+//! Sends the heartbeats, and starts an election when they stop.
+//!
+//! openraft uses each of its timers for several things: the heartbeat interval is also the time that an answer may take,
+//! and the election timeout is also the timeout of a vote and the lease without which a leader refuses writes
+//! (`core/heartbeat/worker.rs`, and `spawn_parallel_vote_requests` and `ensure_writable_leader_handler` in
+//! `core/raft_core.rs`, 0.10.0-alpha.37). Times that suit a LAN therefore discard the answers of a distant node. So openraft
+//! gets long timers, and this module acts on the short ones ([`Timers`]).
+//!
+//! None of this bears on safety. An election is an ordinary one, which only a node with an up-to-date log wins (caught-up),
+//! and reads rely on no lease (Rule 72).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver;
+use openraft::raft::TransferLeaderRequest;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+
+use super::joining::Joining;
+use super::metrics::quorum_age;
+use super::timers::Timers;
+use super::view::View;
+use crate::raft::config::RaftConfig;
+use crate::raft::links::Links;
+use crate::raft::log::Log;
+use crate::raft::state::machine::Raft;
+use crate::raft::wire::{WireVote, WireVoteRequest, WireVoteResponse, decode, encode};
+use crate::raft::{RaftError, methods};
+
+/// How long a voter may take to answer a pre-vote, and this node's disk to store its own vote.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub struct Elections {
+    id: u64,
+    pub timers: Timers,
+    links: Arc<dyn Links>,
+    log: Log,
+    joining: Arc<Joining>,
+    is_held: AtomicBool,
+    /// How many pre-votes this node has granted to candidates that rank before it.
+    concessions: AtomicU64,
+}
+
+impl Elections {
+    /// With `is_held`, the node does not campaign before [`Self::release`].
+    pub fn new(
+        config: &RaftConfig,
+        links: &Arc<dyn Links>,
+        log: &Log,
+        joining: &Arc<Joining>,
+        is_held: bool,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            id: config.id.0,
+            timers: Timers::new(config.heartbeat, config.election),
+            links: Arc::clone(links),
+            log: log.clone(),
+            joining: Arc::clone(joining),
+            is_held: AtomicBool::new(is_held),
+            concessions: AtomicU64::new(0),
+        })
+    }
+
+    /// The tasks run until Raft stops.
+    pub fn start(self: &Arc<Self>, raft: &Raft) -> [JoinHandle<()>; 2] {
+        [
+            tokio::spawn(Arc::clone(self).send_heartbeats(raft.clone())),
+            tokio::spawn(Arc::clone(self).watch_leader(raft.clone())),
+        ]
+    }
+
+    pub fn release(&self) {
+        self.is_held.store(false, Ordering::Relaxed);
+    }
+
+    async fn send_heartbeats(self: Arc<Self>, raft: Raft) {
+        let mut server = raft.server_metrics();
+        while server.wait_until(|now| now.state == ServerState::Leader).await.is_ok()
+            && raft.trigger().heartbeat().await.is_ok()
+        {
+            sleep(self.timers.heartbeat).await;
+        }
+    }
+
+    async fn watch_leader(self: Arc<Self>, raft: Raft) {
+        while self.campaign_when_due(&raft).await.is_ok() {}
+    }
+
+    async fn campaign_when_due(&self, raft: &Raft) -> Result<(), RaftError> {
+        let election_timeout = self.timers.draw_election_timeout();
+        let view = loop {
+            let view = View::of(raft).await?;
+            let left = if self.may_campaign(&view) {
+                (self.lease(&view) + election_timeout).saturating_sub(view.silence())
+            } else {
+                election_timeout
+            };
+            if left.is_zero() {
+                break view;
+            }
+            let due = Instant::now() + left;
+            sleep_until(due).await;
+            // This machine was too busy to wake the task in time, so it may not have read its heartbeats either.
+            self.timers.note_delay(due.elapsed(), Instant::now());
+        };
+        let began = Instant::now();
+        let mut pause = election_timeout;
+        if self.wins_pre_vote(&view).await && View::of(raft).await?.heard == view.heard {
+            self.start_election(raft, view.vote).await?;
+            // The voters need a round trip and a sync each, like this node so far.
+            pause += began.elapsed() * 2;
+        }
+        sleep(pause).await;
+        Ok(())
+    }
+
+    /// openraft elects a single voter without a timer.
+    fn may_campaign(&self, view: &View) -> bool {
+        let voters = view.voters();
+        !view.is_leader
+            && voters.contains(&self.id)
+            && voters.len() > 1
+            && self.joining.is_member()
+            && !self.is_held.load(Ordering::Relaxed)
+    }
+
+    /// Asks whether a quorum would vote for this node (Raft dissertation §9.6). Two nodes that ask within one round trip
+    /// would split the vote, so the one that ranks lower gives up.
+    async fn wins_pre_vote(&self, view: &View) -> bool {
+        let concessions = self.concessions.load(Ordering::Relaxed);
+        let vote = WireVote { term: view.vote.term + 1, node: self.id, committed: false };
+        let request = encode(&WireVoteRequest { vote, last: self.log.last(), transfer: false });
+        let ask = async |voter: u64| {
+            let call = self.links.call(voter, methods::PRE_VOTE, request.clone(), ANSWER_TIMEOUT);
+            let answer: WireVoteResponse = decode("a pre-vote", &call.await.ok()?).ok()?;
+            Some((voter, answer.granted))
+        };
+        let mut agreed = BTreeSet::from([self.id]);
+        let mut answers: FuturesUnordered<_> =
+            view.voters().difference(&agreed).copied().map(ask).collect();
+        let mut deadline = Instant::now() + ANSWER_TIMEOUT;
+        while !view.is_quorum(&agreed) {
+            match timeout_at(deadline, answers.next()).await {
+                Ok(Some(Some((voter, true)))) => _ = agreed.insert(voter),
+                // That voter may agree in a moment, so the attempt does not wait long for a leader that never answers.
+                Ok(Some(Some((_, false)))) => {
+                    deadline = deadline.min(Instant::now() + self.timers.heartbeat);
+                }
+                Ok(Some(None)) => {}
+                Ok(None) | Err(_) => return false,
+            }
+        }
+        self.concessions.load(Ordering::Relaxed) == concessions
+    }
+
+    /// Returns when this node has stored its vote.
+    async fn start_election(&self, raft: &Raft, last: WireVote) -> Result<(), RaftError> {
+        let started = if last.committed {
+            // Only a transfer of leadership ends the lease of openraft early.
+            let request = TransferLeaderRequest::new(last.vote(), self.id, None);
+            raft.handle_transfer_leader(request).await.map(drop)
+        } else {
+            raft.trigger().elect(false).await
+        };
+        started.map_err(|error| RaftError::Stopped(error.to_string()))?;
+        let mut server = raft.server_metrics();
+        let stored = server.wait_until(|now| now.vote.leader_id.term > last.term);
+        // The next attempt follows in any case.
+        let _ = timeout(ANSWER_TIMEOUT, stored).await;
+        Ok(())
+    }
+
+    pub async fn answer_pre_vote(
+        &self,
+        raft: &Raft,
+        request: &WireVoteRequest,
+    ) -> Result<WireVoteResponse, RaftError> {
+        let (view, last) = (View::of(raft).await?, self.log.last());
+        let granted = self.has_no_leader(raft, &view) && request.last >= last;
+        if granted && (request.last > last || request.vote.node < self.id) {
+            self.concessions.fetch_add(1, Ordering::Relaxed);
+        }
+        Ok(WireVoteResponse { vote: view.vote, last, granted })
+    }
+
+    /// Whether this node is free to vote for another leader.
+    pub fn has_no_leader(&self, raft: &Raft, view: &View) -> bool {
+        if view.is_leader {
+            return quorum_age(raft).is_some_and(|age| age >= self.timers.lease_max());
+        }
+        view.silence() >= self.lease(view)
+    }
+
+    /// A candidate that got this node's vote has a lease like a leader, because its first heartbeat takes a round trip.
+    fn lease(&self, view: &View) -> Duration {
+        if view.vote.node == self.id { Duration::ZERO } else { self.timers.lease(Instant::now()) }
+    }
+}

@@ -1,0 +1,52 @@
+//! The vote and the voters, as openraft's core has them at this moment. Its metrics lag behind that.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use openraft::type_config::alias::InstantOf;
+use openraft::{Instant, ServerState};
+use tokio::sync::oneshot;
+
+use crate::raft::RaftError;
+use crate::raft::state::machine::Raft;
+use crate::raft::types::Types;
+use crate::raft::wire::WireVote;
+
+pub struct View {
+    pub vote: WireVote,
+    /// When this node last voted, or heard from its leader.
+    pub heard: Option<InstantOf<Types>>,
+    pub is_leader: bool,
+    /// There are two sets while the voters change.
+    pub voter_sets: Vec<BTreeSet<u64>>,
+}
+
+impl View {
+    /// `Raft::with_raft_state` would log an error for each caller that is cancelled.
+    pub async fn of(raft: &Raft) -> Result<Self, RaftError> {
+        let (sender, view) = oneshot::channel();
+        let asked = raft.external_request(|state| {
+            let membership = state.membership_state.effective().membership();
+            let _cancelled = sender.send(Self {
+                vote: WireVote::of(state.vote_ref()),
+                heard: state.vote_last_modified(),
+                is_leader: state.server_state == ServerState::Leader,
+                voter_sets: membership.get_joint_config().clone(),
+            });
+        });
+        asked.await.map_err(|error| RaftError::Stopped(error.to_string()))?;
+        view.await.map_err(|error| RaftError::Stopped(error.to_string()))
+    }
+
+    pub fn silence(&self) -> Duration {
+        self.heard.map_or(Duration::MAX, |at| at.elapsed())
+    }
+
+    pub fn voters(&self) -> BTreeSet<u64> {
+        self.voter_sets.iter().flatten().copied().collect()
+    }
+
+    pub fn is_quorum(&self, nodes: &BTreeSet<u64>) -> bool {
+        self.voter_sets.iter().all(|set| set.intersection(nodes).count() > set.len() / 2)
+    }
+}

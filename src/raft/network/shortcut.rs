@@ -1,0 +1,79 @@
+//! Finds out in one round trip how much of the leader's log a follower has.
+//!
+//! A new leader searches for that by bisection from the start of its log, with up to a megabyte of entries in each probe
+//! (`next_send` in openraft's `progress/entry/mod.rs`, 0.10.0-alpha.37). It commits nothing meanwhile, which takes seconds
+//! if the follower is far away. But a follower usually lacks only the last entries. So the leader first asks for some of
+//! those at once, and a probe that ends before an entry that the follower has acknowledged need not be sent.
+
+use std::time::Duration;
+
+use openraft::raft::AppendEntriesRequest;
+use tokio::time::Instant;
+
+use crate::core::EntryId;
+use crate::raft::log::Log;
+use crate::raft::types::{LogId, Types};
+
+/// The candidates are 1, 2, 4 and so on entries before the end of the log.
+const CANDIDATES_MAX: u32 = 13;
+
+/// An acknowledgement is used only for as long as the network could have delayed it, because a follower can lose its log.
+const AGE_MAX: Duration = Duration::from_millis(500);
+
+#[derive(Default)]
+pub struct Shortcut {
+    /// The entries to ask for, newest first.
+    pub candidates: Vec<EntryId>,
+    acknowledged: Option<(u64, Instant)>,
+}
+
+impl Shortcut {
+    pub fn for_log(log: &Log) -> Self {
+        let last = log.last().map_or(0, |last| last.index);
+        let candidate = |power| log.id_at(last.checked_sub(1_u64 << power)?);
+        Self { candidates: (0..CANDIDATES_MAX).map_while(candidate).collect(), acknowledged: None }
+    }
+
+    /// The follower has this entry of the leader's log on its disk, and so has all earlier ones (Raft paper, §5.3).
+    pub fn note_acknowledged(&mut self, entry: EntryId) {
+        self.acknowledged.get_or_insert((entry.index, Instant::now()));
+    }
+
+    /// Returns the last entry of the request if the follower is known to have it. The first other request ends the
+    /// shortcut.
+    pub fn answer(&mut self, request: &AppendEntriesRequest<Types>) -> Option<LogId> {
+        let (acknowledged, at) = self.acknowledged.take()?;
+        let last = request.entries.last()?.log_id;
+        let is_known = last.index <= acknowledged && at.elapsed() < AGE_MAX;
+        self.acknowledged = is_known.then_some((acknowledged, at));
+        is_known.then_some(last)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::types::{Entry, Payload, Vote, log_id};
+
+    fn is_answered(shortcut: &mut Shortcut, index: u64) -> bool {
+        let entry = Entry { log_id: log_id(EntryId { term: 1, index }), payload: Payload::Blank };
+        let (vote, entries) = (Vote::new(2, 1), vec![entry]);
+        let request =
+            AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: None };
+        shortcut.answer(&request).is_some_and(|last| last.index == index)
+    }
+
+    /// no-lost-ack: a follower counts as having only what it has acknowledged.
+    #[test]
+    fn only_probes_up_to_the_acknowledged_entry_are_answered() {
+        let mut shortcut = Shortcut::default();
+        assert!(!is_answered(&mut shortcut, 1));
+        for index in [96, 92] {
+            shortcut.note_acknowledged(EntryId { term: 1, index });
+        }
+        let answered = [50, 96, 97, 50].map(|index| is_answered(&mut shortcut, index));
+        assert_eq!(answered, [true, true, false, false]);
+        shortcut.acknowledged = Instant::now().checked_sub(AGE_MAX).map(|at| (96, at));
+        assert!(!is_answered(&mut shortcut, 50), "the follower may have lost its log since");
+    }
+}
