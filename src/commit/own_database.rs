@@ -182,7 +182,7 @@ impl AllDatabases {
         let payload = target.finish(shared).map_err(unavailable)?;
         if let Some(staged) = StagedPayload::of(&payload) {
             let group = Arc::clone(&shared.group);
-            if !self.wait_for(async move { staged.to_leader(&group, timeout).await })? {
+            if !self.wait_for(async move { staged.distribute(&group, timeout).await })? {
                 return Err(unavailable("no leader accepted the transaction in time"));
             }
         }

@@ -128,7 +128,7 @@ impl Proposer {
         self.runtime.spawn(async move {
             // The file is sent before the transaction gets an id. This node may commit thousands of others meanwhile,
             // and the log would refuse such an old id as forgotten.
-            if staged.to_leader(&proposer.group, limit).await {
+            if staged.distribute(&proposer.group, limit).await {
                 proposer.propose(make, limit, on_event, false);
             } else {
                 on_event(proposer.next_id(), Event::NotProposed);

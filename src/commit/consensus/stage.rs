@@ -1,8 +1,12 @@
-//! Sends a large transaction to the leader as a file, before it is proposed (Rule 19).
+//! Sends a large transaction to the other nodes as a file, before it is proposed (Rule 19). A node that meets its entry
+//! without the file has to fetch it before it takes any later entry, and so holds up all databases.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout_at};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::group::{GroupError, SharedGroup, ask, unless_changed};
 use super::rpc::{Answer, Request};
@@ -19,6 +23,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// behind, and the others continue.
 const TRIES_MAX: u32 = 5;
 const PAUSE_BETWEEN_TRIES: Duration = Duration::from_millis(500);
+
+/// A node reports only that it is still fetching. So a transfer that is slower than this counts as stuck.
+const BYTES_A_SECOND_MIN: u64 = 64 << 10;
 
 /// Identifies the staged file of a transaction.
 #[derive(Debug, Clone, Copy)]
@@ -56,6 +63,35 @@ impl StagedPayload {
                 }
             }
         }
+    }
+
+    /// Has the other nodes fetch the file. Returns false if the leader does not get it.
+    pub async fn distribute(self, group: &SharedGroup, limit: Duration) -> bool {
+        let stuck = limit + Duration::from_secs(self.len / BYTES_A_SECOND_MIN);
+        // The nodes that lack the file fetch it with its entry.
+        let _ = timeout(stuck, self.to_quorum(group)).await;
+        self.to_leader(group, limit).await
+    }
+
+    /// Returns when a quorum has the file and the other nodes have had as long again, or when all transfers have ended.
+    async fn to_quorum(self, group: &SharedGroup) {
+        let send = async |node: NodeId| loop {
+            group.keep_staged(self.sha256, self.len);
+            match self.ask(group, node).await {
+                Ok(Answer::Waiting) => {}
+                Ok(Answer::Ok) => return Some(node),
+                _ => return None,
+            }
+        };
+        let (began, voters) = (Instant::now(), group.voters());
+        let reachable = group.others().into_iter().filter(|node| group.reaches(*node));
+        let mut transfers: FuturesUnordered<_> = reachable.map(send).collect();
+        let mut holders = BTreeSet::from([group.me()]);
+        while holders.intersection(&voters).count() <= voters.len() / 2 {
+            let Some(ended) = transfers.next().await else { return };
+            holders.extend(ended);
+        }
+        let _ = timeout(began.elapsed(), transfers.count()).await;
     }
 
     async fn ask(self, group: &SharedGroup, node: NodeId) -> Result<Answer, GroupError> {
