@@ -14,9 +14,9 @@ use crate::core::console::{
 };
 use crate::core::engine::{
     BackupRefusal, BackupRequest, BackupStatus, BarrierPassed, BoxedFuture, CheckedDatabase, Copy,
-    DatabaseStatus, Disk, Engine, JournalMode, Latency, Machine, MemberRole, MemberStatus, Metrics,
-    Quorum, RaftRole, Role, Safety, Status, StopCheck, Switchover, SwitchoverError, Unavailable,
-    Writer,
+    DatabaseStatus, Disk, DiskCondition, Engine, JournalMode, Latency, Machine, MemberRole,
+    MemberStatus, Metrics, Quorum, RaftRole, Role, Safety, Status, StopCheck, Switchover,
+    SwitchoverError, Unavailable, Writer,
 };
 use crate::core::history::{Cause, LeaderChange};
 use crate::core::members::{CaStep, MemberRefusal, MemberRequest, Told};
@@ -81,6 +81,8 @@ fn primary() -> Status {
         matched: Some(120),
         lag: Some(0),
         waiting: None,
+        round_trip_ms: (id != 1).then_some(70),
+        disk: Some(DiskCondition { sync_ms: 5, fault: None }),
     };
     Status {
         cluster: "app".into(),

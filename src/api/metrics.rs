@@ -204,6 +204,11 @@ fn cluster(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
         MetricType::Gauge,
         reachable,
     )?;
+    let unfit = s.members.iter().filter_map(|m| {
+        Some(([("member", m.name.as_str())], u64::from(m.disk.as_ref()?.fault.is_some())))
+    });
+    let help = "1 when the member's disk is slow, fails or lacks room";
+    family(to, "member_unfit", help, MetricType::Gauge, unfit)?;
     let help = "Settings that have to be equal on all nodes, and are not";
     gauge(to, "config_differences", help, s.config_differences.len() as u64)?;
     backups(to, &s.backups)?;

@@ -20,4 +20,4 @@ pub use block::{BLOCK_BYTES, Block, BlockId, CHUNK_BYTES, Content, PIECE_BYTES};
 pub use error::BlockError;
 pub use replication::Quorums;
 pub use shared::{Blocks, Pin};
-pub use store::{BlockStore, GROUP_IDS, reserve_on};
+pub use store::{BlockStore, GROUP_IDS, RESERVE_BYTES, reserve_on};

@@ -24,7 +24,7 @@ const HEADER_BYTES: usize = 4096;
 
 /// Rule 52: blocks leave more of the disk than the tree does, so that a node without room for blocks still follows the
 /// tree.
-const RESERVE_BYTES: u64 = 640 << 20;
+pub const RESERVE_BYTES: u64 = 640 << 20;
 
 /// The name of a file that is being written begins with this.
 const UNFINISHED: &str = "new";

@@ -5,7 +5,7 @@ use unicode_width::UnicodeWidthStr;
 use super::Failure;
 use super::output::{Size, cut, or_dash, utc};
 use super::target::Target;
-use super::views::{applications, members, progress, summary};
+use super::views::{applications, members, progress, safety, summary};
 use crate::core::engine::{DatabaseStatus, Status};
 use crate::core::history::LeaderChange;
 
@@ -46,6 +46,7 @@ pub fn page(view: &ClusterView, databases: &str, size: Size) -> Vec<String> {
     let moving: Vec<String> =
         view.status.snapshots.iter().map(|snapshot| cut(&progress(snapshot), columns)).collect();
     let mut page = wrapped(&summary(&view.status), columns, lines);
+    page.push(cut(&safety(&view.status), columns));
     let below = |lines: &[String]| if lines.is_empty() { 0 } else { lines.len() + 1 };
     // Reserves room for at least one database: an empty line, the title, one row, and the count of further rows.
     let one_database = if view.databases.is_empty() { 0 } else { 4 };

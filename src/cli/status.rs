@@ -1,9 +1,13 @@
 //! `litefs-py status`: shows this node, and the cluster as it sees it.
 
+use std::time::Duration;
+
 use super::output::{json, print};
 use super::target::Target;
 use super::{Failure, block_on, views, watch};
 use crate::core::engine::{DatabaseStatus, Status};
+
+const DATABASES_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -31,7 +35,8 @@ pub async fn report(args: &Args) -> Result<String, Failure> {
     if args.json {
         return json(&status);
     }
-    // A node that cannot list its databases still has a status.
-    let databases: Vec<DatabaseStatus> = client.get("/databases").await.unwrap_or_default();
+    // A node that cannot list its databases, for example because its disk hangs, still has a status.
+    let databases = tokio::time::timeout(DATABASES_TIMEOUT, client.get("/databases")).await;
+    let databases: Vec<DatabaseStatus> = databases.ok().and_then(Result::ok).unwrap_or_default();
     Ok(views::cluster(&status) + &views::long_holds(&databases))
 }

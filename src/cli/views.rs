@@ -125,10 +125,22 @@ pub fn members(status: &Status) -> String {
                 member.address.clone(),
                 or_dash(member.matched),
                 or_dash(member.lag),
+                or_dash(member.round_trip_ms.map(milliseconds)),
+                or_dash(member.disk.as_ref().map(|disk| milliseconds(disk.sync_ms))),
             ]
         })
         .collect();
-    table(["NAME", "ROLE", "STATE", "ADDRESS", ">MATCHED", ">LAG"], &rows)
+    table(["NAME", "ROLE", "STATE", "ADDRESS", ">MATCHED", ">LAG", ">RTT", ">SYNC"], &rows)
+}
+
+pub fn milliseconds(ms: u64) -> String {
+    if ms == 0 { "<1ms".to_owned() } else { format!("{ms}ms") }
+}
+
+/// The level of safety and its worst problem, in one line.
+pub fn safety(status: &Status) -> String {
+    let worst = status.safety.problems.first().map(|problem| format!(" ({})", problem.text));
+    format!("safety: {}{}", status.safety.level.words(), worst.unwrap_or_default())
 }
 
 /// A table of the applications, and a line for each thing that needs attention. It is empty if there is nothing to show.

@@ -10,7 +10,7 @@ use super::Failure;
 use super::output::{Size, or_dash, terminal, utc, write_out};
 use super::screen::{self, ClusterView, drawing, wrapped};
 use super::target::Target;
-use super::views::{databases_within, progress, role};
+use super::views::{databases_within, progress, role, safety};
 use crate::core::clock::signed_unix_ms;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -55,7 +55,7 @@ fn page(view: &ClusterView, size: Size) -> Vec<String> {
     screen::page(view, &databases_within(&view.databases, size.columns), size)
 }
 
-/// `2026-11-28 22:43:37.123Z n1 primary, term 7, leader n1, quorum ok, 3 of 3 up, lag 0 ms; app.db 1f`
+/// `2026-11-28 22:43:37.123Z n1 primary, term 7, leader n1, quorum ok, 3 of 3 up, lag 0 ms; app.db 1f; safety: safe`
 fn line(view: &ClusterView) -> String {
     let status = &view.status;
     let up = status.members.iter().filter(|member| member.reachable).count();
@@ -84,7 +84,7 @@ fn line(view: &ClusterView) -> String {
     for snapshot in &status.snapshots {
         let _ = write!(line, "; {}", progress(snapshot));
     }
-    line.push('\n');
+    let _ = writeln!(line, "; {}", safety(status));
     line
 }
 
@@ -143,6 +143,7 @@ mod tests {
         let text = page.join("\n");
         for part in [
             "cluster app, node n1: primary",
+            "safety: unknown",
             "n1    leader  reachable",
             "NAME                 POSITION",
             "a-customer-00000.db",

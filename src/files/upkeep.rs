@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -75,7 +76,10 @@ impl Files {
             let mut has_failed = false;
             while let Some(files) = me.upgrade().filter(|files| !files.is_stopped()) {
                 let began = Instant::now();
-                let failure = job(&files).err().filter(FileError::is_worth_logging);
+                // After a panic, whose message is already in the log, the job is retried like one that has failed.
+                let ended = catch_unwind(AssertUnwindSafe(|| job(&files)));
+                let ended = ended.unwrap_or_else(|_| Err(io::Error::other("it panicked").into()));
+                let failure = ended.err().filter(FileError::is_worth_logging);
                 if let Some(error) = failure.as_ref().filter(|_| !has_failed) {
                     tracing::warn!(job = name, %error, "a background job for files has failed, and will be retried");
                 }

@@ -4,8 +4,10 @@
 //! node as stopping, so that load balancers send their clients elsewhere. The tasks continue, because the leadership
 //! still has to be handed over. [`Tasks::stop`] then ends each task at the next point where it waits.
 
+use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
+use futures::FutureExt;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -14,11 +16,23 @@ pub struct Tasks {
     tracker: TaskTracker,
     stop_announced: CancellationToken,
     stop: CancellationToken,
+    panic: CancellationToken,
 }
 
 impl Tasks {
     pub fn spawn<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) {
+        let panic = self.panic.clone();
+        let task = AssertUnwindSafe(task).catch_unwind().map(move |ended| {
+            if ended.is_err() {
+                panic.cancel();
+            }
+        });
         self.tracker.spawn(self.stop.clone().run_until_cancelled_owned(task));
+    }
+
+    /// Waits until a task has panicked. Nothing does its work after that, so the node has to be restarted.
+    pub async fn panicked(&self) {
+        self.panic.cancelled().await;
     }
 
     pub fn announce_stop(&self) {
@@ -52,5 +66,16 @@ mod tests {
         assert_eq!(tasks.tracker.len(), 1);
         tasks.stop(Duration::from_secs(5)).await;
         assert_eq!(tasks.tracker.len(), 0);
+    }
+
+    #[tokio::test]
+    async fn only_a_panic_is_reported() {
+        let tasks = Tasks::default();
+        tasks.tracker.close();
+        for panics in [false, true] {
+            tasks.spawn(async move { assert!(!panics, "on purpose") });
+            tasks.tracker.wait().await;
+            assert_eq!(tasks.panicked().now_or_never().is_some(), panics);
+        }
     }
 }

@@ -23,6 +23,7 @@ mod engines;
 mod error;
 mod events;
 mod fd_store;
+mod fitness;
 mod machine;
 mod parts;
 mod recovery;
@@ -265,14 +266,16 @@ fn services(
     config: &Arc<RuntimeConfig>,
 ) -> rpc::Services {
     let events = Arc::new(events::EventSource { membership: Arc::clone(membership), recorder });
+    let fitness = fitness::Fitness::start(membership, folder.part("identity"));
     rpc::Services {
-        applications: applications::ApplicationService::start(membership),
+        applications: applications::ApplicationService::start(membership, &fitness),
         backups: backup::Backups::new(membership),
         webhooks: events::Webhooks::new(&events, folder.part("webhook-cursors")),
         events,
         reports: Arc::default(),
         survey: safety::Survey::new(membership),
-        standings: standing::Standings::new(membership, config, fd_store::is_available()),
+        standings: standing::Standings::new(membership, config, &fitness, fd_store::is_available()),
+        fitness,
     }
 }
 

@@ -45,7 +45,10 @@ pub struct Parts {
 impl Parts {
     /// Waits for an unrecoverable failure, and returns its reason.
     pub async fn failed(&self) -> String {
-        first_reason(self.failure.clone()).await
+        tokio::select! {
+            why = first_reason(self.failure.clone()) => why,
+            () = self.tasks.panicked() => "a background task has panicked; please report the message above".to_owned(),
+        }
     }
 
     /// Waits until this node is removed from its cluster, and returns how it found out.

@@ -11,6 +11,7 @@ use super::applications::ApplicationService;
 use super::backup::Backups;
 use super::console::Reports;
 use super::events::{EventSource, Webhooks};
+use super::fitness::Fitness;
 use super::safety::Survey;
 use super::scrub::{check_copy, send_page};
 use super::standing::Standings;
@@ -35,6 +36,7 @@ pub struct Services {
     pub applications: Arc<ApplicationService>,
     pub backups: Arc<Backups>,
     pub events: Arc<EventSource>,
+    pub fitness: Arc<Fitness>,
     pub webhooks: Arc<Webhooks>,
     pub reports: Arc<Reports>,
     pub standings: Arc<Standings>,

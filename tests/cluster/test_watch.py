@@ -109,7 +109,7 @@ def test_watch_prints_a_line_each_second_to_a_pipe(cluster, db):
     shape = r"\d{4}-\d\d-\d\d [0-9:.]+Z n\d (primary|replica), term \d+, leader n\d, quorum ok, 3 of 3 up, "
     for line in lines:
         assert re.match(shape, line) and "\x1b" not in line, line
-        assert f"{db} " in line
+        assert f"{db} " in line and "; safety: " in line
 
 
 def test_watch_ends_when_its_pipe_is_closed(cluster):

@@ -67,6 +67,7 @@ function showMembers() {
     const status = report?.status;
     const state =
       !member.reachable ? ["unreachable", "bad"]
+      : member.disk?.fault ? ["unfit", "bad"]
       : !status ? ["no report", "warn"]
       : status.serving && !status.not_ready.length ? ["ready", "good"]
       : ["not ready", "warn"];

@@ -150,6 +150,7 @@ fn inspect(known: &Environment) -> Vec<Check> {
         checks.extend(named_files::of_cluster(&status.backups, &status.config_differences));
     }
     checks.extend(network::inspect(config, node.is_some(), others));
+    checks.extend(node.iter().flat_map(|node| &node.members).filter_map(network::measured));
     checks
 }
 

@@ -4,11 +4,36 @@ use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
+use crate::cli::views::milliseconds;
 use crate::core::config::Config;
+use crate::core::engine::MemberStatus;
 use crate::core::report::doctor::Check;
 
 /// How long a member may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The default timers are tested up to this round trip.
+const ROUND_TRIP_MAX_MS: u64 = 300;
+
+/// What the running node has measured of another member, or what that has reported.
+pub fn measured(member: &MemberStatus) -> Option<Check> {
+    let (name, round_trip_ms, disk) = ("latency", member.round_trip_ms?, member.disk.as_ref()?);
+    let [round_trip, sync] = [round_trip_ms, disk.sync_ms].map(milliseconds);
+    let found = format!("{}: a round trip takes {round_trip}, and a sync {sync}", member.name);
+    Some(match &disk.fault {
+        Some(fault) => Check::warning(
+            name,
+            format!("{}: {fault}", member.name),
+            "run litefs-py doctor on that machine",
+        ),
+        None if round_trip_ms > ROUND_TRIP_MAX_MS => Check::warning(
+            name,
+            found,
+            "a commit that needs this member takes at least as long; if the delay lasts, raise --lease of the applications",
+        ),
+        None => Check::fine(name, found),
+    })
+}
 
 /// `others`: name and address of each other member.
 pub fn inspect(config: &Config, runs: bool, others: &[(String, String)]) -> Vec<Check> {

@@ -28,9 +28,9 @@ const RETURN_DELAY: Duration = Duration::from_secs(10);
 /// Failures are forgotten when an instance has been ready for this long.
 const STABLE_TIME: Duration = Duration::from_mins(1);
 
-/// An application leaves a machine that has been cut off from the clients for this long, for one that has had its link
-/// for as long. So neither a restart of the network nor one of a shared switch moves it.
-const LINK_DELAY: Duration = Duration::from_secs(5);
+/// Rule 78: an application leaves a machine that has had a fault for this long, for one that has had none for as long. So
+/// neither a short fault nor one that all machines share moves it.
+const FAULT_DELAY: Duration = Duration::from_secs(5);
 
 const BACKOFF_UNIT: Duration = Duration::from_millis(250);
 
@@ -45,6 +45,10 @@ pub struct Fenced {
 
 /// A guard's report, as its node passes it on.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "they are independent, and 0.2.0 reads them by name"
+)]
 pub struct Report {
     pub name: String,
     pub node: NodeId,
@@ -57,7 +61,16 @@ pub struct Report {
     /// Clients could not reach the floating address on this machine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_cut_off: bool,
+    /// The node's disk is slow, fails, or lacks room.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_disk_fault: bool,
     pub fenced: Option<Fenced>,
+}
+
+impl Report {
+    fn has_fault(&self) -> bool {
+        self.is_cut_off || self.has_disk_fault
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -75,10 +88,10 @@ pub enum Decision {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Heard {
     at: Duration,
-    /// The time since which the guard has been able to take the application without interruption, and without a change
-    /// of its link.
+    /// The time since which the guard has been able to take the application without interruption, and without a fault
+    /// beginning or ending.
     available_since: Option<Duration>,
-    is_cut_off: bool,
+    has_fault: bool,
 }
 
 /// The grant as the scheduler last saw it, and since when it has been like that.
@@ -214,12 +227,10 @@ impl Scheduler {
         if report.is_leaving {
             return if known.is_some() { take(Step::Leave(node)) } else { Decision::Wait };
         }
-        // A machine that is cut off from the clients is no standby, but it is better than none.
-        let is_listed = !report.is_cut_off
+        // A machine with a fault is no standby, but it is better than none.
+        let is_listed = !report.has_fault()
             || (application.grant.is_none()
-                && self
-                    .choose(now, all, name, None)
-                    .is_none_or(|best| self.is_cut_off(name, best)));
+                && self.choose(now, all, name, None).is_none_or(|best| self.has_fault(name, best)));
         if !is_listed && known.is_some() {
             return take(Step::Leave(node));
         }
@@ -281,7 +292,7 @@ impl Scheduler {
         if grant.is_ready && age >= STABLE_TIME && application.last_failure.is_some() {
             return Some(Step::ClearFailures);
         }
-        let to = self.choose(now, all, name, None).filter(|to| !self.is_cut_off(name, *to))?;
+        let to = self.choose(now, all, name, None).filter(|to| !self.has_fault(name, *to))?;
         let steady_for = |node| {
             Some(now.saturating_sub(self.heard.get(&(name.to_owned(), node))?.available_since?))
         };
@@ -289,9 +300,9 @@ impl Scheduler {
         let returns = application.guards.get(&to)?.is_preferred
             && !grant.is_pinned
             && available_for >= RETURN_DELAY;
-        let has_better_link = self.is_cut_off(name, grant.node)
-            && steady_for(grant.node).is_some_and(|time| time.min(available_for) >= LINK_DELAY);
-        (returns || has_better_link || all.drained().contains(&grant.node))
+        let has_better_machine = self.has_fault(name, grant.node)
+            && steady_for(grant.node).is_some_and(|time| time.min(available_for) >= FAULT_DELAY);
+        (returns || has_better_machine || all.drained().contains(&grant.node))
             .then_some(Step::Move(Move { to, is_requested: false }))
     }
 
@@ -330,7 +341,7 @@ impl Scheduler {
         let rank = |node: &NodeId| {
             let failures = application.failures_on(*node).min(FAILURES_MAX);
             (
-                self.is_cut_off(name, *node),
+                self.has_fault(name, *node),
                 application.planned_move.is_none_or(|planned| planned.to != *node),
                 failures,
                 // Rule 61: the machines on which it keeps failing take turns.
@@ -348,17 +359,17 @@ impl Scheduler {
         let key = (report.name.clone(), report.node);
         let last =
             self.heard.get(&key).filter(|last| now.saturating_sub(last.at) <= REPORT_AGE_MAX);
-        let is_cut_off = report.is_cut_off;
-        let last = last.filter(|last| last.is_cut_off == is_cut_off);
+        let has_fault = report.has_fault();
+        let last = last.filter(|last| last.has_fault == has_fault);
         let since = last.and_then(|last| last.available_since).unwrap_or(now);
         self.heard.insert(
             key,
-            Heard { at: now, available_since: is_available.then_some(since), is_cut_off },
+            Heard { at: now, available_since: is_available.then_some(since), has_fault },
         );
     }
 
-    fn is_cut_off(&self, name: &str, node: NodeId) -> bool {
-        self.heard.get(&(name.to_owned(), node)).is_some_and(|heard| heard.is_cut_off)
+    fn has_fault(&self, name: &str, node: NodeId) -> bool {
+        self.heard.get(&(name.to_owned(), node)).is_some_and(|heard| heard.has_fault)
     }
 
     fn silence(&self, now: Duration, name: &str, node: NodeId) -> Duration {

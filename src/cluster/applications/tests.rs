@@ -34,6 +34,7 @@ fn idle(node: u64) -> Report {
         is_leaving: false,
         is_fit: true,
         is_cut_off: false,
+        has_disk_fault: false,
         fenced: None,
     }
 }
@@ -295,13 +296,22 @@ fn an_application_that_an_earlier_version_gave_up_is_tried_again() {
 
 #[test]
 fn an_application_leaves_a_machine_without_a_link_only_for_a_better_one() {
+    leaves_only_for_a_better_machine(|is_cut_off, report| Report { is_cut_off, ..report });
+}
+
+/// Rule 78.
+#[test]
+fn an_application_leaves_a_faulty_disk_only_for_a_better_one() {
+    leaves_only_for_a_better_machine(|has_disk_fault, report| Report { has_disk_fault, ..report });
+}
+
+fn leaves_only_for_a_better_machine(with_fault: fn(bool, Report) -> Report) {
     let mut leader = Leader::new();
-    let epoch =
-        leader.hear(Report { is_cut_off: true, ..idle(1) }).expect("it is better than none");
+    let epoch = leader.hear(with_fault(true, idle(1))).expect("it is better than none");
     let mut run = |holder, standby, seconds| {
         for _ in 0..seconds {
-            leader.hear(Report { is_cut_off: holder, ..running(1, epoch) });
-            leader.hear(Report { is_cut_off: standby, ..idle(2) });
+            leader.hear(with_fault(holder, running(1, epoch)));
+            leader.hear(with_fault(standby, idle(2)));
             leader.pass(1000);
         }
         (leader.web().is_ending(), leader.state.applications().standbys(leader.web()).len())
@@ -311,7 +321,7 @@ fn an_application_leaves_a_machine_without_a_link_only_for_a_better_one() {
     assert_eq!(run(false, false, 60), (false, 1));
     assert_eq!(run(true, false, 4), (false, 1));
     assert_eq!(run(true, false, 1), (true, 1));
-    assert_eq!(leader.hear(Report { is_cut_off: true, ..ended(1, epoch, None) }), None);
+    assert_eq!(leader.hear(with_fault(true, ended(1, epoch, None))), None);
     assert!(leader.hear(idle(2)).is_some());
 }
 

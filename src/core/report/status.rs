@@ -226,6 +226,33 @@ pub struct MemberStatus {
     pub lag: Option<u64>,
     /// Its promotion, demotion or removal, if one was accepted and is not done yet.
     pub waiting: Option<super::members::WaitingChange>,
+    /// The round trip from this node to the member, or null if it is unknown.
+    pub round_trip_ms: Option<u64>,
+    /// What the member has reported about its disk in the last seconds, or null if it has not.
+    pub disk: Option<DiskCondition>,
+}
+
+/// The condition of the disk that holds a node's data directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct DiskCondition {
+    /// How long a sync takes, or how long the present one has been waiting.
+    pub sync_ms: u64,
+    /// Why the disk is unfit: it is slow, fails, or lacks room. It is null if the disk is fit.
+    pub fault: Option<String>,
+}
+
+impl DiskCondition {
+    /// Whether it is too slow for an application.
+    #[must_use]
+    pub fn is_slow(&self) -> bool {
+        self.sync_ms >= 1000
+    }
+
+    /// Whether it is so slow that the node does no useful work.
+    #[must_use]
+    pub fn is_stalled(&self) -> bool {
+        self.sync_ms >= 3000
+    }
 }
 
 /// A member's role. `voter` means a voter that is not the leader.

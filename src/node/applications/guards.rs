@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -33,6 +35,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 type Result<T> = std::result::Result<T, ApplicationError>;
 
+/// Prepares a directory for an epoch. The error says what is in the way.
+type Preparation = Shared<BoxFuture<'static, std::result::Result<(), String>>>;
+
 /// The guard of one application.
 struct LocalGuard {
     heard: Instant,
@@ -48,6 +53,10 @@ pub struct Guards {
     /// from before then are dead.
     first_index_of_mount: u64,
     by_name: Mutex<HashMap<String, LocalGuard>>,
+    /// For each application, the last epoch that began here.
+    preparations: Mutex<HashMap<String, (u64, Preparation)>>,
+    /// For each application, the last epoch whose guard was told to end it.
+    ending_epochs: Mutex<HashMap<String, u64>>,
     is_mount_ending: AtomicBool,
 }
 
@@ -60,6 +69,8 @@ impl Guards {
             files,
             first_index_of_mount,
             by_name: Mutex::default(),
+            preparations: Mutex::default(),
+            ending_epochs: Mutex::default(),
             is_mount_ending: AtomicBool::new(false),
         }
     }
@@ -103,12 +114,28 @@ impl Guards {
     pub async fn report(&self, name: &str, from_guard: GuardReport) -> Result<GuardAnswer> {
         let turn = self.admit(name, &from_guard).await?;
         let turn = Arc::new(turn.lock_owned().await);
+        self.check_disk(name, &from_guard.instance)?;
         let answer = self.pass_on(name, &from_guard, &turn).await;
+        if let Ok(GuardAnswer { epoch: Some(epoch), is_ending: true, .. }) = answer {
+            self.ending_epochs.lock().insert(name.to_owned(), epoch);
+        }
         let has_left = from_guard.is_leaving && answer.as_ref().is_ok_and(|it| it.epoch.is_none());
         if has_left || matches!(answer, Err(ApplicationError::Refused(_))) {
             self.by_name.lock().remove(name);
         }
         answer
+    }
+
+    /// Rule 78: on a slow disk, an instance may never finish stopping. So it has only the rest of its lease for that.
+    fn check_disk(&self, name: &str, instance: &InstanceReport) -> Result<()> {
+        let InstanceReport::Running { epoch, .. } = instance else { return Ok(()) };
+        let is_ending = self.ending_epochs.lock().get(name) == Some(epoch);
+        if is_ending && self.leader.fitness.own_disk().is_slow() {
+            return Err(unavailable(
+                "this machine's disk is too slow, so the grant is not renewed",
+            ));
+        }
+        Ok(())
     }
 
     async fn admit(&self, name: &str, report: &GuardReport) -> Result<Arc<tokio::sync::Mutex<()>>> {
@@ -173,6 +200,7 @@ impl Guards {
             is_leaving,
             is_fit,
             is_cut_off,
+            has_disk_fault: self.leader.fitness.own_disk().fault.is_some(),
             fenced: None,
         })
     }
@@ -236,19 +264,37 @@ impl Guards {
         if answer.is_ending || !matches!(report.instance, InstanceReport::Idle { .. }) {
             return answer;
         }
-        let directory = &report.options.directory;
-        let prepare = async {
-            databases.until_directory_shows(directory, epoch).await;
-            self.files.begin_epoch(directory).await
-        };
-        answer.obstacle = match timeout(CATCH_UP_TIMEOUT, prepare).await {
-            Ok(prepared) => prepared.err().map(|error| error.to_string()),
+        answer.obstacle = match timeout(CATCH_UP_TIMEOUT, self.preparation(report, epoch)).await {
+            Ok(Ok(())) => None,
+            Ok(Err(why)) => {
+                self.preparations.lock().remove(&report.name);
+                Some(why)
+            }
             Err(_) => Some(
                 "the node has not caught up, or a program keeps one of the databases locked"
                     .to_owned(),
             ),
         };
         answer
+    }
+
+    /// All reports of an epoch share one preparation. A report can still be on its way when the instance starts, and a
+    /// second preparation would free the locks that the instance has taken.
+    fn preparation(&self, report: &Report, epoch: u64) -> Preparation {
+        let mut all = self.preparations.lock();
+        if let Some((_, begun)) = all.get(&report.name).filter(|(of, _)| *of == epoch) {
+            return begun.clone();
+        }
+        let (files, databases) =
+            (Arc::clone(&self.files), Arc::clone(&self.leader.membership.databases));
+        let directory = report.options.directory.clone();
+        let prepare = async move {
+            databases.until_directory_shows(&directory, epoch).await;
+            files.begin_epoch(&directory).await.map_err(|error| error.to_string())
+        };
+        let preparation = prepare.boxed().shared();
+        all.insert(report.name.clone(), (epoch, preparation.clone()));
+        preparation
     }
 
     /// Makes sure that no earlier instance changes the files of a stopped application.

@@ -15,6 +15,7 @@ use crate::cluster::applications::{
 use crate::core::NodeId;
 use crate::core::applications::{ApplicationAction, ApplicationError, GuardAnswer};
 use crate::members::Membership;
+use crate::node::fitness::Fitness;
 
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -35,6 +36,7 @@ type Result<T> = std::result::Result<T, ApplicationError>;
 
 pub struct Leader {
     pub membership: Arc<Membership>,
+    pub fitness: Arc<Fitness>,
     started: Instant,
     /// The scheduler, with the term that it belongs to.
     scheduler: Mutex<Option<(u64, Scheduler)>>,
@@ -49,9 +51,9 @@ fn leader_has_changed() -> ApplicationError {
 }
 
 impl Leader {
-    pub fn new(membership: &Arc<Membership>) -> Arc<Self> {
-        let membership = Arc::clone(membership);
-        Arc::new(Self { membership, started: Instant::now(), scheduler: Mutex::default() })
+    pub fn new(membership: &Arc<Membership>, fitness: &Arc<Fitness>) -> Arc<Self> {
+        let (membership, fitness) = (Arc::clone(membership), Arc::clone(fitness));
+        Arc::new(Self { membership, fitness, started: Instant::now(), scheduler: Mutex::default() })
     }
 
     /// The applications as this node has applied them.
@@ -115,7 +117,7 @@ impl Leader {
         while leadership.wait_for(|now| now.me_leading).await.is_ok() {
             self.until(|all| !all.is_empty()).await;
             let has_quorum =
-                self.membership.raft.quorum_age().is_some_and(|age| age < QUORUM_AGE_MAX);
+                self.membership.group.quorum_age().is_some_and(|age| age < QUORUM_AGE_MAX);
             let due = self.decide(|scheduler, now, all| {
                 if !has_quorum {
                     scheduler.restart_timers(now);

@@ -51,6 +51,12 @@ pub async fn follow_writes(leader: Arc<Leader>) {
         let held = all.all().find(|(_, one)| one.holder() == Some(node) && !one.is_ending());
         let Some((name, _)) = held.filter(|_| !all.drained().contains(&node)) else { continue };
         drop(state);
+        // An election needs both disks, and a leader with a faulty one hands over by itself.
+        let has_fault =
+            |node| leader.fitness.disk_of(node).is_some_and(|disk| disk.fault.is_some());
+        if has_fault(node) || has_fault(membership.me) {
+            continue;
+        }
         if let Err(error) =
             membership.switch_over(Some(node), format!("the application {name}")).await
         {

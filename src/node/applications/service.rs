@@ -22,6 +22,7 @@ use crate::core::engine::BoxedFuture;
 use crate::files::Files;
 use crate::members::Membership;
 use crate::mesh::{Connection, StreamHandler};
+use crate::node::fitness::Fitness;
 
 type Result<T> = std::result::Result<T, ApplicationError>;
 
@@ -42,8 +43,8 @@ fn is_settled(all: &Applications, application: &Application) -> bool {
 
 impl ApplicationService {
     /// The leader's tasks begin at once, so that a new leader's clock starts when it is elected.
-    pub fn start(membership: &Arc<Membership>) -> Arc<Self> {
-        let leader = Leader::new(membership);
+    pub fn start(membership: &Arc<Membership>, fitness: &Arc<Fitness>) -> Arc<Self> {
+        let leader = Leader::new(membership, fitness);
         membership.tasks.spawn(Arc::clone(&leader).run());
         membership.tasks.spawn(follow_writes(Arc::clone(&leader)));
         Arc::new(Self { leader, guards: OnceLock::new() })

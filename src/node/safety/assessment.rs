@@ -6,7 +6,7 @@ use super::condition::{Conditions, NoCondition};
 use crate::core::applications::{ApplicationState, ApplicationStatus};
 use crate::core::engine::SafetyLevel::{self, AtRisk, Failing, Safe, Unknown};
 use crate::core::engine::{
-    BackupStatus, BlockStatus, MemberRole, Safety, SafetyArea, SafetyProblem, Status,
+    BackupStatus, BlockStatus, DiskCondition, MemberRole, Safety, SafetyArea, SafetyProblem, Status,
 };
 use crate::core::report::size;
 
@@ -59,7 +59,16 @@ fn quorum(status: &Status, conditions: &Conditions) -> Vec<Finding> {
         let text = "with fewer than three voters, the loss of one machine stops all writes";
         found.push((AtRisk, text.to_owned()));
     }
+    let voters = status.members.iter().filter(|one| one.role != MemberRole::Learner);
+    let stalled =
+        voters.clone().filter(|one| one.disk.as_ref().is_some_and(DiskCondition::is_stalled));
+    if stalled.count() * 2 >= voters.count().max(1) {
+        found.push((Failing, "the voters whose disks work are no quorum".to_owned()));
+    }
     for member in &status.members {
+        if let Some(fault) = member.disk.as_ref().and_then(|disk| disk.fault.as_ref()) {
+            found.push((AtRisk, format!("{} is unfit: {fault}", member.name)));
+        }
         let level = match conditions.of(&member.name) {
             Ok(_) | Err(NoCondition::Unreachable) => AtRisk,
             Err(_) => Unknown,

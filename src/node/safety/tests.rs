@@ -6,7 +6,7 @@ use super::stop_check::check_stop;
 use crate::core::applications::ApplicationState;
 use crate::core::engine::SafetyArea::{Applications, Backup, Files, Quorum};
 use crate::core::engine::SafetyLevel::{AtRisk, Failing, Safe, Unknown};
-use crate::core::engine::{BlockStatus, MemberRole, Status};
+use crate::core::engine::{BlockStatus, DiskCondition, MemberRole, Status};
 
 struct Cluster {
     status: Status,
@@ -49,6 +49,20 @@ impl Cluster {
     fn can_stop(&self, name: &str) -> [bool; 2] {
         [false, true].map(|wipe| check_stop(&self.status, &self.conditions, name, wipe).can_stop)
     }
+}
+
+#[test]
+fn a_faulty_disk_is_named_and_a_stalled_quorum_is_failing() {
+    let mut cluster = Cluster::of(3);
+    let mut fail = |member: usize, sync_ms| {
+        let fault = Some("its disk fails".to_owned());
+        cluster.status.members[member].disk = Some(DiskCondition { sync_ms, fault });
+        assess(&cluster.status, &cluster.conditions)
+    };
+    let one = fail(1, 60_000);
+    assert_eq!((one.level, &*one.problems[0].text), (AtRisk, "n2 is unfit: its disk fails"));
+    assert_eq!(fail(2, 1500).level, AtRisk);
+    assert_eq!(fail(2, 60_000).level, Failing);
 }
 
 #[test]

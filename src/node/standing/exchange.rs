@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -16,6 +16,7 @@ use crate::core::config::{ChangeError, shared_digests};
 use crate::core::engine::{ConfigDifference, Disk};
 use crate::core::{DatabaseName, NodeId};
 use crate::members::Membership;
+use crate::node::fitness::Fitness;
 use crate::node::runtime_config::RuntimeConfig;
 
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(2);
@@ -30,6 +31,7 @@ const EARLIER_RETURN_TIME: Duration = Duration::from_secs(1);
 pub struct Standings {
     membership: Arc<Membership>,
     config: Arc<RuntimeConfig>,
+    fitness: Arc<Fitness>,
     settings: ClusterSettings,
     restart: Mutex<Restart>,
     room: Mutex<Option<Room>>,
@@ -42,12 +44,14 @@ impl Standings {
     pub fn new(
         membership: &Arc<Membership>,
         config: &Arc<RuntimeConfig>,
+        fitness: &Arc<Fitness>,
         has_fd_store: bool,
     ) -> Arc<Self> {
         let path = membership.config.data_dir.join("cluster-settings.json");
         Arc::new(Self {
             membership: Arc::clone(membership),
             config: Arc::clone(config),
+            fitness: Arc::clone(fitness),
             settings: ClusterSettings::open(path, Arc::clone(config)),
             restart: Mutex::new(if has_fd_store { Restart::Possible } else { Restart::Impossible }),
             room: Mutex::default(),
@@ -129,6 +133,7 @@ impl Standings {
             has_files: config.has_files(),
             restart: *self.restart.lock(),
             room: *self.room.lock(),
+            disk: Some(self.fitness.own_disk()),
             missing_block_bytes: self
                 .membership
                 .files
@@ -140,8 +145,12 @@ impl Standings {
 
     async fn exchange(self: &Arc<Self>, timeout: Duration) {
         let (membership, message) = (&self.membership, self.message());
+        let sent = Instant::now();
         let ask = async |node| match message.exchange(&membership.mesh, node, timeout).await {
-            Ok(answer) => self.hear(node, answer).await,
+            Ok(answer) => {
+                self.fitness.note_round_trip(node, sent.elapsed());
+                self.hear(node, answer).await;
+            }
             Err(NoAnswer::EarlierVersion) => {
                 self.heard.lock().remove(&node);
                 membership.arbiter.set_return_time(node, EARLIER_RETURN_TIME);
@@ -161,6 +170,9 @@ impl Standings {
                 Restart::Announced => RETURN_TIME,
             };
             self.membership.arbiter.set_return_time(node, return_time);
+            if let Some(disk) = standing.disk.clone() {
+                self.fitness.note_disk(node, disk);
+            }
             self.heard.lock().insert(node, standing);
             self.limit_files();
         }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::core::NodeId;
+use crate::core::engine::DiskCondition;
 use crate::members::methods::STANDING;
 use crate::mesh::{CallError, Mesh};
 
@@ -26,6 +27,8 @@ pub struct Standing {
     pub restart: Restart,
     /// `None` if the file system does not report its size.
     pub room: Option<Room>,
+    /// Version 0.2.0 does not report this.
+    pub disk: Option<DiskCondition>,
     /// How many bytes of blocks it lacks. Only version 0.2.0 reads this.
     #[serde(default)]
     pub missing_block_bytes: u64,

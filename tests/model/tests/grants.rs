@@ -107,6 +107,7 @@ impl World {
             is_leaving: false,
             is_fit: true,
             is_cut_off: false,
+            has_disk_fault: false,
             fenced: None,
         };
         self.machines[node].answer = loop {

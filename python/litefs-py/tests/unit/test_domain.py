@@ -45,6 +45,7 @@ def test_joined_tokens_keep_the_higher_position(one, other):
         (status.Status, "Status"),
         (status.Member, "MemberStatus"),
         (status.WaitingChange, "WaitingChange"),
+        (status.DiskCondition, "DiskCondition"),
         (status.Database, "DatabaseStatus"),
         (status.Indeterminate, "Indeterminate"),
         (status.Quorum, "Quorum"),

@@ -27,10 +27,21 @@ use crate::node::rpc::Services;
 use crate::node::runtime_config::RuntimeConfig;
 use crate::node::scrub::check_copy;
 use crate::raft::RaftNode;
+use crate::store::off_worker;
 
 /// A node reports that it has no quorum if no majority has answered for this long: three election timeouts, by
 /// default.
 const QUORUM_AGE_MAX: Duration = Duration::from_millis(900);
+
+/// The parts of the status that need locks whose holders may be waiting for the disk.
+#[derive(Default)]
+struct LocalData {
+    lost_databases: Vec<DatabaseName>,
+    /// How long the oldest applied entry has been waiting to become visible.
+    delay: Duration,
+    unpublished_files: Vec<String>,
+    unpublished_age: Duration,
+}
 
 pub struct EmbeddedEngine {
     cluster: String,
@@ -106,7 +117,7 @@ impl EmbeddedEngine {
 
     pub fn members(&self, leader: Option<NodeId>) -> Vec<MemberStatus> {
         let raft = self.raft.status();
-        let known = self.membership.roster.now();
+        let (known, fitness) = (self.membership.roster.now(), &self.services.fitness);
         let role = |id: &NodeId| match leader {
             Some(leader) if leader == *id => MemberRole::Leader,
             _ if known.voters.contains(id) => MemberRole::Voter,
@@ -128,6 +139,8 @@ impl EmbeddedEngine {
                     matched: matched.map(|entry| entry.index),
                     lag: progress.map(|progress| progress.lag),
                     waiting: self.membership.waiting_change(*id),
+                    round_trip_ms: fitness.round_trip_to(*id).map(|time| time.as_millis() as u64),
+                    disk: fitness.disk_of(*id),
                 }
             })
             .collect()
@@ -141,94 +154,7 @@ impl EmbeddedEngine {
         }
     }
 
-    /// The status without what the other members report.
-    pub fn own_status(&self) -> Status {
-        let raft = self.raft.status();
-        let quorum = self.quorum();
-        let stopping = self.membership.tasks.is_stopping();
-        let leading = raft.leader == Some(self.id);
-        let mut not_ready = Vec::new();
-        if stopping {
-            not_ready.push("the node is stopping".to_owned());
-        }
-        if leading && !self.arbiter.is_open() {
-            not_ready.push("the new leader asks who holds which write lock".to_owned());
-        }
-        if raft.leader.is_none() {
-            not_ready.push("no leader is known".to_owned());
-        } else if leading && !quorum.ok {
-            not_ready.push("no majority of the members answers".to_owned());
-        }
-        for database in self.databases.lost() {
-            not_ready.push(format!("{} was damaged here and is not fetched yet", database.name));
-        }
-        if self.databases.is_catching_up() {
-            not_ready.push("this node has not caught up since it was started".to_owned());
-        }
-        let snapshots = self.snapshots();
-        let incoming = [SnapshotStage::Receiving, SnapshotStage::Installing];
-        if snapshots.iter().any(|snapshot| incoming.contains(&snapshot.stage)) {
-            not_ready.push("a snapshot of a database is on its way to this node".to_owned());
-        }
-        let failures = self.raft.snapshot_failures().into_iter();
-        let catch_up_failures: Vec<_> =
-            failures.map(|(node, why)| CatchUpFailure { node: self.name_of(node), why }).collect();
-        if catch_up_failures.iter().any(|failure| failure.node == self.name) {
-            not_ready.push("this node cannot catch up; litefs-py status says why".to_owned());
-        }
-        let lag = self.group.lag().map(|lag| lag.max(self.databases.delay()));
-        let lag_ms = lag.map(|lag| u64::try_from(lag.as_millis()).unwrap_or(u64::MAX));
-        if let Some(behind @ LAG_MAX_MS..) = lag_ms.filter(|_| !leading) {
-            not_ready.push(format!("this node is {} s behind its leader", behind / 1000));
-        }
-        Status {
-            cluster: self.cluster.clone(),
-            id: self.id,
-            name: self.name.clone(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            uptime_seconds: self.started.elapsed().as_secs(),
-            role: if leading { Role::Primary } else { Role::Replica },
-            raft_role: match raft.role {
-                crate::raft::Role::Leader => RaftRole::Leader,
-                crate::raft::Role::Candidate => RaftRole::Candidate,
-                crate::raft::Role::Learner => RaftRole::Learner,
-                crate::raft::Role::Follower | crate::raft::Role::Stopped => RaftRole::Follower,
-            },
-            term: raft.term,
-            leader: raft.leader.map(|id| self.name_of(id)),
-            quorum,
-            applied_index: raft.applied.map_or(0, |entry| entry.index),
-            committed_index: raft.committed.map_or(0, |entry| entry.index),
-            lag_ms,
-            serving: !stopping,
-            not_ready,
-            stuck: (raft.role == crate::raft::Role::Stopped).then(|| "Raft has stopped".to_owned()),
-            members: self.members(raft.leader),
-            indeterminate: self.databases.shared().proposer.open_outcomes(),
-            snapshots,
-            backups: self.services.backups.status(),
-            unpublished_files: self.files.as_deref().map(Files::unpublished).unwrap_or_default(),
-            unpublished_age_ms: self
-                .files
-                .as_ref()
-                .map_or(0, |files| files.unpublished_age().as_millis() as u64),
-            blocks: self.files.as_deref().map(Files::block_status).unwrap_or_default(),
-            webhooks: self.services.webhooks.status(),
-            config_differences: self.services.standings.differences(),
-            catch_up_failures,
-            applications: self.services.applications.list(),
-            drained: self.services.applications.drained(),
-            safety: Safety::default(),
-        }
-    }
-}
-
-impl Engine for EmbeddedEngine {
-    fn status(&self) -> Status {
-        self.services.survey.complete(self.own_status())
-    }
-
-    fn databases(&self) -> Vec<DatabaseStatus> {
+    fn list_databases(&self) -> Vec<DatabaseStatus> {
         let locks = self.arbiter.status();
         let locks: Option<HashMap<_, _>> = locks
             .as_ref()
@@ -273,6 +199,111 @@ impl Engine for EmbeddedEngine {
                 })
             })
             .collect()
+    }
+
+    fn local_data(&self) -> LocalData {
+        let files = self.files.as_deref();
+        LocalData {
+            lost_databases: self.databases.lost().iter().map(|lost| lost.name.clone()).collect(),
+            delay: self.databases.delay(),
+            unpublished_files: files.map(Files::unpublished).unwrap_or_default(),
+            unpublished_age: files.map(Files::unpublished_age).unwrap_or_default(),
+        }
+    }
+
+    /// The status without what the other members report.
+    pub fn own_status(&self) -> Status {
+        let raft = self.raft.status();
+        let quorum = self.quorum();
+        let stopping = self.membership.tasks.is_stopping();
+        let leading = raft.leader == Some(self.id);
+        let mut not_ready = Vec::new();
+        if stopping {
+            not_ready.push("the node is stopping".to_owned());
+        }
+        if leading && !self.arbiter.is_open() {
+            not_ready.push("the new leader asks who holds which write lock".to_owned());
+        }
+        if raft.leader.is_none() {
+            not_ready.push("no leader is known".to_owned());
+        } else if leading && !quorum.ok {
+            not_ready.push("no majority of the members answers".to_owned());
+        }
+        let disk = self.services.fitness.own_disk();
+        let local = if disk.is_stalled() {
+            not_ready.extend(disk.fault);
+            LocalData::default()
+        } else {
+            off_worker(|| self.local_data())
+        };
+        for name in &local.lost_databases {
+            not_ready.push(format!("{name} was damaged here and is not fetched yet"));
+        }
+        if self.databases.is_catching_up() {
+            not_ready.push("this node has not caught up since it was started".to_owned());
+        }
+        let snapshots = self.snapshots();
+        let incoming = [SnapshotStage::Receiving, SnapshotStage::Installing];
+        if snapshots.iter().any(|snapshot| incoming.contains(&snapshot.stage)) {
+            not_ready.push("a snapshot of a database is on its way to this node".to_owned());
+        }
+        let failures = self.raft.snapshot_failures().into_iter();
+        let catch_up_failures: Vec<_> =
+            failures.map(|(node, why)| CatchUpFailure { node: self.name_of(node), why }).collect();
+        if catch_up_failures.iter().any(|failure| failure.node == self.name) {
+            not_ready.push("this node cannot catch up; litefs-py status says why".to_owned());
+        }
+        let lag = self.group.lag().map(|lag| lag.max(local.delay));
+        let lag_ms = lag.map(|lag| u64::try_from(lag.as_millis()).unwrap_or(u64::MAX));
+        if let Some(behind @ LAG_MAX_MS..) = lag_ms.filter(|_| !leading) {
+            not_ready.push(format!("this node is {} s behind its leader", behind / 1000));
+        }
+        Status {
+            cluster: self.cluster.clone(),
+            id: self.id,
+            name: self.name.clone(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            uptime_seconds: self.started.elapsed().as_secs(),
+            role: if leading { Role::Primary } else { Role::Replica },
+            raft_role: match raft.role {
+                crate::raft::Role::Leader => RaftRole::Leader,
+                crate::raft::Role::Candidate => RaftRole::Candidate,
+                crate::raft::Role::Learner => RaftRole::Learner,
+                crate::raft::Role::Follower | crate::raft::Role::Stopped => RaftRole::Follower,
+            },
+            term: raft.term,
+            leader: raft.leader.map(|id| self.name_of(id)),
+            quorum,
+            applied_index: raft.applied.map_or(0, |entry| entry.index),
+            committed_index: raft.committed.map_or(0, |entry| entry.index),
+            lag_ms,
+            serving: !stopping,
+            not_ready,
+            stuck: (raft.role == crate::raft::Role::Stopped).then(|| "Raft has stopped".to_owned()),
+            members: self.members(raft.leader),
+            indeterminate: self.databases.shared().proposer.open_outcomes(),
+            snapshots,
+            backups: self.services.backups.status(),
+            unpublished_files: local.unpublished_files,
+            unpublished_age_ms: local.unpublished_age.as_millis() as u64,
+            blocks: self.files.as_deref().map(Files::block_status).unwrap_or_default(),
+            webhooks: self.services.webhooks.status(),
+            config_differences: self.services.standings.differences(),
+            catch_up_failures,
+            applications: self.services.applications.list(),
+            drained: self.services.applications.drained(),
+            safety: Safety::default(),
+        }
+    }
+}
+
+impl Engine for EmbeddedEngine {
+    fn status(&self) -> Status {
+        self.services.survey.complete(self.own_status())
+    }
+
+    fn databases(&self) -> Vec<DatabaseStatus> {
+        off_worker(|| self.list_databases())
     }
 
     fn history(&self) -> Vec<LeaderChange> {

@@ -20,6 +20,7 @@ use crate::node::console::NodeConsole;
 use crate::node::engines::Ended;
 use crate::node::error::{NodeError, run_blocking};
 use crate::node::fd_store;
+use crate::node::fitness::leave_faulty_disk;
 use crate::node::parts::Parts;
 use crate::node::rpc::Services;
 use crate::node::runtime_config::RuntimeConfig;
@@ -153,7 +154,7 @@ async fn start_services(
     let expose_metrics = Arc::clone(&options.expose_metrics);
     let (raft, writes) =
         (Arc::clone(&parts.membership.raft), engine.databases.shared().settings.clone());
-    let Services { backups, events, webhooks, reports, standings, survey, applications } =
+    let Services { backups, events, fitness, webhooks, reports, standings, survey, applications } =
         parts.services.clone();
     options.applications = engine.files.is_some().then_some(applications as _);
     parts.tasks.spawn(Arc::clone(&backups).run());
@@ -167,6 +168,7 @@ async fn start_services(
         webhooks.set(&config.webhooks);
     });
     parts.tasks.spawn(standings.run());
+    parts.tasks.spawn(leave_faulty_disk(fitness));
     let console = NodeConsole::new(Arc::clone(engine) as _, &events, &reports, &survey);
     Ok(api::serve(Arc::clone(engine) as _, console, options).await?)
 }

@@ -26,6 +26,14 @@ class WaitingChange:
 
 
 @dataclass(frozen=True)
+class DiskCondition:
+    """The disk of a member's data directory. `fault` says why it is unfit, if it is."""
+
+    sync_ms: int
+    fault: str | None = None
+
+
+@dataclass(frozen=True)
 class Member:
     """A member, as the node that was asked sees it."""
 
@@ -37,6 +45,8 @@ class Member:
     matched: int | None = None
     lag: int | None = None
     waiting: WaitingChange | None = None
+    round_trip_ms: int | None = None
+    disk: DiskCondition | None = None
 
 
 @dataclass(frozen=True)

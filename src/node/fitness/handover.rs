@@ -1,0 +1,60 @@
+//! Rule 78: a leader whose disk has a fault hands over to a voter whose disk has none.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::reports::Fitness;
+use crate::core::NodeId;
+use crate::core::history::Cause;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A fault has to last this long. By then the other nodes have reported whether they have it too.
+const FAULT_TIME: Duration = Duration::from_secs(3);
+
+/// The pause after a handover that failed.
+const FAILURE_PAUSE: Duration = Duration::from_secs(10);
+
+/// Logs the faults of this node's disk, and acts on them, until the node stops.
+pub async fn leave_faulty_disk(fitness: Arc<Fitness>) {
+    let membership = &fitness.membership;
+    let (mut since, mut is_logged) = (None, false);
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let Some(fault) = fitness.own_disk().fault else {
+            if std::mem::take(&mut is_logged) {
+                tracing::info!("this node's disk is fit again");
+            }
+            since = None;
+            continue;
+        };
+        if since.get_or_insert_with(Instant::now).elapsed() < FAULT_TIME {
+            continue;
+        }
+        if !std::mem::replace(&mut is_logged, true) {
+            let path = membership.config.data_dir.display();
+            tracing::warn!(%path, "this node is unfit, because {fault}; fit nodes take over its work");
+        }
+        let Some(to) = successor(&fitness).filter(|_| membership.leads()) else { continue };
+        let asked = format!("{}, because {fault}", membership.config.node.name);
+        let handed = membership.leaders.hand_over(Some(to), Cause::Switchover, Some(asked)).await;
+        if let Err(error) = handed {
+            tracing::warn!(%error, "cannot confirm that a fit node has taken the leadership");
+            tokio::time::sleep(FAILURE_PAUSE).await;
+        }
+    }
+}
+
+/// The best voter whose disk is known to have no fault.
+fn successor(fitness: &Fitness) -> Option<NodeId> {
+    let membership = &fitness.membership;
+    let (raft, state) = (membership.raft.status(), membership.raft.state());
+    let is_fit = |node: NodeId| fitness.disk_of(node).is_some_and(|disk| disk.fault.is_none());
+    let voters = raft.peers.iter().filter(|(node, _)| raft.voters.contains(node));
+    let fit = voters.filter(|(node, _)| membership.is_up(**node) && is_fit(**node));
+    let is_drained = |node: &NodeId| state.applications().drained().contains(node);
+    let best = fit.min_by_key(|(node, peer)| {
+        (is_drained(node), peer.lag, fitness.round_trip_to(**node).unwrap_or(Duration::MAX))
+    });
+    best.map(|(node, _)| *node)
+}
