@@ -183,6 +183,7 @@ PARTS: dict[str, Callable[[], Step]] = {
     "nemesis-versions": lambda: beside_earlier(series("nemesis-versions", 3, "11-12")),
     "nemesis-litefs": lambda: series("nemesis-litefs", 3, "1-4", "--litefs"),
     "operator": lambda: script("operator", "tests/torture/operator_run.py", "--rounds=4"),
+    "half-faults": lambda: script("half-faults", "tests/torture/half_faults.py", "--rounds=12"),
     "litefs": lambda: litefs("litefs", 100),
     "power": lambda: power("power", "--ignored"),
     "power-cuts": lambda: power("power-cuts", "--skip", "nodes::", POWER_LOSS_THOROUGH="1"),

@@ -161,7 +161,8 @@ class Site(Cluster):
         while self.guards:
             self.guards.pop().stop()
         for machine in self.nodes:
-            own = {machine.pid, machine.daemon_pid()}
+            daemon = machine.daemon_pid()
+            own = {machine.pid, daemon, *children(daemon)}
             machine.signal(signal.SIGKILL, set(machine.pids()) - own)
             run("ip", "-n", machine.name, "address", "flush", "dev", "eth0", "dynamic")
         self.wait_caught_up()

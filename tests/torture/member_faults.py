@@ -24,7 +24,7 @@ def bother(world, rng, node):
 
 
 def until_blocks_are_fetched(daemons):
-    """The manual asks for this before a disk is wiped, because the last wiped node may still lack large files."""
+    """The last wiped node may still lack large files, and `member can-stop` cannot vouch for an earlier version."""
 
     def has_all(node):
         code, status = node.ask("/cluster")
@@ -112,7 +112,10 @@ def wiped(world, rng):
     else:
         anew = False
     world.note(anew=anew)
-    until_blocks_are_fetched(world.daemons)
+    if all(daemon.program == world.daemons.program for daemon in world.daemons.nodes):
+        operator.ask("member", "can-stop", node.name, "--wipe", but=node)
+    else:
+        until_blocks_are_fetched(world.daemons)
     world.daemons.kill(node, hold=True)
     world.daemons.wait_dead(node)
     wipe(node)

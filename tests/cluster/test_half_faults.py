@@ -1,0 +1,170 @@
+"""Rule 78, Rule 79: disks and links that are slow, hung or full, with the default timers, as a client sees them."""
+
+import os
+import zlib
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from harness import LOG_SCHEMA, LONG, PROGRAM, run, wait_for
+from harness.faulty_disk import FaultyDisk
+from harness.faulty_site import FaultySite
+from harness.guards import check_counts, status_of
+from harness.site import NAMES
+from harness.slow_links import distance, slow_router
+
+# For the tests in which nothing may restart. Their faults last longer than this, and a busy machine's pauses do not.
+LEASE_SECONDS = 8
+LEASE = ["--lease", f"{LEASE_SECONDS}s"]
+
+
+@pytest.fixture(scope="module")
+def shared_site(tmp_path_factory):
+    site = FaultySite(tmp_path_factory.mktemp("site"), PROGRAM)
+    try:
+        yield site.start()
+    finally:
+        site.clear()
+
+
+@pytest.fixture
+def name(request):
+    return f"app-{zlib.crc32(request.node.name.encode()):08x}"
+
+
+@pytest.fixture
+def site(shared_site):
+    yield shared_site
+    shared_site.repair_disks()
+    shared_site.heal()
+
+
+def member(observer, machine):
+    code, members = observer.ask("/members")
+    return next(one for one in members if one["name"] == machine.name) if code == 200 else {}
+
+
+def disk_of(observer, machine):
+    return member(observer, machine).get("disk") or {"sync_ms": 0, "fault": None}
+
+
+def count_elsewhere(site, sick, via):
+    """Keeps the application writing until an instance on another machine has counted."""
+
+    def counted():
+        answer = site.get("/count", via.address, timeout=2)
+        return "count" in answer and answer["node"] != sick.name and answer
+
+    return wait_for(counted, LONG, f"a count on another machine than {sick}")
+
+
+FAULTS = {
+    "hung": (FaultyDisk.hang, "or more for a sync"),
+    "slow": (lambda disk: disk.set_sync_seconds(1.5), "or more for a sync"),
+    "full": (lambda disk: disk.fill(free_mib=20), "its disk has less than"),
+}
+
+
+@pytest.mark.parametrize(
+    ("fault", "leads"), [("hung", True), ("hung", False), ("slow", True), ("full", False)]
+)
+def test_the_application_and_the_leadership_leave_a_faulty_disk(site, name, fault, leads):
+    sick, observer, _ = site.nodes
+    site.lead(sick if leads else observer)
+    before = site.run_application(name, sick, *LEASE * (fault == "full"))
+    inject, cause = FAULTS[fault]
+    inject(site.disks[sick])
+    after = count_elsewhere(site, sick, observer)
+    wait_for(lambda: site.leading() not in (None, sick), LONG, "another leader")
+    wait_for(lambda: cause in (disk_of(observer, sick)["fault"] or ""), LONG, "the cause")
+    assert f"{sick.name} is unfit: its disk" in observer.ask_cli("status").stdout
+    assert sick.name not in status_of(observer, name)["standbys"]
+    if fault == "hung":
+        assert sick.ask("/readiness", timeout=LONG)[0] == 503
+
+    site.disks[sick].repair()
+    wait_for(lambda: sick.name in status_of(observer, name)["standbys"], LONG, "its return")
+    answers = [before, after, site.answer("/count", host=sick.address)]
+    check_counts(sick, name, answers)
+
+
+def test_a_node_whose_disk_hangs_keeps_no_write_lock(site):
+    sick, leader, _ = site.nodes
+    site.lead(leader)
+    site.create("locked.db", "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
+    with sick.client("locked.db") as client, ThreadPoolExecutor() as pool:
+        client.run("BEGIN IMMEDIATE")
+        client.run("INSERT INTO t VALUES ('sick')")
+        site.disks[sick].hang()
+        try:
+            commit = pool.submit(client.run, "COMMIT")
+            leader.sql("locked.db", "INSERT INTO t VALUES ('sound')", timeout=LONG)
+        finally:
+            site.disks[sick].repair()
+        # Its outcome is open.
+        commit.exception()
+    site.same("locked.db")
+
+
+def test_nothing_moves_when_all_disks_hang(site, name):
+    # Otherwise the leadership could be following the application when the disks stop.
+    holder = leader = site.leader()
+    before = site.run_application(name, holder, *LEASE)
+
+    def have_outlasted_the_lease():
+        times_ms = [disk_of(leader, machine)["sync_ms"] for machine in site.nodes]
+        return min(times_ms) > (LEASE_SECONDS + 1) * 1000
+
+    for disk in site.disks.values():
+        disk.hang()
+    wait_for(have_outlasted_the_lease, LONG)
+    assert leader.ask("/cluster", timeout=LONG)[1]["safety"]["level"] == "failing"
+    site.repair_disks()
+    assert site.answer("/count", host=holder.address)["pid"] == before["pid"]
+
+
+def test_a_distant_node_can_lead_and_complete_a_quorum(site, name):
+    holder, near, far = site.nodes
+    before = site.run_application(name, holder, *LEASE)
+    with distance(site.network, far.name, round_trip_ms=300):
+        wait_for(lambda: (member(near, far).get("round_trip_ms") or 0) >= 300, LONG, "the delay")
+        assert f"{far.name}: a round trip takes" in near.ask_cli("doctor", check=False).stdout
+        site.lead(far)
+        with_far_leader = site.answer("/count", host=holder.address)
+        assert with_far_leader["pid"] == before["pid"] and "count" in with_far_leader
+        site.lead(holder)
+        holder.power_off()
+        after = count_elsewhere(site, holder, near)
+        # The instance keeps its lock file, although its guard's reports are slow.
+        again = site.answer("/count", host=near.address)
+        assert "count" in again and "file" not in again, again
+    check_counts(near, name, [before, with_far_leader, after, again])
+
+
+def test_a_copy_through_a_router_with_long_queues_restarts_nothing(site, name, tmp_path):
+    holder, leader, _ = site.nodes
+    site.lead(leader)
+    before = site.run_application(name, holder, *LEASE)
+    source = tmp_path / "video"
+    source.write_bytes(os.urandom(24 << 20))
+    with slow_router(site.network, NAMES, mbit=20, queue_ms=300):
+        run("cp", source, leader.mount / "video", deadline=4 * LONG)
+    assert site.answer("/count", host=holder.address)["pid"] == before["pid"]
+    holder.barrier()
+    run("cmp", source, holder.mount / "video")
+    run("rm", holder.mount / "video")
+
+
+def test_a_large_transaction_on_a_slow_link_holds_up_no_other_database(site):
+    """The transfer takes longer than a commit may wait."""
+    leader = site.leader()
+    site.create("large.db", "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
+    site.create("small.db", "PRAGMA journal_mode = wal", *LOG_SCHEMA)
+    with (
+        leader.changed(write={"commit_timeout": "5s"}),
+        slow_router(site.network, NAMES, mbit=20, queue_ms=20),
+        site.writing("small.db", leader, pause=0.2) as writers,
+    ):
+        leader.sql("large.db", "INSERT INTO t VALUES (randomblob(18e6))", deadline=4 * LONG)
+    assert writers[0].failures() == []
+    site.same("large.db")

@@ -1,0 +1,49 @@
+"""A `Site` with the default timers, whose machines each have a `FaultyDisk`."""
+
+from pathlib import Path
+
+from harness.faulty_disk import FaultyDisk
+from harness.guards import status_of, wait_for_state
+from harness.processes import LONG, wait_for
+from harness.site import Site, SiteMachine
+
+
+class FaultySite(Site):
+    def __init__(self, folder: Path, program: Path, disk_mib: int = 512) -> None:
+        super().__init__(folder, program, slow_elections=False)
+        self.disks = {
+            machine: FaultyDisk(machine.folder / "disk", disk_mib) for machine in self.nodes
+        }
+        for machine, disk in self.disks.items():
+            machine.data = disk.folder / "data"
+
+    def lead(self, machine: SiteMachine) -> None:
+        def leads() -> bool:
+            machine.ask_cli("switchover", "--to", machine.name, check=False)
+            return self.leading() is machine
+
+        wait_for(leads, LONG, f"{machine} to lead")
+
+    def run_application(self, name: str, holder: SiteMachine, *options: str) -> dict:
+        """Runs the application on `holder`, with two standbys. Returns its first answer."""
+        for machine in sorted(self.nodes, key=lambda machine: machine is not holder):
+            self.guard(machine, name, *options, address=None).start()
+            wait_for_state(machine, name, "running")
+        self.wait_for_standbys(name)
+        return self.answer("/count", host=holder.address)
+
+    def wait_for_standbys(self, name: str) -> None:
+        def are_known() -> bool:
+            return all(len(status_of(one, name).get("standbys", ())) == 2 for one in self.nodes)
+
+        wait_for(are_known, LONG, "two standbys")
+
+    def repair_disks(self) -> None:
+        for disk in self.disks.values():
+            disk.repair()
+
+    def clear(self) -> None:
+        self.repair_disks()
+        super().clear()
+        for disk in self.disks.values():
+            disk.remove()
