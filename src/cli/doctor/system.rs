@@ -43,6 +43,9 @@ fn in_path(program: &str) -> bool {
     std::env::split_paths(&path).any(|folder| folder.join(program).is_file())
 }
 
+const WITHOUT_PASSTHROUGH: &str = "without it, databases are slower, the native library has no effect, and a restart \
+    of the daemon closes open files and restarts guarded applications";
+
 pub fn passthrough(config: &Config) -> Check {
     let name = "passthrough";
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
@@ -53,12 +56,12 @@ pub fn passthrough(config: &Config) -> Check {
         Some(version) if version < PASSTHROUGH => Check::warning(
             name,
             format!("Linux {release} has none"),
-            "with Linux 6.9 or later programs share memory files without the daemon in between",
+            format!("it needs Linux 6.9 or later; {WITHOUT_PASSTHROUGH}"),
         ),
         _ if !geteuid().is_root() => Check::warning(
             name,
             format!("Linux {release}, but this user is not root"),
-            "the kernel requires CAP_SYS_ADMIN for it; without it programs share memory through the mount",
+            format!("the kernel requires CAP_SYS_ADMIN for it; {WITHOUT_PASSTHROUGH}"),
         ),
         _ => Check::fine(name, format!("Linux {release}")),
     }
