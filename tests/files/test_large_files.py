@@ -9,6 +9,7 @@ import pytest
 
 from harness import PROGRAM, Machine, run, taken_down, token, wait_for
 from harness.backups import ROWS, TABLE, Target, back_up, backing_up, configure, refusal, status
+from harness.exit_codes import DATA
 
 TREE = ".litefs-files"
 MIB = 1 << 20
@@ -420,11 +421,13 @@ def test_blocks_that_a_recovery_has_lost_return_and_reach_the_backup(tmp_path, p
         first.ask_cli("recover", "--i-accept-data-loss")
         first.start()
         configure([first], targets=[target.settings], drill_interval="0s")
-        back_up(first)
+        wait_for(lambda: metric(first, "block_lost_bytes") == 2 * MIB, 20, "the loss")
+        incomplete = back_up(first, check=False)
+        assert incomplete.returncode == DATA and "lacks 2.0 MiB" in incomplete.stderr
         assert not stored(target)
         with program_in(first.mount) as program:
             program("write('again', random.Random('f').randbytes(1 << 20))")
-            back_up(first)
+            assert back_up(first, check=False).returncode == DATA
             assert len(stored(target)) == 1
             assert program.errno("open('g', 'rb').read()") == "EIO"
             second.start(ready=False).ends()
