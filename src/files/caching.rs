@@ -9,7 +9,6 @@ use super::instance::Instance;
 use super::state::{COMPANIONS, Files};
 use super::tables::{Entry, FileId, ROOT, Subject};
 use crate::core::Position;
-use crate::store::off_worker;
 
 /// For how long the kernel may use an answer without asking again.
 #[derive(Debug, Clone, Copy, Default)]
@@ -91,10 +90,8 @@ impl Files {
         let cached = self.cached_entries.older_than(self.position());
         let mut until = self.cached_entries.outdated_until();
         if !cached.is_empty() {
-            let newest: Vec<Option<Entry>> = off_worker(|| {
-                self.tree.read(|tables| {
-                    cached.iter().map(|(instance, _)| tables.entry(instance.file)).collect()
-                })
+            let newest: Vec<Option<Entry>> = self.tree.read(|tables| {
+                cached.iter().map(|(instance, _)| tables.entry(instance.file)).collect()
             })?;
             for ((instance, cached), newest) in cached.into_iter().zip(newest) {
                 if newest.as_ref() != Some(&cached.entry) {

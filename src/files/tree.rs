@@ -14,7 +14,7 @@ use crate::blocks::{Block, Blocks, reserve_on};
 use crate::commit::AllDatabases;
 use crate::core::applications::is_within;
 use crate::core::{DatabaseName, Position};
-use crate::store::OwnConnection;
+use crate::store::{OwnConnection, off_worker};
 
 /// How long a change waits for its verdict. The kernel may keep a directory locked meanwhile.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -163,7 +163,7 @@ impl Tree {
 
     /// Reads what this node shows.
     pub fn read<T>(&self, work: impl Fn(&Tables<'_>) -> Result<T>) -> Result<T> {
-        self.transaction(&work, |_| (), Format::One).map(|(value, ())| value)
+        off_worker(|| self.transaction(&work, |_| (), Format::One)).map(|(value, ())| value)
     }
 
     /// The kernel asks for the same few entries with each walk of a path, so they are kept until the tree changes.

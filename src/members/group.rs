@@ -230,6 +230,10 @@ impl Group for NodeGroup {
         heard.map_or(Duration::MAX, |at| at.elapsed().saturating_sub(self.heartbeat))
     }
 
+    fn sync_wait(&self) -> Duration {
+        self.raft.get().map_or(Duration::ZERO, |raft| raft.sync_timer().running())
+    }
+
     fn leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.subscribe()
     }

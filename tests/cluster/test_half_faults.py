@@ -74,13 +74,13 @@ def test_the_application_and_the_leadership_leave_a_faulty_disk(site, name, faul
     before = site.run_application(name, sick, *LEASE * (fault == "full"))
     inject, cause = FAULTS[fault]
     inject(site.disks[sick])
-    after = count_elsewhere(site, sick, observer)
-    wait_for(lambda: site.leading() not in (None, sick), LONG, "another leader")
     wait_for(lambda: cause in (disk_of(observer, sick)["fault"] or ""), LONG, "the cause")
     assert f"{sick.name} is unfit: its disk" in observer.ask_cli("status").stdout
-    assert sick.name not in status_of(observer, name)["standbys"]
     if fault == "hung":
-        assert sick.ask("/readiness", timeout=LONG)[0] == 503
+        wait_for(lambda: sick.ask("/readiness")[0] == 503, LONG, "it not to be ready")
+    after = count_elsewhere(site, sick, observer)
+    wait_for(lambda: site.leading() not in (None, sick), LONG, "another leader")
+    wait_for(lambda: sick.name not in status_of(observer, name)["standbys"], LONG, "no standby")
 
     site.disks[sick].repair()
     wait_for(lambda: sick.name in status_of(observer, name)["standbys"], LONG, "its return")

@@ -84,6 +84,11 @@ pub trait Group: Send + Sync + 'static {
         if self.in_touch() { Duration::ZERO } else { Duration::MAX }
     }
 
+    /// For how long the log has been waiting for its present sync.
+    fn sync_wait(&self) -> Duration {
+        Duration::ZERO
+    }
+
     fn leadership(&self) -> watch::Receiver<Leadership>;
 
     /// Proposes a command to this node's log, if it leads `term`. Returns when the command is queued. The applied log
