@@ -1,4 +1,4 @@
-//! Sends the heartbeats, and starts an election when they stop.
+//! Sends the heartbeats, and starts an election when they stop. Rule 79: late answers still count.
 //!
 //! openraft uses each of its timers for several things: the heartbeat interval is also the time that an answer may take,
 //! and the election timeout is also the timeout of a vote and the lease without which a leader refuses writes
