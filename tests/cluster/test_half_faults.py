@@ -1,7 +1,6 @@
 """Rule 78, Rule 79: disks and links that are slow, hung or full, with the default timers, as a client sees them."""
 
 import os
-import zlib
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -9,7 +8,7 @@ import pytest
 from harness import LOG_SCHEMA, LONG, PROGRAM, run, wait_for
 from harness.faulty_disk import FaultyDisk
 from harness.faulty_site import FaultySite
-from harness.guards import check_counts, status_of
+from harness.guards import application_name, check_counts, status_of
 from harness.site import NAMES
 from harness.slow_links import distance, slow_router
 
@@ -29,7 +28,7 @@ def shared_site(tmp_path_factory):
 
 @pytest.fixture
 def name(request):
-    return f"app-{zlib.crc32(request.node.name.encode()):08x}"
+    return application_name(request.node.name)
 
 
 @pytest.fixture

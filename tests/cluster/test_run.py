@@ -10,7 +10,6 @@ import socket
 import ssl
 import struct
 import threading
-import zlib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
@@ -20,7 +19,16 @@ from harness import LONG, PROGRAM, SqlError, is_alive, run, wait_for
 from harness.applications import Program
 from harness.backups import Target, back_up, backing_up
 from harness.event_stream import Subscriber
-from harness.guards import COUNTER, LONG_LEASE, Guard, check_counts, get, status_of, wait_for_state
+from harness.guards import (
+    COUNTER,
+    LONG_LEASE,
+    Guard,
+    application_name,
+    check_counts,
+    get,
+    status_of,
+    wait_for_state,
+)
 from harness.processes import TIMEOUT_FACTOR, free_port
 
 
@@ -58,7 +66,7 @@ class Application:
 
 @pytest.fixture
 def app(cluster, request):
-    application = Application(cluster, f"app-{zlib.crc32(request.node.name.encode()):08x}")
+    application = Application(cluster, application_name(request.node.name))
     yield application
     for guard in reversed(application.guards):
         guard.stop()

@@ -6,7 +6,6 @@ import signal
 import socket
 import socketserver
 import threading
-import zlib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
@@ -14,7 +13,14 @@ import pytest
 
 from harness import LONG, PROGRAM, SqlError, is_alive, run, wait_for
 from harness.applications import Program
-from harness.guards import LONG_LEASE, check_counts, get, status_of, wait_for_state
+from harness.guards import (
+    LONG_LEASE,
+    application_name,
+    check_counts,
+    get,
+    status_of,
+    wait_for_state,
+)
 from harness.machine import Machine
 from harness.partitions import between
 from harness.processes import TIMEOUT_FACTOR, children, end_process, spawn
@@ -32,7 +38,7 @@ def shared_site(tmp_path_factory):
 
 @pytest.fixture
 def name(request):
-    return f"app-{zlib.crc32(request.node.name.encode()):08x}"
+    return application_name(request.node.name)
 
 
 @pytest.fixture

@@ -5,6 +5,7 @@ import json
 import os
 import signal
 import sys
+import zlib
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
@@ -97,6 +98,11 @@ class Guard:
             self.process.send_signal(signal.SIGCONT)
             self.process.terminate()
         return end_process(self.process, 60)
+
+
+def application_name(test_name: str) -> str:
+    """A short, valid name that differs between the tests that share a cluster."""
+    return f"app-{zlib.crc32(test_name.encode()):08x}"
 
 
 def status_of(node, name):
