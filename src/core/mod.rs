@@ -13,6 +13,7 @@ pub mod engine;
 pub mod hex;
 pub mod ids;
 mod journal_mode;
+pub mod panics;
 pub mod patterns;
 pub mod ports;
 pub mod position;

@@ -74,7 +74,7 @@ impl Heartbeat {
                     }
                     let until = sent + self.lease;
                     self.renewal.send_replace(Some(Renewal { answer, until, report }));
-                    REPORT_INTERVAL
+                    REPORT_INTERVAL.saturating_sub(since_boot().saturating_sub(sent))
                 }
                 Err(ApplicationError::Refused(why)) => return GuardError::Refused(why),
                 Err(error) => {

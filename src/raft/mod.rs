@@ -36,6 +36,7 @@ mod page_source;
 mod received_pages;
 mod replica;
 mod snapshot;
+mod spare_streams;
 mod staged_name;
 mod state;
 pub mod state_file;

@@ -19,6 +19,7 @@ use super::group::joiner::Joiner;
 use super::group::joining::Joining;
 use super::group::read_index::ReadIndex;
 use super::group::status::{Leadership, RaftStatus};
+use super::group::view::View;
 use super::group::{campaign, members, metrics, transfer};
 use super::log::Log;
 use super::log::disk::{Disk, Folder};
@@ -37,7 +38,7 @@ use super::types::{CommittedLeaderId, Member, Members, Proposal, entry_id};
 use super::wire::{WireEntry, WirePayload, decode, encode, encoded_body_len};
 use super::{ProposeError, RaftError};
 use crate::cluster::{Change, Command, Refused, State};
-use crate::core::{DatabaseName, EntryId, Incarnation, NodeId};
+use crate::core::{DatabaseName, EntryId, Incarnation, NodeId, panics};
 use crate::mesh::Mesh;
 use crate::raft::compaction::{Compactor, compact_by_size};
 use crate::raft::links::Links;
@@ -188,7 +189,8 @@ impl RaftNode {
         let (stops, fatal) = (Arc::clone(&stopping), Arc::clone(&config.on_fatal));
         tasks.push(tokio::spawn(metrics::watch_end(raft.clone(), stops, fatal)));
         let (stops, fatal) = (Arc::clone(&stopping), Arc::clone(&config.on_fatal));
-        tasks.push(tokio::spawn(compact_by_size(Arc::clone(&compactor), stops, fatal)));
+        let compact = compact_by_size(Arc::clone(&compactor), stops, fatal);
+        tasks.push(tokio::spawn(panics::watch_task(compact)));
         let (leadership, membership, watchers) = metrics::start(&raft, machine.applied());
         tasks.extend(watchers);
         services.pacer.follow(membership.clone());
@@ -215,15 +217,10 @@ impl RaftNode {
     /// # Errors
     /// Raft has stopped.
     pub async fn is_alone(&self) -> Result<bool, RaftError> {
-        let me = self.inner.id.0;
-        let voters = self.inner.raft.with_raft_state(move |state| {
-            let membership = state.membership_state.effective().membership();
-            membership.voter_ids().map(|id| id == me).collect::<Vec<_>>()
-        });
-        let voters = voters.await.map_err(stopped)?;
+        let voters = View::of(&self.inner.raft).await?.voters.all();
         let first = self.inner.first_members.lock();
         let founds_alone = first.as_ref().is_some_and(|members| members.len() == 1);
-        Ok(voters == [true] || (voters.is_empty() && founds_alone))
+        Ok(voters == [self.inner.id.0].into() || (voters.is_empty() && founds_alone))
     }
 
     /// Lets a node continue that was started with [`RaftConfig::waits`]: it may found its group,
@@ -579,6 +576,7 @@ fn stopped(error: impl ToString) -> RaftError {
 fn network_of(services: &Services, pins: &Arc<Pins>) -> Network {
     Network {
         links: Arc::clone(&services.staged.links),
+        spare_streams: Arc::clone(&services.elections.spare_streams),
         log: services.log.clone(),
         pacer: Arc::clone(&services.pacer),
         pins: Arc::clone(pins),

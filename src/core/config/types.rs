@@ -237,8 +237,8 @@ pub struct RaftSettings {
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub election_timeout_min: Duration,
-    /// The longest time without a leader before a node starts an election. A node is without a leader when the last
-    /// heartbeat is older than this too, plus up to 1s if recent heartbeats have been late.
+    /// The longest time without a leader before a node starts an election. It is also how long a node trusts its leader
+    /// after a heartbeat. The node adds up to 1s to that if recent heartbeats have been late.
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub election_timeout_max: Duration,

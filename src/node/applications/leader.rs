@@ -26,8 +26,14 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
+/// A guard's report is retried only this long. The guard then sends a new one, from which a whole lease counts.
+const REPORT_RETRY_TIME: Duration = Duration::from_secs(1);
+
 /// A leader that has not heard a quorum for this long lets no grant expire.
 const QUORUM_AGE_MAX: Duration = Duration::from_secs(1);
+
+/// Rule 58: a new leader counts from its election, but by at most this much before it can hear the guards.
+const HEAD_START_MAX: Duration = Duration::from_secs(1);
 
 /// A report leads to a few changes at most, unless other guards keep coming first.
 const ROUNDS_MAX: usize = 16;
@@ -38,6 +44,8 @@ pub struct Leader {
     pub membership: Arc<Membership>,
     pub fitness: Arc<Fitness>,
     started: Instant,
+    /// The last term for which this node was elected, and when.
+    elected: Mutex<Option<(u64, Duration)>>,
     /// The scheduler, with the term that it belongs to.
     scheduler: Mutex<Option<(u64, Scheduler)>>,
 }
@@ -53,7 +61,8 @@ fn leader_has_changed() -> ApplicationError {
 impl Leader {
     pub fn new(membership: &Arc<Membership>, fitness: &Arc<Fitness>) -> Arc<Self> {
         let (membership, fitness) = (Arc::clone(membership), Arc::clone(fitness));
-        Arc::new(Self { membership, fitness, started: Instant::now(), scheduler: Mutex::default() })
+        let (elected, scheduler) = Default::default();
+        Arc::new(Self { membership, fitness, started: Instant::now(), elected, scheduler })
     }
 
     /// The applications as this node has applied them.
@@ -71,7 +80,10 @@ impl Leader {
 
     /// Has the leader answer a request, whichever node that is. A frozen leader is not waited for once it is replaced.
     pub async fn ask(&self, request: &Request) -> Result<Answer> {
-        let (membership, deadline) = (&self.membership, Instant::now() + REQUEST_TIMEOUT);
+        let (membership, began) = (&self.membership, Instant::now());
+        let deadline = began + REQUEST_TIMEOUT;
+        let is_report = matches!(request, Request::Report(_));
+        let retry_time = if is_report { REPORT_RETRY_TIME } else { REQUEST_TIMEOUT };
         let mut leadership = membership.raft.leadership();
         loop {
             let leader = leadership.borrow_and_update().leader;
@@ -92,7 +104,7 @@ impl Leader {
             };
             match answer {
                 Err(ApplicationError::Unavailable(_))
-                    if Instant::now() + RETRY_DELAY < deadline =>
+                    if began.elapsed() + RETRY_DELAY < retry_time =>
                 {
                     sleep(RETRY_DELAY).await;
                 }
@@ -114,7 +126,8 @@ impl Leader {
     /// Runs until the node stops. A node without applications never wakes up for it.
     pub async fn run(self: Arc<Self>) {
         let mut leadership = self.membership.raft.leadership();
-        while leadership.wait_for(|now| now.me_leading).await.is_ok() {
+        while let Ok(term) = leadership.wait_for(|now| now.me_leading).await.map(|now| now.term) {
+            self.elected_at(term);
             self.until(|all| !all.is_empty()).await;
             let has_quorum =
                 self.membership.group.quorum_age().is_some_and(|age| age < QUORUM_AGE_MAX);
@@ -132,6 +145,14 @@ impl Leader {
         }
     }
 
+    /// When this node first saw that it leads this term. A voter of its quorum has confirmed each renewal of an earlier
+    /// leader before it voted, so all those leases began before then.
+    fn elected_at(&self, term: u64) -> Duration {
+        let mut elected = self.elected.lock();
+        elected.take_if(|(of, _)| *of != term);
+        elected.get_or_insert_with(|| (term, self.started.elapsed())).1
+    }
+
     /// The term that this node leads, once it has applied everything that earlier leaders committed.
     fn term(&self) -> Result<u64> {
         let leadership = *self.membership.raft.leadership().borrow();
@@ -147,7 +168,8 @@ impl Leader {
         let mut kept = self.scheduler.lock();
         let (term, now, all) = (self.term()?, self.started.elapsed(), self.applications());
         kept.take_if(|(of, _)| *of != term);
-        let (_, scheduler) = kept.get_or_insert_with(|| (term, Scheduler::new(now)));
+        let began = || self.elected_at(term).clamp(now.saturating_sub(HEAD_START_MAX), now);
+        let (_, scheduler) = kept.get_or_insert_with(|| (term, Scheduler::new(began())));
         let decided = decide(scheduler, now, &all);
         Ok((term, all, decided))
     }
@@ -188,6 +210,10 @@ impl Leader {
     }
 
     async fn hear(&self, report: &Report) -> Result<Answer> {
+        // A new leader waits for its first entry, because a refusal would cost a distant guard another round trip.
+        let mut leadership = self.membership.raft.leadership();
+        let settled = leadership.wait_for(|now| !now.me_leading || now.first_entry_applied);
+        drop(timeout(COMMIT_TIMEOUT, settled).await);
         for _ in 0..ROUNDS_MAX {
             let (term, all, decision) =
                 self.decide(|scheduler, now, all| scheduler.hear(now, all, report))?;

@@ -26,9 +26,11 @@ use super::joining::Joining;
 use super::metrics::quorum_age;
 use super::timers::Timers;
 use super::view::View;
+use crate::core::panics;
 use crate::raft::config::RaftConfig;
 use crate::raft::links::Links;
 use crate::raft::log::Log;
+use crate::raft::spare_streams::SpareStreams;
 use crate::raft::state::machine::Raft;
 use crate::raft::wire::{WireVote, WireVoteRequest, WireVoteResponse, decode, encode};
 use crate::raft::{RaftError, methods};
@@ -39,6 +41,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Elections {
     id: u64,
     pub timers: Timers,
+    pub spare_streams: Arc<SpareStreams>,
     links: Arc<dyn Links>,
     log: Log,
     joining: Arc<Joining>,
@@ -59,6 +62,7 @@ impl Elections {
         Arc::new(Self {
             id: config.id.0,
             timers: Timers::new(config.heartbeat, config.election),
+            spare_streams: SpareStreams::new(links),
             links: Arc::clone(links),
             log: log.clone(),
             joining: Arc::clone(joining),
@@ -70,8 +74,8 @@ impl Elections {
     /// The tasks run until Raft stops.
     pub fn start(self: &Arc<Self>, raft: &Raft) -> [JoinHandle<()>; 2] {
         [
-            tokio::spawn(Arc::clone(self).send_heartbeats(raft.clone())),
-            tokio::spawn(Arc::clone(self).watch_leader(raft.clone())),
+            tokio::spawn(panics::watch_task(Arc::clone(self).send_heartbeats(raft.clone()))),
+            tokio::spawn(panics::watch_task(Arc::clone(self).watch_leader(raft.clone()))),
         ]
     }
 
@@ -96,18 +100,27 @@ impl Elections {
         let election_timeout = self.timers.draw_election_timeout();
         let view = loop {
             let view = View::of(raft).await?;
-            let left = if self.may_campaign(&view) {
-                (self.lease(&view) + election_timeout).saturating_sub(view.silence())
-            } else {
+            let (lease, silence) = (self.lease(&view), view.silence());
+            let left = if !self.may_campaign(&view) {
                 election_timeout
+            } else if silence < lease {
+                lease.saturating_sub(silence)
+            } else {
+                let others = view.voters.all().into_iter().filter(|voter| *voter != self.id);
+                for voter in others.filter(|voter| *voter != view.vote.node) {
+                    self.spare_streams.prepare(voter);
+                }
+                (lease + election_timeout).saturating_sub(silence)
             };
             if left.is_zero() {
                 break view;
             }
             let due = Instant::now() + left;
             sleep_until(due).await;
-            // This machine was too busy to wake the task in time, so it may not have read its heartbeats either.
-            self.timers.note_delay(due.elapsed(), Instant::now());
+            // A follower that was too busy to wake this task in time may not have read its heartbeats either.
+            if !view.is_leader {
+                self.timers.note_delay(due.elapsed(), Instant::now());
+            }
         };
         let began = Instant::now();
         let mut pause = election_timeout;
@@ -122,7 +135,7 @@ impl Elections {
 
     /// openraft elects a single voter without a timer.
     fn may_campaign(&self, view: &View) -> bool {
-        let voters = view.voters();
+        let voters = view.voters.all();
         !view.is_leader
             && voters.contains(&self.id)
             && voters.len() > 1
@@ -143,9 +156,9 @@ impl Elections {
         };
         let mut agreed = BTreeSet::from([self.id]);
         let mut answers: FuturesUnordered<_> =
-            view.voters().difference(&agreed).copied().map(ask).collect();
+            view.voters.all().difference(&agreed).copied().map(ask).collect();
         let mut deadline = Instant::now() + ANSWER_TIMEOUT;
-        while !view.is_quorum(&agreed) {
+        while !view.voters.is_quorum(&agreed) {
             match timeout_at(deadline, answers.next()).await {
                 Ok(Some(Some((voter, true)))) => _ = agreed.insert(voter),
                 // That voter may agree in a moment, so the attempt does not wait long for a leader that never answers.

@@ -19,7 +19,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::raft::linearizable_read::LinearizerOption;
 use parking_lot::Mutex;
 
-use super::view::View;
+use super::view::{View, Voters};
 use crate::core::{EntryId, NodeId};
 use crate::raft::links::Links;
 use crate::raft::state::machine::Raft;
@@ -57,21 +57,20 @@ impl ReadIndex {
         let index = unconfirmed_index(raft).await?;
         let vote = WireVote { term: index.term, node: self.me.0, committed: true };
         let mut server = raft.server_metrics();
-        let voter_sets = View::of(raft).await?.voter_sets;
+        let voters = View::of(raft).await?.voters;
         tokio::select! {
             biased;
-            confirmed = self.confirm(vote, &voter_sets) => confirmed.map(|()| index),
+            confirmed = self.confirm(vote, &voters) => confirmed.map(|()| index),
             _ = server.wait_until(|now| now.vote.leader_id.term > vote.term) => Err(RaftError::NotLeader),
         }
     }
 
-    async fn confirm(&self, vote: WireVote, voter_sets: &[BTreeSet<u64>]) -> Result<(), RaftError> {
+    async fn confirm(&self, vote: WireVote, voters: &Voters) -> Result<(), RaftError> {
         let read = self.reads.fetch_add(1, Ordering::SeqCst) + 1;
         let mut agreed = BTreeSet::from([self.me.0]);
-        let voters: BTreeSet<u64> = voter_sets.iter().flatten().copied().collect();
         let mut answers: FuturesUnordered<_> =
-            voters.difference(&agreed).map(|voter| self.ask(*voter, vote, read)).collect();
-        while !voter_sets.iter().all(|set| set.intersection(&agreed).count() > set.len() / 2) {
+            voters.all().difference(&agreed).map(|voter| self.ask(*voter, vote, read)).collect();
+        while !voters.is_quorum(&agreed) {
             agreed.extend(answers.next().await.ok_or(RaftError::NoQuorum)?);
         }
         Ok(())
@@ -168,9 +167,9 @@ mod tests {
     }
 
     fn read(leader: &Arc<ReadIndex>, sets: &[&[u64]]) -> JoinHandle<bool> {
-        let sets: Vec<_> = sets.iter().map(|set| set.iter().copied().collect()).collect();
+        let voters = Voters(sets.iter().map(|set| set.iter().copied().collect()).collect());
         let leader = Arc::clone(leader);
-        tokio::spawn(async move { leader.confirm(VOTE, &sets).await.is_ok() })
+        tokio::spawn(async move { leader.confirm(VOTE, &voters).await.is_ok() })
     }
 
     /// Rule 72.

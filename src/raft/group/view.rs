@@ -17,9 +17,11 @@ pub struct View {
     /// When this node last voted, or heard from its leader.
     pub heard: Option<InstantOf<Types>>,
     pub is_leader: bool,
-    /// There are two sets while the voters change.
-    pub voter_sets: Vec<BTreeSet<u64>>,
+    pub voters: Voters,
 }
+
+/// There are two sets while the voters change.
+pub struct Voters(pub Vec<BTreeSet<u64>>);
 
 impl View {
     /// `Raft::with_raft_state` would log an error for each caller that is cancelled.
@@ -31,7 +33,7 @@ impl View {
                 vote: WireVote::of(state.vote_ref()),
                 heard: state.vote_last_modified(),
                 is_leader: state.server_state == ServerState::Leader,
-                voter_sets: membership.get_joint_config().clone(),
+                voters: Voters(membership.get_joint_config().clone()),
             });
         });
         asked.await.map_err(|error| RaftError::Stopped(error.to_string()))?;
@@ -41,12 +43,14 @@ impl View {
     pub fn silence(&self) -> Duration {
         self.heard.map_or(Duration::MAX, |at| at.elapsed())
     }
+}
 
-    pub fn voters(&self) -> BTreeSet<u64> {
-        self.voter_sets.iter().flatten().copied().collect()
+impl Voters {
+    pub fn all(&self) -> BTreeSet<u64> {
+        self.0.iter().flatten().copied().collect()
     }
 
     pub fn is_quorum(&self, nodes: &BTreeSet<u64>) -> bool {
-        self.voter_sets.iter().all(|set| set.intersection(nodes).count() > set.len() / 2)
+        self.0.iter().all(|set| set.intersection(nodes).count() > set.len() / 2)
     }
 }

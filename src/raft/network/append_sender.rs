@@ -25,8 +25,8 @@ use super::convert::rpc_error;
 use super::pace::Pace;
 use super::pacer::Pacer;
 use super::shortcut::Shortcut;
-use crate::mesh::Purpose;
-use crate::raft::links::{LinkError, Links, Stream};
+use crate::raft::links::{LinkError, Stream};
+use crate::raft::spare_streams::SpareStreams;
 use crate::raft::types::{LogId, Types};
 use crate::raft::wire::{WireAppend, WireAppended, WireVote, decode, encode};
 
@@ -76,7 +76,7 @@ struct Session<'s, S> {
 
 /// Sends the requests of `input`. The returned stream has the answers, in the same order.
 pub async fn session<'s, S>(
-    links: &dyn Links,
+    streams: &SpareStreams,
     pacer: &Arc<Pacer>,
     to: u64,
     home: &'s mut Option<Stream>,
@@ -93,8 +93,7 @@ where
         // openraft backs off by waiting with its first request. Connecting before that request
         // would try a dead node again and again without a pause.
         let Some(first) = input.next().await else { return Ok(futures::stream::empty().boxed()) };
-        let stream = links.stream(to, Purpose::Raft).await;
-        let mut stream = stream.map_err(|error| rpc_error(&error))?;
+        let mut stream = streams.open(to).await.map_err(|error| rpc_error(&error))?;
         try_shortcut(&mut stream, shortcut, &first).await.map_err(|error| rpc_error(&error))?;
         (stream, Some(first))
     };
@@ -117,15 +116,17 @@ where
     .boxed())
 }
 
-/// Asks the follower for the candidates that would spare it the request `first`.
+/// Asks the follower for the candidates that would spare it the request `first`, or most of its entries.
 async fn try_shortcut(
     stream: &mut Stream,
     shortcut: &mut Shortcut,
     first: &AppendEntriesRequest<Types>,
 ) -> Result<(), LinkError> {
-    let Some(last) = first.entries.last() else { return Ok(()) };
+    let Some(oldest) = first.entries.first().filter(|_| first.entries.len() > 1) else {
+        return Ok(());
+    };
     let (vote, mut candidates) = (WireVote::of(&first.vote), shortcut.candidates.clone());
-    candidates.retain(|candidate| candidate.index >= last.log_id.index);
+    candidates.retain(|candidate| candidate.index >= oldest.log_id.index);
     for previous in candidates.iter().copied().map(Some) {
         let request =
             WireAppend { vote, previous, commit: None, entries: Vec::new(), quiet: false };
@@ -204,7 +205,7 @@ where
                     }
                 }
                 request = next(&mut self.input), if takes_more && self.input.is_some() => match request {
-                    Some(request) => match self.shortcut.answer(&request) {
+                    Some(mut request) => match self.shortcut.answer(&mut request) {
                         Some(last) => return Ok(Some(Ok(Some(last)))),
                         None => self.pass(stream, request).await?,
                     },
@@ -297,6 +298,8 @@ mod tests {
     use futures::{FutureExt, stream};
 
     use super::*;
+    use crate::mesh::Purpose;
+    use crate::raft::links::Links;
     use crate::raft::types::Vote;
 
     /// A dead node; counts the attempts to connect.
@@ -324,11 +327,12 @@ mod tests {
     /// try a dead node without a pause.
     #[test]
     fn a_dead_node_is_dialled_only_when_openraft_has_a_request() {
-        let (nobody, mut home) = (Nobody::default(), None);
+        let (nobody, mut home) = (Arc::new(Nobody::default()), None);
+        let streams = SpareStreams::new(&(Arc::clone(&nobody) as _));
         let shortcut = &mut Shortcut::default();
         let backing_off = stream::pending::<AppendEntriesRequest<Types>>();
         assert!(
-            session(&nobody, &Arc::default(), 2, &mut home, shortcut, backing_off)
+            session(&streams, &Arc::default(), 2, &mut home, shortcut, backing_off)
                 .now_or_never()
                 .is_none()
         );
@@ -340,7 +344,7 @@ mod tests {
             leader_commit: None,
         };
         let tried =
-            session(&nobody, &Arc::default(), 2, &mut home, shortcut, stream::iter([request]))
+            session(&streams, &Arc::default(), 2, &mut home, shortcut, stream::iter([request]))
                 .now_or_never();
         assert!(tried.is_some_and(|tried| tried.is_err()));
         assert_eq!(nobody.0.load(Ordering::SeqCst), 1);

@@ -34,6 +34,7 @@ use crate::raft::log::Log;
 use crate::raft::methods;
 use crate::raft::snapshot::data::SnapshotData;
 use crate::raft::snapshot::send::send_snapshot;
+use crate::raft::spare_streams::SpareStreams;
 use crate::raft::state::pins::Pins;
 use crate::raft::transfer_progress::DatabaseTransfers;
 use crate::raft::types::{Member, Types, Vote, entry_id};
@@ -56,6 +57,7 @@ static FAILED_SNAPSHOTS: LogThrottle = LogThrottle::new();
 
 pub struct Network {
     pub links: Arc<dyn Links>,
+    pub spare_streams: Arc<SpareStreams>,
     pub log: Log,
     pub pacer: Arc<Pacer>,
     pub pins: Arc<Pins>,
@@ -74,6 +76,7 @@ pub struct Client {
     to: u64,
     usage: Use,
     links: Arc<dyn Links>,
+    spare_streams: Arc<SpareStreams>,
     log: Log,
     pacer: Arc<Pacer>,
     pins: Arc<Pins>,
@@ -89,6 +92,7 @@ impl Network {
             to,
             usage,
             links: Arc::clone(&self.links),
+            spare_streams: Arc::clone(&self.spare_streams),
             pacer: Arc::clone(&self.pacer),
             pins: Arc::clone(&self.pins),
             transfers: Arc::clone(&self.transfers),
@@ -158,11 +162,11 @@ impl RaftNetworkV2<Types> for Client {
         if self.usage == Use::Heartbeats {
             return stream_append_sequential(self, input, option);
         }
-        let Self { to, links, log, pacer, stream, shortcut, .. } = self;
+        let Self { to, spare_streams, log, pacer, stream, shortcut, .. } = self;
         if stream.is_none() {
             *shortcut = Shortcut::for_log(log);
         }
-        Box::pin(append_sender::session(&**links, pacer, *to, stream, shortcut, input))
+        Box::pin(append_sender::session(spare_streams, pacer, *to, stream, shortcut, input))
     }
 
     async fn vote(

@@ -97,8 +97,13 @@ impl Services {
                         "a call cannot have entries; they come over a stream",
                     ));
                 }
-                self.elections.timers.note_heartbeat(append.vote, tokio::time::Instant::now());
-                Ok(encode(&answer_heartbeat(raft, append).await?))
+                let (vote, arrived) = (append.vote, tokio::time::Instant::now());
+                let answer = answer_heartbeat(raft, append).await?;
+                // The silence of a leader that has been replaced says nothing about its successor.
+                if !matches!(answer, WireAppended::HigherVote(_)) {
+                    self.elections.timers.note_heartbeat(vote, arrived);
+                }
+                Ok(encode(&answer))
             }
             methods::VOTE => {
                 let mut request: WireVoteRequest =

@@ -3,7 +3,7 @@
 //! A new leader searches for that by bisection from the start of its log, with up to a megabyte of entries in each probe
 //! (`next_send` in openraft's `progress/entry/mod.rs`, 0.10.0-alpha.37). It commits nothing meanwhile, which takes seconds
 //! if the follower is far away. But a follower usually lacks only the last entries. So the leader first asks for some of
-//! those at once, and a probe that ends before an entry that the follower has acknowledged need not be sent.
+//! those at once, and leaves out of its probes whatever the follower has acknowledged.
 
 use std::time::Duration;
 
@@ -40,13 +40,20 @@ impl Shortcut {
     }
 
     /// Returns the last entry of the request if the follower is known to have it. The first other request ends the
-    /// shortcut.
-    pub fn answer(&mut self, request: &AppendEntriesRequest<Types>) -> Option<LogId> {
-        let (acknowledged, at) = self.acknowledged.take()?;
+    /// shortcut, and loses the entries that the follower has.
+    pub fn answer(&mut self, request: &mut AppendEntriesRequest<Types>) -> Option<LogId> {
+        let (acknowledged, at) =
+            self.acknowledged.take().filter(|(_, at)| at.elapsed() < AGE_MAX)?;
         let last = request.entries.last()?.log_id;
-        let is_known = last.index <= acknowledged && at.elapsed() < AGE_MAX;
-        self.acknowledged = is_known.then_some((acknowledged, at));
-        is_known.then_some(last)
+        if last.index <= acknowledged {
+            self.acknowledged = Some((acknowledged, at));
+            return Some(last);
+        }
+        let known = request.entries.partition_point(|entry| entry.log_id.index <= acknowledged);
+        if let Some(previous) = request.entries.drain(..known).next_back() {
+            request.prev_log_id = Some(previous.log_id);
+        }
+        None
     }
 }
 
@@ -55,12 +62,24 @@ mod tests {
     use super::*;
     use crate::raft::types::{Entry, Payload, Vote, log_id};
 
+    fn probe(indexes: std::ops::RangeInclusive<u64>) -> AppendEntriesRequest<Types> {
+        let id = |index| log_id(EntryId { term: 1, index });
+        let entries = indexes.map(|index| Entry { log_id: id(index), payload: Payload::Blank });
+        let (vote, entries) = (Vote::new(2, 1), entries.collect());
+        AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: None }
+    }
+
     fn is_answered(shortcut: &mut Shortcut, index: u64) -> bool {
-        let entry = Entry { log_id: log_id(EntryId { term: 1, index }), payload: Payload::Blank };
-        let (vote, entries) = (Vote::new(2, 1), vec![entry]);
-        let request =
-            AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: None };
-        shortcut.answer(&request).is_some_and(|last| last.index == index)
+        shortcut.answer(&mut probe(index..=index)).is_some_and(|last| last.index == index)
+    }
+
+    #[test]
+    fn a_probe_continues_after_the_acknowledged_entry() {
+        let (mut shortcut, mut request) = (Shortcut::default(), probe(50..=98));
+        shortcut.note_acknowledged(EntryId { term: 1, index: 96 });
+        assert_eq!(shortcut.answer(&mut request), None);
+        assert_eq!(request.prev_log_id.map(|id| id.index), Some(96));
+        assert!(request.entries.iter().map(|entry| entry.log_id.index).eq([97, 98]));
     }
 
     /// no-lost-ack: a follower counts as having only what it has acknowledged.

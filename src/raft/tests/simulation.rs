@@ -20,7 +20,8 @@ use super::network::{Net, NetLinks};
 use super::{Recorder, propose, recorder};
 use crate::cluster::Command;
 use crate::core::{Boot, EntryId, NodeId, TransactionId};
-use crate::raft::methods::{PRE_VOTE, VOTE};
+use crate::raft::methods::{APPEND, PRE_VOTE, VOTE};
+use crate::raft::wire::{WireAppend, WireVote, encode};
 
 const NODES: [u64; 3] = [1, 2, 3];
 const RUN_TIME: Duration = Duration::from_millis(2_500);
@@ -285,6 +286,38 @@ async fn a_node_that_cannot_win_does_not_raise_its_term_with_each_retry() {
     }
     // An election asks both other nodes. One more may have been under way before the cut.
     assert!(calls(VOTE) <= Some(4), "{:?} requests for a vote", calls(VOTE));
+    for id in NODES {
+        simulation.stop(id).await;
+    }
+}
+
+/// A leader that was frozen wakes up, and sends one more heartbeat.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_silence_of_a_replaced_leader_does_not_slow_the_next_failover() {
+    let mut simulation = Simulation::new(1);
+    for id in NODES {
+        simulation.start(id).await;
+    }
+    let deadline = Instant::now() + TIMEOUT;
+    let (id, services) = loop {
+        let leads = simulation.running.iter().find(|(_, (node, _))| node.quorum_age().is_some());
+        if let Some((id, (node, _))) = leads {
+            break (*id, node.handlers().services);
+        }
+        assert!(Instant::now() < deadline, "no leader");
+        sleep(Duration::from_millis(5)).await;
+    };
+    // Without the others, it stays the leader, and gets no other heartbeats.
+    let other = id % 3 + 1;
+    simulation.net.cut(&[id], &NODES);
+    let vote = WireVote { term: 0, node: other, committed: true };
+    let stale = WireAppend { vote, previous: None, commit: None, entries: vec![], quiet: false };
+    for _ in 0..2 {
+        sleep(Duration::from_millis(600)).await;
+        services.answer(other, APPEND, &encode(&stale)).await.unwrap();
+    }
+    let timers = &services.elections.timers;
+    assert!(timers.lease(Instant::now()) < timers.lease_max());
     for id in NODES {
         simulation.stop(id).await;
     }

@@ -242,7 +242,7 @@ class Raft(Section):
 
     election_timeout_max: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="300ms",
-        description="The longest time without a leader before a node starts an election. A node is without a leader when the last heartbeat is older than this too, plus up to 1s if recent heartbeats have been late.",
+        description="The longest time without a leader before a node starts an election. It is also how long a node trusts its leader after a heartbeat. The node adds up to 1s to that if recent heartbeats have been late.",
     )
     election_timeout_min: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="150ms",

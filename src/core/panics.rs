@@ -1,0 +1,58 @@
+//! Notices a panic in background work that nothing would do afterwards, so that the daemon can end and recover. A panic
+//! in the handler of a request only fails that request, so handlers are not watched.
+
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::LazyLock;
+
+use futures::FutureExt;
+use futures::channel::oneshot::{Receiver, Sender, channel};
+use futures::future::Shared;
+use parking_lot::Mutex;
+
+/// The first panic drops the sender.
+struct Alarm(Mutex<Option<Sender<()>>>, Shared<Receiver<()>>);
+
+static ALARM: LazyLock<Alarm> = LazyLock::new(Alarm::new);
+
+impl Alarm {
+    fn new() -> Self {
+        let (sender, receiver) = channel();
+        Self(Mutex::new(Some(sender)), receiver.shared())
+    }
+
+    fn check<T>(&self, ended: Result<T, Box<dyn std::any::Any + Send>>) -> T {
+        ended.unwrap_or_else(|panic| {
+            self.0.lock().take();
+            resume_unwind(panic)
+        })
+    }
+}
+
+/// Wraps the work of a thread.
+pub fn watch<T>(work: impl FnOnce() -> T) -> impl FnOnce() -> T {
+    move || ALARM.check(catch_unwind(AssertUnwindSafe(work)))
+}
+
+pub fn watch_task<T>(task: impl Future<Output = T>) -> impl Future<Output = T> {
+    AssertUnwindSafe(task).catch_unwind().map(|ended| ALARM.check(ended))
+}
+
+/// Waits until watched work has panicked.
+pub async fn first() {
+    let _dropped = ALARM.1.clone().await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_panic_raises_the_alarm() {
+        let alarm = Alarm::new();
+        for panics in [false, true] {
+            let work = || alarm.check(catch_unwind(|| assert!(!panics, "on purpose")));
+            assert_eq!(catch_unwind(AssertUnwindSafe(work)).is_err(), panics);
+            assert_eq!(alarm.1.clone().now_or_never().is_some(), panics);
+        }
+    }
+}
