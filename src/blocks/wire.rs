@@ -7,13 +7,12 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
 
 use super::block::{BLOCK_BYTES, Block, CHUNK_BYTES, Content};
 use crate::raft::links::{LinkError, Stream};
 
-/// How long a chunk may take to arrive.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long the sender of a block may be silent.
+const SILENCE_MAX: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
@@ -52,9 +51,8 @@ pub async fn send(
 }
 
 async fn receive_frame(stream: &mut Stream, limit: Duration) -> Result<bytes::Bytes, LinkError> {
-    let frame = timeout(limit, stream.receiver.receive()).await;
-    let frame = frame.map_err(|_| LinkError::new("the other node did not answer in time"))?;
-    frame?.ok_or_else(|| LinkError::new("the other node has closed the stream"))
+    let frame = stream.receiver.receive_unless_silent(limit).await?;
+    frame.ok_or_else(|| LinkError::new("the other node has closed the stream"))
 }
 
 pub async fn receive<T: DeserializeOwned>(
@@ -76,7 +74,7 @@ pub async fn receive_content(
     }
     let mut chunks = Vec::new();
     for offset in (0..block.bytes).step_by(CHUNK_BYTES as usize) {
-        let chunk = receive_frame(stream, CHUNK_TIMEOUT).await?;
+        let chunk = receive_frame(stream, SILENCE_MAX).await?;
         if chunk.len() as u64 != CHUNK_BYTES.min(block.bytes - offset) {
             return Err(LinkError::new("a chunk of the block has the wrong length"));
         }

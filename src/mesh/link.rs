@@ -16,7 +16,7 @@ use super::connection::handshake::Dialer;
 use super::connection::socket::Resolved;
 use super::shared::Shared;
 use super::{MeshError, Peer, Purpose, Rejection};
-use crate::core::{Backoff, NodeId};
+use crate::core::{Backoff, NodeId, panics};
 
 /// The shortest and the longest delay between attempts to connect.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
@@ -99,7 +99,7 @@ impl Link {
             state,
             events,
         };
-        let task = runtime.spawn(reconnector.run()).abort_handle();
+        let task = runtime.spawn(panics::watch_task(reconnector.run())).abort_handle();
         Link { peer, resolved, state: receiver, task }
     }
 }
@@ -182,11 +182,14 @@ impl Reconnector {
     fn change(&self, new: State) -> bool {
         let kind = new.kind();
         let has_changed = self.state.borrow().kind() != kind;
-        self.state.send_replace(new);
-        if let (true, Some(kind)) = (has_changed, kind) {
-            // Fails if nobody listens for events.
-            let _ = self.events.send(PeerEvent { node: self.peer.id, kind });
-        }
+        // The state stays locked until its event is sent, so whoever sees it and then subscribes gets only later events.
+        self.state.send_modify(|state| {
+            *state = new;
+            if let (true, Some(kind)) = (has_changed, kind) {
+                // Fails if nobody listens for events.
+                let _ = self.events.send(PeerEvent { node: self.peer.id, kind });
+            }
+        });
         has_changed
     }
 }

@@ -14,6 +14,7 @@ use super::connection::handshake::{Admitted, Listener, NotAdmitted, admit};
 use super::joining::exchange;
 use super::shared::Shared;
 use super::{Handlers, LogThrottle, MeshError, Purpose};
+use crate::core::panics;
 
 /// The most handshakes that run at the same time. Further connections are refused at once, so that strangers cannot
 /// use up memory.
@@ -66,7 +67,7 @@ pub async fn listen(
         .local_addr()
         .map_err(|source| MeshError::Listen { address: address.to_owned(), source })?;
     let (stop, stopped) = oneshot::channel();
-    let task = tokio::spawn(accept_until(listener, shared, handlers, stopped));
+    let task = tokio::spawn(panics::watch_task(accept_until(listener, shared, handlers, stopped)));
     Ok(Listening { local, stop: Some(stop), task })
 }
 

@@ -39,6 +39,15 @@ impl Purpose {
         }
     }
 
+    /// The smallest send window of a connection for bulk data, in bytes. Blocks use up to eight connections to a node.
+    pub(in crate::mesh) const fn window_bytes_min(self) -> Option<usize> {
+        match self {
+            Purpose::Bulk => Some(128 << 10),
+            Purpose::Blocks => Some(32 << 10),
+            Purpose::Rpc | Purpose::Raft | Purpose::Litefs | Purpose::Application => None,
+        }
+    }
+
     /// The ALPN protocol (RFC 7301). The number is the version of the protocol.
     pub(in crate::mesh) const fn alpn(self) -> &'static [u8] {
         match self {

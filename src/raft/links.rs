@@ -8,7 +8,8 @@ use futures::future::BoxFuture;
 
 use crate::core::NodeId;
 use crate::mesh::{
-    CallError, Connection, FrameReceiver, FrameSender, Mesh, MeshError, PeerEventKind, Purpose,
+    CallError, Connection, FrameError, FrameReceiver, FrameSender, Mesh, MeshError, PeerEventKind,
+    Purpose,
 };
 
 /// Why a message did not reach another node, or its answer did not come back.
@@ -62,6 +63,18 @@ pub trait Receiver: Send + Sync {
     /// The next frame; `None`: the other side closed the stream cleanly. No frame is lost if the
     /// future is dropped.
     fn receive(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, LinkError>>;
+
+    /// Like [`Self::receive`], but it fails if nothing arrives for `silence`. A frame may take longer while its bytes
+    /// keep arriving.
+    fn receive_unless_silent(
+        &mut self,
+        silence: Duration,
+    ) -> BoxFuture<'_, Result<Option<Bytes>, LinkError>> {
+        Box::pin(async move {
+            let frame = tokio::time::timeout(silence, self.receive()).await;
+            frame.map_err(|_| LinkError::new(FrameError::Silent(silence).to_string()))?
+        })
+    }
 }
 
 impl Links for Mesh {
@@ -128,5 +141,15 @@ impl Receiver for FrameReceiver {
         Box::pin(
             async move { self.recv().await.map_err(|error| LinkError::new(error.to_string())) },
         )
+    }
+
+    fn receive_unless_silent(
+        &mut self,
+        silence: Duration,
+    ) -> BoxFuture<'_, Result<Option<Bytes>, LinkError>> {
+        Box::pin(async move {
+            let frame = self.recv_unless_silent(silence).await;
+            frame.map_err(|error| LinkError::new(error.to_string()))
+        })
     }
 }

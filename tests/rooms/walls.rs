@@ -1,4 +1,4 @@
-//! Checks which rooms use which crates, that only five files have `unsafe`, and that pure rooms do no I/O.
+//! Checks which rooms use which crates, that only a few files have `unsafe`, and that pure rooms do no I/O.
 
 use std::collections::BTreeSet;
 
@@ -36,18 +36,19 @@ fn crates_stay_in_their_rooms() {
     assert!(wrong.is_empty(), "\n{}\n", wrong.join("\n"));
 }
 
-/// The kernel's ioctl(2) and packet sockets, the functions that SQLite calls, and the mapping that other processes
-/// write into.
-const UNSAFE: [&str; 5] = [
+/// The kernel's ioctl(2), packet sockets and `TCP_INFO`, the functions that SQLite calls, and the mapping that other
+/// processes write into.
+const UNSAFE: [&str; 6] = [
     "src/fuse/device.rs",
     "src/guard/address/announce.rs",
+    "src/mesh/framing/send_window.rs",
     "src/store/checkpoint/vfs.rs",
     "src/store/files/shm.rs",
     "src/store/own/vfs.rs",
 ];
 
 #[test]
-fn only_five_files_have_unsafe_code() {
+fn only_the_listed_files_have_unsafe_code() {
     let found: BTreeSet<String> = rooms()
         .iter()
         .flat_map(|room| &room.named)

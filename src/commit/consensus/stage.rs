@@ -24,9 +24,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 const TRIES_MAX: u32 = 5;
 const PAUSE_BETWEEN_TRIES: Duration = Duration::from_millis(500);
 
-/// A node reports only that it is still fetching. So a transfer that is slower than this counts as stuck.
-const BYTES_A_SECOND_MIN: u64 = 64 << 10;
-
 /// Identifies the staged file of a transaction.
 #[derive(Debug, Clone, Copy)]
 pub struct StagedPayload {
@@ -42,47 +39,43 @@ impl StagedPayload {
         }
     }
 
-    /// Has any node fetch the file, and waits for as long as that node reports that it is fetching.
+    /// Has any node fetch the file, and tries again a few times if that fails.
     ///
     /// # Errors
     /// The node cannot be reached, or cannot store the file.
     pub async fn to_node(self, group: &SharedGroup, node: NodeId) -> Result<(), GroupError> {
-        let mut tries = 0;
+        for _ in 1..TRIES_MAX {
+            if self.transfer(group, node).await.is_ok() {
+                return Ok(());
+            }
+            tokio::time::sleep(PAUSE_BETWEEN_TRIES).await;
+        }
+        self.transfer(group, node).await
+    }
+
+    /// Waits for as long as the node reports that it is fetching. A fetch that makes no progress fails by itself.
+    async fn transfer(self, group: &SharedGroup, node: NodeId) -> Result<(), GroupError> {
         loop {
             // A large file takes long to send, and must not be removed here meanwhile.
             group.keep_staged(self.sha256, self.len);
-            match self.ask(group, node).await {
-                Ok(Answer::Ok) => return Ok(()),
-                Ok(Answer::Waiting) => {}
-                other => {
-                    tries += 1;
-                    if tries == TRIES_MAX {
-                        return Err(GroupError::UnexpectedAnswer(other?.into()));
-                    }
-                    tokio::time::sleep(PAUSE_BETWEEN_TRIES).await;
-                }
+            match self.ask(group, node).await? {
+                Answer::Ok => return Ok(()),
+                Answer::Waiting => {}
+                other => return Err(GroupError::UnexpectedAnswer(other.into())),
             }
         }
     }
 
     /// Has the other nodes fetch the file. Returns false if the leader does not get it.
     pub async fn distribute(self, group: &SharedGroup, limit: Duration) -> bool {
-        let stuck = limit + Duration::from_secs(self.len / BYTES_A_SECOND_MIN);
         // The nodes that lack the file fetch it with its entry.
-        let _ = timeout(stuck, self.to_quorum(group)).await;
+        self.to_quorum(group).await;
         self.to_leader(group, limit).await
     }
 
     /// Returns when a quorum has the file and the other nodes have had as long again, or when all transfers have ended.
     async fn to_quorum(self, group: &SharedGroup) {
-        let send = async |node: NodeId| loop {
-            group.keep_staged(self.sha256, self.len);
-            match self.ask(group, node).await {
-                Ok(Answer::Waiting) => {}
-                Ok(Answer::Ok) => return Some(node),
-                _ => return None,
-            }
-        };
+        let send = async |node: NodeId| self.transfer(group, node).await.ok().map(|()| node);
         let (began, voters) = (Instant::now(), group.voters());
         let reachable = group.others().into_iter().filter(|node| group.reaches(*node));
         let mut transfers: FuturesUnordered<_> = reachable.map(send).collect();

@@ -1,5 +1,6 @@
 //! Frames: a length (4 bytes, big-endian), then that many bytes.
 
+use std::os::fd::{AsRawFd, RawFd};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
@@ -10,8 +11,9 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsStream;
 
+use super::send_window::SendWindow;
 use crate::core::NodeId;
-use crate::mesh::LogThrottle;
+use crate::mesh::{LogThrottle, Purpose};
 
 /// The length of a frame's header, in bytes.
 const HEADER: usize = 4;
@@ -21,7 +23,8 @@ const READ_BYTES: usize = 16 << 10;
 const BUFFER_KEPT_MAX: usize = 256 << 10;
 /// Small frames are collected in a buffer of this size and sent as one TLS record.
 const WRITE_BUFFER_BYTES: usize = 16 << 10;
-/// The other side may take this long for a frame, plus a second for each MiB.
+/// The other side may take this long for a frame, plus a second for each MiB. For bulk data, which may be slow, the time
+/// counts from the last progress.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The timeout for a frame of this size.
@@ -58,6 +61,7 @@ pub struct Connection {
 
 impl Connection {
     pub(in crate::mesh) fn new(stream: TlsStream<TcpStream>, max: usize) -> Connection {
+        let socket = stream.get_ref().0.as_raw_fd();
         let (read, write) = tokio::io::split(stream);
         Connection {
             sender: FrameSender {
@@ -65,6 +69,8 @@ impl Connection {
                 max,
                 frame_timeout: FRAME_TIMEOUT,
                 halfway: false,
+                socket,
+                window: None,
             },
             receiver: FrameReceiver {
                 io: read,
@@ -73,6 +79,7 @@ impl Connection {
                 silence: None,
                 from: None,
                 began: None,
+                is_bulk: false,
             },
         }
     }
@@ -85,9 +92,12 @@ impl Connection {
     }
 
     /// After the hello: the other side is known, and longer frames are allowed.
-    pub(in crate::mesh) fn admit(&mut self, from: NodeId, max: usize) {
-        self.sender.max = max;
-        self.receiver.decoder.max = max;
+    pub(in crate::mesh) fn admit(&mut self, from: NodeId, purpose: Purpose) {
+        let window = |bytes_min| SendWindow::new(self.sender.socket, bytes_min);
+        self.sender.window = purpose.window_bytes_min().map(window);
+        self.sender.max = purpose.max_frame();
+        self.receiver.is_bulk = self.sender.window.is_some();
+        self.receiver.decoder.max = purpose.max_frame();
         self.receiver.from = Some(from);
     }
 }
@@ -102,6 +112,9 @@ pub struct FrameSender {
     /// Set during a write. If it is still set at the next one, the first was dropped in the middle,
     /// and the other side would take the new frame for the rest of the old one.
     halfway: bool,
+    socket: RawFd,
+    /// Only bulk data has one.
+    window: Option<SendWindow>,
 }
 
 impl FrameSender {
@@ -136,16 +149,30 @@ impl FrameSender {
             .map_err(|_| FrameError::TooLong { len, max: self.max })?
             .to_be_bytes();
         self.begin()?;
-        let io = &mut self.io;
-        let write = async {
-            io.write_all(&header).await?;
-            io.write_all(head).await?;
-            io.write_all(body).await
-        };
         let limit = limit(self.frame_timeout, len);
-        timeout(limit, write).await.map_err(|_| FrameError::Stalled(limit))??;
+        let (mut before, mut rest) = (Some([&header, head]), body);
+        while before.is_some() || !rest.is_empty() {
+            let written = timeout(limit, self.write_piece(before.take(), rest)).await;
+            rest = written.map_err(|_| FrameError::Stalled(limit))??;
+        }
         self.halfway = false;
         Ok(())
+    }
+
+    /// Writes `before`, and as much of `body` as the window allows. Returns the rest.
+    async fn write_piece<'a>(
+        &mut self,
+        before: Option<[&[u8]; 2]>,
+        body: &'a [u8],
+    ) -> std::io::Result<&'a [u8]> {
+        let (piece, rest) = match &mut self.window {
+            Some(window) => body.split_at(window.reserve(body.len()).await),
+            None => (body, [].as_slice()),
+        };
+        for bytes in before.into_iter().flatten().chain([piece]) {
+            self.io.write_all(bytes).await?;
+        }
+        Ok(rest)
     }
 
     /// Sends the frames that are still waiting.
@@ -185,8 +212,9 @@ pub struct FrameReceiver {
     pub(in crate::mesh) silence: Option<Duration>,
     /// The member at the other end, once it is known.
     from: Option<NodeId>,
-    /// When the incomplete frame began to arrive.
+    /// When the incomplete frame began to arrive, or for bulk data when its last bytes did.
     began: Option<Instant>,
+    is_bulk: bool,
 }
 
 impl FrameReceiver {
@@ -194,6 +222,14 @@ impl FrameReceiver {
     /// [`FrameError::Silent`].
     pub fn expect_within(&mut self, silence: Duration) {
         self.silence = Some(silence);
+    }
+
+    /// Like [`Self::recv`], but it fails after `silence` without a byte.
+    pub async fn recv_unless_silent(
+        &mut self,
+        silence: Duration,
+    ) -> Result<Option<Bytes>, FrameError> {
+        self.next_frame(Some(silence)).await
     }
 
     /// The next frame; `None`: the other side closed the stream cleanly. No frame is lost if the
@@ -206,6 +242,10 @@ impl FrameReceiver {
     /// The frame is too long or was not complete in time, or the connection broke. It also counts
     /// as broken if it ended without TLS's `close_notify`, as it does when a process dies.
     pub async fn recv(&mut self) -> Result<Option<Bytes>, FrameError> {
+        self.next_frame(self.silence).await
+    }
+
+    async fn next_frame(&mut self, silence: Option<Duration>) -> Result<Option<Bytes>, FrameError> {
         loop {
             if let Some(frame) =
                 self.decoder.next().inspect_err(|error| self.log_too_long(error))?
@@ -220,7 +260,7 @@ impl FrameReceiver {
                 let spent = self.began.get_or_insert_with(Instant::now).elapsed();
                 (limit.saturating_sub(spent), FrameError::Stalled(limit))
             });
-            let silent = self.silence.map(|limit| (limit, FrameError::Silent(limit)));
+            let silent = silence.map(|limit| (limit, FrameError::Silent(limit)));
             let first = stalled.into_iter().chain(silent).min_by_key(|(left, _)| *left);
             let received = match first {
                 None => read.await?,
@@ -228,6 +268,9 @@ impl FrameReceiver {
             };
             if received == 0 {
                 return if self.decoder.is_empty() { Ok(None) } else { Err(FrameError::Cut) };
+            }
+            if self.is_bulk {
+                self.began = None;
             }
         }
     }

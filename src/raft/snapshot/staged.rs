@@ -2,6 +2,7 @@
 
 use std::io::{self, Write};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::mpsc;
 
@@ -13,6 +14,20 @@ use crate::raft::links::{LinkError, Links, Stream};
 use crate::raft::log::staged::StagedFiles;
 use crate::raft::staged_name::StagedName;
 use crate::raft::wire::{WireEntry, encode};
+
+/// A disk may pause for this long, and then has to sync at least this fast.
+const DISK_PAUSE_MAX: Duration = Duration::from_secs(15);
+const DISK_BYTES_A_SECOND_MIN: u64 = 1 << 20;
+
+/// Fails if the disk hangs, because a commit on another node waits for as long as this node is fetching (bounded-answer).
+async fn on_disk<T: Send + 'static>(
+    synced_bytes: u64,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let limit = DISK_PAUSE_MAX + Duration::from_secs(synced_bytes / DISK_BYTES_A_SECOND_MIN);
+    let done = tokio::time::timeout(limit, blocking(work)).await;
+    done.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the disk does not answer"))?
+}
 
 /// This node's staged files, and the way to those of other nodes.
 pub struct StagedTransfer {
@@ -39,12 +54,14 @@ impl StagedTransfer {
             |error: io::Error| LinkError::new(format!("cannot store staged file {name}: {error}"));
         let Stream { mut sender, mut receiver } = self.links.stream(from, Purpose::Bulk).await?;
         sender.send(encode(&Request::Staged { sha256: name.sha256, len: name.len })).await?;
-        let mut writer = self.files.receive(name.sha256, name.len).map_err(failed)?;
+        let files = Arc::clone(&self.files);
+        let created = on_disk(0, move || files.receive(name.sha256, name.len)).await;
+        let mut writer = created.map_err(failed)?;
         while let Some(chunk) = receive_chunk(&mut *receiver).await? {
-            let written = blocking(move || writer.write_all(&chunk).map(|()| writer)).await;
+            let written = on_disk(0, move || writer.write_all(&chunk).map(|()| writer)).await;
             writer = written.map_err(failed)?;
         }
-        blocking(move || writer.finish()).await.map_err(failed)
+        on_disk(name.len, move || writer.finish()).await.map_err(failed)
     }
 
     /// Sends a staged file to the node that asked for it.

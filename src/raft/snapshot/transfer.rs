@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
-use tokio::time::{interval, timeout};
+use tokio::time::interval;
 
 use super::messages::{Part, Reply};
 use crate::cluster::State;
@@ -92,10 +92,8 @@ pub async fn receive<T: DeserializeOwned>(
     receiver: &mut dyn Receiver,
     what: &'static str,
 ) -> Result<T, LinkError> {
-    let frame = timeout(SILENCE_MAX, receiver.receive())
-        .await
-        .map_err(|_| LinkError::new(format!("the other node sent nothing for {SILENCE_MAX:?}")))??
-        .ok_or_else(|| LinkError::new("the other node ended the stream"))?;
+    let frame = receiver.receive_unless_silent(SILENCE_MAX).await?;
+    let frame = frame.ok_or_else(|| LinkError::new("the other node ended the stream"))?;
     decode(what, &frame).map_err(|error| LinkError::new(error.to_string()))
 }
 

@@ -1,0 +1,144 @@
+//! Makes bulk data yield to heartbeats and commits (do-no-harm).
+//!
+//! TCP sends ever faster until a router's queue overflows. All other packets then wait in that queue, or are dropped. So a
+//! bulk connection limits its unacknowledged bytes, and lowers that limit while its round trip exceeds the shortest one by
+//! more than [`QUEUE_DELAY_MAX`]. That is the idea of LEDBAT (RFC 6817). The kernel measures the round trip, so a busy
+//! machine does not look like a full queue.
+//!
+//! `unsafe` is needed for `TCP_INFO`, which rustix does not offer.
+#![allow(unsafe_code)]
+
+use std::os::fd::RawFd;
+use std::time::{Duration, Instant};
+
+const QUEUE_DELAY_MAX: Duration = Duration::from_millis(50);
+
+/// At least one TLS record is written at a time, and the kernel is asked again after at most `CREDIT_BYTES_MAX`.
+const CREDIT_BYTES_MIN: usize = 16 << 10;
+const CREDIT_BYTES_MAX: usize = 256 << 10;
+
+/// The fields of `struct tcp_info` (linux/tcp.h) that Linux has since 4.19. Where one is missing, nothing is limited.
+#[repr(C)]
+#[derive(Default)]
+struct TcpInfo {
+    _before_rtt: [u32; 17],
+    rtt_us: u32,
+    _before_acked: [u64; 6],
+    bytes_acked: u64,
+    _before_notsent: [u64; 2],
+    notsent_bytes: u32,
+    min_rtt_us: u32,
+    _before_sent: [u64; 6],
+    bytes_sent: u64,
+    bytes_retrans: u64,
+}
+
+impl TcpInfo {
+    fn of(socket: RawFd) -> Self {
+        let (mut info, mut len) = (Self::default(), size_of::<Self>() as libc::socklen_t);
+        let place = (&raw mut info).cast();
+        // SAFETY: the kernel writes at most `len` bytes, and any bytes are a valid `TcpInfo`.
+        unsafe { libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, place, &raw mut len) };
+        info
+    }
+
+    fn rtt(&self) -> Duration {
+        Duration::from_micros(self.rtt_us.into())
+    }
+
+    /// What has been written to the socket, and not acknowledged yet.
+    fn pending_bytes(&self) -> usize {
+        let written = self.bytes_sent + u64::from(self.notsent_bytes);
+        written.saturating_sub(self.bytes_retrans + self.bytes_acked) as usize
+    }
+}
+
+#[derive(Debug)]
+pub struct SendWindow {
+    /// The window's owner keeps it open.
+    socket: RawFd,
+    bytes_min: usize,
+    bytes: usize,
+    /// How much may be written before the kernel is asked again.
+    credit_bytes: usize,
+    adjusted: Instant,
+}
+
+impl SendWindow {
+    /// The window never falls below `bytes_min`, so a transfer continues when other traffic fills the queue.
+    pub fn new(socket: RawFd, bytes_min: usize) -> Self {
+        Self { socket, bytes_min, bytes: bytes_min, credit_bytes: 0, adjusted: Instant::now() }
+    }
+
+    /// Waits until some of `wanted_bytes` may be written, and returns how many.
+    pub async fn reserve(&mut self, wanted_bytes: usize) -> usize {
+        let needed_bytes = wanted_bytes.min(CREDIT_BYTES_MIN);
+        while self.credit_bytes < needed_bytes {
+            let info = TcpInfo::of(self.socket);
+            self.adjust(&info, Instant::now());
+            if self.credit_bytes < needed_bytes {
+                // The kernel has no event for an acknowledgement.
+                tokio::time::sleep((info.rtt() / 8).max(Duration::from_millis(1))).await;
+            }
+        }
+        let bytes = wanted_bytes.min(self.credit_bytes);
+        self.credit_bytes -= bytes;
+        bytes
+    }
+
+    /// Once in each round trip, the window is scaled by how far the round trip is from its target, by at most two.
+    fn adjust(&mut self, info: &TcpInfo, now: Instant) {
+        let (rtt, pending_bytes) = (info.rtt(), info.pending_bytes());
+        if now - self.adjusted >= rtt {
+            let target = Duration::from_micros(info.min_rtt_us.into()) + QUEUE_DELAY_MAX;
+            let percent = (target.as_micros() * 100 / rtt.as_micros().max(1)).clamp(50, 200);
+            let scaled = pending_bytes / 100 * percent as usize;
+            self.bytes = scaled.max(if rtt > target { self.bytes_min } else { self.bytes });
+            self.adjusted = now;
+        }
+        self.credit_bytes = self.bytes.saturating_sub(pending_bytes).min(CREDIT_BYTES_MAX);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+    use std::net::{TcpListener, TcpStream};
+    use std::os::fd::AsRawFd;
+
+    use super::*;
+
+    /// The round trip after 50 of them, on a link whose queue has no limit.
+    fn settled_rtt_ms(bytes_per_ms: u64, min_rtt_ms: u64) -> (u64, usize) {
+        let (mut window, mut now, mut rtt_ms) = (SendWindow::new(-1, 32 << 10), Instant::now(), 0);
+        for _ in 0..50 {
+            let bytes_sent = window.bytes as u64;
+            rtt_ms = min_rtt_ms.max(bytes_sent / bytes_per_ms);
+            now += Duration::from_millis(rtt_ms);
+            let [rtt_us, min_rtt_us] = [rtt_ms, min_rtt_ms].map(|ms| ms as u32 * 1000);
+            window.adjust(&TcpInfo { rtt_us, min_rtt_us, bytes_sent, ..TcpInfo::default() }, now);
+        }
+        (rtt_ms, window.bytes)
+    }
+
+    #[test]
+    fn the_window_fills_the_link_and_keeps_its_queue_short() {
+        for (bytes_per_ms, min_rtt_ms) in [(2_500, 1), (125_000, 1), (12_500, 300)] {
+            let (rtt_ms, _) = settled_rtt_ms(bytes_per_ms, min_rtt_ms);
+            assert!((40..=55).contains(&(rtt_ms - min_rtt_ms)), "{rtt_ms} ms");
+        }
+        assert_eq!(settled_rtt_ms(100, 1).1, 32 << 10, "on a very slow link it still sends");
+    }
+
+    #[test]
+    fn the_kernel_reports_the_bytes_that_nobody_reads() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        assert_eq!(TcpInfo::of(socket.as_raw_fd()).pending_bytes(), 0);
+        socket.set_nonblocking(true).unwrap();
+        let written: usize = std::iter::from_fn(|| socket.write(&[0; 4096]).ok()).sum();
+        let info = TcpInfo::of(socket.as_raw_fd());
+        assert!((1..written).contains(&info.pending_bytes()));
+        assert!((1..=info.rtt_us).contains(&info.min_rtt_us));
+    }
+}
