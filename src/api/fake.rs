@@ -122,8 +122,8 @@ impl Engine for FakeEngine {
         self.status.lock().unwrap().clone()
     }
 
-    fn databases(&self) -> Vec<DatabaseStatus> {
-        vec![DatabaseStatus {
+    fn databases(&self) -> Result<Vec<DatabaseStatus>, Unavailable> {
+        Ok(vec![DatabaseStatus {
             name: DatabaseName::new("app.db").unwrap(),
             incarnation: Incarnation(3),
             position: Position { txid: Txid(31), checksum: Checksum(Checksum::FLAG) },
@@ -140,7 +140,7 @@ impl Engine for FakeEngine {
             }),
             waiting: 1,
             behind: 0,
-        }]
+        }])
     }
 
     fn history(&self) -> Vec<LeaderChange> {

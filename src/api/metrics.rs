@@ -291,7 +291,8 @@ fn applications(to: &mut DescriptorEncoder, node: &str, all: &[ApplicationStatus
 }
 
 fn databases(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
-    let all = engine.databases();
+    // A missing series says that the value is unknown.
+    let Ok(all) = engine.databases() else { return Ok(()) };
     gauge(
         to,
         "databases",

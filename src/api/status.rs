@@ -29,10 +29,12 @@ pub(super) async fn databases(
     QueryParams(query): QueryParams<DatabasesQuery>,
 ) -> Response {
     // Listing thousands of databases would block this thread for longer than Raft can wait.
-    let listed = tokio::task::spawn_blocking(move || {
-        let mut databases = engine.databases();
-        databases.retain(|database| query.tree || !database.name.is_tree());
-        Json(databases).into_response()
+    let listed = tokio::task::spawn_blocking(move || match engine.databases() {
+        Ok(mut databases) => {
+            databases.retain(|database| query.tree || !database.name.is_tree());
+            Json(databases).into_response()
+        }
+        Err(why) => error(StatusCode::SERVICE_UNAVAILABLE, &why.0),
     });
     listed.await.unwrap_or_else(|why| error(StatusCode::INTERNAL_SERVER_ERROR, &why.to_string()))
 }

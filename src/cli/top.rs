@@ -188,7 +188,7 @@ mod tests {
     use crate::core::{DatabaseName, Txid};
 
     fn database(name: &str, txid: u64, waiting: u32) -> DatabaseStatus {
-        let mut one = FakeEngine::default().databases().remove(0);
+        let mut one = FakeEngine::default().databases().unwrap().remove(0);
         one.position.txid = Txid(txid);
         DatabaseStatus { name: DatabaseName::new(name).unwrap(), waiting, writer: None, ..one }
     }

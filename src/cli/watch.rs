@@ -113,7 +113,7 @@ mod tests {
         let mut status = engine.status();
         let member = status.members[1].clone();
         status.members.resize(members, member);
-        let one = engine.databases().remove(0);
+        let one = engine.databases().unwrap().remove(0);
         let databases = (0..databases).map(|number| {
             let name = DatabaseName::new(format!("a-customer-{number:05}.db")).unwrap();
             DatabaseStatus { name, ..one.clone() }

@@ -18,7 +18,7 @@ use crate::commit::consensus::arbiter::{Arbiter, Holder};
 use crate::commit::consensus::propose::Event;
 use crate::commit::database::{Database, Names, Shared, Unshown};
 use crate::core::{Clock, DatabaseName, EntryId, Incarnation, NodeId};
-use crate::store::{self, Store, StoreError};
+use crate::store::{self, DiskRwLock, Store, StoreError, off_worker};
 
 /// The delay before a barrier asks again for the committed index.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -51,7 +51,7 @@ pub enum BarrierError {
 pub struct AllDatabases {
     shared: Arc<Shared>,
     store: Store,
-    by_name: RwLock<BTreeMap<DatabaseName, Arc<Database>>>,
+    by_name: DiskRwLock<BTreeMap<DatabaseName, Arc<Database>>>,
     unshown: Arc<Unshown>,
     /// The last entry that changed each database, as the log was applied.
     last_index: Mutex<HashMap<DatabaseName, u64>>,
@@ -76,7 +76,7 @@ impl AllDatabases {
         let all = Self {
             shared: Arc::clone(shared),
             store,
-            by_name: RwLock::default(),
+            by_name: DiskRwLock::default(),
             unshown: Arc::default(),
             last_index: Mutex::default(),
             last_deletion: AtomicU64::new(0),
@@ -212,10 +212,10 @@ impl AllDatabases {
         if let Some(database) = names.get(name) {
             return Ok(Arc::clone(database));
         }
-        let slot = self.store.create_slot(name)?;
+        let slot = off_worker(|| self.store.create_slot(name))?;
         let database = self.new_database(slot, name.clone(), None, 0);
         if self.serving.load(Ordering::Acquire) {
-            database.begin_to_serve()?;
+            off_worker(|| database.begin_to_serve())?;
         }
         names.insert(name.clone(), Arc::clone(&database));
         Ok(database)
@@ -269,7 +269,7 @@ impl AllDatabases {
             true,
         ) = (command, verdict, fresh)
         {
-            self.apply_deletion(database, entry);
+            off_worker(|| self.apply_deletion(database, entry));
             self.shared.proposer.decide(*id, verdict, entry);
         } else {
             self.shared.proposer.decide(command.id(), verdict, entry);

@@ -27,8 +27,8 @@ use crate::core::DatabaseName;
 pub trait Engine: Transfers {
     fn status(&self) -> Status;
 
-    /// All databases, sorted by name.
-    fn databases(&self) -> Vec<DatabaseStatus>;
+    /// All databases, sorted by name. This fails while the disk hangs.
+    fn databases(&self) -> Result<Vec<DatabaseStatus>, Unavailable>;
 
     /// The last leaders, the newest one last.
     fn history(&self) -> Vec<LeaderChange>;

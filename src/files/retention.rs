@@ -118,6 +118,7 @@ impl Files {
     }
 
     fn has_format_two(&self) -> Result<bool> {
-        Ok(self.exists() && self.tree.read(|tables| Ok(tables.format()))? >= Format::Two)
+        let read = || self.tree.read(|tables| Ok(tables.format() >= Format::Two));
+        Ok(self.exists() && (self.tree.format() >= Format::Two || read()?))
     }
 }

@@ -15,7 +15,7 @@ use super::queue::Kind;
 use super::state::Files;
 use super::tables::{ExpiryTimers, HOLE, Tables, block_of};
 use super::writeback::MAPPINGS_PERIOD;
-use crate::core::{DatabaseName, Position};
+use crate::core::{DatabaseName, Position, panics};
 
 const FETCH_PERIOD: Duration = Duration::from_secs(1);
 const COMMIT_TIMES_PERIOD: Duration = Duration::from_secs(2);
@@ -37,7 +37,7 @@ impl Files {
         let me = Arc::downgrade(self);
         std::thread::Builder::new()
             .name("files-writeback".into())
-            .spawn(|| block_on(Self::write_back(me)))?;
+            .spawn(panics::watch(|| block_on(Self::write_back(me))))?;
         self.every(MAPPINGS_PERIOD, "files-mappings", Self::write_back_mappings)?;
         let mut seen = BTreeMap::new();
         self.every(self.lease.time * 2 / 15, "files-leases", move |files| {

@@ -3,7 +3,7 @@
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -20,11 +20,13 @@ pub struct Connection {
     /// The connection is left to the next daemon, together with its unanswered requests and its backing files.
     left: AtomicBool,
     helper: OnceLock<Helper>,
+    pub(super) requests_read: AtomicU64,
 }
 
 impl Connection {
     pub(super) fn new(devices: Vec<Device>, max_write: u32) -> Arc<Self> {
-        Arc::new(Self { devices, max_write, left: AtomicBool::new(false), helper: OnceLock::new() })
+        let (left, requests_read) = (AtomicBool::new(false), AtomicU64::new(0));
+        Arc::new(Self { devices, max_write, left, helper: OnceLock::new(), requests_read })
     }
 
     /// Adopts the previous daemon's connection. `max_write` is the value that this daemon had negotiated.
@@ -40,6 +42,12 @@ impl Connection {
     /// Whether the mount has ended.
     pub fn has_ended(&self) -> bool {
         self.devices.first().is_none_or(Device::has_ended)
+    }
+
+    /// The number of the request that is waiting for a worker, if one is.
+    pub fn waiting_request(&self) -> Option<u64> {
+        let number = self.requests_read.load(Ordering::Relaxed);
+        self.devices.first().is_some_and(Device::has_request).then_some(number)
     }
 
     /// Leaves the connection to the next daemon. Each worker reads at most one more request, and blocks until that

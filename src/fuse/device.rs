@@ -73,6 +73,11 @@ impl Device {
             .intersects(PollFlags::ERR | PollFlags::HUP | PollFlags::NVAL)
     }
 
+    /// Whether a request can be read. All descriptors of a connection share one queue (`fuse_dev_poll`, fs/fuse/dev.c).
+    pub fn has_request(&self) -> bool {
+        wait_for_input(self, Some(Duration::ZERO)).contains(PollFlags::IN)
+    }
+
     /// Registers a file for passthrough; returns its number.
     pub fn open_backing(&self, file: BorrowedFd<'_>) -> io::Result<u32> {
         let map = BackingMap { fd: file.as_raw_fd(), flags: 0, padding: 0 };

@@ -3,6 +3,7 @@
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 
 use super::connection::Connection;
@@ -82,6 +83,7 @@ impl<F: Filesystem> Worker<F> {
                     _ => return Err(error),
                 },
             };
+            self.connection.requests_read.fetch_add(1, Ordering::Relaxed);
             let message = buffer.get(..len).unwrap_or_default();
             if !self.take(message) {
                 return Ok(());

@@ -20,7 +20,7 @@ use crate::cluster::Part;
 use crate::core::NodeId;
 use crate::core::members::{MemberRefusal, MemberRequest};
 use crate::mesh::{Identity, LogMembers, Rejection, request_certificate};
-use crate::store::durable;
+use crate::store::{durable, off_worker};
 
 /// The interval of the maintenance. Anything more urgent has an event of its own (docs/decisions/few-wake-ups.md).
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -260,7 +260,9 @@ async fn announce_address(membership: &Membership) -> Result<bool, MemberRefusal
         return Ok(false);
     };
     let path = config.data_dir.join(ANNOUNCED_FILE);
-    if std::fs::read_to_string(&path).is_ok_and(|before| before.trim() == own.address) {
+    if off_worker(|| std::fs::read_to_string(&path))
+        .is_ok_and(|before| before.trim() == own.address)
+    {
         return Ok(true);
     }
     if listed.address != own.address {
@@ -272,7 +274,7 @@ async fn announce_address(membership: &Membership) -> Result<bool, MemberRefusal
         membership.ask(MemberRequest::SetAddress { name, address }, ANNOUNCE_TIMEOUT).await?;
         tracing::info!(before = listed.address, now = own.address, "this node has moved");
     }
-    let written = durable::write(&path, own.address.as_bytes());
+    let written = off_worker(|| durable::write(&path, own.address.as_bytes()));
     written.map_err(|error| unavailable(format!("cannot write {}: {error}", path.display())))?;
     Ok(true)
 }

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use super::roster::{Known, MEMBERS_FILE, Roster};
 use crate::core::config::Config;
-use crate::store::durable;
+use crate::store::{durable, off_worker};
 
 /// The file beside the certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,9 +60,11 @@ pub fn remember(config: &Config, known: &Known) {
     let (cluster, node) = (config.cluster.clone(), config.node.id);
     let founded = Founded { cluster, node, known: known.clone() };
     let written = serde_json::to_vec_pretty(&founded).map_err(std::io::Error::from);
-    let written = written.and_then(|bytes| match std::fs::read(&path) {
-        Ok(there) if there == bytes => Ok(()),
-        _ => durable::write(&path, &bytes),
+    let written = written.and_then(|bytes| {
+        off_worker(|| match std::fs::read(&path) {
+            Ok(there) if there == bytes => Ok(()),
+            _ => durable::write(&path, &bytes),
+        })
     });
     if let Err(error) = written {
         // The certificates may be in a directory that is read-only.

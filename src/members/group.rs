@@ -230,8 +230,8 @@ impl Group for NodeGroup {
         heard.map_or(Duration::MAX, |at| at.elapsed().saturating_sub(self.heartbeat))
     }
 
-    fn sync_wait(&self) -> Duration {
-        self.raft.get().map_or(Duration::ZERO, |raft| raft.sync_timer().running())
+    fn sync_latency(&self) -> Duration {
+        self.raft.get().map_or(Duration::ZERO, |raft| raft.sync_timer().latency())
     }
 
     fn leadership(&self) -> watch::Receiver<Leadership> {

@@ -19,7 +19,7 @@ use crate::core::NodeId;
 use crate::core::config::Config;
 use crate::mesh::Peer;
 use crate::raft::{Member, Members, Membership};
-use crate::store::durable;
+use crate::store::{durable, off_worker};
 
 /// The file of the list, in the data directory.
 pub const MEMBERS_FILE: &str = "members";
@@ -180,7 +180,7 @@ impl Roster {
     }
 
     fn keep(&self, known: &Known) -> std::io::Result<()> {
-        durable::write(&self.path, &serde_json::to_vec_pretty(known)?)
+        off_worker(|| durable::write(&self.path, &serde_json::to_vec_pretty(known)?))
     }
 }
 

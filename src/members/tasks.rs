@@ -4,35 +4,23 @@
 //! node as stopping, so that load balancers send their clients elsewhere. The tasks continue, because the leadership
 //! still has to be handed over. [`Tasks::stop`] then ends each task at the next point where it waits.
 
-use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
-use futures::FutureExt;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+
+use crate::core::panics;
 
 #[derive(Debug, Clone, Default)]
 pub struct Tasks {
     tracker: TaskTracker,
     stop_announced: CancellationToken,
     stop: CancellationToken,
-    panic: CancellationToken,
 }
 
 impl Tasks {
     pub fn spawn<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) {
-        let panic = self.panic.clone();
-        let task = AssertUnwindSafe(task).catch_unwind().map(move |ended| {
-            if ended.is_err() {
-                panic.cancel();
-            }
-        });
-        self.tracker.spawn(self.stop.clone().run_until_cancelled_owned(task));
-    }
-
-    /// Waits until a task has panicked. Nothing does its work after that, so the node has to be restarted.
-    pub async fn panicked(&self) {
-        self.panic.cancelled().await;
+        self.tracker.spawn(self.stop.clone().run_until_cancelled_owned(panics::watch_task(task)));
     }
 
     pub fn announce_stop(&self) {
@@ -69,13 +57,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_panic_is_reported() {
-        let tasks = Tasks::default();
-        tasks.tracker.close();
-        for panics in [false, true] {
-            tasks.spawn(async move { assert!(!panics, "on purpose") });
-            tasks.tracker.wait().await;
-            assert_eq!(tasks.panicked().now_or_never().is_some(), panics);
-        }
+    async fn a_panic_is_noticed() {
+        Tasks::default().spawn(async { panic!("on purpose") });
+        tokio::time::timeout(Duration::from_secs(30), panics::first()).await.unwrap();
     }
 }

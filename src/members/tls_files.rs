@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use crate::store::off_worker;
+
 /// A file of the TLS settings that cannot be read.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot read {path}: {source}; see mesh.tls in the configuration")]
@@ -11,7 +13,7 @@ pub struct TlsFileError {
 }
 
 pub fn read(path: &Path) -> Result<String, TlsFileError> {
-    let text = std::fs::read(path).and_then(|bytes| decode_pem(&bytes));
+    let text = off_worker(|| std::fs::read(path)).and_then(|bytes| decode_pem(&bytes));
     text.map_err(|source| TlsFileError { path: path.display().to_string(), source })
 }
 

@@ -64,6 +64,7 @@ mod session;
 mod shared;
 mod shm_opener;
 mod waiting;
+mod watch;
 
 #[cfg(test)]
 mod tests;
@@ -78,3 +79,4 @@ pub use record::NotResumable;
 pub use restart::{InheritedMount, PausedMount};
 pub use session::Mount;
 pub use waiting::time_left as time_left_to_resume;
+pub use watch::MountWatch;

@@ -15,6 +15,7 @@ pub(super) const SOURCE: &str = "litefs-py";
 /// The source of the read-only file system that may lie beneath the mount. It is never unmounted here.
 pub(super) const COVER: &str = "litefs-py-cover";
 const DEVICE: &str = "/dev/fuse";
+pub(super) const MOUNT_TABLE: &str = "/proc/self/mountinfo";
 /// The FUSE control file system, through which connections are aborted.
 const CONNECTIONS: &str = "/sys/fs/fuse/connections";
 /// How long an existing mount may take to answer a `stat`.
@@ -119,7 +120,7 @@ fn stat(path: &Path) -> Result<Option<io::Result<bool>>, MountError> {
 }
 
 fn mounts(path: &Path) -> Result<String, MountError> {
-    let table = std::fs::read("/proc/self/mountinfo");
+    let table = std::fs::read(MOUNT_TABLE);
     let table = table.map_err(|source| MountError::Look { path: path.to_owned(), source })?;
     Ok(String::from_utf8_lossy(&table).into_owned())
 }
@@ -132,7 +133,7 @@ fn check_unused(path: &Path) -> Result<(), MountError> {
 }
 
 /// The path as the kernel's table has it. With `O_PATH`, a mount on it gets no request (open(2)).
-fn resolve(path: &Path) -> PathBuf {
+pub(super) fn resolve(path: &Path) -> PathBuf {
     let opened = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok();
     let link =
         opened.and_then(|it| std::fs::read_link(format!("/proc/self/fd/{}", it.as_raw_fd())).ok());
@@ -243,7 +244,7 @@ fn minor_of(table: &str, path: &Path) -> Option<u32> {
 
 /// The minor device number of our mount on `path`, if there is one.
 pub(super) fn device_of(path: &Path) -> io::Result<Option<u32>> {
-    let table = std::fs::read("/proc/self/mountinfo")?;
+    let table = std::fs::read(MOUNT_TABLE)?;
     Ok(minor_of(&String::from_utf8_lossy(&table), path))
 }
 

@@ -11,6 +11,7 @@ use super::data_folder::DataFolder;
 use super::error::run_blocking;
 use super::rpc::Services;
 use crate::core::history::Cause;
+use crate::core::panics;
 use crate::litefs::Litefs;
 use crate::members::Tasks;
 use crate::members::{Membership, NodeGroup};
@@ -47,7 +48,7 @@ impl Parts {
     pub async fn failed(&self) -> String {
         tokio::select! {
             why = first_reason(self.failure.clone()) => why,
-            () = self.tasks.panicked() => "a background task has panicked; please report the message above".to_owned(),
+            () = panics::first() => "a background task has panicked; please report the message above".to_owned(),
         }
     }
 

@@ -28,7 +28,7 @@ pub async fn report(engine: Arc<dyn Engine>) {
         let status = engine.status();
         majority.update(status.quorum.ok);
         if systemd {
-            let mut databases = engine.databases();
+            let mut databases = engine.databases().unwrap_or_default();
             databases.retain(|database| !database.name.is_tree());
             let line = status_line(&status, &databases);
             if line != last_line {

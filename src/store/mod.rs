@@ -100,4 +100,4 @@ pub use record::Record;
 pub use crate::core::JournalMode;
 pub use crate::durable;
 pub use crate::sqlite::DatabaseHeader;
-pub use waiting::{DiskMutex, SyncTimer, off_worker};
+pub use waiting::{DiskMutex, DiskRwLock, SyncTimer, off_worker};

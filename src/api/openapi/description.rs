@@ -200,19 +200,25 @@ fn reading(paths: &mut Paths) {
         "description": "Also list .litefs-files, the database that stores the directories and ordinary files.",
         "schema": {"type": "boolean", "default": false},
     });
+    let error = paths.schema::<ErrorBody<'static>>();
     for (path, id, summary, access, schema) in looks {
+        let (mut parameters, mut answers) =
+            (Vec::new(), vec![(200, "The requested information.", Some(schema))]);
+        if path == "/databases" {
+            parameters.push(tree.clone());
+            answers.push((503, "The node's disk hangs.", Some(error.clone())));
+        }
         paths.add(Operation {
             path,
             method: "get",
             id: id.to_owned(),
             summary,
             access,
-            parameters: Vec::from_iter((path == "/databases").then(|| tree.clone())),
+            parameters,
             body: None,
-            answers: vec![(200, "The requested information.", Some(schema))],
+            answers,
         });
     }
-    let error = paths.schema::<ErrorBody<'static>>();
     let passed = paths.schema::<BarrierPassed>();
     paths.add(Operation {
         path: "/barrier",

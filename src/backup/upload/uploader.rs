@@ -20,6 +20,7 @@ use crate::backup::error::{BackupError, io_at};
 use crate::backup::layout::Drill;
 use crate::backup::target::Target;
 use crate::core::config::{BackupSettings, BackupTarget};
+use crate::core::panics;
 
 /// How many databases are sent at once. Those that only add to their line must all begin within one pause, so more of
 /// them may run.
@@ -145,7 +146,7 @@ impl Drop for Uploader {
 }
 
 fn spawn(work: impl FnOnce() + Send + 'static) -> Result<(), BackupError> {
-    let thread = std::thread::Builder::new().name("backup".into()).spawn(work);
+    let thread = std::thread::Builder::new().name("backup".into()).spawn(panics::watch(work));
     thread.map(drop).map_err(io_at("starting a thread for", "the backup".as_ref()))
 }
 

@@ -84,8 +84,8 @@ pub trait Group: Send + Sync + 'static {
         if self.in_touch() { Duration::ZERO } else { Duration::MAX }
     }
 
-    /// For how long the log has been waiting for its present sync.
-    fn sync_wait(&self) -> Duration {
+    /// How long a sync of the log takes at present.
+    fn sync_latency(&self) -> Duration {
         Duration::ZERO
     }
 

@@ -200,7 +200,6 @@ impl Database {
         // An earlier entry can only be of a deleted database of this name. A snapshot brings the verdict without
         // that deletion.
         state.gate.forget_queued(entry.index);
-        let large = is_large(&withheld, &self.shared.settings.now(), self.store.page_size());
         match withheld {
             Withheld::WalWrite { offset, data, transaction, reply } => {
                 if self.storage.write_bytes(FileKind::Wal, offset, &data).is_err() {
@@ -216,14 +215,13 @@ impl Database {
                 }
                 deferred.answer(reply, Ok(data.len() as u32));
             }
-            Withheld::Journal { end, answer, .. } => {
+            Withheld::Journal { end, answer, .. } => off_worker(|| {
                 let leaves_wal =
                     state.transaction.as_ref().and_then(|transaction| transaction.leaves_wal);
                 if let Some(leaves) = leaves_wal {
                     JournalChoice::save(&self.storage, leaves);
                 }
-                let write = || self.store.overlay_commit(&change, entry);
-                let written = if large { off_worker(write) } else { write() };
+                let written = self.store.overlay_commit(&change, entry);
                 if let Err(error) = written.and_then(|()| state.read_on_without_wal(&self.storage))
                 {
                     self.storage.stop_after_quorum("writing the pages", &error);
@@ -242,7 +240,7 @@ impl Database {
                 } else {
                     deferred.reply(answer, Ok(()));
                 }
-            }
+            }),
         }
         let event = gate::Event::Committed { incarnation, index: entry.index };
         self.step_in(state, event, deferred);

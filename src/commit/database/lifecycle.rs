@@ -18,7 +18,7 @@ use crate::commit::consensus::group::Leadership;
 use crate::commit::file_api::{Errno, Reply};
 use crate::commit::gate::{ClusterLock, Event, Gate, Life};
 use crate::core::ports::{ByteRange, DaemonLocks, LockFile, LockKind, NoKernelCache};
-use crate::core::{DatabaseName, Incarnation};
+use crate::core::{DatabaseName, Incarnation, panics};
 use crate::store::{self, CommitTime, DiskMutex, off_worker};
 
 /// How often a database is checked while its log is replayed.
@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long after a deletion the kernel is told to forget the names, and the delay between retries.
 const FORGET_DELAY: Duration = Duration::from_secs(1);
 
-/// While a sync takes longer, even a write to the page cache may have to wait for the file system's journal.
+/// While syncs take longer, even a write to the page cache may have to wait for the file system's journal.
 const SYNC_WAIT_MAX: Duration = Duration::from_millis(50);
 
 /// One database on this node. It coordinates its parts, and carries out what its gate decides.
@@ -123,7 +123,7 @@ impl Deferred {
             answer();
         }
         for task in self.tasks {
-            database.shared.runtime.spawn_blocking(task);
+            database.shared.runtime.spawn_blocking(panics::watch(task));
         }
     }
 }
@@ -169,7 +169,7 @@ impl Database {
     ) -> T {
         let mut deferred = Deferred::default();
         let run = || work(&mut self.state.lock(), &mut deferred);
-        let may_hang = self.shared.group.sync_wait() > SYNC_WAIT_MAX;
+        let may_hang = self.shared.group.sync_latency() > SYNC_WAIT_MAX;
         let value = if may_hang { off_worker(run) } else { run() };
         deferred.run(self);
         value

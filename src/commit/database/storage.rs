@@ -96,8 +96,9 @@ impl Storage {
         let mut head = [0; Header::SIZE];
         let read = match &commit.payload {
             Payload::Inline(bytes) => (&bytes[..]).read_exact(&mut head),
-            Payload::Staged { sha256, .. } => File::open(self.shared.staged_path(sha256))
-                .and_then(|mut file| file.read_exact(&mut head)),
+            Payload::Staged { sha256, .. } => store::off_worker(|| {
+                File::open(self.shared.staged_path(sha256))?.read_exact(&mut head)
+            }),
         };
         if let Some(header) = read.ok().and_then(|()| Header::from_bytes(head).ok()) {
             let (txid, unix_ms) = (commit.new.txid.0, header.timestamp_ms);

@@ -237,7 +237,8 @@ pub struct MemberStatus {
 pub struct DiskCondition {
     /// How long a sync takes, or how long the present one has been waiting.
     pub sync_ms: u64,
-    /// Why the disk is unfit: it is slow, fails, or lacks room. It is null if the disk is fit.
+    /// Why the node is unfit: its disk is slow, fails or lacks room, or its mount does not answer. It is null if the node
+    /// is fit.
     pub fault: Option<String>,
 }
 

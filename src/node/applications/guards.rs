@@ -126,14 +126,15 @@ impl Guards {
         answer
     }
 
-    /// Rule 78: on a slow disk, an instance may never finish stopping. So it has only the rest of its lease for that.
+    /// Rule 78: on a slow disk or a stuck mount, an instance may never finish stopping. So it has only the rest of its
+    /// lease for that.
     fn check_disk(&self, name: &str, instance: &InstanceReport) -> Result<()> {
         let InstanceReport::Running { epoch, .. } = instance else { return Ok(()) };
         let is_ending = self.ending_epochs.lock().get(name) == Some(epoch);
-        if is_ending && self.leader.fitness.own_disk().is_slow() {
-            return Err(unavailable(
-                "this machine's disk is too slow, so the grant is not renewed",
-            ));
+        if is_ending && let Some(fault) = self.leader.fitness.blocking_fault() {
+            return Err(unavailable(&format!(
+                "the node does not renew the grant, because {fault}"
+            )));
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ use crate::backup::{
     BackupError, BlockCheck, Catalog, Cluster, Findings, Progress, Target, Uploader, drill,
 };
 use crate::core::config::{BackupSettings, BackupTarget};
-use crate::core::{DatabaseName, NodeId};
+use crate::core::{DatabaseName, NodeId, panics};
 use crate::files::TreeCopy;
 
 /// How often the leader checks whether a drill is due or has ended.
@@ -177,10 +177,11 @@ impl Drills {
             return Stage::Impossible("its backup.targets lack this target".into());
         };
         let (me, ordered) = (Arc::clone(self), order.clone());
-        let thread = std::thread::Builder::new().name("drill".into()).spawn(move || {
+        let drill = panics::watch(move || {
             let stage = me.run(&target, &ordered).map_or_else(Stage::impossible, Stage::Ended);
             me.last.lock().insert(ordered.url, (ordered.id, stage));
         });
+        let thread = std::thread::Builder::new().name("drill".into()).spawn(drill);
         let stage = thread.map_or_else(Stage::impossible, |_| Stage::Running);
         last.insert(order.url.clone(), (order.id, stage.clone()));
         stage

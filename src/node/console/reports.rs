@@ -103,7 +103,7 @@ impl Reports {
                 certificates_expire_seconds: certificates
                     .map(|(name, seconds)| ((*name).to_owned(), *seconds))
                     .collect(),
-                locked: locked(engine.databases()),
+                locked: locked(engine.databases().unwrap_or_default()),
                 diverged,
             }
         });

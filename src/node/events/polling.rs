@@ -16,7 +16,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// This node's health now, and after each change.
 pub fn health(engine: Arc<dyn Engine>) -> EventStream {
-    poll(move || NodeHealth::of(engine.status()), |_, now| vec![EventData::Health(now.clone())])
+    poll(
+        move || Some(NodeHealth::of(engine.status())),
+        |_, now| vec![EventData::Health(now.clone())],
+    )
 }
 
 /// The state, and then what changes in it. One `position` may stand for several transactions. `missed`: the client has
@@ -34,9 +37,10 @@ pub fn changes(engine: Arc<dyn Engine>, filter: EventFilter, missed: bool) -> Ev
     poll(move || state_of(&*engine, &filter), report)
 }
 
-/// Reports the first value, and each one that differs from the previous one.
+/// Reports the first value, and each one that differs from the previous one. `look` returns `None` while the value is
+/// unknown.
 fn poll<T: PartialEq + Send + 'static>(
-    look: impl Fn() -> T + Send + 'static,
+    look: impl Fn() -> Option<T> + Send + 'static,
     report: impl Fn(Option<&T>, &T) -> Vec<EventData> + Send + 'static,
 ) -> EventStream {
     let batch = |all: Vec<EventData>| EventBatch {
@@ -44,21 +48,21 @@ fn poll<T: PartialEq + Send + 'static>(
         cursor: None,
     };
     let first = look();
-    let reported = stream::iter([report(None, &first)]);
+    let reported = stream::iter(first.as_ref().map(|first| report(None, first)));
     let later = stream::unfold((first, look, report), |(before, look, report)| async move {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let now = look();
-            if now != before {
-                return Some((report(Some(&before), &now), (now, look, report)));
+            if let Some(now) = look().filter(|now| Some(now) != before.as_ref()) {
+                return Some((report(before.as_ref(), &now), (Some(now), look, report)));
             }
         }
     });
     reported.chain(later).map(batch).boxed()
 }
 
-fn state_of(engine: &dyn Engine, filter: &EventFilter) -> ClusterState {
-    let databases = engine.databases().into_iter().filter(|one| filter.has_database(&one.name));
+fn state_of(engine: &dyn Engine, filter: &EventFilter) -> Option<ClusterState> {
+    let databases =
+        engine.databases().ok()?.into_iter().filter(|one| filter.has_database(&one.name));
     let databases = databases.map(|one| DatabasePosition {
         database: one.name,
         incarnation: one.incarnation,
@@ -70,14 +74,14 @@ fn state_of(engine: &dyn Engine, filter: &EventFilter) -> ClusterState {
         address: member.address,
     });
     let last_change = engine.history().pop();
-    ClusterState {
+    Some(ClusterState {
         missed: false,
         databases: databases.collect(),
         term: last_change.as_ref().map_or(0, |change| change.term),
         leader: last_change.map(|change| change.leader),
         members: members.collect(),
         applications: Vec::new(),
-    }
+    })
 }
 
 fn differences(before: &ClusterState, now: &ClusterState) -> Vec<EventData> {

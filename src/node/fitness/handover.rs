@@ -23,7 +23,7 @@ pub async fn leave_faulty_disk(fitness: Arc<Fitness>) {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Some(fault) = fitness.own_disk().fault else {
             if std::mem::take(&mut is_logged) {
-                tracing::info!("this node's disk is fit again");
+                tracing::info!("this node is fit again");
             }
             since = None;
             continue;

@@ -1,8 +1,9 @@
-//! The condition of each member's disk, and the round trip to it.
+//! The condition of each member's disk and mount, and the round trip to it.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -11,13 +12,18 @@ use super::disk::DiskWatch;
 use crate::core::NodeId;
 use crate::core::engine::DiskCondition;
 use crate::members::Membership;
+use crate::mount::MountWatch;
 
 /// The nodes report every two seconds, so an older report is not used.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(6);
 
+/// The mount is stuck if one request waits this long for a worker.
+const MOUNT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
 pub struct Fitness {
     pub(super) membership: Arc<Membership>,
     disk: Arc<DiskWatch>,
+    is_mount_stuck: AtomicBool,
     disks: Mutex<BTreeMap<NodeId, (DiskCondition, Instant)>>,
     round_trips: Mutex<BTreeMap<NodeId, (Duration, Instant)>>,
 }
@@ -33,12 +39,40 @@ impl Fitness {
         let (has_files, raft) = (membership.config.has_files(), Arc::clone(&membership.raft));
         let disk = Arc::new(DiskWatch::new(probed, has_files, raft));
         membership.tasks.spawn(Arc::clone(&disk).run());
-        let membership = Arc::clone(membership);
-        Arc::new(Self { membership, disk, disks: Mutex::default(), round_trips: Mutex::default() })
+        Arc::new(Self {
+            membership: Arc::clone(membership),
+            disk,
+            is_mount_stuck: AtomicBool::new(false),
+            disks: Mutex::default(),
+            round_trips: Mutex::default(),
+        })
     }
 
+    /// Runs until the node stops.
+    pub async fn watch_mount(self: Arc<Self>, mount: MountWatch) {
+        let mut last = None;
+        loop {
+            tokio::time::sleep(MOUNT_POLL_INTERVAL).await;
+            let waiting = mount.waiting_request();
+            self.is_mount_stuck.store(waiting.is_some() && waiting == last, Ordering::Relaxed);
+            last = waiting;
+        }
+    }
+
+    /// Programs use the disk through the mount, so a stuck mount counts as a fault of the disk.
     pub fn own_disk(&self) -> DiskCondition {
-        self.disk.condition()
+        let mut disk = self.disk.condition();
+        if self.is_mount_stuck.load(Ordering::Relaxed) {
+            disk.fault.get_or_insert_with(|| "its mount does not answer".to_owned());
+        }
+        disk
+    }
+
+    /// The fault, if it is one that makes programs and threads wait.
+    pub fn blocking_fault(&self) -> Option<String> {
+        let disk = self.own_disk();
+        let blocks = disk.is_slow() || self.is_mount_stuck.load(Ordering::Relaxed);
+        disk.fault.filter(|_| blocks)
     }
 
     /// Returns `None` if the member has not reported lately, or runs a version that does not report.

@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::bootstrap::bootstrap;
 use super::joining::{Joining, Standing};
-use crate::core::{EntryId, NodeId};
+use crate::core::{EntryId, NodeId, panics};
 use crate::raft::links::Links;
 use crate::raft::log::Log;
 use crate::raft::methods;
@@ -76,7 +76,7 @@ impl Joiner {
     /// Joins in a task of its own. `on_fatal` stops the process if the disk fails.
     pub fn start(self, on_fatal: Arc<dyn Fn(String) + Send + Sync>) -> JoinHandle<()> {
         tokio::spawn(async move {
-            if let Err(error) = self.join().await {
+            if let Err(error) = panics::watch_task(self.join()).await {
                 on_fatal(format!("cannot join the Raft group: {error}"));
             }
         })

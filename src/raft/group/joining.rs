@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::core::EntryId;
 use crate::raft::links::LinkError;
 use crate::raft::log::Log;
+use crate::store::off_worker;
 
 const MARK_FILE: &str = "joining";
 
@@ -101,10 +102,10 @@ impl Joining {
 
     /// From now on this node is a full member.
     pub fn joined(&self) -> io::Result<()> {
-        fs::remove_file(&self.mark)?;
-        if let Some(folder) = self.mark.parent() {
-            File::open(folder)?.sync_all()?;
-        }
+        off_worker(|| {
+            fs::remove_file(&self.mark)?;
+            self.mark.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
+        })?;
         *self.phase.lock() = Phase::Member;
         Ok(())
     }

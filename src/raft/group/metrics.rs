@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::status::{Leadership, PeerProgress, RaftStatus, Role};
-use crate::core::{EntryId, NodeId};
+use crate::core::{EntryId, NodeId, panics};
 use crate::raft::RaftError;
 use crate::raft::membership::Membership;
 use crate::raft::state::machine::Raft;
@@ -43,8 +43,8 @@ pub fn start(
     let (leads, leadership_of) = watch::channel(Leadership::default());
     let (are, members) = watch::channel(Membership::default());
     let tasks = [
-        tokio::spawn(leadership(raft.clone(), applied, leads)),
-        tokio::spawn(membership(raft.clone(), are)),
+        tokio::spawn(panics::watch_task(leadership(raft.clone(), applied, leads))),
+        tokio::spawn(panics::watch_task(membership(raft.clone(), are))),
     ];
     (leadership_of, members, tasks)
 }

@@ -13,6 +13,7 @@ use super::segments::JanitorJobs;
 use super::staged::StagedFiles;
 use super::writer::Writer;
 use super::{Log, LogConfig, OnFatal, Owner, Shared, State};
+use crate::core::panics;
 use crate::store::SyncTimer;
 
 impl Log {
@@ -57,7 +58,7 @@ impl Log {
             .map_err(io("begin a segment"))?;
         let thread = std::thread::Builder::new()
             .name("raft-log".into())
-            .spawn(move || writer.run())
+            .spawn(panics::watch(move || writer.run()))
             .map_err(io("start the writer"))?;
         let owner =
             Arc::new(Owner { shared: Arc::clone(&shared), thread: Mutex::new(Some(thread)) });

@@ -7,6 +7,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use parking_lot::Mutex;
 
 use super::disk::{Disk, DiskFile};
+use crate::core::panics;
 
 /// A file that is part of the log.
 pub struct Segment {
@@ -90,7 +91,7 @@ impl JanitorJobs {
             let worker = Arc::clone(&janitor);
             std::thread::Builder::new()
                 .name("raft-log-files".into())
-                .spawn(move || worker.run(&receiver))?;
+                .spawn(panics::watch(move || worker.run(&receiver)))?;
             Some(sender)
         } else {
             None

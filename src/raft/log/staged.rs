@@ -16,6 +16,7 @@ use sha2::{Digest, Sha256};
 
 use crate::core::hex;
 use crate::raft::staged_name::StagedName;
+use crate::store::off_worker;
 
 /// The staged files of a node.
 pub trait StagedFiles: Send + Sync + 'static {
@@ -131,10 +132,12 @@ fn parse_hex(name: &str) -> Option<[u8; 32]> {
 
 impl StagedFiles for StagedFolder {
     fn has(&self, sha256: [u8; 32], len: u64) -> bool {
-        self.note_asked(sha256);
-        // A file gets its final name only after its bytes are durable.
-        let whole = std::fs::metadata(self.file(&sha256)).is_ok_and(|there| there.len() == len);
-        whole && self.make_durable(sha256).inspect_err(log_unsynced).is_ok()
+        off_worker(|| {
+            self.note_asked(sha256);
+            // A file gets its final name only after its bytes are durable.
+            let whole = std::fs::metadata(self.file(&sha256)).is_ok_and(|there| there.len() == len);
+            whole && self.make_durable(sha256).inspect_err(log_unsynced).is_ok()
+        })
     }
 
     fn open(&self, sha256: [u8; 32]) -> io::Result<File> {
@@ -176,7 +179,7 @@ struct Part {
 impl Drop for Part {
     fn drop(&mut self) {
         if !self.kept {
-            let _ = std::fs::remove_file(&self.path);
+            let _ = off_worker(|| std::fs::remove_file(&self.path));
         }
     }
 }

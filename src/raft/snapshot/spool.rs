@@ -3,6 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::store::off_worker;
+
 /// The directory is removed when this is dropped.
 pub struct Spool(PathBuf);
 
@@ -12,7 +14,7 @@ const PREFIX: &str = "incoming-";
 impl Spool {
     pub fn new(folder: &Path, number: u64) -> io::Result<Self> {
         let path = folder.join(format!("{PREFIX}{number}"));
-        std::fs::create_dir(&path)?;
+        off_worker(|| std::fs::create_dir(&path))?;
         Ok(Self(path))
     }
 
@@ -34,6 +36,6 @@ impl Spool {
 
 impl Drop for Spool {
     fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
+        let _ = off_worker(|| std::fs::remove_dir_all(&self.0));
     }
 }

@@ -3,5 +3,5 @@
 mod off_worker;
 mod sync_timer;
 
-pub use off_worker::{DiskMutex, off_worker};
+pub use off_worker::{DiskMutex, DiskRwLock, off_worker};
 pub use sync_timer::SyncTimer;

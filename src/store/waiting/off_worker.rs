@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-/// A mutex that is held for longer is probably held by a thread that waits for the disk.
+/// A lock that is held for longer is probably held by a thread that waits for the disk.
 const LOCK_WAIT_MAX: Duration = Duration::from_millis(10);
 
 /// Runs `work`, which may block. If this thread is a worker, another thread takes over its tasks meanwhile.
@@ -27,9 +27,30 @@ impl<T> DiskMutex<T> {
     }
 
     pub fn lock(&self) -> MutexGuard<'_, T> {
-        let soon = || has_workers().then(|| self.0.try_lock_for(LOCK_WAIT_MAX)).flatten();
-        self.0.try_lock().or_else(soon).unwrap_or_else(|| off_worker(|| self.0.lock()))
+        self.0
+            .try_lock()
+            .unwrap_or_else(|| wait(|time| self.0.try_lock_for(time), || self.0.lock()))
     }
+}
+
+/// Like [`DiskMutex`], with shared readers.
+#[derive(Default)]
+pub struct DiskRwLock<T>(RwLock<T>);
+
+impl<T> DiskRwLock<T> {
+    pub fn read(&self) -> RwLockReadGuard<'_, T> {
+        self.0
+            .try_read()
+            .unwrap_or_else(|| wait(|time| self.0.try_read_for(time), || self.0.read()))
+    }
+
+    pub fn write(&self) -> RwLockWriteGuard<'_, T> {
+        self.0.try_write().unwrap_or_else(|| off_worker(|| self.0.write()))
+    }
+}
+
+fn wait<G>(try_for: impl FnOnce(Duration) -> Option<G>, lock: impl FnOnce() -> G) -> G {
+    has_workers().then(|| try_for(LOCK_WAIT_MAX)).flatten().unwrap_or_else(|| off_worker(lock))
 }
 
 #[cfg(test)]

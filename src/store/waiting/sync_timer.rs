@@ -11,7 +11,7 @@ const AGE_MAX: Duration = Duration::from_secs(3);
 #[derive(Debug, Default)]
 pub struct SyncTimer(Mutex<Times>);
 
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone, Copy)]
 struct Times {
     running_since: Option<Instant>,
     ended: Option<Instant>,
@@ -30,11 +30,6 @@ impl SyncTimer {
         result
     }
 
-    /// For how long the present sync has been running.
-    pub fn running(&self) -> Duration {
-        self.0.lock().running_since.map_or(Duration::ZERO, |since| since.elapsed())
-    }
-
     /// The time since the last sync ended.
     pub fn idle(&self) -> Duration {
         self.0.lock().ended.map_or(Duration::MAX, |ended| ended.elapsed())
@@ -42,9 +37,9 @@ impl SyncTimer {
 
     /// How long a sync takes at present. One slow sync counts only while it runs, so a stall is forgotten when it is over.
     pub fn latency(&self) -> Duration {
-        let [before, last] = self.0.lock().last;
-        let recent = if self.idle() < AGE_MAX { before.min(last) } else { Duration::ZERO };
-        recent.max(self.running())
+        let (Times { running_since, ended, last }, now) = (*self.0.lock(), Instant::now());
+        let recent = ended.filter(|at| now - *at < AGE_MAX).map(|_| last[0].min(last[1]));
+        recent.max(running_since.map(|since| now - since)).unwrap_or_default()
     }
 }
 

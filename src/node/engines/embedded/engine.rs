@@ -1,8 +1,8 @@
 //! The embedded engine, as the API and the command line see it.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use super::lag_watch::LAG_MAX_MS;
@@ -21,13 +21,13 @@ use crate::files::Files;
 use crate::members::methods::CHECK;
 use crate::members::{Membership, Named, NodeGroup};
 use crate::mesh::PeerEventKind;
+use crate::node::fitness::StateReader;
 use crate::node::machine::MachineWatch;
 use crate::node::parts::Parts;
 use crate::node::rpc::Services;
 use crate::node::runtime_config::RuntimeConfig;
 use crate::node::scrub::check_copy;
 use crate::raft::RaftNode;
-use crate::store::off_worker;
 
 /// A node reports that it has no quorum if no majority has answered for this long: three election timeouts, by
 /// default.
@@ -58,6 +58,8 @@ pub struct EmbeddedEngine {
     runtime_config: Arc<RuntimeConfig>,
     pub services: Services,
     pub files: Option<Arc<Files>>,
+    reader: StateReader,
+    me: Weak<Self>,
 }
 
 impl EmbeddedEngine {
@@ -71,7 +73,7 @@ impl EmbeddedEngine {
         let membership = Arc::clone(&parts.membership);
         let machine = MachineWatch::new(config);
         membership.tasks.spawn(Arc::clone(&machine).run());
-        Arc::new(Self {
+        Arc::new_cyclic(|me| Self {
             cluster: config.cluster.clone(),
             id: NodeId(config.node.id),
             name: config.node.name.clone(),
@@ -86,7 +88,16 @@ impl EmbeddedEngine {
             runtime_config,
             services: parts.services.clone(),
             files,
+            reader: StateReader::new(tokio::runtime::Handle::current()),
+            me: Weak::clone(me),
         })
+    }
+
+    /// Runs `read`, which may have to wait for the disk, unless that hangs.
+    fn inspect<T: Default + Send + 'static>(&self, read: fn(&Self) -> T) -> Result<T, Unavailable> {
+        let me = self.me.upgrade();
+        let read = move || me.as_deref().map(read).unwrap_or_default();
+        self.reader.read(|| self.services.fitness.blocking_fault(), read)
     }
 
     pub fn name_of(&self, id: NodeId) -> String {
@@ -230,12 +241,13 @@ impl EmbeddedEngine {
             not_ready.push("no majority of the members answers".to_owned());
         }
         let disk = self.services.fitness.own_disk();
-        let local = if disk.is_stalled() {
+        if disk.is_stalled() {
             not_ready.extend(disk.fault);
+        }
+        let local = self.inspect(Self::local_data).unwrap_or_else(|why| {
+            not_ready.push(why.0);
             LocalData::default()
-        } else {
-            off_worker(|| self.local_data())
-        };
+        });
         for name in &local.lost_databases {
             not_ready.push(format!("{name} was damaged here and is not fetched yet"));
         }
@@ -302,8 +314,8 @@ impl Engine for EmbeddedEngine {
         self.services.survey.complete(self.own_status())
     }
 
-    fn databases(&self) -> Vec<DatabaseStatus> {
-        off_worker(|| self.list_databases())
+    fn databases(&self) -> Result<Vec<DatabaseStatus>, Unavailable> {
+        self.inspect(Self::list_databases)
     }
 
     fn history(&self) -> Vec<LeaderChange> {

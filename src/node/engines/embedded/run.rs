@@ -14,7 +14,7 @@ use crate::commit::{AllDatabases, Intake, Uploads, before_stopping};
 use crate::core::config::{Config, LogLevel};
 use crate::core::engine::BackupRequest;
 use crate::files::Files;
-use crate::mount::{PausedMount, end_by_force};
+use crate::mount::{MountWatch, PausedMount, end_by_force};
 use crate::node::accounts;
 use crate::node::console::NodeConsole;
 use crate::node::engines::Ended;
@@ -78,7 +78,14 @@ pub async fn run(
     let raft = Arc::clone(&parts.membership.raft);
     parts.tasks.spawn(watch_lag(engine, raft, config.data_dir.clone()));
 
-    let mut mount_ended = mount.ended();
+    let (mut mount_ended, mount_watch) = (mount.ended(), MountWatch::of(&mount));
+    parts.tasks.spawn(Arc::clone(&parts.services.fitness).watch_mount(mount_watch.clone()));
+    let mount_is_gone = async {
+        tokio::select! {
+            _ = mount_ended.wait_for(|ended| *ended) => {}
+            () = mount_watch.detached() => {}
+        }
+    };
     let outcome = tokio::select! {
         signal = signals.wait() => {
             let is_restart = mount.resumable_connection().is_some()
@@ -86,7 +93,7 @@ pub async fn run(
             if is_restart { Ended::Restart } else { Ended::Stopped(Ok(())) }
         }
         failed = catch_up(parts, newcomer) => Ended::Stopped(failed),
-        _ = mount_ended.wait_for(|ended| *ended) => {
+        () = mount_is_gone => {
             let path = config.mount.path.display().to_string();
             Ended::Stopped(Err(NodeError::MountEnded(path)))
         }

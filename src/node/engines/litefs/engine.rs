@@ -142,7 +142,7 @@ impl Engine for LitefsEngine {
         self.common.services.survey.complete(status)
     }
 
-    fn databases(&self) -> Vec<DatabaseStatus> {
+    fn databases(&self) -> Result<Vec<DatabaseStatus>, Unavailable> {
         let shapes = self.shapes.lock();
         let one = |(name, position): (String, Position)| {
             let (_, shape) = shapes.get(&name)?;
@@ -161,7 +161,7 @@ impl Engine for LitefsEngine {
                 behind: 0,
             })
         };
-        self.litefs.seen().positions.into_iter().filter_map(one).collect()
+        Ok(self.litefs.seen().positions.into_iter().filter_map(one).collect())
     }
 
     fn history(&self) -> Vec<LeaderChange> {

@@ -1,0 +1,56 @@
+//! Notices that programs can no longer use the mount. It sends the mount no request, because a daemon that waits for its
+//! own mount cannot be killed (Rule 75).
+
+use std::fs::File;
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use super::mountpoint::{MOUNT_TABLE, device_of, resolve};
+use super::session::Mount;
+use crate::fuse::Connection;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Clone)]
+pub struct MountWatch {
+    path: PathBuf,
+    connection: Weak<Connection>,
+}
+
+impl MountWatch {
+    /// Blocks.
+    pub fn of(mount: &Mount) -> Self {
+        Self { path: resolve(&mount.path), connection: Arc::downgrade(&mount.connection) }
+    }
+
+    /// The number of the request that is waiting for a worker, if one is. If it stays the same, the workers are stuck.
+    pub fn waiting_request(&self) -> Option<u64> {
+        self.connection.upgrade()?.waiting_request()
+    }
+
+    /// Waits until the mount is no longer at its path. After `umount --lazy`, the connection lives on while a file is
+    /// open, but no path leads to it.
+    pub async fn detached(&self) {
+        if let Err(error) = self.follow_mount_table().await {
+            tracing::warn!(path = ?self.path, %error, "cannot watch whether the mount stays attached");
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// `proc_pid_mounts(5)`: the table has a priority event after each change.
+    async fn follow_mount_table(&self) -> io::Result<()> {
+        let table = File::open(MOUNT_TABLE)?;
+        let device = device_of(&self.path)?.ok_or(io::ErrorKind::NotFound)?;
+        while device_of(&self.path)? == Some(device) {
+            let now = Some(&Timespec { tv_sec: 0, tv_nsec: 0 });
+            while poll(&mut [PollFd::new(&table, PollFlags::PRI)], now) == Ok(0) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+}
