@@ -13,6 +13,9 @@ use std::time::{Duration, Instant};
 
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(50);
 
+/// This is more than the kernel's send buffer takes by default (`tcp_wmem` in tcp(7)).
+const BYTES_MAX: usize = 16 << 20;
+
 /// At least one TLS record is written at a time, and the kernel is asked again after at most `CREDIT_BYTES_MAX`.
 const CREDIT_BYTES_MIN: usize = 16 << 10;
 const CREDIT_BYTES_MAX: usize = 256 << 10;
@@ -61,13 +64,16 @@ pub struct SendWindow {
     bytes: usize,
     /// How much may be written before the kernel is asked again.
     credit_bytes: usize,
+    /// When the window was last adjusted, and how much had been acknowledged by then.
     adjusted: Instant,
+    acked_bytes: u64,
 }
 
 impl SendWindow {
     /// The window never falls below `bytes_min`, so a transfer continues when other traffic fills the queue.
     pub fn new(socket: RawFd, bytes_min: usize) -> Self {
-        Self { socket, bytes_min, bytes: bytes_min, credit_bytes: 0, adjusted: Instant::now() }
+        let adjusted = Instant::now();
+        Self { socket, bytes_min, bytes: bytes_min, credit_bytes: 0, adjusted, acked_bytes: 0 }
     }
 
     /// Waits until some of `wanted_bytes` may be written, and returns how many.
@@ -86,15 +92,20 @@ impl SendWindow {
         bytes
     }
 
-    /// Once in each round trip, the window is scaled by how far the round trip is from its target, by at most two.
+    /// Scales the window by how far the round trip is from its target. It shrinks once in each round trip. It grows only
+    /// when a whole window has been acknowledged, because the round trip shows the effect of a step no sooner.
     fn adjust(&mut self, info: &TcpInfo, now: Instant) {
         let (rtt, pending_bytes) = (info.rtt(), info.pending_bytes());
-        if now - self.adjusted >= rtt {
-            let target = Duration::from_micros(info.min_rtt_us.into()) + QUEUE_DELAY_MAX;
-            let percent = (target.as_micros() * 100 / rtt.as_micros().max(1)).clamp(50, 200);
-            let scaled = pending_bytes / 100 * percent as usize;
-            self.bytes = scaled.max(if rtt > target { self.bytes_min } else { self.bytes });
-            self.adjusted = now;
+        let target = Duration::from_micros(info.min_rtt_us.into()) + QUEUE_DELAY_MAX;
+        let (is_due, base_bytes) = if rtt > target {
+            (now - self.adjusted >= rtt, self.bytes.min(pending_bytes))
+        } else {
+            (info.bytes_acked >= self.acked_bytes + self.bytes as u64, self.bytes)
+        };
+        if is_due {
+            let percent = (target.as_micros() * 100 / rtt.as_micros().max(1)).clamp(50, 150);
+            self.bytes = (base_bytes * percent as usize / 100).clamp(self.bytes_min, BYTES_MAX);
+            (self.adjusted, self.acked_bytes) = (now, info.bytes_acked);
         }
         self.credit_bytes = self.bytes.saturating_sub(pending_bytes).min(CREDIT_BYTES_MAX);
     }
@@ -111,12 +122,17 @@ mod tests {
     /// The round trip after 50 of them, on a link whose queue has no limit.
     fn settled_rtt_ms(bytes_per_ms: u64, min_rtt_ms: u64) -> (u64, usize) {
         let (mut window, mut now, mut rtt_ms) = (SendWindow::new(-1, 32 << 10), Instant::now(), 0);
+        let mut bytes_acked = 0;
         for _ in 0..50 {
-            let bytes_sent = window.bytes as u64;
-            rtt_ms = min_rtt_ms.max(bytes_sent / bytes_per_ms);
+            let bytes = window.bytes as u64;
+            rtt_ms = min_rtt_ms.max(bytes / bytes_per_ms);
+            bytes_acked += bytes;
             now += Duration::from_millis(rtt_ms);
             let [rtt_us, min_rtt_us] = [rtt_ms, min_rtt_ms].map(|ms| ms as u32 * 1000);
-            window.adjust(&TcpInfo { rtt_us, min_rtt_us, bytes_sent, ..TcpInfo::default() }, now);
+            let bytes_sent = bytes_acked + bytes;
+            let info =
+                TcpInfo { rtt_us, min_rtt_us, bytes_acked, bytes_sent, ..TcpInfo::default() };
+            window.adjust(&info, now);
         }
         (rtt_ms, window.bytes)
     }
@@ -128,6 +144,14 @@ mod tests {
             assert!((40..=55).contains(&(rtt_ms - min_rtt_ms)), "{rtt_ms} ms");
         }
         assert_eq!(settled_rtt_ms(100, 1).1, 32 << 10, "on a very slow link it still sends");
+    }
+
+    #[test]
+    fn the_window_does_not_grow_without_acknowledgements() {
+        let mut window = SendWindow::new(-1, 32 << 10);
+        let info = TcpInfo { rtt_us: 100, bytes_sent: 32 << 10, ..TcpInfo::default() };
+        window.adjust(&info, Instant::now() + Duration::from_secs(1));
+        assert_eq!(window.credit_bytes, 0);
     }
 
     #[test]

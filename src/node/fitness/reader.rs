@@ -39,8 +39,8 @@ impl StateReader {
         let ((sender, value), thread) = (channel(), Arc::new(()));
         let waiting = Arc::downgrade(&thread);
         self.runtime.spawn_blocking(move || {
-            let _thread = thread;
             let _abandoned = sender.send(read());
+            drop(thread);
         });
         let wait = || loop {
             match value.recv_timeout(POLL_INTERVAL) {
