@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use tokio::task::JoinError;
 use tokio::time::{Instant, sleep};
 
@@ -113,12 +114,15 @@ impl Litefs {
     async fn allow_attachment(self: &Arc<Self>, holder: &Holder, last: Option<u64>) -> Positions {
         let mut logged: Option<Instant> = None;
         loop {
-            match self.compare_and_set_aside(holder, last).await {
-                Ok(stale) => {
+            let is_recovered = self.attachment.is_recovered.lock().await;
+            let compared =
+                OptionFuture::from(is_recovered.then(|| self.compare_and_set_aside(holder, last)));
+            match compared.await {
+                Some(Ok(stale)) => {
                     *self.attachment.allowed.lock() = Some(holder.tenure);
                     return stale;
                 }
-                Err(error) if logged.is_none_or(|at| at.elapsed() > LOG_INTERVAL) => {
+                Some(Err(error)) if logged.is_none_or(|at| at.elapsed() > LOG_INTERVAL) => {
                     let primary = self.name_of(holder.node);
                     tracing::info!(
                         primary,
@@ -127,8 +131,9 @@ impl Litefs {
                     );
                     logged = Some(Instant::now());
                 }
-                Err(_) => {}
+                Some(Err(_)) | None => {}
             }
+            drop(is_recovered);
             sleep(RETRY_DELAY).await;
             let state = self.raft.state();
             if state.lease().holder().is_none_or(|now| now.tenure != holder.tenure) {

@@ -99,6 +99,9 @@ pub struct LeaseState {
 pub struct AttachmentState {
     /// The tenure of the primary to which LiteFS may attach.
     pub allowed: Mutex<Option<u64>>,
+    /// Whether the commits that an earlier LiteFS left are finished. It is locked while they are being finished, and while
+    /// the databases are compared.
+    pub is_recovered: tokio::sync::Mutex<bool>,
     /// The last tenure in which LiteFS here was primary, or had everything that the primary had.
     pub last_tenure: Mutex<Option<u64>>,
     /// Databases that were set aside since the start.

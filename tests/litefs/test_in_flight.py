@@ -3,7 +3,7 @@
 import shutil
 import sqlite3
 import time
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 from harness import wait_for
 
@@ -45,12 +45,27 @@ def test_a_commit_in_flight_survives_the_loss_of_all_nodes(cluster, db, tmp_path
     leader.wait_for_log("finished the commit that LiteFS had answered")
 
 
+@contextmanager
+def slow_start(cluster):
+    """Delays a node's first use of LiteFS, and with it the recovery of its commits."""
+    link = cluster.folder.parent / "bin" / "litefs"
+    link.unlink()
+    link.write_text(f'#!/bin/sh\n[ "$1" != version ] || sleep 2\nexec {cluster.binary} "$@"\n')
+    link.chmod(0o755)
+    try:
+        yield
+    finally:
+        link.unlink()
+        link.symlink_to(cluster.binary)
+
+
 def test_a_commit_in_flight_is_set_aside_after_a_failover(cluster, db, tmp_path):
     """nothing-discarded, one-history."""
     leader = stop_beneath_an_application(cluster, db, tmp_path / "log", lambda leader: [leader])
     commit_in_flight(leader, db, tmp_path, "in flight")
     cluster.write(db, "INSERT INTO log VALUES ('elsewhere', 1)")
-    cluster.restart(leader)
+    with slow_start(cluster):
+        cluster.restart(leader)
     cluster.same(db)
     assert "elsewhere" in who_wrote(leader, db) and "in flight" not in who_wrote(leader, db)
 
@@ -59,6 +74,8 @@ def test_a_commit_in_flight_is_set_aside_after_a_failover(cluster, db, tmp_path)
 
     kept = wait_for(set_aside, 10, "what was set aside")
     assert len(kept) == 1, kept
+    # A comparison that came earlier could have found nothing to set aside.
+    assert leader.log().rindex("finished the commit") < leader.log().rindex("was set aside")
     out, config = tmp_path / "kept.db", leader.config
     cluster.command("diverged", "export", "--config", config, kept[0]["id"], out)
     with closing(sqlite3.connect(out)) as connection:

@@ -211,11 +211,15 @@ impl Litefs {
 
     /// Finishes commits that LiteFS had acknowledged when it ended.
     async fn finish_commits(&self) {
+        let mut is_recovered = self.attachment.is_recovered.lock().await;
         let folder = self.settings.folder.clone();
         let finish = tokio::task::spawn_blocking(move || finish_litefs_commits(&folder));
         for (database, position) in finish.await.unwrap_or_default() {
+            // nothing-discarded: the primary lacks this commit, so the databases have to be compared again.
+            *self.attachment.allowed.lock() = None;
             tracing::warn!(%database, %position, "finished the commit that LiteFS had answered when it ended");
         }
+        *is_recovered = true;
     }
 
     /// Sets a database aside that LiteFS cannot open, if the primary has it, too (converges,
