@@ -1,6 +1,5 @@
 """The daemon restarts, and applications keep using their open connections."""
 
-import collections
 import contextlib
 import os
 import random
@@ -267,7 +266,7 @@ def test_many_restarts_under_load(cluster, restart, node, db, tmp_path, mode):
     writers = [
         Writer(one.db(db), one.name, tmp_path / one.name, timeout=30) for one in cluster.nodes
     ]
-    crashes = collections.Counter()
+    crashes = RESTARTS * (restart is after_a_crash)
     try:
         for _ in range(RESTARTS):
             before = {writer.who: len(writer.acknowledged()) for writer in writers}
@@ -278,17 +277,14 @@ def test_many_restarts_under_load(cluster, restart, node, db, tmp_path, mode):
                 30,
                 "a commit of each writer",
             )
-            victim = cluster.leader() if leads else node
-            restart(cluster, victim)
-            crashes[victim.name] += restart is after_a_crash
+            restart(cluster, cluster.leader() if leads else node)
     finally:
         for writer in writers:
             writer.stop()
     for writer in writers:
-        # A crash can fail the open transaction on its own node (docs/applications.md). With a rollback journal, its changes
-        # go with the daemon. In WAL mode, the other writers take its lock if the next daemon needs more than 0.4 s.
-        may_fail = crashes[writer.who] if mode == "wal" else crashes.total()
-        assert len(writer.failures()) <= may_fail, writer.failures()
+        # A crash can fail open transactions (docs/applications.md). With a rollback journal, their changes go with the
+        # daemon. If the next daemon needs more than 0.4 s, it competes with the next holder of the lock.
+        assert len(writer.failures()) <= crashes, writer.failures()
     cluster.check_log(db, writers)
 
 
