@@ -2,6 +2,7 @@
 """Makes a machine's disk of the Debian package: target/packages/litefs-py_VERSION_ARCH.qcow2.
 
     packaging/qcow2.py [--package FILE]     default: the newest in target/packages
+    packaging/qcow2.py --debian 12          for the tests: target/qcow2/debian12.qcow2, with Linux 6.1
 
 Debian by mmdebstrap, with the package and what is in images/debian and images/machine; GRUB for BIOS and for
 UEFI. No loop device and no mount: the file system is made of a folder. Wants root (for the files' owners),
@@ -26,7 +27,8 @@ FILES = ROOT / "images" / "debian"
 PROGRAMS = ROOT / "images" / "machine"
 # The Debian base is cached, so that another package needs no new download.
 KEPT = ROOT / "target" / "qcow2"
-SUITE = "trixie"
+SUITES = {"12": "bookworm", "13": "trixie"}
+SHIPPED = "13"
 INCLUDED = [
     "systemd", "systemd-sysv", "systemd-resolved", "systemd-timesyncd", "dbus", "udev", "kmod", "initramfs-tools",
     "linux-image-cloud-amd64", "cloud-init", "cloud-guest-utils", "fdisk", "e2fsprogs", "openssh-server", "sudo",
@@ -91,10 +93,10 @@ def quiet(*command, **options):
     return done.stdout
 
 
-def debian():
+def debian(suite):
     """Creates a Debian with everything except the package."""
-    kind = hashlib.sha256(f"{SUITE} {INCLUDED}".encode()).hexdigest()[:12]
-    folder = KEPT / f"{SUITE}-{kind}"
+    kind = hashlib.sha256(f"{suite} {INCLUDED}".encode()).hexdigest()[:12]
+    folder = KEPT / f"{suite}-{kind}"
     if not folder.exists():
         KEPT.mkdir(parents=True, exist_ok=True)
         print(f"making a Debian in {named(folder)}, once; some minutes", flush=True)
@@ -102,15 +104,15 @@ def debian():
         shutil.rmtree(new, ignore_errors=True)
         quiet(
             "mmdebstrap", "--variant=minbase", "--components=main", f"--include={','.join(INCLUDED)}",
-            "--aptopt=APT::Install-Recommends false", SUITE, new,
+            "--aptopt=APT::Install-Recommends false", suite, new,
         )  # fmt: skip
         new.rename(folder)
     return folder
 
 
-def fill(tree, package):
+def fill(tree, package, suite):
     """Adds the package and our files, and removes everything that identifies one machine."""
-    run("cp", "-a", f"{debian()}/.", tree)
+    run("cp", "-a", f"{debian(suite)}/.", tree)
     inside = tree / "root" / package.name
     shutil.copyfile(package, inside)
     environment = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "DEBIAN_FRONTEND": "noninteractive"}
@@ -215,14 +217,19 @@ def make_disk(tree, folder, seconds):
     return disk
 
 
-def make(package):
-    image = BUILT / f"{package.name.removesuffix('.deb')}.qcow2"
+def image_for_tests(release: str) -> Path:
+    return KEPT / f"debian{release}.qcow2"
+
+
+def make(package, release=SHIPPED):
+    shipped = BUILT / f"{package.name.removesuffix('.deb')}.qcow2"
+    image = shipped if release == SHIPPED else image_for_tests(release)
     KEPT.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=KEPT) as name, made_whole(image) as part:
         folder = Path(name)
         tree = folder / "tree"
         tree.mkdir()
-        fill(tree, package)
+        fill(tree, package, SUITES[release])
         disk = make_disk(tree, folder, time_of_the_source())
         quiet("qemu-img", "convert", "-c", "-O", "qcow2", disk, part)
     return image
@@ -255,6 +262,7 @@ def main():
     arguments.add_argument(
         "--missing", action="store_true", help="print what it lacks here; make nothing"
     )
+    arguments.add_argument("--debian", choices=SUITES, default=SHIPPED, help="the release")
     wanted = arguments.parse_args()
     if wanted.missing:
         print(missing())
@@ -264,7 +272,7 @@ def main():
         raise SystemExit("there is no package: make deb")
     if lacking := missing():
         raise SystemExit(f"a disk image needs {lacking}: scripts/setup.sh images")
-    image = make(package)
+    image = make(package, wanted.debian)
     print(f"{named(image)}  {image.stat().st_size / 1e6:.1f} MB")
 
 

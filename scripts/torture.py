@@ -145,14 +145,14 @@ def upgrade_package() -> Step:
     return step
 
 
-def qemu() -> Step:
-    """Builds the disk image and boots it."""
-    step = machines("appliance")
+def qemu(scenario: str, *image_options: str) -> Step:
+    """Builds a disk image, and runs a scenario that boots it."""
+    step = machines(scenario)
     asked = [sys.executable, "packaging/qcow2.py", "--missing"]
     lacking = subprocess.run(asked, cwd=ROOT, capture_output=True, text=True).stdout.strip()
     if lacking:
         step.skip = f"a disk image needs {lacking}"
-    step.commands.insert(0, asked[:-1])
+    step.commands.insert(0, [*asked[:-1], *image_options])
     return step
 
 
@@ -183,7 +183,7 @@ PARTS: dict[str, Callable[[], Step]] = {
     "nemesis-versions": lambda: beside_earlier(series("nemesis-versions", 3, "11-12")),
     "nemesis-litefs": lambda: series("nemesis-litefs", 3, "1-4", "--litefs"),
     "operator": lambda: script("operator", "tests/torture/operator_run.py", "--rounds=4"),
-    "half-faults": lambda: script("half-faults", "tests/torture/half_faults.py", "--rounds=12"),
+    "half-faults": lambda: script("half-faults", "tests/torture/half_faults.py", "--minutes=30"),
     "litefs": lambda: litefs("litefs", 100),
     "power": lambda: power("power", "--ignored"),
     "power-cuts": lambda: power("power-cuts", "--skip", "nodes::", POWER_LOSS_THOROUGH="1"),
@@ -198,7 +198,8 @@ PARTS: dict[str, Callable[[], Step]] = {
     "machines-debian13": lambda: machines("--debian", "13"),
     "upgrade-package": upgrade_package,
     "machines-litefs": lambda: machines("--engine", "litefs"),
-    "qemu": qemu,
+    "qemu": lambda: qemu("appliance"),
+    "old-kernel": lambda: qemu("old_kernel", "--debian", "12"),
     "site": site,
     "mutants-1": lambda: script("mutants-1", "scripts/mutants.py", "--part", "1/2"),
     "mutants-2": lambda: script("mutants-2", "scripts/mutants.py", "--part", "2/2"),

@@ -18,6 +18,8 @@ INCLUDED = [
     "systemd", "systemd-sysv", "dbus", "iproute2", "nftables", "python3-minimal", "python3", "sqlite3",
     "curl", "netcat-openbsd", "procps", "e2fsprogs", "fuse3", "ca-certificates", "passwd",
 ]  # fmt: skip
+# For the scenarios that NixOS does not run.
+DEBIAN_ONLY = ["ifupdown"]
 # These units are useless in a container that lives for a few minutes.
 MASKED = [
     "apt-daily.timer", "apt-daily-upgrade.timer", "dpkg-db-backup.timer", "e2scrub_all.timer",
@@ -40,7 +42,7 @@ def maker():
 
 
 def base_folder(release):
-    wanted = f"{SUITES[release]} {INCLUDED} {MASKED}"
+    wanted = f"{SUITES[release]} {INCLUDED} {DEBIAN_ONLY} {MASKED}"
     return KEPT / f"debian-{hashlib.sha256(wanted.encode()).hexdigest()[:12]}"
 
 
@@ -56,7 +58,7 @@ def base(release):
         new = folder.with_suffix(".new")
         shutil.rmtree(new, ignore_errors=True)
         with open(KEPT / "debian.log", "w") as log:
-            options = ["--variant=minbase", f"--include={','.join(INCLUDED)}"]
+            options = ["--variant=minbase", f"--include={','.join(INCLUDED + DEBIAN_ONLY)}"]
             command = [maker(), *options, SUITES[release], new]
             done = subprocess.run(command, stdout=log, stderr=log)
         if done.returncode:

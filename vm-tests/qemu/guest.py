@@ -38,8 +38,8 @@ def missing(image):
         return f"there is no {UEFI} (Debian: ovmf)"
     if not Path("/dev/net/tun").exists():
         return "there is no /dev/net/tun"
-    if image is None:
-        return "there is no disk image: make qcow2"
+    if image is None or not image.exists():
+        return "there is no disk image: make qcow2, or make torture PART=old-kernel"
     return None
 
 
