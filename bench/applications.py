@@ -284,7 +284,7 @@ def main() -> None:
     isolation.enter()
     random.seed(1)
     with tempfile.TemporaryDirectory(dir=parent) as folder:
-        site = Site(Path(folder).resolve(), Path(program).resolve(), slow_elections=False)
+        site = Site(Path(folder).resolve(), Path(program).resolve())
         try:
             print(json.dumps({"measure": measure, "soak": soak}[what](site.start(), int(count))))
         finally:

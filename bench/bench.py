@@ -27,6 +27,7 @@ from counts import counts
 from distance import distance
 from five import five
 from folders import files, growth
+from half_faults import half_faults
 from large import joining, large, twenty
 from listeners import events
 from pauses import failover, restarts, switchover
@@ -48,8 +49,8 @@ PARTS = {
     part.__name__: part
     for part in (
         resources, writes, reads, native, bulk, parallel, spread, fifty, lag, events, counts,
-        switchover, failover, restarts, applications, peers, distance, amplification, backup,
-        files, growth, five, large, joining, twenty, litefs,
+        switchover, failover, restarts, applications, half_faults, peers, distance, amplification,
+        backup, files, growth, five, large, joining, twenty, litefs,
     )
 }  # fmt: skip
 

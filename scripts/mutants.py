@@ -70,6 +70,8 @@ PROMISES = [
     "database-is-a-file",
     "programs-run",
     "one-instance",
+    "do-no-harm",
+    "route-around",
 ]
 RULE_NUMBERS = re.findall(r"^\*\*Rule (\d+)\.", (ROOT / "docs/rules.md").read_text(), re.MULTILINE)
 RULES = [f"Rule {number}" for number in sorted(RULE_NUMBERS, key=int)]

@@ -25,7 +25,7 @@ USER, MAIL, PASSWORD = "ada", "ada@example.org", "a-password-of-the-tests"
 
 @pytest.fixture
 def site(tmp_path):
-    site = Site(tmp_path, PROGRAM, slow_elections=False)
+    site = Site(tmp_path, PROGRAM)
     try:
         yield site.start()
     finally:

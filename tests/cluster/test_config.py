@@ -97,7 +97,7 @@ def test_a_changed_setting_is_stored_shown_and_reverted(cluster, node):
     ]
     # The file is not modified. Edits to it take effect at the next start.
     assert (node.config).read_bytes() == before
-    (node.config).write_bytes(before.replace(b"heartbeat: 150ms", b"heartbeat: 60ms"))
+    (node.config).write_bytes(before.replace(b"heartbeat: 50ms", b"heartbeat: 60ms"))
     assert "restart the node" in config(cluster, "diff", node).stdout
     (node.config).write_bytes(before)
     shown = config(cluster, "set", node, "write.commit_timeout", "null").stdout

@@ -10,8 +10,6 @@ import pytest
 
 from harness import LOG_SCHEMA, LONG, Writer, spawn, wait_for
 
-pytestmark = pytest.mark.production_timers
-
 
 def go_on(writers, moment, rows=20):
     """Waits until every writer has written this many rows after that moment."""

@@ -1,7 +1,10 @@
-"""Rule 78, Rule 79: disks and links that are slow, hung or full, with the default timers, as a client sees them."""
+"""do-no-harm, route-around, Rule 78, Rule 79: disks, mounts and links that are slow, hung or full, as a client sees
+them."""
 
 import os
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
@@ -10,7 +13,8 @@ from harness.faulty_disk import FaultyDisk
 from harness.faulty_site import FaultySite
 from harness.guards import application_name, check_counts, status_of
 from harness.site import NAMES
-from harness.slow_links import distance, slow_router
+from harness.slow_links import distance, dropped_packets, slow_router
+from harness.stuck_mount import stuck_mount
 
 # For the tests in which nothing may restart. Their faults last longer than this, and a busy machine's pauses do not.
 LEASE_SECONDS = 8
@@ -87,6 +91,30 @@ def test_the_application_and_the_leadership_leave_a_faulty_disk(site, name, faul
     check_counts(sick, name, answers)
 
 
+def test_the_application_leaves_a_mount_that_does_not_answer(site, name):
+    sick, observer, _ = site.nodes
+    site.lead(sick)
+    before = site.run_application(name, sick)
+    with stuck_mount(sick.daemon_pid()):
+        after = count_elsewhere(site, sick, observer)
+        unfit = f"{sick.name} is unfit: its mount does not answer"
+        wait_for(lambda: unfit in observer.ask_cli("status").stdout, LONG, "the cause")
+    site.wait_for_standbys(name)
+    check_counts(sick, name, [before, after])
+
+
+def test_a_mount_that_was_detached_comes_back(site, name):
+    """The application's open files keep the old mount alive, but no path leads to it."""
+    sick, observer, _ = site.nodes
+    before = site.run_application(name, sick, *LEASE)
+    run("umount", "--lazy", sick.mount)
+    after = count_elsewhere(site, sick, observer)
+    site.wait_for_standbys(name)
+    site.wait_ready()
+    assert "another program has ended the mount" in sick.log()
+    check_counts(sick, name, [before, after])
+
+
 def test_a_node_whose_disk_hangs_keeps_no_write_lock(site):
     sick, leader, _ = site.nodes
     site.lead(leader)
@@ -98,11 +126,56 @@ def test_a_node_whose_disk_hangs_keeps_no_write_lock(site):
         try:
             commit = pool.submit(client.run, "COMMIT")
             leader.sql("locked.db", "INSERT INTO t VALUES ('sound')", timeout=LONG)
+            # The API answers, although it may not know the databases.
+            assert sick.ask("/databases", timeout=LONG)[0] in (200, 503)
+            for path in ("/cluster", "/metrics"):
+                assert sick.ask(path, timeout=LONG)[0] == 200
         finally:
             site.disks[sick].repair()
         # Its outcome is open.
         commit.exception()
     site.same("locked.db")
+
+
+@pytest.mark.parametrize("change", ["creation", "deletion"])
+def test_a_node_answers_while_a_change_of_its_databases_waits_for_the_disk(site, tmp_path, change):
+    """Only the directory of the databases hangs, so the node applies the log up to that change."""
+    sick, leader, _ = site.nodes
+    site.lead(leader)
+    site.create(f"{change}.db", "CREATE TABLE t(x)")
+    disk, databases = FaultyDisk(tmp_path / "disk"), sick.data / "dbs"
+    sick.stop()
+    run("cp", "-a", f"{databases}/.", disk.folder)
+    run("rmdir", disk.folder / "lost+found")
+    run("mount", "--bind", disk.folder, databases)
+    try:
+        sick.start()
+        disk.hang()
+        if change == "creation":
+            leader.sql("another.db", "CREATE TABLE t(x)")
+        else:
+            run("rm", leader.db("deletion.db"))
+        threads = Path(f"/proc/{sick.daemon_pid()}/task")
+        wait_for(lambda: is_syncing(threads, databases), LONG, "the sync of the change")
+        assert sick.ask("/history", timeout=LONG)[0] == 200
+    finally:
+        disk.repair()
+        sick.stop()
+        run("umount", databases)
+        run("rsync", "-a", "--delete", f"{disk.folder}/", databases)
+        disk.remove()
+        sick.start()
+
+
+def is_syncing(threads, folder):
+    """Whether one of these threads waits in a call on a descriptor below the folder (proc_pid_syscall(5))."""
+    for thread in threads.iterdir():
+        with suppress(OSError, IndexError):
+            descriptor = int((thread / "syscall").read_text().split()[1], 16)
+            is_below = (thread / f"fd/{descriptor}").readlink().is_relative_to(folder)
+            if is_below and ") D " in (thread / "stat").read_text():
+                return True
+    return False
 
 
 def test_nothing_moves_when_all_disks_hang(site, name):
@@ -161,9 +234,11 @@ def test_a_large_transaction_on_a_slow_link_holds_up_no_other_database(site):
     site.create("small.db", "PRAGMA journal_mode = wal", *LOG_SCHEMA)
     with (
         leader.changed(write={"commit_timeout": "5s"}),
-        slow_router(site.network, NAMES, mbit=20, queue_ms=20),
+        slow_router(site.network, NAMES, mbit=20, queue_ms=300),
         site.writing("small.db", leader, pause=0.2) as writers,
     ):
         leader.sql("large.db", "INSERT INTO t VALUES (randomblob(18e6))", deadline=4 * LONG)
+        # Bulk data yields before the queue is full.
+        assert [dropped_packets(site.network, name) for name in NAMES] == [0, 0, 0]
     assert writers[0].failures() == []
     site.same("large.db")

@@ -13,6 +13,7 @@ import pytest
 
 from harness import LONG, PROGRAM, SqlError, is_alive, run, wait_for
 from harness.applications import Program
+from harness.client_network import FRONT, add_own_address, client_network, ip, plug_in
 from harness.guards import (
     LONG_LEASE,
     application_name,
@@ -369,34 +370,10 @@ def test_an_address_in_use_is_refused(site, name, address):
     assert "is in use" in site.guard(site.node("n1"), name, address=address).refusal()
 
 
-# A floating address in a network of the clients, apart from that of the cluster.
-FRONT = "10.78.0.50"
-
-
-def ip(machine, words, check=True):
-    return run("ip", "-n", getattr(machine, "name", machine), *words.split(), check=check).stdout
-
-
-def add_own_address(site, name):
-    ip(name, f"address add 10.78.0.{site.network.names.index(name) + 1}/24 dev eth1")
-
-
-def plug_in(site, name):
-    ip("hub", f"link add front-{name} type veth peer name eth1 netns {name}")
-    ip("hub", f"link set front-{name} master front up")
-    ip(name, "link set eth1 up")
-    add_own_address(site, name)
-
-
 @pytest.fixture
 def two_networks(site):
-    ip("hub", "link add front up type bridge")
-    for name in site.network.names:
-        plug_in(site, name)
-    yield
-    for name in site.network.names:
-        ip(name, "link delete eth1", check=False)
-    ip("hub", "link delete front")
+    with client_network(site):
+        yield
 
 
 @pytest.mark.parametrize("options", [[], ["--interface", "eth1"]])

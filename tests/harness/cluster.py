@@ -19,15 +19,6 @@ from harness.processes import (
     wait_for,
 )
 
-# Settings below `raft` for tests that are not about the time of a failover. With the defaults of 150 and 300 ms, a node
-# that gets no processor for half a second loses its leadership in the middle of a test. The longer heartbeat lets an idle node
-# sleep longer.
-SLOW_ELECTIONS = {
-    "heartbeat": "150ms",
-    "election_timeout_min": "600ms",
-    "election_timeout_max": "900ms",
-}
-
 
 class Cluster:
     """A set of nodes in a directory. Signals to their processes kill and pause them."""

@@ -1,4 +1,4 @@
-"""A `Site` with the default timers, whose machines each have a `FaultyDisk`."""
+"""A `Site` whose machines each have a `FaultyDisk`."""
 
 from pathlib import Path
 
@@ -10,7 +10,7 @@ from harness.site import Site, SiteMachine
 
 class FaultySite(Site):
     def __init__(self, folder: Path, program: Path, disk_mib: int = 512) -> None:
-        super().__init__(folder, program, slow_elections=False)
+        super().__init__(folder, program)
         self.disks = {
             machine: FaultyDisk(machine.folder / "disk", disk_mib) for machine in self.nodes
         }
@@ -24,10 +24,12 @@ class FaultySite(Site):
 
         wait_for(leads, LONG, f"{machine} to lead")
 
-    def run_application(self, name: str, holder: SiteMachine, *options: str) -> dict:
+    def run_application(
+        self, name: str, holder: SiteMachine, *options: str, address: str | None = None
+    ) -> dict:
         """Runs the application on `holder`, with two standbys. Returns its first answer."""
         for machine in sorted(self.nodes, key=lambda machine: machine is not holder):
-            self.guard(machine, name, *options, address=None).start()
+            self.guard(machine, name, *options, address=address).start()
             wait_for_state(machine, name, "running")
         self.wait_for_standbys(name)
         return self.answer("/count", host=holder.address)

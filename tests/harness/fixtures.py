@@ -8,7 +8,6 @@ from contextlib import contextmanager
 
 import pytest
 
-from harness.cluster import SLOW_ELECTIONS
 from harness.dev_cluster import DevCluster
 from harness.programs import why_no_cluster
 
@@ -38,21 +37,12 @@ def taking_down():
 
 
 @pytest.fixture(scope="module")
-def make_cluster(request, tmp_path_factory):
-    """Starts clusters, and takes them down after the file's last test. Their elections are slow, unless the file
-    has the marker `production_timers`."""
-    defaults = {
-        "heartbeat": "50ms",
-        "election_timeout_min": "150ms",
-        "election_timeout_max": "300ms",
-    }
-    timers = {f"{key}: {defaults[key]}": f"{key}: {value}" for key, value in SLOW_ELECTIONS.items()}
-    if request.node.get_closest_marker("production_timers"):
-        timers = {}
+def make_cluster(tmp_path_factory):
+    """Starts clusters, and takes them down after the file's last test."""
 
     def make(settings=None, **options):
         folder = tmp_path_factory.mktemp("cluster") / "dev"
-        clusters.append(DevCluster(folder, settings=timers | (settings or {}), **options))
+        clusters.append(DevCluster(folder, settings=settings, **options))
         return clusters[-1].start()
 
     with taking_down() as clusters:

@@ -6,7 +6,6 @@ import os
 from contextlib import contextmanager
 from pathlib import Path
 
-from harness.cluster import SLOW_ELECTIONS
 from harness.exit_codes import TRY_AGAIN
 from harness.node import Daemon
 from harness.processes import LONG, end_process, free_port, run, unmount_below, wait_for
@@ -62,14 +61,12 @@ class Machine(Daemon):
         return joined
 
     def configure(self, **settings):
-        """Configures what separates the nodes on one machine, slow elections, and additional lines below a key."""
+        """Configures what separates the nodes on one machine, and additional lines below a key."""
         text = self.config.read_text()
-        timers = [f"{key}: {value}" for key, value in SLOW_ELECTIONS.items()]
         settings = {
             "api": [f"listen: 127.0.0.1:{self.api_port}", f"socket: {self.socket}"],
             "mount": ["immutable: off"],
             **settings,
-            "raft": [*timers, *settings.get("raft", ())],
         }
         for key, lines in settings.items():
             block = "".join(f"  {line}\n" for line in lines)

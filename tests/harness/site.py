@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from harness import isolation
-from harness.cluster import SLOW_ELECTIONS, Cluster
+from harness.cluster import Cluster
 from harness.guards import Guard, get
 from harness.machine import Machine
 from harness.partitions import PartitionedNetwork
@@ -85,14 +85,14 @@ class SiteMachine(Machine):
 
 
 class Site(Cluster):
-    """Use it in a mount namespace of its own. `slow_elections` is for tests that do not measure a failover."""
+    """Use it in a mount namespace of its own."""
 
-    def __init__(self, folder, program, slow_elections=True):
+    def __init__(self, folder, program):
         self.network = PartitionedNetwork([*NAMES, "client"])
         super().__init__(
             folder, [SiteMachine(folder, name, program, self.network) for name in NAMES]
         )
-        self.slow_elections, self.guards = slow_elections, []
+        self.guards = []
 
     def start(self):
         self.network.make()
@@ -102,23 +102,8 @@ class Site(Cluster):
         first.init().start()
         for machine in others:
             machine.become_member(first)
-        if not self.slow_elections:
-            self.use_default_timers()
         self.wait_ready()
         return self
-
-    def use_default_timers(self):
-        for machine in self.nodes:
-            machine.stop()
-            lines = machine.config.read_text().splitlines(keepends=True)
-            kept = [
-                line
-                for line in lines
-                if line.split(":")[0].strip() not in ("raft", *SLOW_ELECTIONS)
-            ]
-            machine.config.write_text("".join(kept))
-        for machine in self.nodes:
-            machine.start(ready=False)
 
     def guard(self, machine, name, *options, address=f"{ADDRESS}/24", **more):
         """A guard that has not been started yet."""

@@ -6,6 +6,7 @@ As a program, this is a long cable between two new tap devices, until its standa
 """
 
 import fcntl
+import json
 import os
 import select
 import struct
@@ -68,6 +69,12 @@ def slow_router(network, names: list[str], mbit: int, queue_ms: int) -> Iterator
         yield
     finally:
         change("del")
+
+
+def dropped_packets(network, name: str) -> int:
+    """How many packets for this machine have not fitted into the queue of the `slow_router`."""
+    command = [*network.inside(SWITCH), "tc", "-statistics", "-json", "qdisc", "show", "dev", name]
+    return json.loads(subprocess.run(command, capture_output=True, check=True).stdout)[0]["drops"]
 
 
 def main(first: str, second: str, seconds: str) -> None:

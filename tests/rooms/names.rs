@@ -7,7 +7,7 @@ use std::fs;
 
 use crate::source::{files_below, rooms, root};
 
-const PROMISES: [&str; 17] = [
+const PROMISES: [&str; 19] = [
     "no-lost-ack",
     "one-history",
     "invisible-until-committed",
@@ -25,6 +25,8 @@ const PROMISES: [&str; 17] = [
     "database-is-a-file",
     "programs-run",
     "one-instance",
+    "do-no-harm",
+    "route-around",
 ];
 
 #[test]

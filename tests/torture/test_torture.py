@@ -65,3 +65,13 @@ def test_an_operator_who_wipes_all_machines_in_turn_loses_nothing(tmp_path):
     options = ["--procedures", "wipe-in-turn", "--folder", tmp_path]
     done = run(sys.executable, HERE / "operator_run.py", *options, check=False, deadline=BEYOND)
     assert done.returncode == 0, done.stderr + done.stdout
+
+
+def test_the_application_is_as_available_as_promised_under_half_faults():
+    """do-no-harm, route-around. The lease is longer than the default, because the machine is busy."""
+    if reason := isolation.why_not(newest_build()):
+        pytest.skip(reason)
+    faults = ["hung disk", "lost client link", "loss, third node 70 ms away", "stall of 3 s"]
+    options = ["--lease", "6s", "--faults", *faults]
+    done = run(sys.executable, HERE / "half_faults.py", *options, check=False, deadline=BEYOND)
+    assert done.stdout.endswith("4 passed, 0 failed, 0 skipped\n"), done.stderr + done.stdout
