@@ -131,7 +131,7 @@ mod tests {
             let [rtt_us, min_rtt_us] = [rtt_ms, min_rtt_ms].map(|ms| ms as u32 * 1000);
             let bytes_sent = bytes_acked + bytes;
             let info =
-                TcpInfo { rtt_us, min_rtt_us, bytes_acked, bytes_sent, ..TcpInfo::default() };
+                TcpInfo { rtt_us, bytes_acked, min_rtt_us, bytes_sent, ..TcpInfo::default() };
             window.adjust(&info, now);
         }
         (rtt_ms, window.bytes)
