@@ -26,6 +26,7 @@ from here, and the others from their modules:
     systemd.py           the socket on which systemd is notified
     small_disk.py        a disk that runs out of room for blocks
     faulty_disk.py       a disk that is slow, hangs or is full
+    stuck_mount.py       a mount that reads no more requests
     slow_links.py        a distant machine, and a router with long queues
     exit_codes.py        the exit codes of litefs-py
 
@@ -35,7 +36,8 @@ Ways to start nodes:
     machine.py           the operator's commands: init, token create, join, node
     places.py            the same on three machines with the manual's paths
     site.py              the same on three machines in network namespaces, with a client
-    faulty_site.py       that site with the default timers and faulty disks
+    faulty_site.py       that site with faulty disks
+    client_network.py    a second network for its clients
     supervised.py        single daemons that are started again whenever they end; descriptor_store.py keeps their mounts
     litefs_cluster.py    `litefs-py dev` with LiteFS; bare_litefs.py: LiteFS alone, with consul.py
 

@@ -30,7 +30,7 @@ const STABLE_TIME: Duration = Duration::from_mins(1);
 
 /// Rule 78: an application leaves a machine that has had a fault for this long, for one that has had none for as long. So
 /// neither a short fault nor one that all machines share moves it.
-const FAULT_DELAY: Duration = Duration::from_secs(5);
+const FAULT_DELAY: Duration = Duration::from_secs(4);
 
 const BACKOFF_UNIT: Duration = Duration::from_millis(250);
 

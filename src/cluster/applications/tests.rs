@@ -317,9 +317,9 @@ fn leaves_only_for_a_better_machine(with_fault: fn(bool, Report) -> Report) {
         (leader.web().is_ending(), leader.state.applications().standbys(leader.web()).len())
     };
     assert_eq!(run(true, true, 60), (false, 0));
-    assert_eq!(run(true, false, 4), (false, 1), "the ports of a switch return one by one");
+    assert_eq!(run(true, false, 3), (false, 1), "the ports of a switch return one by one");
     assert_eq!(run(false, false, 60), (false, 1));
-    assert_eq!(run(true, false, 4), (false, 1));
+    assert_eq!(run(true, false, 3), (false, 1));
     assert_eq!(run(true, false, 1), (true, 1));
     assert_eq!(leader.hear(with_fault(true, ended(1, epoch, None))), None);
     assert!(leader.hear(idle(2)).is_some());

@@ -136,7 +136,7 @@ impl<'a> Dialer<'a> {
                 .map_err(|_| failed(io::Error::new(io::ErrorKind::TimedOut, "it timed out")))??;
         let verdict = verdict_of(&answer)
             .ok_or_else(|| failed(invalid("the answer to the hello cannot be read")))?;
-        connection.admit(peer.id, purpose);
+        connection.admit(peer.id, purpose.max_frame(), purpose.window_bytes_min());
         verdict.map(|()| connection).map_err(|reason| MeshError::Rejected {
             node: peer.id,
             address: peer.address.clone(),
@@ -298,7 +298,7 @@ async fn check<M: Fn(&str) -> Option<NodeId>>(
             return Err(NotAdmitted::Rejected { name, reason, stranger });
         }
     };
-    connection.admit(from, purpose);
+    connection.admit(from, purpose.max_frame(), purpose.window_bytes_min());
     Ok(Admitted::Member { from, purpose, connection })
 }
 

@@ -13,7 +13,7 @@ use tokio_rustls::TlsStream;
 
 use super::send_window::SendWindow;
 use crate::core::NodeId;
-use crate::mesh::{LogThrottle, Purpose};
+use crate::mesh::LogThrottle;
 
 /// The length of a frame's header, in bytes.
 const HEADER: usize = 4;
@@ -91,13 +91,18 @@ impl Connection {
         tokio::io::join(early.chain(receiver.io), sender.io.into_inner())
     }
 
-    /// After the hello: the other side is known, and longer frames are allowed.
-    pub(in crate::mesh) fn admit(&mut self, from: NodeId, purpose: Purpose) {
+    /// After the hello: the other side is known, and longer frames are allowed. A connection for bulk data gets a window.
+    pub(in crate::mesh) fn admit(
+        &mut self,
+        from: NodeId,
+        max: usize,
+        window_bytes_min: Option<usize>,
+    ) {
         let window = |bytes_min| SendWindow::new(self.sender.socket, bytes_min);
-        self.sender.window = purpose.window_bytes_min().map(window);
-        self.sender.max = purpose.max_frame();
+        self.sender.window = window_bytes_min.map(window);
+        self.sender.max = max;
         self.receiver.is_bulk = self.sender.window.is_some();
-        self.receiver.decoder.max = purpose.max_frame();
+        self.receiver.decoder.max = max;
         self.receiver.from = Some(from);
     }
 }
