@@ -91,6 +91,17 @@ def test_the_application_and_the_leadership_leave_a_faulty_disk(site, name, faul
     check_counts(sick, name, answers)
 
 
+def test_a_nearly_full_disk_of_another_node_does_not_stop_small_files(site):
+    """The disk is below the reserve of files, but has enough room to keep working."""
+    sick, writer, _ = site.nodes
+    site.disks[sick].fill(free_mib=80)
+    wait_for(lambda: "has less than" in (disk_of(writer, sick)["fault"] or ""), LONG, "the cause")
+    script = 'mkdir "$0" && for n in $(seq 50); do head -c 20000 /dev/urandom > "$0/$n"; done'
+    run("sh", "-ec", script, writer.mount / "small")
+    writer.barrier()
+    assert sum(file.stat().st_size for file in (writer.mount / "small").iterdir()) == 50 * 20000
+
+
 def test_the_application_leaves_a_mount_that_does_not_answer(site, name):
     sick, observer, _ = site.nodes
     site.lead(sick)

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::cluster_settings::ClusterSettings;
 use super::message::{Message, NoAnswer, Restart, Room, Standing};
-use super::room::{MemberRoom, room_of, size_limit};
+use super::room::{MemberRoom, RoomMeter, size_limit};
 use crate::cluster::{CRASH_RETURN_TIME, RETURN_TIME};
 use crate::core::config::{ChangeError, shared_digests};
 use crate::core::engine::{ConfigDifference, Disk};
@@ -61,8 +61,9 @@ impl Standings {
 
     /// Runs until the node stops.
     pub async fn run(self: Arc<Self>) {
+        let mut meter = RoomMeter::default();
         loop {
-            self.measure_room().await;
+            self.measure_room(&mut meter).await;
             self.exchange(ANSWER_TIMEOUT).await;
             self.limit_files();
             tokio::time::sleep(EXCHANGE_INTERVAL).await;
@@ -186,7 +187,7 @@ impl Standings {
         }
     }
 
-    async fn measure_room(&self) {
+    async fn measure_room(&self, meter: &mut RoomMeter) {
         let membership = Arc::clone(&self.membership);
         let measure = move || {
             // The size comes first, so that what is applied in between counts as used twice rather than never.
@@ -199,10 +200,10 @@ impl Standings {
                 .filter(|disk| disk.f_blocks > 0)?;
             let [bytes, free] =
                 [disk.f_blocks, disk.f_bavail].map(|blocks| blocks.saturating_mul(disk.f_frsize));
-            Some(room_of(Disk { bytes, free }, tree_bytes))
+            Some((Disk { bytes, free }, tree_bytes))
         };
-        let room = tokio::task::spawn_blocking(measure).await;
-        *self.room.lock() = room.ok().flatten();
+        let measured = tokio::task::spawn_blocking(measure).await.ok().flatten();
+        *self.room.lock() = measured.map(|(disk, tree_bytes)| meter.measure(disk, tree_bytes));
     }
 
     fn limit_files(&self) {

@@ -4,12 +4,27 @@ use super::message::Room;
 use crate::core::engine::Disk;
 use crate::files::{SizeLimit, content_reserve_bytes};
 
-/// The room on a disk that has a tree of this size.
-pub fn room_of(disk: Disk, tree_bytes: u64) -> Room {
-    let reserve_bytes = content_reserve_bytes(disk.bytes);
-    Room {
-        tree_bytes_max: (tree_bytes + disk.free).saturating_sub(reserve_bytes),
-        is_exhausted: disk.free < reserve_bytes / 4,
+/// Follows the room on this node's disk.
+#[derive(Default)]
+pub struct RoomMeter {
+    /// The size that the tree had when the disk last had a quarter more than its reserve.
+    tree_bytes_with_room: Option<u64>,
+}
+
+impl RoomMeter {
+    /// If something other than files takes the reserve, the tree may still grow by an eighth of it. Otherwise a full disk
+    /// of a standby would fail every write of an application (do-no-harm).
+    pub fn measure(&mut self, disk: Disk, tree_bytes: u64) -> Room {
+        let reserve_bytes = content_reserve_bytes(disk.bytes);
+        if disk.free >= reserve_bytes + reserve_bytes / 4 {
+            self.tree_bytes_with_room = Some(tree_bytes);
+        }
+        let leaving = |free_bytes| (tree_bytes + disk.free).saturating_sub(free_bytes);
+        let grown = self.tree_bytes_with_room.map_or(0, |bytes| bytes + reserve_bytes / 8);
+        Room {
+            tree_bytes_max: grown.clamp(leaving(reserve_bytes), leaving(reserve_bytes / 4)),
+            is_exhausted: disk.free < reserve_bytes / 4,
+        }
     }
 }
 
@@ -54,6 +69,23 @@ mod tests {
             room: Some(Room { tree_bytes_max, is_exhausted }),
         };
         size_limit(&members.map(member)).unwrap().bytes
+    }
+
+    /// Rule 52, do-no-harm.
+    #[test]
+    fn only_a_reserve_that_something_else_has_taken_leaves_the_files_some_room() {
+        let limit_mib = |steps: &[(u64, u64)]| {
+            let mut meter = RoomMeter::default();
+            let measure = |(free, tree): &(u64, u64)| {
+                meter.measure(Disk { bytes: 1 << 40, free: free << 20 }, tree << 20)
+            };
+            steps.iter().map(measure).collect::<Vec<_>>().pop().unwrap().tree_bytes_max >> 20
+        };
+        assert_eq!(limit_mib(&[(1000, 100), (640, 460), (512, 588)]), 588, "files have filled it");
+        assert_eq!(limit_mib(&[(1000, 100), (300, 100)]), 164);
+        assert_eq!(limit_mib(&[(1000, 100), (300, 100), (236, 164)]), 164);
+        assert_eq!(limit_mib(&[(1000, 100), (130, 100)]), 102, "a quarter always stays");
+        assert_eq!(limit_mib(&[(300, 100)]), 0, "the cause is unknown");
     }
 
     /// Rule 52.
