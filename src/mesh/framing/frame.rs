@@ -24,7 +24,7 @@ const BUFFER_KEPT_MAX: usize = 256 << 10;
 /// Small frames are collected in a buffer of this size and sent as one TLS record.
 const WRITE_BUFFER_BYTES: usize = 16 << 10;
 /// The other side may take this long for a frame, plus a second for each MiB. For bulk data, which may be slow, the time
-/// counts from the last progress.
+/// starts again after each [`READ_BYTES`].
 const FRAME_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The timeout for a frame of this size.
@@ -217,7 +217,7 @@ pub struct FrameReceiver {
     pub(in crate::mesh) silence: Option<Duration>,
     /// The member at the other end, once it is known.
     from: Option<NodeId>,
-    /// When the incomplete frame began to arrive, or for bulk data when its last bytes did.
+    /// When the incomplete frame began to arrive, or for bulk data when its last [`READ_BYTES`] were complete.
     began: Option<Instant>,
     is_bulk: bool,
 }
@@ -274,7 +274,7 @@ impl FrameReceiver {
             if received == 0 {
                 return if self.decoder.is_empty() { Ok(None) } else { Err(FrameError::Cut) };
             }
-            if self.is_bulk {
+            if self.is_bulk && self.decoder.buffer.len() % READ_BYTES < received {
                 self.began = None;
             }
         }

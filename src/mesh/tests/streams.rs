@@ -143,21 +143,23 @@ async fn a_stalled_frame_times_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_frame_of_bulk_data_may_take_any_time_while_its_bytes_arrive() {
+async fn a_frame_of_bulk_data_may_take_long_while_it_makes_progress() {
     let ca = Ca::create("test").expect("a CA");
     let mut node = Node::start(config(&ca, 2, vec![peer(1, "127.0.0.1:1")])).await;
     let (mut raw, _) = good(&ca, Purpose::Bulk).hello(&node.address()).await.expect("let in");
     let (_, mut stream) = soon("the stream", node.bulk.recv()).await.expect("a stream");
     let limit = Duration::from_secs(1);
     stream.receiver.frame_timeout = limit;
+    let body = vec![7; 40 << 13];
     let drip = async {
-        for byte in [0, 0, 0, 40].into_iter().chain([7; 40]) {
-            raw.write_all(&[byte]).await.expect("sent");
+        raw.write_u32(body.len() as u32).await.expect("sent");
+        for piece in body.chunks(1 << 13) {
+            raw.write_all(piece).await.expect("sent");
             tokio::time::sleep(limit / 30).await;
         }
     };
     let (frame, ()) = tokio::join!(stream.receiver.recv_unless_silent(limit), drip);
-    assert_eq!(frame.expect("good").expect("a frame"), [7; 40].as_slice());
+    assert_eq!(frame.expect("good").expect("a frame"), body);
     let silent = stream.receiver.recv_unless_silent(Duration::from_millis(10)).await;
     assert!(matches!(silent, Err(FrameError::Silent(_))), "{silent:?}");
 }
