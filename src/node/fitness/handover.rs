@@ -12,6 +12,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A fault has to last this long. By then the other nodes have reported whether they have it too.
 const FAULT_TIME: Duration = Duration::from_secs(3);
 
+/// With only a stuck mount, the leader moves its applications first, because a successor would count their delay anew.
+const MOUNT_FAULT_TIME: Duration = Duration::from_secs(5);
+
 /// The pause after a handover that failed.
 const FAILURE_PAUSE: Duration = Duration::from_secs(10);
 
@@ -28,7 +31,9 @@ pub async fn leave_faulty_disk(fitness: Arc<Fitness>) {
             since = None;
             continue;
         };
-        if since.get_or_insert_with(Instant::now).elapsed() < FAULT_TIME {
+        let is_mount = fitness.blocking_fault().is_some() && !fitness.own_disk().is_slow();
+        let time = if is_mount { MOUNT_FAULT_TIME } else { FAULT_TIME };
+        if since.get_or_insert_with(Instant::now).elapsed() < time {
             continue;
         }
         if !std::mem::replace(&mut is_logged, true) {
