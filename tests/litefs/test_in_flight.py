@@ -1,6 +1,8 @@
 """A commit that SQLite had acknowledged, but LiteFS had not processed when it ended, so that only the WAL has it."""
 
+import os
 import shutil
+import signal
 import sqlite3
 import time
 from contextlib import closing, contextmanager
@@ -25,6 +27,8 @@ def stop_beneath_an_application(cluster, db, log, nodes):
     with cluster.roving(db, log) as rover:
         rover.wrote(time.time())
         leader = cluster.leader()
+        # LiteFS ends a moment after its daemon. The application must not close the database meanwhile, and remove its WAL.
+        os.kill(leader.litefs_pid(), signal.SIGSTOP)
         for node in nodes(leader):
             cluster.kill(node)
     return leader
