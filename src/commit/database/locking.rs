@@ -301,9 +301,10 @@ impl Database {
         let mut applied = self.shared.applied.subscribe();
         self.shared.runtime.spawn(async move {
             let reached = applied.wait_for(|entry| entry.index >= index);
-            if let Ok(Ok(_)) =
-                tokio::time::timeout(database.shared.settings.now().lock_wait, reached).await
-            {
+            let reached = tokio::time::timeout(database.shared.settings.now().lock_wait, reached);
+            // The result has a read lock of `applied`. The step takes that lock again, and would deadlock with a writer
+            // on another thread, so the result is consumed first.
+            if reached.await.is_ok_and(|reached| reached.is_ok()) {
                 database.step(Event::LogApplied);
             }
         });
