@@ -1,11 +1,11 @@
-# What people and CI call. Each target installs what it needs (scripts/setup.sh; quick when all is
+# What people and CI call. Each target installs what it needs (tests/scripts/setup.sh; quick when all is
 # there). `make help` lists them.
 
 .DEFAULT_GOAL := help
 .PHONY: help build dist wheels static deb oci qcow2 fmt lint test verify torture bench demo setup
 
-# Which part of `make torture` (scripts/torture.py lists them); empty: all that has not passed yet. Which
-# parts of `make bench` (bench/bench.py lists them), and its options: PART='writes reads --quick'.
+# Which part of `make torture` (tests/scripts/torture.py lists them); empty: all that has not passed yet. Which
+# parts of `make bench` (tests/bench/bench.py lists them), and its options: PART='writes reads --quick'.
 PART ?=
 # Some steps of `make lint`, `make test` or `make verify`, such as STEPS='files nemesis'; empty: all.
 STEPS ?=
@@ -16,61 +16,61 @@ help: ## this list
 	@grep -hE '^[a-z0-9]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9]+):.*## /\1\t/' | expand -t 12
 
 setup: ## installs everything that any target needs
-	@scripts/setup.sh
+	@tests/scripts/setup.sh
 
 build: ## the program, for release: target/release/litefs-py
-	@scripts/setup.sh rust
+	@tests/scripts/setup.sh rust
 	cargo build --locked --release
 
 dist: ## the program as it is shipped: target/dist/litefs-py; some minutes
-	@scripts/setup.sh rust
+	@tests/scripts/setup.sh rust
 	cargo build --locked --profile dist
 
 wheels: ## wheels of the Python packages and the sdist, into python/dist; ARCH=aarch64: for that machine
-	@scripts/setup.sh rust uv static $(filter aarch64,$(ARCH))
+	@tests/scripts/setup.sh rust uv static $(filter aarch64,$(ARCH))
 	cd python && .venv/bin/python tools/wheels.py $(if $(ARCH),--arch $(ARCH))
 
 static: ## the same without any library: target/MACHINE-unknown-linux-musl/dist/litefs-py
-	@scripts/setup.sh rust packages
+	@tests/scripts/setup.sh rust packages
 	cargo build --locked --profile dist --target $$(uname -m)-unknown-linux-musl
 
 deb: static ## the Debian package: target/packages/litefs-py_VERSION_ARCH.deb
-	python3 packaging/deb.py
+	python3 images/packaging/deb.py
 
 oci: static ## the container image: target/packages/litefs-py_VERSION_ARCH.oci.tar
-	python3 packaging/oci.py
+	python3 images/packaging/oci.py
 
 qcow2: deb ## the disk of a machine, for BIOS and UEFI: target/packages/litefs-py_VERSION_ARCH.qcow2
-	@scripts/setup.sh images
-	python3 packaging/qcow2.py
+	@tests/scripts/setup.sh images
+	python3 images/packaging/qcow2.py
 
 fmt: ## formats all code
-	@scripts/setup.sh rust python uv
+	@tests/scripts/setup.sh rust python uv
 	cargo fmt
 	.venv/bin/ruff format $(wildcard tests demo bench scripts packaging vm-tests)
 	cd python && .venv/bin/ruff format
 
 lint: ## formatting, clippy, dependencies, Python, shell and Nix; changes nothing
-	@scripts/setup.sh system rust packages
-	@python3 scripts/steps.py lint $(STEPS)
+	@tests/scripts/setup.sh system rust packages
+	@python3 tests/scripts/steps.py lint $(STEPS)
 
 test: ## the tests that find most, within 12 minutes; ends with one table
-	@scripts/setup.sh system rust
-	@python3 scripts/steps.py test $(STEPS)
+	@tests/scripts/setup.sh system rust
+	@python3 tests/scripts/steps.py test $(STEPS)
 
 verify: ## the other tests and lints that CI runs
-	@scripts/setup.sh system rust web go litefs s3 packages
-	@python3 scripts/steps.py verify $(STEPS)
+	@tests/scripts/setup.sh system rust web go litefs s3 packages
+	@python3 tests/scripts/steps.py verify $(STEPS)
 
 torture: ## what takes longer, in parts of at most 40 minutes; PART=nemesis-3 for one; goes on where it was
-	@scripts/setup.sh system rust python uv litefs s3 packages images aarch64
-	@python3 scripts/torture.py $(PART)
+	@tests/scripts/setup.sh system rust python uv litefs s3 packages images aarch64
+	@python3 tests/scripts/torture.py $(PART)
 
-bench: static ## measures beside plain SQLite, into bench/results; half an hour, 40 GB; PART='writes --quick'
-	@scripts/setup.sh system rust litefs s3 keepalived gluster
-	python3 bench/bench.py $(PART)
+bench: static ## measures beside plain SQLite, into tests/bench/results; half an hour, 40 GB; PART='writes --quick'
+	@tests/scripts/setup.sh system rust litefs s3 keepalived gluster
+	python3 tests/bench/bench.py $(PART)
 
 demo: ## three nodes, real data and a web application, with machines killed; cleans up after itself
-	@scripts/setup.sh system rust
+	@tests/scripts/setup.sh system rust
 	cargo build --locked --profile demo
-	python3 demo/demo.py --program target/demo/litefs-py
+	python3 tests/demo/demo.py --program target/demo/litefs-py

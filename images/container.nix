@@ -1,4 +1,4 @@
-# The container image by Nix. packaging/container.json describes it, and also the one that `make oci` makes.
+# The container image by Nix. images/packaging/container.json describes it, and also the one that `make oci` makes.
 {
   cacert,
   dockerTools,

@@ -107,7 +107,7 @@ in
       ''
         nixfmt --check $(find . -name '*.nix')
         deadnix --fail .
-        shellcheck .ci/run scripts/*.sh scripts/isolated packaging/deb/p* images/install images/machine/*
+        shellcheck .ci/run tests/scripts/*.sh tests/scripts/isolated images/packaging/deb/p* images/install images/machine/*
       '';
 }
 // lib.mapAttrs' (name: module: lib.nameValuePair "module-${name}" (evaluated name module)) modules

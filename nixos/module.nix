@@ -1,4 +1,4 @@
-# `services.litefs-py`. The unit comes from the package (packaging/litefs-py.service), and this module adds what NixOS
+# `services.litefs-py`. The unit comes from the package (images/packaging/litefs-py.service), and this module adds what NixOS
 # needs.
 {
   config,

@@ -40,8 +40,8 @@ rustPlatform.buildRustPackage (finalAttrs: {
   doCheck = false;
 
   postInstall = ''
-    install -Dm644 -t $out/lib/systemd/system packaging/litefs-py.service packaging/litefs-py-stop.service packaging/litefs-py.target
-    install -Dm644 -t $out/share/litefs-py packaging/exec.conf
+    install -Dm644 -t $out/lib/systemd/system images/packaging/litefs-py.service images/packaging/litefs-py-stop.service images/packaging/litefs-py.target
+    install -Dm644 -t $out/share/litefs-py images/packaging/exec.conf
     substituteInPlace $out/lib/systemd/system/litefs-py.service --replace-fail /usr/bin $out/bin
   ''
   + lib.optionalString (stdenv.buildPlatform.canExecute stdenv.hostPlatform) ''

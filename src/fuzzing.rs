@@ -1,9 +1,9 @@
 //! What is fuzzed: every parser of bytes that come from a disk or from the network, by the name of
-//! its target in `fuzz/`. Each room brings its own checks, beside its parsers: bytes are refused or
+//! its target in `tests/fuzz/`. Each room brings its own checks, beside its parsers: bytes are refused or
 //! understood, never a panic, and what was understood comes back when it is encoded and read again.
 //! Memory is bounded by the fuzzer's own limits.
 //!
-//! `scripts/fuzz.py` runs them; the corpus, the files that a run once failed with among it, is
+//! `tests/scripts/fuzz.py` runs them; the corpus, the files that a run once failed with among it, is
 //! checked by every `cargo test`.
 
 #![allow(clippy::missing_panics_doc)] // a panic is what is looked for
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     fn corpus(target: &Target) -> PathBuf {
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(target.name)
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz/corpus").join(target.name)
     }
 
     /// Every file of the corpus: the seeds, and what a fuzzer once found.
@@ -96,10 +96,10 @@ mod tests {
         }
     }
 
-    /// Each target is one of `fuzz/Cargo.toml`, and the other way round.
+    /// Each target is one of `tests/fuzz/Cargo.toml`, and the other way round.
     #[test]
     fn the_targets_are_those_of_the_fuzz_package() {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/fuzz_targets");
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz/fuzz_targets");
         let mut there: Vec<String> = fs::read_dir(folder)
             .unwrap()
             .map(|entry| entry.unwrap().path().file_stem().unwrap().to_string_lossy().into())

@@ -1,7 +1,7 @@
 //! The Go module `github.com/superfly/ltx` reads our LTX files, and we read its files. Both must have the same content,
 //! and a page index that finds each page.
 //!
-//! It needs Go, and the module from its proxy or cache. `scripts/setup.sh go` installs both.
+//! It needs Go, and the module from its proxy or cache. `tests/scripts/setup.sh go` installs both.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::fmt::Write as _;
@@ -24,7 +24,7 @@ struct File {
 
 #[test]
 fn go_and_rust_read_the_ltx_files_of_each_other() {
-    let go = find_go().expect("this test needs Go; run scripts/setup.sh go");
+    let go = find_go().expect("this test needs Go; run tests/scripts/setup.sh go");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/ltx_go");
     let dir = tempfile::tempdir().unwrap();
     let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));

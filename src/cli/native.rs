@@ -1,4 +1,4 @@
-//! `litefs-py native`: the library with which programs read at native speed. Its source is in `native/`, and keeps
+//! `litefs-py native`: the library with which programs read at native speed. Its source is in `src/native/`, and keeps
 //! Rules 40 to 42.
 
 use std::io::{self, Write};

@@ -1,4 +1,4 @@
-//! A read lock that a program keeps between its transactions. `native/read_locks.c` implements the program's side.
+//! A read lock that a program keeps between its transactions. `src/native/read_locks.c` implements the program's side.
 //!
 //! Rule 38: the lock stays in the daemon's table the whole time, so the table shows every reader. One word of shared
 //! memory says whether the program is using the lock. The program and the daemon compete for an idle lock with one

@@ -39,11 +39,11 @@ ENABLED = false
 
 
 def program(name):
-    """Finds what scripts/setup.sh has installed, or else a program on PATH."""
+    """Finds what tests/scripts/setup.sh has installed, or else a program on PATH."""
     tools = ROOT / "target" / "tools"
     folders = [tools / "gitea" / "bin", tools / "chromadb" / "bin", tools / "bin"]
     found = shutil.which(name, path=os.pathsep.join([*map(str, folders), os.environ["PATH"]]))
-    assert found, f"there is no {name}: scripts/setup.sh applications"
+    assert found, f"there is no {name}: tests/scripts/setup.sh applications"
     return found
 
 

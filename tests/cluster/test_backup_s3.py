@@ -29,7 +29,7 @@ WAL = "PRAGMA journal_mode = wal"
 
 @pytest.fixture(scope="module")
 def s3(tmp_path_factory):
-    programs = find_minio() or pytest.skip("there is no MinIO: scripts/setup.sh s3")
+    programs = find_minio() or pytest.skip("there is no MinIO: tests/scripts/setup.sh s3")
     server = Minio(programs, tmp_path_factory.mktemp("minio"))
     try:
         yield server.create()

@@ -65,9 +65,9 @@ def test_troubleshooting_quotes_messages_of_the_program(source):
 
 def test_the_command_reference_is_up_to_date():
     environment = {**os.environ, "LITEFS_PY": str(PROGRAM)}
-    made = run(sys.executable, ROOT / "scripts/commands.py", env=environment).stdout
+    made = run(sys.executable, ROOT / "tests/scripts/commands.py", env=environment).stdout
     page = (ROOT / "docs/commands.md").read_text()
-    assert made == page, "python3 scripts/commands.py > docs/commands.md"
+    assert made == page, "python3 tests/scripts/commands.py > docs/commands.md"
 
 
 def test_the_command_reference_has_every_exit_code():

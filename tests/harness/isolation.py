@@ -57,7 +57,7 @@ def end_mount(target):
 
 def reset_inherited_state():
     """Makes this process independent of its caller's signals, umask, locale, time zone and proxies.
-    scripts/isolated does the same for tests that pytest does not run."""
+    tests/scripts/isolated does the same for tests that pytest does not run."""
     signal.pthread_sigmask(signal.SIG_SETMASK, [])
     # Python itself ignores these two, and restores them for the programs that it starts.
     for number in signal.valid_signals() - {signal.SIGPIPE, signal.SIGXFSZ}:

@@ -10,7 +10,7 @@ ROOT = Path(__file__).resolve().parents[2]
 BUILDS = {profile: ROOT / "target" / profile / "litefs-py" for profile in ("release", "debug")}
 # What the tests run: LITEFS_PY, or the build of `cargo build-for-tests`.
 PROGRAM = Path(os.environ.get("LITEFS_PY", BUILDS["debug"]))
-# Where scripts/setup.sh installs programs.
+# Where tests/scripts/setup.sh installs programs.
 TOOLS = ROOT / "target" / "tools" / "bin"
 # What `go install` builds.
 POCKETBASE = "github.com/pocketbase/pocketbase/examples/base@v0.30.0"
@@ -52,7 +52,7 @@ def find_litefs():
             return path.resolve(), None
     if named:
         return None, f"LITEFS_PY_TEST_LITEFS names {named}, which is no program"
-    return None, "there is no LiteFS: run scripts/setup.sh litefs, or set LITEFS_PY_TEST_LITEFS"
+    return None, "there is no LiteFS: run tests/scripts/setup.sh litefs, or set LITEFS_PY_TEST_LITEFS"
 
 
 @functools.cache

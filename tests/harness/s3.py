@@ -22,7 +22,7 @@ KEYS = {"writer": ["s3:*"], "reader": ["s3:Get*", "s3:List*"]}
 
 
 def find_minio():
-    """Returns the directory in which `scripts/setup.sh s3` has installed MinIO's server and client, or None."""
+    """Returns the directory in which `tests/scripts/setup.sh s3` has installed MinIO's server and client, or None."""
     path = f"{ROOT / 'target' / 'tools' / 'minio' / 'bin'}:{os.environ['PATH']}"
     server = shutil.which("minio", path=path)
     return Path(server).parent if server else None

@@ -1,6 +1,6 @@
 """Fixtures of the tests of `engine: litefs`: a real LiteFS, real daemons, real mounts.
 
-    scripts/setup.sh litefs && pytest tests/litefs
+    tests/scripts/setup.sh litefs && pytest tests/litefs
 
 Without a LiteFS (that variable, or on PATH) they are skipped, and counted.
 """

@@ -1,5 +1,5 @@
 """Every patch here still applies, and every promise and rule has one. That each is caught is for
-`scripts/mutants.py` to show, which takes longer."""
+`tests/scripts/mutants.py` to show, which takes longer."""
 
 import functools
 import re
@@ -66,6 +66,6 @@ def test_the_named_test_exists(mutant: mutants.Mutant) -> None:
 
 
 def test_the_table_is_up_to_date() -> None:
-    """`scripts/mutants.py --table` writes it."""
+    """`tests/scripts/mutants.py --table` writes it."""
     written = (ROOT / "tests" / "mutants" / "README.md").read_text()
     assert written == mutants.HEAD + mutants.table(ALL)

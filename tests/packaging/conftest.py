@@ -18,7 +18,7 @@ sys.path[:0] = [
     str(ROOT / "vm-tests"),
 ]
 
-# scripts/setup.sh puts promtool there.
+# tests/scripts/setup.sh puts promtool there.
 os.environ["PATH"] += f":{ROOT / 'target' / 'tools' / 'bin'}"
 
 # The scenarios that NixOS runs.

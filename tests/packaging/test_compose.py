@@ -1,4 +1,4 @@
-"""The containers of packaging/compose.yaml on three machines, run by crun.
+"""The containers of images/packaging/compose.yaml on three machines, run by crun.
 
 No registry is reached from here, so the application's image is a stand-in: this machine's Python with counter.py.
 Everything else comes from the file: entry point, volumes, capabilities, devices and environment.

@@ -358,7 +358,7 @@ def test_an_application_that_the_node_starts_is_not_hardened(evaluate):
     exec_ = 'engine = "litefs"; settings.litefs.exec = [ "node" "server.js" ];'
     (drop_in,) = evaluate(module(exec_))["dropIns"]
     assert drop_in["path"] == "lib/systemd/system/litefs-py.service.d/exec.conf"
-    assert drop_in["text"] == (ROOT / "packaging/exec.conf").read_text()
+    assert drop_in["text"] == (ROOT / "images/packaging/exec.conf").read_text()
     assert evaluate(module(""))["dropIns"] == []
 
 
@@ -385,7 +385,7 @@ def test_the_litefs_engine_is_configured(evaluate):
 
 def test_the_options_page_matches_the_module(evaluate):
     page = nix_options.page(evaluate(nix_options.MODULE)["options"])
-    assert (ROOT / "docs/nix-options.md").read_text() == page, "scripts/nix_options.py makes it"
+    assert (ROOT / "docs/nix-options.md").read_text() == page, "tests/scripts/nix_options.py makes it"
 
 
 def test_a_file_system_at_the_mount_point_is_reported(evaluate):

@@ -109,8 +109,8 @@ def test_the_source_of_the_package_has_what_its_build_reads():
     source = [word.removeprefix("../") for word in list_after("unions", "nixos/package.nix")]
     assert [path for path in source if not (ROOT / path).exists()] == []
     read = re.findall(r'\b(?:path|build) = "(.+?)"', text_of("Cargo.toml"))
-    read += re.findall(r"(?<= )packaging/\S+", text_of("nixos/package.nix"))
-    for name in steps.git_files("src/*.rs", "native/*.rs"):
+    read += re.findall(r"(?<= )images/packaging/\S+", text_of("nixos/package.nix"))
+    for name in steps.git_files("src/*.rs", "src/native/*.rs"):
         # The package builds no tests.
         code = (ROOT / name).read_text().split("#[cfg(test)]\nmod tests {")[0]
         for included in re.findall(r'include_(?:str|bytes)!\("(.+?)"\)', code):
@@ -122,11 +122,11 @@ def test_the_source_of_the_package_has_what_its_build_reads():
 def test_the_package_installs_what_the_debian_package_does():
     package = text_of("nixos/package.nix")
     units = re.search(r"-t \$out/lib/systemd/system (.+)", package)[1].split()
-    assert sorted(units) == sorted(f"packaging/{unit}" for unit in deb.UNITS)
+    assert sorted(units) == sorted(f"images/packaging/{unit}" for unit in deb.UNITS)
     assert re.search(r"for shell in (.+);", package)[1].split() == list(deb.COMPLETIONS)
     for unit in deb.UNITS:
         is_patched = f"/{unit} --replace-fail /usr/bin " in package
-        assert is_patched == ("/usr/bin" in text_of(f"packaging/{unit}")), unit
+        assert is_patched == ("/usr/bin" in text_of(f"images/packaging/{unit}")), unit
 
 
 def test_the_native_library_is_written_after_the_fixup():

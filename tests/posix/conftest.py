@@ -1,4 +1,4 @@
-"""Test suites of file systems on the mount. `scripts/setup.sh posix` installs them, and `make torture` runs them."""
+"""Test suites of file systems on the mount. `tests/scripts/setup.sh posix` installs them, and `make torture` runs them."""
 
 import pytest
 
@@ -16,7 +16,7 @@ from harness.fixtures import (  # noqa: F401
 def tool():
     def find(name):
         path = ROOT / "target" / "tools" / "bin" / name
-        assert path.exists(), f"there is no {name}: scripts/setup.sh posix"
+        assert path.exists(), f"there is no {name}: tests/scripts/setup.sh posix"
         return path
 
     return find

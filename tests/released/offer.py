@@ -295,7 +295,7 @@ def ended(*command):
 
 
 def debian(program):
-    """Lists the files that packaging/deb.py puts into the Debian package, except the pages of docs/."""
+    """Lists the files that images/packaging/deb.py puts into the Debian package, except the pages of docs/."""
     sys.path.insert(0, str(ROOT / "packaging"))
     import deb
 

@@ -75,7 +75,7 @@ def test_no_background_step_is_the_first_to_install_a_tool(plan):
     """Beside a busy core, such a step gets so little time that its downloads fail."""
     installed = set()
     for step in plan():
-        tools = {tool for cmd in step.commands if cmd[0] == "scripts/setup.sh" for tool in cmd[1:]}
+        tools = {tool for cmd in step.commands if cmd[0] == "tests/scripts/setup.sh" for tool in cmd[1:]}
         assert not (step.is_background and tools - installed), step.name
         installed |= tools
 

@@ -1,6 +1,6 @@
 """Two versions in one cluster.
 
-LITEFS_PY_EARLIER=/path/to/an/earlier/litefs-py    scripts/earlier.py builds it from history
+LITEFS_PY_EARLIER=/path/to/an/earlier/litefs-py    tests/scripts/earlier.py builds it from history
 """
 
 import os

@@ -50,7 +50,7 @@ def pytest(name: str, *arguments: str) -> Step:
 def with_tools(name: str) -> Step:
     """The suite tests/NAME, after the part of setup.sh that installs its programs."""
     step = pytest(name, f"tests/{name}")
-    step.commands.insert(0, ["scripts/setup.sh", name])
+    step.commands.insert(0, ["tests/scripts/setup.sh", name])
     return step
 
 
@@ -65,7 +65,7 @@ def power(name: str, *options: str, **environment: str) -> Step:
 
 def beside_earlier(step: Step) -> Step:
     """Runs the step with the earlier version, which is built from the project's history."""
-    step.commands.insert(0, [sys.executable, "scripts/earlier.py"])
+    step.commands.insert(0, [sys.executable, "tests/scripts/earlier.py"])
     earlier = ROOT / "target" / "earlier" / "build" / "release" / "litefs-py"
     step.environment["LITEFS_PY_EARLIER"] = str(earlier)
     return step
@@ -99,7 +99,7 @@ def wheels() -> Step:
 
 def pythons() -> Step:
     """Runs the unit tests of the Python packages with every version of Python and Django."""
-    step = script("pythons", "scripts/pythons.py")
+    step = script("pythons", "tests/scripts/pythons.py")
     step.environment["LITEFS_PY"] = str(ROOT / "target/release/litefs-py")
     return step
 
@@ -141,14 +141,14 @@ def upgrade_package() -> Step:
     step = machines("rolling_upgrade")
     earlier = ROOT / "target" / "earlier" / "package" / "litefs-py-earlier.deb"
     step.environment["LITEFS_PY_EARLIER_PACKAGE"] = str(earlier)
-    step.commands.insert(0, [sys.executable, "scripts/earlier.py", "--package"])
+    step.commands.insert(0, [sys.executable, "tests/scripts/earlier.py", "--package"])
     return step
 
 
 def qemu(scenario: str, *image_options: str) -> Step:
     """Builds a disk image, and runs a scenario that boots it."""
     step = machines(scenario)
-    asked = [sys.executable, "packaging/qcow2.py", "--missing"]
+    asked = [sys.executable, "images/packaging/qcow2.py", "--missing"]
     lacking = subprocess.run(asked, cwd=ROOT, capture_output=True, text=True).stdout.strip()
     if lacking:
         step.skip = f"a disk image needs {lacking}"
@@ -160,7 +160,7 @@ def site() -> Step:
     """Runs a Django site that is installed from the wheels, on several machines."""
     step = machines("django_site")
     step.environment["LITEFS_PY_SITE"] = str(ROOT / "target" / "site")
-    step.commands.insert(0, [sys.executable, "scripts/wheels_for_machines.py"])
+    step.commands.insert(0, [sys.executable, "tests/scripts/wheels_for_machines.py"])
     return step
 
 
@@ -189,7 +189,7 @@ PARTS: dict[str, Callable[[], Step]] = {
     "power-cuts": lambda: power("power-cuts", "--skip", "nodes::", POWER_LOSS_THOROUGH="1"),
     "model": lambda: model_step("model", "--ignored"),
     "upgrade": lambda: beside_earlier(pytest("upgrade", "tests/cluster/test_rolling_upgrade.py")),
-    "fuzz": lambda: script("fuzz", "scripts/fuzz.py"),
+    "fuzz": lambda: script("fuzz", "tests/scripts/fuzz.py"),
     "soak": lambda: script("soak", "tests/torture/soak.py", "--seconds", "1800"),
     "wheels": wheels,
     "pythons": pythons,
@@ -201,8 +201,8 @@ PARTS: dict[str, Callable[[], Step]] = {
     "qemu": lambda: qemu("appliance"),
     "old-kernel": lambda: qemu("old_kernel", "--debian", "12"),
     "site": site,
-    "mutants-1": lambda: script("mutants-1", "scripts/mutants.py", "--part", "1/2"),
-    "mutants-2": lambda: script("mutants-2", "scripts/mutants.py", "--part", "2/2"),
+    "mutants-1": lambda: script("mutants-1", "tests/scripts/mutants.py", "--part", "1/2"),
+    "mutants-2": lambda: script("mutants-2", "tests/scripts/mutants.py", "--part", "2/2"),
 }
 PARTS |= {f"simulation-{n + 1}": lambda n=n: simulation(n) for n in range(8)}
 PARTS |= {f"django-{n + 1}": lambda n=n: django(n + 1) for n in range(4)}

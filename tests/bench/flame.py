@@ -1,7 +1,7 @@
 """A flame graph as SVG, from what `perf script -F comm,ip,sym` prints.
 
     perf record -F 1499 --call-graph dwarf,16384 -p PID -o node.data sleep 5
-    perf script --no-inline -i node.data -F comm,ip,sym | bench/flame.py TITLE > docs/NAME.svg
+    perf script --no-inline -i node.data -F comm,ip,sym | tests/bench/flame.py TITLE > docs/NAME.svg
 
 Threads are at the bottom, what they call is above; a box is as wide as its part of the processor
 time. Blue: the kernel; orange: this program's own code; green: Raft's library; grey: the rest.

@@ -2,7 +2,7 @@
 # Installs what the other targets need, with the usual package clients. It is idempotent, and prints only what it
 # installs.
 #
-#   scripts/setup.sh PART...
+#   tests/scripts/setup.sh PART...
 #     system  what the daemon and its tests use: FUSE, SQLite, Python, nft, a C compiler
 #     rust    the toolchain of rust-toolchain.toml with rustfmt and clippy
 #     python  .venv with tests/requirements.txt

@@ -48,7 +48,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         let object = out.join(format!("{name}.o"));
         run(Command::new(&compiler)
             .args(&flags)
-            .args([&format!("native/{name}.c"), "-o"])
+            .args([&format!("src/native/{name}.c"), "-o"])
             .arg(&object))?;
         link.arg(object);
     }

@@ -2,7 +2,7 @@
 
     bench.py [--quick] [--rounds N] [--runs N] [PART ...]     parts: see PARTS below; default all
 
-Medians and ranges as a Markdown table on stdout, every single value in bench/results/<date>.json. All
+Medians and ranges as a Markdown table on stdout, every single value in tests/bench/results/<date>.json. All
 nodes and their clients share this machine: absolute figures do not travel, ratios do. Nothing is
 asserted. "reach" is what the project aims for, "got" how far it is; docs/performance.md says how to
 read it.

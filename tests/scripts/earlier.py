@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
 """Builds the earlier version that upgrades are tested from.
 
-    scripts/earlier.py              the program of the commit in tests/cluster/EARLIER:
+    tests/scripts/earlier.py              the program of the commit in tests/cluster/EARLIER:
                                     target/earlier/build/release/litefs-py
-    scripts/earlier.py --package    the Debian package of the commit in tests/packaging/EARLIER, by its own
-                                    packaging/deb.py: target/earlier/package/litefs-py-earlier.deb
+    tests/scripts/earlier.py --package    the Debian package of the commit in tests/packaging/EARLIER, by its own
+                                    images/packaging/deb.py: target/earlier/package/litefs-py-earlier.deb
 
 It needs the git history, and for the package also the tools of `make deb`. It uses only the standard library.
 """
@@ -44,7 +44,7 @@ def package():
     """Its revision makes the package older than the current one, whatever its version is."""
     source = source_of((ROOT / "tests/packaging/EARLIER").read_text().strip(), "package-source")
     built = build(source, "--target", STATIC) / STATIC / "release" / "litefs-py"
-    command = [sys.executable, "packaging/deb.py", "--revision", "0"]
+    command = [sys.executable, "images/packaging/deb.py", "--revision", "0"]
     environment = {**os.environ, "LITEFS_PY_STATIC": str(built)}
     # These variables apply to the current package only.
     for name in ("LITEFS_PY_PACKAGES", "LITEFS_PY_PACKED"):

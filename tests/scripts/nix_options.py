@@ -1,6 +1,6 @@
 """Prints docs/nix-options.md, the options of the NixOS module.
 
-    LITEFS_PY_TEST_NIXPKGS=/path/to/nixpkgs scripts/nix_options.py > docs/nix-options.md
+    LITEFS_PY_TEST_NIXPKGS=/path/to/nixpkgs tests/scripts/nix_options.py > docs/nix-options.md
 
 The `lib` of nixpkgs is enough. A test compares the page with the module.
 """
@@ -19,7 +19,7 @@ MODULE = '{ networking.hostName = "n1"; }'
 OURS = "services.litefs-py."
 HEAD = """# Options of the NixOS module
 
-Of `services.litefs-py`, made from the module by `scripts/nix_options.py`. [nix.md](nix.md) has how they go together.
+Of `services.litefs-py`, made from the module by `tests/scripts/nix_options.py`. [nix.md](nix.md) has how they go together.
 """
 
 

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """The steps of `make lint`, `make test` and `make verify`. torture.py has the long ones.
 
-    scripts/steps.py verify                  all steps of a target
-    scripts/steps.py verify files nemesis    only these, with the steps that they need
+    tests/scripts/steps.py verify                  all steps of a target
+    tests/scripts/steps.py verify files nemesis    only these, with the steps that they need
 
 It ends with one table and the line `N passed, N failed, N skipped`. The exit code is 1 if a test failed, or if one was
 skipped that tests/allowed-skips.txt does not name. target/test-logs has each step's output, and the time of each test.
@@ -86,13 +86,13 @@ def build_step(targets: list[str]) -> Step:
 
 
 def tools_step() -> Step:
-    return Step("tools", [["scripts/setup.sh", "python", "uv", "nextest"]], count_nothing)
+    return Step("tools", [["tests/scripts/setup.sh", "python", "uv", "nextest"]], count_nothing)
 
 
 def downloads_step() -> Step:
     """Fetches what the background steps need. On a busy machine, a server would drop their slow connections."""
     commands = [
-        ["scripts/setup.sh", "deny", "nix"],
+        ["tests/scripts/setup.sh", "deny", "nix"],
         ["cargo", "fetch", "--locked"],
         ["cargo", "fetch", "--locked", "--manifest-path", "tests/model/Cargo.toml"],
         [sys.executable, "tests/sqlite_programs/source.py", "--download"],
@@ -126,15 +126,15 @@ def clippy_step(*needs: str) -> Step:
 def other_lint_steps() -> list[Step]:
     """Dependencies, shell and Nix."""
     deny = [
-        ["scripts/setup.sh", "deny"],
+        ["tests/scripts/setup.sh", "deny"],
         ["cargo", "fetch", "--locked"],
         [str(TOOLS / "cargo-deny"), "--offline", "check", "bans", "licenses", "sources"],
     ]
-    scripts = ["*.sh", ".ci/run", "scripts/isolated", "packaging/deb/p*"]
+    scripts = ["*.sh", ".ci/run", "tests/scripts/isolated", "images/packaging/deb/p*"]
     scripts = git_files(*scripts, "images/machine/*", "images/install")
     nix = git_files("*.nix")
     nix_lints = [
-        ["scripts/setup.sh", "nix"],
+        ["tests/scripts/setup.sh", "nix"],
         [str(TOOLS / "nixfmt"), "--check", *nix],
         [str(TOOLS / "deadnix"), "--fail", *nix],
         ["nix-instantiate", "--parse", *nix],
@@ -216,7 +216,7 @@ def package_steps(profile: str, *options: str) -> tuple[Step, Step, Step]:
         "LITEFS_PY_PACKED": "9" if profile == "dist" else "1",
     }
     build = [["cargo", "build", "--locked", "--profile", profile, "--target", STATIC]]
-    build += [[sys.executable, f"packaging/{kind}.py"] for kind in ("deb", "oci")]
+    build += [[sys.executable, f"images/packaging/{kind}.py"] for kind in ("deb", "oci")]
     run = [sys.executable, "vm-tests/run", *options]
     machines = [[*run, "--prepare"], [ISOLATED, *run]]
     inspect = pytest_step("packages", "tests/packaging")
@@ -238,7 +238,7 @@ def test_steps() -> list[Step]:
     # Much of this build uses one core, so the tests that mostly wait run beside it.
     build = ["cargo", "test", "--locked", "--no-run", "--lib"]
     unit_build = Step("unit build", [build], count_nothing, needs=("build",))
-    demo = [ISOLATED, sys.executable, "demo/demo.py", "--program", PROGRAM]
+    demo = [ISOLATED, sys.executable, "tests/demo/demo.py", "--program", PROGRAM]
     last = [
         nextest_step("units", "--lib", slots=2),
         python_step("python units", "-m", "not integration"),

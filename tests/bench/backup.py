@@ -23,7 +23,7 @@ def backup(bench: Bench) -> None:
     cost_to_writers(bench)
     programs = find_minio()
     if programs is None:
-        raise Skipped("restores: there is no MinIO; scripts/setup.sh s3 installs it")
+        raise Skipped("restores: there is no MinIO; tests/scripts/setup.sh s3 installs it")
     (bench.folder / "s3").mkdir()
     s3 = Minio(programs, bench.folder / "s3")
     try:

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Makes a machine's disk of the Debian package: target/packages/litefs-py_VERSION_ARCH.qcow2.
 
-    packaging/qcow2.py [--package FILE]     default: the newest in target/packages
-    packaging/qcow2.py --debian 12          for the tests: target/qcow2/debian12.qcow2, with Linux 6.1
+    images/packaging/qcow2.py [--package FILE]     default: the newest in target/packages
+    images/packaging/qcow2.py --debian 12          for the tests: target/qcow2/debian12.qcow2, with Linux 6.1
 
 Debian by mmdebstrap, with the package and what is in images/debian and images/machine; GRUB for BIOS and for
 UEFI. No loop device and no mount: the file system is made of a folder. Wants root (for the files' owners),
@@ -271,7 +271,7 @@ def main():
     if package is None:
         raise SystemExit("there is no package: make deb")
     if lacking := missing():
-        raise SystemExit(f"a disk image needs {lacking}: scripts/setup.sh images")
+        raise SystemExit(f"a disk image needs {lacking}: tests/scripts/setup.sh images")
     image = make(package, wanted.debian)
     print(f"{named(image)}  {image.stat().st_size / 1e6:.1f} MB")
 

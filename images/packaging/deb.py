@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Makes the Debian package of the static program, by dpkg-deb: target/packages/litefs-py_VERSION_ARCH.deb.
 
-    packaging/deb.py [--version 0.3.0] [--revision 1]     wants dpkg-deb, readelf
-    LITEFS_PY_STATIC=/path packaging/deb.py               of another program than `make static` builds
+    images/packaging/deb.py [--version 0.3.0] [--revision 1]     wants dpkg-deb, readelf
+    LITEFS_PY_STATIC=/path images/packaging/deb.py               of another program than `make static` builds
 
 Standard library only.
 """

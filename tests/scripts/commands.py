@@ -1,6 +1,6 @@
 """Prints docs/commands.md, which is made from the help of the program.
 
-    python3 scripts/commands.py > docs/commands.md
+    python3 tests/scripts/commands.py > docs/commands.md
 
 It asks target/debug/litefs-py, or the program that LITEFS_PY names. A test compares the page with its output.
 """
@@ -14,7 +14,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 HEAD = """# Commands
 
-<!-- Made by scripts/commands.py from the help of the program. Do not edit. -->
+<!-- Made by tests/scripts/commands.py from the help of the program. Do not edit. -->
 
 `litefs-py COMMAND --help` and `man litefs-py-COMMAND` show the same information.
 

@@ -2,11 +2,11 @@
 """Runs the unit tests of python/ with every version of Python and Django. A version of Python that this machine
 lacks comes from a Debian release that has it.
 
-    scripts/pythons.py
+    tests/scripts/pythons.py
 
 Each Debian is made by mmdebstrap, once, in target/pythons; python/tools/versions.py runs in it, on a copy of the
 source. Ends with `N passed, N failed, N skipped`; a Python that no Debian has counts as skipped. It needs
-root, mmdebstrap and uv (scripts/setup.sh uv). Standard library only.
+root, mmdebstrap and uv (tests/scripts/setup.sh uv). Standard library only.
 """
 
 import os

@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
 """Applies each patch of tests/mutants, which breaks the code on purpose, and checks that the named test fails.
 
-    scripts/mutants.py                 all of them
-    scripts/mutants.py no-lost-ack     those of a promise; or "Rule 6" (or only 6), or a patch's name
-    scripts/mutants.py --part 1/2      the first half: each stays under 40 minutes
-    scripts/mutants.py --list          lists the mutants, and runs nothing
-    scripts/mutants.py --table         prints the table of tests/mutants/README.md
+    tests/scripts/mutants.py                 all of them
+    tests/scripts/mutants.py no-lost-ack     those of a promise; or "Rule 6" (or only 6), or a patch's name
+    tests/scripts/mutants.py --part 1/2      the first half: each stays under 40 minutes
+    tests/scripts/mutants.py --list          lists the mutants, and runs nothing
+    tests/scripts/mutants.py --table         prints the table of tests/mutants/README.md
 
 Works in a copy of the tree, target/mutants/tree, never in the tree itself. First the named tests run on
 the code as it is, and must pass; then each patch is applied, the code must still compile, and the test
@@ -86,9 +86,9 @@ Each patch here breaks one promise or rule in one place, and names a test that m
 
 `test` is `lib FILTER`, a test of `tests/` with its arguments, or `cluster` or `litefs` with `FILE::TEST`.
 
-    scripts/mutants.py                  # applies, builds and runs all of them; "Rule 6" or a name: some
-    scripts/mutants.py --list           # what each breaks, and which test sees it
-    scripts/mutants.py --table > tests/mutants/README.md
+    tests/scripts/mutants.py                  # applies, builds and runs all of them; "Rule 6" or a name: some
+    tests/scripts/mutants.py --list           # what each breaks, and which test sees it
+    tests/scripts/mutants.py --table > tests/mutants/README.md
 
 When a patch no longer applies, make it anew on the changed code. Every promise and rule needs at least one.
 

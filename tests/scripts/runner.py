@@ -15,7 +15,7 @@ from skips import SKIPS_FILE, AllowedSkips
 
 ROOT = Path(__file__).resolve().parent.parent
 LOGS = ROOT / "target" / "test-logs"
-# What `scripts/setup.sh litefs` installs.
+# What `tests/scripts/setup.sh litefs` installs.
 LITEFS = ROOT / "target" / "tools" / "bin" / "litefs"
 
 # So many tests run at the same time. Most tests of real nodes wait more than they compute.

@@ -81,7 +81,7 @@ def configuration(diff_id, created):
         "os": "linux",
         "config": DESCRIBED["config"] | {"Labels": labels(created)},
         "rootfs": {"type": "layers", "diff_ids": [diff_id]},
-        "history": [{"created": created, "created_by": "packaging/oci.py"}],
+        "history": [{"created": created, "created_by": "images/packaging/oci.py"}],
     }
 
 

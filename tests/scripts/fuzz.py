@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
 """Fuzzes every parser that reads bytes from a disk or from the network.
 
-`make torture PART=fuzz` runs each target for a minute. `scripts/fuzz.py --seconds 600 ltx config` runs only these
-two, for longer. The targets are in fuzz/, in the layout of cargo-fuzz. This script builds and runs them with stable
+`make torture PART=fuzz` runs each target for a minute. `tests/scripts/fuzz.py --seconds 600 ltx config` runs only these
+two, for longer. The targets are in tests/fuzz/, in the layout of cargo-fuzz. This script builds and runs them with stable
 Rust, so that cargo-fuzz need not be installed.
 
 New inputs are kept in target/fuzz/corpus for the next run. An input that makes a target fail is saved in
-target/fuzz/artifacts. Repair the parser, and add that file to fuzz/corpus/TARGET, which every `cargo test` checks.
+target/fuzz/artifacts. Repair the parser, and add that file to tests/fuzz/corpus/TARGET, which every `cargo test` checks.
 The script uses only the standard library.
 """
 
