@@ -1,4 +1,4 @@
-# `services.litefs-py.apps`: an existing service runs on one machine at a time, under a guard (docs/failover.md).
+# `services.litefs-py.apps`: an existing service runs on one machine at a time, under a guard (docs/applications.md).
 { config, lib, ... }:
 
 let
@@ -159,7 +159,7 @@ let
 in
 {
   options.services.litefs-py.apps = option (types.attrsOf (types.submodule app)) { } ''
-    Services that run on one machine at a time, and fail over by themselves (docs/failover.md).
+    Services that run on one machine at a time, and fail over by themselves (docs/applications.md).
   '';
 
   config = lib.mkIf (cfg.enable && cfg.apps != { }) {

@@ -165,7 +165,7 @@ def is_typed(block):
     return block.language in ("", "sh") and not any(text.startswith(key) for key in known)
 
 
-BACKUP, FAILOVER = "docs/backup.md", "docs/failover.md"
+BACKUP, FAILOVER = "docs/backup.md", "docs/applications.md"
 FOUNDING = sorted(
     {block.page for block in BLOCKS if "litefs-py init" in block.text and is_typed(block)}
     - {BACKUP}
