@@ -47,7 +47,7 @@ qcow2: deb ## the disk of a machine, for BIOS and UEFI: target/packages/litefs-p
 fmt: ## formats all code
 	@tests/scripts/setup.sh rust python uv
 	cargo fmt
-	.venv/bin/ruff format $(wildcard tests demo bench scripts packaging vm-tests)
+	.venv/bin/ruff format images tests vm-tests
 	cd python && .venv/bin/ruff format
 
 lint: ## formatting, clippy, dependencies, Python, shell and Nix; changes nothing

@@ -133,7 +133,7 @@
           '';
           # What `make demo` runs, with the program of this flake.
           demo = program "litefs-py-demo" ''
-            exec ${lib.getExe pkgs.python3} ${self}/demo/demo.py --program ${litefs-py} "$@"
+            exec ${lib.getExe pkgs.python3} ${self}/tests/demo/demo.py --program ${litefs-py} "$@"
           '';
         }
       );

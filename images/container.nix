@@ -6,7 +6,7 @@
 }:
 
 let
-  described = builtins.fromJSON (builtins.readFile ../packaging/container.json);
+  described = builtins.fromJSON (builtins.readFile ./packaging/container.json);
   inherit (pkgsStatic) litefs-py;
 
   lines = builtins.concatStringsSep "\n";

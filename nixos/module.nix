@@ -460,7 +460,7 @@ in
       # What `litefs.exec` starts would inherit the unit's hardening.
       ++ lib.optional ((cfg.settings.litefs.exec or [ ]) != [ ]) (
         pkgs.writeTextDir "lib/systemd/system/litefs-py.service.d/exec.conf" (
-          builtins.readFile ../packaging/exec.conf
+          builtins.readFile ../images/packaging/exec.conf
         )
       );
       # Where the daemon looks for LiteFS, and LiteFS for fusermount3.

@@ -20,13 +20,11 @@ rustPlatform.buildRustPackage (finalAttrs: {
     fileset = lib.fileset.unions [
       ../Cargo.toml
       ../Cargo.lock
-      ../native
       ../src
-      ../stand-in
-      ../packaging/litefs-py.service
-      ../packaging/litefs-py-stop.service
-      ../packaging/litefs-py.target
-      ../packaging/exec.conf
+      ../images/packaging/litefs-py.service
+      ../images/packaging/litefs-py-stop.service
+      ../images/packaging/litefs-py.target
+      ../images/packaging/exec.conf
       # Cargo.toml names some of them.
       ../tests
     ];

@@ -28,8 +28,6 @@ SOURCES = (
     "Cargo.lock",
     "rust-toolchain.toml",
     "clippy.toml",
-    "native",
-    "stand-in",
     "LICENSE",
 )
 # The architectures by their ELF machine numbers.

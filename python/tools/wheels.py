@@ -2,7 +2,7 @@
 
 The program in litefs-py's is static where that can be built (musl), and its wheel then runs on every Linux of that
 machine; else it is an ordinary one, and the wheel says which glibc it wants. For another machine there is only the
-static one: by Zig as the C compiler and linker, from PyPI (`scripts/setup.sh aarch64`).
+static one: by Zig as the C compiler and linker, from PyPI (`tests/scripts/setup.sh aarch64`).
 
     .venv/bin/python tools/wheels.py [--arch aarch64] [--profile dist] [--program FILE] [--into FOLDER]
 """
@@ -19,7 +19,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 PYTHON = ROOT / "python"
-# The cross-compilation tools that scripts/setup.sh installs.
+# The cross-compilation tools that tests/scripts/setup.sh installs.
 ZIG = ROOT / "target/tools/zig/bin"
 PURE = ("litefs-django", "litefs-fastapi")
 
@@ -43,7 +43,7 @@ def missing(machine: str) -> str:
         return "" if shutil.which("musl-gcc") else "no musl-gcc (musl-tools) for what is C"
     if (ZIG / "cargo-zigbuild").exists():
         return ""
-    return f"no cargo-zigbuild in {ZIG} for what is C (scripts/setup.sh {machine})"
+    return f"no cargo-zigbuild in {ZIG} for what is C (tests/scripts/setup.sh {machine})"
 
 
 def build(machine: str, profile: str, reason: str) -> Path:

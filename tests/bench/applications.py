@@ -25,7 +25,7 @@ from statistics import median
 from subprocess import Popen
 from threading import Thread
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from common import Bench, Skipped
 from table import Reach

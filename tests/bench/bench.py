@@ -19,9 +19,10 @@ import tempfile
 from datetime import datetime
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from applications import applications
+from backup import backup
 from common import Bench, Skipped
 from counts import counts
 from distance import distance
@@ -30,15 +31,14 @@ from folders import files, growth
 from half_faults import half_faults
 from large import joining, large, twenty
 from listeners import events
+from litefs import litefs
 from pauses import failover, restarts, switchover
 from peers import peers
 from resources import amplification, resources
 from small import bulk, fifty, lag, native, parallel, reads, spread, writes
 from table import markdown
 
-from backup import backup
 from harness import ROOT, Hung
-from litefs import litefs
 
 # The program of the wheels and of the Debian package.
 SHIPPED = ROOT / "target" / f"{platform.machine()}-unknown-linux-musl" / "dist" / "litefs-py"
@@ -96,7 +96,7 @@ def measure(bench, parts):
 
 
 def keep(options, started, rows, left_out):
-    results = ROOT / "bench" / "results" / f"{started:%Y-%m-%dT%H%M%S}.json"
+    results = ROOT / "tests" / "bench" / "results" / f"{started:%Y-%m-%dT%H%M%S}.json"
     results.parent.mkdir(parents=True, exist_ok=True)
     machine = {
         "cpus": os.cpu_count(),

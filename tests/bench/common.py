@@ -10,7 +10,7 @@ from table import Row, figures
 
 from harness import LOG_SCHEMA, DevCluster, run
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 WORK = Path(__file__).with_name("work.py")
 DB = "bench.db"
 

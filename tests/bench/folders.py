@@ -10,12 +10,12 @@ import time
 from collections import defaultdict
 from pathlib import Path
 
+from backup import LONG, back_up
 from common import DB, Bench, work
 from disk import own_disk
 from gluster import gluster
 from table import Reach
 
-from backup import LONG, back_up
 from harness import LOG_SCHEMA, DevCluster, Node, run, wait_for
 from harness.backups import Target, backing_up, configure, status
 

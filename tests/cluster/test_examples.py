@@ -367,7 +367,7 @@ def parts_named():
 
 
 def test_each_documented_torture_part_exists():
-    sys.path.append(str(ROOT / "scripts"))
+    sys.path.append(str(ROOT / "tests" / "scripts"))
     from torture import PARTS
 
     for page, part in parts_named():

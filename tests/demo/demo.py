@@ -14,7 +14,7 @@ import unicodedata
 from contextlib import ExitStack
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from harness import LOG_SCHEMA, DevCluster, Hung, SqlError, shell, wait_for
 from harness.guards import Guard, check_counts, wait_for_state

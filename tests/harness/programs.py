@@ -52,7 +52,10 @@ def find_litefs():
             return path.resolve(), None
     if named:
         return None, f"LITEFS_PY_TEST_LITEFS names {named}, which is no program"
-    return None, "there is no LiteFS: run tests/scripts/setup.sh litefs, or set LITEFS_PY_TEST_LITEFS"
+    return (
+        None,
+        "there is no LiteFS: run tests/scripts/setup.sh litefs, or set LITEFS_PY_TEST_LITEFS",
+    )
 
 
 @functools.cache

@@ -14,7 +14,7 @@ import pytest
 HERE = Path(__file__).parent
 ROOT = HERE.parent.parent
 sys.path[:0] = [
-    str(ROOT / "packaging"),
+    str(ROOT / "images" / "packaging"),
     str(ROOT / "vm-tests"),
 ]
 

@@ -20,7 +20,7 @@ RUN = (
 
 
 def make_image():
-    made = run(sys.executable, ROOT / "packaging" / "oci.py", deadline=120)
+    made = run(sys.executable, ROOT / "images" / "packaging" / "oci.py", deadline=120)
     return ROOT / made.stdout.split()[0]
 
 

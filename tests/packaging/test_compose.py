@@ -21,7 +21,7 @@ from harness.guards import COUNTER, get
 from harness.network import Network
 from harness.processes import children
 
-SERVICES = yaml.safe_load((ROOT / "packaging" / "compose.yaml").read_text())["services"]
+SERVICES = yaml.safe_load((ROOT / "images" / "packaging" / "compose.yaml").read_text())["services"]
 NODE, APPLICATION = SERVICES["node"], SERVICES["vaultwarden"]
 ADDRESS, PORT = "192.168.1.50", 8080
 COPY = re.search(r"COPY --from=(\S+) /(\S+) /(\S+)", APPLICATION["build"]["dockerfile_inline"])

@@ -9,7 +9,7 @@ from conftest import ROOT, need
 
 from harness import run
 
-MAKE = [sys.executable, ROOT / "packaging" / "deb.py"]
+MAKE = [sys.executable, ROOT / "images" / "packaging" / "deb.py"]
 # All installed files, except the man pages and the documentation.
 FILES = {
     "/etc/default/litefs-py": "-rw-r--r--",
@@ -78,7 +78,7 @@ def test_the_package_has_the_units_from_the_repository(package, tmp_path):
     run("dpkg-deb", "--extract", package, tmp_path)
     for name in ("litefs-py.service", "litefs-py-stop.service", "litefs-py.target"):
         unit = tmp_path / "usr/lib/systemd/system" / name
-        assert unit.read_bytes() == (ROOT / "packaging" / name).read_bytes()
+        assert unit.read_bytes() == (ROOT / "images" / "packaging" / name).read_bytes()
     pages = [*(tmp_path / "usr/share/man/man1").iterdir()]
     subprocess.run(["gzip", "--test", *pages], check=True)
     shell = tmp_path / "usr/share/bash-completion/completions/litefs-py"

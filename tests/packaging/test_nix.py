@@ -14,7 +14,7 @@ from conftest import ROOT, SCENARIOS, named_nixpkgs, need
 
 from harness import PROGRAM, run
 
-sys.path.insert(0, str(ROOT / "scripts"))
+sys.path.insert(0, str(ROOT / "tests" / "scripts"))
 import nix_options  # noqa: E402
 
 FILES = sorted(p for part in ("nixos", "images") for p in (ROOT / part).rglob("*.nix"))
@@ -385,7 +385,9 @@ def test_the_litefs_engine_is_configured(evaluate):
 
 def test_the_options_page_matches_the_module(evaluate):
     page = nix_options.page(evaluate(nix_options.MODULE)["options"])
-    assert (ROOT / "docs/nix-options.md").read_text() == page, "tests/scripts/nix_options.py makes it"
+    assert (ROOT / "docs/nix-options.md").read_text() == page, (
+        "tests/scripts/nix_options.py makes it"
+    )
 
 
 def test_a_file_system_at_the_mount_point_is_reported(evaluate):

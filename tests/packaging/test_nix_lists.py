@@ -13,7 +13,7 @@ import pytest
 from conftest import ROOT
 from nspawn import debian
 
-sys.path.insert(0, str(ROOT / "scripts"))
+sys.path.insert(0, str(ROOT / "tests" / "scripts"))
 import steps  # noqa: E402
 
 PYTHON = ROOT / "python"

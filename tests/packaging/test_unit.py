@@ -8,7 +8,7 @@ import subprocess
 import pytest
 from conftest import ROOT, need
 
-UNIT = ROOT / "packaging" / "litefs-py.service"
+UNIT = ROOT / "images" / "packaging" / "litefs-py.service"
 TARGET = UNIT.with_name("litefs-py.target")
 STOPPER = UNIT.with_name("litefs-py-stop.service")
 

@@ -296,7 +296,7 @@ def ended(*command):
 
 def debian(program):
     """Lists the files that images/packaging/deb.py puts into the Debian package, except the pages of docs/."""
-    sys.path.insert(0, str(ROOT / "packaging"))
+    sys.path.insert(0, str(ROOT / "images" / "packaging"))
     import deb
 
     with tempfile.TemporaryDirectory() as folder:

@@ -13,7 +13,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "packaging"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "images" / "packaging"))
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import backups

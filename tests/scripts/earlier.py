@@ -2,9 +2,9 @@
 """Builds the earlier version that upgrades are tested from.
 
     tests/scripts/earlier.py              the program of the commit in tests/cluster/EARLIER:
-                                    target/earlier/build/release/litefs-py
+                                          target/earlier/build/release/litefs-py
     tests/scripts/earlier.py --package    the Debian package of the commit in tests/packaging/EARLIER, by its own
-                                    images/packaging/deb.py: target/earlier/package/litefs-py-earlier.deb
+                                          deb.py: target/earlier/package/litefs-py-earlier.deb
 
 It needs the git history, and for the package also the tools of `make deb`. It uses only the standard library.
 """
@@ -15,7 +15,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 FOLDER = ROOT / "target" / "earlier"
 STATIC = f"{os.uname().machine}-unknown-linux-musl"
 
@@ -44,7 +44,9 @@ def package():
     """Its revision makes the package older than the current one, whatever its version is."""
     source = source_of((ROOT / "tests/packaging/EARLIER").read_text().strip(), "package-source")
     built = build(source, "--target", STATIC) / STATIC / "release" / "litefs-py"
-    command = [sys.executable, "images/packaging/deb.py", "--revision", "0"]
+    # Older commits have packaging/ at the top.
+    (script,) = source.glob("**/packaging/deb.py")
+    command = [sys.executable, script, "--revision", "0"]
     environment = {**os.environ, "LITEFS_PY_STATIC": str(built)}
     # These variables apply to the current package only.
     for name in ("LITEFS_PY_PACKAGES", "LITEFS_PY_PACKED"):

@@ -13,7 +13,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 EVALUATE = ROOT / "tests/packaging/nix/evaluate.nix"
 MODULE = '{ networking.hostName = "n1"; }'
 OURS = "services.litefs-py."

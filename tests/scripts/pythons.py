@@ -16,7 +16,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 KEPT = ROOT / "target" / "pythons"
 sys.path.insert(0, str(ROOT / "python" / "tools"))
 import versions  # noqa: E402
@@ -24,7 +24,7 @@ import versions  # noqa: E402
 SUITES = {"3.13": "trixie", "3.14": "sid"}
 # greenlet needs libstdc++, and Django needs the time zones.
 INCLUDED = "python3,python3-venv,ca-certificates,sqlite3,libstdc++6,tzdata"
-SOURCE = ["python", "docs", "ruff.toml", "rust-toolchain.toml", "Cargo.toml"]
+SOURCE = ["python", "docs", "tests", "rust-toolchain.toml", "Cargo.toml"]
 # How this machine reaches the package index.
 KNOWN = ["/etc/resolv.conf", "/etc/hosts", "/etc/ssl/certs/ca-certificates.crt"]
 HERE = "python3 tools/versions.py --all"

@@ -13,7 +13,7 @@ from pathlib import Path
 from reports import Counts, Result, count_nothing, count_one, fail_unlisted_skips
 from skips import SKIPS_FILE, AllowedSkips
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 LOGS = ROOT / "target" / "test-logs"
 # What `tests/scripts/setup.sh litefs` installs.
 LITEFS = ROOT / "target" / "tools" / "bin" / "litefs"

@@ -27,7 +27,7 @@
 # which takes some minutes. The parts from `web` to `images` only warn about what they cannot install; the tests that
 # need it then fail.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 
 CARGO_DENY=0.19.0
 NEXTEST=0.9.132

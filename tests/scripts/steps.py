@@ -33,9 +33,9 @@ TOOLS = ROOT / "target" / "tools" / "bin"
 # The workspace of the Python packages, with an environment of its own.
 PYTHON = ROOT / "python"
 PYTHON_TOOLS = PYTHON / ".venv" / "bin"
-PYTHON_FOLDERS = ["tests", "demo", "bench", "scripts", "packaging", "vm-tests"]
+PYTHON_FOLDERS = ["images", "tests", "vm-tests"]
 
-ISOLATED = str(ROOT / "scripts" / "isolated")
+ISOLATED = str(ROOT / "tests" / "scripts" / "isolated")
 PROGRAM = str(ROOT / "target" / "debug" / "litefs-py")
 TEST_ENVIRONMENT = {
     "LITEFS_PY": PROGRAM,

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(ROOT / "scripts"))
+sys.path.insert(0, str(ROOT / "tests" / "scripts"))
 
 from reports import count_closing_line, count_junit, report  # noqa: E402
 from runner import Step, run_all  # noqa: E402
@@ -75,7 +75,9 @@ def test_no_background_step_is_the_first_to_install_a_tool(plan):
     """Beside a busy core, such a step gets so little time that its downloads fail."""
     installed = set()
     for step in plan():
-        tools = {tool for cmd in step.commands if cmd[0] == "tests/scripts/setup.sh" for tool in cmd[1:]}
+        tools = {
+            tool for cmd in step.commands if cmd[0] == "tests/scripts/setup.sh" for tool in cmd[1:]
+        }
         assert not (step.is_background and tools - installed), step.name
         installed |= tools
 
@@ -111,7 +113,7 @@ if __name__ == "__main__":
 @pytest.mark.parametrize(
     "command",
     [
-        [ROOT / "scripts" / "isolated", sys.executable],
+        [ROOT / "tests" / "scripts" / "isolated", sys.executable],
         [sys.executable, "-m", "pytest", "-c", ROOT / "tests" / "pytest.ini"],
         [sys.executable, "-m", "pytest", "-c", ROOT / "tests" / "pytest.ini", "-n1"],
     ],

@@ -7,7 +7,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 SITE, WHEELS = ROOT / "target" / "site", ROOT / "target" / "site-wheels"
 # Debian 12's.
 PYTHON = "3.11"

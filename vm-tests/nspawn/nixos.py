@@ -10,7 +10,7 @@ import tempfile
 
 from .debian import ROOT
 
-sys.path.append(str(ROOT / "scripts"))
+sys.path.append(str(ROOT / "tests" / "scripts"))
 import nix_options  # noqa: E402
 
 UNITS = "etc/systemd/system"

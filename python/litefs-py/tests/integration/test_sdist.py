@@ -33,7 +33,7 @@ def unpacked(sdist, tmp_path):
 
 def test_the_sdist_has_the_rust_sources(unpacked):
     listed = subprocess.run(
-        ["git", "ls-files", "-z", "--", "src", "native", "stand-in", "Cargo.toml", "Cargo.lock"],
+        ["git", "ls-files", "-z", "--", "src", "Cargo.toml", "Cargo.lock"],
         cwd=REPOSITORY,
         capture_output=True,
         text=True,
@@ -58,7 +58,7 @@ def test_cargo_resolves_all_dependencies_in_the_sdist(unpacked):
         text=True,
     )
     assert done.returncode == 0, done.stderr
-    assert str(unpacked / "rust/stand-in/base2histogram/Cargo.toml") in done.stdout
+    assert str(unpacked / "rust/src/stand-in/base2histogram/Cargo.toml") in done.stdout
     assert str(REPOSITORY) not in done.stdout
 
 

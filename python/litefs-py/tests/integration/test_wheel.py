@@ -180,7 +180,7 @@ def test_installation_waits_for_the_apt_lock(tmp_path):
         (tmp_path / name).chmod(0o755)
     for name in ("bash", "dirname", "uname", "wc", "chmod", "sh"):
         (tmp_path / name).symlink_to(shutil.which(name))
-    command = [tmp_path / "bash", PACKAGE.parents[1] / "scripts/setup.sh", "static"]
+    command = [tmp_path / "bash", PACKAGE.parents[1] / "tests/scripts/setup.sh", "static"]
     environment = {"PATH": str(tmp_path), "STUBS": str(tmp_path)}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
