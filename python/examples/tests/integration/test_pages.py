@@ -137,7 +137,7 @@ def test_sqlalchemy(machine):
             f"def upgrade():\n    {what}\n"
         )
     machine.run("alembic", "upgrade", "1")
-    assert "refer to none" in machine.run("alembic", "upgrade", "2", check=False)
+    assert "refer to missing rows" in machine.run("alembic", "upgrade", "2", check=False)
     look = "import litefs_py; c = litefs_py.connect('/litefs/app.db'); print(c.execute('SELECT * FROM child, parent, alembic_version').fetchall())"
     assert "[(1, 1, 1, None, '1')]" in machine.python(look)
 
