@@ -19,7 +19,9 @@ MODULE = '{ networking.hostName = "n1"; }'
 OURS = "services.litefs-py."
 HEAD = """# Options of the NixOS module
 
-Of `services.litefs-py`, made from the module by `tests/scripts/nix_options.py`. [nix.md](nix.md) has how they go together.
+This page lists the options below `services.litefs-py`. [NixOS](nix.md) explains how to use them together.
+
+<!-- Made by tests/scripts/nix_options.py from the module. Do not edit. -->
 """
 
 
