@@ -5,13 +5,13 @@ repos:
     hooks:
       - id: fmt
         name: cargo fmt
-        entry: cargo fmt --check
+        entry: cargo fmt --all --check
         language: system
         types: [rust]
         pass_filenames: false
       - id: clippy
         name: cargo clippy
-        entry: cargo clippy --all-targets -- -D warnings
+        entry: cargo clippy --workspace --all-targets -- -D warnings
         language: system
         types: [rust]
         pass_filenames: false

@@ -1,11 +1,11 @@
-# What people and CI call. Each target installs what it needs (tests/scripts/setup.sh; quick when all is
-# there). `make help` lists them.
+# What people and CI call. Each target first installs what it needs, or says what is missing (tests/scripts/setup.sh).
+# `make help` lists them.
 
 .DEFAULT_GOAL := help
 .PHONY: help build dist wheels static deb oci qcow2 fmt lint test verify torture bench demo setup
 
-# Which part of `make torture` (tests/scripts/torture.py lists them); empty: all that has not passed yet. Which
-# parts of `make bench` (tests/bench/bench.py lists them), and its options: PART='writes reads --quick'.
+# The part of `make torture` (tests/scripts/torture.py lists them); empty: all that have not passed yet.
+# The parts of `make bench` (tests/bench/bench.py lists them), and its options: PART='writes reads --quick'.
 PART ?=
 # Some steps of `make lint`, `make test` or `make verify`, such as STEPS='files nemesis'; empty: all.
 STEPS ?=
@@ -30,7 +30,7 @@ wheels: ## wheels of the Python packages and the sdist, into python/dist; ARCH=a
 	@tests/scripts/setup.sh rust uv static $(filter aarch64,$(ARCH))
 	cd python && .venv/bin/python tools/wheels.py $(if $(ARCH),--arch $(ARCH))
 
-static: ## the same without any library: target/MACHINE-unknown-linux-musl/dist/litefs-py
+static: ## the shipped program without any library: target/MACHINE-unknown-linux-musl/dist/litefs-py
 	@tests/scripts/setup.sh rust packages
 	cargo build --locked --profile dist --target $$(uname -m)-unknown-linux-musl
 
@@ -45,21 +45,21 @@ qcow2: deb ## the disk of a machine, for BIOS and UEFI: target/packages/litefs-p
 	python3 images/packaging/qcow2.py
 
 fmt: ## formats all code
-	@tests/scripts/setup.sh rust python uv
-	cargo fmt
+	@tests/scripts/setup.sh rust lints python uv
+	cargo fmt --all
 	.venv/bin/ruff format images tests vm-tests
 	cd python && .venv/bin/ruff format
 
 lint: ## formatting, clippy, dependencies, Python, shell and Nix; changes nothing
-	@tests/scripts/setup.sh system rust packages
+	@tests/scripts/setup.sh system rust lints packages
 	@python3 tests/scripts/steps.py lint $(STEPS)
 
-test: ## the tests that find most, within 12 minutes; ends with one table
-	@tests/scripts/setup.sh system rust
+test: ## the tests that need only Rust, a C compiler and Python; within 8 minutes
+	@tests/scripts/setup.sh test
 	@python3 tests/scripts/steps.py test $(STEPS)
 
-verify: ## the other tests and lints that CI runs
-	@tests/scripts/setup.sh system rust web go litefs s3 packages
+verify: ## the other tests and lints that CI runs; needs root, /dev/fuse and apt; about 45 minutes
+	@tests/scripts/setup.sh verify system rust lints web go litefs s3 packages
 	@python3 tests/scripts/steps.py verify $(STEPS)
 
 torture: ## what takes longer, in parts of at most 40 minutes; PART=nemesis-3 for one; goes on where it was
@@ -70,7 +70,7 @@ bench: static ## measures beside plain SQLite, into tests/bench/results; half an
 	@tests/scripts/setup.sh system rust litefs s3 keepalived gluster
 	python3 tests/bench/bench.py $(PART)
 
-demo: ## three nodes, real data and a web application, with machines killed; cleans up after itself
-	@tests/scripts/setup.sh system rust
+demo: ## three nodes, real data and a web application, with machines killed; needs /dev/fuse and sqlite3
+	@tests/scripts/setup.sh demo
 	cargo build --locked --profile demo
 	python3 tests/demo/demo.py --program target/demo/litefs-py

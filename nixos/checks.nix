@@ -86,11 +86,11 @@ in
   package = litefs-py;
   clippy = cargo "clippy" [
     pkgs.clippy
-  ] "cargo clippy --offline --locked --all-targets -- -D warnings";
-  # The sandbox cannot mount, so the tests that do are left to `make test`. Some of the others start Python.
+  ] "cargo clippy --offline --locked --workspace --all-targets -- -D warnings";
+  # The sandbox cannot mount, so the tests that do are left to `make verify`.
   tests = cargo "tests" [
     pkgs.python3
-  ] "cargo test --offline --locked --lib -- --skip mount::tests:: --skip store::tests::space::";
+  ] "python3 tests/scripts/rust_tests.py unprivileged --offline --locked --lib --bins";
   python-tests = over "python-tests" [ python ] ''
     cd python
     export LITEFS_PY=${lib.getExe litefs-py} HOME=$TMPDIR

@@ -13,7 +13,7 @@ let
 in
 rustPlatform.buildRustPackage (finalAttrs: {
   pname = manifest.package.name;
-  inherit (manifest.package) version;
+  inherit (manifest.workspace.package) version;
 
   src = lib.fileset.toSource {
     root = ../.;
@@ -25,7 +25,7 @@ rustPlatform.buildRustPackage (finalAttrs: {
       ../images/packaging/litefs-py-stop.service
       ../images/packaging/litefs-py.target
       ../images/packaging/exec.conf
-      # Cargo.toml names some of them.
+      # Cargo.toml names some of them, and two members of the workspace are here.
       ../tests
     ];
   };

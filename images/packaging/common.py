@@ -3,6 +3,7 @@
 import os
 import re
 import subprocess
+import tomllib
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -64,8 +65,7 @@ def named(made):
 
 
 def version():
-    text = (ROOT / "Cargo.toml").read_text()
-    return re.search(r'^version = "(.+)"$', text, re.MULTILINE)[1]
+    return tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
 
 
 def time_of_the_source():

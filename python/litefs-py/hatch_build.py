@@ -30,6 +30,8 @@ SOURCES = (
     "clippy.toml",
     "LICENSE",
 )
+# Cargo reads every member of the workspace, also those that the program does not use.
+OTHER_MEMBERS = ("tests/fuzz", "tests/model")
 # The architectures by their ELF machine numbers.
 MACHINES = {62: "x86_64", 183: "aarch64"}
 
@@ -47,8 +49,11 @@ class CustomBuildHook(BuildHookInterface):
     def _sources(self, build_data: dict[str, Any]) -> None:
         repository = Path(self.root).parent.parent
         if (repository / "Cargo.toml").exists():
-            for name in SOURCES:
-                build_data["force_include"][str(repository / name)] = f"rust/{name}"
+            paths = [repository / name for name in SOURCES]
+            for member in OTHER_MEMBERS:
+                paths += [repository / member / "Cargo.toml", *(repository / member).rglob("*.rs")]
+            for path in paths:
+                build_data["force_include"][str(path)] = f"rust/{path.relative_to(repository)}"
 
     def _program(self, build_data: dict[str, Any]) -> None:
         named = os.environ.get("LITEFS_PY_BINARY", "")

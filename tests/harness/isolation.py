@@ -76,6 +76,12 @@ def make_mounts_private():
     mount("tmpfs", "/run/netns", "tmpfs")
 
 
+def has_namespaces() -> bool:
+    """Whether this process can set up namespaces. Root in a container usually cannot."""
+    probe = "unshare --mount --net ip link set lo up"
+    return run("sh", "-c", probe, check=False).returncode == 0
+
+
 def enter_network_and_mounts():
     """Moves this thread, and all that it starts from now on, into a new network and mount namespace.
     The network has only the loopback interface."""

@@ -24,7 +24,7 @@ def pytest_configure(config):
         return
     isolation.reset_inherited_state()
     time.tzset()
-    if os.geteuid() == 0 and os.path.exists("/dev/fuse"):
+    if os.geteuid() == 0 and os.path.exists("/dev/fuse") and isolation.has_namespaces():
         isolation.enter_network_and_mounts()
 
 

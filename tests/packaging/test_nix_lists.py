@@ -109,8 +109,9 @@ def test_the_source_of_the_package_has_what_its_build_reads():
     source = [word.removeprefix("../") for word in list_after("unions", "nixos/package.nix")]
     assert [path for path in source if not (ROOT / path).exists()] == []
     read = re.findall(r'\b(?:path|build) = "(.+?)"', text_of("Cargo.toml"))
+    read += tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["members"]
     read += re.findall(r"(?<= )images/packaging/\S+", text_of("nixos/package.nix"))
-    for name in steps.git_files("src/*.rs", "src/native/*.rs"):
+    for name in steps.git_files("src/*.rs"):
         # The package builds no tests.
         code = (ROOT / name).read_text().split("#[cfg(test)]\nmod tests {")[0]
         for included in re.findall(r'include_(?:str|bytes)!\("(.+?)"\)', code):
@@ -135,12 +136,6 @@ def test_the_native_library_is_written_after_the_fixup():
     place = re.search(r'PACKAGED: &str = "(.+)"', (ROOT / "src/cli/native.rs").read_text())[1]
     assert " native " not in before
     assert f"native --to $out/{place}\n" in after
-
-
-def test_the_rust_tests_that_the_check_skips_exist():
-    for module in re.findall(r"--skip (\S+)::", text_of("nixos/checks.nix")):
-        path = ROOT / "src" / module.replace("::", "/")
-        assert path.is_dir() or path.with_suffix(".rs").is_file(), module
 
 
 def test_the_check_lints_the_scripts_that_make_lint_does():

@@ -4,7 +4,11 @@
 #
 #   tests/scripts/setup.sh PART...
 #     system  what the daemon and its tests use: FUSE, SQLite, Python, nft, a C compiler
-#     rust    the toolchain of rust-toolchain.toml with rustfmt and clippy
+#     rust    the toolchain of rust-toolchain.toml
+#     lints   its rustfmt and clippy
+#     test    installs nothing: says in one line what this machine lacks for `make test`
+#     verify  the same for the privileges of `make verify`
+#     demo    the same for `make demo`; as root on Debian, it installs the programs that the demo uses
 #     python  .venv with tests/requirements.txt
 #     uv      python/.venv with the Python packages and their tools, by uv
 #     nextest  cargo-nextest in target/tools
@@ -92,15 +96,94 @@ setup_system() {
     [[ -e /dev/fuse ]] || say "no /dev/fuse: the tests that mount, the demo and the benchmarks will fail"
 }
 
+has() { command -v "$1" >/dev/null; }
+
+# rustup reads rust-toolchain.toml and installs what is missing when a tool is first called.
 setup_rust() {
-    command -v cargo >/dev/null ||
-        fail "no cargo. Install Rust by rustup, or your system's package of Rust 1.95 or later."
-    # rustup reads rust-toolchain.toml and installs what is missing when a tool is first called.
+    has cargo || fail "no cargo. Install Rust by rustup, or your system's package of Rust 1.95 or later."
+}
+
+setup_lints() {
     if ! cargo fmt --version >/dev/null 2>&1 || ! cargo clippy --version >/dev/null 2>&1; then
-        command -v rustup >/dev/null || fail "no rustfmt or clippy, and no rustup to install them"
+        has rustup || fail "no rustfmt or clippy, and no rustup to install them"
         say "rustup component add rustfmt clippy"
         rustup component add rustfmt clippy
     fi
+}
+
+# Fails with one line if the target $1 of make lacks anything. The other arguments say what.
+require() {
+    local target=$1 line
+    shift
+    (($# > 0)) || return 0
+    printf -v line '%s, ' "$@"
+    fail "for make $target, this machine lacks: ${line%, }"
+}
+
+# The next three functions each print a line for each thing that the machine lacks.
+lacking_to_build() {
+    has cargo || echo "Rust 1.95 or later (https://rustup.rs)"
+    has "${CC:-cc}" || echo "a C compiler"
+}
+
+lacking_python() {
+    python3 -c 'import sqlite3, sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || echo "Python 3.11 or later"
+}
+
+lacking_to_mount() {
+    local name value
+    if [[ ! -c /dev/fuse ]]; then
+        echo "/dev/fuse"
+    elif ! (: <>/dev/fuse) 2>/dev/null; then
+        echo "permission to open /dev/fuse"
+    fi
+    # capabilities(7): without bit 21 in the bounding set, neither root nor fusermount3 can mount.
+    while read -r name value; do
+        [[ $name != CapBnd: ]] || ((0x$value >> 21 & 1)) || echo "the capability CAP_SYS_ADMIN"
+    done </proc/self/status
+}
+
+setup_test() {
+    local lacking
+    mapfile -t lacking < <(
+        lacking_to_build
+        ! has cargo || has rustup || has rustfmt || echo "rustfmt"
+        lacking_python
+        ! has python3 || has uv || python3 -c 'import ensurepip, venv' 2>/dev/null ||
+            echo "Python's module venv (Debian's python3-venv)"
+    )
+    require test "${lacking[@]}"
+}
+
+setup_verify() {
+    local lacking
+    mapfile -t lacking < <(
+        ((EUID == 0)) || echo "root"
+        lacking_to_mount
+    )
+    require verify "${lacking[@]}"
+}
+
+setup_demo() {
+    local lacking packages=()
+    has "${CC:-cc}" || packages+=(build-essential)
+    has python3 || packages+=(python3)
+    has sqlite3 || packages+=(sqlite3)
+    # Nothing is installed on a machine that could not run the demo afterwards.
+    if ((EUID == 0 && ${#packages[@]} > 0)) && has apt-get && has cargo && [[ -z $(lacking_to_mount) ]]; then
+        say "apt-get install ${packages[*]}"
+        debian "${packages[@]}" || true
+    fi
+    mapfile -t lacking < <(
+        lacking_to_build
+        lacking_python
+        has sqlite3 || echo "the sqlite3 shell"
+        lacking_to_mount
+        if ((EUID != 0)); then
+            has fusermount3 || echo "fusermount3 (the package fuse3)"
+        fi
+    )
+    require demo "${lacking[@]}"
 }
 
 # An environment of Python in the directory $1, with the requirements in the file $2.
@@ -331,11 +414,11 @@ setup_applications() {
     PATH="$PATH:target/tools/bin" command -v prometheus >/dev/null || unpack_prometheus prometheus
 }
 
-(($# > 0)) || set -- system rust python uv nextest web go litefs s3 packages deny nix
+(($# > 0)) || set -- system rust lints python uv nextest web go litefs s3 packages deny nix
 for part in "$@"; do
     case $part in
     system | rust | python | uv | nextest | web | go | s3 | static | aarch64 | packages | images | deny | nix | \
-        litefs | posix | applications | keepalived | gluster)
+        litefs | posix | applications | keepalived | gluster | lints | test | verify | demo)
         "setup_$part"
         ;;
     *) fail "there is no part '$part'; see the head of this file" ;;

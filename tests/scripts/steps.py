@@ -4,7 +4,7 @@
     tests/scripts/steps.py verify                  all steps of a target
     tests/scripts/steps.py verify files nemesis    only these, with the steps that they need
 
-It ends with one table and the line `N passed, N failed, N skipped`. The exit code is 1 if a test failed, or if one was
+It prints one table and the line `N passed, N failed, N skipped`. The exit code is 1 if a test failed, or if one was
 skipped that tests/allowed-skips.txt does not name. target/test-logs has each step's output, and the time of each test.
 It uses only the standard library, because it runs before anything is installed.
 """
@@ -47,14 +47,19 @@ STATIC = f"{os.uname().machine}-unknown-linux-musl"
 # Runs Django's own tests on a mount: those about databases, or all of them with --all.
 DJANGO_SUITE = "litefs-django/tests/suite/run.py"
 
-# The test programs of cargo that `make test` runs, and those that `make verify` runs.
-QUICK_TARGETS = ["rooms", "capture_recorded", "raft_cluster", "write_path", "dev"]
+UNIT_TESTS = ["--lib", "--bins"]
+# The integration tests that anybody can run. `make test` builds them without optimisation.
+UNPRIVILEGED_TARGETS = ["capture_recorded", "fuzz_corpus", "raft_cluster"]
+# The integration tests that need root or Go. `make verify` builds them with optimisation.
+QUICK_TARGETS = ["write_path", "dev"]
 LONG_TARGETS = ["power_loss", "ltx_go"]
+# The seeds of `make test`. They follow the 200 that the simulation runs by default, in `make verify`.
+FEW_SEEDS = "200..204"
 
-# The tests on real clusters that find the most failures.
-QUICK_CLUSTER_TESTS = [
-    f"tests/cluster/test_{name}.py" for name in ("failover", "basics", "write_anywhere")
-]
+WHAT_VERIFY_ADDS = """
+`make verify` adds the tests that mount: real clusters, power losses, the demo, the Python packages on a cluster, and
+the packages in containers. It also adds 214 seeds of the simulation, the model checker and the other lints.
+It needs root, /dev/fuse, namespaces, loop devices, apt and micromamba, and takes about 45 minutes on two cores."""
 
 
 def git_files(*patterns: str) -> list[str]:
@@ -79,14 +84,12 @@ def cargo_targets(names: list[str]) -> list[str]:
     return [f"--test={name}" for name in names]
 
 
-def build_step(targets: list[str]) -> Step:
-    """The optimised program, with these test programs."""
-    command = ["cargo", "test", "--locked", "--no-run", "--profile=dev", *cargo_targets(targets)]
-    return Step("build", [command], count_nothing)
+def build_step(name: str, *arguments: str) -> Step:
+    return Step(name, [["cargo", "test", "--locked", "--no-run", *arguments]], count_nothing)
 
 
-def tools_step() -> Step:
-    return Step("tools", [["tests/scripts/setup.sh", "python", "uv", "nextest"]], count_nothing)
+def tools_step(*more: str) -> Step:
+    return Step("tools", [["tests/scripts/setup.sh", "python", "uv", *more]], count_nothing)
 
 
 def downloads_step() -> Step:
@@ -94,7 +97,6 @@ def downloads_step() -> Step:
     commands = [
         ["tests/scripts/setup.sh", "deny", "nix"],
         ["cargo", "fetch", "--locked"],
-        ["cargo", "fetch", "--locked", "--manifest-path", "tests/model/Cargo.toml"],
         [sys.executable, "tests/sqlite_programs/source.py", "--download"],
     ]
     return Step("downloads", commands, count_nothing, {"PYTHONPATH": str(ROOT / "tests")}, slots=0)
@@ -112,14 +114,23 @@ def quick_lint_steps() -> list[Step]:
     python = [["ruff", "check"], ["ruff", "format", "--check"], ["mypy"], ["lint-imports"]]
     python = [[str(PYTHON_TOOLS / program), *words] for program, *words in python]
     return [
-        Step("fmt", [["cargo", "fmt", "--check", "--", "--color", "never"]]),
+        Step("fmt", [["cargo", "fmt", "--all", "--check", "--", "--color", "never"]]),
         Step("ruff", ruff, needs=("tools",)),
         Step("python lint", python, folder=PYTHON, needs=("tools",)),
     ]
 
 
 def clippy_step(*needs: str) -> Step:
-    command = ["cargo", "clippy", "--locked", "--all-targets", "--", "-D", "warnings"]
+    command = [
+        "cargo",
+        "clippy",
+        "--locked",
+        "--workspace",
+        "--all-targets",
+        "--",
+        "-D",
+        "warnings",
+    ]
     return Step("clippy", [command], needs=needs)
 
 
@@ -158,21 +169,30 @@ def parallel_options(slots: int) -> list[str]:
     return [f"--numprocesses={slots}", "--dist=loadfile", "--max-worker-restart=0"] * (slots > 1)
 
 
-def nextest_step(name: str, *targets: str, slots: int) -> Step:
-    """.config/nextest.toml has a profile for each such step."""
+def rust_step(name: str, kind: str, *targets: str, slots: int = 1) -> Step:
+    """The tests of one kind, as rust_tests.py selects them."""
+    command = [ISOLATED, sys.executable, "tests/scripts/rust_tests.py", kind, "--locked", *targets]
+    return Step(name, [command], count_cargo, quick_python(), needs=("build", "tools"), slots=slots)
+
+
+def nextest_step(name: str, targets: list[str]) -> Step:
+    """Integration tests that each need namespaces of their own. .config/nextest.toml has a profile for each step."""
     profile = name.replace(" ", "-")
     command = [str(TOOLS / "cargo-nextest"), "nextest", "run", "--locked", f"--profile={profile}"]
-    command += [f"--test-threads={slots}", "--status-level=skip", *targets]
+    command += ["--test-threads=1", "--status-level=skip", "--cargo-profile=dev"]
     junit = ROOT / "target" / "nextest" / profile / "junit.xml"
     link = ["ln", "-sf", str(junit), str(log_of(name).with_suffix(".xml"))]
-    commands = [["rm", "-f", str(junit)], link, command]
-    # Tests start `python3`, and the wrapper of a version manager takes longer than most of them.
-    path = {"PATH": f"{VENV}:{os.environ['PATH']}"}
-    return Step(name, commands, count_nextest, path, needs=("build", "tools"), slots=slots)
+    commands = [["rm", "-f", str(junit)], link, [*command, *cargo_targets(targets)]]
+    return Step(name, commands, count_nextest, quick_python(), needs=("build", "tools"))
 
 
-def simulation_step() -> Step:
-    command = ["cargo", "test", "--locked", "--profile=dev", "--test=simulation"]
+def quick_python() -> dict[str, str]:
+    """Tests start `python3`, and the wrapper of a version manager takes longer than most of them."""
+    return {"PATH": f"{VENV}:{os.environ['PATH']}"}
+
+
+def simulation_step(*arguments: str) -> Step:
+    command = ["cargo", "test", "--locked", "--test=simulation", *arguments]
     return Step("simulation", [[ISOLATED, *command]], count_cargo, needs=("build",))
 
 
@@ -201,9 +221,8 @@ def django_step(name: str, *options: str) -> Step:
 
 
 def model_step(name: str, *options: str) -> Step:
-    """The model is a package of its own, with a lock file of its own."""
-    command = ["cargo", "test", "--locked", "--manifest-path", "tests/model/Cargo.toml"]
-    command += ["--target-dir", "target/model", "--", "--show-output", *options]
+    command = ["cargo", "test", "--locked", "--profile=model", "--package=litefs-py-model"]
+    command += ["--", "--show-output", *options]
     return Step(name, [command], count_cargo)
 
 
@@ -235,51 +254,55 @@ def lint_steps() -> list[Step]:
 
 
 def test_steps() -> list[Step]:
-    # Much of this build uses one core, so the tests that mostly wait run beside it.
-    build = ["cargo", "test", "--locked", "--no-run", "--lib"]
-    unit_build = Step("unit build", [build], count_nothing, needs=("build",))
-    demo = [ISOLATED, sys.executable, "tests/demo/demo.py", "--program", PROGRAM]
-    last = [
-        nextest_step("units", "--lib", slots=2),
+    """The steps that anybody can run: they need no root, no FUSE and no package of the system."""
+    tests = [*UNIT_TESTS, *cargo_targets(UNPRIVILEGED_TARGETS)]
+    # These run no program of ours, so they use the core that the chain of crates leaves idle.
+    python = [
         python_step("python units", "-m", "not integration"),
-        nextest_step("rust", "--cargo-profile=dev", *cargo_targets(QUICK_TARGETS), slots=1),
+        pytest_step("scripts", "tests/scripts"),
     ]
     return [
-        build_step(QUICK_TARGETS),
+        build_step("build", *tests, "--test=simulation"),
         tools_step(),
-        *in_background(*quick_lint_steps()),
-        unit_build,
-        pytest_step("cluster", *QUICK_CLUSTER_TESTS, slots=2),
-        Step("demo", [demo], needs=("build",)),
-        pytest_step("scripts", "tests/scripts"),
-        *(replace(step, needs=(*step.needs, unit_build.name)) for step in last),
+        *quick_lint_steps(),
+        *(replace(step, needs=("tools",)) for step in python),
+        rust_step("units", "unprivileged", *UNIT_TESTS, slots=2),
+        rust_step("rust", "unprivileged", *cargo_targets(UNPRIVILEGED_TARGETS)),
+        simulation_step("--", "--seeds", FEW_SEEDS, "--twice", "0"),
     ]
 
 
 def verify_steps() -> list[Step]:
     """The steps that are in neither `make test` nor `make torture`."""
-    seen = [f"--ignore={path}" for path in QUICK_CLUSTER_TESTS]
+    optimised = cargo_targets([*QUICK_TARGETS, *LONG_TARGETS, "simulation"])
     static, packages, machines = package_steps("demo", "--fast")
     sqlite = [[sys.executable, "tests/sqlite_programs/source.py"]]
     programs = pytest_step("programs", "tests/sqlite_programs", slots=2)
+    demo = [ISOLATED, sys.executable, "tests/demo/demo.py", "--program", PROGRAM]
+    root_units = rust_step("root units", "privileged", *UNIT_TESTS, slots=2)
     # Playwright is among the tools of python/.
     browser = replace(python_step("browser", "tests/browser"), folder=ROOT)
     return [
-        build_step([*LONG_TARGETS, "simulation"]),
-        tools_step(),
+        # After `make test` there is nothing left to compile for this step.
+        build_step("unit build", *UNIT_TESTS),
+        build_step("build", "--profile=dev", *optimised),
+        tools_step("nextest"),
         downloads_step(),
-        pytest_step("more clusters", "tests/cluster", *seen, slots=3),
-        nextest_step("power loss", "--cargo-profile=dev", *cargo_targets(LONG_TARGETS), slots=1),
+        pytest_step("cluster", "tests/cluster", slots=3),
+        nextest_step("write path", QUICK_TARGETS),
+        nextest_step("power loss", LONG_TARGETS),
+        replace(root_units, needs=(*root_units.needs, "unit build")),
         *in_background(
             static,
             Step("sqlite", sqlite, count_nothing, {"PYTHONPATH": str(ROOT / "tests")}),
-            simulation_step(),
+            simulation_step("--profile=dev"),
             # It locks the build directory for minutes, in which cargo could start no test.
-            clippy_step("power loss"),
+            clippy_step("root units", "write path", "power loss"),
             model_step("model"),
             *other_lint_steps(),
             after=("downloads",),
         ),
+        Step("demo", [demo], needs=("build",)),
         pytest_step("files", "tests/files", slots=2),
         pytest_step("nemesis", "tests/torture"),
         python_step("python", "-m", "integration", slots=2),
@@ -320,7 +343,10 @@ def main() -> int:
     LOGS.mkdir(parents=True, exist_ok=True)
     results = run_all(steps)
     write_times(results, LOGS / f"times-{target}.tsv")
-    return report(results)
+    code = report(results)
+    if target == "test" and not names:
+        print(WHAT_VERIFY_ADDS)
+    return code
 
 
 if __name__ == "__main__":

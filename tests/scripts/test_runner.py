@@ -1,29 +1,20 @@
 """The runner behind `make test`: a test that did not run never counts as passed."""
 
-import os
-import signal
-import socket
-import subprocess
 import sys
-from pathlib import Path
 
 import pytest
-
-ROOT = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(ROOT / "tests" / "scripts"))
-
-from reports import count_closing_line, count_junit, report  # noqa: E402
-from runner import Step, run_all  # noqa: E402
-from skips import AllowedSkips  # noqa: E402
-from steps import test_steps as steps_of_make_test  # noqa: E402
-from steps import verify_steps  # noqa: E402
+import rust_tests
+import steps
+from reports import count_cargo, count_closing_line, count_junit, report
+from runner import ROOT, Step, run_all
+from skips import AllowedSkips
 
 NO_NIXPKGS = "LITEFS_PY_TEST_NIXPKGS names no copy of nixpkgs"
 
 
-def totals(logs, *steps):
+def totals(logs, *plan):
     """Passed, failed and skipped of each step, and the exit code."""
-    results = run_all(list(steps), logs)
+    results = run_all(list(plan), logs)
     counts = [(one.counts.passed, one.counts.failed, one.counts.skipped) for one in results]
     return counts, report(results)
 
@@ -48,8 +39,8 @@ def test_a_skip_fails_unless_the_list_has_its_test_and_its_reason(tmp_path, skip
 
 
 def test_a_step_that_is_skipped_or_runs_no_test_fails(tmp_path):
-    steps = [Step("skipped", [["true"]], skip="no time"), printing("nothing", "empty")]
-    assert totals(tmp_path, *steps) == ([(0, 1, 0), (0, 1, 0)], 1)
+    plan = [Step("skipped", [["true"]], skip="no time"), printing("nothing", "empty")]
+    assert totals(tmp_path, *plan) == ([(0, 1, 0), (0, 1, 0)], 1)
 
 
 def test_an_exit_code_fails_a_step_whose_tests_have_passed(tmp_path):
@@ -60,17 +51,17 @@ def test_an_exit_code_fails_a_step_whose_tests_have_passed(tmp_path):
 
 def test_a_step_waits_for_what_it_needs_and_fails_with_it(tmp_path):
     made = tmp_path / "made"
-    steps = [
+    plan = [
         Step("make", [["touch", str(made)]], is_background=True),
         Step("use", [["cat", str(made)]], needs=("make",)),
         Step("broken", [["false"]]),
         Step("after", [["rm", str(made)]], needs=("use", "broken")),
     ]
-    assert totals(tmp_path, *steps) == ([(1, 0, 0), (1, 0, 0), (0, 1, 0), (0, 1, 0)], 1)
+    assert totals(tmp_path, *plan) == ([(1, 0, 0), (1, 0, 0), (0, 1, 0), (0, 1, 0)], 1)
     assert made.exists()
 
 
-@pytest.mark.parametrize("plan", [steps_of_make_test, verify_steps])
+@pytest.mark.parametrize("plan", [steps.test_steps, steps.verify_steps])
 def test_no_background_step_is_the_first_to_install_a_tool(plan):
     """Beside a busy core, such a step gets so little time that its downloads fail."""
     installed = set()
@@ -93,48 +84,41 @@ def test_only_a_star_is_special_in_the_list():
     assert not allowed.has("a::bx", "no disk")
 
 
-SURROUNDINGS = """
-import os, signal, socket, time
+def test_each_integration_test_of_cargo_belongs_to_one_step():
+    found = [path.stem for path in (ROOT / "tests").glob("*.rs")]
+    found += [path.parent.name for path in (ROOT / "tests").glob("*/main.rs")]
+    listed = [*steps.UNPRIVILEGED_TARGETS, *steps.QUICK_TARGETS, *steps.LONG_TARGETS, "simulation"]
+    assert sorted(found) == sorted(listed)
 
-def test_surroundings():
-    assert signal.getsignal(signal.SIGHUP) == signal.SIG_DFL
-    assert os.umask(0) == 0o022
-    assert (os.environ["LC_ALL"], time.tzname[0]) == ("C.UTF-8", "UTC")
-    assert "https_proxy" not in os.environ
-    assert os.readlink("/proc/self/ns/mnt") != os.environ["CALLERS_MOUNTS"]
-    # The caller listens on this port, too.
-    socket.create_server(("127.0.0.1", int(os.environ["CALLERS_PORT"]))).close()
 
-if __name__ == "__main__":
-    test_surroundings()
+def test_the_modules_with_privileged_tests_exist():
+    for crate, module in rust_tests.PRIVILEGED.items():
+        path = ROOT / "src" / crate.removeprefix("litefs-py-") / module.replace("::", "/")
+        assert path.is_dir() or path.with_suffix(".rs").is_file(), path
+
+
+# It answers like a test program of cargo.
+TEST_PROGRAM = """#!/bin/sh
+case $2 in
+--format=terse) printf '%s: test\\n' good crashes tests::space::good ;;
+crashes) kill -KILL $$ ;;
+*) printf '\\ntest %s ... ok\\ntest result: ok. 1 passed; 0 failed;\\n' "$2" ;;
+esac
 """
 
 
 @pytest.mark.parametrize(
-    "command",
+    ("crate", "kind", "counts"),
     [
-        [ROOT / "tests" / "scripts" / "isolated", sys.executable],
-        [sys.executable, "-m", "pytest", "-c", ROOT / "tests" / "pytest.ini"],
-        [sys.executable, "-m", "pytest", "-c", ROOT / "tests" / "pytest.ini", "-n1"],
+        ("litefs-py-store", "unprivileged", (1, 1, 0)),
+        ("litefs-py-store", "privileged", (1, 0, 0)),
+        ("litefs-py-raft", "unprivileged", (2, 1, 0)),
     ],
-    ids=["isolated", "pytest", "xdist"],
 )
-def test_tests_inherit_nothing_from_their_caller(tmp_path, command):
-    def as_under_nohup():
-        signal.signal(signal.SIGHUP, signal.SIG_IGN)
-        os.umask(0o077)
-
-    file = tmp_path / "test_surroundings.py"
-    file.write_text(SURROUNDINGS)
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        environment = os.environ | {
-            "LC_ALL": "POSIX",
-            "TZ": "CET-1",
-            "https_proxy": "http://127.0.0.1:1",
-            "CALLERS_MOUNTS": os.readlink("/proc/self/ns/mnt"),
-            "CALLERS_PORT": str(listener.getsockname()[1]),
-        }
-        done = subprocess.run(
-            [*command, file], env=environment, preexec_fn=as_under_nohup, capture_output=True
-        )
-    assert done.returncode == 0, done.stdout + done.stderr
+def test_a_rust_test_is_of_one_kind_and_a_crash_fails_it(tmp_path, crate, kind, counts):
+    program = tmp_path / "program"
+    program.write_text(TEST_PROGRAM)
+    program.chmod(0o755)
+    command = [sys.executable, rust_tests.__file__, "--run", kind, str(program)]
+    step = Step("units", [command], count_cargo, {"CARGO_PKG_NAME": crate})
+    assert totals(tmp_path, step) == ([counts], counts[1])

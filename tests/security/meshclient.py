@@ -1,4 +1,4 @@
-"""The mesh's protocol, as much as an attacker needs of it (src/mesh/mod.rs, "One connection")."""
+"""The mesh's protocol, as much as an attacker needs of it (src/mesh/lib.rs, "One connection")."""
 
 import ssl
 import struct
