@@ -47,7 +47,7 @@ qcow2: deb ## the disk of a machine, for BIOS and UEFI: target/packages/litefs-p
 fmt: ## formats all code
 	@tests/scripts/setup.sh rust lints python uv
 	cargo fmt --all
-	.venv/bin/ruff format images tests vm-tests
+	.venv/bin/ruff format images tests vm-tests vm-tests/run
 	cd python && .venv/bin/ruff format
 
 lint: ## formatting, clippy, dependencies, Python, shell and Nix; changes nothing

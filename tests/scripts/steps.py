@@ -33,7 +33,7 @@ TOOLS = ROOT / "target" / "tools" / "bin"
 # The workspace of the Python packages, with an environment of its own.
 PYTHON = ROOT / "python"
 PYTHON_TOOLS = PYTHON / ".venv" / "bin"
-PYTHON_FOLDERS = ["images", "tests", "vm-tests"]
+PYTHON_PATHS = ["images", "tests", "vm-tests", "vm-tests/run"]
 
 ISOLATED = str(ROOT / "tests" / "scripts" / "isolated")
 PROGRAM = str(ROOT / "target" / "debug" / "litefs-py")
@@ -107,8 +107,7 @@ def downloads_step() -> Step:
 
 def quick_lint_steps() -> list[Step]:
     ruff = [
-        [str(VENV / "ruff"), *words, *PYTHON_FOLDERS]
-        for words in (["check"], ["format", "--check"])
+        [str(VENV / "ruff"), *words, *PYTHON_PATHS] for words in (["check"], ["format", "--check"])
     ]
     # python/ has its own settings, type checks and import rules.
     python = [["ruff", "check"], ["ruff", "format", "--check"], ["mypy"], ["lint-imports"]]

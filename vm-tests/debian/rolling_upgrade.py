@@ -1,5 +1,5 @@
 # machines: n1 n2 n3
-# Upgrades of the package under load, one machine after the other, and the way back: docs/operations.md, "Upgrades".
+# Upgrades of the package under load, one machine after the other, and the way back: docs/upgrades.md.
 # Both packages lie in /root. vm-tests/nixos has that of NixOS.
 PACKAGES = {"earlier": "/root/litefs-py-earlier.deb", "newer": "/root/litefs-py.deb"}
 
