@@ -10,7 +10,7 @@ TOP_LEVEL = {
     "CHANGELOG.md", "LICENSE", "Makefile", "README.md", "ROADMAP.md",
     "Cargo.lock", "Cargo.toml", "flake.lock", "flake.nix",
     # Tools look for these at the top.
-    ".cargo", ".ci", ".config", ".gitignore", ".pre-commit-config.yaml",
+    ".cargo", ".ci", ".config", ".github", ".gitignore", ".pre-commit-config.yaml",
     "clippy.toml", "rust-toolchain.toml", "rustfmt.toml",
 }  # fmt: skip
 
