@@ -9,11 +9,11 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use litefs_py::capture::{
+use litefs_py_logic::capture::{
     DatabaseShape, JournalCapture, JournalEvent, Refusal, WalCapture, WalEvent,
 };
-use litefs_py::sqlite::wal::{FRAME_HEADER_SIZE, FrameHeader, frame_offset};
-use litefs_py::sqlite::{DatabaseHeader, WalTip, locks};
+use litefs_py_logic::sqlite::wal::{FRAME_HEADER_SIZE, FrameHeader, frame_offset};
+use litefs_py_logic::sqlite::{DatabaseHeader, WalTip, locks};
 use rusqlite::Connection;
 
 #[path = "common/recorded.rs"]

@@ -9,8 +9,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use litefs_py::core::{Checksum, Txid};
-use litefs_py::ltx::{Decoder, Encoder, Header, WalSpan, page_checksum};
+use litefs_py_base::{Checksum, Txid};
+use litefs_py_logic::ltx::{Decoder, Encoder, Header, WalSpan, page_checksum};
 
 const PAGE_SIZES: [u32; 8] = [512, 1024, 2048, 4096, 8192, 16384, 32768, 65536];
 

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use common::{Client, Cluster, Newcomer, eventually, sqlite};
-use litefs_py::cluster::State;
-use litefs_py::commit::file_api::{DatabaseFiles, Databases, Handle, LockRequest, Owner};
-use litefs_py::commit::{Database, Settings};
-use litefs_py::core::DatabaseName;
-use litefs_py::core::ports::{ByteRange, DaemonLocks, LockFile, LockKind};
-use litefs_py::raft::{Content, IncomingDatabase, Replica};
-use litefs_py::sqlite::locks;
+use litefs_py_base::DatabaseName;
+use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
+use litefs_py_commit::file_api::{DatabaseFiles, Databases, Handle, LockRequest, Owner};
+use litefs_py_commit::{Database, Settings};
+use litefs_py_logic::cluster::State;
+use litefs_py_logic::sqlite::locks;
+use litefs_py_raft::{Content, IncomingDatabase, Replica};
 
 /// Runs a test that needs mounts within a runtime of its own.
 fn with_cluster(nodes: u64, settings: Settings, test: impl FnOnce(&Cluster)) {
@@ -487,7 +487,7 @@ fn a_large_transaction_is_not_forgotten_over_many_small_ones() {
         let writer =
             std::thread::spawn(move || sqlite(&large, "insert into t values(randomblob(500000))"));
         eventually("its file is on its way", || cluster.staging() == 1);
-        let many = litefs_py::cluster::KEPT_VERDICTS + 50;
+        let many = litefs_py_logic::cluster::KEPT_VERDICTS + 50;
         let inserts = "insert into t values(1);".repeat(many);
         assert_eq!(sqlite(&small, &inserts), Ok(String::new()));
         cluster.hold_staging(false);
@@ -584,7 +584,7 @@ fn a_snapshot_is_not_installed_on_another_incarnation() {
         Databases::create(&*cluster.nodes[1].databases, &DatabaseName::new("app.db").unwrap())
             .unwrap();
         let begun = cluster.database(2, "app.db");
-        let hold = |kind| Arc::downgrade(&begun).lock(77, LockFile::Database, RESERVED, kind);
+        let hold = |kind| begun.daemon_locks().lock(77, LockFile::Database, RESERVED, kind);
         assert!(hold(LockKind::Exclusive));
         assert_eq!(sqlite(&theirs, "create table old(a)"), Ok(String::new()));
         cluster.cut(2);
@@ -627,7 +627,7 @@ fn a_snapshot_is_not_installed_into_files_that_are_gone() {
         let node = &cluster.nodes[1].databases;
         Databases::create(&**node, &name).unwrap();
         let begun = cluster.database(2, "app.db");
-        let hold = |kind| Arc::downgrade(&begun).lock(77, LockFile::Database, RESERVED, kind);
+        let hold = |kind| begun.daemon_locks().lock(77, LockFile::Database, RESERVED, kind);
         assert!(hold(LockKind::Exclusive));
         let installs = install(cluster, state);
         let (told, removed) = std::sync::mpsc::channel();

@@ -14,7 +14,7 @@ use sha2::{Digest, Sha256};
 
 use super::answer::error;
 use super::logins::Logins;
-use crate::core::text::{self, TokenTextError};
+use litefs_py_base::text::{self, TokenTextError};
 
 /// The longest token, in bytes.
 const TOKEN_BYTES_MAX: u64 = 4096;

@@ -13,8 +13,8 @@ use serde::Deserialize;
 use super::access::ListenerKind;
 use super::answer::error;
 use super::request::{QueryParams, TimeoutQuery, read};
-use crate::core::DatabaseName;
-use crate::core::engine::{BackupRefusal, BackupRequest, Engine, Switchover, SwitchoverError};
+use litefs_py_base::DatabaseName;
+use litefs_py_base::engine::{BackupRefusal, BackupRequest, Engine, Switchover, SwitchoverError};
 
 /// `POST /barrier?timeout=5s`: 200 when all that was committed before is visible here.
 pub(super) async fn barrier(

@@ -16,11 +16,11 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::answer::error;
 use super::request::{PathParams, QueryParams, TimeoutQuery, read_body};
-use crate::core::applications::{
+use litefs_py_base::applications::{
     ApplicationAction, ApplicationError, ApplicationStatus, CHUNKED_TUNNEL, GuardAnswer,
     GuardReport,
 };
-use crate::core::engine::{BoxedFuture, Engine};
+use litefs_py_base::engine::{BoxedFuture, Engine};
 
 /// How long a request waits for a change of an application.
 const WATCH_TIME: Duration = Duration::from_secs(5);
@@ -50,7 +50,7 @@ pub struct Tunnel {
 
 type Outcome<'a, T> = BoxedFuture<'a, Result<T, ApplicationError>>;
 
-/// The room `node` implements it. Each method returns within a few seconds, or within its `time` (bounded-answer).
+/// The crate `node` implements it. Each method returns within a few seconds, or within its `time` (bounded-answer).
 pub trait Applications: Send + Sync {
     /// The status, as soon as its index is above `after`, and at the latest after `time`.
     fn watch<'a>(

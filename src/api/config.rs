@@ -12,8 +12,8 @@ use serde::Deserialize;
 use super::access::IsOperator;
 use super::answer::error;
 use super::request::{QueryParams, read_body};
-use crate::core::config::{ChangeError, ConfigView};
-use crate::core::engine::Engine;
+use litefs_py_base::config::{ChangeError, ConfigView};
+use litefs_py_base::engine::Engine;
 
 /// `GET /config`: what the file said, what was changed since, and what runs.
 pub(super) async fn config(

@@ -11,7 +11,9 @@ use serde::Deserialize;
 
 use super::answer::error;
 use super::request::{PathParams, QueryParams, TimeoutQuery, read};
-use crate::core::console::{Console, ContentsRequest, ReportedNode, RestoreRequest, RestoreStatus};
+use litefs_py_base::console::{
+    Console, ContentsRequest, ReportedNode, RestoreRequest, RestoreStatus,
+};
 
 type Shared = Extension<Arc<dyn Console>>;
 

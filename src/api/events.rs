@@ -16,9 +16,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::answer::error;
 use super::request::QueryParams;
-use crate::core::console::{Console, Event, EventFilter, EventStart, EventStream};
-use crate::core::report::position_text;
-use crate::core::{DatabaseName, NameError};
+use litefs_py_base::console::{Console, Event, EventFilter, EventStart, EventStream};
+use litefs_py_base::report::position_text;
+use litefs_py_base::{DatabaseName, NameError};
 
 /// How many streams a listener has at once: half of its connections, so that health checks still get in.
 pub(super) const STREAMS_MAX: usize = 128;

@@ -7,25 +7,25 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 
-use crate::core::config::{ChangeError, ConfigView, Overlay, example};
-use crate::core::console::{
+use litefs_py_base::config::{ChangeError, ConfigView, Overlay, example};
+use litefs_py_base::console::{
     BackupContents, Check, Console, ContentsRequest, Event, EventBatch, EventData, EventFilter,
     EventStart, EventStream, ReportedNode, RestoreRequest, RestoreStatus, RestoreUnderWay,
 };
-use crate::core::engine::{
+use litefs_py_base::engine::{
     BackupRefusal, BackupRequest, BackupStatus, BarrierPassed, BoxedFuture, CheckedDatabase, Copy,
     DatabaseStatus, Disk, DiskCondition, Engine, JournalMode, Latency, Machine, MemberRole,
     MemberStatus, Metrics, Quorum, RaftRole, Role, Safety, Status, StopCheck, Switchover,
     SwitchoverError, Unavailable, Writer,
 };
-use crate::core::history::{Cause, LeaderChange};
-use crate::core::members::{CaStep, MemberRefusal, MemberRequest, Told};
-use crate::core::transfer::{
+use litefs_py_base::history::{Cause, LeaderChange};
+use litefs_py_base::members::{CaStep, MemberRefusal, MemberRequest, Told};
+use litefs_py_base::transfer::{
     Diverged, Export, Imported, TransferError, Transfers, Upload, UploadId, Uploaded,
 };
-use crate::core::{Checksum, DatabaseName, Incarnation, NodeId, Position, Txid};
+use litefs_py_base::{Checksum, DatabaseName, Incarnation, NodeId, Position, Txid};
 
-pub(crate) struct FakeEngine {
+pub struct FakeEngine {
     pub status: Mutex<Status>,
     pub barrier: Mutex<Result<BarrierPassed, Unavailable>>,
     pub switchover: Mutex<Result<Switchover, SwitchoverError>>,
@@ -112,7 +112,7 @@ fn primary() -> Status {
         backups: Vec::new(),
         unpublished_files: Vec::new(),
         unpublished_age_ms: 0,
-        blocks: crate::core::engine::BlockStatus::default(),
+        blocks: litefs_py_base::engine::BlockStatus::default(),
         webhooks: Vec::new(),
     }
 }
@@ -242,7 +242,7 @@ impl Engine for FakeEngine {
                     waits_for: Vec::new(),
                 }),
                 MemberRequest::UpgradeFiles => {
-                    Ok(Told::Files { upgrade: crate::core::members::FilesUpgrade::Done })
+                    Ok(Told::Files { upgrade: litefs_py_base::members::FilesUpgrade::Done })
                 }
                 MemberRequest::RotateCa => Ok(Told::Accepted { what: "it goes on".into() }),
             }

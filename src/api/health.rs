@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use super::answer::error;
 use super::request::{QueryParams, Refusal};
-use crate::core::config::parse_duration;
-use crate::core::engine::{Engine, Role, Status};
+use litefs_py_base::config::parse_duration;
+use litefs_py_base::engine::{Engine, Role, Status};
 
 type Shared = State<Arc<dyn Engine>>;
 

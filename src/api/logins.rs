@@ -10,8 +10,8 @@ use axum::extract::Extension;
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 
-use crate::core::console::Login;
-use crate::core::hex;
+use litefs_py_base::console::Login;
+use litefs_py_base::hex;
 
 const VALIDITY: Duration = Duration::from_hours(12);
 

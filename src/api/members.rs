@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 
 use super::answer::error;
 use super::request::{PathParams, QueryParams, TimeoutQuery, read};
-use crate::core::config::{DurationText, parse_duration};
-use crate::core::engine::Engine;
-use crate::core::members::{MemberRefusal, MemberRequest, Told};
+use litefs_py_base::config::{DurationText, parse_duration};
+use litefs_py_base::engine::Engine;
+use litefs_py_base::members::{MemberRefusal, MemberRequest, Told};
 
 type Shared = State<Arc<dyn Engine>>;
 

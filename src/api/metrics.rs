@@ -17,8 +17,8 @@ use prometheus_client::registry::Registry;
 
 use super::answer::error;
 use super::process::{Process, to_float};
-use crate::core::applications::{ApplicationState, ApplicationStatus};
-use crate::core::engine::{
+use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
+use litefs_py_base::engine::{
     BackupStatus, BlockStatus, DatabaseStatus, Engine, Latency, RaftRole, Role, Safety, SafetyArea,
     SafetyLevel,
 };

@@ -13,7 +13,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::answer::error;
-use crate::core::config::parse_duration;
+use litefs_py_base::config::parse_duration;
 
 /// The timeout of a request that does not name one.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);

@@ -28,9 +28,9 @@ use super::{
     admin, answer, applications, config, console, events, health, logins, members, metrics,
     openapi, status, transfer, ui,
 };
-use crate::core::config::ApiSettings;
-use crate::core::console::Console;
-use crate::core::engine::Engine;
+use litefs_py_base::config::ApiSettings;
+use litefs_py_base::console::Console;
+use litefs_py_base::engine::Engine;
 
 /// How long a request's head may take to arrive, and how long a connection may be idle. Tests wait less.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 3 } else { 30 });
@@ -69,8 +69,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// Takes the options from the configuration. The caller looks up the group's id
-    /// ([`number_of`](crate::core::config::number_of)).
+    /// Takes the options from the configuration. The caller looks up the group's id.
     #[must_use]
     pub fn new(settings: &ApiSettings, socket_group: Option<u32>) -> Self {
         Self {

@@ -10,8 +10,8 @@ use serde::Deserialize;
 
 use super::answer::error;
 use super::request::QueryParams;
-use crate::core::engine::{Engine, Status};
-use crate::core::history::LeaderChange;
+use litefs_py_base::engine::{Engine, Status};
+use litefs_py_base::history::LeaderChange;
 
 pub(super) async fn cluster(State(engine): State<Arc<dyn Engine>>) -> Json<Status> {
     Json(engine.status())

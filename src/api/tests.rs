@@ -10,7 +10,7 @@ use tokio::net::{TcpStream, UnixStream};
 
 use super::fake::FakeEngine;
 use super::*;
-use crate::core::engine::{Copy, Role, Switchover, SwitchoverError, Unavailable};
+use litefs_py_base::engine::{Copy, Role, Switchover, SwitchoverError, Unavailable};
 
 mod console;
 mod transfer;

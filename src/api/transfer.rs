@@ -31,9 +31,9 @@ use tokio::sync::mpsc;
 
 use super::answer::error;
 use super::request::{PathParams, QueryParams, Refusal, TimeoutQuery, read_body};
-use crate::core::DatabaseName;
-use crate::core::engine::Engine;
-use crate::core::transfer::{Export, PIECE_MAX, TransferError, Upload, UploadId};
+use litefs_py_base::DatabaseName;
+use litefs_py_base::engine::Engine;
+use litefs_py_base::transfer::{Export, PIECE_MAX, TransferError, Upload, UploadId};
 
 /// The header with the position of an export.
 pub const POSITION: &str = "litefs-position";

@@ -11,7 +11,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::error::{BackupError, io_at};
-use crate::store::durable;
+use litefs_py_base::durable;
 
 /// The name of the file in the data directory.
 const FILE: &str = "backup-claims";

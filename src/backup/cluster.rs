@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use super::claims::{Claim, Claims};
 use super::error::BackupError;
-use crate::blocks::{Block, Content, Pin};
-use crate::core::{DatabaseName, Incarnation, Position};
-use crate::store::PageSet;
+use litefs_py_base::{DatabaseName, Incarnation, Position};
+use litefs_py_blocks::{Block, Content, Pin};
+use litefs_py_store::PageSet;
 
 /// One state of a database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

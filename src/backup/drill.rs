@@ -16,9 +16,9 @@ use super::layout::{
 use super::restore::{Plan, Wanted, download};
 use super::scratch::prepare_folder;
 use super::target::Target;
-use crate::blocks::{Block, BlockId};
-use crate::core::{DatabaseName, Position};
-use crate::store::{beside, find_corruption};
+use litefs_py_base::{DatabaseName, Position};
+use litefs_py_blocks::{Block, BlockId};
+use litefs_py_store::{beside, find_corruption};
 
 /// A sample is a hundredth of the blocks, within these limits.
 const SAMPLE_BYTES_MIN: u64 = 16 << 20;

@@ -3,10 +3,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::blocks::BlockError;
-use crate::core::DatabaseName;
-use crate::ltx::LtxError;
-use crate::store::StoreError;
+use litefs_py_base::DatabaseName;
+use litefs_py_blocks::BlockError;
+use litefs_py_logic::ltx::LtxError;
+use litefs_py_store::StoreError;
 
 const TAKE_OVER: &str =
     "give this cluster a target of its own, or run litefs-py backup now --take-over";

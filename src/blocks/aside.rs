@@ -8,7 +8,7 @@ use std::fs;
 use super::block::{Block, Content};
 use super::error::BlockError;
 use super::store::{BlockStore, failed, names_in};
-use crate::store::durable;
+use litefs_py_base::durable;
 
 impl BlockStore {
     /// The stores that were set aside, each with the id that `litefs-py diverged list` shows.

@@ -9,9 +9,9 @@ use tokio::time::Instant;
 
 use super::block::Content;
 use super::wire::{self, Answer, Request};
-use crate::core::NodeId;
-use crate::mesh::Purpose;
-use crate::raft::links::{LinkError, Links, Stream};
+use litefs_py_base::NodeId;
+use litefs_py_mesh::Purpose;
+use litefs_py_raft::links::{LinkError, Links, Stream};
 
 /// How many blocks are on their way to one node. A slow node misses the others, and fetches them later.
 const PUTS_MAX: usize = 8;

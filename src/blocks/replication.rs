@@ -13,7 +13,7 @@ use super::block::{Block, Content};
 use super::error::BlockError;
 use super::shared::Blocks;
 use super::wire::{Answer, Request};
-use crate::core::NodeId;
+use litefs_py_base::NodeId;
 
 /// The time between two attempts to send a node a block, and between two checks whether to give up.
 const RETRY_DELAY: Duration = Duration::from_millis(100);

@@ -9,9 +9,9 @@ use super::error::BlockError;
 use super::peer::IDLE_TIMEOUT;
 use super::shared::Blocks;
 use super::wire::{self, Answer, Request};
-use crate::core::NodeId;
-use crate::mesh::{Connection, StreamHandler};
-use crate::raft::links::{LinkError, Stream};
+use litefs_py_base::NodeId;
+use litefs_py_mesh::{Connection, StreamHandler};
+use litefs_py_raft::links::{LinkError, Stream};
 
 fn refusal(error: BlockError) -> Answer {
     match error {

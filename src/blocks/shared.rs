@@ -12,8 +12,8 @@ use super::block::{Block, BlockId, Content};
 use super::error::BlockError;
 use super::peer::Peer;
 use super::store::BlockStore;
-use crate::core::NodeId;
-use crate::raft::links::Links;
+use litefs_py_base::NodeId;
+use litefs_py_raft::links::Links;
 
 /// A node whose disk is full keeps this many fetched blocks in memory, for the programs that read them.
 const UNSTORED_MAX: usize = 8;

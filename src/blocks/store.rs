@@ -14,7 +14,7 @@ use rustix::fs::{OFlags, fcntl_setfl};
 
 use super::block::{Block, BlockId, CHUNK_BYTES, Content, PIECE_BYTES, into_chunks, sum_of};
 use super::error::BlockError;
-use crate::store::durable;
+use litefs_py_base::durable;
 
 /// This many consecutive ids share a directory.
 pub const GROUP_IDS: i64 = 1 << 16;
@@ -310,7 +310,7 @@ fn wrong_checksum() -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::blocks::block::BLOCK_BYTES;
+    use crate::block::BLOCK_BYTES;
 
     fn sample(id: BlockId, bytes: u64) -> (Block, Content) {
         let content = Content::of_bytes((0..bytes).map(|at| (at % 251) as u8).collect());

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::block::{BLOCK_BYTES, Block, CHUNK_BYTES, Content};
-use crate::raft::links::{LinkError, Stream};
+use litefs_py_raft::links::{LinkError, Stream};
 
 /// How long the sender of a block may be silent.
 const SILENCE_MAX: Duration = Duration::from_secs(15);

@@ -7,9 +7,9 @@ use super::client::Client;
 use super::output::{json, print};
 use super::target::Target;
 use super::{Exit, Failure, block_on, views};
-use crate::core::applications::{ApplicationState, ApplicationStatus};
-use crate::core::engine::Status;
-use crate::mesh::http::percent_encode;
+use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
+use litefs_py_base::engine::Status;
+use litefs_py_mesh::http::percent_encode;
 
 /// The longest time that the API allows.
 const WAIT: &str = "timeout=60s";

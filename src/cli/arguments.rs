@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::core::config::{UnitError, parse_duration};
-use crate::core::{DatabaseName, NameError};
+use litefs_py_base::config::{UnitError, parse_duration};
+use litefs_py_base::{DatabaseName, NameError};
 
 pub fn duration(text: &str) -> Result<Duration, UnitError> {
     parse_duration(text)

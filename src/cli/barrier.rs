@@ -6,8 +6,8 @@ use super::arguments::duration;
 use super::output::{json, print};
 use super::target::Target;
 use super::{Failure, block_on};
-use crate::core::config::show_duration;
-use crate::core::engine::BarrierPassed;
+use litefs_py_base::config::show_duration;
+use litefs_py_base::engine::BarrierPassed;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

@@ -5,8 +5,8 @@ use std::time::Duration;
 use super::output::{json, print, tell};
 use super::target::Target;
 use super::{Exit, Failure, block_on};
-use crate::core::engine::StopCheck;
-use crate::mesh::http::percent_encode;
+use litefs_py_base::engine::StopCheck;
+use litefs_py_mesh::http::percent_encode;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 

@@ -7,8 +7,8 @@ use super::client::Client;
 use super::output::{json, print, show_progress, table, tell};
 use super::target::Target;
 use super::{Exit, Failure, block_on};
-use crate::core::DatabaseName;
-use crate::core::engine::{CheckedDatabase, Copy, DatabaseStatus, MemberStatus};
+use litefs_py_base::DatabaseName;
+use litefs_py_base::engine::{CheckedDatabase, Copy, DatabaseStatus, MemberStatus};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

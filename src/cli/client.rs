@@ -16,8 +16,8 @@ use serde::de::DeserializeOwned;
 use tokio::net::{TcpStream, UnixStream};
 
 use super::{Exit, Failure};
-use crate::api::{ByteStream, ShortPath};
-use crate::mesh::http;
+use litefs_py_api::{ByteStream, ShortPath};
+use litefs_py_mesh::http;
 
 /// How long connecting may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

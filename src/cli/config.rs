@@ -12,10 +12,10 @@ use super::config_file::{load_config, read_file};
 use super::output::{json, print, table, tell};
 use super::target::Target;
 use super::{CONFIG_PATH, Exit, Failure, block_on, named_files};
-use crate::core::config::{self, ConfigView, flat, is_shared, patch_of};
-use crate::core::engine::Status;
-use crate::core::report::doctor::{Check, State};
-use crate::litefs::{ImportOptions, import_config};
+use litefs_py_base::config::{self, ConfigView, flat, is_shared, patch_of};
+use litefs_py_base::engine::Status;
+use litefs_py_base::report::doctor::{Check, State};
+use litefs_py_litefs::{ImportOptions, import_config};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

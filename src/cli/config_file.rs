@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use super::{Exit, Failure};
-use crate::core::config::{Config, parse};
-use crate::core::text;
+use litefs_py_base::config::{Config, parse};
+use litefs_py_base::text;
 
 /// Where the configuration is by default.
 pub const CONFIG_PATH: &str = "/etc/litefs-py/config.yml";

@@ -7,8 +7,8 @@ use super::config_file::load_config;
 use super::import::{tell_of_cut, unusable};
 use super::output::{json, print, size, table, tell};
 use super::{CONFIG_PATH, Exit, Failure};
-use crate::core::config::{Config, EngineKind};
-use crate::node::{Conversion, ConvertError, Converted, DataFolderError, Part, convert};
+use litefs_py_base::config::{Config, EngineKind};
+use litefs_py_node::{Conversion, ConvertError, Converted, DataFolderError, Part, convert};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

@@ -3,7 +3,7 @@
 use super::output::{json, print};
 use super::target::Target;
 use super::{Failure, block_on, views};
-use crate::core::engine::DatabaseStatus;
+use litefs_py_base::engine::DatabaseStatus;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

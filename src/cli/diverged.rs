@@ -10,11 +10,11 @@ use super::export::{NewFile, fetch};
 use super::output::{json, print, size, table, time};
 use super::target::Target;
 use super::{Failure, block_on};
-use crate::core::DatabaseName;
-use crate::core::clock::unix_seconds;
-use crate::core::transfer::Diverged;
-use crate::mesh::http::percent_encode;
-use crate::store::quick_check;
+use litefs_py_base::DatabaseName;
+use litefs_py_base::clock::unix_seconds;
+use litefs_py_base::transfer::Diverged;
+use litefs_py_mesh::http::percent_encode;
+use litefs_py_store::quick_check;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -151,7 +151,7 @@ async fn remove(args: &DropArgs) -> Result<String, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::transfer::DivergedDatabase;
+    use litefs_py_base::transfer::DivergedDatabase;
 
     #[test]
     fn each_entry_is_listed_on_one_line() {

@@ -16,9 +16,10 @@ use super::client::Client;
 use super::output::{json, print, size};
 use super::target::Target;
 use super::{Exit, Failure, block_on};
-use crate::core::DatabaseName;
-use crate::mesh::http::percent_encode;
-use crate::store::{beside, durable};
+use litefs_py_base::DatabaseName;
+use litefs_py_base::durable;
+use litefs_py_mesh::http::percent_encode;
+use litefs_py_store::beside;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -88,7 +89,7 @@ pub async fn fetch(
             return Err(Failure::new(Exit::TryAgain, "interrupted; nothing was written"));
         }
     };
-    let position = head.get(crate::api::POSITION).and_then(|position| position.to_str().ok());
+    let position = head.get(litefs_py_api::POSITION).and_then(|position| position.to_str().ok());
     Ok((new, position.unwrap_or("-").to_owned()))
 }
 

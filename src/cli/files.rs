@@ -7,7 +7,7 @@ use hyper::Method;
 use super::Failure;
 use super::member::{CommonArgs, ask};
 use super::output::{json, print, show_progress};
-use crate::core::members::{FilesUpgrade, Told};
+use litefs_py_base::members::{FilesUpgrade, Told};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -3,7 +3,7 @@
 use super::output::{json, or_dash, print, table, utc};
 use super::target::Target;
 use super::{Failure, block_on};
-use crate::core::history::LeaderChange;
+use litefs_py_base::history::LeaderChange;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

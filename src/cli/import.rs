@@ -16,12 +16,12 @@ use super::client::{CHANGE_TIMEOUT, Client};
 use super::output::{json, print, size, tell};
 use super::target::Target;
 use super::{Exit, Failure, block_on};
-use crate::core::DatabaseName;
-use crate::core::text;
-use crate::core::transfer::{Imported, Uploaded};
-use crate::litefs::LitefsDatabase;
-use crate::mesh::http::percent_encode;
-use crate::store::{SqliteFile, SqliteFileError};
+use litefs_py_base::DatabaseName;
+use litefs_py_base::text;
+use litefs_py_base::transfer::{Imported, Uploaded};
+use litefs_py_litefs::LitefsDatabase;
+use litefs_py_mesh::http::percent_encode;
+use litefs_py_store::{SqliteFile, SqliteFileError};
 
 /// How many bytes are sent in one request.
 const PIECE_BYTES: usize = 4 << 20;

@@ -10,14 +10,14 @@ use super::backup::new_cluster::RestoreArgs;
 use super::config_file::load_config;
 use super::output::{print, tell};
 use super::{CONFIG_PATH, Exit, Failure, block_on};
-use crate::core::clock::{unix_ms, unix_seconds};
-use crate::core::config::{self, Config, Member, Reach};
-use crate::core::text;
-use crate::mesh::{
+use litefs_py_base::clock::{unix_ms, unix_seconds};
+use litefs_py_base::config::{self, Config, Member, Reach};
+use litefs_py_base::text;
+use litefs_py_mesh::{
     Admission, CLOCK_OFF, Ca, CaError, JoinAnswer, JoinError, JoinRequest, JoinToken, ask_to_join,
     request_certificate, write_private, write_public,
 };
-use crate::node::{DataFolder, DataFolderError, founding_file};
+use litefs_py_node::{DataFolder, DataFolderError, founding_file};
 
 /// The size limit of a file with a token. A token has about 150 bytes.
 const TOKEN_FILE_BYTES_MAX: u64 = 64 * 1024;
@@ -200,7 +200,7 @@ fn read_token(text: &str) -> Result<JoinToken, Failure> {
         text.to_owned()
     };
     read.parse()
-        .map_err(|error: crate::mesh::TokenError| Failure::new(Exit::Usage, error.to_string()))
+        .map_err(|error: litefs_py_mesh::TokenError| Failure::new(Exit::Usage, error.to_string()))
 }
 
 /// Reads the token from standard input: one line of a terminal, or a whole file, in which a mail program may have

@@ -25,7 +25,7 @@ pub struct Args {
 /// The command cannot be run.
 pub fn run(args: &Args) -> Result<(), Failure> {
     let silence = Duration::from_millis(args.silence_ms);
-    let code = crate::node::run_litefs_guard(&args.command, &args.pid_file, silence);
+    let code = litefs_py_node::run_litefs_guard(&args.command, &args.pid_file, silence);
     let code = code.map_err(|error| {
         Failure::new(Exit::OsError, format!("cannot run LiteFS under its guard: {error}"))
     })?;

@@ -8,7 +8,7 @@ use super::client::CHANGE_TIMEOUT;
 use super::output::{print, tell};
 use super::target::Target;
 use super::{Failure, block_on};
-use crate::core::console::Login;
+use litefs_py_base::console::Login;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

@@ -6,8 +6,8 @@ use super::client::Client;
 use super::output::{json, or_dash, print, table, tell};
 use super::target::Target;
 use super::{Failure, block_on, can_stop};
-use crate::core::engine::MemberStatus;
-use crate::core::members::Told;
+use litefs_py_base::engine::MemberStatus;
+use litefs_py_base::members::Told;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

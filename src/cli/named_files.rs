@@ -6,12 +6,12 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use crate::api::{TokenFileError, read_token_now};
-use crate::backup::{BackupError, Target};
-use crate::core::config::{BackupTarget, Config};
-use crate::core::engine::{BackupStatus, ConfigDifference};
-use crate::core::report::doctor::Check;
-use crate::core::text;
+use litefs_py_api::{TokenFileError, read_token_now};
+use litefs_py_backup::{BackupError, Target};
+use litefs_py_base::config::{BackupTarget, Config};
+use litefs_py_base::engine::{BackupStatus, ConfigDifference};
+use litefs_py_base::report::doctor::Check;
+use litefs_py_base::text;
 
 /// One check for each token, key, file of credentials and secret, and for each target whose URL is wrong.
 pub fn secrets(config: &Config) -> Vec<Check> {

@@ -10,7 +10,7 @@ use sha2::{Digest, Sha256};
 
 use super::output::{print, tell};
 use super::{Exit, Failure, file_failure};
-use crate::core::hex;
+use litefs_py_base::hex;
 
 const LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/native.so"));
 

@@ -10,8 +10,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use super::config_file::load_config;
 use super::output::tell;
 use super::{CONFIG_PATH, Exit, Failure, logging};
-use crate::core::config::Config;
-use crate::node::{Blame, NodeError};
+use litefs_py_base::config::Config;
+use litefs_py_node::{Blame, NodeError};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

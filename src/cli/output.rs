@@ -7,8 +7,8 @@ use serde::Serialize;
 use unicode_width::UnicodeWidthStr;
 
 use super::{Exit, Failure};
-pub use crate::core::date::utc;
-pub use crate::core::report::size;
+pub use litefs_py_base::date::utc;
+pub use litefs_py_base::report::size;
 
 /// Writes to standard output. A closed pipe, as with `| head`, is no failure.
 pub fn print(text: &str) -> Result<(), Failure> {

@@ -9,8 +9,8 @@ use std::time::SystemTime;
 use super::config_file::load_config;
 use super::output::{json, or_dash, print, size, table};
 use super::{CONFIG_PATH, Exit, Failure, block_on};
-use crate::core::config::Config;
-use crate::node::{BlockCount, DataFolder, Recovered, recover, who_answers};
+use litefs_py_base::config::Config;
+use litefs_py_node::{BlockCount, DataFolder, Recovered, recover, who_answers};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

@@ -13,16 +13,16 @@ use serde::de::DeserializeOwned;
 use super::client::{Answer, Client, READ_TIMEOUT};
 use super::target::Target;
 use super::{Exit, Failure, arguments, block_on, logging};
-use crate::core::applications::{
+use litefs_py_base::applications::{
     ApplicationError, ApplicationOptions, ApplicationStatus, CHUNKED_TUNNEL, GuardAnswer,
     GuardReport, check_guard,
 };
-use crate::core::config::Config;
-use crate::core::engine::BoxedFuture;
-use crate::guard::{
-    self, AddressSpec, GuardError, Health, HealthUrl, Node, Payload, Probe, Settings, Unit,
+use litefs_py_base::config::Config;
+use litefs_py_base::engine::BoxedFuture;
+use litefs_py_guard::{
+    self as guard, AddressSpec, GuardError, Health, HealthUrl, Node, Payload, Probe, Settings, Unit,
 };
-use crate::mesh::relay::Side;
+use litefs_py_mesh::relay::Side;
 
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("payload").required(true))]

@@ -6,8 +6,8 @@ use super::Failure;
 use super::output::{Size, cut, or_dash, utc};
 use super::target::Target;
 use super::views::{applications, members, progress, safety, summary};
-use crate::core::engine::{DatabaseStatus, Status};
-use crate::core::history::LeaderChange;
+use litefs_py_base::engine::{DatabaseStatus, Status};
+use litefs_py_base::history::LeaderChange;
 
 /// ECMA-48 sequences: move to the top left (CUP), erase the rest of the line (EL), and erase the rest of the page (ED).
 /// The screen is overwritten instead of cleared, so that it does not flicker.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::output::{json, print};
 use super::target::Target;
 use super::{Failure, block_on, views, watch};
-use crate::core::engine::{DatabaseStatus, Status};
+use litefs_py_base::engine::{DatabaseStatus, Status};
 
 const DATABASES_TIMEOUT: Duration = Duration::from_secs(2);
 

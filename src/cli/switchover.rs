@@ -3,7 +3,7 @@
 use super::output::{json, print};
 use super::target::Target;
 use super::{Failure, block_on};
-use crate::core::engine::Switchover;
+use litefs_py_base::engine::Switchover;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

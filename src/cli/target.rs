@@ -6,8 +6,8 @@ use super::client::{Address, Client};
 use super::config_file::{load_config, read_bytes};
 use super::dev::Layout;
 use super::{CONFIG_PATH, Exit, Failure, block_on};
-use crate::core::config::{Config, ConfigView};
-use crate::core::text;
+use litefs_py_base::config::{Config, ConfigView};
+use litefs_py_base::text;
 
 /// Which node to ask.
 #[derive(Debug, Clone, clap::Args)]

@@ -10,11 +10,11 @@ use clap::{CommandFactory, Parser};
 use super::client::Address;
 use super::output::{size, table, time, utc};
 use super::*;
-use crate::api::fake::FakeEngine;
-use crate::api::{Options, Serving, serve};
-use crate::core::DatabaseName;
-use crate::core::config::{example, show};
-use crate::core::engine::{Switchover, SwitchoverError, Unavailable};
+use litefs_py_api::fake::FakeEngine;
+use litefs_py_api::{Options, Serving, serve};
+use litefs_py_base::DatabaseName;
+use litefs_py_base::config::{example, show};
+use litefs_py_base::engine::{Switchover, SwitchoverError, Unavailable};
 
 struct Node {
     engine: Arc<FakeEngine>,
@@ -321,7 +321,7 @@ fn the_manual_and_the_completions_know_every_command() {
 
 #[test]
 fn the_exit_code_of_check_follows_its_findings() {
-    use crate::core::engine::{CheckedDatabase, Copy};
+    use litefs_py_base::engine::{CheckedDatabase, Copy};
     let checked = |copy: Copy| {
         let copies = [("n1".to_owned(), Copy::Missing), ("n2".to_owned(), copy)].into();
         vec![CheckedDatabase { name: DatabaseName::new("app.db").unwrap(), copies }]

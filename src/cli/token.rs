@@ -5,8 +5,8 @@ use hyper::Method;
 use super::member::{CommonArgs, ask};
 use super::output::{json, or_dash, print, table, time};
 use super::{Exit, Failure};
-use crate::core::clock::unix_seconds;
-use crate::core::members::{CaStep, TokenUse, Told};
+use litefs_py_base::clock::unix_seconds;
+use litefs_py_base::members::{CaStep, TokenUse, Told};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

@@ -14,8 +14,8 @@ use super::screen::{ClusterView, drawing, page, wrapped};
 use super::target::Target;
 use super::views::{fits, long_holder};
 use super::{Exit, Failure, block_on};
-use crate::core::console::ReportedNode;
-use crate::core::engine::DatabaseStatus;
+use litefs_py_base::console::ReportedNode;
+use litefs_py_base::engine::DatabaseStatus;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -183,9 +183,9 @@ mod tests {
     use unicode_width::UnicodeWidthStr;
 
     use super::*;
-    use crate::api::fake::FakeEngine;
-    use crate::core::engine::Engine;
-    use crate::core::{DatabaseName, Txid};
+    use litefs_py_api::fake::FakeEngine;
+    use litefs_py_base::engine::Engine;
+    use litefs_py_base::{DatabaseName, Txid};
 
     fn database(name: &str, txid: u64, waiting: u32) -> DatabaseStatus {
         let mut one = FakeEngine::default().databases().unwrap().remove(0);

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use super::config_file::load_config;
 use super::output::print;
 use super::{CONFIG_PATH, Exit, Failure};
-use crate::core::config::EngineKind;
-use crate::node::{clear_litefs, clear_mount, is_followed};
+use litefs_py_base::config::EngineKind;
+use litefs_py_node::{clear_litefs, clear_mount, is_followed};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use super::backup::source::SourceArgs;
 use super::output::print;
 use super::{Exit, Failure};
-use crate::blocks::{Block, BlockError, BlockStore};
-use crate::files::{BlockSource, FileError, unpack};
-use crate::node::BLOCKS;
-use crate::restore::block_from;
+use litefs_py_blocks::{Block, BlockError, BlockStore};
+use litefs_py_files::{BlockSource, FileError, unpack};
+use litefs_py_node::BLOCKS;
+use litefs_py_restore::block_from;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

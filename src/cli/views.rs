@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use unicode_width::UnicodeWidthStr;
 
 use super::output::{or_dash, size, table, time, utc};
-use crate::core::applications::{ApplicationState, ApplicationStatus};
-use crate::core::engine::{
+use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
+use litefs_py_base::engine::{
     BackupStatus, BlockStatus, DatabaseStatus, JournalMode, Role, SnapshotProgress, SnapshotStage,
     Status,
 };

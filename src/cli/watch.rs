@@ -11,7 +11,7 @@ use super::output::{Size, or_dash, terminal, utc, write_out};
 use super::screen::{self, ClusterView, drawing, wrapped};
 use super::target::Target;
 use super::views::{databases_within, progress, role, safety};
-use crate::core::clock::signed_unix_ms;
+use litefs_py_base::clock::signed_unix_ms;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -104,9 +104,9 @@ fn now() -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::fake::FakeEngine;
-    use crate::core::DatabaseName;
-    use crate::core::engine::{DatabaseStatus, Engine};
+    use litefs_py_api::fake::FakeEngine;
+    use litefs_py_base::DatabaseName;
+    use litefs_py_base::engine::{DatabaseStatus, Engine};
 
     fn view_of(databases: usize, members: usize) -> ClusterView {
         let engine = FakeEngine::default();

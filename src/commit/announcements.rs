@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 
 use super::consensus::rpc::Request;
 use super::database::Shared;
-use crate::core::NodeId;
+use litefs_py_base::NodeId;
 
 /// How long a writer waits for another node's answer. That node may have to wait until its kernel forgets a name.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(150);

@@ -8,11 +8,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::databases::AllDatabases;
-use crate::commit::consensus::arbiter::Holder;
-use crate::commit::database::Database;
-use crate::commit::gate::{ClusterLock, Hold};
-use crate::commit::transfer::snapshots::all_durable;
-use crate::store::StoreError;
+use crate::consensus::arbiter::Holder;
+use crate::database::Database;
+use crate::transfer::snapshots::all_durable;
+use litefs_py_logic::gate::{ClusterLock, Hold};
+use litefs_py_store::StoreError;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 

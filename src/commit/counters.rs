@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::core::engine::Latency;
+use litefs_py_base::engine::Latency;
 
 #[derive(Default)]
 pub struct Counters {

@@ -6,28 +6,22 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use parking_lot::{Mutex, RwLockReadGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::announcements::Announcements;
 use super::file_api::{self, DatabaseFiles, Errno, Reply};
-use super::gate::{self, Queued};
-use crate::cluster::{Command, Effect, State, Ticket, Verdict};
-use crate::commit::consensus::arbiter::{Arbiter, Holder};
-use crate::commit::consensus::propose::Event;
-use crate::commit::database::{Database, Names, Shared, Unshown};
-use crate::core::{Clock, DatabaseName, EntryId, Incarnation, NodeId};
-use crate::store::{self, DiskRwLock, Store, StoreError, off_worker};
+use crate::consensus::arbiter::{Arbiter, Holder};
+use crate::consensus::propose::Event;
+use crate::database::{Database, Names, Shared, Unshown};
+use litefs_py_base::{Clock, DatabaseName, EntryId, Incarnation, NodeId};
+use litefs_py_logic::cluster::{Command, Effect, State, Ticket, Verdict};
+use litefs_py_logic::gate::{self, Queued};
+use litefs_py_store::{self as store, DiskRwLock, Store, StoreError, off_worker};
 
 /// The delay before a barrier asks again for the committed index.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-
-/// Is notified when a database appears or disappears without a request of the mount.
-pub trait Listener: Send + Sync {
-    fn appeared(&self, name: &DatabaseName);
-    fn gone(&self, name: &DatabaseName);
-}
 
 /// Whether a program on this node writes an ordinary file of this path.
 type IsWritten = Box<dyn Fn(&DatabaseName) -> bool + Send + Sync>;
@@ -57,7 +51,6 @@ pub struct AllDatabases {
     last_index: Mutex<HashMap<DatabaseName, u64>>,
     /// The last entry that deleted one.
     last_deletion: AtomicU64,
-    listener: RwLock<Option<Arc<dyn Listener>>>,
     serving: AtomicBool,
     catching_up: AtomicBool,
     pub(super) is_written_as_file: OnceLock<IsWritten>,
@@ -80,7 +73,6 @@ impl AllDatabases {
             unshown: Arc::default(),
             last_index: Mutex::default(),
             last_deletion: AtomicU64::new(0),
-            listener: RwLock::new(None),
             serving: AtomicBool::new(false),
             catching_up: AtomicBool::new(false),
             is_written_as_file: OnceLock::new(),
@@ -136,10 +128,6 @@ impl AllDatabases {
 
     pub(super) fn name_of(&self, node: NodeId) -> String {
         self.shared.name_of(node).unwrap_or_else(|| node.to_string())
-    }
-
-    pub fn listen(&self, listener: Arc<dyn Listener>) {
-        *self.listener.write() = Some(listener);
     }
 
     fn names(&self) -> RwLockReadGuard<'_, BTreeMap<DatabaseName, Arc<Database>>> {
@@ -292,7 +280,12 @@ impl AllDatabases {
         self.remove(database);
     }
 
-    fn enqueue(&self, entry: EntryId, commit: &crate::cluster::Commit, incarnation: Incarnation) {
+    fn enqueue(
+        &self,
+        entry: EntryId,
+        commit: &litefs_py_logic::cluster::Commit,
+        incarnation: Incarnation,
+    ) {
         let known = self.find(&commit.database).is_some();
         let (new, payload) = (commit.new, commit.payload.clone());
         let (page_size, since) = (commit.page_size, self.shared.now());
@@ -315,9 +308,6 @@ impl AllDatabases {
             // An application has just removed an empty file of this name. Its database is about to disappear.
             std::thread::yield_now();
         }
-        if !known {
-            self.tell(|listener| listener.appeared(&commit.database));
-        }
     }
 
     pub(super) fn remove(&self, name: &DatabaseName) {
@@ -334,12 +324,7 @@ impl AllDatabases {
         self.last_index.lock().remove(name);
         self.shared.proposer.leave_open(name);
         database.delete();
-        self.tell(|listener| listener.gone(name));
         Some(database)
-    }
-
-    pub(super) fn announce(&self, name: &DatabaseName) {
-        self.tell(|listener| listener.appeared(name));
     }
 
     pub(super) fn store(&self) -> &Store {
@@ -392,13 +377,6 @@ impl AllDatabases {
 
     pub(super) fn is_serving(&self) -> bool {
         self.serving.load(Ordering::Acquire)
-    }
-
-    fn tell(&self, what: impl FnOnce(&dyn Listener)) {
-        let listener = self.listener.read();
-        if let Some(listener) = listener.as_ref() {
-            what(listener.as_ref());
-        }
     }
 
     /// Waits until a new reader on this node sees all that was committed before the call

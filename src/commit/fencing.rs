@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::database::Database;
 use super::databases::AllDatabases;
-use crate::core::TransactionId;
+use litefs_py_base::TransactionId;
 
 impl AllDatabases {
     fn databases_in(&self, directory: &str) -> Vec<Arc<Database>> {

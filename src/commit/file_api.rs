@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub use super::gate::{Conflict, Handle, LockRequest, Owner};
-use crate::core::ports::{ByteRange, KernelCache};
-use crate::core::{DatabaseName, Position};
-use crate::sqlite::locks::{DMS, PENDING, SHARED_FIRST, SHARED_SIZE};
+use litefs_py_base::ports::{ByteRange, KernelCache};
+use litefs_py_base::{DatabaseName, Position};
+pub use litefs_py_logic::gate::{Conflict, Handle, LockRequest, Owner};
+use litefs_py_logic::sqlite::locks::{DMS, PENDING, SHARED_FIRST, SHARED_SIZE};
 
 /// A positive errno, as the kernel takes it. The code that creates one logs the reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

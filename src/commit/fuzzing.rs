@@ -2,9 +2,9 @@
 
 #![allow(clippy::missing_panics_doc)] // a panic is what is looked for
 
-use crate::cluster::{Command, Ticket};
-use crate::commit::consensus::rpc::{Answer, Request};
-use crate::core::{Boot, DatabaseName, NodeId, TransactionId};
+use crate::consensus::rpc::{Answer, Request};
+use litefs_py_base::{Boot, DatabaseName, NodeId, TransactionId};
+use litefs_py_logic::cluster::{Command, Ticket};
 
 pub fn rpc(bytes: &[u8]) {
     if let Ok(request) = Request::decode(bytes) {

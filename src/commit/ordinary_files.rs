@@ -10,10 +10,10 @@ use super::databases::AllDatabases;
 use super::file_api::DatabaseFiles;
 use super::settings::CALL_TIMEOUT;
 use super::transfer::prepare_file;
-use crate::cluster::{Command, Verdict};
-use crate::core::transfer::TransferError;
-use crate::core::{DatabaseName, Incarnation, NodeId, Position};
-use crate::store::SqliteFile;
+use litefs_py_base::transfer::TransferError;
+use litefs_py_base::{DatabaseName, Incarnation, NodeId, Position};
+use litefs_py_logic::cluster::{Command, Verdict};
+use litefs_py_store::SqliteFile;
 
 /// Who may have a database open on this node while it becomes an ordinary file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

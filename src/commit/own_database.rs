@@ -13,12 +13,12 @@ use super::consensus::stage::StagedPayload;
 use super::database::Database;
 use super::database::staging::Target;
 use super::databases::AllDatabases;
-use super::gate::{self, ClusterLock, Life};
-use crate::cluster::{Command, Commit, Verdict};
-use crate::core::clock::signed_unix_ms;
-use crate::core::transfer::TransferError;
-use crate::core::{DatabaseName, Position};
-use crate::store::{OwnConnection, OwnTransaction, StoreError};
+use litefs_py_base::clock::signed_unix_ms;
+use litefs_py_base::transfer::TransferError;
+use litefs_py_base::{DatabaseName, Position};
+use litefs_py_logic::cluster::{Command, Commit, Verdict};
+use litefs_py_logic::gate::{self, ClusterLock, Life};
+use litefs_py_store::{OwnConnection, OwnTransaction, StoreError};
 
 /// How long a reader tries while a transaction is being applied, and how often.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
@@ -224,7 +224,7 @@ impl AllDatabases {
     /// Proposes a command whose pages are not in this node's files.
     pub(super) fn verdict_on(
         &self,
-        make: impl FnOnce(crate::core::TransactionId) -> Command,
+        make: impl FnOnce(litefs_py_base::TransactionId) -> Command,
         timeout: Duration,
     ) -> Result<Verdict, TransferError> {
         let (tell, told) = std::sync::mpsc::channel();

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::store::StoreError;
+use litefs_py_store::StoreError;
 
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 

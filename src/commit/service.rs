@@ -11,11 +11,11 @@ use tokio::time::timeout;
 
 use super::databases::AllDatabases;
 use super::settings::LOCK_CALL_TIME;
-use crate::cluster::{Command, Payload};
-use crate::commit::consensus::arbiter::{Arbiter, Holder};
-use crate::commit::consensus::group::{GroupError, SharedGroup};
-use crate::commit::consensus::rpc::{Answer, Request, RpcError};
-use crate::core::{DatabaseName, NodeId};
+use crate::consensus::arbiter::{Arbiter, Holder};
+use crate::consensus::group::{GroupError, SharedGroup};
+use crate::consensus::rpc::{Answer, Request, RpcError};
+use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_logic::cluster::{Command, Payload};
 
 /// The running fetches of staged files, by hash. Each channel gets the result of its fetch.
 pub type Fetching = Arc<Mutex<HashMap<[u8; 32], watch::Receiver<Option<Result<(), GroupError>>>>>>;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::record::{Fact, Record};
-use crate::core::{DatabaseName, EntryId, Position};
+use litefs_py_base::{DatabaseName, EntryId, Position};
 
 /// How many events a node keeps: 5 MB of memory.
 const RECORDS_MAX: usize = 100_000;
@@ -115,7 +115,7 @@ impl Backlog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::{Checksum, Incarnation, Txid};
+    use litefs_py_base::{Checksum, Incarnation, Txid};
 
     fn entry(term: u64, index: u64) -> EntryId {
         EntryId { term, index }

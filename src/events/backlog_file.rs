@@ -7,7 +7,7 @@ use std::io;
 use std::path::Path;
 
 use super::backlog::Records;
-use crate::store::durable;
+use litefs_py_base::durable;
 
 const MAGIC: &[u8; 8] = b"LFSPYEV1";
 
@@ -30,9 +30,9 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::core::console::EventMember;
-    use crate::core::{Checksum, DatabaseName, Incarnation, Position, Txid, hex};
-    use crate::events::record::{Fact, Record};
+    use crate::record::{Fact, Record};
+    use litefs_py_base::console::EventMember;
+    use litefs_py_base::{Checksum, DatabaseName, Incarnation, Position, Txid, hex};
 
     #[test]
     fn the_format_is_stable_and_damage_is_detected() {

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::store::durable;
+use litefs_py_base::durable;
 
 /// The cursor of the later term wins, even with a lower id, because `litefs-py recover` may have shortened the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

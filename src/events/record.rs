@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::applications::{Application, Applications};
-use crate::cluster::{Command, Effect};
-use crate::core::applications::ApplicationState;
-use crate::core::console::{EventMember, EventType};
-use crate::core::{DatabaseName, Incarnation, NodeId, Position};
+use litefs_py_base::applications::ApplicationState;
+use litefs_py_base::console::{EventMember, EventType};
+use litefs_py_base::{DatabaseName, Incarnation, NodeId, Position};
+use litefs_py_logic::cluster::applications::{Application, Applications};
+use litefs_py_logic::cluster::{Command, Effect};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {

@@ -10,11 +10,11 @@ use sha2::{Digest, Sha256};
 use ureq::Agent;
 use ureq::http::StatusCode;
 
-use crate::core::clock::unix_seconds;
-use crate::core::config::WebhookSettings;
-use crate::core::console::Event;
-use crate::core::{hex, text};
-use crate::mesh::{agent_for, certificate_advice};
+use litefs_py_base::clock::unix_seconds;
+use litefs_py_base::config::WebhookSettings;
+use litefs_py_base::console::Event;
+use litefs_py_base::{hex, text};
+use litefs_py_mesh::{agent_for, certificate_advice};
 
 /// The timeout of a whole request, up to the head of its response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

@@ -2,8 +2,8 @@
 
 use super::error::Result;
 use super::state::Files;
-use crate::blocks::BlockId;
-use crate::core::transfer::TransferError;
+use litefs_py_base::transfer::TransferError;
+use litefs_py_blocks::BlockId;
 
 impl Files {
     /// `id` names what was set aside. If that has blocks, this needs a quorum, because a node that has just joined does

@@ -6,8 +6,8 @@ use super::open::Change;
 use super::queue::Kind;
 use super::state::Files;
 use super::tables::{Entry, HOLE, PIECE_BYTES, Permissions, PieceId, ROOT, Tables};
-use crate::commit::file_api::DatabaseFiles;
-use crate::core::DatabaseName;
+use litefs_py_base::DatabaseName;
+use litefs_py_commit::file_api::DatabaseFiles;
 
 /// The stamp of the root directory once a program has set its owner or mode. Until then the settings decide.
 const HAS_OWN_PERMISSIONS: i64 = 1;

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::instance::Instance;
 use super::tables::{Entry, FileId};
-use crate::core::Position;
+use litefs_py_base::Position;
 
 /// It is long enough for the walks of a few paths, and for `ls -l` to use a part of a listing.
 pub const CACHE_TIME: Duration = Duration::from_millis(50);

@@ -8,7 +8,7 @@ use super::error::Result;
 use super::instance::Instance;
 use super::state::{COMPANIONS, Files};
 use super::tables::{Entry, FileId, ROOT, Subject};
-use crate::core::Position;
+use litefs_py_base::Position;
 
 /// For how long the kernel may use an answer without asking again.
 #[derive(Debug, Clone, Copy, Default)]

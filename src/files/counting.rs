@@ -3,7 +3,7 @@
 use super::error::Result;
 use super::state::Files;
 use super::tables::Tables;
-use crate::core::engine::BlockStatus;
+use litefs_py_base::engine::BlockStatus;
 
 /// So many blocks after the fetcher's cursor are looked up on the disk. Later ones count as missing.
 const LOOKUPS_MAX: i64 = 2048;

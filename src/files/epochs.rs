@@ -10,7 +10,7 @@ use super::publish::Cause;
 use super::queue::Kind;
 use super::state::Files;
 use super::tables::{FileId, Tables};
-use crate::core::applications::is_within;
+use litefs_py_base::applications::is_within;
 
 fn lies_in(tables: &Tables<'_>, file: FileId, directory: &str) -> Result<bool> {
     Ok(tables.named(file)?.is_some() && is_within(&tables.path(file)?, directory.as_bytes()))

@@ -1,8 +1,8 @@
 //! Why an operation on a file fails.
 
-use crate::blocks::BlockError;
-use crate::core::DatabaseName;
-use crate::core::transfer::TransferError;
+use litefs_py_base::DatabaseName;
+use litefs_py_base::transfer::TransferError;
+use litefs_py_blocks::BlockError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {

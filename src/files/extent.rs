@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 
 use super::tables::{PIECE_BYTES, PieceId, block_of};
-use crate::blocks::{Block, Content};
+use litefs_py_blocks::{Block, Content};
 
 #[derive(Debug, Clone, Copy)]
 pub struct Extent {

@@ -9,7 +9,7 @@ use futures::future::join_all;
 use super::error::{FileError, Result};
 use super::state::Files;
 use super::tables::Format;
-use crate::blocks::{Block, BlockError, BlockId};
+use litefs_py_blocks::{Block, BlockError, BlockId};
 
 /// How many rows are read in one transaction, and how many blocks are fetched at the same time.
 const ROWS_AT_ONCE: i64 = 512;

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::process::{Lineage, parent_and_start_ticks};
 use super::tables::{FileId, Locker};
-use crate::core::clock::since_boot;
+use litefs_py_base::clock::since_boot;
 
 const NAME: &str = "locks";
 

@@ -18,8 +18,8 @@ use super::publish::Cause;
 use super::queue::Kind;
 use super::state::Files;
 use super::tables::{FileLock, Locker, Tables, Wanted};
-use crate::commit::file_api::WAL_INDEX_IN_USE;
-use crate::core::ports::{ByteRange, LockKind};
+use litefs_py_base::ports::{ByteRange, LockKind};
+use litefs_py_commit::file_api::WAL_INDEX_IN_USE;
 
 /// For how long a free lock is left to another node that has waited longer. That node may be gone.
 const PRECEDENCE_TIMEOUT: Duration = Duration::from_millis(500);

@@ -146,7 +146,7 @@ mod tests {
     use rusqlite::Connection;
 
     use super::*;
-    use crate::files::tables::Format;
+    use crate::tables::Format;
 
     /// A program cuts the file, perhaps, and then writes one range.
     type Edit = (Option<usize>, usize, usize);

@@ -8,8 +8,8 @@ use super::publish::Cause;
 use super::queue::Kind;
 use super::state::{COMPANIONS, Files};
 use super::tables::{Entry, FileId, Permissions, ROOT, Tables, join};
-use crate::commit::Except;
-use crate::core::DatabaseName;
+use litefs_py_base::DatabaseName;
+use litefs_py_commit::Except;
 
 /// The mount shows a database's position under this name, unless an ordinary file has it.
 const POSITION: &str = "-pos";

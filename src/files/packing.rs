@@ -11,8 +11,8 @@ use super::tables::{
     FileId, Format, HOLE, PIECE_BYTES, PieceId, RANGE_PIECES, Tables, in_block, is_loose,
     pieces_of_range,
 };
-use crate::blocks::{BLOCK_BYTES, Content};
-use crate::core::members::FilesUpgrade;
+use litefs_py_base::members::FilesUpgrade;
+use litefs_py_blocks::{BLOCK_BYTES, Content};
 
 /// A rebuild keeps the whole tree in memory, several times.
 const REBUILD_BYTES_MAX: u64 = 512 << 20;
@@ -146,7 +146,7 @@ impl Files {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::files::tables::{Permissions, Piece, ROOT};
+    use crate::tables::{Permissions, Piece, ROOT};
 
     /// Rule 67.
     #[test]

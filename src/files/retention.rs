@@ -7,8 +7,8 @@ use super::error::Result;
 use super::queue::Kind;
 use super::state::Files;
 use super::tables::{Format, Tables};
-use crate::blocks::{Block, BlockId, GROUP_IDS};
-use crate::core::NodeId;
+use litefs_py_base::NodeId;
+use litefs_py_blocks::{Block, BlockId, GROUP_IDS};
 
 /// A block that arrives after its row has expired is found by a sweep after this time at the latest.
 const FULL_SWEEP_PERIOD: Duration = Duration::from_hours(1);

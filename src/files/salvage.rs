@@ -9,7 +9,7 @@ use super::error::Result;
 use super::open::{Draft, OpenFile};
 use super::state::Files;
 use super::tables::{HOLE, PieceId, block_of};
-use crate::blocks::BlockId;
+use litefs_py_blocks::BlockId;
 
 /// How many pieces of the tree one draft copies. A failing `close` waits for that.
 const COPIED_PIECES_MAX: usize = 256;

@@ -19,7 +19,7 @@ use super::state::Files;
 use super::tables::{
     Format, PIECE_BYTES, Piece, PieceId, RANGE_PIECES, Tables, is_worth_a_block, pieces_of_range,
 };
-use crate::blocks::{BLOCK_BYTES, BlockId, CHUNK_BYTES, Content};
+use litefs_py_blocks::{BLOCK_BYTES, BlockId, CHUNK_BYTES, Content};
 
 /// A writer waits while this many ranges of its file are being sent.
 pub(super) const WINDOW_RANGES: usize = 4;

@@ -22,12 +22,12 @@ use super::queue::{CommitQueue, Kind};
 use super::tables::{EXPIRY, Entry, FileId, Permissions, PieceId, Subject, Tables};
 use super::tree::{SizeLimit, Tree};
 use super::waiters::Waiters;
-use crate::blocks::{BlockError, BlockId, Blocks, Quorums};
-use crate::commit::file_api::DatabaseFiles;
-use crate::commit::{AllDatabases, Except};
-use crate::core::engine::BlockStatus;
-use crate::core::{DatabaseName, Position};
-use crate::store::durable;
+use litefs_py_base::durable;
+use litefs_py_base::engine::BlockStatus;
+use litefs_py_base::{DatabaseName, Position};
+use litefs_py_blocks::{BlockError, BlockId, Blocks, Quorums};
+use litefs_py_commit::file_api::DatabaseFiles;
+use litefs_py_commit::{AllDatabases, Except};
 
 /// The suffixes of the files that SQLite keeps beside a database.
 pub(super) const COMPANIONS: [&str; 3] = ["-journal", "-wal", "-shm"];

@@ -19,9 +19,11 @@ use super::state::Files;
 use super::tables::{Entry, FileId, ROOT, Tables};
 use super::tree::check_room;
 use super::tree_copy::write_out;
-use crate::commit::file_api::{Databases, is_of_sqlite};
-use crate::core::DatabaseName;
-use crate::store::{DatabaseHeader, SqliteFile, SqliteFileError, beside, play_back, read_schema};
+use litefs_py_base::DatabaseName;
+use litefs_py_commit::file_api::{Databases, is_of_sqlite};
+use litefs_py_store::{
+    DatabaseHeader, SqliteFile, SqliteFileError, beside, play_back, read_schema,
+};
 
 /// The files that make a database together, by their suffixes.
 const PARTS: [&str; 4] = ["", "-wal", "-journal", "-shm"];

@@ -15,10 +15,10 @@ use super::error::{FileError, Result};
 use super::queue::Kind;
 use super::state::{COMPANIONS, Files};
 use super::tables::{TOMBSTONE, Tables};
-use crate::commit::file_api::{DatabaseFiles, Databases};
-use crate::commit::{Database, Except};
-use crate::core::DatabaseName;
-use crate::core::transfer::TransferError;
+use litefs_py_base::DatabaseName;
+use litefs_py_base::transfer::TransferError;
+use litefs_py_commit::file_api::{DatabaseFiles, Databases};
+use litefs_py_commit::{Database, Except};
 
 /// The kernel reports a last close only after `close` has returned. The daemon waits this long for it.
 pub const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -108,7 +108,7 @@ impl Files {
         &self,
         database: &Arc<Database>,
         companions: &'static [&'static str],
-    ) -> Result<Option<crate::core::Position>> {
+    ) -> Result<Option<litefs_py_base::Position>> {
         let export =
             match self.tree.databases.export(&database.name, &self.scratch(), EXPORT_TIMEOUT) {
                 Err(TransferError::Missing(_)) => return Ok(None),

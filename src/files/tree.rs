@@ -10,11 +10,11 @@ use parking_lot::Mutex;
 
 use super::error::{FileError, Result};
 use super::tables::{Entry, FileId, Format, Tables, join, now_ns};
-use crate::blocks::{Block, Blocks, reserve_on};
-use crate::commit::AllDatabases;
-use crate::core::applications::is_within;
-use crate::core::{DatabaseName, Position};
-use crate::store::{OwnConnection, off_worker};
+use litefs_py_base::applications::is_within;
+use litefs_py_base::{DatabaseName, Position};
+use litefs_py_blocks::{Block, Blocks, reserve_on};
+use litefs_py_commit::AllDatabases;
+use litefs_py_store::{OwnConnection, off_worker};
 
 /// How long a change waits for its verdict. The kernel may keep a directory locked meanwhile.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -12,8 +12,8 @@ use rusqlite::{Connection, OpenFlags};
 use super::error::{FileError, Result};
 use super::extent::Extent;
 use super::tables::{Entry, Format, HOLE, PIECE_BYTES, PieceId, ROOT, Tables, block_of};
-use crate::blocks::{Block, BlockError, Content};
-use crate::store::immutable_uri;
+use litefs_py_blocks::{Block, BlockError, Content};
+use litefs_py_store::immutable_uri;
 
 pub(super) fn write_out(
     file: &File,

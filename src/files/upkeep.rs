@@ -15,7 +15,7 @@ use super::queue::Kind;
 use super::state::Files;
 use super::tables::{ExpiryTimers, HOLE, Tables, block_of};
 use super::writeback::MAPPINGS_PERIOD;
-use crate::core::{DatabaseName, Position, panics};
+use litefs_py_base::{DatabaseName, Position, panics};
 
 const FETCH_PERIOD: Duration = Duration::from_secs(1);
 const COMMIT_TIMES_PERIOD: Duration = Duration::from_secs(2);

@@ -8,7 +8,7 @@ use super::request;
 use super::types::Features;
 
 const MAJOR: u32 = 7;
-/// The protocol version that this room implements.
+/// The protocol version that this crate implements.
 const MINOR: u32 = 40;
 /// The oldest version whose answer to INIT has all fields (Linux 3.15).
 const MINOR_MIN: u32 = 23;

@@ -168,7 +168,7 @@ pub enum Operation<'a> {
     FileSystem,
     /// The connection ends.
     Destroy,
-    /// An operation that this room does not know, with its opcode.
+    /// An operation that this crate does not know, with its opcode.
     Other(u32),
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-pub use crate::core::clock::since_boot;
+pub use litefs_py_base::clock::since_boot;
 
 /// Timers stop during a suspend, so code that waits for a time of [`since_boot`] polls it at this interval.
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(100);

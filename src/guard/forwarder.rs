@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use super::error::GuardError;
 use super::health::proxy_header;
 use super::node::Node;
-use crate::mesh::relay::{Side, relay};
+use litefs_py_mesh::relay::{Side, relay};
 
 /// How long a connection waits for an instance.
 const HOLD_TIMEOUT: Duration = Duration::from_mins(1);

@@ -18,9 +18,9 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::process::Command;
 
-use crate::mesh::http::percent_decode;
-use crate::mesh::relay::Stream;
-use crate::mesh::unverified_tls;
+use litefs_py_mesh::http::percent_decode;
+use litefs_py_mesh::relay::Stream;
+use litefs_py_mesh::unverified_tls;
 
 const PORT_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -10,7 +10,7 @@ use super::clock::since_boot;
 use super::error::GuardError;
 use super::forwarder::Forwarder;
 use super::node::Node;
-use crate::core::applications::{
+use litefs_py_base::applications::{
     ApplicationError, ApplicationState, GuardAnswer, GuardReport, InstanceReport,
 };
 

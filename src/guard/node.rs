@@ -1,8 +1,8 @@
 //! What a guard asks of the node on its machine.
 
-use crate::core::applications::{ApplicationError, ApplicationStatus, GuardAnswer, GuardReport};
-use crate::core::engine::BoxedFuture;
-use crate::mesh::relay::Side;
+use litefs_py_base::applications::{ApplicationError, ApplicationStatus, GuardAnswer, GuardReport};
+use litefs_py_base::engine::BoxedFuture;
+use litefs_py_mesh::relay::Side;
 
 /// The node's API for one application. Each method returns within a few seconds.
 pub trait Node: Send + Sync {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, waitpid};
 
-use crate::core::Backoff;
+use litefs_py_base::Backoff;
 
 /// Every process of an instance inherits this variable. By its value, a guard finds what an earlier guard has left.
 pub const MARKER_VARIABLE: &str = "LITEFS_PY_INSTANCE_OF";

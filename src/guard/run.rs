@@ -22,7 +22,7 @@ use super::node::Node;
 use super::settings::Settings;
 use super::signals::{Meaning, Signals};
 use super::supervisor::Supervisor;
-use crate::core::applications::{GuardReport, InstanceReport, TEXT_BYTES_MAX};
+use litefs_py_base::applications::{GuardReport, InstanceReport, TEXT_BYTES_MAX};
 
 /// How long a guard that exits waits for the leader to hear of it. Otherwise its grant expires.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::address::AddressSpec;
 use super::health::Health;
 use super::unit::Unit;
-use crate::core::applications::ApplicationOptions;
+use litefs_py_base::applications::ApplicationOptions;
 
 #[derive(Debug, Clone)]
 pub enum Payload {

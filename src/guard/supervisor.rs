@@ -18,7 +18,7 @@ use super::heartbeat::{Heartbeat, Renewal};
 use super::instance::{self, Instance};
 use super::restarts::Restarts;
 use super::settings::Settings;
-use crate::core::applications::InstanceReport;
+use litefs_py_base::applications::InstanceReport;
 
 /// How long the node may take to prepare the directory.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -16,9 +16,9 @@ use super::messages::{RemoteError, Request};
 use super::node::Litefs;
 use super::positions::{Comparison, Positions, compare};
 use super::timing;
-use crate::cluster::LeaseChange;
-use crate::core::{NodeId, Position};
-use crate::mesh::{HandlerError, RpcHandler};
+use litefs_py_base::{NodeId, Position};
+use litefs_py_logic::cluster::LeaseChange;
+use litefs_py_mesh::{HandlerError, RpcHandler};
 
 /// How long LiteFS may take to report its status for another node. After that, its files are read instead.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(300);

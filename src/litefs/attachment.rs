@@ -21,11 +21,11 @@ use super::error::SetAsideError;
 use super::messages::Request;
 use super::node::Litefs;
 use super::positions::{Comparison, Positions};
-use crate::cluster::Holder;
-use crate::core::clock::unix_seconds;
-use crate::core::{DatabaseName, Position};
-use crate::mesh::CallError;
-use crate::store::durable;
+use litefs_py_base::clock::unix_seconds;
+use litefs_py_base::durable;
+use litefs_py_base::{DatabaseName, Position};
+use litefs_py_logic::cluster::Holder;
+use litefs_py_mesh::CallError;
 
 /// The interval between checks while no log entry arrives.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

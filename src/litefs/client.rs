@@ -16,8 +16,8 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::positions::{LitefsStatus, Positions, position};
-use crate::core::Position;
-use crate::mesh::http::{self, RequestBody, percent_encode};
+use litefs_py_base::Position;
+use litefs_py_mesh::http::{self, RequestBody, percent_encode};
 
 /// The header with the id of the LiteFS that sends a request or an answer: 16 hexadecimal digits.
 const ID_HEADER: &str = "Litefs-Id";

@@ -13,11 +13,11 @@ use super::client::ClientError;
 use super::messages::Request;
 use super::node::Litefs;
 use super::positions::{LitefsStatus, Positions};
-use crate::core::engine::{Copy, Unavailable};
-use crate::core::transfer::TransferError;
-use crate::core::{Incarnation, NodeId};
-use crate::mesh::PeerEventKind;
-use crate::store::{SqliteFile, SqliteFileError};
+use litefs_py_base::engine::{Copy, Unavailable};
+use litefs_py_base::transfer::TransferError;
+use litefs_py_base::{Incarnation, NodeId};
+use litefs_py_mesh::PeerEventKind;
+use litefs_py_store::{SqliteFile, SqliteFileError};
 
 /// How long LiteFS may take to begin an export.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,13 +1,13 @@
-//! The errors that several modules of this room share.
+//! The errors that several modules of this crate share.
 
 use std::io;
 use std::time::Duration;
 
 use super::client::ClientError;
-use crate::cluster::Refused;
-use crate::core::NameError;
-use crate::mesh::CallError;
-use crate::raft::{ProposeError, RaftError};
+use litefs_py_base::NameError;
+use litefs_py_logic::cluster::Refused;
+use litefs_py_mesh::CallError;
+use litefs_py_raft::{ProposeError, RaftError};
 
 /// Why the leader did not decide on a change or a renewal of the lease.
 #[derive(Debug, thiserror::Error)]

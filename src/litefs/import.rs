@@ -15,10 +15,10 @@ use tokio::time::{Instant, sleep};
 use super::client::{Client, ClientError, Pieces};
 use super::node::Litefs;
 use super::positions::{LitefsStatus, Positions, is_existing};
-use crate::cluster::Holder;
-use crate::core::transfer::{Imported, TransferError};
-use crate::core::{DatabaseName, Incarnation, JournalMode, Position};
-use crate::store::SqliteFile;
+use litefs_py_base::transfer::{Imported, TransferError};
+use litefs_py_base::{DatabaseName, Incarnation, JournalMode, Position};
+use litefs_py_logic::cluster::Holder;
+use litefs_py_store::SqliteFile;
 
 /// How long the primary may take to report its positions.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -171,7 +171,7 @@ fn refused(name: &DatabaseName, error: &ClientError) -> TransferError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::{Checksum, Txid};
+    use litefs_py_base::{Checksum, Txid};
 
     #[test]
     fn unused_and_deleted_names_are_free() {

@@ -15,8 +15,8 @@ use super::lease::leader::watch_lease;
 use super::node::Litefs;
 use super::process::supervisor::{Launcher, supervise};
 use super::tunnel::incoming_tunnels;
-use crate::mesh::StreamHandler;
-use crate::store::durable;
+use litefs_py_base::durable;
+use litefs_py_mesh::StreamHandler;
 
 /// How often a stopping primary checks whether a quorum is still reachable.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

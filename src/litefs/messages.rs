@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::node::Litefs;
 use super::positions::Positions;
-use crate::cluster::LeaseChange;
-use crate::core::NodeId;
-use crate::mesh::CallError;
+use litefs_py_base::NodeId;
+use litefs_py_logic::cluster::LeaseChange;
+use litefs_py_mesh::CallError;
 
 /// The number of the method in the mesh.
 pub const METHOD: u8 = 90;

@@ -20,10 +20,10 @@ use super::sessions::confirmation::Confirmation;
 use super::sessions::renewals::Renewals;
 use super::settings::Settings;
 use super::tunnel::Tunnels;
-use crate::cluster::Lease;
-use crate::core::NodeId;
-use crate::mesh::Mesh;
-use crate::raft::RaftNode;
+use litefs_py_base::NodeId;
+use litefs_py_logic::cluster::Lease;
+use litefs_py_mesh::Mesh;
+use litefs_py_raft::RaftNode;
 
 /// What [`Litefs::new`] needs.
 pub struct Parts {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::core::{Checksum, Position, Txid};
+use litefs_py_base::{Checksum, Position, Txid};
 
 /// Positions by database name. Empty databases are left out.
 pub type Positions = BTreeMap<String, Position>;

@@ -6,9 +6,9 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::timing::LITEFS_TTL;
-use crate::core::config::{Config, LogLevel, show_duration};
+use litefs_py_base::config::{Config, LogLevel, show_duration};
 
-/// The part of the node's configuration that this room uses.
+/// The part of the node's configuration that this crate uses.
 #[derive(Debug, Clone)]
 #[allow(clippy::struct_excessive_bools)] // as LiteFS's own configuration has them
 pub struct Settings {
@@ -115,7 +115,7 @@ const KEY: &str = "litefs/primary";
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::config::example;
+    use litefs_py_base::config::example;
 
     #[test]
     fn the_configuration_for_litefs_has_the_settings_of_the_node() {

@@ -18,10 +18,10 @@ use super::error::HandoverError;
 use super::messages::{RemoteError, Request};
 use super::node::Litefs;
 use super::positions::{LitefsStatus, Positions, holds_all_of};
-use crate::cluster::LeaseChange;
-use crate::core::engine::SwitchoverError;
-use crate::core::{NodeId, Position};
-use crate::mesh::PeerEventKind;
+use litefs_py_base::engine::SwitchoverError;
+use litefs_py_base::{NodeId, Position};
+use litefs_py_logic::cluster::LeaseChange;
+use litefs_py_mesh::PeerEventKind;
 
 /// The longest time for which writers are blocked.
 const WRITES_BLOCKED_MAX: Duration = Duration::from_secs(10);

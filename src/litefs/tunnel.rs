@@ -22,8 +22,8 @@ use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, interval, timeout};
 
-use crate::core::NodeId;
-use crate::mesh::{Connection, FrameReceiver, FrameSender, Mesh, Purpose, StreamHandler};
+use litefs_py_base::NodeId;
+use litefs_py_mesh::{Connection, FrameReceiver, FrameSender, Mesh, Purpose, StreamHandler};
 
 /// The interval between empty frames.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
@@ -185,7 +185,7 @@ async fn receive(
     }
 }
 
-/// Accepts tunnels of other nodes, for [`crate::mesh::Handlers`].
+/// Accepts tunnels of other nodes, for [`litefs_py_mesh::Handlers`].
 struct IncomingTunnels {
     litefs: SocketAddr,
 }

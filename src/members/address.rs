@@ -2,11 +2,11 @@
 
 use super::membership::Membership;
 use super::roster::Known;
-use crate::cluster::{Change, Node, Part};
-use crate::core::NodeId;
-use crate::core::config::{Reach, check_member};
-use crate::core::members::{MemberRefusal, Told};
-use crate::mesh::Peer;
+use litefs_py_base::NodeId;
+use litefs_py_base::config::{Reach, check_member};
+use litefs_py_base::members::{MemberRefusal, Told};
+use litefs_py_logic::cluster::{Change, Node, Part};
+use litefs_py_mesh::Peer;
 
 /// Checks whether the other members could reach this address, without connecting to it. `node` is the member that moves
 /// there, or `None` for a new one.

@@ -14,11 +14,11 @@ use super::membership::{Membership, unavailable};
 use super::methods::ADMINISTER;
 use super::roster::Known;
 use super::steps;
-use crate::cluster::{Change, Node, Part, TokenState};
-use crate::core::NodeId;
-use crate::core::clock::unix_seconds;
-use crate::core::members::{MemberRefusal, MemberRequest, TokenStatus, TokenUse, Told};
-use crate::mesh::{JoinToken, secret_sha256};
+use litefs_py_base::NodeId;
+use litefs_py_base::clock::unix_seconds;
+use litefs_py_base::members::{MemberRefusal, MemberRequest, TokenStatus, TokenUse, Told};
+use litefs_py_logic::cluster::{Change, Node, Part, TokenState};
+use litefs_py_mesh::{JoinToken, secret_sha256};
 
 /// The delay before a retry while there is no leader.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -174,7 +174,7 @@ impl Membership {
         address: String,
         learner: bool,
     ) -> Result<Told, MemberRefusal> {
-        crate::core::config::check_member(&name, &address)?;
+        litefs_py_base::config::check_member(&name, &address)?;
         let known = self.current_members().await;
         if known.by_name(&name).is_some() {
             return Err(MemberRefusal::Conflict(format!(

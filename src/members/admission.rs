@@ -7,11 +7,11 @@ use tokio::time::timeout;
 use super::address;
 use super::membership::{Membership, ca_of, unavailable};
 use super::methods::JOIN;
-use crate::cluster::{Change, Part, Refused, State, TokenState};
-use crate::core::NodeId;
-use crate::core::clock::{unix_ms, unix_seconds};
-use crate::core::members::MemberRefusal;
-use crate::mesh::{Admission, CLOCK_OFF, JoinAnswer, JoinRequest, secret_sha256};
+use litefs_py_base::NodeId;
+use litefs_py_base::clock::{unix_ms, unix_seconds};
+use litefs_py_base::members::MemberRefusal;
+use litefs_py_logic::cluster::{Change, Part, Refused, State, TokenState};
+use litefs_py_mesh::{Admission, CLOCK_OFF, JoinAnswer, JoinRequest, secret_sha256};
 
 /// How long the leader may take to decide about a new node: less than the node waits for its answer.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -72,7 +72,7 @@ impl Membership {
         if token.secret_sha256 != secret_sha256(&request.secret) {
             return Err(MemberRefusal::Refused("the token's secret is wrong".into()));
         }
-        crate::core::config::check_member(&request.name, &request.address)?;
+        litefs_py_base::config::check_member(&request.name, &request.address)?;
         let authority = self.authority().await?;
         let ca = ca_of(&authority)?;
         let validity = self.certificates.validity();
@@ -113,7 +113,7 @@ impl Membership {
         if !members.contains_key(&node) {
             return Err(unavailable("the leader has just changed; try again"));
         }
-        let members = members.into_iter().map(|(id, member)| crate::mesh::Member {
+        let members = members.into_iter().map(|(id, member)| litefs_py_mesh::Member {
             id,
             name: member.name,
             address: member.address,
@@ -168,8 +168,8 @@ pub fn check_clock(name: &str, their_unix_ms: u64) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::Node;
-    use crate::core::EntryId;
+    use litefs_py_base::EntryId;
+    use litefs_py_logic::cluster::Node;
 
     /// authenticated-access: a used token repeats its answer to the same node, and gives nobody another node's name.
     #[test]

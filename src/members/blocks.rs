@@ -8,9 +8,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::membership::{Membership, unavailable};
 use super::steps::{Voters, has_quorum};
-use crate::core::members::{MemberRefusal, Told};
-use crate::core::{DatabaseName, NodeId};
-use crate::files::FileError;
+use litefs_py_base::members::{MemberRefusal, Told};
+use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_files::FileError;
 
 /// A change of the voters waits this long for nodes that lack only the last few blocks. Later it is tried each second.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);

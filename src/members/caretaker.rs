@@ -16,11 +16,12 @@ use super::founding;
 use super::membership::{Membership, unavailable};
 use super::methods::{HERE, LEAVE, RENEW};
 use super::rotation::RotationDelay;
-use crate::cluster::Part;
-use crate::core::NodeId;
-use crate::core::members::{MemberRefusal, MemberRequest};
-use crate::mesh::{Identity, LogMembers, Rejection, request_certificate};
-use crate::store::{durable, off_worker};
+use litefs_py_base::NodeId;
+use litefs_py_base::durable;
+use litefs_py_base::members::{MemberRefusal, MemberRequest};
+use litefs_py_logic::cluster::Part;
+use litefs_py_mesh::{Identity, LogMembers, Rejection, request_certificate};
+use litefs_py_store::off_worker;
 
 /// The interval of the maintenance. Anything more urgent has an event of its own (docs/decisions/few-wake-ups.md).
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

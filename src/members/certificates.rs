@@ -8,9 +8,9 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::tls_files::{TlsFileError, read};
-use crate::core::clock::unix_ms;
-use crate::core::config::{Config, TlsSettings};
-use crate::mesh::{
+use litefs_py_base::clock::unix_ms;
+use litefs_py_base::config::{Config, TlsSettings};
+use litefs_py_mesh::{
     Identity, Mesh, MeshError, ca_sha256, is_signed_by, write_private, write_public,
 };
 
@@ -148,7 +148,7 @@ fn split(pem: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mesh::Ca;
+    use litefs_py_mesh::Ca;
 
     #[test]
     fn a_bundle_is_split_into_its_certificates() {

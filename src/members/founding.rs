@@ -21,8 +21,9 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::roster::{Known, MEMBERS_FILE, Roster};
-use crate::core::config::Config;
-use crate::store::{durable, off_worker};
+use litefs_py_base::config::Config;
+use litefs_py_base::durable;
+use litefs_py_store::off_worker;
 
 /// The file beside the certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -121,7 +122,7 @@ pub fn first_step(found: Found) -> FirstStep {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::config::example;
+    use litefs_py_base::config::example;
 
     /// one-history: no combination of lost data, restored data and restarts founds a second cluster.
     #[test]

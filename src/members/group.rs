@@ -15,12 +15,12 @@ use super::commit_pause::CommitPause;
 use super::raft_port::{RaftPort, leadership_of};
 use super::roster::Roster;
 use super::tasks::Tasks;
-use crate::cluster::Command;
-use crate::commit::METHOD;
-use crate::commit::peers::{Group, GroupError, Leadership};
-use crate::core::{DatabaseName, Incarnation, NodeId};
-use crate::mesh::{Mesh, PeerEventKind};
-use crate::raft::{IncomingDatabase, RaftNode, StagedFiles};
+use litefs_py_base::{DatabaseName, Incarnation, NodeId};
+use litefs_py_commit::METHOD;
+use litefs_py_commit::peers::{Group, GroupError, Leadership};
+use litefs_py_logic::cluster::Command;
+use litefs_py_mesh::{Mesh, PeerEventKind};
+use litefs_py_raft::{IncomingDatabase, RaftNode, StagedFiles};
 
 /// How often the node checks its contact with the leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -7,8 +7,8 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::core::history::LeaderChange;
-use crate::store::durable;
+use litefs_py_base::durable;
+use litefs_py_base::history::LeaderChange;
 
 /// How many changes are kept: some 100 KB.
 const CHANGES_MAX: usize = 500;
@@ -94,7 +94,7 @@ fn is_better(change: &LeaderChange, than: &LeaderChange) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::history::Cause;
+    use litefs_py_base::history::Cause;
 
     fn change(term: u64, leader: &str, told_by: &str, cause: Cause) -> LeaderChange {
         LeaderChange {

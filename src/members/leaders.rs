@@ -21,11 +21,11 @@ use super::leader_history::LeaderHistory;
 use super::methods::{HAND_OVER, HISTORY};
 use super::roster::Roster;
 use super::tasks::Tasks;
-use crate::core::NodeId;
-use crate::core::clock::signed_unix_ms;
-use crate::core::history::{Cause, LeaderChange};
-use crate::mesh::{Mesh, PeerEventKind};
-use crate::raft::{RaftError, RaftNode};
+use litefs_py_base::NodeId;
+use litefs_py_base::clock::signed_unix_ms;
+use litefs_py_base::history::{Cause, LeaderChange};
+use litefs_py_mesh::{Mesh, PeerEventKind};
+use litefs_py_raft::{RaftError, RaftNode};
 
 /// How long another node may take to answer: only log messages and the history wait for it.
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);

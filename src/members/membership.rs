@@ -18,16 +18,16 @@ use super::leaders::Leaders;
 use super::methods::IDENTITY;
 use super::roster::{Known, Roster};
 use super::tasks::Tasks;
-use crate::blocks::Blocks;
-use crate::cluster::{Authority, Change, Refused, Root};
-use crate::commit::{AllDatabases, Arbiter};
-use crate::core::NodeId;
-use crate::core::config::Config;
-use crate::core::history::Cause;
-use crate::core::members::MemberRefusal;
-use crate::files::Files;
-use crate::mesh::{Ca, CallError, Mesh, PeerEventKind};
-use crate::raft::{ProposeError, RaftError, RaftNode};
+use litefs_py_base::NodeId;
+use litefs_py_base::config::Config;
+use litefs_py_base::history::Cause;
+use litefs_py_base::members::MemberRefusal;
+use litefs_py_blocks::Blocks;
+use litefs_py_commit::{AllDatabases, Arbiter};
+use litefs_py_files::Files;
+use litefs_py_logic::cluster::{Authority, Change, Refused, Root};
+use litefs_py_mesh::{Ca, CallError, Mesh, PeerEventKind};
+use litefs_py_raft::{ProposeError, RaftError, RaftNode};
 
 /// How long another node, or this node's own log, may take to answer.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);

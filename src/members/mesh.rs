@@ -2,9 +2,9 @@
 
 use super::certificates::Certificates;
 use super::roster::Roster;
-use crate::core::NodeId;
-use crate::core::config::Config;
-use crate::mesh::{Mesh, MeshConfig, MeshError, Peer};
+use litefs_py_base::NodeId;
+use litefs_py_base::config::Config;
+use litefs_py_mesh::{Mesh, MeshConfig, MeshError, Peer};
 
 pub fn make_mesh(
     config: &Config,

@@ -10,10 +10,10 @@ use std::time::Duration;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::Instant;
 
-use crate::commit::{Arbiter, NODE_SILENT};
-use crate::core::NodeId;
-use crate::mesh::{Mesh, PeerEvent, PeerEventKind};
-use crate::raft::RaftNode;
+use litefs_py_base::NodeId;
+use litefs_py_commit::{Arbiter, NODE_SILENT};
+use litefs_py_mesh::{Mesh, PeerEvent, PeerEventKind};
+use litefs_py_raft::RaftNode;
 
 /// How often the node looks for peers that have been silent for too long.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

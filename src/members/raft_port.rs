@@ -4,12 +4,12 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use crate::commit::peers::{GroupError, Leadership};
-use crate::core::{DatabaseName, Incarnation, NodeId};
-use crate::raft::{self, IncomingDatabase, RaftNode, StagedFiles, StagedName};
+use litefs_py_base::{DatabaseName, Incarnation, NodeId};
+use litefs_py_commit::peers::{GroupError, Leadership};
+use litefs_py_raft::{self as raft, IncomingDatabase, RaftNode, StagedFiles, StagedName};
 
 /// The write path starts before Raft, because Raft replays its log into it. Until Raft is connected, calls fail with
-/// [`GroupError::Starting`]. [`crate::commit::peers::Group`] describes the calls.
+/// [`GroupError::Starting`]. [`litefs_py_commit::peers::Group`] describes the calls.
 pub struct RaftPort {
     raft: OnceLock<Arc<RaftNode>>,
     staged: Arc<dyn StagedFiles>,

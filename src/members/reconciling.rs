@@ -9,10 +9,10 @@ use tokio::time::timeout;
 use super::membership::{ANSWER_TIMEOUT, Membership, unavailable};
 use super::methods::WAITING;
 use super::steps::{self, Step, Voters};
-use crate::cluster::{Change, Node, Part};
-use crate::core::NodeId;
-use crate::core::members::{MemberRefusal, WaitingChange};
-use crate::raft::{self, RaftError};
+use litefs_py_base::NodeId;
+use litefs_py_base::members::{MemberRefusal, WaitingChange};
+use litefs_py_logic::cluster::{Change, Node, Part};
+use litefs_py_raft::{self as raft, RaftError};
 
 /// How long one change of Raft's membership may take.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);

@@ -9,9 +9,9 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::group::NodeGroup;
-use crate::cluster::{Change, Commit, Resize};
-use crate::commit::peers::{Group, GroupError, knows_resize};
-use crate::raft::RaftNode;
+use litefs_py_commit::peers::{Group, GroupError, knows_resize};
+use litefs_py_logic::cluster::{Change, Commit, Resize};
+use litefs_py_raft::RaftNode;
 
 /// How long the leader waits until it has applied the transaction's base.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);

@@ -15,11 +15,12 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::core::NodeId;
-use crate::core::config::Config;
-use crate::mesh::Peer;
-use crate::raft::{Member, Members, Membership};
-use crate::store::{durable, off_worker};
+use litefs_py_base::NodeId;
+use litefs_py_base::config::Config;
+use litefs_py_base::durable;
+use litefs_py_mesh::Peer;
+use litefs_py_raft::{Member, Members, Membership};
+use litefs_py_store::off_worker;
 
 /// The file of the list, in the data directory.
 pub const MEMBERS_FILE: &str = "members";
@@ -189,7 +190,7 @@ mod tests {
     use super::*;
 
     fn config() -> Config {
-        let member = |id: u64| crate::core::config::Member {
+        let member = |id: u64| litefs_py_base::config::Member {
             id,
             name: format!("n{id}"),
             address: format!("h{id}:1"),

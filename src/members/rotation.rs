@@ -1,4 +1,4 @@
-//! Replaces the cluster's CA while the cluster runs ([`crate::cluster::Authority`]).
+//! Replaces the cluster's CA while the cluster runs ([`litefs_py_logic::cluster::Authority`]).
 //!
 //! First all members get the new CA, and trust it beside the old one. Then the new CA signs, and all members renew
 //! their certificates. Finally the old CA is removed. Each step begins only when every member is ready for it.
@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use super::certificates::Shown;
 use super::membership::{Membership, unavailable};
-use crate::cluster::{Authority, Change, Root, Rotation};
-use crate::core::hex::hex;
-use crate::core::members::{CaStep, MemberRefusal, Told, WaitsFor};
-use crate::mesh::{Ca, ca_sha256};
+use litefs_py_base::hex::hex;
+use litefs_py_base::members::{CaStep, MemberRefusal, Told, WaitsFor};
+use litefs_py_logic::cluster::{Authority, Change, Root, Rotation};
+use litefs_py_mesh::{Ca, ca_sha256};
 
 /// The log names members that have not been ready for this long.
 const DELAY_REPORTED_AFTER: Duration = Duration::from_secs(10);

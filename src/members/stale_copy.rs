@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch::Sender;
 
 use super::membership::Membership;
-use crate::core::NodeId;
-use crate::mesh::Stranger;
-use crate::raft::RaftError;
+use litefs_py_base::NodeId;
+use litefs_py_mesh::Stranger;
+use litefs_py_raft::RaftError;
 
 /// How long a node that would decide alone waits for others to connect: longer than they wait between two tries.
 const STRANGERS_TIMEOUT: Duration = Duration::from_millis(700);

@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::{Node, Part};
-use crate::core::NodeId;
-use crate::core::members::MemberChange;
-use crate::raft::{Member, Membership};
+use litefs_py_base::NodeId;
+use litefs_py_base::members::MemberChange;
+use litefs_py_logic::cluster::{Node, Part};
+use litefs_py_raft::{Member, Membership};
 
 pub type Voters = BTreeSet<NodeId>;
 

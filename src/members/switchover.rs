@@ -9,11 +9,11 @@ use bytes::Bytes;
 
 use super::membership::Membership;
 use super::methods::SWITCHOVER;
-use crate::core::NodeId;
-use crate::core::engine::SwitchoverError;
-use crate::core::history::Cause;
-use crate::mesh::{CallError, HandlerError};
-use crate::raft::RaftError;
+use litefs_py_base::NodeId;
+use litefs_py_base::engine::SwitchoverError;
+use litefs_py_base::history::Cause;
+use litefs_py_mesh::{CallError, HandlerError};
+use litefs_py_raft::RaftError;
 
 /// How long a leader that was elected in place of the chosen node may take to hand over to it.
 const SECOND_TIMEOUT: Duration = Duration::from_secs(10);

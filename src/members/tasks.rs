@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::core::panics;
+use litefs_py_base::panics;
 
 #[derive(Debug, Clone, Default)]
 pub struct Tasks {

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::store::off_worker;
+use litefs_py_store::off_worker;
 
 /// A file of the TLS settings that cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -25,5 +25,5 @@ fn decode_pem(bytes: &[u8]) -> std::io::Result<String> {
             "it is binary (DER), and PEM is wanted: openssl x509 -inform der -in FILE -out NEW";
         return Err(std::io::Error::other(why));
     }
-    crate::core::text::decode(bytes).map_err(std::io::Error::other)
+    litefs_py_base::text::decode(bytes).map_err(std::io::Error::other)
 }

@@ -1,9 +1,9 @@
-//! The errors that other rooms get from the mesh.
+//! The errors that other crates get from the mesh.
 
 use std::time::Duration;
 
 use super::{CaError, FrameError, IdentityNameError};
-use crate::core::NodeId;
+use litefs_py_base::NodeId;
 
 /// Why a node refused a connection, according to its answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

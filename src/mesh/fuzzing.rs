@@ -8,8 +8,8 @@ use super::calls::wire::Message;
 use super::connection::handshake::{Hello, verdict_of};
 use super::identity::token::JoinToken;
 use super::joining::messages::{self, JoinAnswer, JoinRequest};
-use crate::core::NodeId;
-use crate::mesh::framing::frame::Decoder;
+use crate::framing::frame::Decoder;
+use litefs_py_base::NodeId;
 
 const MAX: usize = 300;
 

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::core::NodeId;
-use crate::mesh::identity::names;
+use crate::identity::names;
+use litefs_py_base::NodeId;
 
 /// What the log of this node says about the members, besides the present list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

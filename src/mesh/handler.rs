@@ -1,4 +1,4 @@
-//! The handlers that other rooms give to [`super::Mesh::listen`].
+//! The handlers that other crates give to [`super::Mesh::listen`].
 
 use std::error::Error;
 use std::sync::Arc;
@@ -7,8 +7,8 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 
 use super::joining::messages::JoinHandler;
-use crate::core::NodeId;
-use crate::mesh::framing::frame::Connection;
+use crate::framing::frame::Connection;
+use litefs_py_base::NodeId;
 
 /// Why a handler did not answer a call. The mesh sends the text of the error to the caller.
 #[derive(Debug, thiserror::Error)]
@@ -20,7 +20,7 @@ pub enum HandlerError {
     Json(#[from] serde_json::Error),
     #[error(transparent)]
     Postcard(#[from] postcard::Error),
-    /// The error of the room that handled the call.
+    /// The error of the crate that handled the call.
     #[error(transparent)]
     Failed(Box<dyn Error + Send + Sync>),
 }

@@ -16,7 +16,7 @@ use super::connection::handshake::Dialer;
 use super::connection::socket::Resolved;
 use super::shared::Shared;
 use super::{MeshError, Peer, Purpose, Rejection};
-use crate::core::{Backoff, NodeId, panics};
+use litefs_py_base::{Backoff, NodeId, panics};
 
 /// The shortest and the longest delay between attempts to connect.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);

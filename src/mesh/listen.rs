@@ -14,7 +14,7 @@ use super::connection::handshake::{Admitted, Listener, NotAdmitted, admit};
 use super::joining::exchange;
 use super::shared::Shared;
 use super::{Handlers, LogThrottle, MeshError, Purpose};
-use crate::core::panics;
+use litefs_py_base::panics;
 
 /// The most handshakes that run at the same time. Further connections are refused at once, so that strangers cannot
 /// use up memory.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::MeshError;
 use super::identity::names;
-use crate::core::NodeId;
+use litefs_py_base::NodeId;
 
 /// One node of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! The mesh of one node, as the other rooms use it.
+//! The mesh of one node, as the other crates use it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,10 +21,10 @@ use super::{
     CallError, Connection, Handlers, Identity, MeshError, Peer, PeerEvent, PeerEventKind, Purpose,
     Rejection,
 };
-use crate::core::NodeId;
-use crate::mesh::framing::log_throttle::LogThrottle;
-use crate::mesh::greeting::{LogMembers, Stranger};
-use crate::mesh::tls::Tls;
+use crate::framing::log_throttle::LogThrottle;
+use crate::greeting::{LogMembers, Stranger};
+use crate::tls::Tls;
+use litefs_py_base::NodeId;
 
 /// How many events are buffered for a slow receiver.
 const EVENTS_MAX: usize = 256;

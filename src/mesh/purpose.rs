@@ -7,7 +7,7 @@ pub const JOIN_ALPN: &[u8] = b"litefs-py/1 join";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Purpose {
-    /// Calls with an answer. [`crate::mesh::Mesh::call`] keeps these connections open itself.
+    /// Calls with an answer. [`crate::Mesh::call`] keeps these connections open itself.
     Rpc,
     /// Streams of Raft's append requests.
     Raft,
@@ -40,7 +40,7 @@ impl Purpose {
     }
 
     /// The smallest send window of a connection for bulk data, in bytes. Blocks use up to eight connections to a node.
-    pub(in crate::mesh) const fn window_bytes_min(self) -> Option<usize> {
+    pub(crate) const fn window_bytes_min(self) -> Option<usize> {
         match self {
             Purpose::Bulk => Some(128 << 10),
             Purpose::Blocks => Some(32 << 10),
@@ -49,7 +49,7 @@ impl Purpose {
     }
 
     /// The ALPN protocol (RFC 7301). The number is the version of the protocol.
-    pub(in crate::mesh) const fn alpn(self) -> &'static [u8] {
+    pub(crate) const fn alpn(self) -> &'static [u8] {
         match self {
             Purpose::Rpc => b"litefs-py/1 rpc",
             Purpose::Raft => b"litefs-py/1 raft",
@@ -60,7 +60,7 @@ impl Purpose {
         }
     }
 
-    pub(in crate::mesh) fn of_alpn(protocol: &[u8]) -> Option<Purpose> {
+    pub(crate) fn of_alpn(protocol: &[u8]) -> Option<Purpose> {
         Self::ALL.into_iter().find(|purpose| purpose.alpn() == protocol)
     }
 
@@ -68,7 +68,7 @@ impl Purpose {
     /// Without this, TCP's own back-off would keep a connection asleep for minutes after a network
     /// partition has healed (converges). `Bulk` and `Blocks` have more time, because their
     /// receiver may be waiting for a disk.
-    pub(in crate::mesh) const fn user_timeout(self) -> Duration {
+    pub(crate) const fn user_timeout(self) -> Duration {
         match self {
             Purpose::Rpc | Purpose::Raft | Purpose::Litefs => Duration::from_secs(3),
             Purpose::Bulk | Purpose::Blocks => Duration::from_secs(15),

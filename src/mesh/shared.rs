@@ -7,10 +7,10 @@ use parking_lot::RwLock;
 use tokio::sync::{broadcast, watch};
 
 use super::members::{Members, Peer};
-use crate::core::NodeId;
-use crate::mesh::framing::log_throttle::LogThrottle;
-use crate::mesh::greeting::{LogMembers, Stranger};
-use crate::mesh::tls::Tls;
+use crate::framing::log_throttle::LogThrottle;
+use crate::greeting::{LogMembers, Stranger};
+use crate::tls::Tls;
+use litefs_py_base::NodeId;
 
 /// The tasks hold this and not the mesh itself, so that they do not keep the mesh alive.
 #[derive(Debug)]

@@ -12,10 +12,10 @@ use rustls::server::{ClientHello, NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::mesh::MeshError;
-use crate::mesh::identity::ca::Identity;
-use crate::mesh::identity::names;
-use crate::mesh::purpose::{JOIN_ALPN, Purpose};
+use crate::MeshError;
+use crate::identity::ca::Identity;
+use crate::identity::names;
+use crate::purpose::{JOIN_ALPN, Purpose};
 
 /// The settings for incoming and outgoing connections.
 #[derive(Debug, Clone)]

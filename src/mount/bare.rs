@@ -12,9 +12,9 @@ use rustix::process::geteuid;
 use serde::{Deserialize, Serialize};
 
 use super::mountpoint::{COVER, MountError, is_covered};
-use crate::core::clock::unix_seconds;
-use crate::store::bare::{self, Left};
-use crate::store::durable;
+use litefs_py_base::clock::unix_seconds;
+use litefs_py_base::durable;
+use litefs_py_store::bare::{self, Left};
 
 /// The name of the [`BareRecord`] in the data directory.
 const RECORD: &str = "mount-point";

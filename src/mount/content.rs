@@ -8,10 +8,10 @@ use std::sync::Arc;
 use super::nodes::special;
 use super::process;
 use super::shared::Shared;
-use crate::commit::file_api::{self, FileKind, Handle, Owner, Writer};
-use crate::fuse::{Attributes, Errno, FileAttr, FileHandle, INodeNo, LockOwner, Reply};
-use crate::mount::nodes::caching::{FOLDER_TTL, NO_CACHING};
-use crate::mount::nodes::inodes::Inode;
+use crate::nodes::caching::{FOLDER_TTL, NO_CACHING};
+use crate::nodes::inodes::Inode;
+use litefs_py_commit::file_api::{self, FileKind, Handle, Owner, Writer};
+use litefs_py_fuse::{Attributes, Errno, FileAttr, FileHandle, INodeNo, LockOwner, Reply};
 
 /// The lock owner and the thread that the kernel reports for a write.
 #[derive(Clone, Copy)]
@@ -188,7 +188,7 @@ impl Shared {
     pub(super) fn file(
         &self,
         inode: Option<Inode>,
-    ) -> Option<(Arc<crate::mount::nodes::table::KnownDatabase>, FileKind)> {
+    ) -> Option<(Arc<crate::nodes::table::KnownDatabase>, FileKind)> {
         let Inode::Part { slot, part } = inode? else { return None };
         Some((self.inodes.of(slot)?, part.file()?))
     }

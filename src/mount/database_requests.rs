@@ -6,8 +6,8 @@ use std::sync::Arc;
 use super::content::WriteOrigin;
 use super::lock_caches::key_of;
 use super::shared::Shared;
-use crate::fuse::{Errno, INodeNo, Operation, Reply, Request};
-use crate::mount::nodes::inodes::Inode;
+use crate::nodes::inodes::Inode;
+use litefs_py_fuse::{Errno, INodeNo, Operation, Reply, Request};
 
 /// The reason that is logged when a flat mount refuses `mkdir`, `link`, `rename` and similar calls.
 const FLAT: &str = "the mount is flat and holds databases only, which cannot be renamed or linked; \

@@ -12,8 +12,8 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use super::folders::{Folders, is_unsupported_xattr};
 use super::parked::Parked;
 use super::shared::Shared;
-use crate::files::Files;
-use crate::fuse::{self, Connection, Errno, INodeNo, Operation, Reply, Request};
+use litefs_py_files::Files;
+use litefs_py_fuse::{self as fuse, Connection, Errno, INodeNo, Operation, Reply, Request};
 
 /// The number of threads on which tasks continue after they have waited.
 const TASK_THREADS: usize = 2;

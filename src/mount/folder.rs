@@ -8,14 +8,14 @@ use super::locks::done;
 use super::nodes::special;
 use super::process;
 use super::shared::Shared;
-use crate::core::{NameError, Position};
-use crate::fuse::{
+use crate::nodes::caching::NO_CACHING;
+use crate::nodes::inodes::{GENERATION, Inode};
+use crate::nodes::names::{BadName, Name, Part, Special};
+use crate::nodes::table::KnownDatabase;
+use litefs_py_base::{NameError, Position};
+use litefs_py_fuse::{
     Errno, FileHandle, FileType, FolderListing, FopenFlags, INodeNo, Opened, Reply, Request,
 };
-use crate::mount::nodes::caching::NO_CACHING;
-use crate::mount::nodes::inodes::{GENERATION, Inode};
-use crate::mount::nodes::names::{BadName, Name, Part, Special};
-use crate::mount::nodes::table::KnownDatabase;
 
 /// The errno for an invalid name.
 pub(super) fn refusal(why: &BadName) -> Errno {
@@ -74,7 +74,7 @@ impl Shared {
         }
     }
 
-    /// Without passthrough, the shm exists as soon as its database does. [`shm`](crate::mount::nodes::shm) explains
+    /// Without passthrough, the shm exists as soon as its database does. [`shm`](crate::nodes::shm) explains
     /// why.
     fn is_there(&self, known: &KnownDatabase, part: Part) -> bool {
         match part.file() {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::fuse::{FileType, INodeNo};
+use litefs_py_fuse::{FileType, INodeNo};
 
 pub(super) struct Entry {
     pub inode: INodeNo,

@@ -12,11 +12,11 @@ use std::fs::File;
 
 use parking_lot::Mutex;
 
-use crate::fuse::{
+use crate::nodes::caching::NO_CACHING;
+use crate::nodes::inodes::{GENERATION, LOCK_CACHES};
+use litefs_py_fuse::{
     BackingId, Errno, FileAttr, FileHandle, FopenFlags, INodeNo, Opened, Operation, Reply, Request,
 };
-use crate::mount::nodes::caching::NO_CACHING;
-use crate::mount::nodes::inodes::{GENERATION, LOCK_CACHES};
 
 pub(super) const ASK_BYTE: u64 = 1 << 40;
 

@@ -6,12 +6,12 @@
 
 use super::lock_caches::ASK_BYTE;
 use super::shared::Shared;
-use crate::commit::file_api::{Handle, LockRequest, Owner};
-use crate::core::ports::{ByteRange, LockFile, LockKind};
-use crate::fuse::{Errno, Lock, Reply, Request};
-use crate::mount::nodes::inodes::Inode;
-use crate::mount::nodes::names::Part;
-use crate::mount::nodes::table::KnownDatabase;
+use crate::nodes::inodes::Inode;
+use crate::nodes::names::Part;
+use crate::nodes::table::KnownDatabase;
+use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
+use litefs_py_commit::file_api::{Handle, LockRequest, Owner};
+use litefs_py_fuse::{Errno, Lock, Reply, Request};
 
 /// Converts the kernel's lock request on this part of a database.
 fn request_for(asked: &Lock, part: Part) -> Result<LockRequest, Errno> {
@@ -92,7 +92,7 @@ impl Shared {
 }
 
 /// Sends an empty answer, or the error.
-pub(super) fn done(result: Result<(), crate::commit::file_api::Errno>, reply: Reply) {
+pub(super) fn done(result: Result<(), litefs_py_commit::file_api::Errno>, reply: Reply) {
     match result {
         Ok(()) => reply.ok(),
         Err(error) => reply.error(Errno::from_i32(error.0)),

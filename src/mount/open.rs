@@ -9,15 +9,15 @@ use std::time::Duration;
 use super::nodes::special;
 use super::shared::Shared;
 use super::{folder, process, shm_opener};
-use crate::commit::file_api::{self, FileKind, Handle, Owner};
-use crate::core::Position;
-use crate::fuse::{
+use crate::nodes::caching::{GENERATED_FILE, NO_CACHING, OWN_SHM, open_flags};
+use crate::nodes::inodes::{GENERATION, Inode};
+use crate::nodes::names::{Name, Part};
+use crate::nodes::table::KnownDatabase;
+use litefs_py_base::Position;
+use litefs_py_commit::file_api::{self, FileKind, Handle, Owner};
+use litefs_py_fuse::{
     BackingId, Errno, FileHandle, FopenFlags, LockOwner, OpenFlags, Opened, Reply, Request,
 };
-use crate::mount::nodes::caching::{GENERATED_FILE, NO_CACHING, OWN_SHM, open_flags};
-use crate::mount::nodes::inodes::{GENERATION, Inode};
-use crate::mount::nodes::names::{Name, Part};
-use crate::mount::nodes::table::KnownDatabase;
 
 /// How the names of SQLite's temporary files begin. It creates them with `O_EXCL`, and databases without.
 const TEMPORARY: &str = "etilqs_";

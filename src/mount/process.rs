@@ -3,7 +3,7 @@
 /// FUSE reports the calling thread, but locks belong to its process. Returns the thread's own id if `/proc` does not
 /// show it, because it has ended or is in another PID namespace.
 pub(super) fn of_thread(thread: u32) -> u32 {
-    crate::files::process_of(thread).unwrap_or(thread)
+    litefs_py_files::process_of(thread).unwrap_or(thread)
 }
 
 /// Programs that remove a file because they put, or have put, a copy of its bytes elsewhere.

@@ -15,9 +15,9 @@ use super::record::{self, NotResumable};
 use super::session::{Mount, start_helper};
 use super::shared::Shared;
 use super::waiting;
-use crate::commit::file_api::Databases;
-use crate::fuse::{self, Connection, Notifier};
-use crate::mount::nodes::names::Special;
+use crate::nodes::names::Special;
+use litefs_py_commit::file_api::Databases;
+use litefs_py_fuse::{self as fuse, Connection, Notifier};
 
 /// The time between the requests that wake the workers so that they exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);

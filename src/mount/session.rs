@@ -19,9 +19,9 @@ use super::mountpoint::{self, MountError, SOURCE};
 use super::record;
 use super::shared::Shared;
 use super::waiting::WAIT_MAX;
-use crate::commit::file_api::Databases;
-use crate::files::Files;
-use crate::fuse::{self, Connection, Features, Limits, MountOptions};
+use litefs_py_commit::file_api::Databases;
+use litefs_py_files::Files;
+use litefs_py_fuse::{self as fuse, Connection, Features, Limits, MountOptions};
 
 /// The number of threads that read requests. One handles 8,300 transactions a second and two handle 14,300. A third
 /// adds nothing.

@@ -12,12 +12,12 @@ use super::config::MountConfig;
 use super::listings::Listings;
 use super::lock_caches::Offers;
 use super::refusals::Refusals;
-use crate::commit::file_api::Databases;
-use crate::fuse::{Errno, FileAttr, FileHandle, Reply};
-use crate::mount::nodes::attributes::Ownership;
-use crate::mount::nodes::names::{self, BadName, Name};
-use crate::mount::nodes::special::Texts;
-use crate::mount::nodes::table::InodeTable;
+use crate::nodes::attributes::Ownership;
+use crate::nodes::names::{self, BadName, Name};
+use crate::nodes::special::Texts;
+use crate::nodes::table::InodeTable;
+use litefs_py_commit::file_api::Databases;
+use litefs_py_fuse::{Errno, FileAttr, FileHandle, Reply};
 
 /// The maximum length of a name in bytes, as for any file on Linux.
 const NAME_MAX: u32 = 255;

@@ -1,15 +1,15 @@
-//! Opens the shm through the mount itself, where the kernel has no passthrough ([`crate::mount::nodes::shm`]).
+//! Opens the shm through the mount itself, where the kernel has no passthrough ([`crate::nodes::shm`]).
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
 use super::shared::Shared;
-use crate::fuse::Errno;
-use crate::mount::nodes::inodes::Inode;
-use crate::mount::nodes::names::Part;
-use crate::mount::nodes::shm::{State, Waiting};
-use crate::mount::nodes::table::KnownDatabase;
+use crate::nodes::inodes::Inode;
+use crate::nodes::names::Part;
+use crate::nodes::shm::{State, Waiting};
+use crate::nodes::table::KnownDatabase;
+use litefs_py_fuse::Errno;
 
 /// Calls `then` once the daemon has the shm open through the mount. The first caller starts that open.
 pub(super) fn when_opened(shared: &Arc<Shared>, known: &Arc<KnownDatabase>, then: Waiting) {

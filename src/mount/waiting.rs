@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::core::clock::since_boot;
+use litefs_py_base::clock::since_boot;
 
 /// A healthy node starts in less time. After it, programs get errors (bounded-answer).
 pub const WAIT_MAX: Duration = Duration::from_secs(30);

@@ -11,7 +11,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::mountpoint::{MOUNT_TABLE, device_of, resolve};
 use super::session::Mount;
-use crate::fuse::Connection;
+use litefs_py_fuse::Connection;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -33,7 +33,7 @@ fn commit() -> Option<String> {
 fn main() -> Result<(), Box<dyn Error>> {
     let commit = commit().map(|commit| format!(" ({commit})")).unwrap_or_default();
     println!("cargo::rustc-env=LITEFS_PY_VERSION={}{commit}", env::var("CARGO_PKG_VERSION")?);
-    println!("cargo::rerun-if-changed=native");
+    println!("cargo::rerun-if-changed=src/native");
     // Only its path: the flags of a static program do not fit a shared library.
     let compiler = cc::Build::new().try_get_compiler()?.path().to_owned();
     let out = PathBuf::from(env::var("OUT_DIR")?);

@@ -6,10 +6,10 @@ use std::io;
 use serde::Serialize;
 
 use super::data_folder::{BLOCKS, DataFolder};
-use crate::blocks::{Block, BlockStore};
-use crate::core::{Checksum, DatabaseName};
-use crate::files::TreeCopy;
-use crate::store::StoppedDatabase;
+use litefs_py_base::{Checksum, DatabaseName};
+use litefs_py_blocks::{Block, BlockStore};
+use litefs_py_files::TreeCopy;
+use litefs_py_store::StoppedDatabase;
 
 #[derive(Debug, Clone, Serialize)]
 #[serde(tag = "state", rename_all = "snake_case")]

@@ -25,15 +25,16 @@ use rustix::fs::{FlockOperation, flock};
 use serde::Serialize;
 
 use super::data_folder::{CONVERTING, DataFolder, DataFolderError, NEWCOMER};
-use crate::cluster::{DatabaseState, State};
-use crate::core::clock::{signed_unix_ms, unix_seconds};
-use crate::core::config::{Config, EngineKind};
-use crate::core::{Checksum, DatabaseName, EntryId, Incarnation, NodeId, Position};
-use crate::litefs::{LitefsDatabase, make_for_litefs};
-use crate::members::remembered;
-use crate::raft::{Member, Members, NoStagedFiles, RaftError, found, look};
-use crate::store::{
-    Record, SqliteFile, SqliteFileError, StoppedDatabase, StoreError, durable, make_slot,
+use litefs_py_base::clock::{signed_unix_ms, unix_seconds};
+use litefs_py_base::config::{Config, EngineKind};
+use litefs_py_base::durable;
+use litefs_py_base::{Checksum, DatabaseName, EntryId, Incarnation, NodeId, Position};
+use litefs_py_litefs::{LitefsDatabase, make_for_litefs};
+use litefs_py_logic::cluster::{DatabaseState, State};
+use litefs_py_members::remembered;
+use litefs_py_raft::{Member, Members, NoStagedFiles, RaftError, found, look};
+use litefs_py_store::{
+    Record, SqliteFile, SqliteFileError, StoppedDatabase, StoreError, make_slot,
 };
 
 /// LiteFS's `dbs` directory until it is complete.
@@ -354,7 +355,7 @@ fn found_group(config: &Config, folder: &Path, state: &State) -> Result<(), Conv
 }
 
 pub(super) fn configured_members(config: &Config) -> Members {
-    let member = |member: &crate::core::config::Member| {
+    let member = |member: &litefs_py_base::config::Member| {
         let (name, address) = (member.name.clone(), member.address.clone());
         (NodeId(member.id), Member { name, address })
     };

@@ -37,9 +37,9 @@ use rustix::fs::{FlockOperation, flock};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::core::Boot;
-use crate::core::clock::unix_seconds;
-use crate::store::durable;
+use litefs_py_base::Boot;
+use litefs_py_base::clock::unix_seconds;
+use litefs_py_base::durable;
 
 /// The version of the directory's layout.
 const FORMAT: u32 = 1;

@@ -2,7 +2,7 @@
 
 use super::accounts::UnknownAccount;
 use super::data_folder::DataFolderError;
-use crate::members::{DuplicateNode, TlsFileError};
+use litefs_py_members::{DuplicateNode, TlsFileError};
 
 /// An error that keeps a node from starting, or stops it. Each message says what failed, on what, and what to do.
 #[derive(Debug, thiserror::Error)]
@@ -10,21 +10,21 @@ pub enum NodeError {
     #[error(transparent)]
     DataFolder(#[from] DataFolderError),
     #[error(transparent)]
-    Store(#[from] crate::store::StoreError),
+    Store(#[from] litefs_py_store::StoreError),
     #[error(transparent)]
     Files(#[from] TlsFileError),
     #[error(transparent)]
-    Mesh(#[from] crate::mesh::MeshError),
+    Mesh(#[from] litefs_py_mesh::MeshError),
     #[error(transparent)]
-    Raft(#[from] crate::raft::RaftError),
+    Raft(#[from] litefs_py_raft::RaftError),
     #[error(transparent)]
-    Mount(#[from] crate::mount::MountError),
+    Mount(#[from] litefs_py_mount::MountError),
     #[error(transparent)]
-    Api(#[from] crate::api::ApiError),
+    Api(#[from] litefs_py_api::ApiError),
     #[error(transparent)]
     Account(#[from] UnknownAccount),
     #[error(transparent)]
-    Litefs(#[from] crate::litefs::LitefsError),
+    Litefs(#[from] litefs_py_litefs::LitefsError),
     #[error(
         "{path} belongs to a cluster with the engine {found}, and the configuration says engine: {wanted}; \
          correct it, or give the node another data_dir"
@@ -73,8 +73,8 @@ impl NodeError {
     }
 
     pub fn blame(&self) -> Blame {
-        use crate::mesh::MeshError;
-        use crate::mount::MountError;
+        use litefs_py_mesh::MeshError;
+        use litefs_py_mount::MountError;
         match self {
             NodeError::DataFolder(DataFolderError::InUse(_))
             | NodeError::Duplicate(_)

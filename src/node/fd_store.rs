@@ -11,9 +11,9 @@ use std::process::Command;
 use rustix::process::Signal;
 use sd_notify::NotifyState;
 
-use crate::core::config::{Config, EngineKind};
-use crate::mount::{InheritedMount, Mount, NotResumable, time_left_to_resume};
-use crate::node::data_folder::DataFolderError;
+use crate::data_folder::DataFolderError;
+use litefs_py_base::config::{Config, EngineKind};
+use litefs_py_mount::{InheritedMount, Mount, NotResumable, time_left_to_resume};
 
 /// The name of the mount's descriptors in the fd store.
 pub const MOUNT_DESCRIPTOR: &str = "litefs-py-mount";
@@ -62,7 +62,7 @@ pub fn inherited(config: &Config, has_files: bool) -> Option<InheritedMount> {
 /// Ends an inherited mount that cannot be resumed.
 pub fn end_inherited_mount(path: &Path, why: &dyn std::fmt::Display) {
     tracing::warn!(%why, "programs that had databases open before this start have to open them again");
-    if let Err(error) = crate::mount::end_by_force(path) {
+    if let Err(error) = litefs_py_mount::end_by_force(path) {
         tracing::debug!(%error, "the inherited mount has already ended");
     }
 }

@@ -7,9 +7,9 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 
-use crate::core::config::Config;
-use crate::core::engine::{Disk, Machine};
-use crate::mesh::certificate_expires;
+use litefs_py_base::config::Config;
+use litefs_py_base::engine::{Disk, Machine};
+use litefs_py_mesh::certificate_expires;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 

@@ -10,13 +10,13 @@ use tokio::sync::watch::Receiver;
 use super::data_folder::DataFolder;
 use super::error::run_blocking;
 use super::rpc::Services;
-use crate::core::history::Cause;
-use crate::core::panics;
-use crate::litefs::Litefs;
-use crate::members::Tasks;
-use crate::members::{Membership, NodeGroup};
-use crate::mesh::Listening;
-use crate::mount::PausedMount;
+use litefs_py_base::history::Cause;
+use litefs_py_base::panics;
+use litefs_py_litefs::Litefs;
+use litefs_py_members::Tasks;
+use litefs_py_members::{Membership, NodeGroup};
+use litefs_py_mesh::Listening;
+use litefs_py_mount::PausedMount;
 
 /// How long a stopping leader waits for another node to take over.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);

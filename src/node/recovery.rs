@@ -11,13 +11,15 @@ use serde::Serialize;
 use super::block_count::{BlockCount, count_blocks};
 use super::data_folder::DataFolder;
 use super::error::NodeError;
-use crate::backup::Claims;
-use crate::core::config::Config;
-use crate::core::{DatabaseName, NodeId};
-use crate::members::{self, Certificates, Known, MEMBERS_FILE, Named, Roster, make_mesh};
-use crate::mesh::PeerEventKind;
-use crate::raft::{Member, StagedFolder, Survivor, go_on_alone, look};
-use crate::store::durable;
+use litefs_py_backup::Claims;
+use litefs_py_base::config::Config;
+use litefs_py_base::durable;
+use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_members::{
+    self as members, Certificates, Known, MEMBERS_FILE, Named, Roster, make_mesh,
+};
+use litefs_py_mesh::PeerEventKind;
+use litefs_py_raft::{Member, StagedFolder, Survivor, go_on_alone, look};
 
 /// How long the other members may take to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

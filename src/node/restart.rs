@@ -7,8 +7,8 @@
 use std::time::{Duration, Instant};
 
 use super::data_folder::{DataFolder, DataFolderError};
-use crate::core::config::Config;
-use crate::mount::end_by_force;
+use litefs_py_base::config::Config;
+use litefs_py_mount::end_by_force;
 
 /// How long a killed daemon may take to release its data directory, once its mount has ended.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);

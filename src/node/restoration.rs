@@ -6,10 +6,10 @@ use std::path::PathBuf;
 
 use super::conversion::{ConvertError, Part, configured_members, io, state_of};
 use super::data_folder::DataFolder;
-use crate::core::config::Config;
-use crate::core::{DatabaseName, NodeId, Position};
-use crate::raft::found;
-use crate::store::move_into_slot;
+use litefs_py_base::config::Config;
+use litefs_py_base::{DatabaseName, NodeId, Position};
+use litefs_py_raft::found;
+use litefs_py_store::move_into_slot;
 
 pub struct FirstDatabase {
     pub name: DatabaseName,

@@ -1,4 +1,4 @@
-//! Answers the calls that other nodes make over the mesh, or passes them to the room that they are for.
+//! Answers the calls that other nodes make over the mesh, or passes them to the crate that they are for.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -15,20 +15,20 @@ use super::fitness::Fitness;
 use super::safety::Survey;
 use super::scrub::{check_copy, send_page};
 use super::standing::Standings;
-use crate::commit::{METHOD as COMMIT_METHOD, Service};
-use crate::core::config::check_member;
-use crate::core::{DatabaseName, NodeId};
-use crate::litefs::{Litefs, METHOD as LITEFS_METHOD};
-use crate::members::Membership;
-use crate::members::methods::{
+use litefs_py_base::config::check_member;
+use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_commit::{METHOD as COMMIT_METHOD, Service};
+use litefs_py_litefs::{Litefs, METHOD as LITEFS_METHOD};
+use litefs_py_members::Membership;
+use litefs_py_members::methods::{
     ADMINISTER, APPLICATIONS, BACKUP, CHECK, CONDITION, CURSORS, EVENTS, HAND_OVER, HERE, HISTORY,
     IDENTITY, JOIN, LEAVE, PAGE, RENEW, REPORT, STANDING, SWITCHOVER, WAITING,
 };
-use crate::mesh::{
+use litefs_py_mesh::{
     HandlerError, Handlers, JoinAnswer, JoinHandler, JoinRequest, NoStreams, RpcHandler,
     unknown_method,
 };
-use crate::raft::{RaftHandlers, RaftNode};
+use litefs_py_raft::{RaftHandlers, RaftNode};
 
 /// What a node does beside replication. Each of these answers calls of its own.
 #[derive(Clone)]
@@ -80,7 +80,7 @@ impl RpcHandler for Calls {
 }
 
 impl Calls {
-    /// Answers the calls in [`crate::members::methods`].
+    /// Answers the calls in [`litefs_py_members::methods`].
     async fn answer(
         &self,
         from: NodeId,

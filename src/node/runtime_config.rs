@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::data_folder::DataFolder;
-use crate::core::config::{ChangeError, Config, ConfigView, Overlay, hide_tokens};
-use crate::store::durable;
+use litefs_py_base::config::{ChangeError, Config, ConfigView, Overlay, hide_tokens};
+use litefs_py_base::durable;
 
 /// The file of the changes, in the data directory.
 const FILE: &str = "config-changes.json";
@@ -112,7 +112,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::core::config::example;
+    use litefs_py_base::config::example;
 
     #[test]
     fn a_change_takes_effect_and_outlives_a_restart() {

@@ -9,11 +9,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::core::engine::Copy;
-use crate::core::{DatabaseName, Incarnation};
-use crate::members::Membership;
-use crate::members::methods::PAGE;
-use crate::mesh::HandlerError;
+use litefs_py_base::engine::Copy;
+use litefs_py_base::{DatabaseName, Incarnation};
+use litefs_py_members::Membership;
+use litefs_py_members::methods::PAGE;
+use litefs_py_mesh::HandlerError;
 
 /// The pause after each MiB of a scheduled scrub. It limits the scrub to about 100 MB/s, which leaves most of the
 /// disk's time to others.

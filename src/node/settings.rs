@@ -1,15 +1,15 @@
-//! Derives the settings of the lower rooms from the configuration.
+//! Derives the settings of the lower crates from the configuration.
 
 use std::sync::Arc;
 
 use tokio::sync::watch::Sender;
 
 use super::data_folder::DataFolder;
-use crate::commit;
-use crate::core::NodeId;
-use crate::core::config::{Config, JournalPolicy};
-use crate::members::Roster;
-use crate::raft::{Compaction, RaftConfig};
+use litefs_py_base::NodeId;
+use litefs_py_base::config::{Config, JournalPolicy};
+use litefs_py_commit as commit;
+use litefs_py_members::Roster;
+use litefs_py_raft::{Compaction, RaftConfig};
 
 pub fn write_settings(config: &Config) -> commit::Settings {
     commit::Settings {

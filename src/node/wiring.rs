@@ -12,13 +12,13 @@ use tokio::runtime::Handle;
 
 use super::data_folder::BLOCKS;
 use super::error::{NodeError, run_blocking};
-use crate::blocks::Blocks;
-use crate::commit::peers::SharedGroup;
-use crate::commit::{AllDatabases, Fetching, Service, Settings, Shared};
-use crate::core::{Boot, NodeId, SystemClock};
-use crate::raft::links::Links;
-use crate::raft::{StagedFiles, StagedFolder};
-use crate::store::{self, Recovered, Store, StoreError};
+use litefs_py_base::{Boot, NodeId, SystemClock};
+use litefs_py_blocks::Blocks;
+use litefs_py_commit::peers::SharedGroup;
+use litefs_py_commit::{AllDatabases, Fetching, Service, Settings, Shared};
+use litefs_py_raft::links::Links;
+use litefs_py_raft::{StagedFiles, StagedFolder};
+use litefs_py_store::{self as store, Recovered, Store, StoreError};
 
 /// The directory of staged files, in the data directory.
 const STAGED: &str = "staged";

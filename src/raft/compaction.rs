@@ -1,6 +1,6 @@
 //! Makes the state durable and purges the log before it.
 //!
-//! [`crate::raft::state::machine`] does the first part in the order of Rule 11: committed mark, databases, state
+//! [`crate::state::machine`] does the first part in the order of Rule 11: committed mark, databases, state
 //! file. Here it is decided how much of the log is purged. Entries stay for nodes that lag behind
 //! and for nodes that are receiving a snapshot (Rule 19), but only up to a limit in bytes.
 
@@ -12,14 +12,14 @@ use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use crate::raft::RaftError;
-use crate::raft::blocking::blocking;
-use crate::raft::config::Compaction;
-use crate::raft::group::metrics;
-use crate::raft::log::Log;
-use crate::raft::log::staged::StagedFiles;
-use crate::raft::state::machine::{Raft, SharedMachine};
-use crate::raft::state::pins::Pins;
+use crate::RaftError;
+use crate::blocking::blocking;
+use crate::config::Compaction;
+use crate::group::metrics;
+use crate::log::Log;
+use crate::log::staged::StagedFiles;
+use crate::state::machine::{Raft, SharedMachine};
+use crate::state::pins::Pins;
 
 /// How long openraft may take to note that the state is durable.
 const NOTE_TIMEOUT: Duration = Duration::from_secs(10);

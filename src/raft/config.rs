@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::RaftError;
 use super::log::LogConfig;
 use super::types::Members;
-use crate::core::NodeId;
+use litefs_py_base::NodeId;
 
 /// openraft's timers are longer than the configured ones by these times ([`super::group::elections`]). They limit how late
 /// an answer may be, and hold an election if that module fails to.

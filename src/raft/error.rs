@@ -1,11 +1,11 @@
-//! The errors that other rooms get from Raft.
+//! The errors that other crates get from Raft.
 
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use super::{LogError, StateFileError, WireError};
-use crate::core::NodeId;
+use litefs_py_base::NodeId;
 
 /// An error in starting the node, in querying the group or in changing it.
 #[derive(Debug, thiserror::Error)]

@@ -15,12 +15,12 @@ use super::wire::{
     WireTransferred, WireVote, WireVoteRequest, WireVoteResponse, decode, decode_body, encode,
     encode_body,
 };
-use crate::cluster::{Change, Command, State};
-use crate::core::{
+use crate::snapshot::offer::Offer;
+use crate::state_file;
+use litefs_py_base::{
     Boot, Checksum, DatabaseName, EntryId, Incarnation, NodeId, Position, TransactionId, Txid,
 };
-use crate::raft::snapshot::offer::Offer;
-use crate::raft::state_file;
+use litefs_py_logic::cluster::{Change, Command, State};
 
 /// Reads a value, writes it and reads it again. Compares the bytes, because not all types can be
 /// compared.
@@ -149,7 +149,7 @@ pub fn state(bytes: &[u8]) {
     // The two parts of the content separately.
     let (meta, content) = bytes.split_at(bytes.len() / 2);
     if let Ok(meta) = decode_body::<WireMeta>("a position", meta)
-        && let Ok(state) = State::decode(&crate::cluster::fuzzing::sealed(content))
+        && let Ok(state) = State::decode(&litefs_py_logic::cluster::fuzzing::sealed(content))
     {
         check(&state_file::encode(&meta, &state));
     }

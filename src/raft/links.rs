@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
-use crate::core::NodeId;
-use crate::mesh::{
+use litefs_py_base::NodeId;
+use litefs_py_mesh::{
     CallError, Connection, FrameError, FrameReceiver, FrameSender, Mesh, MeshError, PeerEventKind,
     Purpose,
 };

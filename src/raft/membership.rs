@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::core::NodeId;
-use crate::raft::types::{Member, StoredMembership};
+use crate::types::{Member, StoredMembership};
+use litefs_py_base::NodeId;
 
 /// The members of the group, and which of them vote.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub struct Membership {
 }
 
 impl Membership {
-    pub(in crate::raft) fn of(stored: &StoredMembership) -> Self {
+    pub(crate) fn of(stored: &StoredMembership) -> Self {
         let membership = stored.membership();
         let newest = membership.get_joint_config().last();
         Self {

@@ -1,4 +1,4 @@
-//! The method numbers of Raft's calls. Numbers from 64 on belong to other rooms.
+//! The method numbers of Raft's calls. Numbers from 64 on belong to other crates.
 
 pub const APPEND: u8 = 1;
 pub const VOTE: u8 = 2;

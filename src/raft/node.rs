@@ -1,4 +1,4 @@
-//! The Raft node: its parts put together, and the functions that other rooms call.
+//! The Raft node: its parts put together, and the functions that other crates call.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,17 +37,17 @@ use super::state::pins::Pins;
 use super::types::{CommittedLeaderId, Member, Members, Proposal, entry_id};
 use super::wire::{WireEntry, WirePayload, decode, encode, encoded_body_len};
 use super::{ProposeError, RaftError};
-use crate::cluster::{Change, Command, Refused, State};
-use crate::core::{DatabaseName, EntryId, Incarnation, NodeId, panics};
-use crate::mesh::Mesh;
-use crate::raft::compaction::{Compactor, compact_by_size};
-use crate::raft::links::Links;
-use crate::raft::methods;
-use crate::raft::snapshot::pages::inbox::Inbox;
-use crate::raft::staged_name::StagedName;
-use crate::raft::state_file::StateFile;
-use crate::raft::transfer_progress::DatabaseTransfer;
-use crate::store::SyncTimer;
+use crate::compaction::{Compactor, compact_by_size};
+use crate::links::Links;
+use crate::methods;
+use crate::snapshot::pages::inbox::Inbox;
+use crate::staged_name::StagedName;
+use crate::state_file::StateFile;
+use crate::transfer_progress::DatabaseTransfer;
+use litefs_py_base::{DatabaseName, EntryId, Incarnation, NodeId, panics};
+use litefs_py_logic::cluster::{Change, Command, Refused, State};
+use litefs_py_mesh::Mesh;
+use litefs_py_store::SyncTimer;
 
 /// The longest entry, in bytes. It has to fit into a frame of the mesh.
 const ENTRY_MAX: usize = 8 << 20;

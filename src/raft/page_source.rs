@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::core::Position;
+use litefs_py_base::Position;
 
 /// The pages of one database. The methods may block.
 pub trait Pages: Send {

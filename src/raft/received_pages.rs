@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use rustix::fs::{CWD, RenameFlags};
 
-use crate::raft::transfer_progress::Transferring;
-use crate::store::PageFile;
+use crate::transfer_progress::Transferring;
+use litefs_py_store::PageFile;
 
 /// The name of an incomplete file is `<incarnation>.partial`.
 pub const PARTIAL: &str = ".partial";

@@ -1,15 +1,15 @@
-//! What Raft needs from the databases of the node. The room `commit` implements it.
+//! What Raft needs from the databases of the node. The crate `commit` implements it.
 
 use std::io;
 use std::sync::Arc;
 
-use crate::cluster::applications::Applications;
-use crate::cluster::{Command, Effect, State};
-use crate::core::{DatabaseName, EntryId, Incarnation, Position};
-use crate::raft::membership::Membership;
-use crate::raft::page_source::Offered;
-use crate::raft::page_source::Pages;
-use crate::raft::received_pages::ReceivedPages;
+use crate::membership::Membership;
+use crate::page_source::Offered;
+use crate::page_source::Pages;
+use crate::received_pages::ReceivedPages;
+use litefs_py_base::{DatabaseName, EntryId, Incarnation, Position};
+use litefs_py_logic::cluster::applications::Applications;
+use litefs_py_logic::cluster::{Command, Effect, State};
 
 /// An entry that was applied to the state.
 #[derive(Debug, Clone, PartialEq, Eq)]

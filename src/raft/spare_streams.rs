@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use super::links::{LinkError, Links, Stream};
-use crate::mesh::Purpose;
+use litefs_py_mesh::Purpose;
 
 /// A stream that no election has needed by then is closed.
 const SPARE_TIME: Duration = Duration::from_secs(5);

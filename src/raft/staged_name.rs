@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use crate::cluster::{Command, Payload};
-use crate::core::hex;
+use litefs_py_base::hex;
+use litefs_py_logic::cluster::{Command, Payload};
 
 /// The name of a staged file, and its length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-use crate::cluster::State;
-use crate::raft::wire::{WireMeta, decode_body, encode_body};
+use crate::wire::{WireMeta, decode_body, encode_body};
+use litefs_py_logic::cluster::State;
 
 const MAGIC: [u8; 8] = *b"LFSPYSTA";
 const VERSION: u32 = 1;
@@ -120,7 +120,7 @@ pub fn decode(path: &Path, bytes: &[u8]) -> Result<(WireMeta, State), StateFileE
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::EntryId;
+    use litefs_py_base::EntryId;
 
     fn meta(index: u64) -> WireMeta {
         WireMeta { applied: Some(EntryId { term: 1, index }), ..WireMeta::default() }

@@ -6,8 +6,8 @@ use std::fmt;
 use openraft::RaftTypeConfig;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{Change, Command, Refused};
-use crate::core::{EntryId, NodeId};
+use litefs_py_base::{EntryId, NodeId};
+use litefs_py_logic::cluster::{Change, Command, Refused};
 
 openraft::declare_raft_types!(
     /// openraft's configuration.

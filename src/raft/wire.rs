@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 use super::types::{
     Entry, LogId, Member, Membership, Payload, Proposal, StoredMembership, Vote, entry_id, log_id,
 };
-use crate::cluster::{Change, Command};
-use crate::core::EntryId;
-use crate::raft::staged_name::StagedName;
+use crate::staged_name::StagedName;
+use litefs_py_base::EntryId;
+use litefs_py_logic::cluster::{Change, Command};
 
 /// The first byte of every message between nodes.
 const VERSION: u8 = 1;

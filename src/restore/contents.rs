@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use super::error::{RestoreError, Result};
 use super::source::{Source, block_from};
 use super::workspace::{Workspace, is_staging_name};
-use crate::backup::{JointPlan, Plan};
-use crate::core::DatabaseName;
-use crate::core::date::utc;
-use crate::core::patterns::fits;
-use crate::files::{Entry, FileError, TreeCopy};
-use crate::store::beside;
+use litefs_py_backup::{JointPlan, Plan};
+use litefs_py_base::DatabaseName;
+use litefs_py_base::date::utc;
+use litefs_py_base::patterns::fits;
+use litefs_py_files::{Entry, FileError, TreeCopy};
+use litefs_py_store::beside;
 
 /// The files that SQLite keeps beside a database, and that have a part of its content.
 pub const JOURNALS: [&str; 2] = ["-wal", "-journal"];

@@ -14,8 +14,9 @@ use super::error::{RestoreError, Result, cannot};
 use super::progress::Progress;
 use super::source::Source;
 use super::workspace::{Workspace, remove};
-use crate::files::{Entry, set_attributes, set_permissions, set_xattrs};
-use crate::store::{beside, durable};
+use litefs_py_base::durable;
+use litefs_py_files::{Entry, set_attributes, set_permissions, set_xattrs};
+use litefs_py_store::beside;
 
 /// `staging` is on the file system of `to`. `force` replaces a file, but never a directory.
 pub fn copy_out(

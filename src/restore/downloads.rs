@@ -15,10 +15,10 @@ use super::parallel::in_parallel;
 use super::progress::Progress;
 use super::source::{Source, unless_damaged};
 use super::workspace::{Workspace, name_for, remove};
-use crate::backup::{Plan, check_room, read_block};
-use crate::blocks::{Block, BlockId};
-use crate::files::{Entry, Extent};
-use crate::store::{beside, read_or_zeros};
+use litefs_py_backup::{Plan, check_room, read_block};
+use litefs_py_blocks::{Block, BlockId};
+use litefs_py_files::{Entry, Extent};
+use litefs_py_store::{beside, read_or_zeros};
 
 #[derive(Default)]
 pub struct Outcome {

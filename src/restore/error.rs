@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
-use crate::backup::BackupError;
-use crate::files::FileError;
-use crate::store::SqliteFileError;
+use litefs_py_backup::BackupError;
+use litefs_py_files::FileError;
+use litefs_py_store::SqliteFileError;
 
 pub type Result<T, E = RestoreError> = std::result::Result<T, E>;
 

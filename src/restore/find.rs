@@ -6,7 +6,7 @@ use super::contents::{Contents, database_name};
 use super::error::{RestoreError, Result};
 use super::source::Source;
 use super::workspace::Workspace;
-use crate::backup::{BackupError, Wanted};
+use litefs_py_backup::{BackupError, Wanted};
 
 /// Finds what the path held. A single database needs no recorded moment, so more of its states can be restored.
 pub fn find(

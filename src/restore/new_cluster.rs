@@ -8,11 +8,11 @@ use super::error::{Damage, Result, cannot};
 use super::parallel::in_parallel;
 use super::source::{Source, unless_damaged};
 use super::workspace::name_for;
-use crate::backup::{Claims, JointPlan, check_room, read_block};
-use crate::blocks::{BlockError, BlockStore};
-use crate::core::DatabaseName;
-use crate::core::clock::signed_unix_ms;
-use crate::files::TreeCopy;
+use litefs_py_backup::{Claims, JointPlan, check_room, read_block};
+use litefs_py_base::DatabaseName;
+use litefs_py_base::clock::signed_unix_ms;
+use litefs_py_blocks::{BlockError, BlockStore};
+use litefs_py_files::TreeCopy;
 
 pub struct NewCluster {
     pub folder: PathBuf,

@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use super::error::{Damage, RestoreError, Result};
 use super::progress::{Observer, Progress};
-use crate::backup::{self, BackupError, Catalog, JointPlan, Plan, Target, Wanted};
-use crate::blocks::{Block, BlockError, Content};
-use crate::core::DatabaseName;
-use crate::core::config::BackupTarget;
-use crate::core::date::utc;
+use litefs_py_backup::{self as backup, BackupError, Catalog, JointPlan, Plan, Target, Wanted};
+use litefs_py_base::DatabaseName;
+use litefs_py_base::config::BackupTarget;
+use litefs_py_base::date::utc;
+use litefs_py_blocks::{Block, BlockError, Content};
 
 pub struct Source {
     pub target: Target,

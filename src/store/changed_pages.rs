@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 
 use super::old_pages::OldPages;
-use crate::core::Checksum;
+use litefs_py_base::Checksum;
 
 /// A set of page numbers, with one bit for each page.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

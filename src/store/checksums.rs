@@ -8,8 +8,8 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use crate::core::{Checksum, Position, Txid};
-use crate::ltx::{lock_page, page_checksum};
+use litefs_py_base::{Checksum, Position, Txid};
+use litefs_py_logic::ltx::{lock_page, page_checksum};
 
 /// Bytes that are read at once when a whole file is scanned.
 const SCAN_BYTES: usize = 1 << 20;

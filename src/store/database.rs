@@ -1,7 +1,7 @@
 //! One database of this node.
 //!
 //! [`Database`] owns the files of a database, the checksum of every page, and the position that it
-//! has reached. The other modules of this room add methods to it: `apply` for transactions, `read`
+//! has reached. The other modules of this crate add methods to it: `apply` for transactions, `read`
 //! for readers of a whole database, `checkpoint` for what reaches the disk.
 
 use std::fs::File;
@@ -26,19 +26,19 @@ use super::progress::AppliedState;
 use super::record::Record;
 use super::state::{HistoryPoint, State};
 use super::waiting::DiskMutex;
-use crate::core::ports::{
+use litefs_py_base::ports::{
     ByteRange, CommittedMark, DaemonLocks, KernelCache, LockFile, LockKind, NoKernelCache, NoMark,
 };
-use crate::core::{DatabaseName, EntryId, Incarnation, JournalMode, Position, Txid};
-use crate::ltx::LtxError;
-use crate::sqlite::wal_index::{self, regions_for};
-use crate::sqlite::{DatabaseHeader, IndexError, WalTip, wal};
+use litefs_py_base::{DatabaseName, EntryId, Incarnation, JournalMode, Position, Txid};
+use litefs_py_logic::ltx::LtxError;
+use litefs_py_logic::sqlite::wal_index::{self, regions_for};
+use litefs_py_logic::sqlite::{DatabaseHeader, IndexError, WalTip, wal};
 
-/// The lock owner ([`DaemonLocks`]) under which this room takes read locks to restart a WAL. The
+/// The lock owner ([`DaemonLocks`]) under which this crate takes read locks to restart a WAL. The
 /// caller holds byte 120 under another owner.
 pub const APPLIER_LOCK_OWNER: u64 = 1;
 
-/// Lock owners from this number on belong to this room. Each checkpoint and each snapshot gets its
+/// Lock owners from this number on belong to this crate. Each checkpoint and each snapshot gets its
 /// own.
 pub const FIRST_LOCK_OWNER: u64 = 1 << 32;
 
@@ -94,7 +94,7 @@ impl DaemonLocks for NoLocks {
     }
 }
 
-/// A new lock owner for this room.
+/// A new lock owner for this crate.
 pub(super) fn new_lock_owner() -> u64 {
     static NEXT: AtomicU64 = AtomicU64::new(FIRST_LOCK_OWNER);
     NEXT.fetch_add(1, Ordering::Relaxed)
@@ -254,7 +254,7 @@ impl Database {
 
     /// The header of the database file. `None` while the file is empty.
     pub fn header(&self) -> Result<Option<DatabaseHeader>, StoreError> {
-        let mut bytes = [0; crate::sqlite::header::SIZE];
+        let mut bytes = [0; litefs_py_logic::sqlite::header::SIZE];
         match self.read_database(0, &mut bytes)? {
             0 => Ok(None),
             n => DatabaseHeader::parse(bytes.get(..n).unwrap_or_default())

@@ -1,11 +1,11 @@
-//! The errors of this room.
+//! The errors of this crate.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::core::{DatabaseName, EntryId, Position};
-use crate::ltx::LtxError;
-use crate::sqlite::{HeaderError, IndexError};
+use litefs_py_base::{DatabaseName, EntryId, Position};
+use litefs_py_logic::ltx::LtxError;
+use litefs_py_logic::sqlite::{HeaderError, IndexError};
 
 /// The error numbers of a file system that found its own data damaged.
 const EIO: i32 = 5;

@@ -3,7 +3,7 @@
 #![allow(clippy::missing_panics_doc)] // a panic is what is looked for
 
 use super::record::Record;
-use crate::core::{Checksum, DatabaseName, EntryId, Incarnation, Position, Txid};
+use litefs_py_base::{Checksum, DatabaseName, EntryId, Incarnation, Position, Txid};
 
 /// Parses the bytes as a record, and as the content of a record with a valid checksum.
 pub fn record(bytes: &[u8]) {

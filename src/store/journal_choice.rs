@@ -9,8 +9,8 @@ use std::sync::atomic::Ordering;
 use super::database::Database;
 use super::error::StoreError;
 use super::files::{left_wal, open_files};
-use crate::core::JournalMode;
-use crate::sqlite::header;
+use litefs_py_base::JournalMode;
+use litefs_py_logic::sqlite::header;
 
 /// Where the header has the versions for writing and reading, the change counter, and the counter for which the size
 /// in the header is valid.

@@ -10,8 +10,8 @@ use super::database::Database;
 use super::error::{StoreError, io_at};
 use super::files::bytes::remove_if_there;
 use super::files::shm::{LOCK_CACHE, Shm, View};
-use crate::sqlite::IndexMemory;
-use crate::sqlite::locks::READERS;
+use litefs_py_logic::sqlite::IndexMemory;
+use litefs_py_logic::sqlite::locks::READERS;
 
 /// The library's `struct lock_cache`. It has a word for each read lock, and one that marks the cache as closed.
 #[derive(Clone)]

@@ -9,7 +9,7 @@ use super::error::{StoreError, io_at};
 use super::files::bytes::remove_if_there;
 use super::record::Record;
 use super::state::{HistoryPoint, State};
-use crate::core::Incarnation;
+use litefs_py_base::Incarnation;
 
 /// The file that holds the progress of a database whose files are closed. It is meaningless after a reboot, and once a
 /// [`RestartFile`](super::files::restart_file::RestartFile) holds the progress.

@@ -7,8 +7,8 @@ use crc_fast::{CrcAlgorithm, checksum};
 use serde::{Deserialize, Serialize};
 
 use super::error::{StoreError, io_at};
-use crate::core::{DatabaseName, EntryId, Incarnation, Position};
-use crate::durable;
+use litefs_py_base::durable;
+use litefs_py_base::{DatabaseName, EntryId, Incarnation, Position};
 
 /// The first bytes of a record file. The version follows.
 const MAGIC: [u8; 8] = *b"lfpy-rec";
@@ -94,7 +94,7 @@ impl Record {
         let record: Self = postcard::from_bytes(body)?;
         let (page_size, pages) = (record.page_size, record.pages);
         if (page_size == 0) != (pages == 0)
-            || (page_size != 0 && !crate::sqlite::is_page_size(page_size))
+            || (page_size != 0 && !litefs_py_logic::sqlite::is_page_size(page_size))
         {
             return Err(DecodeError::Size { pages, page_size });
         }
@@ -129,7 +129,7 @@ fn crc(bytes: &[u8]) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::{Checksum, Txid};
+    use litefs_py_base::{Checksum, Txid};
 
     fn record() -> Record {
         Record {

@@ -28,10 +28,12 @@ use super::files::restart_file::{Inherited, RestartValue};
 use super::progress::{AppliedState, forget_applied};
 use super::record::Record;
 use super::state::State;
-use crate::core::Position;
-use crate::ltx::lock_page;
-use crate::sqlite::wal::{FRAME_HEADER_SIZE, frame_offset};
-use crate::sqlite::{DatabaseHeader, FrameHeader, IndexHeader, WalTip, header, wal_index};
+use litefs_py_base::Position;
+use litefs_py_logic::ltx::lock_page;
+use litefs_py_logic::sqlite::wal::{FRAME_HEADER_SIZE, frame_offset};
+use litefs_py_logic::sqlite::{
+    DatabaseHeader, FrameHeader, IndexHeader, WalTip, header, wal_index,
+};
 
 impl Database {
     /// Saves the progress for the next daemon. Call this whenever the progress has changed.

@@ -8,8 +8,8 @@ use super::changed_pages::PageWatches;
 use super::checksum_file::ChecksumFile;
 use super::checksums::{ChecksumTable, Preview};
 use super::record::Record;
-use crate::core::{EntryId, Incarnation, Position};
-use crate::sqlite::WalTip;
+use litefs_py_base::{EntryId, Incarnation, Position};
+use litefs_py_logic::sqlite::WalTip;
 
 /// A point in a database's history: the state after one transaction.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]

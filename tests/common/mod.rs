@@ -9,17 +9,17 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use litefs_py::blocks::Blocks;
-use litefs_py::cluster::{Command, State};
-use litefs_py::commit::peers::{Group, GroupError, Leadership};
-use litefs_py::commit::{AllDatabases, Arbiter, Database, Fetching, Service, Settings, Shared};
-use litefs_py::core::{Boot, DatabaseName, EntryId, Incarnation, NodeId, SystemClock};
-use litefs_py::files::{Files, Permissions, Timing};
-use litefs_py::mesh::Purpose;
-use litefs_py::mount::{Mount, MountConfig};
-use litefs_py::raft::links::{LinkError, Links, Stream};
-use litefs_py::raft::{Content, IncomingDatabase, Replica, SnapshotDatabase};
-use litefs_py::store::Store;
+use litefs_py_base::{Boot, DatabaseName, EntryId, Incarnation, NodeId, SystemClock};
+use litefs_py_blocks::Blocks;
+use litefs_py_commit::peers::{Group, GroupError, Leadership};
+use litefs_py_commit::{AllDatabases, Arbiter, Database, Fetching, Service, Settings, Shared};
+use litefs_py_files::{Files, Permissions, Timing};
+use litefs_py_logic::cluster::{Command, State};
+use litefs_py_mesh::Purpose;
+use litefs_py_mount::{Mount, MountConfig};
+use litefs_py_raft::links::{LinkError, Links, Stream};
+use litefs_py_raft::{Content, IncomingDatabase, Replica, SnapshotDatabase};
+use litefs_py_store::Store;
 use tokio::sync::watch;
 
 mod client;

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(ROOT / "scripts"))
+sys.path.insert(0, str(ROOT / "tests" / "scripts"))
 
 import mutants  # noqa: E402
 
@@ -37,13 +37,13 @@ def test_mutants_name_only_known_promises_and_rules() -> None:
 @functools.cache
 def rust_tests(target):
     """The full names of the tests of a cargo target, from the paths of its files and their inline modules."""
-    top = ROOT / "src" if target == "lib" else ROOT / "tests" / target
+    top = ROOT / target if target.startswith("src/") else ROOT / "tests" / target
     files = {path: path.relative_to(top).with_suffix("").parts for path in top.rglob("*.rs")}
     files |= dict.fromkeys((ROOT / "tests").glob(f"{target}.rs"), ())
     item = r"^(?:pub\S* )?mod (\w+) \{|#\[(?:tokio::)?test\b.*?\bfn (\w+)"
     names = []
     for path, parts in files.items():
-        modules, inline = [part for part in parts if part not in ("mod", "main")], []
+        modules, inline = [part for part in parts if part not in ("mod", "lib", "main")], []
         for module, test in re.findall(item, path.read_text(), re.MULTILINE | re.DOTALL):
             if module:
                 inline = [module]

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use litefs_py::blocks::{Block, BlockError, BlockStore, Content, GROUP_IDS};
+use litefs_py_blocks::{Block, BlockError, BlockStore, Content, GROUP_IDS};
 
 use crate::cuts::{Effort, Notes, Subject, everywhere};
 

@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
-use litefs_py::core::config::{Config, Member, Passthrough, show};
-use litefs_py::mesh::Ca;
+use litefs_py_base::config::{Config, Member, Passthrough, show};
+use litefs_py_mesh::Ca;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -380,7 +380,7 @@ impl Cluster {
 impl Drop for Node {
     fn drop(&mut self) {
         let mount = self.folder.join("mount");
-        let _ = litefs_py::node::end_by_force(&mount);
+        let _ = litefs_py_node::end_by_force(&mount);
         self.end();
         if let Ok(folder) = File::open(&mount) {
             let _ = rustix::fs::ioctl_setflags(folder, rustix::fs::IFlags::empty());
@@ -424,7 +424,7 @@ impl Node {
         if let Some(mut daemon) = self.daemon.take() {
             let _ = daemon.0.kill();
             // Without passthrough, the dying daemon waits for an answer from its own mount.
-            let _ = litefs_py::node::end_by_force(&self.folder.join("mount"));
+            let _ = litefs_py_node::end_by_force(&self.folder.join("mount"));
             daemon.kill();
         }
         self.end_writers()

@@ -5,8 +5,8 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use litefs_py::core::Boot;
-use litefs_py::node::{DataFolder, DataFolderError};
+use litefs_py_base::Boot;
+use litefs_py_node::{DataFolder, DataFolderError};
 
 use crate::cuts::{Effort, Notes, Subject, everywhere};
 

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use litefs_py::core::ports::NoKernelCache;
-use litefs_py::core::{DatabaseName, EntryId, Incarnation};
-use litefs_py::store::{Database, PageFile, Store};
+use litefs_py_base::ports::NoKernelCache;
+use litefs_py_base::{DatabaseName, EntryId, Incarnation};
+use litefs_py_store::{Database, PageFile, Store};
 
 use crate::cuts::{Effort, Notes, Subject, everywhere};
 use crate::transactions::{Locks, Transaction, history, snapshot};

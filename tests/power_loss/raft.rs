@@ -7,12 +7,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use litefs_py::cluster::{Command, Commit, Effect, Payload, State};
-use litefs_py::core::{
+use litefs_py_base::{
     Boot, Checksum, DatabaseName, EntryId, Incarnation, NodeId, Position, TransactionId, Txid,
 };
-use litefs_py::mesh::{Ca, Identity, Mesh, MeshConfig, Peer};
-use litefs_py::raft::{
+use litefs_py_logic::cluster::{Command, Commit, Effect, Payload, State};
+use litefs_py_mesh::{Ca, Identity, Mesh, MeshConfig, Peer};
+use litefs_py_raft::{
     Applied, Compaction, IncomingDatabase, LogConfig, Member, RaftConfig, RaftNode, Replica,
     SnapshotDatabase, StagedFiles, StagedFolder, stage,
 };

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use litefs_py::raft::{StagedFiles, StagedFolder, StagedName, stage};
+use litefs_py_raft::{StagedFiles, StagedFolder, StagedName, stage};
 use sha2::{Digest, Sha256};
 
 use crate::cuts::{Effort, Notes, Subject, everywhere};

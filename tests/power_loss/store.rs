@@ -9,9 +9,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use litefs_py::core::ports::NoKernelCache;
-use litefs_py::core::{DatabaseName, EntryId};
-use litefs_py::store::{CheckpointMode, Database, JournalMode, Snapshot, Store};
+use litefs_py_base::ports::NoKernelCache;
+use litefs_py_base::{DatabaseName, EntryId};
+use litefs_py_store::{CheckpointMode, Database, JournalMode, Snapshot, Store};
 
 use crate::cuts::{Effort, Notes, Subject, everywhere};
 use crate::transactions::{Locks, Transaction, history};

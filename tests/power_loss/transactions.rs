@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::sync::Mutex;
 
-use litefs_py::core::ports::{ByteRange, DaemonLocks, LockFile, LockKind};
-use litefs_py::core::{Checksum, Position, Txid};
-use litefs_py::locks::LockTable;
-use litefs_py::ltx::{Encoder, Header, WalSpan, page_checksum};
+use litefs_py_base::ports::{ByteRange, DaemonLocks, LockFile, LockKind};
+use litefs_py_base::{Checksum, Position, Txid};
+use litefs_py_logic::locks::LockTable;
+use litefs_py_logic::ltx::{Encoder, Header, WalSpan, page_checksum};
 
 /// As the daemon's lock tables.
 #[derive(Default)]

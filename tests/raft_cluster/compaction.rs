@@ -1,7 +1,7 @@
 //! Log compaction, restarts from the state file, and snapshots.
 
-use litefs_py::core::NodeId;
-use litefs_py::raft::Compaction;
+use litefs_py_base::NodeId;
+use litefs_py_raft::Compaction;
 
 use crate::world::{World, until};
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use litefs_py::core::NodeId;
-use litefs_py::raft::{ProposeError, RaftError};
+use litefs_py_base::NodeId;
+use litefs_py_raft::{ProposeError, RaftError};
 use tokio::time::{Instant, timeout};
 
 use crate::world::{SOON, World, until};
@@ -24,12 +24,12 @@ async fn three_nodes_elect_and_agree() {
     // one-primary: only the leader takes proposals, and only in its term.
     let follower = NodeId(leader.0 % 3 + 1);
     let term = status.term;
-    let payload = litefs_py::cluster::Payload::Inline(vec![1].into());
+    let payload = litefs_py_logic::cluster::Payload::Inline(vec![1].into());
     let command = world.commit(leader, "a.db", payload);
     let refused = world.node(follower).submit(leader, term, command).await;
     assert_eq!(refused, Err(ProposeError::NotLeader { leader: Some(leader) }));
     // A proposal for an earlier term never gets into the log (Rule 6).
-    let payload = litefs_py::cluster::Payload::Inline(vec![1].into());
+    let payload = litefs_py_logic::cluster::Payload::Inline(vec![1].into());
     let command = world.commit(leader, "a.db", payload);
     world.node(leader).submit(leader, term - 1, command.clone()).await.unwrap();
     world.write(leader, "a.db", 100).await;
@@ -83,7 +83,7 @@ async fn leadership_is_handed_over_without_loss() {
     world.write(to, "a.db", 100).await;
     world.converged(to).await;
     let not_leading = world.node(first).transfer_leadership(to).await;
-    assert!(matches!(not_leading, Err(litefs_py::raft::RaftError::NotLeader)));
+    assert!(matches!(not_leading, Err(litefs_py_raft::RaftError::NotLeader)));
 }
 
 /// bounded-answer: without a quorum nothing is committed, and requests time out.
@@ -94,7 +94,7 @@ async fn without_a_quorum_no_proposal_succeeds() {
     for id in (1..=3).map(NodeId).filter(|id| *id != leader) {
         world.kill(id).await;
     }
-    let payload = litefs_py::cluster::Payload::Inline(vec![1].into());
+    let payload = litefs_py_logic::cluster::Payload::Inline(vec![1].into());
     let command = world.commit(leader, "a.db", payload);
     let term = world.node(leader).leadership().borrow().term;
     let proposed = world.propose(leader, term, command);
@@ -140,7 +140,7 @@ async fn latency_of_a_proposal() {
     let (mut world, leader) = World::three().await;
     let mut times = Vec::new();
     for _ in 0..2_000 {
-        let payload = litefs_py::cluster::Payload::Inline(vec![1; 500].into());
+        let payload = litefs_py_logic::cluster::Payload::Inline(vec![1; 500].into());
         let command = world.commit(leader, "a.db", payload);
         let term = world.node(leader).leadership().borrow().term;
         let began = Instant::now();

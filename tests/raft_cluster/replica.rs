@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::sync::{Arc, Mutex};
 
-use litefs_py::cluster::{Command, Effect, Payload, State};
-use litefs_py::core::{DatabaseName, EntryId, Incarnation, TransactionId};
-use litefs_py::raft::{Applied, Content, IncomingDatabase, Replica, SnapshotDatabase, StagedFiles};
+use litefs_py_base::{DatabaseName, EntryId, Incarnation, TransactionId};
+use litefs_py_logic::cluster::{Command, Effect, Payload, State};
+use litefs_py_raft::{Applied, Content, IncomingDatabase, Replica, SnapshotDatabase, StagedFiles};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Database {

@@ -1,8 +1,8 @@
 //! Rule 19: payloads beside the log.
 
-use litefs_py::cluster::Payload;
-use litefs_py::core::NodeId;
-use litefs_py::raft::{Compaction, ProposeError, stage};
+use litefs_py_base::NodeId;
+use litefs_py_logic::cluster::Payload;
+use litefs_py_raft::{Compaction, ProposeError, stage};
 
 use crate::world::{World, until};
 

@@ -9,14 +9,14 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use litefs_py::cluster::{Command, Commit, Payload};
-use litefs_py::core::{
+use litefs_py_base::{
     Boot, Checksum, DatabaseName, EntryId, Incarnation, NodeId, Position, TransactionId, Txid,
 };
-use litefs_py::mesh::{
+use litefs_py_logic::cluster::{Command, Commit, Payload};
+use litefs_py_mesh::{
     Ca, Handlers, Listening, Mesh, MeshConfig, NoJoins, NoStreams, Peer, PeerEventKind,
 };
-use litefs_py::raft::{
+use litefs_py_raft::{
     Compaction, LogConfig, Member, ProposeError, RaftConfig, RaftNode, StagedFiles, StagedFolder,
 };
 use tempfile::TempDir;
@@ -150,7 +150,7 @@ impl World {
                 .unwrap();
         let handlers = node.handlers();
         let handlers = Handlers {
-            application: Arc::new(litefs_py::mesh::NoStreams),
+            application: Arc::new(litefs_py_mesh::NoStreams),
             raft: handlers.raft(),
             bulk: handlers.bulk(),
             litefs: Arc::new(NoStreams),

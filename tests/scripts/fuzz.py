@@ -2,8 +2,7 @@
 """Fuzzes every parser that reads bytes from a disk or from the network.
 
 `make torture PART=fuzz` runs each target for a minute. `tests/scripts/fuzz.py --seconds 600 ltx config` runs only these
-two, for longer. The targets are in tests/fuzz/, in the layout of cargo-fuzz. This script builds and runs them with stable
-Rust, so that cargo-fuzz need not be installed.
+two, for longer. The targets are in tests/fuzz. This script builds them for libFuzzer with stable Rust.
 
 New inputs are kept in target/fuzz/corpus for the next run. An input that makes a target fail is saved in
 target/fuzz/artifacts. Repair the parser, and add that file to tests/fuzz/corpus/TARGET, which every `cargo test` checks.
@@ -19,16 +18,14 @@ import re
 import shutil
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent
-FUZZ = ROOT / "fuzz"
+ROOT = Path(__file__).resolve().parents[2]
+FUZZ = ROOT / "tests" / "fuzz"
 PLACE = ROOT / "target" / "fuzz"
 
 # The flags of cargo-fuzz, without a sanitizer, because none of the fuzzed code is unsafe.
 FLAGS = [
-    "--cfg=fuzzing",
     "-Cpasses=sancov-module",
     "-Cllvm-args=-sanitizer-coverage-level=4",
     "-Cllvm-args=-sanitizer-coverage-inline-8bit-counters",
@@ -40,8 +37,7 @@ LIMITS = ["-max_len=4096", "-rss_limit_mb=1024", "-malloc_limit_mb=64", "-timeou
 
 
 def targets() -> list[str]:
-    with (FUZZ / "Cargo.toml").open("rb") as file:
-        return [target["name"] for target in tomllib.load(file)["bin"]]
+    return sorted(path.name for path in (FUZZ / "corpus").iterdir())
 
 
 def host() -> str:
@@ -49,15 +45,14 @@ def host() -> str:
     return re.findall(r"^host: (\S+)$", told.stdout, re.MULTILINE)[0]
 
 
-def build(names: list[str], triple: str) -> bool:
+def build(triple: str) -> bool:
     """Builds with an explicit target, so that build scripts and macros are not instrumented."""
     environment = {
         **os.environ,
         "CARGO_ENCODED_RUSTFLAGS": "\x1f".join(FLAGS),
         "CARGO_TARGET_DIR": str(PLACE),
     }
-    bins = [part for name in names for part in ("--bin", name)]
-    command = ["cargo", "build", "--locked", "--target", triple, *bins]
+    command = ["cargo", "build", "--locked", "--target", triple, "--features=libfuzzer-sys"]
     return subprocess.run(command, cwd=FUZZ, env=environment).returncode == 0
 
 
@@ -66,7 +61,7 @@ def fuzz(name: str, triple: str, seconds: int, seed: int) -> bool:
     found.mkdir(parents=True, exist_ok=True)
     failures.mkdir(parents=True, exist_ok=True)
     command = [
-        str(PLACE / triple / "debug" / name),
+        str(PLACE / triple / "debug" / "fuzzer"),
         *(str(corpus) for corpus in (found, FUZZ / "corpus" / name)),
         f"-max_total_time={seconds}",
         f"-seed={seed}",
@@ -75,7 +70,12 @@ def fuzz(name: str, triple: str, seconds: int, seed: int) -> bool:
         *LIMITS,
     ]
     with subprocess.Popen(
-        command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace"
+        command,
+        env=os.environ | {"FUZZ_TARGET": name},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        errors="replace",
     ) as process:
         try:
             output, _ = process.communicate(timeout=seconds + 300)
@@ -117,7 +117,7 @@ def main() -> int:
         print(f"\n0 passed, 0 failed, {len(names)} skipped")
         return 0
     triple = host()
-    if not build(names, triple):
+    if not build(triple):
         print(f"the targets do not compile\n\n0 passed, {len(names)} failed, 0 skipped")
         return 1
     seed = options.seed or random.randrange(1, 2**31)

@@ -50,8 +50,6 @@ PYTHON = {
     "litefs": ["tests/litefs", "tests/cluster", "tests/torture"],
 }
 UNBROKEN, BROKEN = 3, 2
-# A package of its own, which compiles parts of this crate.
-MODEL = ["--locked", "--manifest-path=tests/model/Cargo.toml", "--test", "holds"]
 PROMISES = [
     "no-lost-ack",
     "one-history",
@@ -82,9 +80,9 @@ Each patch here breaks one promise or rule in one place, and names a test that m
 
     keeps: no-lost-ack, Rule 11
     what: a record says more than its database holds
-    test: lib store::tests::recovery
+    test: src/store tests::recovery
 
-`test` is `lib FILTER`, a test of `tests/` with its arguments, or `cluster` or `litefs` with `FILE::TEST`.
+`test` is `src/CRATE FILTER` for unit tests, a test of `tests/` with its arguments, or `cluster` or `litefs` with `FILE::TEST`.
 
     tests/scripts/mutants.py                  # applies, builds and runs all of them; "Rule 6" or a name: some
     tests/scripts/mutants.py --list           # what each breaks, and which test sees it
@@ -102,7 +100,7 @@ class Mutant:
     name: str
     keeps: tuple[str, ...]
     what: str
-    # `lib FILTER`, or a test of tests/ with its arguments (`write_path FILTER`), or `cluster FILE[::TEST]` of
+    # `src/CRATE FILTER`, or a test of tests/ with its arguments (`write_path FILTER`), or `cluster FILE[::TEST]` of
     # tests/cluster, or `litefs FILE[::TEST]` of tests/litefs, which is skipped where there is no LiteFS, or
     # `model FILTER`, a search of tests/model.
     test: str
@@ -137,8 +135,8 @@ def read(path: Path) -> Mutant:
 
 def in_order(mutant: Mutant) -> tuple[int, str, str]:
     """Groups the mutants by test program, with the cheap ones first."""
-    first = {"lib": 0, "cluster": 2, "litefs": 3}
-    return first.get(mutant.target, 1), mutant.test, mutant.name
+    first = {"src": 0, "cluster": 2, "litefs": 3}
+    return first.get(mutant.target.split("/")[0], 1), mutant.test, mutant.name
 
 
 def all_mutants() -> list[Mutant]:
@@ -168,28 +166,31 @@ def table(mutants: list[Mutant]) -> str:
 # ---- running a test ---------------------------------------------------------------------------
 
 
+def cargo_test(target: str) -> list[str]:
+    """The command of cargo that selects the test program."""
+    if target == "model":
+        which = ["--profile=model", "--package=litefs-py-model", "--test=holds"]
+    elif target.startswith("src/"):
+        which = [f"--package=litefs-py-{Path(target).name}", "--lib"]
+    else:
+        which = [f"--test={target}"]
+    return ["cargo", "test", "--locked", *which]
+
+
 def command(test: str) -> list[str]:
     target, *arguments = test.split()
     if target in PYTHON:
         tests = [f"tests/{target}/{argument}" for argument in arguments]
         return [str(ROOT / ".venv/bin/pytest"), "-q", "-x", *tests]
-    if target == "model":
-        return ["cargo", "test", *MODEL, "--", "--show-output", *arguments]
-    which = ["--lib"] if target == "lib" else ["--test", target]
     # A test program with its own harness understands only its own options.
     shows = [] if any(argument.startswith("-") for argument in arguments) else ["--show-output"]
-    return ["cargo", "test", "--locked", *which, "--", *shows, *arguments]
+    return [*cargo_test(target), "--", *shows, *arguments]
 
 
 def build(test: str) -> list[str]:
     target = test.split()[0]
-    if target in PYTHON:
-        # Builds the program with the same dependencies as all other tests.
-        return ["cargo", "test", "--locked", "--no-run", "--test", "dev"]
-    if target == "model":
-        return ["cargo", "test", "--no-run", *MODEL]
-    which = ["--lib"] if target == "lib" else ["--test", target]
-    return ["cargo", "test", "--locked", "--no-run", *which]
+    # The test `dev` builds the program with the same dependencies as all other tests.
+    return [*cargo_test("dev" if target in PYTHON else target), "--no-run"]
 
 
 def run(arguments: list[str], limit: float) -> tuple[bool, str]:
@@ -273,7 +274,7 @@ def copy_tree() -> None:
 
 
 def copy_dependencies() -> None:
-    """Copies the dependencies that are already built, without this crate's own artifacts."""
+    """Copies the dependencies that are already built, without the artifacts of our own crates."""
     built, here = ROOT / "target" / "debug", PLACE / "target" / "debug"
     if here.exists() or not built.is_dir():
         return
@@ -300,7 +301,7 @@ def digest(*paths: Path) -> str:
 
 
 def test_files(target: str) -> Iterator[Path]:
-    if target == "lib":
+    if target.startswith("src/"):
         return
     for name in git_files(*PYTHON.get(target, ["tests"])):
         parts = Path(name).parts
@@ -315,9 +316,7 @@ class Results:
         self.known: dict[str, dict[str, object]] = {}
         if RESULTS.exists():
             self.known = json.loads(RESULTS.read_text())
-        sources = git_files(
-            "src", "native", "stand-in", "Cargo.toml", "Cargo.lock", "rust-toolchain.toml"
-        )
+        sources = git_files("src", "Cargo.toml", "Cargo.lock", "rust-toolchain.toml")
         self.source = digest(*(ROOT / name for name in sources if (ROOT / name).is_file()))
 
     def key(self, test: str, *more: Path) -> str:

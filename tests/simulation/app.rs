@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use litefs_py::core::DatabaseName;
+use litefs_py_base::DatabaseName;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 
 use crate::checker::Fate;

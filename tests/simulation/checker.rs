@@ -14,8 +14,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use litefs_py::cluster::{Command, Effect, Verdict};
-use litefs_py::core::EntryId;
+use litefs_py_base::EntryId;
+use litefs_py_logic::cluster::{Command, Effect, Verdict};
 
 use crate::os::symbols::die;
 use crate::os::threads::{NODES, machine};

@@ -10,9 +10,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use litefs_py::commit::file_api::{Errno, FileKind, Handle};
-use litefs_py::core::DatabaseName;
-use litefs_py::core::ports::{LockFile, LockKind};
+use litefs_py_base::DatabaseName;
+use litefs_py_base::ports::{LockFile, LockKind};
+use litefs_py_commit::file_api::{Errno, FileKind, Handle};
 use rusqlite::{Connection, OpenFlags};
 
 use crate::app::{self, COUNTS, Failed, add};
@@ -284,7 +284,7 @@ impl Player<'_> {
     /// invisible-until-committed, no-lost-ack: the file is what SQLite left.
     fn check(&mut self) -> Result<(), Errno> {
         let (process, handle) = self.with(DATABASE)?;
-        self.lock(litefs_py::sqlite::locks::SHARED_FIRST, 510, 0)?;
+        self.lock(litefs_py_logic::sqlite::locks::SHARED_FIRST, 510, 0)?;
         let wanted = self.raw.remove(&DATABASE).unwrap_or_default();
         let size = process.size(FileKind::Database)?;
         let found = process.reads(FileKind::Database, handle, 0, size as u32)?;

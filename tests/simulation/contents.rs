@@ -1,7 +1,7 @@
 //! What a node has of a database, or of the shared files, at the end of a run.
 
-use litefs_py::commit::file_api::Errno;
-use litefs_py::files::FileError;
+use litefs_py_commit::file_api::Errno;
+use litefs_py_files::FileError;
 
 /// The list of numbers, and a hash of all content.
 pub type Contents = (Vec<u64>, u64);

@@ -15,8 +15,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::executor::block_on;
-use litefs_py::core::ports::{ByteRange, LockKind};
-use litefs_py::files::{
+use litefs_py_base::ports::{ByteRange, LockKind};
+use litefs_py_files::{
     Entry, FileError, Files, Holder, Instance, Lease, LockRequest, Locker, NewEntry, Opener,
     Permissions, ROOT, Renaming, RequestId, Timing, Writing,
 };

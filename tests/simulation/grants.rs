@@ -2,8 +2,8 @@
 //!
 //! The types mirror the wire format of `commit/consensus/rpc.rs`.
 
-use litefs_py::cluster::{Command, Ticket};
-use litefs_py::core::DatabaseName;
+use litefs_py_base::DatabaseName;
+use litefs_py_logic::cluster::{Command, Ticket};
 use serde::Deserialize;
 
 #[derive(Debug, Deserialize)]

@@ -9,16 +9,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::executor::block_on;
-use litefs_py::cluster::Change;
-use litefs_py::cluster::applications::{Application, ApplicationChange, Step};
-use litefs_py::core::applications::ApplicationOptions;
-use litefs_py::core::{DatabaseName, NodeId};
-use litefs_py::files::{
-    self, Entry, FileError, FileId, NewEntry, Opener, Permissions, ROOT, RequestId, Writing,
+use litefs_py_base::applications::ApplicationOptions;
+use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_files::{
+    self as files, Entry, FileError, FileId, NewEntry, Opener, Permissions, ROOT, RequestId,
+    Writing,
 };
-use litefs_py::mesh::HandlerError;
-use litefs_py::raft::RaftNode;
-use litefs_py::raft::links::Links;
+use litefs_py_logic::cluster::Change;
+use litefs_py_logic::cluster::applications::{Application, ApplicationChange, Step};
+use litefs_py_mesh::HandlerError;
+use litefs_py_raft::RaftNode;
+use litefs_py_raft::links::Links;
 use rusqlite::{Connection, OpenFlags};
 
 use crate::app::{self, COUNTS, add};

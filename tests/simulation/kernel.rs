@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 
-use litefs_py::commit::file_api::{
+use litefs_py_base::ports::{ByteRange, KernelCache, LockFile, LockKind};
+use litefs_py_base::{DatabaseName, Position};
+use litefs_py_commit::file_api::{
     Conflict, DatabaseFiles, Errno, FileKind, Handle, LockRequest, Owner, Reply, ShmBacking, Writer,
 };
-use litefs_py::core::ports::{ByteRange, KernelCache, LockFile, LockKind};
-use litefs_py::core::{DatabaseName, Position};
-use litefs_py::locks::CachedLock;
-use litefs_py::sqlite::locks::READ0;
+use litefs_py_logic::locks::CachedLock;
+use litefs_py_logic::sqlite::locks::READ0;
 
 use crate::app::{COUNTS, add};
 use crate::os::threads;

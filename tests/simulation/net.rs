@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use litefs_py::mesh::Purpose;
-use litefs_py::raft::links::{LinkError, Links, Receiver, Sender, Stream};
+use litefs_py_mesh::Purpose;
+use litefs_py_raft::links::{LinkError, Links, Receiver, Sender, Stream};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::os::Chance;

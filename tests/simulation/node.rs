@@ -10,22 +10,22 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use litefs_py::blocks::Blocks;
-use litefs_py::cluster::{Command, State};
-use litefs_py::commit::file_api::Databases;
-use litefs_py::commit::peers::{Group, GroupError, Leadership};
-use litefs_py::commit::{AllDatabases, Arbiter, METHOD, Service, Settings};
-use litefs_py::core::{Boot, DatabaseName, EntryId, Incarnation, NodeId, Position};
-use litefs_py::files::Files;
-use litefs_py::members::{RaftPort, leadership_of};
-use litefs_py::mesh::{HandlerError, Purpose, RpcHandler};
-use litefs_py::node::wiring::{self, Wiring};
-use litefs_py::raft::links::{Links, Stream};
-use litefs_py::raft::{
+use litefs_py_base::{Boot, DatabaseName, EntryId, Incarnation, NodeId, Position};
+use litefs_py_blocks::Blocks;
+use litefs_py_commit::file_api::Databases;
+use litefs_py_commit::peers::{Group, GroupError, Leadership};
+use litefs_py_commit::{AllDatabases, Arbiter, METHOD, Service, Settings};
+use litefs_py_files::Files;
+use litefs_py_logic::cluster::{Command, State};
+use litefs_py_members::{RaftPort, leadership_of};
+use litefs_py_mesh::{HandlerError, Purpose, RpcHandler};
+use litefs_py_node::wiring::{self, Wiring};
+use litefs_py_raft::links::{Links, Stream};
+use litefs_py_raft::{
     Applied, Compaction, IncomingDatabase, LogConfig, Member, Offered, Pages, RaftConfig,
     RaftHandlers, RaftNode, Replica, SnapshotDatabase,
 };
-use litefs_py::store::StoreError;
+use litefs_py_store::StoreError;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{oneshot, watch};
 

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
-use litefs_py::commit::file_api::{Databases, Errno, Reply};
+use litefs_py_commit::file_api::{Databases, Errno, Reply};
 
 /// Threads of a daemon that read requests.
 const WORKERS: usize = 4;

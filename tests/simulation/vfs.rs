@@ -10,10 +10,10 @@ use std::fs::File;
 use std::ptr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use litefs_py::commit::file_api::{Errno, FileKind, Handle};
-use litefs_py::core::ports::{LockFile, LockKind};
-use litefs_py::sqlite::locks::{DMS, PENDING, RESERVED, SHARED_FIRST, SHARED_SIZE, WRITE};
-use litefs_py::sqlite::wal_index::REGION_SIZE;
+use litefs_py_base::ports::{LockFile, LockKind};
+use litefs_py_commit::file_api::{Errno, FileKind, Handle};
+use litefs_py_logic::sqlite::locks::{DMS, PENDING, RESERVED, SHARED_FIRST, SHARED_SIZE, WRITE};
+use litefs_py_logic::sqlite::wal_index::REGION_SIZE;
 use memmap2::{MmapOptions, MmapRaw};
 use rusqlite::ffi;
 
@@ -361,7 +361,7 @@ impl Inner {
                     unsafe {
                         std::slice::from_raw_parts(
                             map.as_ptr().cast(),
-                            litefs_py::sqlite::locks::READERS,
+                            litefs_py_logic::sqlite::locks::READERS,
                         )
                     }
                 });

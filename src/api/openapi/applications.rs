@@ -3,10 +3,10 @@
 use serde_json::{Value, json};
 
 use super::operation::{Operation, Paths, path_parameters, timeout};
-use crate::api::access::Access;
-use crate::api::answer::ErrorBody;
-use crate::api::applications::{MoveBody, StartBody};
-use crate::core::applications::{ApplicationStatus, GuardAnswer, GuardReport};
+use crate::access::Access;
+use crate::answer::ErrorBody;
+use crate::applications::{MoveBody, StartBody};
+use litefs_py_base::applications::{ApplicationStatus, GuardAnswer, GuardReport};
 
 /// Adds an operation that can be refused, or name something unknown.
 fn add(paths: &mut Paths, mut operation: Operation) {

@@ -3,12 +3,12 @@
 use serde_json::{Value, json};
 
 use super::operation::{Operation, Paths, path_parameters, timeout};
-use crate::api::access::Access;
-use crate::api::answer::ErrorBody;
-use crate::core::console::{
+use crate::access::Access;
+use crate::answer::ErrorBody;
+use litefs_py_base::console::{
     BackupContents, Check, Event, EventType, Login, ReportedNode, RestoreRequest, RestoreStatus,
 };
-use crate::core::engine::StopCheck;
+use litefs_py_base::engine::StopCheck;
 
 pub fn describe(paths: &mut Paths) {
     let (nodes, checks) = (paths.schema::<Vec<ReportedNode>>(), paths.schema::<Vec<Check>>());

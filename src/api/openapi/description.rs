@@ -6,15 +6,15 @@ use serde_json::{Map, Value, json};
 
 use super::operation::{Operation, Paths, timeout};
 use super::{applications, console, members, transfers};
-use crate::api::access::Access;
-use crate::api::admin::{CheckBody, SwitchoverBody};
-use crate::api::answer::ErrorBody;
-use crate::api::health::Health;
-use crate::core::config::ConfigView;
-use crate::core::engine::{
+use crate::access::Access;
+use crate::admin::{CheckBody, SwitchoverBody};
+use crate::answer::ErrorBody;
+use crate::health::Health;
+use litefs_py_base::config::ConfigView;
+use litefs_py_base::engine::{
     BackupRequest, BackupStatus, BarrierPassed, CheckedDatabase, DatabaseStatus, Status, Switchover,
 };
-use crate::core::history::LeaderChange;
+use litefs_py_base::history::LeaderChange;
 
 pub async fn serve() -> Json<Value> {
     Json(document())

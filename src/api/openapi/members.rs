@@ -3,11 +3,11 @@
 use serde_json::{Value, json};
 
 use super::operation::{Operation, Paths, path_parameters, timeout};
-use crate::api::access::Access;
-use crate::api::answer::ErrorBody;
-use crate::api::members::{AddBody, AddressBody, TokenBody};
-use crate::core::engine::MemberStatus;
-use crate::core::members::Told;
+use crate::access::Access;
+use crate::answer::ErrorBody;
+use crate::members::{AddBody, AddressBody, TokenBody};
+use litefs_py_base::engine::MemberStatus;
+use litefs_py_base::members::Told;
 
 /// The method, path, operation id, summary and body of an operation.
 type Change = (&'static str, &'static str, &'static str, &'static str, Option<Value>);

@@ -3,9 +3,9 @@
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
-use crate::api::access::Access;
-use crate::api::answer::ErrorBody;
-use crate::core::config::DURATION_PATTERN;
+use crate::access::Access;
+use crate::answer::ErrorBody;
+use litefs_py_base::config::DURATION_PATTERN;
 
 /// The operations described so far, by path, and the schemas that they name.
 pub struct Paths {

@@ -3,10 +3,10 @@
 use serde_json::{Value, json};
 
 use super::operation::{Operation, Paths, path_parameters, timeout};
-use crate::api::access::Access;
-use crate::api::answer::ErrorBody;
-use crate::api::transfer::{AtWork, BeginBody};
-use crate::core::transfer::{Diverged, Imported, Uploaded};
+use crate::access::Access;
+use crate::answer::ErrorBody;
+use crate::transfer::{AtWork, BeginBody};
+use litefs_py_base::transfer::{Diverged, Imported, Uploaded};
 
 pub fn describe(paths: &mut Paths) {
     let diverged = paths.schema::<Diverged>();

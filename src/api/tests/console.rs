@@ -1,8 +1,8 @@
 //! The page, and the stream of events.
 
 use super::*;
-use crate::core::console::{EventFilter, EventStart, EventType};
-use crate::core::{Checksum, DatabaseName, Position, Txid};
+use litefs_py_base::console::{EventFilter, EventStart, EventType};
+use litefs_py_base::{Checksum, DatabaseName, Position, Txid};
 
 const BROWSER: &str = "accept: text/html,application/xhtml+xml,*/*;q=0.8\r\n\r\n";
 
@@ -85,7 +85,7 @@ async fn the_query_says_where_a_stream_begins_and_what_it_has() {
 async fn streams_leave_room_for_health_checks_and_end_with_the_api() {
     let api = Api::loopback().await;
     let mut streams = Vec::new();
-    for _ in 0..crate::api::events::STREAMS_MAX {
+    for _ in 0..crate::events::STREAMS_MAX {
         streams.push(read_until(&api, "GET /events HTTP/1.1", "id: 121").await.0);
     }
     assert_eq!(api.get("/events").await.code, 503);

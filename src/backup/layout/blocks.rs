@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::io::Cursor;
 
 use super::history::LineRecord;
-use crate::backup::error::BackupError;
-use crate::backup::target::Target;
-use crate::blocks::{Block, BlockId, Content, PIECE_BYTES};
-use crate::core::DatabaseName;
+use crate::error::BackupError;
+use crate::target::Target;
+use litefs_py_base::DatabaseName;
+use litefs_py_blocks::{Block, BlockId, Content, PIECE_BYTES};
 
 fn folder() -> String {
     format!("{}/blocks", DatabaseName::TREE)

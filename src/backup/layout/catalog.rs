@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::history::{History, LineRecord};
-use crate::backup::claims::Claim;
-use crate::backup::error::{BackupError, io_at};
-use crate::backup::target::Target;
-use crate::core::DatabaseName;
-use crate::core::date::utc;
+use crate::claims::Claim;
+use crate::error::{BackupError, io_at};
+use crate::target::Target;
+use litefs_py_base::DatabaseName;
+use litefs_py_base::date::utc;
 
 pub(super) const FOLDER: &str = ".catalog";
 
@@ -144,13 +144,13 @@ impl Catalog {
     }
 
     /// The change goes into the next revision.
-    pub(in crate::backup) fn change(&mut self, name: &DatabaseName) -> &mut History {
+    pub(crate) fn change(&mut self, name: &DatabaseName) -> &mut History {
         self.unwritten.insert(name.clone());
         self.databases.entry(name.clone()).or_default()
     }
 
     /// Changes the newest line of a database.
-    pub(in crate::backup) fn change_line(
+    pub(crate) fn change_line(
         &mut self,
         name: &DatabaseName,
         change: impl FnOnce(&mut LineRecord),
@@ -161,7 +161,7 @@ impl Catalog {
     }
 
     /// Fails with `Displaced` if somebody else has written since, or the catalog is gone.
-    pub(in crate::backup) fn check_claim(&mut self, target: &Target) -> Result<(), BackupError> {
+    pub(crate) fn check_claim(&mut self, target: &Target) -> Result<(), BackupError> {
         while target.has(&path(self.next))? {
             // It may be a write of our own, whose answer was lost.
             if read_revision(target, self.next)?.summary.claim != self.summary.claim {
@@ -176,7 +176,7 @@ impl Catalog {
     }
 
     /// Writes the next revision. After an error, the changes go into a later one.
-    pub(in crate::backup) fn write(&mut self, target: &Target) -> Result<(), BackupError> {
+    pub(crate) fn write(&mut self, target: &Target) -> Result<(), BackupError> {
         // This also covers most of what a storage without conditional writes lets through.
         self.check_claim(target)?;
         let (name, full) = (path(self.next), self.next - self.next % FULL_PERIOD);

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::core::{DatabaseName, Incarnation, Position, Txid};
+use litefs_py_base::{DatabaseName, Incarnation, Position, Txid};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a field of the catalog")]

@@ -11,9 +11,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::catalog::{Catalog, FOLDER};
-use crate::backup::error::{BackupError, io_at};
-use crate::backup::target::Target;
-use crate::core::{DatabaseName, Position};
+use crate::error::{BackupError, io_at};
+use crate::target::Target;
+use litefs_py_base::{DatabaseName, Position};
 
 pub const HOUR_MS: i64 = 3_600_000;
 

@@ -1,10 +1,10 @@
 //! The names of lines and files, and what the header of a file says.
 
-use crate::backup::error::BackupError;
-use crate::backup::target::Target;
-use crate::core::date::{parse_utc, utc};
-use crate::core::{Checksum, Position, Txid};
-use crate::ltx::{Header, LitestreamDecoder};
+use crate::error::BackupError;
+use crate::target::Target;
+use litefs_py_base::date::{parse_utc, utc};
+use litefs_py_base::{Checksum, Position, Txid};
+use litefs_py_logic::ltx::{Header, LitestreamDecoder};
 
 /// How many levels have changes.
 pub const LEVELS: u8 = 4;

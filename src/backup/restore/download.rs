@@ -12,12 +12,12 @@ use serde::{Deserialize, Serialize};
 
 use super::partial::Partial;
 use super::plan::Plan;
-use crate::backup::error::{BackupError, io_at};
-use crate::backup::layout::header_of;
-use crate::backup::scratch::check_room;
-use crate::backup::target::{ALL, Reader, Target};
-use crate::ltx::LitestreamDecoder;
-use crate::store::beside;
+use crate::error::{BackupError, io_at};
+use crate::layout::header_of;
+use crate::scratch::check_room;
+use crate::target::{ALL, Reader, Target};
+use litefs_py_logic::ltx::LitestreamDecoder;
+use litefs_py_store::beside;
 
 /// How many bytes of pages are written between two bookmarks.
 const BOOKMARK_PERIOD_BYTES: usize = 8 << 20;

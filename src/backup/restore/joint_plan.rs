@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::plan::{Plan, Wanted};
-use crate::backup::error::BackupError;
-use crate::backup::layout::{Catalog, Moment};
-use crate::backup::target::Target;
-use crate::core::DatabaseName;
+use crate::error::BackupError;
+use crate::layout::{Catalog, Moment};
+use crate::target::Target;
+use litefs_py_base::DatabaseName;
 
 /// At most this many moments are skipped because the target lacks their states. A leader that was replaced may have
 /// written them.

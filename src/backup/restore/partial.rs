@@ -9,8 +9,8 @@ use std::thread::{self, JoinHandle};
 
 use rustix::fs::{Advice, fadvise};
 
-use crate::core::Checksum;
-use crate::ltx::{lock_page, page_checksum};
+use litefs_py_base::Checksum;
+use litefs_py_logic::ltx::{lock_page, page_checksum};
 
 /// Pages that follow each other are written together, up to this size.
 const RUN_BYTES_MAX: usize = 1 << 20;

@@ -1,13 +1,11 @@
 //! Which files a restore needs: a line's whole copy, then from each level the files that continue it, the highest level
 //! first. A missing file is an error, never an older state.
 
-use crate::backup::error::BackupError;
-use crate::backup::layout::{
-    Catalog, FileName, LEVELS, LineRecord, files_of, header_of, position_after,
-};
-use crate::backup::target::Target;
-use crate::core::date::utc;
-use crate::core::{Checksum, DatabaseName, Position, Txid};
+use crate::error::BackupError;
+use crate::layout::{Catalog, FileName, LEVELS, LineRecord, files_of, header_of, position_after};
+use crate::target::Target;
+use litefs_py_base::date::utc;
+use litefs_py_base::{Checksum, DatabaseName, Position, Txid};
 
 /// What is to be restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

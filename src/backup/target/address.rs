@@ -1,6 +1,6 @@
 //! Reads the URL of a bucket.
 
-use crate::backup::error::BackupError;
+use crate::error::BackupError;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Address {

@@ -20,12 +20,12 @@ use super::credentials::credentials;
 use super::retry::{Patience, Retries, is_transient_answer, is_transient_error};
 use super::signature::{Request, escape};
 use super::storage::{ALL, Content, Reader, Storage};
-use crate::backup::error::{BackupError, io_at};
-use crate::core::clock::signed_unix_ms;
-use crate::core::config::BackupTarget;
-use crate::core::date::utc;
-use crate::core::hex::hex;
-use crate::mesh::{agent_for, certificate_advice};
+use crate::error::{BackupError, io_at};
+use litefs_py_base::clock::signed_unix_ms;
+use litefs_py_base::config::BackupTarget;
+use litefs_py_base::date::utc;
+use litefs_py_base::hex::hex;
+use litefs_py_mesh::{agent_for, certificate_advice};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 

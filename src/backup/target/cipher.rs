@@ -17,8 +17,8 @@ use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 
-use crate::backup::error::{BackupError, io_at};
-use crate::core::{hex, text};
+use crate::error::{BackupError, io_at};
+use litefs_py_base::{hex, text};
 
 pub const MAGIC: &[u8; 8] = b"LFPYENC1";
 const RANDOM_BYTES: usize = 16;

@@ -1,9 +1,9 @@
 //! Finds the credentials for S3.
 
 use super::signature::Credentials;
-use crate::backup::error::{BackupError, io_at};
-use crate::core::config::BackupTarget;
-use crate::core::text;
+use crate::error::{BackupError, io_at};
+use litefs_py_base::config::BackupTarget;
+use litefs_py_base::text;
 
 /// From the file that the settings name, or from the environment.
 pub fn credentials(settings: &BackupTarget) -> Result<Credentials, BackupError> {

@@ -9,8 +9,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::storage::{Content, Reader, Storage};
-use crate::backup::error::{BackupError, io_at};
-use crate::store::durable;
+use crate::error::{BackupError, io_at};
+use litefs_py_base::durable;
 
 const BUFFER_BYTES: usize = 256 << 10;
 

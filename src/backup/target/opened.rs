@@ -9,12 +9,12 @@ use super::cipher::{HEADER_BYTES, Key, MAGIC, Opener, Sealer, sealed_range};
 use super::folder::Folder;
 use super::retry::Patience;
 use super::storage::{ALL, Reader, Storage};
-use crate::backup::error::{BackupError, io_at};
-use crate::core::config::BackupTarget;
+use crate::error::{BackupError, io_at};
+use litefs_py_base::config::BackupTarget;
 
 #[derive(Clone)]
 pub struct Target {
-    pub(in crate::backup) storage: Arc<dyn Storage>,
+    pub(crate) storage: Arc<dyn Storage>,
     key: Option<Key>,
 }
 
@@ -45,32 +45,28 @@ impl Target {
         self.storage.place(name)
     }
 
-    pub(in crate::backup) fn is_encrypted(&self) -> bool {
+    pub(crate) fn is_encrypted(&self) -> bool {
         self.key.is_some()
     }
 
     /// `None`: the target has no key.
-    pub(in crate::backup) fn disguise(&self, name: &str) -> Option<String> {
+    pub(crate) fn disguise(&self, name: &str) -> Option<String> {
         self.key.as_ref().map(|key| key.disguise(name))
     }
 
     /// Wraps `file` in a writer that encrypts, if there is a key, for storing under this name.
-    pub(in crate::backup) fn sealer<W: Write>(&self, name: &str, file: W) -> io::Result<Sealer<W>> {
+    pub(crate) fn sealer<W: Write>(&self, name: &str, file: W) -> io::Result<Sealer<W>> {
         Sealer::new(file, name, self.key.as_ref())
     }
 
-    pub(in crate::backup) fn seal(&self, name: &str, bytes: &[u8]) -> Result<Vec<u8>, BackupError> {
+    pub(crate) fn seal(&self, name: &str, bytes: &[u8]) -> Result<Vec<u8>, BackupError> {
         let sealer = self.sealer(name, Vec::new());
         let sealed = sealer.and_then(|mut file| file.write_all(bytes).and_then(|()| file.finish()));
         sealed.map_err(io_at("encrypting", name.as_ref()))
     }
 
     /// Reads a range of a file's content.
-    pub(in crate::backup) fn read(
-        &self,
-        name: &str,
-        range: Range<u64>,
-    ) -> Result<Reader, BackupError> {
+    pub(crate) fn read(&self, name: &str, range: Range<u64>) -> Result<Reader, BackupError> {
         let Some(key) = &self.key else { return self.read_stored(name, range) };
         let failed = |error| BackupError::reading(self.place(name), &error);
         let sealed = sealed_range(&range);
@@ -84,18 +80,18 @@ impl Target {
         Ok(Box::new(opener.take(range.end - range.start)))
     }
 
-    pub(in crate::backup) fn read_all(&self, name: &str) -> Result<Vec<u8>, BackupError> {
+    pub(crate) fn read_all(&self, name: &str) -> Result<Vec<u8>, BackupError> {
         self.to_end(name, self.read(name, ALL)?)
     }
 
-    pub(in crate::backup) fn has(&self, name: &str) -> Result<bool, BackupError> {
+    pub(crate) fn has(&self, name: &str) -> Result<bool, BackupError> {
         // An answer that is read to its end leaves the connection open for the next request.
         let reader = self.storage.read(name, 0..1)?;
         Ok(reader.map(|reader| self.to_end(name, reader)).transpose()?.is_some())
     }
 
     /// Fails if this file was written with another key than this target's, or only one of the two has a key.
-    pub(in crate::backup) fn check_key(&self, name: &str) -> Result<(), BackupError> {
+    pub(crate) fn check_key(&self, name: &str) -> Result<(), BackupError> {
         let begin = self.to_end(name, self.read_stored(name, 0..MAGIC.len() as u64)?)?;
         let why = match (begin == MAGIC, self.key.is_some()) {
             (true, false) => "is encrypted; give its key with key_file or --key-file",

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use hmac::{Hmac, Mac};
 use sha2::{Digest, Sha256};
 
-use crate::core::hex::hex;
+use litefs_py_base::hex::hex;
 
 #[derive(Clone)]
 pub struct Credentials {

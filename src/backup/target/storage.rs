@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::retry::Patience;
-use crate::backup::error::BackupError;
+use crate::error::BackupError;
 
 /// The range of a whole file.
 pub const ALL: Range<u64> = 0..u64::MAX;

@@ -7,10 +7,10 @@ use parking_lot::Mutex;
 use super::cluster::View;
 use super::storage::Fault;
 use super::world::{DAY_MS, Leader, World};
-use crate::backup::layout::stored_blocks;
-use crate::backup::{Plan, Wanted, read_block};
-use crate::blocks::{Block, Content};
-use crate::core::{DatabaseName, Position};
+use crate::layout::stored_blocks;
+use crate::{Plan, Wanted, read_block};
+use litefs_py_base::{DatabaseName, Position};
+use litefs_py_blocks::{Block, Content};
 
 /// Each state that the tree has had, with its blocks.
 #[derive(Default)]

@@ -8,14 +8,14 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::storage::Memory;
-use crate::backup::{
+use crate::{
     BackupError, BlockList, Claim, Claims, Cluster, Committed, Image, Pause, Version, Watch,
     agreed_offset_ms,
 };
-use crate::blocks::{Block, Content};
-use crate::core::{Checksum, DatabaseName, Incarnation, Position, Txid};
-use crate::ltx::page_checksum;
-use crate::store::PageSet;
+use litefs_py_base::{Checksum, DatabaseName, Incarnation, Position, Txid};
+use litefs_py_blocks::{Block, Content};
+use litefs_py_logic::ltx::page_checksum;
+use litefs_py_store::PageSet;
 
 const PAGE_SIZE: u32 = 512;
 

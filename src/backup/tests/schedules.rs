@@ -7,9 +7,9 @@ use parking_lot::Mutex;
 use super::cluster::View;
 use super::storage::{Fault, Files};
 use super::world::{DAY_MS, HOUR_MS, Leader, World, name};
-use crate::backup::{BackupError, BlockCheck, JointPlan, Plan, Wanted, drill};
-use crate::core::Txid;
-use crate::core::config::BackupSettings;
+use crate::{BackupError, BlockCheck, JointPlan, Plan, Wanted, drill};
+use litefs_py_base::Txid;
+use litefs_py_base::config::BackupSettings;
 
 /// Rounds: the time that passes before each, and the sizes that databases get. They grow, shrink, and are deleted and
 /// recreated; all levels get files, and lines expire.

@@ -9,12 +9,12 @@ use tempfile::TempDir;
 
 use super::cluster::{Node, View};
 use super::storage::Memory;
-use crate::backup::upload::claim::ClaimContext;
-use crate::backup::upload::job::Route;
-use crate::backup::upload::tenure::Tenure;
-use crate::backup::{BackupError, Catalog, Cluster, JointPlan, Plan, Target, Wanted, download};
-use crate::core::config::BackupSettings;
-use crate::core::{DatabaseName, Position};
+use crate::upload::claim::ClaimContext;
+use crate::upload::job::Route;
+use crate::upload::tenure::Tenure;
+use crate::{BackupError, Catalog, Cluster, JointPlan, Plan, Target, Wanted, download};
+use litefs_py_base::config::BackupSettings;
+use litefs_py_base::{DatabaseName, Position};
 
 pub const HOUR_MS: i64 = 3_600_000;
 pub const DAY_MS: i64 = 24 * HOUR_MS;

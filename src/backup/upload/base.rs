@@ -6,13 +6,13 @@
 
 use std::io::Cursor;
 
-use crate::backup::cluster::Version;
-use crate::backup::error::BackupError;
-use crate::backup::layout::{FileName, LineRecord, header_of, position_after};
-use crate::backup::target::Target;
-use crate::core::{Checksum, DatabaseName};
-use crate::ltx::Header;
-use crate::store::PageSet;
+use crate::cluster::Version;
+use crate::error::BackupError;
+use crate::layout::{FileName, LineRecord, header_of, position_after};
+use crate::target::Target;
+use litefs_py_base::{Checksum, DatabaseName};
+use litefs_py_logic::ltx::Header;
+use litefs_py_store::PageSet;
 
 pub struct Base {
     folder: String,

@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use parking_lot::Mutex;
 
 use super::file::Route;
-use crate::backup::claims::Claim;
-use crate::backup::cluster::BlockList;
-use crate::backup::error::BackupError;
-use crate::backup::layout::{
+use crate::claims::Claim;
+use crate::cluster::BlockList;
+use crate::error::BackupError;
+use crate::layout::{
     Catalog, FirstBlocks, LineRecord, block_name, put_block, remove_blocks, stored_blocks,
 };
-use crate::blocks::{Block, BlockId};
-use crate::core::DatabaseName;
+use litefs_py_base::DatabaseName;
+use litefs_py_blocks::{Block, BlockId};
 
 /// How many blocks are sent at the same time.
 const THREADS_MAX: usize = 4;

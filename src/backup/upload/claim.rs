@@ -7,17 +7,15 @@
 //! the original finds itself displaced while it still leads, and takes the catalog back for good.
 
 use super::file::Route;
-use crate::backup::claims::{Claim, Claims};
-use crate::backup::clock::SKEW_MAX_MS;
-use crate::backup::cluster::Committed;
-use crate::backup::error::BackupError;
-use crate::backup::layout::{
-    Catalog, DrillCursor, LineRecord, files_of, header_of, position_after,
-};
-use crate::backup::target::Target;
-use crate::core::DatabaseName;
-use crate::core::date::utc;
-use crate::ltx::Header;
+use crate::claims::{Claim, Claims};
+use crate::clock::SKEW_MAX_MS;
+use crate::cluster::Committed;
+use crate::error::BackupError;
+use crate::layout::{Catalog, DrillCursor, LineRecord, files_of, header_of, position_after};
+use crate::target::Target;
+use litefs_py_base::DatabaseName;
+use litefs_py_base::date::utc;
+use litefs_py_logic::ltx::Header;
 
 /// The fewest lines that one thread checks, and the most threads that run.
 const LINES_PER_THREAD_MIN: usize = 16;

@@ -6,14 +6,14 @@ use std::io::{self, Seek};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::backup::cluster::{Cluster, Image, Version};
-use crate::backup::error::{BackupError, io_at};
-use crate::backup::layout::FileName;
-use crate::backup::scratch::unnamed_file;
-use crate::backup::target::Target;
-use crate::core::Checksum;
-use crate::ltx::{Header, LitestreamEncoder, WalSpan, lock_page};
-use crate::store::PageSet;
+use crate::cluster::{Cluster, Image, Version};
+use crate::error::{BackupError, io_at};
+use crate::layout::FileName;
+use crate::scratch::unnamed_file;
+use crate::target::Target;
+use litefs_py_base::Checksum;
+use litefs_py_logic::ltx::{Header, LitestreamEncoder, WalSpan, lock_page};
+use litefs_py_store::PageSet;
 
 /// Where files come from, where they are made, and where they go.
 #[derive(Clone)]

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use super::blocks::remove_unneeded;
 pub use super::file::Route;
 use super::line::Line;
-use crate::backup::claims::Claim;
-use crate::backup::cluster::{Pause, Version};
-use crate::backup::error::BackupError;
-use crate::backup::layout::{LineRecord, began_ms_of, remove_moments};
-use crate::blocks::BlockId;
-use crate::core::DatabaseName;
+use crate::claims::Claim;
+use crate::cluster::{Pause, Version};
+use crate::error::BackupError;
+use crate::layout::{LineRecord, began_ms_of, remove_moments};
+use litefs_py_base::DatabaseName;
+use litefs_py_blocks::BlockId;
 
 pub enum Job {
     Upload(Box<Upload>),

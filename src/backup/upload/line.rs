@@ -9,13 +9,13 @@ use std::collections::BTreeSet;
 use super::base::{Base, put_sums};
 use super::blocks::{self, Skipped};
 use super::file::{LocalFile, Route};
-use crate::backup::cluster::{Pause, Version, Watch};
-use crate::backup::error::BackupError;
-use crate::backup::layout::{FileName, LEVELS, LineRecord, new_line_name};
-use crate::blocks::BlockId;
-use crate::core::clock::since_boot;
-use crate::core::{DatabaseName, Txid};
-use crate::store::PageSet;
+use crate::cluster::{Pause, Version, Watch};
+use crate::error::BackupError;
+use crate::layout::{FileName, LEVELS, LineRecord, new_line_name};
+use litefs_py_base::clock::since_boot;
+use litefs_py_base::{DatabaseName, Txid};
+use litefs_py_blocks::BlockId;
+use litefs_py_store::PageSet;
 
 /// The interval between the files of each level. Those of level 0 are created whenever there is something new.
 const PERIODS_MS: [i64; LEVELS as usize] = [1, 30_000, 5 * 60_000, 3_600_000];

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::backup::error::BackupError;
-use crate::backup::layout::{Moment, MomentWriter};
-use crate::backup::target::Target;
-use crate::core::{DatabaseName, Position};
+use crate::error::BackupError;
+use crate::layout::{Moment, MomentWriter};
+use crate::target::Target;
+use litefs_py_base::{DatabaseName, Position};
 
 /// A moment that waits for this long is written without the slow databases, for restores that need only the others.
 const PARTIAL_AFTER_MS: i64 = 2000;

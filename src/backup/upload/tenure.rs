@@ -12,13 +12,13 @@ use super::file::Route;
 use super::job::{Job, Upload};
 use super::line::Line;
 use super::open_moments::OpenMoments;
-use crate::backup::cluster::{Committed, Pause, Version};
-use crate::backup::drill::Findings;
-use crate::backup::error::BackupError;
-use crate::backup::layout::{Catalog, Drill, HOUR_MS, History, Moment};
-use crate::blocks::BlockId;
-use crate::core::DatabaseName;
-use crate::core::config::BackupSettings;
+use crate::cluster::{Committed, Pause, Version};
+use crate::drill::Findings;
+use crate::error::BackupError;
+use crate::layout::{Catalog, Drill, HOUR_MS, History, Moment};
+use litefs_py_base::DatabaseName;
+use litefs_py_base::config::BackupSettings;
+use litefs_py_blocks::BlockId;
 
 /// A database that changes gets a new whole copy, and so a new line, when its last one is this old.
 const WHOLE_PERIOD_MS: i64 = 24 * 3_600_000;

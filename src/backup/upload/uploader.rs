@@ -13,14 +13,14 @@ use tokio::sync::watch;
 use super::claim::ClaimContext;
 use super::job::{Job, Route};
 use super::tenure::Tenure;
-use crate::backup::claims::Claim;
-use crate::backup::cluster::{Cluster, Pause};
-use crate::backup::drill::Findings;
-use crate::backup::error::{BackupError, io_at};
-use crate::backup::layout::Drill;
-use crate::backup::target::Target;
-use crate::core::config::{BackupSettings, BackupTarget};
-use crate::core::panics;
+use crate::claims::Claim;
+use crate::cluster::{Cluster, Pause};
+use crate::drill::Findings;
+use crate::error::{BackupError, io_at};
+use crate::layout::Drill;
+use crate::target::Target;
+use litefs_py_base::config::{BackupSettings, BackupTarget};
+use litefs_py_base::panics;
 
 /// How many databases are sent at once. Those that only add to their line must all begin within one pause, so more of
 /// them may run.

@@ -6,13 +6,13 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
-use crate::cli::output::tell;
-use crate::cli::target::Target;
-use crate::cli::{Exit, Failure, block_on, file_failure};
-use crate::core::applications::{ApplicationState, ApplicationStatus};
-use crate::core::engine::Status;
-use crate::mesh::http::percent_encode;
-use crate::restore::{name_for, private_folder};
+use crate::output::tell;
+use crate::target::Target;
+use crate::{Exit, Failure, block_on, file_failure};
+use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
+use litefs_py_base::engine::Status;
+use litefs_py_mesh::http::percent_encode;
+use litefs_py_restore::{name_for, private_folder};
 
 /// The applications that were stopped for a restore.
 pub struct Stopped<'a> {

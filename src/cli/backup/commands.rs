@@ -9,14 +9,14 @@ use super::listing::list;
 use super::now::back_up;
 use super::source::SourceArgs;
 use super::time;
-use crate::backup::{BlockCheck, Findings};
-use crate::cli::output::{json, print, size};
-use crate::cli::target::Target;
-use crate::cli::{Exit, Failure, block_on, views};
-use crate::core::config::parse_duration;
-use crate::core::engine::{BackupRequest, BackupStatus, Status};
-use crate::files::TreeCopy;
-use crate::restore::private_folder;
+use crate::output::{json, print, size};
+use crate::target::Target;
+use crate::{Exit, Failure, block_on, views};
+use litefs_py_backup::{BlockCheck, Findings};
+use litefs_py_base::config::parse_duration;
+use litefs_py_base::engine::{BackupRequest, BackupStatus, Status};
+use litefs_py_files::TreeCopy;
+use litefs_py_restore::private_folder;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -128,7 +128,7 @@ fn drill(args: &SourceArgs, as_json: bool) -> Result<(), Failure> {
                 let (target, catalog) = (&source.target, &source.catalog);
                 let blocks = BlockCheck { list: &TreeCopy::used_blocks, reads_all: true };
                 let findings =
-                    crate::backup::drill(target, catalog, None, &scratch, &|_| None, blocks);
+                    litefs_py_backup::drill(target, catalog, None, &scratch, &|_| None, blocks);
                 let all = source.catalog.live().count();
                 let line =
                     format!("{} of {all} databases were restored and are sound", findings.proven);

@@ -1,8 +1,8 @@
 //! The exit codes of failed backups and restores.
 
-use crate::backup::BackupError;
-use crate::cli::{Exit, Failure};
-use crate::restore::{NodeError, RestoreError};
+use crate::{Exit, Failure};
+use litefs_py_backup::BackupError;
+use litefs_py_restore::{NodeError, RestoreError};
 
 /// Carries a failure through a restore, with its exit code.
 #[derive(Debug, thiserror::Error)]

@@ -6,11 +6,11 @@ use serde::Serialize;
 
 use super::source::SourceArgs;
 use super::time::read_time;
-use crate::cli::Failure;
-use crate::cli::output::{json, or_dash, print, size, table, utc};
-use crate::core::DatabaseName;
-use crate::core::console::{BackupContents, BackupEntry, EntryKind};
-use crate::restore::{Contents, Item, Source, Workspace, database_name};
+use crate::Failure;
+use crate::output::{json, or_dash, print, size, table, utc};
+use litefs_py_base::DatabaseName;
+use litefs_py_base::console::{BackupContents, BackupEntry, EntryKind};
+use litefs_py_restore::{Contents, Item, Source, Workspace, database_name};
 
 /// A line of a database, which is one continuous history in the backup.
 #[derive(Serialize)]

@@ -8,14 +8,14 @@ use hyper::Method;
 use super::failure::node_error;
 use super::now::back_up;
 use super::source::SourceArgs;
-use crate::backup::Moment;
-use crate::cli::client::CHANGE_TIMEOUT;
-use crate::cli::dev::mounts::at_or_below;
-use crate::cli::{Exit, Failure, block_on};
-use crate::core::clock::signed_unix_ms;
-use crate::core::engine::{BackupRequest, BackupStatus, BarrierPassed, DatabaseStatus};
-use crate::restore::{Mount, NodeError, Undo, is_needed_for};
-use crate::store::opens_as_database;
+use crate::client::CHANGE_TIMEOUT;
+use crate::dev::mounts::at_or_below;
+use crate::{Exit, Failure, block_on};
+use litefs_py_backup::Moment;
+use litefs_py_base::clock::signed_unix_ms;
+use litefs_py_base::engine::{BackupRequest, BackupStatus, BarrierPassed, DatabaseStatus};
+use litefs_py_restore::{Mount, NodeError, Undo, is_needed_for};
+use litefs_py_store::opens_as_database;
 
 /// How long the backup of what is replaced may take.
 const BACKUP_TIMEOUT: Duration = Duration::from_mins(1);

@@ -6,15 +6,15 @@ use super::failure::with_advice;
 use super::progress::damage_lines;
 use super::source::Secrets;
 use super::time::{self, read_time};
-use crate::backup::Claims;
-use crate::blocks::BlockStore;
-use crate::cli::failure::file_failure;
-use crate::cli::output::{print, size, tell, utc};
-use crate::cli::{Exit, Failure};
-use crate::core::config::{BackupTarget, Config, EngineKind};
-use crate::node::{BLOCKS, DataFolder, FirstDatabase, found_with};
-use crate::restore::{NewCluster, as_of};
-use crate::store::durable;
+use crate::failure::file_failure;
+use crate::output::{print, size, tell, utc};
+use crate::{Exit, Failure};
+use litefs_py_backup::Claims;
+use litefs_py_base::config::{BackupTarget, Config, EngineKind};
+use litefs_py_base::durable;
+use litefs_py_blocks::BlockStore;
+use litefs_py_node::{BLOCKS, DataFolder, FirstDatabase, found_with};
+use litefs_py_restore::{NewCluster, as_of};
 
 #[derive(Debug, clap::Args)]
 pub struct RestoreArgs {

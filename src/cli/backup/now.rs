@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use hyper::{Method, StatusCode};
 
-use crate::cli::client::CHANGE_TIMEOUT;
-use crate::cli::output::show_progress;
-use crate::cli::target::Target;
-use crate::cli::{Failure, block_on};
-use crate::core::engine::{BackupRequest, BackupStatus};
+use crate::client::CHANGE_TIMEOUT;
+use crate::output::show_progress;
+use crate::target::Target;
+use crate::{Failure, block_on};
+use litefs_py_base::engine::{BackupRequest, BackupStatus};
 
 /// How long one request waits. The first copy of a large database takes many requests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

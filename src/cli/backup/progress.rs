@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::cli::output::{show_progress, size, tell};
-use crate::restore::{Damage, Observer};
+use crate::output::{show_progress, size, tell};
+use litefs_py_restore::{Damage, Observer};
 
 const LINE_PERIOD: Duration = Duration::from_mins(1);
 

@@ -10,13 +10,13 @@ use super::live_mount::LiveMount;
 use super::progress::damage_lines;
 use super::source::SourceArgs;
 use super::time::{self, read_time};
-use crate::backup::Wanted;
-use crate::cli::export::NewFile;
-use crate::cli::output::{json, print, size, utc};
-use crate::cli::{Exit, Failure};
-use crate::core::console::SkippedPath;
-use crate::core::{Checksum, DatabaseName, Position, Txid};
-use crate::restore::{
+use crate::export::NewFile;
+use crate::output::{json, print, size, utc};
+use crate::{Exit, Failure};
+use litefs_py_backup::Wanted;
+use litefs_py_base::console::SkippedPath;
+use litefs_py_base::{Checksum, DatabaseName, Position, Txid};
+use litefs_py_restore::{
     Contents, InPlace, Item, Mount, Options, Outcome, RestoreError, Source, Workspace, copy_out,
     find, warn_of_time,
 };

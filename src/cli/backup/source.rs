@@ -3,13 +3,13 @@
 use std::path::{Component, Path, PathBuf};
 
 use super::progress::STANDARD_ERROR;
-use crate::cli::config_file::load_config;
-use crate::cli::output::tell;
-use crate::cli::target::Target;
-use crate::cli::{Exit, Failure, block_on};
-use crate::core::config::{BackupTarget, Config};
-use crate::core::engine::Status;
-use crate::restore::Source;
+use crate::config_file::load_config;
+use crate::output::tell;
+use crate::target::Target;
+use crate::{Exit, Failure, block_on};
+use litefs_py_base::config::{BackupTarget, Config};
+use litefs_py_base::engine::Status;
+use litefs_py_restore::Source;
 
 /// The secrets for reading a target.
 #[derive(Debug, Clone, clap::Args)]

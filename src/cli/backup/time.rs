@@ -4,11 +4,11 @@ use std::io::IsTerminal;
 
 use tz::TimeZone;
 
-use crate::cli::output::{print, tell, utc};
-use crate::cli::{Exit, Failure};
-use crate::core::clock::signed_unix_ms;
-use crate::core::config::parse_duration;
-use crate::core::date::parse_utc;
+use crate::output::{print, tell, utc};
+use crate::{Exit, Failure};
+use litefs_py_base::clock::signed_unix_ms;
+use litefs_py_base::config::parse_duration;
+use litefs_py_base::date::parse_utc;
 
 const DAY_MS: i64 = 86_400_000;
 

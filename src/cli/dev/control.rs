@@ -8,8 +8,8 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, oneshot};
 
 use super::layout::Layout;
-use crate::api::{ShortPath, bind_socket};
-use crate::cli::{Exit, Failure, file_failure};
+use crate::{Exit, Failure, file_failure};
+use litefs_py_api::{ShortPath, bind_socket};
 
 /// The longest line, in bytes.
 const LINE_BYTES_MAX: u64 = 64 << 10;

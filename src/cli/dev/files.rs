@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::cli::{Failure, file_failure};
+use crate::{Failure, file_failure};
 
 /// Replaces a file in one step: a reader finds the old one or the new one.
 pub fn replace(path: &Path, text: &str) -> Result<(), Failure> {

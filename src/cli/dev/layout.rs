@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::files::replace;
-use crate::cli::supervision::NodeProgram;
-use crate::cli::{Exit, Failure, file_failure};
-use crate::core::config::{Config, EngineKind, Immutable, Member, show};
-use crate::mesh::Ca;
+use crate::supervision::NodeProgram;
+use crate::{Exit, Failure, file_failure};
+use litefs_py_base::config::{Config, EngineKind, Immutable, Member, show};
+use litefs_py_mesh::Ca;
 
 const CLUSTER: &str = "dev";
 

@@ -1,6 +1,6 @@
 //! Messages of the running `litefs-py dev`, on standard error.
 
-use crate::cli::output::tell;
+use crate::output::tell;
 
 pub fn say(text: &str) {
     tell(&format!("litefs-py dev: {text}"));

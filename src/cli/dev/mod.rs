@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use super::arguments::duration;
 use super::{Failure, block_on, output};
-use crate::core::config::EngineKind;
+use litefs_py_base::config::EngineKind;
 
 mod control;
 mod files;

@@ -17,7 +17,7 @@ pub fn detach(path: &Path) {
     };
     // The most recent mount is on top.
     for point in points.into_iter().rev() {
-        if let Err(why) = crate::node::end_by_force(&point) {
+        if let Err(why) = litefs_py_node::end_by_force(&point) {
             say(&format!("cannot unmount {}: {why}", point.display()));
         }
     }

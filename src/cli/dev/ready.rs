@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::files::replace;
 use super::layout::Node;
-use crate::cli::{Failure, file_failure};
+use crate::{Failure, file_failure};
 
 #[derive(Serialize)]
 struct Ready<'a> {

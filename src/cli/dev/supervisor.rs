@@ -13,10 +13,10 @@ use super::files::remove;
 use super::layout::{Layout, Node};
 use super::messages::say;
 use super::{mounts, ready};
-use crate::cli::client::{Address, Client};
-use crate::cli::supervision::{End, FdStore, Process};
-use crate::cli::{Exit, Failure, file_failure};
-use crate::node::{DataFolder, Hangup};
+use crate::client::{Address, Client};
+use crate::supervision::{End, FdStore, Process};
+use crate::{Exit, Failure, file_failure};
+use litefs_py_node::{DataFolder, Hangup};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::{FallocateFlags, IFlags, Mode, OFlags, fallocate, ioctl_getflags};
 
 use super::super::output::size;
-use crate::core::report::doctor::Check;
+use litefs_py_base::report::doctor::Check;
 
 /// A sync that takes longer is slow: each COMMIT waits for the disks of two nodes.
 const SYNC_TIME_MAX: Duration = Duration::from_millis(10);

@@ -5,10 +5,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use crate::core::config::Config;
-use crate::core::report::doctor::Check;
-use crate::core::text::decode;
-use crate::mesh::certificate_dates;
+use litefs_py_base::config::Config;
+use litefs_py_base::report::doctor::Check;
+use litefs_py_base::text::decode;
+use litefs_py_mesh::certificate_dates;
 
 const DAY_SECONDS: i64 = 86_400;
 /// A certificate that expires within this time gets a warning.

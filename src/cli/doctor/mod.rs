@@ -14,9 +14,9 @@ use super::dev::Layout;
 use super::output::{json, print, table};
 use super::target::Target;
 use super::{Exit, Failure, block_on, named_files};
-use crate::core::config::{Config, ConfigView};
-use crate::core::engine::{MemberStatus, Status};
-use crate::core::report::doctor::{Check, State};
+use litefs_py_base::config::{Config, ConfigView};
+use litefs_py_base::engine::{MemberStatus, Status};
+use litefs_py_base::report::doctor::{Check, State};
 
 mod disk;
 mod identity;
@@ -89,7 +89,7 @@ impl Environment {
                 let told = node.members.iter();
                 told.map(|member| (member.name.clone(), member.address.clone())).collect()
             }
-            _ => crate::node::known_members(&config),
+            _ => litefs_py_node::known_members(&config),
         };
         let others = members.into_iter().filter(|(name, _)| *name != config.node.name).collect();
         Ok(Self { config, missing: None, node, others })

@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use crate::core::config::{Config, EngineKind, Immutable};
-use crate::core::report::doctor::Check;
-use crate::node::{BareRecord, Protection, aside_of, is_fuse_mounted};
-use crate::store::bare;
+use litefs_py_base::config::{Config, EngineKind, Immutable};
+use litefs_py_base::report::doctor::Check;
+use litefs_py_node::{BareRecord, Protection, aside_of, is_fuse_mounted};
+use litefs_py_store::bare;
 
 const NAME: &str = "mount point";
 

@@ -4,10 +4,10 @@ use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
-use crate::cli::views::milliseconds;
-use crate::core::config::Config;
-use crate::core::engine::MemberStatus;
-use crate::core::report::doctor::Check;
+use crate::views::milliseconds;
+use litefs_py_base::config::Config;
+use litefs_py_base::engine::MemberStatus;
+use litefs_py_base::report::doctor::Check;
 
 /// How long a member may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

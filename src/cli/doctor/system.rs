@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use rustix::process::{Resource, geteuid, getrlimit};
 
-use crate::core::config::{Config, Passthrough};
-use crate::core::report::doctor::Check;
+use litefs_py_base::config::{Config, Passthrough};
+use litefs_py_base::report::doctor::Check;
 
 /// The first version of Linux with FUSE passthrough.
 const PASSTHROUGH: (u32, u32) = (6, 9);

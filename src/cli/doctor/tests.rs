@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use super::*;
-use crate::core::config::{Immutable, example};
+use litefs_py_base::config::{Immutable, example};
 
 fn of<'a>(checks: &'a [Check], name: &str) -> &'a Check {
     checks.iter().find(|check| check.name == name).unwrap()
@@ -16,7 +16,7 @@ fn of<'a>(checks: &'a [Check], name: &str) -> &'a Check {
 fn config(folder: &Path) -> Config {
     let tls = folder.join("tls");
     fs::create_dir_all(&tls).unwrap();
-    let ca = crate::mesh::Ca::create("app").unwrap();
+    let ca = litefs_py_mesh::Ca::create("app").unwrap();
     ca.issue("n1").unwrap().write(&tls).unwrap();
     fs::write(tls.join("ca.crt"), ca.certificate_pem()).unwrap();
     let mut config = example();
@@ -139,7 +139,7 @@ fn the_members_come_from_the_cluster() {
     config.mesh.listen.set_port(1);
     config.api.listen.set_port(2);
     let path = folder.path().join("config.yml");
-    fs::write(&path, crate::core::config::show(&config).unwrap()).unwrap();
+    fs::write(&path, litefs_py_base::config::show(&config).unwrap()).unwrap();
     fs::create_dir(&config.data_dir).unwrap();
     let members = r#"{"members": {"1": {"name": "n1", "address": "127.0.0.1:1"},
                                   "4": {"name": "n4", "address": "127.0.0.1:9"}},

@@ -14,8 +14,8 @@ use tokio::process::{Child, Command};
 use tokio::sync::{mpsc, watch};
 
 use super::fd_store::{self, FdStore};
-use crate::cli::{Exit, Failure, file_failure};
-use crate::node::MOUNT_DESCRIPTOR;
+use crate::{Exit, Failure, file_failure};
+use litefs_py_node::MOUNT_DESCRIPTOR;
 
 /// Another program to run as the nodes: for tests of this supervisor.
 const PROGRAM_VARIABLE: &str = "LITEFS_PY_DEV_NODE_PROGRAM";

@@ -8,10 +8,10 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::fd_store::FdStore;
 use super::process::{NodeProgram, Process};
-use crate::cli::config_file::load_config;
-use crate::cli::output::tell;
-use crate::cli::{Exit, Failure, block_on, file_failure};
-use crate::core::Backoff;
+use crate::config_file::load_config;
+use crate::output::tell;
+use crate::{Exit, Failure, block_on, file_failure};
+use litefs_py_base::Backoff;
 
 /// The delay before a node that exited by itself is restarted (`RestartSec` in the unit).
 const RESTART_DELAY: Duration = Duration::from_millis(100);

@@ -19,12 +19,12 @@ use tokio::time::timeout;
 
 use super::group::{GroupError, SharedGroup, ask};
 use super::rpc::{Answer, Request};
-use crate::cluster::{
+use crate::settings::{CALL_TIMEOUT, LOCK_CALL_TIME, RECLAIM_TIME};
+use litefs_py_base::{Clock, DatabaseName, NodeId, TransactionId};
+use litefs_py_logic::cluster::{
     Action, CRASH_RETURN_TIME, Command, RETURN_TIME, Reclaimed, Ticket, WriteLocks,
     WriteLocksStatus,
 };
-use crate::commit::settings::{CALL_TIMEOUT, LOCK_CALL_TIME, RECLAIM_TIME};
-use crate::core::{Clock, DatabaseName, NodeId, TransactionId};
 
 /// The delay before a recall is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(25);

@@ -1,6 +1,6 @@
 //! The write path's interface to the cluster: who leads, how to propose, and how to call other nodes.
 //!
-//! [`crate::members::NodeGroup`] implements it with `raft` and `mesh`. Tests and the simulation have their own
+//! [`litefs_py_members::NodeGroup`] implements it with `raft` and `mesh`. Tests and the simulation have their own
 //! implementations.
 
 use std::collections::BTreeSet;
@@ -12,10 +12,10 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 
 use super::rpc::{Answer, Request, RpcError};
-use crate::cluster::Command;
-use crate::commit::settings::CALL_TIMEOUT;
-use crate::core::{DatabaseName, Incarnation, NodeId};
-use crate::raft::{IncomingDatabase, ProposeError, RaftError};
+use crate::settings::CALL_TIMEOUT;
+use litefs_py_base::{DatabaseName, Incarnation, NodeId};
+use litefs_py_logic::cluster::Command;
+use litefs_py_raft::{IncomingDatabase, ProposeError, RaftError};
 
 /// Why a proposal, a call or a transfer failed.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -98,7 +98,7 @@ pub trait Group: Send + Sync + 'static {
     /// Tells the leader that a program on `node` waits for the log, so that nothing is held back for a batch.
     fn hurry(&self, _node: NodeId) {}
 
-    /// Calls another node's [`crate::commit::Service`].
+    /// Calls another node's [`crate::Service`].
     fn call(
         &self,
         to: NodeId,
@@ -160,7 +160,7 @@ pub async fn knows_resize(group: &impl Group, node: NodeId) -> Result<(), GroupE
 }
 
 /// Waits for a call to the leader, and cancels it if the leadership changes.
-pub(in crate::commit) async fn unless_changed<T>(
+pub(crate) async fn unless_changed<T>(
     leadership: &mut watch::Receiver<Leadership>,
     ask: impl Future<Output = Result<T, GroupError>>,
 ) -> Result<T, GroupError> {

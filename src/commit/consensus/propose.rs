@@ -20,11 +20,11 @@ use super::arbiter::Arbiter;
 use super::group::{GroupError, Leadership, SharedGroup, ask, unless_changed};
 use super::rpc::{Answer, Request};
 use super::stage::{STAGING_TIMEOUT, StagedPayload};
-use crate::cluster::{Command, KEPT_VERDICTS, Verdict};
-use crate::commit::settings::CALL_TIMEOUT;
-use crate::core::clock::signed_unix_ms;
-use crate::core::engine::{Indeterminate, Outcome};
-use crate::core::{Boot, DatabaseName, EntryId, NodeId, TransactionId};
+use crate::settings::CALL_TIMEOUT;
+use litefs_py_base::clock::signed_unix_ms;
+use litefs_py_base::engine::{Indeterminate, Outcome};
+use litefs_py_base::{Boot, DatabaseName, EntryId, NodeId, TransactionId};
+use litefs_py_logic::cluster::{Command, KEPT_VERDICTS, Verdict};
 
 /// The delay before a retry, when the leader did not accept a proposal.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -97,7 +97,7 @@ impl Proposer {
     }
 
     /// While this node leads, its own proposals go through its arbiter, like those of other nodes.
-    pub(in crate::commit) fn set_arbiter(&self, arbiter: &Arc<Arbiter>) {
+    pub(crate) fn set_arbiter(&self, arbiter: &Arc<Arbiter>) {
         let _already = self.arbiter.set(Arc::downgrade(arbiter));
     }
 
@@ -106,7 +106,7 @@ impl Proposer {
     }
 
     /// An id that was never used.
-    pub(in crate::commit) fn next_id(&self) -> TransactionId {
+    pub(crate) fn next_id(&self) -> TransactionId {
         TransactionId {
             node: self.group.me(),
             boot: self.boot,
@@ -138,7 +138,7 @@ impl Proposer {
 
     /// Like [`Self::submit`], for an imported database whose file is already staged. When it is accepted, this node
     /// applies it like another node's transaction.
-    pub(in crate::commit) fn submit_from_outside(
+    pub(crate) fn submit_from_outside(
         self: &Arc<Self>,
         make: impl FnOnce(TransactionId) -> Command,
         limit: Duration,
@@ -149,7 +149,7 @@ impl Proposer {
 
     /// Asks the log what became of a transaction that this node proposed before it was restarted. If it is not in the
     /// log, it never will be (Rule 6).
-    pub(in crate::commit) fn settle(
+    pub(crate) fn settle(
         self: &Arc<Self>,
         id: TransactionId,
         database: DatabaseName,
@@ -265,7 +265,7 @@ impl Proposer {
     /// Called when a database is no longer served. A transaction that creates a database of this name may still be
     /// accepted, as the first one of the next incarnation. So it becomes indeterminate for its application, and is
     /// applied from the log. Transactions on the old incarnation can only be refused.
-    pub(in crate::commit) fn leave_open(&self, database: &DatabaseName) {
+    pub(crate) fn leave_open(&self, database: &DatabaseName) {
         let ids: Vec<TransactionId> = self
             .waiting
             .lock()

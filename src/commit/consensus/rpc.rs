@@ -5,11 +5,11 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{Command, Ticket};
-use crate::core::{DatabaseName, NodeId};
-use crate::store::CommitTime;
+use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_logic::cluster::{Command, Ticket};
+use litefs_py_store::CommitTime;
 
-/// The method number of every message of this room.
+/// The method number of every message of this crate.
 pub const METHOD: u8 = 64;
 
 const VERSION: u8 = 1;
@@ -147,7 +147,7 @@ mod tests {
     #[test]
     fn requests_round_trip_and_bad_bytes_are_rejected() {
         let database = DatabaseName::new("app.db").unwrap();
-        let ticket = Ticket { boot: crate::core::Boot(2), number: 9 };
+        let ticket = Ticket { boot: litefs_py_base::Boot(2), number: 9 };
         for request in [
             Request::Lock { term: 3, database: database.clone(), ticket },
             Request::Held { term: u64::MAX },

@@ -10,12 +10,12 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::group::{GroupError, SharedGroup, ask, unless_changed};
 use super::rpc::{Answer, Request};
-use crate::cluster::Payload;
-use crate::commit::settings::CALL_TIMEOUT;
-use crate::core::NodeId;
+use crate::settings::CALL_TIMEOUT;
+use litefs_py_base::NodeId;
+use litefs_py_logic::cluster::Payload;
 
 /// How long a new leader may take to fetch a file that is proposed to it.
-pub(in crate::commit) const STAGING_TIMEOUT: Duration = Duration::from_mins(1);
+pub(crate) const STAGING_TIMEOUT: Duration = Duration::from_mins(1);
 
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 

@@ -10,11 +10,11 @@ use tokio::time::Instant;
 use super::lifecycle::Database;
 use super::lock_caches::READ_LOCKS;
 use super::state::State;
-use crate::commit::counters::count;
-use crate::commit::gate::{Event, Hold, Life, Queued, SnapshotLock};
-use crate::core::{EntryId, Incarnation, Position};
-use crate::raft::{Content, IncomingDatabase};
-use crate::store::{JournalMode, StoreError};
+use crate::counters::count;
+use litefs_py_base::{EntryId, Incarnation, Position};
+use litefs_py_logic::gate::{Event, Hold, Life, Queued, SnapshotLock};
+use litefs_py_raft::{Content, IncomingDatabase};
+use litefs_py_store::{JournalMode, StoreError};
 
 /// How often the log warns that an application delays a snapshot.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
@@ -44,7 +44,7 @@ impl Database {
     }
 
     /// Starts to apply the queue on another thread, if it is not empty.
-    pub(in crate::commit) fn apply_in_background(self: &Arc<Self>) {
+    pub(crate) fn apply_in_background(self: &Arc<Self>) {
         if self.behind() > 0 {
             let database = Arc::clone(self);
             self.shared.runtime.spawn_blocking(move || database.apply_queued());
@@ -200,7 +200,7 @@ impl Database {
     ///
     /// `page_size` is the snapshot's, if known. `meanwhile` delivers the verdicts that applications wait for. Returns
     /// `None` if the database was deleted, or the queue has begun another incarnation than the snapshot's.
-    pub(in crate::commit) fn hold_to_apply(
+    pub(crate) fn hold_to_apply(
         self: &Arc<Self>,
         incarnation: Incarnation,
         page_size: Option<u32>,
@@ -231,7 +231,7 @@ impl Database {
     }
 
     /// Replaces the content with a snapshot, beneath open applications if there are any.
-    pub(in crate::commit) fn install(
+    pub(crate) fn install(
         self: &Arc<Self>,
         held: Installing,
         incoming: IncomingDatabase,
@@ -285,14 +285,14 @@ impl Database {
     }
 
     /// The base of the transaction that waits for its verdict, or is indeterminate.
-    pub(in crate::commit) fn committing_on(&self) -> Option<Position> {
+    pub(crate) fn committing_on(&self) -> Option<Position> {
         let state = self.state.lock();
         let is_undecided = state.gate.hold.as_ref().is_some_and(Hold::is_undecided);
         state.transaction.as_ref().filter(|_| is_undecided).map(|transaction| transaction.base)
     }
 
     /// Rule 1: a writer's transaction fails if other nodes have committed while it held the lock.
-    pub(in crate::commit) fn doom_unless_on(self: &Arc<Self>, position: Option<Position>) {
+    pub(crate) fn doom_unless_on(self: &Arc<Self>, position: Option<Position>) {
         let base = self.state.lock().transaction.as_ref().map(|transaction| transaction.base);
         if position.is_some() && base.is_some() && position != base {
             self.step(Event::Doom);
@@ -301,7 +301,7 @@ impl Database {
 
     /// Drops the queue up to a snapshot that has no database of this name. Returns whether the files hold a committed
     /// database. If they do not, an application here has just created it, and it stays.
-    pub(in crate::commit) fn ends_before(&self, snapshot: EntryId) -> bool {
+    pub(crate) fn ends_before(&self, snapshot: EntryId) -> bool {
         loop {
             let mut state = self.state.lock();
             if !state.gate.is_applying() {
@@ -315,7 +315,7 @@ impl Database {
     }
 
     /// Whether the files hold this incarnation at this position, and nothing is queued.
-    pub(in crate::commit) fn is_at(&self, position: Position, incarnation: Incarnation) -> bool {
+    pub(crate) fn is_at(&self, position: Position, incarnation: Incarnation) -> bool {
         let state = self.state.lock();
         !matches!(state.gate.life, Life::Lost { .. })
             && !state.gate.is_applying()
@@ -326,7 +326,7 @@ impl Database {
 
     /// Empties the queue of a lost database, and returns the incarnation to fetch. The caller must then ask for a copy
     /// that covers all entries so far.
-    pub(in crate::commit) fn begin_fetch(&self) -> Option<Incarnation> {
+    pub(crate) fn begin_fetch(&self) -> Option<Incarnation> {
         let mut state = self.state.lock();
         if !matches!(state.gate.life, Life::Lost { .. }) {
             return None;

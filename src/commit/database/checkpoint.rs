@@ -12,8 +12,8 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::storage::Storage;
-use crate::commit::counters::count;
-use crate::store::{CheckpointMode, JournalMode, StoreError};
+use crate::counters::count;
+use litefs_py_store::{CheckpointMode, JournalMode, StoreError};
 
 /// So many read requests take ten times as long as a checkpoint.
 const WAL_READS_MAX: u32 = 1000;

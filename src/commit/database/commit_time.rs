@@ -2,10 +2,10 @@
 
 use parking_lot::Mutex;
 
-use crate::store::{self, CommitTime};
+use litefs_py_store::{self as store, CommitTime};
 
 /// The node id in the header of a transaction that no program has made.
-pub(in crate::commit) const NO_WRITER: u64 = 0;
+pub(crate) const NO_WRITER: u64 = 0;
 
 /// What this node knows about the time of the last commit.
 #[derive(Default)]

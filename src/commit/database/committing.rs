@@ -14,16 +14,16 @@ use super::ltx_builder::{Built, LtxBuilder, is_large};
 use super::open_transaction::{Follow, Withheld};
 use super::state::State;
 use super::{exclusive_use, restart_state};
-use crate::capture::WalCapture;
-use crate::cluster::{Command, Payload, Verdict};
-use crate::commit::consensus::propose::Event;
-use crate::commit::consensus::stage::StagedPayload;
-use crate::commit::counters::count;
-use crate::commit::file_api::{Errno, FileKind};
-use crate::commit::gate;
-use crate::commit::stop::stop_to_recover;
-use crate::core::{EntryId, Incarnation, Position, TransactionId};
-use crate::store::off_worker;
+use crate::consensus::propose::Event;
+use crate::consensus::stage::StagedPayload;
+use crate::counters::count;
+use crate::file_api::{Errno, FileKind};
+use crate::stop::stop_to_recover;
+use litefs_py_base::{EntryId, Incarnation, Position, TransactionId};
+use litefs_py_logic::capture::WalCapture;
+use litefs_py_logic::cluster::{Command, Payload, Verdict};
+use litefs_py_logic::gate;
+use litefs_py_store::off_worker;
 
 impl Database {
     /// Withholds the operation that completes a transaction, and proposes the transaction.
@@ -118,7 +118,7 @@ impl Database {
             if me.is_writer_fenced.load(Ordering::SeqCst) {
                 return Command::Abandon { id };
             }
-            Command::Commit(crate::cluster::Commit {
+            Command::Commit(litefs_py_logic::cluster::Commit {
                 id,
                 database,
                 incarnation,

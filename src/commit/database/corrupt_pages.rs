@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::core::{DatabaseName, Incarnation};
+use litefs_py_base::{DatabaseName, Incarnation};
 
 /// How long after a failed repair the other nodes are asked for the page again.
 const RETRY_DELAY: Duration = Duration::from_secs(10);

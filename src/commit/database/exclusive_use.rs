@@ -5,11 +5,11 @@
 use super::open_transaction::{Follow, JournalFollow, OpenTransaction};
 use super::state::State;
 use super::storage::Storage;
-use crate::capture::{JournalCapture, WalCapture};
-use crate::commit::file_api::{Errno, FileKind, LockRequest, Owner};
-use crate::commit::gate::Phase;
-use crate::core::ports::{ByteRange, LockFile, LockKind};
-use crate::sqlite::locks;
+use crate::file_api::{Errno, FileKind, LockRequest, Owner};
+use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
+use litefs_py_logic::capture::{JournalCapture, WalCapture};
+use litefs_py_logic::gate::Phase;
+use litefs_py_logic::sqlite::locks;
 
 /// Begins another transaction under the same hold, after one that was committed.
 pub fn begin_next(storage: &Storage, state: &mut State, file: LockFile) -> Result<(), Errno> {

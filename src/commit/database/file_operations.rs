@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use super::handles::Opened;
 use super::lifecycle::Database;
 use super::lock_caches;
-use crate::commit::file_api::{
+use crate::file_api::{
     Conflict, DatabaseFiles, Errno, FileKind, Handle, LockRequest, Owner, Reply, ShmBacking, Writer,
 };
-use crate::commit::gate::Life;
-use crate::core::ports::{KernelCache, LockFile, LockKind};
-use crate::core::{DatabaseName, Position};
-use crate::sqlite::wal;
-use crate::store::{JournalMode, StoreError};
+use litefs_py_base::ports::{KernelCache, LockFile, LockKind};
+use litefs_py_base::{DatabaseName, Position};
+use litefs_py_logic::gate::Life;
+use litefs_py_logic::sqlite::wal;
+use litefs_py_store::{JournalMode, StoreError};
 
 /// How long the first application that opens a wal-index waits for a transaction that is being applied.
 pub(super) const SHM_TIMEOUT: Duration = Duration::from_secs(10);

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use super::lifecycle::{Database, Deferred};
 use super::open_transaction::{Follow, JournalAnswer, JournalEnd, OpenTransaction, Withheld};
 use super::{exclusive_use, write_checks};
-use crate::capture::{JournalCapture, JournalCommit, JournalEvent, WalEvent};
-use crate::commit::file_api::{Errno, FileKind, Handle, LockRequest, Owner, Reply, Writer};
-use crate::commit::gate::Phase;
-use crate::core::ports::LockFile;
-use crate::sqlite::wal::frame_offset;
-use crate::store::JournalMode;
+use crate::file_api::{Errno, FileKind, Handle, LockRequest, Owner, Reply, Writer};
+use litefs_py_base::ports::LockFile;
+use litefs_py_logic::capture::{JournalCapture, JournalCommit, JournalEvent, WalEvent};
+use litefs_py_logic::gate::Phase;
+use litefs_py_logic::sqlite::wal::frame_offset;
+use litefs_py_store::JournalMode;
 
 impl Database {
     /// Handles a write to the WAL. A violation of Rule 1 or Rule 20 is answered with `EIO`.

@@ -10,10 +10,10 @@ use std::collections::{BTreeSet, HashMap};
 
 use serde::{Deserialize, Serialize};
 
-use crate::commit::file_api::{FileKind, Handle, LockRequest, Owner};
-use crate::commit::gate::FileLocks;
-use crate::core::ports::LockFile;
-use crate::store::JournalMode;
+use crate::file_api::{FileKind, Handle, LockRequest, Owner};
+use litefs_py_base::ports::LockFile;
+use litefs_py_logic::gate::FileLocks;
+use litefs_py_store::JournalMode;
 
 /// An open file.
 #[derive(Serialize, Deserialize)]

@@ -6,11 +6,11 @@
 //! locked out.
 
 use super::storage::Storage;
-use crate::commit::file_api::{LockRequest, Owner};
-use crate::commit::gate::covers;
-use crate::core::ports::LockFile;
-use crate::sqlite::locks;
-use crate::store::StoreError;
+use crate::file_api::{LockRequest, Owner};
+use litefs_py_base::ports::LockFile;
+use litefs_py_logic::gate::covers;
+use litefs_py_logic::sqlite::locks;
+use litefs_py_store::StoreError;
 
 #[derive(Default)]
 pub struct JournalChoice {

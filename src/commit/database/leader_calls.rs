@@ -6,11 +6,11 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::shared::Shared;
-use crate::cluster::Ticket;
-use crate::commit::consensus::group::{Leadership, unless_changed};
-use crate::commit::consensus::rpc::{Answer, Program, Request};
-use crate::commit::settings::{CALL_TIMEOUT, LOCK_CALL_TIME};
-use crate::core::{DatabaseName, NodeId};
+use crate::consensus::group::{Leadership, unless_changed};
+use crate::consensus::rpc::{Answer, Program, Request};
+use crate::settings::{CALL_TIMEOUT, LOCK_CALL_TIME};
+use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_logic::cluster::Ticket;
 
 /// The leader that did not answer this node's last request for the write lock.
 #[derive(Default)]
@@ -90,12 +90,7 @@ impl LeaderCalls<'_> {
 
 impl Shared {
     /// Releases a lock at the leader of `term`, if that node still leads.
-    pub(in crate::commit) fn tell_release(
-        self: &Arc<Self>,
-        name: &DatabaseName,
-        term: u64,
-        ticket: Ticket,
-    ) {
+    pub(crate) fn tell_release(self: &Arc<Self>, name: &DatabaseName, term: u64, ticket: Ticket) {
         let now = *self.group.leadership().borrow();
         let Some(leader) = now.leader.filter(|_| now.term == term) else { return };
         let (shared, database) = (Arc::clone(self), name.clone());

@@ -14,12 +14,12 @@ use super::shared::{LogMark, Shared};
 use super::state::State;
 use super::storage::Storage;
 use super::wal_switch::WalSwitch;
-use crate::commit::consensus::group::Leadership;
-use crate::commit::file_api::{Errno, Reply};
-use crate::commit::gate::{ClusterLock, Event, Gate, Life};
-use crate::core::ports::{ByteRange, DaemonLocks, LockFile, LockKind, NoKernelCache};
-use crate::core::{DatabaseName, Incarnation, panics};
-use crate::store::{self, CommitTime, DiskMutex, off_worker};
+use crate::consensus::group::Leadership;
+use crate::file_api::{Errno, Reply};
+use litefs_py_base::ports::{ByteRange, DaemonLocks, LockFile, LockKind, NoKernelCache};
+use litefs_py_base::{DatabaseName, Incarnation, panics};
+use litefs_py_logic::gate::{ClusterLock, Event, Gate, Life};
+use litefs_py_store::{self as store, CommitTime, DiskMutex, off_worker};
 
 /// How often a database is checked while its log is replayed.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -36,16 +36,16 @@ pub struct Database {
     pub(super) slot: u64,
     pub(super) store: Arc<store::Database>,
     pub(super) shared: Arc<Shared>,
-    pub(in crate::commit) storage: Storage,
-    pub(in crate::commit) state: DiskMutex<State>,
+    pub(crate) storage: Storage,
+    pub(crate) state: DiskMutex<State>,
     pub(super) checkpointer: Checkpointer,
     pub(super) wal_switch: WalSwitch,
     /// Notified when a transaction was applied or became visible.
-    pub(in crate::commit) applied: Notify,
+    pub(crate) applied: Notify,
     /// Notified when the entries that must be applied before applications get access are applied.
     pub(super) replayed: Condvar,
     /// Notified after each step of the gate.
-    pub(in crate::commit) stepped: Condvar,
+    pub(crate) stepped: Condvar,
     /// Rule 54: the write lock was taken through a handle that is fenced now.
     pub(super) is_writer_fenced: AtomicBool,
     /// A thread is about to apply the queue, so the further entries of a batch need not wake another one.
@@ -56,7 +56,7 @@ pub struct Database {
 
 /// Finds the databases that may not yet show everything that the log has applied.
 #[derive(Default)]
-pub(in crate::commit) struct Unshown {
+pub(crate) struct Unshown {
     /// Rule 18: barriers wait for these. The key is the slot.
     databases: Mutex<HashMap<u64, Arc<Database>>>,
     /// Rule 73: the other databases wait for this one.
@@ -129,7 +129,7 @@ impl Deferred {
 }
 
 impl Database {
-    pub(in crate::commit) fn new(
+    pub(crate) fn new(
         shared: &Arc<Shared>,
         unshown: &Arc<Unshown>,
         store: Arc<store::Database>,
@@ -191,8 +191,8 @@ impl Database {
     }
 
     /// The database's locks, in the form that `store` needs. They do not keep the database in memory.
-    pub(super) fn daemon_locks(&self) -> Arc<dyn DaemonLocks> {
-        Arc::new(Weak::clone(&self.me))
+    pub fn daemon_locks(&self) -> Arc<dyn DaemonLocks> {
+        Arc::new(StoreLocks(Weak::clone(&self.me)))
     }
 
     /// Ends the replay of the log: checks that the files match the log (Rule 13), and gives applications access.
@@ -223,14 +223,14 @@ impl Database {
     }
 
     /// Waits briefly for the end of the replay.
-    pub(in crate::commit) fn wait_until_replayed(&self) {
+    pub(crate) fn wait_until_replayed(&self) {
         let mut state = self.state.lock();
         // The wait has a timeout, because nothing notifies it if the database is deleted or lost meanwhile.
         let waits = |state: &mut State| !state.gate.is_replayed();
         let _over = self.replayed.wait_while_for(&mut state, waits, POLL_INTERVAL);
     }
 
-    pub(in crate::commit) fn leadership(&self) -> Leadership {
+    pub(crate) fn leadership(&self) -> Leadership {
         *self.shared.group.leadership().borrow()
     }
 
@@ -280,36 +280,36 @@ impl Database {
     }
 
     /// Whether no other node can know of this database.
-    pub(in crate::commit) fn is_nowhere_else(&self) -> bool {
+    pub(crate) fn is_nowhere_else(&self) -> bool {
         self.state.lock().gate.is_only_here()
     }
 
     /// Whether only this process has connections on this node, and none of them writes. That is known only in WAL mode,
     /// where each connection keeps a lock.
-    pub(in crate::commit) fn is_idle_in(&self, pid: u32) -> bool {
+    pub(crate) fn is_idle_in(&self, pid: u32) -> bool {
         let is_wal = self.is_wal();
         let gate = &self.state.lock().gate;
         is_wal && !gate.is_written() && gate.locks().pids().into_iter().eq([pid])
     }
 
     /// Whether an application holds the write lock with exclusive use.
-    pub(in crate::commit) fn has_lone_writer(&self) -> bool {
+    pub(crate) fn has_lone_writer(&self) -> bool {
         let gate = &self.state.lock().gate;
         gate.hold.as_ref().is_some_and(|hold| gate.writes_alone(hold))
     }
 
     /// Marks the database as deleted if no other node knows of it. The caller then removes its files.
-    pub(in crate::commit) fn delete_if_only_here(&self) -> bool {
+    pub(crate) fn delete_if_only_here(&self) -> bool {
         self.state.lock().gate.delete_if_only_here()
     }
 
     /// Marks the database as deleted. Programs that have it open get errors from now on.
-    pub(in crate::commit) fn delete(self: &Arc<Self>) {
+    pub(crate) fn delete(self: &Arc<Self>) {
         self.step(Event::Deleted);
     }
 
     /// Call it after the files were deleted or set aside. They are closed as soon as no application has one open.
-    pub(in crate::commit) fn let_go(&self) {
+    pub(crate) fn let_go(&self) {
         let mut state = self.state.lock();
         state.gone = true;
         self.close_files_if_gone(&state);
@@ -336,9 +336,12 @@ impl Database {
     }
 }
 
-impl DaemonLocks for Weak<Database> {
+/// The locks that the store takes on a database, which they do not keep alive.
+struct StoreLocks(Weak<Database>);
+
+impl DaemonLocks for StoreLocks {
     fn lock(&self, slot: u64, file: LockFile, range: ByteRange, kind: LockKind) -> bool {
-        let Some(me) = self.upgrade() else { return kind == LockKind::Unlock };
+        let Some(me) = self.0.upgrade() else { return kind == LockKind::Unlock };
         if kind == LockKind::Unlock {
             me.step(Event::DaemonUnlock { slot, file, range });
             return true;
@@ -351,7 +354,8 @@ impl DaemonLocks for Weak<Database> {
     }
 
     fn is_locked_exclusively(&self, file: LockFile, range: ByteRange) -> bool {
-        self.upgrade()
+        self.0
+            .upgrade()
             .is_some_and(|me| me.state.lock().gate.locks().is_locked_exclusively(file, range))
     }
 }

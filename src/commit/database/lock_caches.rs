@@ -8,12 +8,12 @@ use std::cell::RefCell;
 use std::fs::File;
 
 use super::storage::Storage;
-use crate::commit::file_api::{LockRequest, Owner};
-use crate::commit::gate::{FileLocks, LockOwner};
-use crate::core::ports::{ByteRange, LockFile, LockKind};
-use crate::locks::{CachedLock, common};
-use crate::sqlite::locks::{READ0, READERS};
-use crate::store::{self, JournalMode, LockCache, StoreError};
+use crate::file_api::{LockRequest, Owner};
+use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
+use litefs_py_logic::gate::{FileLocks, LockOwner};
+use litefs_py_logic::locks::{CachedLock, common};
+use litefs_py_logic::sqlite::locks::{READ0, READERS};
+use litefs_py_store::{self as store, JournalMode, LockCache, StoreError};
 
 pub const READ_LOCKS: ByteRange = ByteRange { start: READ0, end: READ0 + READERS as u64 - 1 };
 

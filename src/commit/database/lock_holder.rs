@@ -6,10 +6,10 @@ use tokio::time::Instant;
 
 use super::shared::Shared;
 use super::storage::Storage;
-use crate::commit::consensus::rpc::Program;
-use crate::commit::gate::Gate;
-use crate::commit::process;
-use crate::core::NodeId;
+use crate::consensus::rpc::Program;
+use crate::process;
+use litefs_py_base::NodeId;
+use litefs_py_logic::gate::Gate;
 
 /// If a lock that was held for this long causes a refusal, the log names its holder.
 const LONG_WRITE: Duration = Duration::from_secs(5);

@@ -14,15 +14,15 @@ use super::lock_caches::{self, READ_LOCKS};
 use super::lock_holder::{self, LockHolder};
 use super::open_transaction::{Follow, OpenTransaction};
 use super::state::State;
-use crate::cluster::Ticket;
-use crate::commit::consensus::group::Leadership;
-use crate::commit::consensus::rpc::{self, Program};
-use crate::commit::counters::count;
-use crate::commit::file_api::{Errno, Handle, LockRequest, Owner, Reply};
-use crate::commit::gate::{Answer, Event, RequestId};
-use crate::commit::process;
-use crate::core::ports::{ByteRange, LockFile, LockKind};
-use crate::store::LockCache;
+use crate::consensus::group::Leadership;
+use crate::consensus::rpc::{self, Program};
+use crate::counters::count;
+use crate::file_api::{Errno, Handle, LockRequest, Owner, Reply};
+use crate::process;
+use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
+use litefs_py_logic::cluster::Ticket;
+use litefs_py_logic::gate::{Answer, Event, RequestId};
+use litefs_py_store::LockCache;
 
 /// The delay between two attempts of a blocking lock request.
 const BLOCKING_RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -329,12 +329,12 @@ impl Database {
     }
 
     /// The program on this node that holds the write lock.
-    pub(in crate::commit) fn own_writer(&self) -> Option<Program> {
+    pub(crate) fn own_writer(&self) -> Option<Program> {
         lock_holder::local_holder(&self.shared, &self.state.lock().gate)
     }
 
     /// Rule 54: no handle that is open now may write again.
-    pub(in crate::commit) fn fence_open_handles(&self) {
+    pub(crate) fn fence_open_handles(&self) {
         let mut state = self.state.lock();
         state.handles.fence_all();
         self.is_writer_fenced.store(true, Ordering::SeqCst);

@@ -6,16 +6,16 @@
 use super::open_transaction::Withheld;
 use super::staging::Target;
 use super::storage::{Storage, Wal};
-use crate::capture::{ReadAt, WalTransaction};
-use crate::cluster::Payload;
-use crate::commit::file_api::Errno;
-use crate::commit::settings::Settings;
-use crate::core::Position;
-use crate::core::clock::signed_unix_ms;
-use crate::ltx::{self, Encoder, Header};
-use crate::sqlite::DatabaseHeader;
-use crate::sqlite::wal::{FRAME_HEADER_SIZE, frame_offset};
-use crate::store::{self, Preview, StoreError};
+use crate::file_api::Errno;
+use crate::settings::Settings;
+use litefs_py_base::Position;
+use litefs_py_base::clock::signed_unix_ms;
+use litefs_py_logic::capture::{ReadAt, WalTransaction};
+use litefs_py_logic::cluster::Payload;
+use litefs_py_logic::ltx::{self, Encoder, Header};
+use litefs_py_logic::sqlite::DatabaseHeader;
+use litefs_py_logic::sqlite::wal::{FRAME_HEADER_SIZE, frame_offset};
+use litefs_py_store::{self as store, Preview, StoreError};
 
 /// A transaction that is ready to be proposed.
 pub struct Built {
@@ -79,7 +79,9 @@ impl LtxBuilder<'_> {
             source.read(number, frame, &mut page)?;
             // A file that is not a SQLite database, such as an encrypted one, is not replicated.
             if number == 1 {
-                DatabaseHeader::parse(page.get(..crate::sqlite::header::SIZE).unwrap_or(&page))?;
+                DatabaseHeader::parse(
+                    page.get(..litefs_py_logic::sqlite::header::SIZE).unwrap_or(&page),
+                )?;
             }
             // With a rollback journal, pages that a ROLLBACK has restored are not part of the transaction.
             if frame.is_some() || resized || !source.is_committed(number, &page)? {
@@ -129,7 +131,7 @@ impl LtxBuilder<'_> {
         match self.withheld {
             Withheld::WalWrite { transaction, .. } => Ok(Plan::of_wal(transaction)),
             Withheld::Journal { commit, .. } => {
-                let mut head = vec![0; crate::sqlite::header::SIZE];
+                let mut head = vec![0; litefs_py_logic::sqlite::header::SIZE];
                 self.storage.store.read_with_overlay(0, &mut head)?;
                 let header = DatabaseHeader::parse(&head)?;
                 let pages = header.size_in_pages(self.storage.store.size_with_overlay()?);
@@ -210,9 +212,9 @@ enum BuildError {
     #[error(transparent)]
     Ltx(#[from] ltx::LtxError),
     #[error("its pages are not those of one transaction: {0}")]
-    Change(#[from] crate::store::ChangeError),
+    Change(#[from] litefs_py_store::ChangeError),
     #[error("it would leave a file that is no SQLite database: {0}")]
-    NotADatabase(#[from] crate::sqlite::HeaderError),
+    NotADatabase(#[from] litefs_py_logic::sqlite::HeaderError),
 }
 
 /// Copies the withheld bytes over those that were read from the file.

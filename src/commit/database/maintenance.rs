@@ -9,11 +9,11 @@ use super::idle::IDLE_TIME;
 use super::lifecycle::Database;
 use super::open_transaction::{Follow, JournalAnswer, JournalEnd, OpenTransaction, Withheld};
 use super::state::State;
-use crate::commit::counters::count;
-use crate::commit::file_api::Errno;
-use crate::commit::gate::{Event, Life, RequestId};
-use crate::core::EntryId;
-use crate::store::{CheckpointMode, JournalMode, OpenFiles, StoreError};
+use crate::counters::count;
+use crate::file_api::Errno;
+use litefs_py_base::EntryId;
+use litefs_py_logic::gate::{Event, Life, RequestId};
+use litefs_py_store::{CheckpointMode, JournalMode, OpenFiles, StoreError};
 
 /// If a long reader keeps frames out of the database file, up to this many bytes of them are made durable beside the
 /// file, so that the log can be purged. With more, the purge waits for the reader.

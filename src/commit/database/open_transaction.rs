@@ -1,16 +1,16 @@
 //! The uncommitted transaction of the application that holds the write lock.
 //!
-//! The gate knows who writes and which phase the transaction is in ([`crate::commit::gate::Hold`]). This module has the
+//! The gate knows who writes and which phase the transaction is in ([`litefs_py_logic::gate::Hold`]). This module has the
 //! transaction's content.
 
 use super::storage::{Storage, Wal};
-use crate::capture::{JournalCapture, JournalCommit, WalCapture, WalTransaction};
-use crate::cluster::Verdict;
-use crate::commit::file_api::{Errno, FileKind, Owner, Reply};
-use crate::commit::gate::{Hold, Phase};
-use crate::core::Position;
-use crate::core::ports::LockFile;
-use crate::store::{self, Preview, StoreError};
+use crate::file_api::{Errno, FileKind, Owner, Reply};
+use litefs_py_base::Position;
+use litefs_py_base::ports::LockFile;
+use litefs_py_logic::capture::{JournalCapture, JournalCommit, WalCapture, WalTransaction};
+use litefs_py_logic::cluster::Verdict;
+use litefs_py_logic::gate::{Hold, Phase};
+use litefs_py_store::{self as store, Preview, StoreError};
 
 pub struct OpenTransaction {
     /// The lock owner that the kernel reports for writes, if it differs from the lock's owner (open-file locks).
@@ -64,7 +64,7 @@ impl Follow {
 
     /// Follows a rollback journal, starting from the files as they are now.
     pub fn journal(storage: &Storage, dirty: bool) -> Self {
-        let size = crate::sqlite::journal::HEADER_SIZE as u32;
+        let size = litefs_py_logic::sqlite::journal::HEADER_SIZE as u32;
         let head = storage.read_bytes(FileKind::Journal, 0, size);
         let capture = JournalCapture::begin(storage.shape(), &head.unwrap_or_default());
         Self::Journal(JournalFollow { capture, dirty })

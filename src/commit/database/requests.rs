@@ -2,8 +2,8 @@
 
 use std::collections::HashMap;
 
-use crate::commit::file_api::Reply;
-use crate::commit::gate::{LockRequest, RequestId};
+use crate::file_api::Reply;
+use litefs_py_logic::gate::{LockRequest, RequestId};
 
 #[derive(Default)]
 pub struct Requests {

@@ -5,7 +5,7 @@
 //! applications were told ([`Database::resume`]). The kernel sends the unanswered requests again.
 //!
 //! Only a COMMIT that was proposed needs more. It must not be proposed twice, and its writer must get the verdict. So
-//! the log is asked first ([`Proposer::settle`](crate::commit::Proposer::settle)). A transaction with a rollback
+//! the log is asked first ([`Proposer::settle`](crate::Proposer::settle)). A transaction with a rollback
 //! journal cannot continue unless it is committed, because its changes were in the memory of the previous daemon
 //! (Rule 8).
 
@@ -20,19 +20,19 @@ use super::lock_caches::LockCaches;
 use super::open_transaction::{Follow, InheritedProposal, JournalEnd, OpenTransaction, Withheld};
 use super::restart_state::{Proposal, read_users};
 use super::state::State;
-use crate::cluster::{Refusal, Verdict};
-use crate::commit::consensus::propose;
-use crate::commit::file_api::Errno;
-use crate::commit::gate::{Event, Hold, Life, Phase, Queued};
-use crate::core::{Position, TransactionId};
-use crate::store::{Inherited, StoreError};
+use crate::consensus::propose;
+use crate::file_api::Errno;
+use litefs_py_base::{Position, TransactionId};
+use litefs_py_logic::cluster::{Refusal, Verdict};
+use litefs_py_logic::gate::{Event, Hold, Life, Phase, Queued};
+use litefs_py_store::{Inherited, StoreError};
 
 impl Database {
     /// Resumes serving the applications that opened the database under the previous daemon.
     ///
     /// # Errors
     /// The previous daemon's record cannot be read.
-    pub(in crate::commit) fn resume(self: &Arc<Self>, left: &Inherited) -> Result<(), StoreError> {
+    pub(crate) fn resume(self: &Arc<Self>, left: &Inherited) -> Result<(), StoreError> {
         let unreadable = |reason: String| StoreError::Invalid { name: self.name.clone(), reason };
         let (users, change, fenced) =
             read_users(&left.users).map_err(|error| unreadable(error.to_string()))?;
@@ -283,10 +283,10 @@ fn inherited_hold(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commit::file_api::{Handle, Owner};
-    use crate::commit::gate::request::LockOwner;
-    use crate::core::ports::LockFile;
-    use crate::core::{Boot, Checksum, NodeId, Txid};
+    use crate::file_api::{Handle, Owner};
+    use litefs_py_base::ports::LockFile;
+    use litefs_py_base::{Boot, Checksum, NodeId, Txid};
+    use litefs_py_logic::gate::request::LockOwner;
 
     const APPLIED: u64 = 30;
 

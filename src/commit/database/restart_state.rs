@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 
 use super::handles::Opened;
 use super::storage::Storage;
-use crate::commit::file_api::{Handle, Owner};
-use crate::commit::gate::{ClusterLock, FileLocks, Hold};
-use crate::core::{Position, TransactionId};
-use crate::store;
+use crate::file_api::{Handle, Owner};
+use litefs_py_base::{Position, TransactionId};
+use litefs_py_logic::gate::{ClusterLock, FileLocks, Hold};
+use litefs_py_store as store;
 
 /// The open files and locks of the applications, as they are written.
 #[derive(Serialize)]

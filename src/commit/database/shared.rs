@@ -10,16 +10,16 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::corrupt_pages::CorruptPages;
-use crate::cluster::applications::Applications;
-use crate::commit::consensus::arbiter::Arbiter;
-use crate::commit::consensus::group::SharedGroup;
-use crate::commit::consensus::propose::Proposer;
-use crate::commit::counters::Counters;
-use crate::commit::file_api::{LockRequest, Reply};
-use crate::commit::settings::{LiveSettings, Settings};
-use crate::commit::stop::stop_to_recover;
-use crate::core::ports::{CommittedMark, LockFile};
-use crate::core::{Boot, DatabaseName, EntryId, NodeId, hex};
+use crate::consensus::arbiter::Arbiter;
+use crate::consensus::group::SharedGroup;
+use crate::consensus::propose::Proposer;
+use crate::counters::Counters;
+use crate::file_api::{LockRequest, Reply};
+use crate::settings::{LiveSettings, Settings};
+use crate::stop::stop_to_recover;
+use litefs_py_base::ports::{CommittedMark, LockFile};
+use litefs_py_base::{Boot, DatabaseName, EntryId, NodeId, hex};
+use litefs_py_logic::cluster::applications::Applications;
 
 /// Looks up the name of a node.
 pub type Names = Box<dyn Fn(NodeId) -> Option<String> + Send + Sync>;
@@ -119,7 +119,7 @@ impl Shared {
     }
 
     /// The time since the start, which is the gates' clock.
-    pub(in crate::commit) fn now(&self) -> Duration {
+    pub(crate) fn now(&self) -> Duration {
         self.started.elapsed()
     }
 
@@ -130,11 +130,11 @@ impl Shared {
     }
 
     /// Call it once, before anything is served.
-    pub(in crate::commit) fn name_nodes_by(&self, names: Names) {
+    pub(crate) fn name_nodes_by(&self, names: Names) {
         let _ = self.names.set(names);
     }
 
-    pub(in crate::commit) fn name_of(&self, node: NodeId) -> Option<String> {
+    pub(crate) fn name_of(&self, node: NodeId) -> Option<String> {
         self.names.get().and_then(|names| names(node))
     }
 

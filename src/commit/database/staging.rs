@@ -8,13 +8,13 @@ use std::path::PathBuf;
 use sha2::{Digest, Sha256};
 
 use super::shared::Shared;
-use crate::cluster::Payload;
+use litefs_py_logic::cluster::Payload;
 
 /// Bytes that are written at once.
 const BUFFER_SIZE: usize = 1 << 20;
 
 /// An LTX file that is being made.
-pub(in crate::commit) enum Target {
+pub(crate) enum Target {
     Memory(Vec<u8>),
     Staged(StagedWriter),
 }
@@ -60,7 +60,7 @@ impl Write for Target {
 }
 
 /// A staged file that is being written. It is removed if it is dropped before it is finished.
-pub(in crate::commit) struct StagedWriter {
+pub(crate) struct StagedWriter {
     file: BufWriter<File>,
     hash: Sha256,
     len: u64,

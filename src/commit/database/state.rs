@@ -10,12 +10,12 @@ use super::open_transaction::{Follow, OpenTransaction};
 use super::requests::Requests;
 use super::restart_state::{ModeChange, RestartState, Users};
 use super::storage::Storage;
-use crate::commit::file_api::{Errno, LockRequest, Owner};
-use crate::commit::gate::{Gate, Hold, Life, Phase};
-use crate::core::EntryId;
-use crate::store::{JournalMode, StoreError};
+use crate::file_api::{Errno, LockRequest, Owner};
+use litefs_py_base::EntryId;
+use litefs_py_logic::gate::{Gate, Hold, Life, Phase};
+use litefs_py_store::{JournalMode, StoreError};
 
-pub(in crate::commit) struct State {
+pub(crate) struct State {
     pub gate: Gate,
     /// The transaction of the holder of the write lock.
     pub transaction: Option<OpenTransaction>,

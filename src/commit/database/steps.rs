@@ -5,14 +5,14 @@ use std::sync::atomic::Ordering;
 
 use super::lifecycle::{Database, Deferred};
 use super::state::State;
-use crate::cluster::Ticket;
-use crate::commit::counters::count;
-use crate::commit::gate::{Conditions, Effect, Event};
-use crate::commit::settings::turn;
+use crate::counters::count;
+use crate::settings::turn;
+use litefs_py_logic::cluster::Ticket;
+use litefs_py_logic::gate::{Conditions, Effect, Event};
 
 impl Database {
     /// Handles one event and all its effects.
-    pub(in crate::commit) fn step(self: &Arc<Self>, event: Event) {
+    pub(crate) fn step(self: &Arc<Self>, event: Event) {
         self.with_state(|state, deferred| self.step_in(state, event, deferred));
     }
 

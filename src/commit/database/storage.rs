@@ -14,17 +14,17 @@ use parking_lot::RwLock;
 
 use super::commit_time::{LastCommit, NO_WRITER};
 use super::shared::Shared;
-use crate::capture::{DatabaseShape, ReadAt};
-use crate::cluster::{Commit, Payload};
-use crate::commit::counters::count;
-use crate::commit::file_api::{Errno, FileKind};
-use crate::commit::gate::Mode;
-use crate::commit::notice::Notices;
-use crate::commit::stop::stop_to_recover;
-use crate::core::DatabaseName;
-use crate::core::ports::{KernelCache, NoKernelCache};
-use crate::ltx::Header;
-use crate::store::{self, CommitTime, JournalMode, OpenFiles, StoreError};
+use crate::counters::count;
+use crate::file_api::{Errno, FileKind};
+use crate::notice::Notices;
+use crate::stop::stop_to_recover;
+use litefs_py_base::DatabaseName;
+use litefs_py_base::ports::{KernelCache, NoKernelCache};
+use litefs_py_logic::capture::{DatabaseShape, ReadAt};
+use litefs_py_logic::cluster::{Commit, Payload};
+use litefs_py_logic::gate::Mode;
+use litefs_py_logic::ltx::Header;
+use litefs_py_store::{self as store, CommitTime, JournalMode, OpenFiles, StoreError};
 
 /// How long a read waits for the repair of a corrupt page (bounded-answer).
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(3);
@@ -92,7 +92,7 @@ impl Storage {
     }
 
     /// Records the time of a transaction that the log has accepted as its entry `index`.
-    pub(in crate::commit) fn note_commit(&self, index: u64, commit: &Commit) {
+    pub(crate) fn note_commit(&self, index: u64, commit: &Commit) {
         let mut head = [0; Header::SIZE];
         let read = match &commit.payload {
             Payload::Inline(bytes) => (&bytes[..]).read_exact(&mut head),
@@ -260,7 +260,7 @@ impl Storage {
     }
 
     /// Queues a corrupt page for repair. Returns false if a repair has failed recently.
-    pub(in crate::commit) fn report_corrupt_page(&self, pgno: u32) -> bool {
+    pub(crate) fn report_corrupt_page(&self, pgno: u32) -> bool {
         let incarnation = self.store.incarnation().unwrap_or_default();
         let (new, is_repairing) = self.shared.corrupt.add((self.name.clone(), incarnation, pgno));
         if new {

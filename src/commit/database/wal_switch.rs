@@ -7,8 +7,8 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::storage::Storage;
-use crate::capture::JournalCommit;
-use crate::store::{self, StoreError};
+use litefs_py_logic::capture::JournalCommit;
+use litefs_py_store::{self as store, StoreError};
 
 #[derive(Default)]
 pub struct WalSwitch {
@@ -47,7 +47,7 @@ impl WalSwitch {
 
 /// Sets bytes 18 and 19 to WAL. Increments the change counter (24) and its copy (92), so that SQLite drops its caches.
 fn write_wal_version(store: &store::Database) -> Result<(), StoreError> {
-    let mut head = [0; crate::sqlite::header::SIZE];
+    let mut head = [0; litefs_py_logic::sqlite::header::SIZE];
     store.read_with_overlay(0, &mut head)?;
     let counter = u32::from_be_bytes([head[24], head[25], head[26], head[27]]).wrapping_add(1);
     store.overlay_write(18, &[2, 2])?;

@@ -6,11 +6,11 @@ use super::exclusive_use;
 use super::open_transaction::{Follow, OpenTransaction};
 use super::state::State;
 use super::storage::{Storage, Wal};
-use crate::capture::{CaptureError, Refusal, WalEvent};
-use crate::commit::file_api::{Errno, FileKind, Handle, Writer};
-use crate::commit::gate::{Hold, Phase};
-use crate::core::ports::LockFile;
-use crate::sqlite::wal::HEADER_SIZE;
+use crate::file_api::{Errno, FileKind, Handle, Writer};
+use litefs_py_base::ports::LockFile;
+use litefs_py_logic::capture::{CaptureError, Refusal, WalEvent};
+use litefs_py_logic::gate::{Hold, Phase};
+use litefs_py_logic::sqlite::wal::HEADER_SIZE;
 
 /// Checks a write to the WAL, and says whether it is the commit point.
 pub fn follow_wal(

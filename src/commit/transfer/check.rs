@@ -3,10 +3,10 @@
 use std::io;
 use std::time::Duration;
 
-use crate::commit::databases::AllDatabases;
-use crate::commit::retry::retry_while_busy;
-use crate::core::DatabaseName;
-use crate::core::engine::Copy;
+use crate::databases::AllDatabases;
+use crate::retry::retry_while_busy;
+use litefs_py_base::DatabaseName;
+use litefs_py_base::engine::Copy;
 
 impl AllDatabases {
     /// Reads every page in one read transaction. Writers go on, but the WAL is not restarted meanwhile. Blocks without

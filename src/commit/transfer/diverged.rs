@@ -1,9 +1,9 @@
 //! Lists, exports and drops the data that was set aside on this node (nothing-discarded).
 
-use crate::commit::databases::AllDatabases;
-use crate::core::DatabaseName;
-use crate::core::transfer::{Diverged, DivergedDatabase, Export, TransferError};
-use crate::store::{AsideDatabase, AsideGroup, StoreError};
+use crate::databases::AllDatabases;
+use litefs_py_base::DatabaseName;
+use litefs_py_base::transfer::{Diverged, DivergedDatabase, Export, TransferError};
+use litefs_py_store::{AsideDatabase, AsideGroup, StoreError};
 
 impl AllDatabases {
     /// Lists everything that was set aside. Blocks.

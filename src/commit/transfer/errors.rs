@@ -2,11 +2,11 @@
 
 use std::io;
 
-use crate::core::DatabaseName;
-use crate::core::transfer::TransferError;
+use litefs_py_base::DatabaseName;
+use litefs_py_base::transfer::TransferError;
 
 /// Converts an error of the node's disk.
-pub(in crate::commit) fn disk(name: &DatabaseName, error: &io::Error) -> TransferError {
+pub(crate) fn disk(name: &DatabaseName, error: &io::Error) -> TransferError {
     if matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT)) {
         TransferError::NoSpace(format!(
             "{name}: the node's disk is full; free some space in its data directory, and retry"

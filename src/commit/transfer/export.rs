@@ -6,11 +6,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::errors::disk;
-use crate::commit::databases::AllDatabases;
-use crate::commit::retry::retry_while_busy;
-use crate::core::DatabaseName;
-use crate::core::transfer::{Export, TransferError};
-use crate::store::{Image, JournalMode};
+use crate::databases::AllDatabases;
+use crate::retry::retry_while_busy;
+use litefs_py_base::DatabaseName;
+use litefs_py_base::transfer::{Export, TransferError};
+use litefs_py_store::{Image, JournalMode};
 
 impl AllDatabases {
     /// Begins to read a database in one read transaction. In WAL mode, writers go on. With a rollback journal, they

@@ -18,18 +18,18 @@ use tokio::time::{Instant, timeout};
 
 use super::errors::disk;
 use super::uploads::Intake;
-use crate::cluster::{Command, Commit, Payload, Refusal, Verdict};
-use crate::commit::consensus::propose::Event;
-use crate::commit::consensus::stage::StagedPayload;
-use crate::commit::database::Shared;
-use crate::commit::database::commit_time::NO_WRITER;
-use crate::commit::database::staging::Target;
-use crate::commit::databases::AllDatabases;
-use crate::core::clock::signed_unix_ms;
-use crate::core::engine::JournalMode;
-use crate::core::transfer::{Imported, TransferError, Upload, UploadId};
-use crate::core::{DatabaseName, Incarnation, Position};
-use crate::store::{self, Encoded, SqliteFile, SqliteFileError, quick_check};
+use crate::consensus::propose::Event;
+use crate::consensus::stage::StagedPayload;
+use crate::database::Shared;
+use crate::database::commit_time::NO_WRITER;
+use crate::database::staging::Target;
+use crate::databases::AllDatabases;
+use litefs_py_base::clock::signed_unix_ms;
+use litefs_py_base::engine::JournalMode;
+use litefs_py_base::transfer::{Imported, TransferError, Upload, UploadId};
+use litefs_py_base::{DatabaseName, Incarnation, Position};
+use litefs_py_logic::cluster::{Command, Commit, Payload, Refusal, Verdict};
+use litefs_py_store::{self as store, Encoded, SqliteFile, SqliteFileError, quick_check};
 
 /// The lowest disk speed that is assumed, in bytes per second. It extends the commit timeout for a large file.
 const SPEED_MIN: u64 = 8 << 20;
@@ -42,7 +42,7 @@ const ROUND_TIMEOUT: Duration = Duration::from_mins(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A database that is ready to be proposed.
-pub(in crate::commit) struct Prepared {
+pub(crate) struct Prepared {
     encoded: Encoded,
     payload: Payload,
 }
@@ -70,7 +70,7 @@ pub fn look_through(upload: &Upload, data: &Path) -> Result<SqliteFile, Transfer
 
 /// Encodes the file as LTX. `id` must be unique among the running imports. `is_copy` says that it is an ordinary file
 /// of the mount, which keeps its journal mode until a program writes to it. Blocks without a timeout.
-pub(in crate::commit) fn prepare_file(
+pub(crate) fn prepare_file(
     shared: &Shared,
     database: &DatabaseName,
     outside: &SqliteFile,
@@ -116,7 +116,7 @@ impl Intake for AllDatabases {
 
 impl AllDatabases {
     /// Creates the database on all nodes.
-    pub(in crate::commit) async fn import_prepared(
+    pub(crate) async fn import_prepared(
         self: &Arc<Self>,
         name: DatabaseName,
         prepared: Prepared,
@@ -201,7 +201,7 @@ impl AllDatabases {
     async fn judged(
         &self,
         name: &DatabaseName,
-        make: impl FnOnce(crate::core::TransactionId) -> Command,
+        make: impl FnOnce(litefs_py_base::TransactionId) -> Command,
         limit: Duration,
     ) -> Result<(Incarnation, u64), TransferError> {
         let (tell, told) = oneshot::channel();
@@ -272,7 +272,10 @@ fn unfit(name: &DatabaseName, error: SqliteFileError) -> TransferError {
     // The message names the database, not the node's temporary file.
     let why = match error {
         SqliteFileError::Io { source, .. } => return disk(name, &source),
-        SqliteFileError::Ltx { source: crate::ltx::LtxError::Write { source, .. }, .. } => {
+        SqliteFileError::Ltx {
+            source: litefs_py_logic::ltx::LtxError::Write { source, .. },
+            ..
+        } => {
             return disk(name, &source);
         }
         SqliteFileError::NotADatabase { source, .. } => source.to_string(),

@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use crate::cluster;
-use crate::commit::database::Database;
-use crate::commit::databases::AllDatabases;
-use crate::core::{DatabaseName, EntryId, Incarnation, NodeId};
-use crate::raft::{IncomingDatabase, SnapshotDatabase};
-use crate::store::StoreError;
+use crate::database::Database;
+use crate::databases::AllDatabases;
+use litefs_py_base::{DatabaseName, EntryId, Incarnation, NodeId};
+use litefs_py_logic::cluster;
+use litefs_py_raft::{IncomingDatabase, SnapshotDatabase};
+use litefs_py_store::StoreError;
 
 /// The delay between two rounds of asking the other nodes.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -26,7 +26,7 @@ const WARN_EVERY_ROUNDS: u32 = 60;
 const LOG_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a node that is asked for a database waits to reach the requested entry. It is shorter than the asking
 /// node's timeout.
-pub(in crate::commit) const SHOW_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const SHOW_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a lost database was not fetched.
 #[derive(Debug, thiserror::Error)]
@@ -49,10 +49,7 @@ enum FetchError {
 impl AllDatabases {
     /// Compares the files with the state on which the log is replayed. A database that is missing or older than that
     /// state is lost, because no entry can bring it back.
-    pub(in crate::commit) fn replay_begins(
-        &self,
-        state: &cluster::State,
-    ) -> Result<(), StoreError> {
+    pub(crate) fn replay_begins(&self, state: &cluster::State) -> Result<(), StoreError> {
         for (name, at) in state.databases() {
             // nothing-discarded: an interrupted snapshot may have set the database aside.
             let found = match self.find(name) {
@@ -94,7 +91,7 @@ impl AllDatabases {
     }
 
     /// Sets the files aside, and replaces them with a lost database that nobody can open.
-    pub(in crate::commit) fn replace_damaged(
+    pub(crate) fn replace_damaged(
         &self,
         database: &Arc<Database>,
         why: &str,
@@ -123,7 +120,7 @@ impl AllDatabases {
         Ok(())
     }
 
-    pub(in crate::commit) fn tell_of_lost(&self, name: &DatabaseName, why: &str) {
+    pub(crate) fn tell_of_lost(&self, name: &DatabaseName, why: &str) {
         let others = self.shared().group.others().len();
         if others == 0 {
             tracing::error!(
@@ -228,12 +225,11 @@ impl AllDatabases {
         let gone = || io::Error::other("deleted meanwhile");
         let held = database.hold_to_apply(incoming.incarnation, None, &|| ()).ok_or_else(gone)?;
         self.install_one(database, held, incoming, term).map_err(io::Error::other)?;
-        self.announce(&database.name);
         database.make_durable(entry).map_err(io::Error::other)
     }
 
     /// Reads a database for a node that has lost its own copy.
-    pub(in crate::commit) fn database_for(
+    pub(crate) fn database_for(
         &self,
         name: &DatabaseName,
         incarnation: Incarnation,

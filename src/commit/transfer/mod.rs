@@ -17,5 +17,4 @@ mod uploads;
 
 pub use import::look_through;
 pub(super) use import::prepare_file;
-pub use repair::PageError;
 pub use uploads::{Intake, Uploads};

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use super::lost::SHOW_TIMEOUT;
 use super::snapshots::wait_until;
-use crate::commit::databases::AllDatabases;
-use crate::commit::retry::retry_while_busy;
-use crate::core::{DatabaseName, Incarnation};
-use crate::raft::{Offered, Pages};
-use crate::store::{self, Snapshot};
+use crate::databases::AllDatabases;
+use crate::retry::retry_while_busy;
+use litefs_py_base::{DatabaseName, Incarnation};
+use litefs_py_raft::{Offered, Pages};
+use litefs_py_store::{self as store, Snapshot};
 
 /// How long writers may block the start of a read transaction.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -62,7 +62,7 @@ impl Pages for Live {
 
 impl AllDatabases {
     /// Offers a database to a node that may have some of its pages already.
-    pub(in crate::commit) fn offered(
+    pub(crate) fn offered(
         &self,
         name: &DatabaseName,
         incarnation: Incarnation,
@@ -102,7 +102,7 @@ impl AllDatabases {
 
     /// The pages of the served database, or else of the one that was set aside last. A damaged database differs from
     /// its replacement in only a few pages.
-    pub(in crate::commit) fn pages_of(&self, name: &DatabaseName) -> Option<Box<dyn Pages>> {
+    pub(crate) fn pages_of(&self, name: &DatabaseName) -> Option<Box<dyn Pages>> {
         let served = self.find(name).filter(|database| !database.is_lost());
         if let Some(database) = served {
             let store = Arc::clone(database.store());

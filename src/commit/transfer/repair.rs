@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use crate::commit::counters::count;
-use crate::commit::databases::AllDatabases;
-use crate::commit::retry::retry_while_busy;
-use crate::core::{DatabaseName, Incarnation};
-use crate::store::{Scrubbed, StoreError};
+use crate::counters::count;
+use crate::databases::AllDatabases;
+use crate::retry::retry_while_busy;
+use litefs_py_base::{DatabaseName, Incarnation};
+use litefs_py_store::{Scrubbed, StoreError};
 
 /// How long writers may block an operation.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);

@@ -8,14 +8,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::cluster::{Refusal, State, Verdict};
-use crate::commit::counters::count;
-use crate::commit::database::{Database, Installing};
-use crate::commit::databases::{AllDatabases, serve_when_ready};
-use crate::core::clock::signed_unix_ms;
-use crate::core::{DatabaseName, EntryId, Incarnation, Position};
-use crate::raft::{Applied, Content, IncomingDatabase, Offered, Pages, Replica, SnapshotDatabase};
-use crate::store::{Aside, StoreError};
+use crate::counters::count;
+use crate::database::{Database, Installing};
+use crate::databases::{AllDatabases, serve_when_ready};
+use litefs_py_base::clock::signed_unix_ms;
+use litefs_py_base::{DatabaseName, EntryId, Incarnation, Position};
+use litefs_py_logic::cluster::{Refusal, State, Verdict};
+use litefs_py_raft::{
+    Applied, Content, IncomingDatabase, Offered, Pages, Replica, SnapshotDatabase,
+};
+use litefs_py_store::{Aside, StoreError};
 
 /// How long a snapshot that is sent, or a purge, waits for a database that an application keeps busy.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -204,7 +206,6 @@ impl AllDatabases {
             std::thread::sleep(POLL_INTERVAL);
         };
         self.install_one(&database, held, incoming, state.applied().term)?;
-        self.announce(&database.name);
         Ok(())
     }
 
@@ -222,12 +223,11 @@ impl AllDatabases {
             self.store().give_back(&store, &pages.file().path)?;
             return Ok(false);
         }
-        self.announce(name);
         Ok(true)
     }
 
     /// Installs a received database, and gives applications access if they had none (Rule 13).
-    pub(in crate::commit) fn install_one(
+    pub(crate) fn install_one(
         &self,
         database: &Arc<Database>,
         held: Installing,
@@ -240,7 +240,7 @@ impl AllDatabases {
     }
 
     /// Reads this node's copy of a database for another node.
-    pub(in crate::commit) fn snapshot_of(
+    pub(crate) fn snapshot_of(
         &self,
         name: &DatabaseName,
         database: &Database,
@@ -274,21 +274,13 @@ impl AllDatabases {
     }
 
     /// Sets the files aside (nothing-discarded), and frees the name.
-    pub(in crate::commit) fn put_aside(
-        &self,
-        database: &Arc<Database>,
-        why: &str,
-    ) -> Result<(), StoreError> {
+    pub(crate) fn put_aside(&self, database: &Arc<Database>, why: &str) -> Result<(), StoreError> {
         self.withdraw(&database.name);
         self.keep_aside(database, why)
     }
 
     /// Sets aside the files of a database that is no longer served.
-    pub(in crate::commit) fn keep_aside(
-        &self,
-        database: &Database,
-        why: &str,
-    ) -> Result<(), StoreError> {
+    pub(crate) fn keep_aside(&self, database: &Database, why: &str) -> Result<(), StoreError> {
         let aside = self.store().set_aside(database.store(), SystemTime::now(), why)?;
         self.is_aside(database, &aside, why);
         database.let_go();
@@ -321,10 +313,7 @@ fn tell_of_more(database: &Database, founders: Option<Position>) {
 ///
 /// # Errors
 /// The error of the first database that failed. The others are made durable nevertheless.
-pub(in crate::commit) fn all_durable(
-    databases: &[Arc<Database>],
-    up_to: EntryId,
-) -> Result<(), StoreError> {
+pub(crate) fn all_durable(databases: &[Arc<Database>], up_to: EntryId) -> Result<(), StoreError> {
     let next = AtomicUsize::new(0);
     let work = || {
         let mut done = Ok(());
@@ -344,7 +333,7 @@ pub(in crate::commit) fn all_durable(
 }
 
 /// Rule 11, for one database.
-pub(in crate::commit) fn durable(database: &Database, up_to: EntryId) -> Result<(), StoreError> {
+pub(crate) fn durable(database: &Database, up_to: EntryId) -> Result<(), StoreError> {
     // A lost database has nothing to sync. The next start finds it missing again.
     if database.is_nowhere_else() || database.is_lost() {
         return Ok(());
@@ -367,7 +356,7 @@ fn not_yet(error: StoreError) -> io::Error {
     }
 }
 
-pub(in crate::commit) fn wait_until(
+pub(crate) fn wait_until(
     database: &Database,
     timeout: Duration,
     what: &str,

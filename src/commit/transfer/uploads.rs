@@ -23,8 +23,8 @@ use sha2::{Digest, Sha256};
 use tokio::sync::watch;
 
 use super::errors::disk;
-use crate::core::DatabaseName;
-use crate::core::transfer::{Imported, PIECE_MAX, TransferError, Upload, UploadId, Uploaded};
+use litefs_py_base::DatabaseName;
+use litefs_py_base::transfer::{Imported, PIECE_MAX, TransferError, Upload, UploadId, Uploaded};
 
 /// How long an upload is kept without a new piece.
 const UPLOAD_TTL: Duration = Duration::from_hours(24);

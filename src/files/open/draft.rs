@@ -11,11 +11,11 @@ use super::edits::{joined, take_changes};
 use super::sent::Sent;
 use super::spool::{RANGES_MAX, Spool};
 use super::state::{Change, DraftState};
-use crate::blocks::BLOCK_BYTES;
-use crate::files::error::{FileError, Result};
-use crate::files::instance::Instance;
-use crate::files::tables::{Entry, Format, HOLE, PIECE_BYTES, PieceId, block_of, now_ns};
-use crate::files::tree::{Tree, check_reserve};
+use crate::error::{FileError, Result};
+use crate::instance::Instance;
+use crate::tables::{Entry, Format, HOLE, PIECE_BYTES, PieceId, block_of, now_ns};
+use crate::tree::{Tree, check_reserve};
+use litefs_py_blocks::BLOCK_BYTES;
 
 /// A piece that is in the spool.
 pub const LOCAL: PieceId = -1;
@@ -24,17 +24,17 @@ pub const LOCAL: PieceId = -1;
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
 pub struct Draft {
-    pub(in crate::files) state: DraftState,
-    pub(in crate::files) pieces: Vec<PieceId>,
+    pub(crate) state: DraftState,
+    pub(crate) pieces: Vec<PieceId>,
     /// The pieces of the version that it began with. `None`: only the previous daemon knew them.
-    pub(in crate::files) base: Option<Vec<PieceId>>,
-    pub(in crate::files) sent: Sent,
+    pub(crate) base: Option<Vec<PieceId>>,
+    pub(crate) sent: Sent,
     /// When it was first changed. It is also `None` if the change was made under the previous daemon.
-    pub(in crate::files) changed_at: Option<Instant>,
+    pub(crate) changed_at: Option<Instant>,
     /// A thread whose append may have a second part to come, and when the first one came.
-    pub(in crate::files) split_append: Option<(u32, Instant)>,
+    pub(crate) split_append: Option<(u32, Instant)>,
     /// The thread that wrote last, and the generation of the node's locks for which its guards were noted.
-    pub(in crate::files) guarded: Option<(u32, u64)>,
+    pub(crate) guarded: Option<(u32, u64)>,
     folder: PathBuf,
     instance: Instance,
     serial: u64,

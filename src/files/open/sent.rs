@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use tokio::task::JoinHandle;
 
-use crate::blocks::BlockId;
-use crate::files::error::Result;
-use crate::files::tables::{HOLE, PieceId, RANGE_PIECES, block_of, in_block, pieces_of_range};
+use crate::error::Result;
+use crate::tables::{HOLE, PieceId, RANGE_PIECES, block_of, in_block, pieces_of_range};
+use litefs_py_blocks::BlockId;
 
 /// A block that a quorum has synced.
 #[derive(Debug, Clone, Copy)]

@@ -10,9 +10,10 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use crate::files::instance::Instance;
-use crate::files::tables::{Format, PIECE_BYTES, PieceId, from_bytes, to_bytes};
-use crate::store::{durable, read_or_zeros};
+use crate::instance::Instance;
+use crate::tables::{Format, PIECE_BYTES, PieceId, from_bytes, to_bytes};
+use litefs_py_base::durable;
+use litefs_py_store::read_or_zeros;
 
 const RANGES_OFFSET: u64 = 1 << 19;
 const PIECES_OFFSET: u64 = 1 << 20;

@@ -7,9 +7,9 @@ use rusqlite::{Params, params};
 
 use super::layout::{from_bytes, to_bytes};
 use super::schema::Tables;
-use crate::blocks::{Block, BlockId};
-use crate::core::NodeId;
-use crate::files::error::{FileError, Result};
+use crate::error::{FileError, Result};
+use litefs_py_base::NodeId;
+use litefs_py_blocks::{Block, BlockId};
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct BlockTotals {

@@ -5,8 +5,8 @@ use rusqlite::{Params, params};
 use serde::{Deserialize, Serialize};
 
 use super::schema::Tables;
-use crate::files::error::FileError::{self, Errno};
-use crate::files::error::Result;
+use crate::error::FileError::{self, Errno};
+use crate::error::Result;
 
 pub type FileId = i64;
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use super::entries::REMOVED;
 use super::pieces::{AHEAD, is_sent_ahead};
 use super::schema::Tables;
-use crate::files::error::Result;
+use crate::error::Result;
 
 /// How many rows of each table a node watches. The others begin to wait when these are gone.
 const WATCHED_MAX: i64 = 200_000;

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::blocks::{BLOCK_BYTES, BlockId, PIECE_BYTES};
+use litefs_py_blocks::{BLOCK_BYTES, BlockId, PIECE_BYTES};
 
 /// A row of the table `pieces`, a [`HOLE`], or a piece of a block ([`in_block`]).
 pub type PieceId = i64;

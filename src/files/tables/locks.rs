@@ -5,9 +5,9 @@ use serde::{Deserialize, Serialize};
 
 use super::entries::FileId;
 use super::schema::Tables;
-use crate::core::ports::{ByteRange, LockKind};
-use crate::files::error::{FileError, Result};
-use crate::locks::{Lock, LockTable};
+use crate::error::{FileError, Result};
+use litefs_py_base::ports::{ByteRange, LockKind};
+use litefs_py_logic::locks::{Lock, LockTable};
 
 /// One owner of locks on one file, on this node. The two kinds of locks do not see each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

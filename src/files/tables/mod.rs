@@ -22,4 +22,4 @@ pub use locks::{FileLock, Locker, Wanted};
 pub use pieces::Piece;
 pub use schema::{EXPIRY, Format, Tables, now_ns};
 
-pub use crate::blocks::PIECE_BYTES;
+pub use litefs_py_blocks::PIECE_BYTES;

@@ -9,8 +9,8 @@ use sha2::{Digest, Sha256};
 use super::entries::{Entry, FileId, PATH_BYTES_MAX, Permissions, ROOT, join};
 use super::layout::{HOLE, PieceId, RANGE_PIECES, block_of, decode, encode, is_loose};
 use super::schema::{Format, Tables};
-use crate::blocks::{BlockId, PIECE_BYTES};
-use crate::files::error::{FileError, Result};
+use crate::error::{FileError, Result};
+use litefs_py_blocks::{BlockId, PIECE_BYTES};
 
 /// How long a piece stays that was sent ahead of its file.
 pub(super) const AHEAD: Duration = Duration::from_hours(1);

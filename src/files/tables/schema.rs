@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rusqlite::types::FromSql;
 use rusqlite::{Connection, OptionalExtension, Params, Row};
 
-use crate::blocks::{Block, BlockError};
-use crate::files::error::{FileError, Result};
+use crate::error::{FileError, Result};
+use litefs_py_blocks::{Block, BlockError};
 
 /// How long content stays after its last use, for programs that still have it open.
 pub const EXPIRY: Duration = Duration::from_mins(2);

@@ -3,8 +3,8 @@ use std::time::{Duration, Instant};
 use rusqlite::Connection;
 
 use super::*;
-use crate::core::ports::{ByteRange, LockKind};
-use crate::files::error::FileError;
+use crate::error::FileError;
+use litefs_py_base::ports::{ByteRange, LockKind};
 
 const FILE: Permissions = Permissions { mode: libc::S_IFREG | 0o644, uid: 0, gid: 0 };
 const FOLDER: Permissions = Permissions { mode: libc::S_IFDIR | 0o755, ..FILE };

@@ -2,8 +2,8 @@
 
 use super::entries::FileId;
 use super::schema::Tables;
-use crate::blocks::PIECE_BYTES;
-use crate::files::error::Result;
+use crate::error::Result;
+use litefs_py_blocks::PIECE_BYTES;
 
 /// How many entries one transaction examines.
 const ROWS_AT_ONCE: i64 = 1024;

@@ -4,8 +4,8 @@ use rusqlite::params;
 
 use super::entries::{Entry, FileId};
 use super::schema::Tables;
-use crate::files::error::FileError::{self, Errno};
-use crate::files::error::Result;
+use crate::error::FileError::{self, Errno};
+use crate::error::Result;
 
 /// The names and values of one entry together. The kernel lists no more names than this (`XATTR_LIST_MAX`).
 const BYTES_MAX: i64 = 128 << 10;

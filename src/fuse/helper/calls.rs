@@ -19,14 +19,14 @@ use rustix::net::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::fuse::device::Device;
+use crate::device::Device;
 
 /// This is enough for any path, and for a batch of notifications.
 const PACKET_BYTES_MAX: usize = 16 << 10;
 const DESCRIPTORS_MAX: usize = 16;
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(in crate::fuse) enum Call {
+pub(crate) enum Call {
     /// Sends these notifications to the kernel.
     Notify(Vec<Vec<u8>>),
     /// syncfs(2) for the mount at this path.
@@ -58,7 +58,7 @@ impl Call {
 
 /// The daemon's connection to its helper. The helper exits when this is closed and its calls have ended.
 #[derive(Debug)]
-pub(in crate::fuse) struct Helper(OwnedFd);
+pub(crate) struct Helper(OwnedFd);
 
 impl Helper {
     /// Runs the subcommand `mount-helper` of this program, even if an upgrade has replaced its file.

@@ -12,7 +12,7 @@ use rustix::event::PollFlags;
 
 use super::calls::{self, Call, MOUNT_VARIABLE, Order, TIMEOUT_VARIABLE};
 use super::refusing::refuse_until;
-use crate::fuse::device::{Device, wait_for_input};
+use crate::device::{Device, wait_for_input};
 
 /// A daemon that is stuck in its exit closes no descriptor and sends no signal, so the helper has to poll.
 const WATCH_INTERVAL: Duration = Duration::from_millis(100);

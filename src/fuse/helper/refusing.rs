@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{OFlags, fcntl_setfl};
 
-use crate::fuse::body::header;
-use crate::fuse::device::{Device, wait_for_input};
-use crate::fuse::request::unique_of;
+use crate::body::header;
+use crate::device::{Device, wait_for_input};
+use crate::request::unique_of;
 
 /// This is more than the largest request.
 const BUFFER_BYTES: usize = 2 << 20;

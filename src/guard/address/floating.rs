@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::announce::{allow_any_source, announce, open_socket};
 use super::netlink::{self, Address, Link};
-use crate::guard::error::GuardError;
+use crate::error::GuardError;
 
 /// The first renewals all announce the address, because a broadcast may be lost. After them, every tenth one does.
 const FIRST_ANNOUNCEMENTS: u32 = 10;

@@ -26,11 +26,11 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::protocol::{Reply, Request, primary, read};
-use crate::cluster::{End, Holder, LeaseChange};
-use crate::core::clock::unix_ms;
-use crate::core::hex;
-use crate::litefs::node::Litefs;
-use crate::litefs::timing;
+use crate::node::Litefs;
+use crate::timing;
+use litefs_py_base::clock::unix_ms;
+use litefs_py_base::hex;
+use litefs_py_logic::cluster::{End, Holder, LeaseChange};
 
 /// The largest request body. LiteFS sends a few hundred bytes.
 const BODY_MAX: usize = 16 << 10;

@@ -8,9 +8,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::ltx_files::last_ltx;
-use crate::core::{DatabaseName, Position};
-use crate::ltx::WalSpan;
-use crate::store::{SqliteFile, SqliteFileError};
+use litefs_py_base::{DatabaseName, Position};
+use litefs_py_logic::ltx::WalSpan;
+use litefs_py_store::{SqliteFile, SqliteFileError};
 
 /// One database in the directory `dbs`.
 pub struct LitefsDatabase {
@@ -100,7 +100,7 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::ltx::Header;
+    use litefs_py_logic::ltx::Header;
 
     /// If LiteFS is stopped under a running application, the WAL can hold a transaction that has no LTX file. LiteFS
     /// discards it, so it is left out here too, and `is_cut` reports that.
@@ -114,7 +114,7 @@ mod tests {
         let run = |sql: &str| connection.execute_batch(sql).unwrap();
         run("PRAGMA journal_mode = wal; PRAGMA wal_autocheckpoint = 0; CREATE TABLE t(a);");
         run("PRAGMA wal_checkpoint(TRUNCATE); INSERT INTO t VALUES (1);");
-        let wal = crate::store::beside(&made, "-wal");
+        let wal = litefs_py_store::beside(&made, "-wal");
         let first = fs::read(&wal).unwrap();
         let none = place.path().join("none");
         let sum = SqliteFile::open_parts(&made, &wal, &none).unwrap().checksum().unwrap();

@@ -6,9 +6,9 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use super::ltx_files::{last_ltx, read_ends, txids};
-use crate::core::{Checksum, Position, Txid};
-use crate::sqlite::{DatabaseHeader, header};
-use crate::store::SqliteFileError;
+use litefs_py_base::{Checksum, Position, Txid};
+use litefs_py_logic::sqlite::{DatabaseHeader, header};
+use litefs_py_store::SqliteFileError;
 
 /// The position of each database, from its last LTX file. Databases that cannot be read are left
 /// out.
@@ -81,7 +81,7 @@ pub fn litefs_checksum_at(folder: &Path, database: &str, txid: Txid) -> Option<C
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::litefs::data::{LitefsDatabase, fixture};
+    use crate::data::{LitefsDatabase, fixture};
 
     #[test]
     fn positions_and_shapes_are_read_from_the_data_directory() {

@@ -7,9 +7,9 @@ use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
-use crate::core::Txid;
-use crate::ltx::{Ends, Header, Trailer};
-use crate::store::SqliteFileError;
+use litefs_py_base::Txid;
+use litefs_py_logic::ltx::{Ends, Header, Trailer};
+use litefs_py_store::SqliteFileError;
 
 /// Reads the ends of the file with the highest transaction. `None`: there is no LTX file.
 pub fn last_ltx(folder: &Path) -> Result<Option<Ends>, SqliteFileError> {
@@ -66,7 +66,7 @@ pub fn read_ends(path: &Path) -> Result<Ends, SqliteFileError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::litefs::data::{LitefsDatabase, fixture};
+    use crate::data::{LitefsDatabase, fixture};
 
     /// Each file has the checksum before its transaction, so that is known even if the previous file is gone.
     #[test]

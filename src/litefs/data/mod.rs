@@ -26,5 +26,5 @@ pub use writer::make_for_litefs;
 /// A data directory that LiteFS 0.5 wrote.
 #[cfg(test)]
 fn fixture() -> std::path::PathBuf {
-    std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/litefs-data")
+    std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/litefs-data")
 }

@@ -4,8 +4,9 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::core::{DatabaseName, Position};
-use crate::store::{ForeignDatabase, durable, play_back};
+use litefs_py_base::durable;
+use litefs_py_base::{DatabaseName, Position};
+use litefs_py_store::{ForeignDatabase, play_back};
 
 /// Copies a database that LiteFS does not write to at the moment into the directory `aside`, durably.
 /// There it is listed and exported like every other database that was set aside. Returns the new
@@ -52,9 +53,9 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::Txid;
-    use crate::litefs::data::{LitefsDatabase, fixture};
-    use crate::store::{SqliteFile, Store};
+    use crate::data::{LitefsDatabase, fixture};
+    use litefs_py_base::Txid;
+    use litefs_py_store::{SqliteFile, Store};
 
     /// nothing-discarded: the copy is listed with its reason and has the same content. A position is copied only once.
     #[test]
@@ -98,7 +99,7 @@ mod tests {
              INSERT INTO u SELECT randomblob(3000) FROM n;");
         assert_ne!(fs::read(&made).unwrap(), whole, "it is half in the file");
         fs::copy(&made, folder.join("database")).unwrap();
-        fs::copy(crate::store::beside(&made, "-journal"), folder.join("journal")).unwrap();
+        fs::copy(litefs_py_store::beside(&made, "-journal"), folder.join("journal")).unwrap();
         let aside = place.path().join("aside");
         fs::create_dir(&aside).unwrap();
         let name = DatabaseName::new("a.db").unwrap();

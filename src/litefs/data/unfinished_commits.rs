@@ -18,12 +18,13 @@ use std::path::Path;
 
 use super::database::LitefsDatabase;
 use super::ltx_files::ltx_name;
-use crate::core::clock::signed_unix_ms;
-use crate::core::{DatabaseName, Position, Txid};
-use crate::ltx::{EncoderV1, Header, WalSpan, lock_page, page_checksum};
-use crate::sqlite::FrameHeader;
-use crate::sqlite::wal::FRAME_HEADER_SIZE;
-use crate::store::{SqliteFile, SqliteFileError, durable};
+use litefs_py_base::clock::signed_unix_ms;
+use litefs_py_base::durable;
+use litefs_py_base::{DatabaseName, Position, Txid};
+use litefs_py_logic::ltx::{EncoderV1, Header, WalSpan, lock_page, page_checksum};
+use litefs_py_logic::sqlite::FrameHeader;
+use litefs_py_logic::sqlite::wal::FRAME_HEADER_SIZE;
+use litefs_py_store::{SqliteFile, SqliteFileError};
 
 /// Writes the missing LTX file of each database whose WAL holds more than its last LTX file.
 /// Returns these databases and their new positions. A database that cannot be finished is logged
@@ -135,7 +136,7 @@ mod tests {
     use rusqlite::Connection;
 
     use super::*;
-    use crate::litefs::data::litefs_positions;
+    use crate::data::litefs_positions;
 
     /// A data directory of LiteFS, and an SQLite connection to a plain copy of the same database.
     struct Fixture {
@@ -198,7 +199,7 @@ mod tests {
                 min_txid: Txid(1),
                 max_txid: Txid(1),
                 timestamp_ms: 0,
-                pre_apply: crate::core::Checksum(0),
+                pre_apply: litefs_py_base::Checksum(0),
                 node_id: 0,
                 wal,
             };

@@ -5,9 +5,10 @@ use std::io::BufWriter;
 use std::path::Path;
 
 use super::ltx_files::ltx_name;
-use crate::core::{Checksum, Position, Txid};
-use crate::ltx::{EncoderV1, Header, WalSpan};
-use crate::store::{SqliteFile, SqliteFileError, durable};
+use litefs_py_base::durable;
+use litefs_py_base::{Checksum, Position, Txid};
+use litefs_py_logic::ltx::{EncoderV1, Header, WalSpan};
+use litefs_py_store::{SqliteFile, SqliteFileError};
 
 /// Bytes that are written at once.
 const WRITE_BUFFER: usize = 1 << 20;

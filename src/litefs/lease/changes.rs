@@ -9,13 +9,13 @@ use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::{Change, End, LeaseChange, Refused};
-use crate::core::NodeId;
-use crate::core::clock::unix_ms;
-use crate::litefs::error::LeaseError;
-use crate::litefs::messages::Request;
-use crate::litefs::node::Litefs;
-use crate::mesh::{CallError, PeerEventKind};
+use crate::error::LeaseError;
+use crate::messages::Request;
+use crate::node::Litefs;
+use litefs_py_base::NodeId;
+use litefs_py_base::clock::unix_ms;
+use litefs_py_logic::cluster::{Change, End, LeaseChange, Refused};
+use litefs_py_mesh::{CallError, PeerEventKind};
 
 /// The delay before a request to the leader is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -25,7 +25,7 @@ const HELLO_TIMEOUT: Duration = Duration::from_millis(500);
 impl Litefs {
     /// The term in which this node leads the Raft group. `None`: it does not lead, or has not
     /// applied all earlier entries yet.
-    pub(in crate::litefs) fn leading(&self) -> Option<u64> {
+    pub(crate) fn leading(&self) -> Option<u64> {
         let leadership = *self.raft.leadership().borrow();
         (leadership.me_leading && leadership.first_entry_applied).then_some(leadership.term)
     }
@@ -34,7 +34,7 @@ impl Litefs {
     ///
     /// # Errors
     /// The outcome is not known. The change may still be committed.
-    pub(in crate::litefs) async fn propose(
+    pub(crate) async fn propose(
         &self,
         change: LeaseChange,
         within: Duration,
@@ -76,7 +76,7 @@ impl Litefs {
     }
 
     /// Changes the lease. This node must be the leader.
-    pub(in crate::litefs) async fn propose_here(
+    pub(crate) async fn propose_here(
         &self,
         change: LeaseChange,
     ) -> Result<Result<(), Refused>, LeaseError> {
@@ -117,18 +117,14 @@ impl Litefs {
     ///
     /// # Errors
     /// No leader has answered in time.
-    pub(in crate::litefs) async fn renew(
-        &self,
-        session: &str,
-        within: Duration,
-    ) -> Result<bool, LeaseError> {
+    pub(crate) async fn renew(&self, session: &str, within: Duration) -> Result<bool, LeaseError> {
         let request = Request::Renew { session: session.to_owned() };
         self.ask_leader(&request, within, |left| self.renew_here(session, left).boxed()).await
     }
 
     /// Renews a session on the leader. A quorum must first confirm that it still leads. Otherwise
     /// another leader may have given the lease to another node (one-primary).
-    pub(in crate::litefs) async fn renew_here(
+    pub(crate) async fn renew_here(
         &self,
         session: &str,
         within: Duration,
@@ -150,11 +146,7 @@ impl Litefs {
     }
 
     /// Ends this node's session, if it has one, because LiteFS has ended or released it.
-    pub(in crate::litefs) async fn end_session(
-        self: &Arc<Self>,
-        end: End,
-        within: Duration,
-    ) -> bool {
+    pub(crate) async fn end_session(self: &Arc<Self>, end: End, within: Duration) -> bool {
         let state = self.raft.state();
         let Some(holder) = state.lease().holder().filter(|holder| holder.node == self.me) else {
             return true;

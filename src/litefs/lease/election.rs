@@ -12,8 +12,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::core::NodeId;
-use crate::litefs::positions::{LitefsStatus, holds_all_of, total};
+use crate::positions::{LitefsStatus, holds_all_of, total};
+use litefs_py_base::NodeId;
 
 /// What the leader knows when it chooses.
 pub struct Election<'a> {
@@ -83,7 +83,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::core::{Checksum, Position, Txid};
+    use litefs_py_base::{Checksum, Position, Txid};
 
     fn seen(positions: &[(&str, u64)]) -> LitefsStatus {
         let at = |txid| Position { txid: Txid(txid), checksum: Checksum(Checksum::FLAG) };

@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::{End, Holder};
-use crate::litefs::consul::protocol::Reply;
-use crate::litefs::error::LeaseError;
-use crate::litefs::node::Litefs;
-use crate::litefs::timing;
+use crate::consul::protocol::Reply;
+use crate::error::LeaseError;
+use crate::node::Litefs;
+use crate::timing;
+use litefs_py_logic::cluster::{End, Holder};
 
 /// How long LiteFS may take to tell whether it is still primary.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(300);
@@ -31,7 +31,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 impl Litefs {
     /// Answers a renewal of LiteFS.
-    pub(in crate::litefs) async fn renewal_reply(&self, session: &str, within: Duration) -> Reply {
+    pub(crate) async fn renewal_reply(&self, session: &str, within: Duration) -> Reply {
         let fresh = timing::confirmed(self.settings.ttl);
         let state = self.raft.state();
         if state.lease().holder().is_none_or(|holder| holder.node != self.me) {
@@ -62,7 +62,7 @@ impl Litefs {
     }
 
     /// Tells LiteFS that the session has ended. From now on it is told nothing else.
-    pub(in crate::litefs) fn end_holding(&self, session: &str) -> Reply {
+    pub(crate) fn end_holding(&self, session: &str) -> Reply {
         self.lease.confirmation.lock().end(session);
         Reply::Renewed(false)
     }

@@ -8,14 +8,14 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::election::{Choice, Election, choose};
-use crate::cluster::{End, LeaseChange};
-use crate::core::NodeId;
-use crate::core::clock::unix_ms;
-use crate::litefs::messages::Request;
-use crate::litefs::node::Litefs;
-use crate::litefs::positions::LitefsStatus;
-use crate::litefs::timing;
-use crate::mesh::PeerEventKind;
+use crate::messages::Request;
+use crate::node::Litefs;
+use crate::positions::LitefsStatus;
+use crate::timing;
+use litefs_py_base::NodeId;
+use litefs_py_base::clock::unix_ms;
+use litefs_py_logic::cluster::{End, LeaseChange};
+use litefs_py_mesh::PeerEventKind;
 
 /// The interval between checks while no log entry arrives.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -150,7 +150,7 @@ impl Litefs {
     }
 
     /// The status of LiteFS on all nodes that can be reached.
-    pub(in crate::litefs) async fn all_statuses(&self) -> BTreeMap<NodeId, LitefsStatus> {
+    pub(crate) async fn all_statuses(&self) -> BTreeMap<NodeId, LitefsStatus> {
         let members = self.raft.membership().borrow().members.clone();
         let asked = members.keys().map(async |id| {
             let status = if *id == self.me {

@@ -12,7 +12,7 @@ use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
 use super::exit::code_of;
-use crate::litefs::node::Litefs;
+use crate::node::Litefs;
 
 /// The interval between checks whether the node is ready.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

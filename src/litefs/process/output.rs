@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 
-use crate::litefs::node::Litefs;
+use crate::node::Litefs;
 
 /// Longer lines are split.
 const LINE_BYTES_MAX: usize = 8 << 10;

@@ -20,15 +20,15 @@ use super::exit::{code_of, explain};
 use super::guard::{ALIVE, BEAT, KILL, TERMINATE, end_leftover};
 use super::output::log_output;
 use super::program::{ProgramError, find, version};
-use crate::cluster::End;
-use crate::core::clock::unix_seconds;
-use crate::core::{Backoff, DatabaseName, Position};
-use crate::litefs::data::{finish_litefs_commits, litefs_positions, set_litefs_aside};
-use crate::litefs::error::SetAsideError;
-use crate::litefs::node::{Litefs, PreparedMountPoint};
-use crate::litefs::positions::LitefsStatus;
-use crate::litefs::timing;
-use crate::store::durable;
+use crate::data::{finish_litefs_commits, litefs_positions, set_litefs_aside};
+use crate::error::SetAsideError;
+use crate::node::{Litefs, PreparedMountPoint};
+use crate::positions::LitefsStatus;
+use crate::timing;
+use litefs_py_base::clock::unix_seconds;
+use litefs_py_base::durable;
+use litefs_py_base::{Backoff, DatabaseName, Position};
+use litefs_py_logic::cluster::End;
 
 /// The interval between requests for LiteFS's status.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -10,7 +10,7 @@ mod text;
 use std::time::Duration;
 
 use self::file::{Exec, File, GoDuration};
-use crate::core::config::{
+use litefs_py_base::config::{
     Config, ConfigError, EngineKind, LITEFS_TTL_MAX, LITEFS_TTL_MIN, LogFormat, LogLevel, Member,
     Problem, parse_yaml,
 };

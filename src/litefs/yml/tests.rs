@@ -1,5 +1,5 @@
 use super::*;
-use crate::core::config::{parse, show_changed};
+use litefs_py_base::config::{parse, show_changed};
 
 fn options() -> ImportOptions {
     let (cluster, hostname) = ("app".to_owned(), "Host_1.example".to_owned());

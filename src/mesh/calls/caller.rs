@@ -13,8 +13,8 @@ use tokio::time::{Instant, timeout_at};
 
 use super::unknown_method::is_unknown_method;
 use super::wire::{HEAD_MAX, Message};
-use crate::core::NodeId;
-use crate::mesh::{CallError, Connection, FrameError, FrameReceiver, FrameSender, Purpose};
+use crate::{CallError, Connection, FrameError, FrameReceiver, FrameSender, Purpose};
+use litefs_py_base::NodeId;
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// The other side pings too. If it sends nothing for this long, its process is frozen or its host

@@ -10,8 +10,8 @@ use tokio::task::JoinSet;
 
 use super::caller::{Caller, ping, write_messages};
 use super::wire::Message;
-use crate::core::NodeId;
-use crate::mesh::{FrameError, FrameReceiver, HandlerError, RpcHandler};
+use crate::{FrameError, FrameReceiver, HandlerError, RpcHandler};
+use litefs_py_base::NodeId;
 
 /// Callers ping every second. If one sends nothing for this long, the connection is given up.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
@@ -35,11 +35,7 @@ enum ConnectionError {
 }
 
 /// Answers calls until the connection ends. Then waits for the handlers that still run.
-pub async fn serve(
-    from: NodeId,
-    connection: crate::mesh::Connection,
-    handler: Arc<dyn RpcHandler>,
-) {
+pub async fn serve(from: NodeId, connection: crate::Connection, handler: Arc<dyn RpcHandler>) {
     let (answers, queue) = mpsc::channel::<Answer>(QUEUE_MAX);
     let pings = answers.clone();
     let mut running = JoinSet::new();

@@ -3,7 +3,7 @@
 //! A failed call is answered with a text. All released versions use these words for this case, so
 //! that the caller can tell it from other failures.
 
-use crate::mesh::HandlerError;
+use crate::HandlerError;
 
 /// What a node answers to a call of a method that it does not know.
 #[must_use]

@@ -11,14 +11,14 @@ use tokio::time::timeout;
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector, TlsStream};
 
 use super::socket::{self, Resolved};
-use crate::core::NodeId;
-use crate::mesh::greeting::{self, LogMembers, Stranger};
-use crate::mesh::identity::names;
-use crate::mesh::joining::exchange;
-use crate::mesh::purpose::JOIN_ALPN;
-use crate::mesh::shared::Shared;
-use crate::mesh::tls::{self, Tls};
-use crate::mesh::{Connection, FrameError, MeshError, Peer, Purpose, Rejection};
+use crate::greeting::{self, LogMembers, Stranger};
+use crate::identity::names;
+use crate::joining::exchange;
+use crate::purpose::JOIN_ALPN;
+use crate::shared::Shared;
+use crate::tls::{self, Tls};
+use crate::{Connection, FrameError, MeshError, Peer, Purpose, Rejection};
+use litefs_py_base::NodeId;
 
 /// The timeout for TLS and the hello together. A node that takes longer is frozen, or its connection is
 /// half-open.

@@ -9,7 +9,7 @@ use rustix::net::sockopt;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
-use crate::mesh::{MeshError, Peer, Purpose};
+use crate::{MeshError, Peer, Purpose};
 
 /// The timeout for resolving the name, and again for connecting to each address.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);

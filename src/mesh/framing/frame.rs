@@ -12,8 +12,8 @@ use tokio::time::timeout;
 use tokio_rustls::TlsStream;
 
 use super::send_window::SendWindow;
-use crate::core::NodeId;
-use crate::mesh::LogThrottle;
+use crate::LogThrottle;
+use litefs_py_base::NodeId;
 
 /// The length of a frame's header, in bytes.
 const HEADER: usize = 4;
@@ -60,7 +60,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    pub(in crate::mesh) fn new(stream: TlsStream<TcpStream>, max: usize) -> Connection {
+    pub(crate) fn new(stream: TlsStream<TcpStream>, max: usize) -> Connection {
         let socket = stream.get_ref().0.as_raw_fd();
         let (read, write) = tokio::io::split(stream);
         Connection {
@@ -92,12 +92,7 @@ impl Connection {
     }
 
     /// After the hello: the other side is known, and longer frames are allowed. A connection for bulk data gets a window.
-    pub(in crate::mesh) fn admit(
-        &mut self,
-        from: NodeId,
-        max: usize,
-        window_bytes_min: Option<usize>,
-    ) {
+    pub(crate) fn admit(&mut self, from: NodeId, max: usize, window_bytes_min: Option<usize>) {
         let window = |bytes_min| SendWindow::new(self.sender.socket, bytes_min);
         self.sender.window = window_bytes_min.map(window);
         self.sender.max = max;
@@ -113,7 +108,7 @@ impl Connection {
 pub struct FrameSender {
     io: BufWriter<WriteHalf<TlsStream<TcpStream>>>,
     max: usize,
-    pub(in crate::mesh) frame_timeout: Duration,
+    pub(crate) frame_timeout: Duration,
     /// Set during a write. If it is still set at the next one, the first was dropped in the middle,
     /// and the other side would take the new frame for the rest of the old one.
     halfway: bool,
@@ -141,11 +136,7 @@ impl FrameSender {
     }
 
     /// Sends one frame that consists of two parts.
-    pub(in crate::mesh) async fn feed_parts(
-        &mut self,
-        head: &[u8],
-        body: &[u8],
-    ) -> Result<(), FrameError> {
+    pub(crate) async fn feed_parts(&mut self, head: &[u8], body: &[u8]) -> Result<(), FrameError> {
         let len = head.len() + body.len();
         if len > self.max {
             return Err(FrameError::TooLong { len, max: self.max });
@@ -211,10 +202,10 @@ impl FrameSender {
 pub struct FrameReceiver {
     io: ReadHalf<TlsStream<TcpStream>>,
     decoder: Decoder,
-    pub(in crate::mesh) frame_timeout: Duration,
+    pub(crate) frame_timeout: Duration,
     /// Receiving fails after this time without a byte, if the other side is known to
     /// send regularly.
-    pub(in crate::mesh) silence: Option<Duration>,
+    pub(crate) silence: Option<Duration>,
     /// The member at the other end, once it is known.
     from: Option<NodeId>,
     /// When the incomplete frame began to arrive, or for bulk data when its last [`READ_BYTES`] were complete.
@@ -302,23 +293,23 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    pub(in crate::mesh) fn new(max: usize) -> Decoder {
+    pub(crate) fn new(max: usize) -> Decoder {
         Decoder { buffer: BytesMut::new(), max, begun: None }
     }
 
-    pub(in crate::mesh) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.buffer.is_empty()
     }
 
     /// Free space for the next bytes. The buffer grows with the bytes that arrive, and not by the
     /// length in a header.
-    pub(in crate::mesh) fn room(&mut self) -> &mut BytesMut {
+    pub(crate) fn room(&mut self) -> &mut BytesMut {
         self.buffer.reserve(READ_BYTES);
         &mut self.buffer
     }
 
     /// The next complete frame in the buffer.
-    pub(in crate::mesh) fn next(&mut self) -> Result<Option<Bytes>, FrameError> {
+    pub(crate) fn next(&mut self) -> Result<Option<Bytes>, FrameError> {
         let Some(header) = self.buffer.first_chunk::<HEADER>() else {
             self.begun = (!self.buffer.is_empty()).then_some(0);
             return Ok(None);

@@ -18,7 +18,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::names;
 use super::names::IdentityNameError;
-use crate::durable;
+use litefs_py_base::durable;
 
 const DAY: Duration = Duration::from_hours(24);
 /// Ten years. Replacing the CA is costly, so its certificate should not expire soon.
@@ -197,7 +197,7 @@ impl Identity {
         write(folder, NODE_CERTIFICATE, 0o644, &self.chain_pem)
     }
 
-    /// Reads the files of [`Identity::write`]. [`crate::mesh::Mesh::new`] checks their content.
+    /// Reads the files of [`Identity::write`]. [`crate::Mesh::new`] checks their content.
     pub fn read(folder: &Path) -> Result<Identity, CaError> {
         Ok(Identity {
             chain_pem: read(folder, NODE_CERTIFICATE)?,
@@ -236,11 +236,6 @@ pub fn certificate_dates(pem: &str) -> Result<Range<SystemTime>, CaError> {
     let at = |seconds: i64| UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
     let validity = parsed.validity();
     Ok(at(validity.not_before.timestamp())..at(validity.not_after.timestamp()))
-}
-
-/// Reads the certificate of the CA, which every node has, from `ca.crt`.
-pub fn read_ca_certificate(folder: &Path) -> Result<String, CaError> {
-    read(folder, CA_CERTIFICATE)
 }
 
 /// Durably writes a PEM file that only its owner may read.
@@ -348,7 +343,7 @@ mod tests {
         let again = Ca::read(path).expect("read");
         assert_eq!(again.cluster(), "test-1");
         assert_eq!(again.certificate_pem(), ca.certificate_pem());
-        assert_eq!(read_ca_certificate(path).expect("read"), ca.certificate_pem());
+        assert_eq!(read(path, CA_CERTIFICATE).expect("read"), ca.certificate_pem());
         let read = Identity::read(path).expect("read");
         assert_eq!((read.chain_pem, read.key_pem), (identity.chain_pem, identity.key_pem));
         for key in [CA_KEY, NODE_KEY] {

@@ -13,7 +13,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use sha2::{Digest, Sha256};
 
-use crate::core::hex;
+use litefs_py_base::hex;
 
 const PREFIX: &str = "lfs1";
 
@@ -136,7 +136,7 @@ impl FromStr for JoinToken {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mesh::Ca;
+    use crate::Ca;
 
     #[test]
     fn a_token_is_read_back_and_a_truncated_one_is_refused() {

@@ -13,12 +13,12 @@ use tokio_rustls::{TlsConnector, TlsStream};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::messages::{JoinAnswer, JoinHandler, JoinRequest, decode, encode};
-use crate::core::config::check_address;
-use crate::mesh::framing::frame::Connection;
-use crate::mesh::identity::names;
-use crate::mesh::identity::token::{JoinToken, der_sha256};
-use crate::mesh::purpose::JOIN_ALPN;
-use crate::mesh::tls;
+use crate::framing::frame::Connection;
+use crate::identity::names;
+use crate::identity::token::{JoinToken, der_sha256};
+use crate::purpose::JOIN_ALPN;
+use crate::tls;
+use litefs_py_base::config::check_address;
 
 /// The longest request and answer, in bytes.
 pub const MESSAGE_MAX: usize = 256 << 10;

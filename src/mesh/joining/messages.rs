@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
-use crate::core::NodeId;
+use litefs_py_base::NodeId;
 
 /// A difference of the clocks above this is reported, in milliseconds.
 pub const CLOCK_OFF: u64 = 10_000;

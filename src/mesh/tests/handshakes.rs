@@ -241,7 +241,7 @@ async fn a_port_in_use_says_so() {
     config.me.address = node.address();
     let mesh = Mesh::new(config).expect("a mesh");
     let handlers = Handlers {
-        application: Arc::new(crate::mesh::NoStreams),
+        application: Arc::new(crate::NoStreams),
         rpc: Arc::new(TestRpc { gate: Arc::new(Semaphore::new(0)), held: Arc::default() }),
         raft: Arc::new(NoStreams),
         bulk: Arc::new(NoStreams),

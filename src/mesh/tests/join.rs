@@ -25,7 +25,7 @@ struct JoinServer {
 async fn join_server(ca: &Ca) -> JoinServer {
     let asked = Arc::new(Recorder::default());
     let handlers = Handlers {
-        application: Arc::new(crate::mesh::NoStreams),
+        application: Arc::new(crate::NoStreams),
         rpc: Arc::new(TestRpc { gate: Arc::new(Semaphore::new(0)), held: Arc::default() }),
         raft: Arc::new(NoStreams),
         bulk: Arc::new(NoStreams),

@@ -1,4 +1,4 @@
-//! The room's tests that need two nodes: in one process, over loopback, port 0.
+//! The crate's tests that need two nodes: in one process, over loopback, port 0.
 
 mod calls;
 mod handshakes;
@@ -18,7 +18,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout};
 
 use super::*;
-use crate::core::NodeId;
+use litefs_py_base::NodeId;
 
 /// For whatever should happen soon, on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -126,7 +126,7 @@ impl Node {
         let (raft_sender, raft) = mpsc::unbounded_channel();
         let (bulk_sender, bulk) = mpsc::unbounded_channel();
         let handlers = Handlers {
-            application: Arc::new(crate::mesh::NoStreams),
+            application: Arc::new(crate::NoStreams),
             rpc: Arc::new(TestRpc { gate: Arc::clone(&gate), held: Arc::clone(&held) }),
             raft: Arc::new(ToTest(raft_sender)),
             bulk: Arc::new(ToTest(bulk_sender)),

@@ -3,8 +3,8 @@
 use tokio::sync::broadcast::{self, Receiver};
 
 use super::*;
-use crate::mesh::connection::handshake;
-use crate::mesh::tls;
+use crate::connection::handshake;
+use crate::tls;
 
 async fn next(events: &mut Receiver<PeerEvent>, node: NodeId) -> PeerEventKind {
     loop {
@@ -111,8 +111,7 @@ async fn a_call_that_times_out_leaves_no_waiter_behind() {
     let _link = soon("the link's hello", frozen(&ca, &listener)).await;
     let (ours, _theirs) =
         tokio::join!(mesh.connect(NodeId(2), Purpose::Rpc), frozen(&ca, &listener));
-    let (caller, driver) =
-        crate::mesh::calls::caller::start(NodeId(2), ours.expect("a connection"));
+    let (caller, driver) = crate::calls::caller::start(NodeId(2), ours.expect("a connection"));
     let driver = tokio::spawn(driver.run());
     let short = Duration::from_millis(20);
     let deadline = tokio::time::Instant::now() + short;

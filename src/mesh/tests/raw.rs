@@ -24,7 +24,7 @@ impl Raw<'_> {
         let mut roots = RootCertStore::empty();
         let ca = CertificateDer::from_pem_slice(self.ca.certificate_pem().as_bytes());
         roots.add(ca.expect("PEM")).expect("a CA");
-        let builder = ClientConfig::builder_with_provider(crate::mesh::crypto_provider())
+        let builder = ClientConfig::builder_with_provider(crate::tls::crypto_provider())
             .with_protocol_versions(&[self.version])
             .expect("a version")
             .with_root_certificates(roots);

@@ -8,15 +8,15 @@ use parking_lot::{Mutex, RwLock};
 
 use super::interrupts::Interrupts;
 use super::kernel::FileCache;
-use crate::core::Position;
-use crate::files::{
+use crate::nodes::attributes::of_entry;
+use crate::nodes::inodes::{instance_of, node_of};
+use crate::process;
+use crate::shared::Shared;
+use litefs_py_base::Position;
+use litefs_py_files::{
     Asked, CacheTimes, Entry, FileError, FileId, Files, Instance, Opener, ROOT, RequestId, Stat,
 };
-use crate::fuse::{Connection, FileAttr, FileHandle, INodeNo, OpenFlags, Request};
-use crate::mount::nodes::attributes::of_entry;
-use crate::mount::nodes::inodes::{instance_of, node_of};
-use crate::mount::process;
-use crate::mount::shared::Shared;
+use litefs_py_fuse::{Connection, FileAttr, FileHandle, INodeNo, OpenFlags, Request};
 
 /// Handles of ordinary files have this bit, and the number of the request that opened them. So an OPEN that the kernel
 /// repeats for the next daemon leaves no second handle.
@@ -28,7 +28,7 @@ const RETRYING_MAX: usize = 256;
 pub type Result<T> = std::result::Result<T, FileError>;
 
 /// What all calls share.
-pub(in crate::mount) struct Folders {
+pub(crate) struct Folders {
     pub(super) shared: Arc<Shared>,
     pub(super) files: Arc<Files>,
     /// Held while a database is bound to an inode, or unbound from it.

@@ -3,10 +3,10 @@
 use rustix::fs::FallocateFlags;
 
 use super::call::{Answer, Call, Result, errno};
-use crate::files::{Asked, Instance, NewAttributes, Opener, ROOT, Subject, Writing};
-use crate::fuse::{Attributes, FileHandle, OpenFlags, Operation};
-use crate::mount::nodes::attributes::of_entry;
-use crate::mount::nodes::inodes::node_of;
+use crate::nodes::attributes::of_entry;
+use crate::nodes::inodes::node_of;
+use litefs_py_files::{Asked, Instance, NewAttributes, Opener, ROOT, Subject, Writing};
+use litefs_py_fuse::{Attributes, FileHandle, OpenFlags, Operation};
 
 impl Call<'_> {
     pub async fn on_content(&self, instance: Instance) -> Result<Answer> {

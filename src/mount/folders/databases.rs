@@ -11,16 +11,18 @@ use std::time::{Duration, Instant};
 
 use super::call::{Answer, Call, Result, errno};
 use super::xattrs::is_about_xattrs;
-use crate::commit::Except;
-use crate::commit::file_api::{self, FileKind, Handle};
-use crate::core::DatabaseName;
-use crate::files::{self, CLOSE_TIMEOUT, FileError, FileId, Instance, NewAttributes, Opener};
-use crate::fuse::{Attributes, FileType, OpenFlags, Operation};
-use crate::mount::listings::Entry;
-use crate::mount::nodes::inodes::{Inode, instance_of, node_of};
-use crate::mount::nodes::names::Part;
-use crate::mount::nodes::table::KnownDatabase;
-use crate::mount::process::{self, is_copier};
+use crate::listings::Entry;
+use crate::nodes::inodes::{Inode, instance_of, node_of};
+use crate::nodes::names::Part;
+use crate::nodes::table::KnownDatabase;
+use crate::process::{self, is_copier};
+use litefs_py_base::DatabaseName;
+use litefs_py_commit::Except;
+use litefs_py_commit::file_api::{self, FileKind, Handle};
+use litefs_py_files::{
+    self as files, CLOSE_TIMEOUT, FileError, FileId, Instance, NewAttributes, Opener,
+};
+use litefs_py_fuse::{Attributes, FileType, OpenFlags, Operation};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -80,8 +82,7 @@ impl Call<'_> {
         let own = instance_of(node).filter(|instance| instance.file == entry.id);
         let instance = own
             .map_or_else(|| self.files.instance_of(&entry, |other| self.is_database(other)), Ok)?;
-        let opener =
-            Opener { pid: crate::mount::process::of_thread(self.request.thread), may_map: true };
+        let opener = Opener { pid: crate::process::of_thread(self.request.thread), may_map: true };
         let handles = known.files.main_handles();
         handles.iter().try_for_each(|handle| self.files.open(instance, handle.0, true, opener))?;
         if own.is_none() {

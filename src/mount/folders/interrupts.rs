@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 const EARLY_MAX: usize = 4096;
 
 #[derive(Default)]
-pub(in crate::mount) struct Interrupts(Mutex<State>);
+pub(crate) struct Interrupts(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -27,7 +27,7 @@ impl Drop for Registration<'_> {
 }
 
 impl Interrupts {
-    pub(in crate::mount) fn raise(&self, request: u64) {
+    pub(crate) fn raise(&self, request: u64) {
         let mut state = self.0.lock();
         // The receiver wakes when its sender is dropped.
         if state.waiting.remove(&request).is_none() {

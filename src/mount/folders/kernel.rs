@@ -4,10 +4,10 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::files::{Instance, Kernel};
-use crate::fuse::{Connection, Notifier};
-use crate::mount::nodes::inodes::node_of;
-use crate::mount::nodes::notify::report;
+use crate::nodes::inodes::node_of;
+use crate::nodes::notify::report;
+use litefs_py_files::{Instance, Kernel};
+use litefs_py_fuse::{Connection, Notifier};
 
 pub(super) struct FileCache {
     notifier: Notifier,

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use super::call::{Answer, Call, Result};
-use crate::commit::file_api::is_of_sqlite;
-use crate::core::ports::{ByteRange, LockKind};
-use crate::files::{Caller, FileError, FileId, Holder, Instance, LockRequest, Locker};
-use crate::fuse::{FileHandle, Lock, LockOwner};
-use crate::mount::locks::{kind_of, type_of};
+use crate::locks::{kind_of, type_of};
+use litefs_py_base::ports::{ByteRange, LockKind};
+use litefs_py_commit::file_api::is_of_sqlite;
+use litefs_py_files::{Caller, FileError, FileId, Holder, Instance, LockRequest, Locker};
+use litefs_py_fuse::{FileHandle, Lock, LockOwner};
 
 /// The kernel releases a `flock` only after `close` has returned. A non-blocking request waits this long for that.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(100);

@@ -10,16 +10,18 @@ use rustix::fs::RenameFlags;
 
 use super::call::{Answer, Call, Result, errno, folder_of};
 use super::databases::path_of;
-use crate::core::DatabaseName;
-use crate::files::{
+use crate::listings::Entry;
+use crate::nodes::inodes::{GENERATION, instance_of, number_of};
+use crate::nodes::names::{BadName, Part, Special, database_of_super_journal};
+use crate::process;
+use litefs_py_base::DatabaseName;
+use litefs_py_files::{
     Asked, CacheTimes, FileError, FileId, Files, Found, Instance, NewEntry, Permissions, ROOT,
     Renaming, Subject,
 };
-use crate::fuse::{FileAttr, FileHandle, FileType, FolderListing, INodeNo, OpenFlags, Operation};
-use crate::mount::listings::Entry;
-use crate::mount::nodes::inodes::{GENERATION, instance_of, number_of};
-use crate::mount::nodes::names::{BadName, Part, Special, database_of_super_journal};
-use crate::mount::process;
+use litefs_py_fuse::{
+    FileAttr, FileHandle, FileType, FolderListing, INodeNo, OpenFlags, Operation,
+};
 
 fn is_reserved(folder: FileId, name: &OsStr) -> bool {
     folder == ROOT

@@ -5,12 +5,12 @@ use std::os::unix::ffi::OsStrExt;
 
 use super::call::{Answer, Call, Folders, Result};
 use super::xattrs::is_about_xattrs;
-use crate::files::FileError;
-use crate::fuse::{Errno, FopenFlags, INodeNo, Opened, Operation, Reply, Request};
-use crate::mount::lock_caches::key_of;
-use crate::mount::nodes::caching::{FOLDER_TTL, NO_CACHING};
-use crate::mount::nodes::inodes::{GENERATION, Inode, instance_of, node_of};
-use crate::mount::nodes::names::Part;
+use crate::lock_caches::key_of;
+use crate::nodes::caching::{FOLDER_TTL, NO_CACHING};
+use crate::nodes::inodes::{GENERATION, Inode, instance_of, node_of};
+use crate::nodes::names::Part;
+use litefs_py_files::FileError;
+use litefs_py_fuse::{Errno, FopenFlags, INodeNo, Opened, Operation, Reply, Request};
 
 impl Folders {
     /// What an inode stands for now: an entry of the tree, or a file of a database.

@@ -5,8 +5,8 @@ use std::os::unix::ffi::OsStrExt;
 use rustix::fs::XattrFlags;
 
 use super::call::{Answer, Call, Result, errno};
-use crate::files::{FileId, Subject, is_stored_xattr};
-use crate::fuse::Operation;
+use litefs_py_files::{FileId, Subject, is_stored_xattr};
+use litefs_py_fuse::Operation;
 
 pub fn is_about_xattrs(operation: &Operation<'_>) -> bool {
     matches!(

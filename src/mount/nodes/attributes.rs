@@ -3,12 +3,12 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
-use crate::files::{Instance, Permissions, Stat, database_mtime_ns};
-use crate::fuse::{Errno, FileAttr, FileType, INodeNo};
-use crate::mount::nodes::inodes::{Inode, instance_of, node_of, number_of};
-use crate::mount::nodes::names::{Part, Special};
-use crate::mount::nodes::special;
-use crate::mount::nodes::table::{InodeTable, KnownDatabase};
+use crate::nodes::inodes::{Inode, instance_of, node_of, number_of};
+use crate::nodes::names::{Part, Special};
+use crate::nodes::special;
+use crate::nodes::table::{InodeTable, KnownDatabase};
+use litefs_py_files::{Instance, Permissions, Stat, database_mtime_ns};
+use litefs_py_fuse::{Errno, FileAttr, FileType, INodeNo};
 
 /// The preferred size of a read in bytes, which SQLite and `cp` use.
 const BLOCK: u32 = 4096;
@@ -20,13 +20,13 @@ const READ_BITS: u16 = 0o444;
 /// The owner and the mode from the settings, which are the same for all files. The kernel enforces them
 /// (`default_permissions`).
 #[derive(Debug, Clone, Copy)]
-pub(in crate::mount) struct Ownership {
-    pub(in crate::mount) owner: u32,
-    pub(in crate::mount) group: u32,
+pub(crate) struct Ownership {
+    pub(crate) owner: u32,
+    pub(crate) group: u32,
     /// The mode of database files. Whoever may read them may also enter the directory.
-    pub(in crate::mount) mode: u16,
+    pub(crate) mode: u16,
     /// The timestamp of files that do not change while the mount exists.
-    pub(in crate::mount) since: SystemTime,
+    pub(crate) since: SystemTime,
 }
 
 fn time(ns: i64) -> SystemTime {
@@ -34,7 +34,7 @@ fn time(ns: i64) -> SystemTime {
     if ns < 0 { SystemTime::UNIX_EPOCH - distance } else { SystemTime::UNIX_EPOCH + distance }
 }
 
-pub(in crate::mount) fn of_entry(instance: Instance, stat: &Stat) -> FileAttr {
+pub(crate) fn of_entry(instance: Instance, stat: &Stat) -> FileAttr {
     let (entry, own) = (&stat.entry, Ownership::of(stat.entry.permissions));
     FileAttr {
         node: node_of(instance),
@@ -52,7 +52,7 @@ impl Ownership {
         Self { owner: uid, group: gid, mode: mode as u16 & 0o7777, since: SystemTime::UNIX_EPOCH }
     }
 
-    pub(in crate::mount) fn folder(&self) -> FileAttr {
+    pub(crate) fn folder(&self) -> FileAttr {
         let enter = (self.mode & READ_BITS) >> 2;
         FileAttr {
             kind: FileType::Directory,
@@ -61,11 +61,7 @@ impl Ownership {
         }
     }
 
-    pub(in crate::mount) fn special(
-        &self,
-        which: Special,
-        inodes: &InodeTable,
-    ) -> Result<FileAttr, Errno> {
+    pub(crate) fn special(&self, which: Special, inodes: &InodeTable) -> Result<FileAttr, Errno> {
         let number = Inode::Special(which).number().ok_or(Errno::EOVERFLOW)?;
         let content = special::content(which, inodes.databases.as_ref()).ok_or(Errno::ENOENT)?;
         Ok(self.attributes(number, self.mode & READ_BITS, len(&content), SystemTime::now()))
@@ -73,7 +69,7 @@ impl Ownership {
 
     /// A file that was removed and is still open has a link count of 0. SQLite checks for that, and the kernel forgets
     /// the inode at the last close.
-    pub(in crate::mount) fn part(
+    pub(crate) fn part(
         &self,
         known: &KnownDatabase,
         part: Part,
@@ -125,7 +121,7 @@ impl Ownership {
 
     /// Whether the requested mode and owner are the present ones. When SQLite runs as root, it gives each journal and
     /// WAL the owner of its database, which they already have here.
-    pub(in crate::mount) fn is_already(
+    pub(crate) fn is_already(
         self,
         attributes: &FileAttr,
         mode: Option<u32>,

@@ -8,15 +8,15 @@ use std::{fs, io};
 
 use parking_lot::RwLock;
 
-use crate::fuse::INodeNo;
+use litefs_py_fuse::INodeNo;
 
-pub(in crate::mount) struct Bindings {
+pub(crate) struct Bindings {
     folder: PathBuf,
     slots: RwLock<HashMap<INodeNo, u64>>,
 }
 
 impl Bindings {
-    pub(in crate::mount) fn new(folder: PathBuf) -> Self {
+    pub(crate) fn new(folder: PathBuf) -> Self {
         Self { folder, slots: RwLock::default() }
     }
 
@@ -25,7 +25,7 @@ impl Bindings {
     }
 
     /// Reads the previous daemon's bindings, and returns the inode of each slot.
-    pub(in crate::mount) fn load(&self) -> HashMap<u64, INodeNo> {
+    pub(crate) fn load(&self) -> HashMap<u64, INodeNo> {
         let read = |file: fs::DirEntry| {
             let name = file.file_name();
             let (inode, slot) = name.to_str()?.split_once('-')?;
@@ -37,18 +37,18 @@ impl Bindings {
     }
 
     /// Removes all bindings, before a new mount starts.
-    pub(in crate::mount) fn clear(&self) -> io::Result<()> {
+    pub(crate) fn clear(&self) -> io::Result<()> {
         if self.folder.exists() {
             fs::remove_dir_all(&self.folder)?;
         }
         fs::create_dir_all(&self.folder)
     }
 
-    pub(in crate::mount) fn slot_of(&self, inode: INodeNo) -> Option<u64> {
+    pub(crate) fn slot_of(&self, inode: INodeNo) -> Option<u64> {
         self.slots.read().get(&inode).copied()
     }
 
-    pub(in crate::mount) fn add(&self, inode: INodeNo, slot: u64) {
+    pub(crate) fn add(&self, inode: INodeNo, slot: u64) {
         if let Err(error) = fs::File::create(self.path(inode, slot)) {
             tracing::warn!(%error, slot, "programs will have to open a database again after a restart");
         }
@@ -56,7 +56,7 @@ impl Bindings {
     }
 
     /// Does nothing if the inode stands for another database by now.
-    pub(in crate::mount) fn remove(&self, inode: INodeNo, slot: u64) {
+    pub(crate) fn remove(&self, inode: INodeNo, slot: u64) {
         let mut slots = self.slots.write();
         if slots.get(&inode) == Some(&slot) {
             slots.remove(&inode);

@@ -12,22 +12,22 @@
 
 use std::time::Duration;
 
-use crate::fuse::FopenFlags;
-use crate::mount::nodes::names::Part;
+use crate::nodes::names::Part;
+use litefs_py_fuse::FopenFlags;
 
 /// How long the kernel caches the directory's attributes, which do not change.
-pub(in crate::mount) const FOLDER_TTL: Duration = Duration::from_secs(1);
+pub(crate) const FOLDER_TTL: Duration = Duration::from_secs(1);
 
 /// For all files, because other processes or this daemon may change them at any time. Reads from the page cache do not
 /// ask for attributes.
-pub(in crate::mount) const NO_CACHING: Duration = Duration::ZERO;
+pub(crate) const NO_CACHING: Duration = Duration::ZERO;
 
 /// The flags for a file that is generated on each read. It has no locks, so it needs no FLUSH.
-pub(in crate::mount) const GENERATED_FILE: FopenFlags =
+pub(crate) const GENERATED_FILE: FopenFlags =
     FopenFlags::FOPEN_DIRECT_IO.union(FopenFlags::FOPEN_NOFLUSH);
 
 /// The flags with which a file is opened, except for a shm in passthrough.
-pub(in crate::mount) fn open_flags(part: Part) -> FopenFlags {
+pub(crate) fn open_flags(part: Part) -> FopenFlags {
     match part {
         // Both need FLUSH, because it releases POSIX locks.
         Part::Database | Part::Shm => FopenFlags::FOPEN_KEEP_CACHE,
@@ -44,7 +44,7 @@ pub(in crate::mount) fn open_flags(part: Part) -> FopenFlags {
 
 /// The flags for the daemon's own open of a shm through the mount. With FLUSH, closing the file would wait for an
 /// answer from this very process. A killed daemon cannot give one, and would hang in the kernel forever.
-pub(in crate::mount) const OWN_SHM: FopenFlags =
+pub(crate) const OWN_SHM: FopenFlags =
     FopenFlags::FOPEN_KEEP_CACHE.union(FopenFlags::FOPEN_NOFLUSH);
 
 #[cfg(test)]

@@ -3,14 +3,14 @@
 //! Rule 17: a number lives as long as the database's incarnation, and is never reused. It is made of the kind of file
 //! and of the incarnation's slot, which the write path assigns only once. A journal that is deleted and created again
 //! keeps its number. The WAL has two numbers, as
-//! [`KnownDatabase::wal_number`](crate::mount::nodes::table::KnownDatabase::wal_number) explains.
+//! [`KnownDatabase::wal_number`](crate::nodes::table::KnownDatabase::wal_number) explains.
 
-use crate::files::{FileId, Instance, ROOT};
-use crate::fuse::{Generation, INodeNo};
-use crate::mount::nodes::names::{Part, Special};
+use crate::nodes::names::{Part, Special};
+use litefs_py_files::{FileId, Instance, ROOT};
+use litefs_py_fuse::{Generation, INodeNo};
 
 /// Inode numbers are never reused, so there is only one generation.
-pub(in crate::mount) const GENERATION: Generation = Generation(1);
+pub(crate) const GENERATION: Generation = Generation(1);
 
 /// Lower numbers belong to the directory, and to files that are not part of a database.
 const FIRST: u64 = 16;
@@ -18,7 +18,7 @@ const FIRST: u64 = 16;
 const PER_DATABASE: u64 = 8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::mount) enum Inode {
+pub(crate) enum Inode {
     Folder,
     Special(Special),
     Part { slot: u64, part: Part },
@@ -26,7 +26,7 @@ pub(in crate::mount) enum Inode {
 
 impl Inode {
     /// Returns `None` if the slot is so high that its numbers overflow. No such slot is ever assigned.
-    pub(in crate::mount) fn number(self) -> Option<INodeNo> {
+    pub(crate) fn number(self) -> Option<INodeNo> {
         match self {
             Inode::Folder => Some(INodeNo::ROOT),
             Inode::Special(Special::Primary) => Some(INodeNo(2)),
@@ -37,7 +37,7 @@ impl Inode {
         }
     }
 
-    pub(in crate::mount) fn of(number: INodeNo) -> Option<Inode> {
+    pub(crate) fn of(number: INodeNo) -> Option<Inode> {
         match number.0 {
             1 => Some(Inode::Folder),
             2 => Some(Inode::Special(Special::Primary)),
@@ -59,16 +59,16 @@ impl Inode {
 const IN_TREE: u64 = 1 << 62;
 
 /// The inode numbers of lock caches. Those of databases never get this high either.
-pub(in crate::mount) const LOCK_CACHES: std::ops::Range<u64> = 1 << 61..IN_TREE;
+pub(crate) const LOCK_CACHES: std::ops::Range<u64> = 1 << 61..IN_TREE;
 
 /// Programs see an entry's id plus this as its inode number, which is the same on all nodes and for all versions.
 const FIRST_IN_TREE: u64 = 1 << 40;
 
-pub(in crate::mount) fn node_of(instance: Instance) -> INodeNo {
+pub(crate) fn node_of(instance: Instance) -> INodeNo {
     INodeNo(IN_TREE | instance.file.cast_unsigned() << u16::BITS | u64::from(instance.number))
 }
 
-pub(in crate::mount) fn instance_of(node: INodeNo) -> Option<Instance> {
+pub(crate) fn instance_of(node: INodeNo) -> Option<Instance> {
     if node == INodeNo::ROOT {
         return Some(Instance { file: ROOT, number: 0 });
     }
@@ -76,12 +76,12 @@ pub(in crate::mount) fn instance_of(node: INodeNo) -> Option<Instance> {
     Some(Instance { file: (bits >> u16::BITS).cast_signed(), number: bits as u16 })
 }
 
-pub(in crate::mount) fn number_of(file: FileId) -> INodeNo {
+pub(crate) fn number_of(file: FileId) -> INodeNo {
     if file == ROOT { INodeNo::ROOT } else { INodeNo(FIRST_IN_TREE + file.cast_unsigned()) }
 }
 
 /// The second number of a database's WAL.
-pub(in crate::mount) fn second_wal(slot: u64) -> Option<INodeNo> {
+pub(crate) fn second_wal(slot: u64) -> Option<INodeNo> {
     slot.checked_mul(PER_DATABASE)?.checked_add(FIRST + SECOND_WAL).map(INodeNo)
 }
 

@@ -2,12 +2,12 @@
 
 use std::ffi::OsStr;
 
-use crate::commit::file_api::FileKind;
-use crate::core::{DatabaseName, NameError};
+use litefs_py_base::{DatabaseName, NameError};
+use litefs_py_commit::file_api::FileKind;
 
 /// The files that the directory shows of each database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::mount) enum Part {
+pub(crate) enum Part {
     Database,
     Journal,
     Wal,
@@ -17,11 +17,11 @@ pub(in crate::mount) enum Part {
 }
 
 impl Part {
-    pub(in crate::mount) const ALL: [Part; 5] =
+    pub(crate) const ALL: [Part; 5] =
         [Part::Database, Part::Journal, Part::Wal, Part::Shm, Part::Position];
 
     /// The suffix that follows the database's name.
-    pub(in crate::mount) fn suffix(self) -> &'static str {
+    pub(crate) fn suffix(self) -> &'static str {
         match self {
             Part::Database => "",
             Part::Journal => "-journal",
@@ -32,7 +32,7 @@ impl Part {
     }
 
     /// The write path's name for this file. Returns `None` for `-pos`, which the mount generates.
-    pub(in crate::mount) fn file(self) -> Option<FileKind> {
+    pub(crate) fn file(self) -> Option<FileKind> {
         match self {
             Part::Database => Some(FileKind::Database),
             Part::Journal => Some(FileKind::Journal),
@@ -45,7 +45,7 @@ impl Part {
 
 /// The files that belong to no database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::mount) enum Special {
+pub(crate) enum Special {
     /// `.primary` has the primary's name. It exists only while another node is the primary.
     Primary,
     /// `.lag`: milliseconds behind the primary.
@@ -53,9 +53,9 @@ pub(in crate::mount) enum Special {
 }
 
 impl Special {
-    pub(in crate::mount) const ALL: [Special; 2] = [Special::Primary, Special::Lag];
+    pub(crate) const ALL: [Special; 2] = [Special::Primary, Special::Lag];
 
-    pub(in crate::mount) fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Special::Primary => ".primary",
             Special::Lag => ".lag",
@@ -64,14 +64,14 @@ impl Special {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::mount) enum Name {
+pub(crate) enum Name {
     Special(Special),
     File(DatabaseName, Part),
 }
 
 /// Why a name is invalid on the mount.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(in crate::mount) enum BadName {
+pub(crate) enum BadName {
     #[error("the name is not UTF-8")]
     Encoding,
     #[error(
@@ -84,7 +84,7 @@ pub(in crate::mount) enum BadName {
 }
 
 /// Parses a name in a flat mount, or a path.
-pub(in crate::mount) fn parse(name: &OsStr, is_path: bool) -> Result<Name, BadName> {
+pub(crate) fn parse(name: &OsStr, is_path: bool) -> Result<Name, BadName> {
     let database = |name: &str| {
         if is_path && name != DatabaseName::TREE {
             DatabaseName::of_path(name)
@@ -111,7 +111,7 @@ pub(in crate::mount) fn parse(name: &OsStr, is_path: bool) -> Result<Name, BadNa
 
 /// SQLite names a super-journal `"%s-mj%06X9%02X"` (`vdbeCommit` in vdbeaux.c). That gives nine hexadecimal digits, of
 /// which the seventh is a 9.
-pub(in crate::mount) fn database_of_super_journal(name: &str) -> Option<&str> {
+pub(crate) fn database_of_super_journal(name: &str) -> Option<&str> {
     let (database, digits) = name.rsplit_once("-mj")?;
     (digits.len() == 9 && digits.bytes().all(|b| b.is_ascii_hexdigit())).then_some(database)
 }

@@ -11,37 +11,37 @@ use std::sync::mpsc::channel;
 use std::thread;
 use std::time::Duration;
 
-use crate::core::DatabaseName;
-use crate::core::ports::KernelCache;
-use crate::fuse::{INodeNo, Notifier};
-use crate::mount::nodes::inodes::Inode;
-use crate::mount::nodes::names::Part;
+use crate::nodes::inodes::Inode;
+use crate::nodes::names::Part;
+use litefs_py_base::DatabaseName;
+use litefs_py_base::ports::KernelCache;
+use litefs_py_fuse::{INodeNo, Notifier};
 
 /// How long the answer to a refused write waits for the kernel to drop its bytes.
 const DROP_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The kernel's cache of one database file.
-pub(in crate::mount) struct DatabaseCache {
-    pub(in crate::mount) notifier: Notifier,
-    pub(in crate::mount) inode: INodeNo,
-    pub(in crate::mount) slot: u64,
-    pub(in crate::mount) name: DatabaseName,
-    pub(in crate::mount) removals: Removals,
+pub(crate) struct DatabaseCache {
+    pub(crate) notifier: Notifier,
+    pub(crate) inode: INodeNo,
+    pub(crate) slot: u64,
+    pub(crate) name: DatabaseName,
+    pub(crate) removals: Removals,
 }
 
 /// Counts the unanswered removals in the directory. The kernel keeps the directory locked during each one.
 #[derive(Clone, Default)]
-pub(in crate::mount) struct Removals(Arc<AtomicUsize>);
+pub(crate) struct Removals(Arc<AtomicUsize>);
 
 impl Removals {
     /// Counts one removal until the returned guard is dropped.
-    pub(in crate::mount) fn begin(&self) -> Removal {
+    pub(crate) fn begin(&self) -> Removal {
         self.0.fetch_add(1, Ordering::AcqRel);
         Removal(self.clone())
     }
 }
 
-pub(in crate::mount) struct Removal(Removals);
+pub(crate) struct Removal(Removals);
 
 impl Drop for Removal {
     fn drop(&mut self) {
@@ -55,7 +55,7 @@ impl DatabaseCache {
     /// The kernel copies a write into its cache before it asks, and Linux 7.3 keeps it there after an error. It may
     /// hold a page locked until the answer: then the answer goes first, and the page is dropped as soon as it is
     /// unlocked.
-    pub(in crate::mount) fn drop_refused(
+    pub(crate) fn drop_refused(
         self,
         offset: u64,
         len: u64,
@@ -121,7 +121,7 @@ impl KernelCache for DatabaseCache {
 }
 
 /// Logs a failed notification, unless the mount has ended and has no cache any more.
-pub(in crate::mount) fn report(error: &io::Error) {
+pub(crate) fn report(error: &io::Error) {
     let ended = matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ENOTCONN | libc::EPERM));
     if !ended {
         tracing::error!(%error, "the kernel refused a cache notification");

@@ -3,12 +3,12 @@
 //! - **Passthrough** (kernel 6.9 and later, with `CAP_SYS_ADMIN`): the kernel hands reads, writes
 //!   and mappings to the backing file, which the daemon maps as well. Locks still come here.
 //! - **Through the mount** (otherwise): the kernel has one page cache of the shm, and the daemon shares it by opening
-//!   the file through its own mount. The documentation of [`crate::mount`] lists the precautions.
+//!   the file through its own mount. The documentation of [`crate`] lists the precautions.
 //!
 //! Rule 3: in both cases, the daemon has the shm before the first application has it open. A FUSE worker cannot make
 //! the daemon's own open, because it would wait for itself. So another thread makes it, and the application's open is
 //! answered afterwards. That thread's lookup needs the directory's lock, which the application must not hold meanwhile.
-//! Therefore a lookup finds the shm before it exists ([`folder`](crate::mount::folder)), and the kernel sends OPEN
+//! Therefore a lookup finds the shm before it exists ([`folder`](crate::folder)), and the kernel sends OPEN
 //! instead of CREATE.
 
 use std::any::Any;
@@ -19,24 +19,24 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::commit::file_api;
-use crate::fuse::{BackingId, Errno, FileHandle};
+use litefs_py_commit::file_api;
+use litefs_py_fuse::{BackingId, Errno, FileHandle};
 
 /// A callback that runs when the daemon has the shm open.
-pub(in crate::mount) type Waiting = Box<dyn FnOnce(Result<(), Errno>) + Send>;
+pub(crate) type Waiting = Box<dyn FnOnce(Result<(), Errno>) + Send>;
 
 /// No handle has this number.
 const NONE: u64 = 0;
 
 /// How the shm of one database is shared.
-pub(in crate::mount) struct Shm {
+pub(crate) struct Shm {
     state: Mutex<State>,
     /// The daemon's own handle, which the write path does not know of.
     own: AtomicU64,
 }
 
 #[derive(Default)]
-pub(in crate::mount) enum State {
+pub(crate) enum State {
     #[default]
     New,
     Passthrough(Backed),
@@ -49,7 +49,7 @@ pub(in crate::mount) enum State {
 }
 
 /// The kernel requires the same backing file for all handles of an inode that are open at the same time.
-pub(in crate::mount) struct Backed {
+pub(crate) struct Backed {
     backing: Arc<BackingId>,
     /// The number of open handles.
     open: u64,
@@ -64,13 +64,13 @@ impl Default for Shm {
 }
 
 impl Shm {
-    pub(in crate::mount) fn state(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }
 
     /// Returns the kernel's id of the backing file, which `register` creates at the first open. Each call must be
     /// followed by one of [`Self::closed`].
-    pub(in crate::mount) fn backing(
+    pub(crate) fn backing(
         &self,
         files: &dyn file_api::DatabaseFiles,
         register: impl FnOnce(&File) -> io::Result<BackingId>,
@@ -93,7 +93,7 @@ impl Shm {
     }
 
     /// Adopts a backing file that the previous daemon registered. `open` is the number of open handles.
-    pub(in crate::mount) fn resume(
+    pub(crate) fn resume(
         &self,
         backing: BackingId,
         open: u64,
@@ -111,7 +111,7 @@ impl Shm {
     }
 
     /// A handle was closed. After the last one, the kernel releases the backing file.
-    pub(in crate::mount) fn closed(&self, files: &dyn file_api::DatabaseFiles) {
+    pub(crate) fn closed(&self, files: &dyn file_api::DatabaseFiles) {
         let mut state = self.state();
         if let State::Passthrough(backed) = &mut *state {
             backed.open = backed.open.saturating_sub(1);
@@ -123,19 +123,19 @@ impl Shm {
     }
 
     /// Whether this OPEN is the daemon's own.
-    pub(in crate::mount) fn is_opener(&self, thread: u32) -> bool {
+    pub(crate) fn is_opener(&self, thread: u32) -> bool {
         matches!(&*self.state(), State::Opening { thread: Some(t), .. } if *t == thread)
     }
 
-    pub(in crate::mount) fn set_own(&self, handle: FileHandle) {
+    pub(crate) fn set_own(&self, handle: FileHandle) {
         self.own.store(handle.0, Ordering::Release);
     }
 
-    pub(in crate::mount) fn is_own(&self, handle: FileHandle) -> bool {
+    pub(crate) fn is_own(&self, handle: FileHandle) -> bool {
         handle.0 != NONE && self.own.load(Ordering::Acquire) == handle.0
     }
 
-    pub(in crate::mount) fn finish(&self, result: Result<(), Errno>) {
+    pub(crate) fn finish(&self, result: Result<(), Errno>) {
         let next = if result.is_ok() { State::Opened } else { State::New };
         let before = std::mem::replace(&mut *self.state(), next);
         if let State::Opening { waiting, .. } = before {

@@ -4,18 +4,18 @@ use std::collections::HashMap;
 
 use parking_lot::Mutex;
 
-use crate::commit::file_api::Databases;
-use crate::fuse::FileHandle;
-use crate::mount::nodes::names::Special;
-use crate::mount::nodes::table::KnownDatabase;
+use crate::nodes::names::Special;
+use crate::nodes::table::KnownDatabase;
+use litefs_py_commit::file_api::Databases;
+use litefs_py_fuse::FileHandle;
 
 /// `<db>-pos` has the TXID and the checksum, with 16 hexadecimal digits each and a slash between them.
-pub(in crate::mount) fn position(known: &KnownDatabase) -> String {
+pub(crate) fn position(known: &KnownDatabase) -> String {
     format!("{}\n", known.files.position())
 }
 
 /// Returns `None` if the file does not exist. `.primary` exists only while another node is the primary.
-pub(in crate::mount) fn content(which: Special, databases: &dyn Databases) -> Option<String> {
+pub(crate) fn content(which: Special, databases: &dyn Databases) -> Option<String> {
     match which {
         Special::Primary => databases.primary().map(|name| format!("{name}\n")),
         Special::Lag => Some(format!("{}\n", databases.lag_ms())),
@@ -25,11 +25,11 @@ pub(in crate::mount) fn content(which: Special, databases: &dyn Databases) -> Op
 /// The text that each handle is reading. The content may change between two reads, and a program must not get a mix of
 /// two versions.
 #[derive(Default)]
-pub(in crate::mount) struct Texts(Mutex<HashMap<u64, String>>);
+pub(crate) struct Texts(Mutex<HashMap<u64, String>>);
 
 impl Texts {
     /// A read at offset 0 generates a new text with `make`. Other reads continue in that text.
-    pub(in crate::mount) fn read(
+    pub(crate) fn read(
         &self,
         handle: FileHandle,
         offset: u64,
@@ -46,7 +46,7 @@ impl Texts {
         text.get(start..end).unwrap_or_default().to_vec()
     }
 
-    pub(in crate::mount) fn close(&self, handle: FileHandle) {
+    pub(crate) fn close(&self, handle: FileHandle) {
         self.0.lock().remove(&handle.0);
     }
 }

@@ -11,16 +11,16 @@ use std::time::SystemTime;
 
 use parking_lot::{Mutex, RwLock};
 
-use crate::commit::file_api::{DatabaseFiles, Databases};
-use crate::core::ports::KernelCache;
-use crate::core::{DatabaseName, Position};
-use crate::files::{Entry, Files};
-use crate::fuse::{Connection, Errno, INodeNo, Notifier};
-use crate::mount::nodes::bindings::Bindings;
-use crate::mount::nodes::inodes::{self, Inode};
-use crate::mount::nodes::names::Part;
-use crate::mount::nodes::notify::{DatabaseCache, Removals, report};
-use crate::mount::nodes::shm::Shm;
+use crate::nodes::bindings::Bindings;
+use crate::nodes::inodes::{self, Inode};
+use crate::nodes::names::Part;
+use crate::nodes::notify::{DatabaseCache, Removals, report};
+use crate::nodes::shm::Shm;
+use litefs_py_base::ports::KernelCache;
+use litefs_py_base::{DatabaseName, Position};
+use litefs_py_commit::file_api::{DatabaseFiles, Databases};
+use litefs_py_files::{Entry, Files};
+use litefs_py_fuse::{Connection, Errno, INodeNo, Notifier};
 
 /// The size of the hash table that remembers which threads have looked a database up.
 const LOOKUPS: usize = 16;
@@ -31,20 +31,20 @@ const NO_INODE: u64 = 0;
 const SWEEP_SIZE_MIN: usize = 64;
 
 /// One incarnation of a database, as the kernel knows it.
-pub(in crate::mount) struct KnownDatabase {
-    pub(in crate::mount) files: Arc<dyn DatabaseFiles>,
-    pub(in crate::mount) name: DatabaseName,
-    pub(in crate::mount) slot: u64,
-    pub(in crate::mount) shm: Shm,
+pub(crate) struct KnownDatabase {
+    pub(crate) files: Arc<dyn DatabaseFiles>,
+    pub(crate) name: DatabaseName,
+    pub(crate) slot: u64,
+    pub(crate) shm: Shm,
     /// The inode of the database file. With `mount.files` it is decided when a program first asks.
-    pub(in crate::mount) main: OnceLock<INodeNo>,
+    pub(crate) main: OnceLock<INodeNo>,
     /// The thread that last opened it read-only, and the position at that time if the main file was complete.
-    pub(in crate::mount) last_copy: Mutex<(u32, Option<Position>)>,
+    pub(crate) last_copy: Mutex<(u32, Option<Position>)>,
     /// A program has removed its `-wal` or `-shm` since it was last opened.
-    pub(in crate::mount) is_wal_removed: AtomicBool,
+    pub(crate) is_wal_removed: AtomicBool,
     /// The user who last created its journal. It is 0 for root, who changes the journal's owner (`robustFchown`,
     /// `os_unix.c`).
-    pub(in crate::mount) journal_creator: AtomicU32,
+    pub(crate) journal_creator: AtomicU32,
     /// Its entry in the tree, and the tree's position at which that was read.
     entry: Mutex<Option<(Position, Option<Arc<Entry>>)>>,
     /// The total number of references that the kernel holds to its inodes.
@@ -76,15 +76,15 @@ impl KnownDatabase {
         }
     }
 
-    pub(in crate::mount) fn looked_up_by(&self, thread: u32) {
+    pub(crate) fn looked_up_by(&self, thread: u32) {
         self.lookups[thread as usize % LOOKUPS].store(thread, Ordering::Relaxed);
     }
 
     /// Whether the thread that opens a file has looked it up by name. The kernel caches none of these names
-    /// ([`NO_CACHING`](crate::mount::nodes::caching::NO_CACHING)), but it makes no lookup for a file that is
+    /// ([`NO_CACHING`](crate::nodes::caching::NO_CACHING)), but it makes no lookup for a file that is
     /// bind-mounted elsewhere. The answer may be a false negative if many threads look at once, or if the daemon cannot
     /// see the thread.
-    pub(in crate::mount) fn was_looked_up_by(&self, thread: u32) -> bool {
+    pub(crate) fn was_looked_up_by(&self, thread: u32) -> bool {
         thread != 0 && self.lookups[thread as usize % LOOKUPS].swap(0, Ordering::Relaxed) == thread
     }
 
@@ -92,23 +92,23 @@ impl KnownDatabase {
     /// answered, which takes long for a COMMIT without a quorum. A program that opens the WAL as root needs that lock,
     /// because SQLite calls fchown(2) (`robustFchown`, `os_unix.c`). So it gets the WAL's other inode (readers-go-on).
     /// Both inodes have the same bytes, because the WAL is never cached.
-    pub(in crate::mount) fn wal_number(&self) -> Option<INodeNo> {
+    pub(crate) fn wal_number(&self) -> Option<INodeNo> {
         let first = Inode::Part { slot: self.slot, part: Part::Wal }.number()?;
         let in_use = self.wal_in_use.load(Ordering::Acquire);
         if in_use == first.0 { inodes::second_wal(self.slot) } else { Some(first) }
     }
 
-    pub(in crate::mount) fn wal_write_begins(&self, inode: INodeNo) {
+    pub(crate) fn wal_write_begins(&self, inode: INodeNo) {
         self.wal_in_use.store(inode.0, Ordering::Release);
     }
 
-    pub(in crate::mount) fn wal_write_ended(&self) {
+    pub(crate) fn wal_write_ended(&self) {
         self.wal_in_use.store(NO_INODE, Ordering::Release);
     }
 
     /// When the mount first saw the present position. It is the mtime of a database whose last commit has no known
     /// time. The kernel's caching does not depend on it (`FUSE_EXPLICIT_INVAL_DATA`).
-    pub(in crate::mount) fn modified(&self) -> SystemTime {
+    pub(crate) fn modified(&self) -> SystemTime {
         let position = self.files.position();
         let mut seen = self.modified.lock();
         if seen.0 != position {
@@ -118,7 +118,7 @@ impl KnownDatabase {
     }
 
     /// Counts a reference to one of its inodes that the kernel is about to get.
-    pub(in crate::mount) fn add_reference(&self) {
+    pub(crate) fn add_reference(&self) {
         let mut references = self.references.lock();
         *references = references.saturating_add(1);
     }
@@ -131,19 +131,19 @@ impl KnownDatabase {
     }
 }
 
-pub(in crate::mount) struct InodeTable {
-    pub(in crate::mount) databases: Arc<dyn Databases>,
-    pub(in crate::mount) files: Option<Arc<Files>>,
-    pub(in crate::mount) bindings: Bindings,
+pub(crate) struct InodeTable {
+    pub(crate) databases: Arc<dyn Databases>,
+    pub(crate) files: Option<Arc<Files>>,
+    pub(crate) bindings: Bindings,
     known: RwLock<HashMap<u64, Arc<KnownDatabase>>>,
     /// The size of the table at which the next sweep runs.
     sweep_size: AtomicUsize,
     connection: OnceLock<Arc<Connection>>,
-    pub(in crate::mount) removals: Removals,
+    pub(crate) removals: Removals,
 }
 
 impl InodeTable {
-    pub(in crate::mount) fn new(
+    pub(crate) fn new(
         databases: Arc<dyn Databases>,
         files: Option<Arc<Files>>,
         bindings: PathBuf,
@@ -160,12 +160,12 @@ impl InodeTable {
     }
 
     /// Called once, before the first request.
-    pub(in crate::mount) fn use_connection(&self, connection: &Arc<Connection>) {
+    pub(crate) fn use_connection(&self, connection: &Arc<Connection>) {
         let _ = self.connection.set(Arc::clone(connection));
     }
 
     /// Resumes the previous daemon's mount, for which the kernel may hold inodes of any database.
-    pub(in crate::mount) fn resume(&self, connection: &Arc<Connection>) {
+    pub(crate) fn resume(&self, connection: &Arc<Connection>) {
         self.use_connection(connection);
         let bound = self.bindings.load();
         for files in self.databases.list() {
@@ -182,7 +182,7 @@ impl InodeTable {
     }
 
     /// Drops what the kernel has cached of databases that no application has open.
-    pub(in crate::mount) fn invalidate_closed_databases(&self) {
+    pub(crate) fn invalidate_closed_databases(&self) {
         let known: Vec<_> = self.known.read().values().cloned().collect();
         let closed = known.iter().filter(|known| !known.files.is_open());
         let ranges: Vec<_> =
@@ -193,25 +193,22 @@ impl InodeTable {
     }
 
     /// The database that has this name now.
-    pub(in crate::mount) fn find(&self, name: &DatabaseName) -> Option<Arc<KnownDatabase>> {
+    pub(crate) fn find(&self, name: &DatabaseName) -> Option<Arc<KnownDatabase>> {
         self.databases.get(name).map(|files| self.get_or_insert(files))
     }
 
     /// The database that was assigned this slot.
-    pub(in crate::mount) fn of(&self, slot: u64) -> Option<Arc<KnownDatabase>> {
+    pub(crate) fn of(&self, slot: u64) -> Option<Arc<KnownDatabase>> {
         self.known.read().get(&slot).cloned()
     }
 
     /// Whether its name still refers to it. That ends with a deletion or a restore.
-    pub(in crate::mount) fn is_current(&self, known: &KnownDatabase) -> bool {
+    pub(crate) fn is_current(&self, known: &KnownDatabase) -> bool {
         self.databases.get(&known.name).is_some_and(|files| files.slot() == known.slot)
     }
 
     /// Finds the database in the table, or adds it. On a flat mount, a new one also gets its kernel cache.
-    pub(in crate::mount) fn get_or_insert(
-        &self,
-        files: Arc<dyn DatabaseFiles>,
-    ) -> Arc<KnownDatabase> {
+    pub(crate) fn get_or_insert(&self, files: Arc<dyn DatabaseFiles>) -> Arc<KnownDatabase> {
         let slot = files.slot();
         if let Some(known) = self.of(slot) {
             return known;
@@ -237,12 +234,7 @@ impl InodeTable {
 
     /// Gives the database file the inode of an entry, or else that of its slot. `is_cached` says that the kernel may
     /// have cached other content for that inode.
-    pub(in crate::mount) fn set_main(
-        &self,
-        known: &KnownDatabase,
-        node: Option<INodeNo>,
-        is_cached: bool,
-    ) {
+    pub(crate) fn set_main(&self, known: &KnownDatabase, node: Option<INodeNo>, is_cached: bool) {
         let Some(node) = node.or(Inode::Part { slot: known.slot, part: Part::Database }.number())
         else {
             return;
@@ -256,7 +248,7 @@ impl InodeTable {
         let _ = known.main.set(node);
     }
 
-    pub(in crate::mount) fn cache_of(&self, known: &KnownDatabase) -> Option<DatabaseCache> {
+    pub(crate) fn cache_of(&self, known: &KnownDatabase) -> Option<DatabaseCache> {
         self.cache_at(known, *known.main.get()?)
     }
 
@@ -267,10 +259,7 @@ impl InodeTable {
     }
 
     /// The tree's entry beneath a database. While the tree cannot be read, it returns the last known entry.
-    pub(in crate::mount) fn entry(
-        &self,
-        known: &KnownDatabase,
-    ) -> Result<Option<Arc<Entry>>, Errno> {
+    pub(crate) fn entry(&self, known: &KnownDatabase) -> Result<Option<Arc<Entry>>, Errno> {
         let Some(files) = &self.files else { return Ok(None) };
         let (now, mut seen) = (files.position(), known.entry.lock());
         if seen.as_ref().is_none_or(|(then, _)| *then != now)
@@ -282,7 +271,7 @@ impl InodeTable {
     }
 
     /// The kernel gives `count` references back.
-    pub(in crate::mount) fn forget(&self, slot: u64, count: u64) {
+    pub(crate) fn forget(&self, slot: u64, count: u64) {
         if let Some(known) = self.of(slot)
             && known.forget(count)
         {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::local::LocalDatabases;
-use crate::mount::{Mount, MountConfig};
+use crate::{Mount, MountConfig};
 
 /// The timeout for anything that must happen, long enough for a busy machine.
 pub const SOON: Duration = Duration::from_secs(20);

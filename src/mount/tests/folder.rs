@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::fixture::{Fixture, until};
-use crate::commit::file_api::{Databases, FileKind};
-use crate::core::DatabaseName;
+use litefs_py_base::DatabaseName;
+use litefs_py_commit::file_api::{Databases, FileKind};
 
 fn errno<T: std::fmt::Debug>(result: std::io::Result<T>) -> i32 {
     result.unwrap_err().raw_os_error().unwrap()

@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use crate::commit::file_api::{
+use litefs_py_base::ports::{KernelCache, LockFile, LockKind};
+use litefs_py_base::{Checksum, DatabaseName, Position, Txid};
+use litefs_py_commit::file_api::{
     Conflict, DatabaseFiles, Databases, Errno, FileKind, Handle, LockRequest, Owner, Reply,
     ShmBacking, Writer,
 };
-use crate::core::ports::{KernelCache, LockFile, LockKind};
-use crate::core::{Checksum, DatabaseName, Position, Txid};
 
 #[derive(Default)]
 pub struct Counts {

@@ -12,7 +12,7 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
 use super::fixture::{Fixture, Python, SOON, config, require_fuse, until};
 use super::local::LocalDatabases;
-use crate::mount::{Mount, MountConfig, MountError};
+use crate::{Mount, MountConfig, MountError};
 
 fn is_mounted(path: &Path) -> bool {
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap();
@@ -133,7 +133,7 @@ fn a_killed_daemon_ends_and_its_mount_is_cleared() {
     fs::create_dir(&path).unwrap();
     fs::create_dir(&data).unwrap();
     let mut daemon = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "mount::tests::session::a_daemon_to_be_killed", "--ignored"])
+        .args(["--exact", "tests::session::a_daemon_to_be_killed", "--ignored"])
         .env(FOLDER_TTL, folders.path())
         .stdout(Stdio::null())
         .spawn()

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::sync::atomic::Ordering;
 
 use super::fixture::{Fixture, Python, until};
-use crate::commit::file_api::FileKind;
+use litefs_py_commit::file_api::FileKind;
 
 const MODES: [&str; 4] = ["wal", "delete", "truncate", "persist"];
 

@@ -12,9 +12,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::leader::Leader;
 use super::messages::{Answer, Request, keeps_changing, unavailable};
-use crate::cluster::applications::{Applications, Fenced, Guard, Report};
-use crate::core::applications::{ApplicationError, GuardAnswer, GuardReport, InstanceReport};
-use crate::files::Files;
+use litefs_py_base::applications::{ApplicationError, GuardAnswer, GuardReport, InstanceReport};
+use litefs_py_files::Files;
+use litefs_py_logic::cluster::applications::{Applications, Fenced, Guard, Report};
 
 /// A second guard of the same application is refused unless the first one has been silent for this long.
 const SILENCE_OF_DEAD_GUARD: Duration = Duration::from_millis(1500);

@@ -8,14 +8,14 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::messages::{Answer, Request, keeps_changing, unavailable};
-use crate::cluster::Change;
-use crate::cluster::applications::{
+use crate::fitness::Fitness;
+use litefs_py_base::NodeId;
+use litefs_py_base::applications::{ApplicationAction, ApplicationError, GuardAnswer};
+use litefs_py_logic::cluster::Change;
+use litefs_py_logic::cluster::applications::{
     Application, ApplicationChange, Applications, Conflict, Decision, Goal, Report, Scheduler, Step,
 };
-use crate::core::NodeId;
-use crate::core::applications::{ApplicationAction, ApplicationError, GuardAnswer};
-use crate::members::Membership;
-use crate::node::fitness::Fitness;
+use litefs_py_members::Membership;
 
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 

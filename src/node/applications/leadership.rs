@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::leader::Leader;
-use crate::core::{NodeId, TransactionId};
+use litefs_py_base::{NodeId, TransactionId};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -69,7 +69,7 @@ pub async fn follow_writes(leader: Arc<Leader>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::Boot;
+    use litefs_py_base::Boot;
 
     fn sample(boot: u64, sequences: [u64; 2]) -> Sample {
         let id = |node, sequence| (node, TransactionId { node, boot: Boot(boot), sequence });

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::applications::Report;
-use crate::core::NodeId;
-use crate::core::applications::{ApplicationAction, ApplicationError, GuardAnswer};
-use crate::members::methods::APPLICATIONS;
-use crate::mesh::{CallError, Mesh};
+use litefs_py_base::NodeId;
+use litefs_py_base::applications::{ApplicationAction, ApplicationError, GuardAnswer};
+use litefs_py_logic::cluster::applications::Report;
+use litefs_py_members::methods::APPLICATIONS;
+use litefs_py_mesh::{CallError, Mesh};
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Request {

@@ -11,18 +11,18 @@ use super::leader::Leader;
 use super::leadership::follow_writes;
 use super::messages::{Answer, Request, unavailable};
 use super::{status, tunnels};
-use crate::api::{self, Tunnel, TunnelRequest};
-use crate::cluster::applications::{Application, Applications, Goal};
-use crate::core::NodeId;
-use crate::core::applications::{
+use crate::fitness::Fitness;
+use litefs_py_api::{self as api, Tunnel, TunnelRequest};
+use litefs_py_base::NodeId;
+use litefs_py_base::applications::{
     ApplicationAction, ApplicationError, ApplicationState, ApplicationStatus, GuardAnswer,
     GuardReport,
 };
-use crate::core::engine::BoxedFuture;
-use crate::files::Files;
-use crate::members::Membership;
-use crate::mesh::{Connection, StreamHandler};
-use crate::node::fitness::Fitness;
+use litefs_py_base::engine::BoxedFuture;
+use litefs_py_files::Files;
+use litefs_py_logic::cluster::applications::{Application, Applications, Goal};
+use litefs_py_members::Membership;
+use litefs_py_mesh::{Connection, StreamHandler};
 
 type Result<T> = std::result::Result<T, ApplicationError>;
 

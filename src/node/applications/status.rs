@@ -1,9 +1,9 @@
 //! Describes applications for the API.
 
-use crate::cluster::applications::{Application, Applications};
-use crate::core::NodeId;
-use crate::core::applications::ApplicationStatus;
-use crate::members::Known;
+use litefs_py_base::NodeId;
+use litefs_py_base::applications::ApplicationStatus;
+use litefs_py_logic::cluster::applications::{Application, Applications};
+use litefs_py_members::Known;
 
 pub fn describe(
     all: &Applications,

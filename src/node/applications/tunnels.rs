@@ -20,11 +20,11 @@ use tokio::time::{sleep, timeout};
 use super::guards::Guards;
 use super::leader::Leader;
 use super::messages::unavailable;
-use crate::api::{Tunnel, TunnelRequest};
-use crate::core::NodeId;
-use crate::core::applications::ApplicationError;
-use crate::mesh::relay::{Side, relay};
-use crate::mesh::{Connection, Purpose};
+use litefs_py_api::{Tunnel, TunnelRequest};
+use litefs_py_base::NodeId;
+use litefs_py_base::applications::ApplicationError;
+use litefs_py_mesh::relay::{Side, relay};
+use litefs_py_mesh::{Connection, Purpose};
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -14,16 +14,16 @@ use tokio::time::timeout;
 
 use super::peers::{ANSWER_TIMEOUT, PeerError, Peers, Request};
 use super::reader::Reader;
-use crate::backup::{
+use litefs_py_backup::{
     BackupError, BlockList, Claim, Claims, Cluster, Committed, Pause, Version, Watch,
     agreed_offset_ms,
 };
-use crate::blocks::{Block, BlockError, Content};
-use crate::cluster::DatabaseState;
-use crate::core::DatabaseName;
-use crate::core::clock::{signed_unix_ms, since_boot};
-use crate::files::{BlockRows, Files};
-use crate::members::Membership;
+use litefs_py_base::DatabaseName;
+use litefs_py_base::clock::{signed_unix_ms, since_boot};
+use litefs_py_blocks::{Block, BlockError, Content};
+use litefs_py_files::{BlockRows, Files};
+use litefs_py_logic::cluster::DatabaseState;
+use litefs_py_members::Membership;
 
 /// How long the rest of the voters is waited for, once a majority has answered.
 const MINORITY_TIMEOUT: Duration = Duration::from_millis(300);

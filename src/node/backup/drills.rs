@@ -12,12 +12,12 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::peers::{ANSWER_TIMEOUT, DrillOrder, Peers, Request};
-use crate::backup::{
+use litefs_py_backup::{
     BackupError, BlockCheck, Catalog, Cluster, Findings, Progress, Target, Uploader, drill,
 };
-use crate::core::config::{BackupSettings, BackupTarget};
-use crate::core::{DatabaseName, NodeId, panics};
-use crate::files::TreeCopy;
+use litefs_py_base::config::{BackupSettings, BackupTarget};
+use litefs_py_base::{DatabaseName, NodeId, panics};
+use litefs_py_files::TreeCopy;
 
 /// How often the leader checks whether a drill is due or has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -9,11 +9,11 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::backup::{BackupError, Claim, Claims};
-use crate::core::{DatabaseName, NodeId};
-use crate::members::Membership;
-use crate::members::methods::BACKUP;
-use crate::mesh::CallError;
+use litefs_py_backup::{BackupError, Claim, Claims};
+use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_members::Membership;
+use litefs_py_members::methods::BACKUP;
+use litefs_py_mesh::CallError;
 
 /// The timeout of calls that another node can answer at once.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);

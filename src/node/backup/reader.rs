@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::backup::{BackupError, Image, Version, Watch};
-use crate::commit::AllDatabases;
-use crate::core::DatabaseName;
-use crate::store::{Database, PageSet, PageWatch, Reading, StoreError};
+use litefs_py_backup::{BackupError, Image, Version, Watch};
+use litefs_py_base::DatabaseName;
+use litefs_py_commit::AllDatabases;
+use litefs_py_store::{Database, PageSet, PageWatch, Reading, StoreError};
 
 /// A writer often blocks the reader for a moment, so the reader retries this many times, with this delay.
 const ATTEMPTS: u32 = 100;

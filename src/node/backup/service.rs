@@ -11,12 +11,12 @@ use super::cluster::LedCluster;
 use super::drills::Drills;
 use super::peers::{ANSWER_TIMEOUT, PeerError, Peers, Request};
 use super::repair::read_from_any;
-use crate::backup::{Claim, Claims, Progress, Uploader};
-use crate::core::NodeId;
-use crate::core::clock::signed_unix_ms;
-use crate::core::config::{BackupSettings, BackupTarget};
-use crate::core::engine::{BackupRefusal, BackupRequest, BackupStatus};
-use crate::members::Membership;
+use litefs_py_backup::{Claim, Claims, Progress, Uploader};
+use litefs_py_base::NodeId;
+use litefs_py_base::clock::signed_unix_ms;
+use litefs_py_base::config::{BackupSettings, BackupTarget};
+use litefs_py_base::engine::{BackupRefusal, BackupRequest, BackupStatus};
+use litefs_py_members::Membership;
 
 /// How often a follower asks the leader how far the backup is.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);

@@ -13,11 +13,11 @@ use tokio::process::Command;
 use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
-use crate::core::console::{
+use litefs_py_base::console::{
     BackupContents, Check, ContentsRequest, RestoreRequest, RestoreStatus, RestoreUnderWay,
 };
-use crate::core::engine::Unavailable;
-use crate::members::Tasks;
+use litefs_py_base::engine::Unavailable;
+use litefs_py_members::Tasks;
 
 /// How long the doctor's findings are cached. Its checks sync the disk, and anyone on loopback may request them.
 const FINDINGS_AGE_MAX: Duration = Duration::from_secs(5);

@@ -9,13 +9,13 @@ use std::time::Duration;
 use commands::Commands;
 pub use reports::Reports;
 
-use crate::core::console::{
+use crate::events::{EventSource, subscribe};
+use crate::safety::Survey;
+use litefs_py_base::console::{
     BackupContents, Check, Console, ContentsRequest, EventFilter, EventStart, EventStream,
     ReportedNode, RestoreRequest, RestoreStatus, RestoreUnderWay,
 };
-use crate::core::engine::{BoxedFuture, Engine, StopCheck, Unavailable};
-use crate::node::events::{EventSource, subscribe};
-use crate::node::safety::Survey;
+use litefs_py_base::engine::{BoxedFuture, Engine, StopCheck, Unavailable};
 
 pub struct NodeConsole {
     engine: Arc<dyn Engine>,

@@ -7,13 +7,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 
-use crate::core::NodeId;
-use crate::core::console::{NodeReport, ReportedNode};
-use crate::core::engine::{DatabaseStatus, Engine};
-use crate::core::transfer::TransferError;
-use crate::members::Membership;
-use crate::members::methods::REPORT;
-use crate::mesh::CallError;
+use litefs_py_base::NodeId;
+use litefs_py_base::console::{NodeReport, ReportedNode};
+use litefs_py_base::engine::{DatabaseStatus, Engine};
+use litefs_py_base::transfer::TransferError;
+use litefs_py_members::Membership;
+use litefs_py_members::methods::REPORT;
+use litefs_py_mesh::CallError;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -1,6 +1,6 @@
 //! How an engine ended, once it has stopped to serve.
 
-use crate::node::error::NodeError;
+use crate::error::NodeError;
 
 pub enum Ended {
     /// The node was told to stop before its log was replayed: nothing was served yet.

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 
-use crate::core::console::{
+use litefs_py_base::console::{
     ClusterState, DatabasePosition, Event, EventBatch, EventData, EventFilter, EventMember,
     EventStream, NodeHealth,
 };
-use crate::core::engine::{Engine, MemberRole};
+use litefs_py_base::engine::{Engine, MemberRole};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -105,7 +105,7 @@ fn differences(before: &ClusterState, now: &ClusterState) -> Vec<EventData> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::{Checksum, DatabaseName, Incarnation, Position, Txid};
+    use litefs_py_base::{Checksum, DatabaseName, Incarnation, Position, Txid};
 
     #[test]
     fn only_what_differs_is_reported() {

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::cluster::State;
-use crate::cluster::applications::Applications;
-use crate::core::console::EventMember;
-use crate::core::{DatabaseName, EntryId, Incarnation, Position};
-use crate::events::{Backlog, Fact, Placement, read_backlog, write_backlog};
-use crate::raft::{
+use litefs_py_base::console::EventMember;
+use litefs_py_base::{DatabaseName, EntryId, Incarnation, Position};
+use litefs_py_events::{Backlog, Fact, Placement, read_backlog, write_backlog};
+use litefs_py_logic::cluster::State;
+use litefs_py_logic::cluster::applications::Applications;
+use litefs_py_raft::{
     Applied, IncomingDatabase, Membership, Offered, Pages, Replica, SnapshotDatabase,
 };
 

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
 
-use crate::events::{Cursor, Cursors};
-use crate::members::Membership;
-use crate::members::methods::CURSORS;
+use litefs_py_events::{Cursor, Cursors};
+use litefs_py_members::Membership;
+use litefs_py_members::methods::CURSORS;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 

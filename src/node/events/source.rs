@@ -6,15 +6,15 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::recorder::Recorder;
-use crate::core::console::{
+use litefs_py_base::console::{
     ApplicationPlace, ClusterState, DatabasePosition, Event, EventBatch, EventData, EventFilter,
     EventMember,
 };
-use crate::core::{DatabaseName, Position};
-use crate::events::{Fact, Placement, Record, Records};
-use crate::members::Membership;
-use crate::members::methods::EVENTS;
-use crate::mesh::HandlerError;
+use litefs_py_base::{DatabaseName, Position};
+use litefs_py_events::{Fact, Placement, Record, Records};
+use litefs_py_members::Membership;
+use litefs_py_members::methods::EVENTS;
+use litefs_py_mesh::HandlerError;
 
 /// How many events are read at once, and sent to a webhook in one request.
 const BATCH_EVENTS_MAX: usize = 1000;

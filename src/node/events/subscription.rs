@@ -10,9 +10,9 @@ use futures::{StreamExt, stream};
 
 use super::polling;
 use super::source::EventSource;
-use crate::core::config::EngineKind;
-use crate::core::console::{EventBatch, EventFilter, EventStart, EventStream, EventType};
-use crate::core::engine::Engine;
+use litefs_py_base::config::EngineKind;
+use litefs_py_base::console::{EventBatch, EventFilter, EventStart, EventStream, EventType};
+use litefs_py_base::engine::Engine;
 
 /// The pause between two batches of a client that keeps up. Without it, each COMMIT would wake every client.
 const BATCH_INTERVAL: Duration = Duration::from_millis(10);

@@ -17,11 +17,11 @@ use tokio::sync::watch;
 use super::shared_cursors::SharedCursors;
 use super::source::EventSource;
 use super::subscription::subscribe;
-use crate::core::Backoff;
-use crate::core::config::{WebhookSettings, without_tokens};
-use crate::core::console::{Event, EventFilter, EventStart};
-use crate::core::engine::{Engine, WebhookStatus};
-use crate::events::{Cursor, Webhook, WebhookError};
+use litefs_py_base::Backoff;
+use litefs_py_base::config::{WebhookSettings, without_tokens};
+use litefs_py_base::console::{Event, EventFilter, EventStart};
+use litefs_py_base::engine::{Engine, WebhookStatus};
+use litefs_py_events::{Cursor, Webhook, WebhookError};
 
 /// The pause after a failure. It doubles with each further one.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);

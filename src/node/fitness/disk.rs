@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::blocks::{RESERVE_BYTES, reserve_on};
-use crate::core::engine::DiskCondition;
-use crate::core::report::size;
-use crate::raft::RaftNode;
-use crate::store::SyncTimer;
+use litefs_py_base::engine::DiskCondition;
+use litefs_py_base::report::size;
+use litefs_py_blocks::{RESERVE_BYTES, reserve_on};
+use litefs_py_raft::RaftNode;
+use litefs_py_store::SyncTimer;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 

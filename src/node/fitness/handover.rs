@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::reports::Fitness;
-use crate::core::NodeId;
-use crate::core::history::Cause;
+use litefs_py_base::NodeId;
+use litefs_py_base::history::Cause;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use crate::core::engine::Unavailable;
-use crate::store::off_worker;
+use litefs_py_base::engine::Unavailable;
+use litefs_py_store::off_worker;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::disk::DiskWatch;
-use crate::core::NodeId;
-use crate::core::engine::DiskCondition;
-use crate::members::Membership;
-use crate::mount::MountWatch;
+use litefs_py_base::NodeId;
+use litefs_py_base::engine::DiskCondition;
+use litefs_py_members::Membership;
+use litefs_py_mount::MountWatch;
 
 /// The nodes report every two seconds, so an older report is not used.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(6);

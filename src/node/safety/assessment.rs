@@ -3,12 +3,12 @@
 use std::cmp::Reverse;
 
 use super::condition::{Conditions, NoCondition};
-use crate::core::applications::{ApplicationState, ApplicationStatus};
-use crate::core::engine::SafetyLevel::{self, AtRisk, Failing, Safe, Unknown};
-use crate::core::engine::{
+use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
+use litefs_py_base::engine::SafetyLevel::{self, AtRisk, Failing, Safe, Unknown};
+use litefs_py_base::engine::{
     BackupStatus, BlockStatus, DiskCondition, MemberRole, Safety, SafetyArea, SafetyProblem, Status,
 };
-use crate::core::report::size;
+use litefs_py_base::report::size;
 
 const BACKUP_BEHIND_MAX_MS: u64 = 60_000;
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::core::engine::BlockStatus;
-use crate::core::report::size;
+use litefs_py_base::engine::BlockStatus;
+use litefs_py_base::report::size;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Condition {

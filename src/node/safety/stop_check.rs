@@ -1,9 +1,9 @@
 //! Decides whether the cluster can do without a member.
 
 use super::condition::{Condition, Conditions};
-use crate::core::applications::{ApplicationState, ApplicationStatus};
-use crate::core::engine::{MemberRole, Status, StopCheck};
-use crate::core::report::size;
+use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
+use litefs_py_base::engine::{MemberRole, Status, StopCheck};
+use litefs_py_base::report::size;
 
 /// With `wipe`, the member does not come back with its data.
 pub fn check_stop(status: &Status, conditions: &Conditions, name: &str, wipe: bool) -> StopCheck {

@@ -13,11 +13,11 @@ use tokio::time::{sleep, timeout};
 use super::assessment::{assess, count_copies};
 use super::condition::{Condition, Conditions, NoCondition};
 use super::stop_check::check_stop;
-use crate::core::NodeId;
-use crate::core::engine::{BlockStatus, Engine, Status, StopCheck};
-use crate::members::Membership;
-use crate::members::methods::CONDITION;
-use crate::mesh::CallError;
+use litefs_py_base::NodeId;
+use litefs_py_base::engine::{BlockStatus, Engine, Status, StopCheck};
+use litefs_py_members::Membership;
+use litefs_py_members::methods::CONDITION;
+use litefs_py_mesh::CallError;
 
 const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);

@@ -3,10 +3,10 @@ use serde_json::json;
 use super::assessment::{assess, count_copies};
 use super::condition::{Condition, Conditions, NoCondition};
 use super::stop_check::check_stop;
-use crate::core::applications::ApplicationState;
-use crate::core::engine::SafetyArea::{Applications, Backup, Files, Quorum};
-use crate::core::engine::SafetyLevel::{AtRisk, Failing, Safe, Unknown};
-use crate::core::engine::{BlockStatus, DiskCondition, MemberRole, Status};
+use litefs_py_base::applications::ApplicationState;
+use litefs_py_base::engine::SafetyArea::{Applications, Backup, Files, Quorum};
+use litefs_py_base::engine::SafetyLevel::{AtRisk, Failing, Safe, Unknown};
+use litefs_py_base::engine::{BlockStatus, DiskCondition, MemberRole, Status};
 
 struct Cluster {
     status: Status,

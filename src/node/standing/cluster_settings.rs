@@ -9,11 +9,11 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::message::Setting;
-use crate::core::NodeId;
-use crate::core::clock::unix_ms;
-use crate::core::config::{ChangeError, LIVE, flat, is_shared, patch_of};
-use crate::node::runtime_config::RuntimeConfig;
-use crate::store::durable;
+use crate::runtime_config::RuntimeConfig;
+use litefs_py_base::NodeId;
+use litefs_py_base::clock::unix_ms;
+use litefs_py_base::config::{ChangeError, LIVE, flat, is_shared, patch_of};
+use litefs_py_base::durable;
 
 type Settings = BTreeMap<String, Setting>;
 

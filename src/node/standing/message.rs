@@ -6,10 +6,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::core::NodeId;
-use crate::core::engine::DiskCondition;
-use crate::members::methods::STANDING;
-use crate::mesh::{CallError, Mesh};
+use litefs_py_base::NodeId;
+use litefs_py_base::engine::DiskCondition;
+use litefs_py_members::methods::STANDING;
+use litefs_py_mesh::{CallError, Mesh};
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Message {

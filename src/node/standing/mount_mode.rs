@@ -8,11 +8,11 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
 use super::message::{Message, NoAnswer};
-use crate::core::NodeId;
-use crate::core::config::Config;
-use crate::mesh::Mesh;
-use crate::raft::has_log;
-use crate::store::durable;
+use litefs_py_base::NodeId;
+use litefs_py_base::config::Config;
+use litefs_py_base::durable;
+use litefs_py_mesh::Mesh;
+use litefs_py_raft::has_log;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 

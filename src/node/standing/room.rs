@@ -1,8 +1,8 @@
 //! How large the tree may grow, so that files never fill the disks of the cluster (Rule 52).
 
 use super::message::Room;
-use crate::core::engine::Disk;
-use crate::files::{SizeLimit, content_reserve_bytes};
+use litefs_py_base::engine::Disk;
+use litefs_py_files::{SizeLimit, content_reserve_bytes};
 
 /// Follows the room on this node's disk.
 #[derive(Default)]

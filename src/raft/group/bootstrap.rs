@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use openraft::errors::{InitializeError, RaftError as OpenraftError};
 
-use crate::raft::RaftError;
-use crate::raft::state::machine::Raft;
-use crate::raft::types::{Member, Members};
+use crate::RaftError;
+use crate::state::machine::Raft;
+use crate::types::{Member, Members};
 
 /// Does nothing if this node already has a log or has voted.
 pub async fn bootstrap(raft: &Raft, members: Members) -> Result<(), RaftError> {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 
-use crate::raft::state::machine::Raft;
+use crate::state::machine::Raft;
 
 /// The survivors campaign one after the other, this far apart, which is longer than a vote takes.
 const STAGGER: Duration = Duration::from_millis(20);

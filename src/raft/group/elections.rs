@@ -26,14 +26,14 @@ use super::joining::Joining;
 use super::metrics::quorum_age;
 use super::timers::Timers;
 use super::view::View;
-use crate::core::panics;
-use crate::raft::config::RaftConfig;
-use crate::raft::links::Links;
-use crate::raft::log::Log;
-use crate::raft::spare_streams::SpareStreams;
-use crate::raft::state::machine::Raft;
-use crate::raft::wire::{WireVote, WireVoteRequest, WireVoteResponse, decode, encode};
-use crate::raft::{RaftError, methods};
+use crate::config::RaftConfig;
+use crate::links::Links;
+use crate::log::Log;
+use crate::spare_streams::SpareStreams;
+use crate::state::machine::Raft;
+use crate::wire::{WireVote, WireVoteRequest, WireVoteResponse, decode, encode};
+use crate::{RaftError, methods};
+use litefs_py_base::panics;
 
 /// How long a voter may take to answer a pre-vote, and this node's disk to store its own vote.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);

@@ -28,13 +28,13 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::bootstrap::bootstrap;
 use super::joining::{Joining, Standing};
-use crate::core::{EntryId, NodeId, panics};
-use crate::raft::links::Links;
-use crate::raft::log::Log;
-use crate::raft::methods;
-use crate::raft::state::machine::Raft;
-use crate::raft::types::Members;
-use crate::raft::wire::{decode, encode};
+use crate::links::Links;
+use crate::log::Log;
+use crate::methods;
+use crate::state::machine::Raft;
+use crate::types::Members;
+use crate::wire::{decode, encode};
+use litefs_py_base::{EntryId, NodeId, panics};
 
 /// The delay before the other nodes are asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(50);

@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::core::EntryId;
-use crate::raft::links::LinkError;
-use crate::raft::log::Log;
-use crate::store::off_worker;
+use crate::links::LinkError;
+use crate::log::Log;
+use litefs_py_base::EntryId;
+use litefs_py_store::off_worker;
 
 const MARK_FILE: &str = "joining";
 

@@ -3,11 +3,11 @@
 use openraft::ChangeMembers;
 use openraft::errors::{ClientWriteError, RaftError as OpenraftError};
 
-use crate::cluster::{Change, Refused};
-use crate::core::NodeId;
-use crate::raft::state::machine::Raft;
-use crate::raft::types::{Member, Proposal};
-use crate::raft::{ProposeError, RaftError};
+use crate::state::machine::Raft;
+use crate::types::{Member, Proposal};
+use crate::{ProposeError, RaftError};
+use litefs_py_base::NodeId;
+use litefs_py_logic::cluster::{Change, Refused};
 
 /// Changes the registry. Returns when the change was applied here, or refused.
 pub async fn change_registry(

@@ -10,11 +10,11 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::status::{Leadership, PeerProgress, RaftStatus, Role};
-use crate::core::{EntryId, NodeId, panics};
-use crate::raft::RaftError;
-use crate::raft::membership::Membership;
-use crate::raft::state::machine::Raft;
-use crate::raft::types::{Types, entry_id};
+use crate::RaftError;
+use crate::membership::Membership;
+use crate::state::machine::Raft;
+use crate::types::{Types, entry_id};
+use litefs_py_base::{EntryId, NodeId, panics};
 
 /// Waits until the metrics fulfil a condition. Fails if openraft has stopped.
 pub async fn until(

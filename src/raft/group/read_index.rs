@@ -20,12 +20,12 @@ use openraft::raft::linearizable_read::LinearizerOption;
 use parking_lot::Mutex;
 
 use super::view::{View, Voters};
-use crate::core::{EntryId, NodeId};
-use crate::raft::links::Links;
-use crate::raft::state::machine::Raft;
-use crate::raft::types::entry_id;
-use crate::raft::wire::{WireAppend, WireAppended, WireVote, decode, encode};
-use crate::raft::{RaftError, methods};
+use crate::links::Links;
+use crate::state::machine::Raft;
+use crate::types::entry_id;
+use crate::wire::{WireAppend, WireAppended, WireVote, decode, encode};
+use crate::{RaftError, methods};
+use litefs_py_base::{EntryId, NodeId};
 
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -131,8 +131,8 @@ mod tests {
     use tokio::task::JoinHandle;
 
     use super::*;
-    use crate::mesh::Purpose;
-    use crate::raft::links::{LinkError, Stream};
+    use crate::links::{LinkError, Stream};
+    use litefs_py_mesh::Purpose;
 
     const VOTE: WireVote = WireVote { term: 3, node: 1, committed: true };
     const REPLACED: WireAppended =

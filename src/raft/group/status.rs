@@ -1,10 +1,10 @@
-//! The state of the group as this node sees it, for the other rooms, operators and health checks.
+//! The state of the group as this node sees it, for the other crates, operators and health checks.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::core::{EntryId, NodeId};
-use crate::raft::types::Member;
+use crate::types::Member;
+use litefs_py_base::{EntryId, NodeId};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::raft::wire::WireVote;
+use crate::wire::WireVote;
 
 /// With this allowance, an election still ends well within the lease of an application.
 const ALLOWANCE_MAX: Duration = Duration::from_secs(1);

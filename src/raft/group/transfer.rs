@@ -7,10 +7,10 @@ use openraft::{RaftMetrics, ServerState};
 use tokio::time::timeout;
 
 use super::metrics;
-use crate::core::NodeId;
-use crate::raft::RaftError;
-use crate::raft::state::machine::Raft;
-use crate::raft::types::Types;
+use crate::RaftError;
+use crate::state::machine::Raft;
+use crate::types::Types;
+use litefs_py_base::NodeId;
 
 /// How long the other voter may take to catch up, and then again to become leader.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);

@@ -7,10 +7,10 @@ use openraft::type_config::alias::InstantOf;
 use openraft::{Instant, ServerState};
 use tokio::sync::oneshot;
 
-use crate::raft::RaftError;
-use crate::raft::state::machine::Raft;
-use crate::raft::types::Types;
-use crate::raft::wire::WireVote;
+use crate::RaftError;
+use crate::state::machine::Raft;
+use crate::types::Types;
+use crate::wire::WireVote;
 
 pub struct View {
     pub vote: WireVote,

@@ -6,7 +6,7 @@ use super::disk::Disk as _;
 use super::disk::{DiskFile, Folder};
 use super::tests::{entry, wait};
 use super::*;
-use crate::raft::NoStagedFiles;
+use crate::NoStagedFiles;
 
 fn median(mut times: Vec<Duration>) -> Duration {
     times.sort();

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use rustix::io::Errno;
 
-use crate::store::durable;
+use litefs_py_base::durable;
 
 /// A directory of files.
 pub trait Disk: Send + Sync + 'static {

@@ -14,8 +14,8 @@ use super::record::{
 };
 use super::recover::recover;
 use super::segments::file_name;
-use crate::core::EntryId;
-use crate::raft::wire::{WireVote, encode_body};
+use crate::wire::{WireVote, encode_body};
+use litefs_py_base::EntryId;
 
 const NONCE: u64 = 5;
 

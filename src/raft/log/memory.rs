@@ -6,8 +6,8 @@ use std::ops::Range;
 
 use super::super::types::Entry;
 use super::super::wire::WireVote;
-use crate::core::EntryId;
-use crate::raft::staged_name::StagedName;
+use crate::staged_name::StagedName;
+use litefs_py_base::EntryId;
 
 /// Where the record of an entry is on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

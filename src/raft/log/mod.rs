@@ -13,7 +13,7 @@
 
 pub mod disk;
 mod error;
-#[cfg(any(test, fuzzing))]
+#[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod memory;
 mod open;
@@ -47,9 +47,9 @@ use self::segments::Segment;
 use self::staged::StagedFiles;
 use super::types::Entry;
 use super::wire::{WireEntry, WireVote, encode_body};
-use crate::core::EntryId;
-use crate::raft::staged_name::StagedName;
-use crate::store::SyncTimer;
+use crate::staged_name::StagedName;
+use litefs_py_base::EntryId;
+use litefs_py_store::SyncTimer;
 
 /// Sizes, all in bytes.
 #[derive(Debug, Clone, Copy)]

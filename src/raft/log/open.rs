@@ -13,8 +13,8 @@ use super::segments::JanitorJobs;
 use super::staged::StagedFiles;
 use super::writer::Writer;
 use super::{Log, LogConfig, OnFatal, Owner, Shared, State};
-use crate::core::panics;
-use crate::store::SyncTimer;
+use litefs_py_base::panics;
+use litefs_py_store::SyncTimer;
 
 impl Log {
     /// Opens the log, or begins one.

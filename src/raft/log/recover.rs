@@ -21,7 +21,7 @@ use super::record::{
     read_record,
 };
 use super::segments::{Segment, Spare, file_name, parse_name};
-use crate::core::EntryId;
+use litefs_py_base::EntryId;
 
 /// Bytes that were never written.
 const EMPTY: [u8; 4096] = [0; 4096];

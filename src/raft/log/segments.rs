@@ -7,7 +7,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use parking_lot::Mutex;
 
 use super::disk::{Disk, DiskFile};
-use crate::core::panics;
+use litefs_py_base::panics;
 
 /// A file that is part of the log.
 pub struct Segment {

@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 
-use crate::core::hex;
-use crate::raft::staged_name::StagedName;
-use crate::store::off_worker;
+use crate::staged_name::StagedName;
+use litefs_py_base::hex;
+use litefs_py_store::off_worker;
 
 /// The staged files of a node.
 pub trait StagedFiles: Send + Sync + 'static {

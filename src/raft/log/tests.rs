@@ -15,9 +15,9 @@ use super::segments::parse_name;
 use super::sim::{SimDisk, Tear};
 use super::staged::{NoStagedFiles, StagedFolder, stage};
 use super::*;
-use crate::cluster::{Command, Commit, Payload};
-use crate::core::{Boot, Checksum, DatabaseName, NodeId, Position, TransactionId, Txid};
-use crate::raft::types::{Proposal, log_id};
+use crate::types::{Proposal, log_id};
+use litefs_py_base::{Boot, Checksum, DatabaseName, NodeId, Position, TransactionId, Txid};
+use litefs_py_logic::cluster::{Command, Commit, Payload};
 
 /// Small segments: a few dozen entries go through several.
 const SMALL: LogConfig = LogConfig { segment: 1024, cache: 1_500, read: 500, background: false };
@@ -105,7 +105,7 @@ fn run(disk: &SimDisk, seed: u64, rounds: usize) -> Run {
                 let keep = rng.random_range(0..model.entries.len());
                 let keep = keep.max(committed_len(&model, &run));
                 let after = keep.checked_sub(1).map(|at| model.entries[at].log_id);
-                let after = after.as_ref().map(crate::raft::types::entry_id).or(model.purged);
+                let after = after.as_ref().map(crate::types::entry_id).or(model.purged);
                 model.entries.truncate(keep);
                 run.steps.push(model.clone());
                 term += 1;
@@ -116,7 +116,7 @@ fn run(disk: &SimDisk, seed: u64, rounds: usize) -> Run {
             }
             2 if committed_len(&model, &run) > 1 => {
                 let count = rng.random_range(1..committed_len(&model, &run));
-                let upto = crate::raft::types::entry_id(&model.entries[count - 1].log_id);
+                let upto = crate::types::entry_id(&model.entries[count - 1].log_id);
                 model.entries.drain(..count);
                 model.purged = Some(upto);
                 run.steps.push(model.clone());
@@ -186,7 +186,7 @@ fn check(run: &Run, found: &Recovered, context: &str) {
     let ids: Vec<_> =
         (0..1000).filter_map(|index| found.memory.slot(index)).map(|s| s.id).collect();
     let fits = |step: &Model| {
-        let expected = step.entries.iter().map(|e| crate::raft::types::entry_id(&e.log_id));
+        let expected = step.entries.iter().map(|e| crate::types::entry_id(&e.log_id));
         step.purged == found.memory.purged
             && step.vote == found.memory.vote
             && expected.eq(ids.iter().copied())

@@ -13,7 +13,7 @@ use super::record::{Kind, SEGMENT_HEADER, SegmentHeader, record_len, write_recor
 use super::recover::Active;
 use super::segments::{JanitorJobs, Retired, Segment, file_name};
 use super::{CommittedMark, Group, Shared, Work};
-use crate::core::EntryId;
+use litefs_py_base::EntryId;
 
 /// The longest body of a record, in bytes. The offset of a record is a `u32`.
 const BODY_MAX: usize = 64 << 20;

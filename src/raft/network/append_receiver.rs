@@ -13,12 +13,12 @@ use tokio::time::interval;
 
 use super::append_sender::{AppendReply, REQUESTS_IN_FLIGHT_MAX};
 use super::replication_health::ReplicationHealth;
-use crate::raft::group::joining::Joining;
-use crate::raft::links::{LinkError, Stream};
-use crate::raft::snapshot::staged::StagedTransfer;
-use crate::raft::state::machine::Raft;
-use crate::raft::types::Types;
-use crate::raft::wire::{WireAppend, WireAppended, WireVote, decode, encode};
+use crate::group::joining::Joining;
+use crate::links::{LinkError, Stream};
+use crate::snapshot::staged::StagedTransfer;
+use crate::state::machine::Raft;
+use crate::types::Types;
+use crate::wire::{WireAppend, WireAppended, WireVote, decode, encode};
 
 /// While a staged file is fetched, the follower says so this often.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);

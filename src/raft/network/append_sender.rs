@@ -25,10 +25,10 @@ use super::convert::rpc_error;
 use super::pace::Pace;
 use super::pacer::Pacer;
 use super::shortcut::Shortcut;
-use crate::raft::links::{LinkError, Stream};
-use crate::raft::spare_streams::SpareStreams;
-use crate::raft::types::{LogId, Types};
-use crate::raft::wire::{WireAppend, WireAppended, WireVote, decode, encode};
+use crate::links::{LinkError, Stream};
+use crate::spare_streams::SpareStreams;
+use crate::types::{LogId, Types};
+use crate::wire::{WireAppend, WireAppended, WireVote, decode, encode};
 
 /// Requests in flight at once, at most.
 pub const REQUESTS_IN_FLIGHT_MAX: usize = 64;
@@ -298,9 +298,9 @@ mod tests {
     use futures::{FutureExt, stream};
 
     use super::*;
-    use crate::mesh::Purpose;
-    use crate::raft::links::Links;
-    use crate::raft::types::Vote;
+    use crate::links::Links;
+    use crate::types::Vote;
+    use litefs_py_mesh::Purpose;
 
     /// A dead node; counts the attempts to connect.
     #[derive(Default)]

@@ -28,20 +28,20 @@ use super::append_sender;
 use super::convert::{rpc_error, wire_error};
 use super::pacer::Pacer;
 use super::shortcut::Shortcut;
-use crate::mesh::LogThrottle;
-use crate::raft::links::{Links, Stream};
-use crate::raft::log::Log;
-use crate::raft::methods;
-use crate::raft::snapshot::data::SnapshotData;
-use crate::raft::snapshot::send::send_snapshot;
-use crate::raft::spare_streams::SpareStreams;
-use crate::raft::state::pins::Pins;
-use crate::raft::transfer_progress::DatabaseTransfers;
-use crate::raft::types::{Member, Types, Vote, entry_id};
-use crate::raft::wire::{
+use crate::links::{Links, Stream};
+use crate::log::Log;
+use crate::methods;
+use crate::snapshot::data::SnapshotData;
+use crate::snapshot::send::send_snapshot;
+use crate::spare_streams::SpareStreams;
+use crate::state::pins::Pins;
+use crate::transfer_progress::DatabaseTransfers;
+use crate::types::{Member, Types, Vote, entry_id};
+use crate::wire::{
     WireAppend, WireAppended, WireTransfer, WireTransferred, WireVote, WireVoteRequest,
     WireVoteResponse, decode, encode,
 };
+use litefs_py_mesh::LogThrottle;
 
 /// The pauses before an unreachable node is tried again. They are short, because connecting is
 /// cheap and a restarted node should catch up soon.

@@ -6,9 +6,9 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 
-use crate::raft::links::LinkError;
-use crate::raft::types::{Types, entry_id, log_id};
-use crate::raft::wire::{
+use crate::links::LinkError;
+use crate::types::{Types, entry_id, log_id};
+use crate::wire::{
     WireAppend, WireAppended, WireEntry, WireError, WireTransferred, WireVote, WireVoteRequest,
     WireVoteResponse,
 };

@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::pacer::{BATCH_INTERVAL, Pacer, Service};
-use crate::raft::types::{Entry, LogId, Payload, Proposal, Types};
+use crate::types::{Entry, LogId, Payload, Proposal, Types};
 
 type Request = AppendEntriesRequest<Types>;
 

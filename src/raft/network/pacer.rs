@@ -17,8 +17,8 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::core::NodeId;
-use crate::raft::membership::Membership;
+use crate::membership::Membership;
+use litefs_py_base::NodeId;
 
 /// During a burst, entries and the commit index are held back for at most this long. A longer gap between two entries ends
 /// the burst.

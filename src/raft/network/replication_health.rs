@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::core::EntryId;
+use litefs_py_base::EntryId;
 
 /// A failure older than this counts as resolved, because retries come sooner.
 const FAILURE_AGE_MAX: Duration = Duration::from_secs(30);

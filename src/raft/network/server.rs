@@ -11,28 +11,28 @@ use openraft::type_config::alias::SnapshotOf;
 use super::append_receiver::{AppendReceiver, check_sender};
 use super::pacer::Pacer;
 use super::replication_health::ReplicationHealth;
-use crate::core::NodeId;
-use crate::mesh::{Connection, HandlerError, LogThrottle, Purpose, RpcHandler, StreamHandler};
-use crate::raft::group::elections::Elections;
-use crate::raft::group::joining::Joining;
-use crate::raft::group::read_index::ReadIndex;
-use crate::raft::group::view::View;
-use crate::raft::links::{LinkError, Stream};
-use crate::raft::log::Log;
-use crate::raft::methods;
-use crate::raft::snapshot::data::SnapshotData;
-use crate::raft::snapshot::messages::Request;
-use crate::raft::snapshot::pages::inbox::Inbox;
-use crate::raft::snapshot::staged::StagedTransfer;
-use crate::raft::snapshot::transfer::receive;
-use crate::raft::snapshot::{database, receive as snapshots};
-use crate::raft::staged_name::StagedName;
-use crate::raft::state::machine::Raft;
-use crate::raft::types::{SnapshotMeta, Types, Vote, log_id};
-use crate::raft::wire::{
+use crate::group::elections::Elections;
+use crate::group::joining::Joining;
+use crate::group::read_index::ReadIndex;
+use crate::group::view::View;
+use crate::links::{LinkError, Stream};
+use crate::log::Log;
+use crate::methods;
+use crate::snapshot::data::SnapshotData;
+use crate::snapshot::messages::Request;
+use crate::snapshot::pages::inbox::Inbox;
+use crate::snapshot::staged::StagedTransfer;
+use crate::snapshot::transfer::receive;
+use crate::snapshot::{database, receive as snapshots};
+use crate::staged_name::StagedName;
+use crate::state::machine::Raft;
+use crate::types::{SnapshotMeta, Types, Vote, log_id};
+use crate::wire::{
     WireAppend, WireAppended, WireMeta, WireTransfer, WireTransferred, WireVote, WireVoteRequest,
     WireVoteResponse, decode, encode,
 };
+use litefs_py_base::NodeId;
+use litefs_py_mesh::{Connection, HandlerError, LogThrottle, Purpose, RpcHandler, StreamHandler};
 
 /// The leader must find out within this time whether it still has a quorum.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
@@ -246,7 +246,7 @@ async fn answer_heartbeat(
 /// Raft's handlers for the mesh.
 #[derive(Clone)]
 pub struct RaftHandlers {
-    pub(in crate::raft) services: Arc<Services>,
+    pub(crate) services: Arc<Services>,
 }
 
 impl RaftHandlers {

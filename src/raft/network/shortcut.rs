@@ -10,9 +10,9 @@ use std::time::Duration;
 use openraft::raft::AppendEntriesRequest;
 use tokio::time::Instant;
 
-use crate::core::EntryId;
-use crate::raft::log::Log;
-use crate::raft::types::{LogId, Types};
+use crate::log::Log;
+use crate::types::{LogId, Types};
+use litefs_py_base::EntryId;
 
 /// The candidates are 1, 2, 4 and so on entries before the end of the log.
 const CANDIDATES_MAX: u32 = 13;
@@ -60,7 +60,7 @@ impl Shortcut {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::{Entry, Payload, Vote, log_id};
+    use crate::types::{Entry, Payload, Vote, log_id};
 
     fn probe(indexes: std::ops::RangeInclusive<u64>) -> AppendEntriesRequest<Types> {
         let id = |index| log_id(EntryId { term: 1, index });

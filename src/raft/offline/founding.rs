@@ -8,16 +8,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::cluster::State;
-use crate::core::NodeId;
-use crate::raft::RaftError;
-use crate::raft::log::disk::Folder;
-use crate::raft::log::staged::NoStagedFiles;
-use crate::raft::log::{Log, LogConfig, wait_durable};
-use crate::raft::state_file::StateFile;
-use crate::raft::types::{Members, Membership, StoredMembership, log_id};
-use crate::raft::wire::{WireMeta, WireVote};
-use crate::store::durable;
+use crate::RaftError;
+use crate::log::disk::Folder;
+use crate::log::staged::NoStagedFiles;
+use crate::log::{Log, LogConfig, wait_durable};
+use crate::state_file::StateFile;
+use crate::types::{Members, Membership, StoredMembership, log_id};
+use crate::wire::{WireMeta, WireVote};
+use litefs_py_base::NodeId;
+use litefs_py_base::durable;
+use litefs_py_logic::cluster::State;
 
 /// Creates the directory, which must not exist yet, for a group with these members and this state. Members that are
 /// no `voters` are learners.
@@ -62,9 +62,9 @@ pub fn has_log(folder: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::DatabaseState;
-    use crate::core::{Checksum, DatabaseName, EntryId, Incarnation, Position, Txid};
-    use crate::raft::{Member, look};
+    use crate::{Member, look};
+    use litefs_py_base::{Checksum, DatabaseName, EntryId, Incarnation, Position, Txid};
+    use litefs_py_logic::cluster::DatabaseState;
 
     #[test]
     fn the_node_holds_the_state_that_was_founded() {

@@ -12,16 +12,16 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::cluster::{Change, DatabaseState, Node, Part};
-use crate::core::{DatabaseName, EntryId, NodeId};
-use crate::raft::RaftError;
-use crate::raft::log::disk::{Disk, Folder};
-use crate::raft::log::staged::StagedFiles;
-use crate::raft::log::{Log, LogConfig, wait_durable};
-use crate::raft::state::machine::Now;
-use crate::raft::state_file::StateFile;
-use crate::raft::types::{Entry, Member, Members, Membership, Payload, Proposal, entry_id, log_id};
-use crate::raft::wire::WireVote;
+use crate::RaftError;
+use crate::log::disk::{Disk, Folder};
+use crate::log::staged::StagedFiles;
+use crate::log::{Log, LogConfig, wait_durable};
+use crate::state::machine::Now;
+use crate::state_file::StateFile;
+use crate::types::{Entry, Member, Members, Membership, Payload, Proposal, entry_id, log_id};
+use crate::wire::WireVote;
+use litefs_py_base::{DatabaseName, EntryId, NodeId};
+use litefs_py_logic::cluster::{Change, DatabaseState, Node, Part};
 
 /// What a stopped node has.
 #[derive(Debug, Clone, PartialEq, Eq)]

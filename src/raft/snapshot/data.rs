@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 use super::header::DatabaseHeader;
 use super::spool::Spool;
-use crate::cluster::State;
-use crate::core::Position;
-use crate::raft::received_pages::ReceivedPages;
-use crate::raft::replica::{Content, IncomingDatabase, Replica};
+use crate::received_pages::ReceivedPages;
+use crate::replica::{Content, IncomingDatabase, Replica};
+use litefs_py_base::Position;
+use litefs_py_logic::cluster::State;
 
 pub struct SnapshotData {
     pub state: Arc<State>,

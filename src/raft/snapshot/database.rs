@@ -13,11 +13,11 @@ use super::header::DatabaseHeader;
 use super::messages::{Part, Request};
 use super::pages::{receive_pages, send_pages};
 use super::transfer::{PARTS_AHEAD, read_chunks, read_parts, receive, receive_ltx, send_parts};
-use crate::mesh::Purpose;
-use crate::raft::links::{LinkError, Links, Receiver, Stream};
-use crate::raft::replica::{Content, IncomingDatabase, Replica};
-use crate::raft::snapshot::pages::inbox::Inbox;
-use crate::raft::wire::encode;
+use crate::links::{LinkError, Links, Receiver, Stream};
+use crate::replica::{Content, IncomingDatabase, Replica};
+use crate::snapshot::pages::inbox::Inbox;
+use crate::wire::encode;
+use litefs_py_mesh::Purpose;
 
 /// Sends this node's database as an LTX file.
 pub async fn send_as_ltx(

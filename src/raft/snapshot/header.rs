@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::core::{DatabaseName, Incarnation};
+use litefs_py_base::{DatabaseName, Incarnation};
 
 /// Comes before the bytes of a database.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

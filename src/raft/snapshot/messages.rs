@@ -7,8 +7,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::header::DatabaseHeader;
-use crate::raft::snapshot::offer::Offer;
-use crate::raft::wire::{WireMeta, WireVote};
+use crate::snapshot::offer::Offer;
+use crate::wire::{WireMeta, WireVote};
 
 /// What the stream is opened for.
 #[derive(Debug, Serialize, Deserialize)]

@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::core::{Checksum, Position};
-use crate::ltx::lock_page;
-use crate::raft::snapshot::header::DatabaseHeader;
+use crate::snapshot::header::DatabaseHeader;
+use litefs_py_base::{Checksum, Position};
+use litefs_py_logic::ltx::lock_page;
 
 /// The checksums of the pages follow in chunks, 8 bytes each, big-endian.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,11 +10,11 @@ use super::data::{Received, ReceivedContent, SnapshotData};
 use super::messages::{Part, Reply};
 use super::pages::{Turn, receive_pages};
 use super::transfer::{DATABASES_MAX, keep_alive, receive, receive_ltx, receive_state};
-use crate::mesh::LogThrottle;
-use crate::raft::links::{LinkError, Receiver, Sender, Stream};
-use crate::raft::snapshot::pages::inbox::Inbox;
-use crate::raft::types::Vote;
-use crate::raft::wire::{WireVote, encode};
+use crate::links::{LinkError, Receiver, Sender, Stream};
+use crate::snapshot::pages::inbox::Inbox;
+use crate::types::Vote;
+use crate::wire::{WireVote, encode};
+use litefs_py_mesh::LogThrottle;
 
 /// Limits how often the warning is logged, because the leader keeps retrying.
 static FAILED_SNAPSHOTS: LogThrottle = LogThrottle::new();

@@ -13,12 +13,12 @@ use super::header::DatabaseHeader;
 use super::messages::{Part, Reply, Request};
 use super::pages::send_pages;
 use super::transfer::{PARTS_AHEAD, read_chunks, read_parts, receive, send_parts, wait_installed};
-use crate::mesh::Purpose;
-use crate::raft::links::{LinkError, Links, Stream};
-use crate::raft::replica::{Content, Replica};
-use crate::raft::transfer_progress::DatabaseTransfers;
-use crate::raft::types::{Types, Vote};
-use crate::raft::wire::{WireMeta, WireVote, encode};
+use crate::links::{LinkError, Links, Stream};
+use crate::replica::{Content, Replica};
+use crate::transfer_progress::DatabaseTransfers;
+use crate::types::{Types, Vote};
+use crate::wire::{WireMeta, WireVote, encode};
+use litefs_py_mesh::Purpose;
 
 type Snapshot = SnapshotOf<Types, SnapshotData>;
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::store::off_worker;
+use litefs_py_store::off_worker;
 
 /// The directory is removed when this is dropped.
 pub struct Spool(PathBuf);

@@ -8,12 +8,12 @@ use tokio::sync::mpsc;
 
 use super::messages::{Part, Request};
 use super::transfer::{PARTS_AHEAD, read_chunks, read_parts, receive_chunk, send_parts};
-use crate::mesh::Purpose;
-use crate::raft::blocking::blocking;
-use crate::raft::links::{LinkError, Links, Stream};
-use crate::raft::log::staged::StagedFiles;
-use crate::raft::staged_name::StagedName;
-use crate::raft::wire::{WireEntry, encode};
+use crate::blocking::blocking;
+use crate::links::{LinkError, Links, Stream};
+use crate::log::staged::StagedFiles;
+use crate::staged_name::StagedName;
+use crate::wire::{WireEntry, encode};
+use litefs_py_mesh::Purpose;
 
 /// A disk may pause for this long, and then has to sync at least this fast.
 const DISK_PAUSE_MAX: Duration = Duration::from_secs(15);

@@ -16,11 +16,11 @@ use tokio::sync::mpsc;
 use tokio::time::interval;
 
 use super::messages::{Part, Reply};
-use crate::cluster::State;
-use crate::raft::blocking::blocking;
-use crate::raft::links::{LinkError, Receiver, Sender};
-use crate::raft::types::Vote;
-use crate::raft::wire::{decode, encode};
+use crate::blocking::blocking;
+use crate::links::{LinkError, Receiver, Sender};
+use crate::types::Vote;
+use crate::wire::{decode, encode};
+use litefs_py_logic::cluster::State;
 
 /// Bytes in a chunk.
 const CHUNK_BYTES: usize = 256 << 10;

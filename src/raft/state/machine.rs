@@ -14,19 +14,19 @@ use openraft::type_config::alias::SnapshotOf;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::cluster::{Change, State};
-use crate::core::EntryId;
-use crate::raft::blocking::blocking;
-use crate::raft::log::{Log, wait_durable};
-use crate::raft::membership::Membership;
-use crate::raft::replica::{Applied, Replica};
-use crate::raft::snapshot::data::SnapshotData;
-use crate::raft::state_file::StateFile;
-use crate::raft::types::{
+use crate::blocking::blocking;
+use crate::log::{Log, wait_durable};
+use crate::membership::Membership;
+use crate::replica::{Applied, Replica};
+use crate::snapshot::data::SnapshotData;
+use crate::state_file::StateFile;
+use crate::types::{
     Entry, LogId, Payload, Proposal, ProposalResponse, SnapshotMeta, StoredMembership, Types,
     entry_id, log_id,
 };
-use crate::raft::wire::WireMeta;
+use crate::wire::WireMeta;
+use litefs_py_base::EntryId;
+use litefs_py_logic::cluster::{Change, State};
 
 /// The pause before the state is made durable again, if an application kept a database busy.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -246,7 +246,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
 
 impl Now {
     /// The content of the state file.
-    pub fn read(meta: &WireMeta, state: State) -> Result<Self, crate::raft::wire::WireError> {
+    pub fn read(meta: &WireMeta, state: State) -> Result<Self, crate::wire::WireError> {
         Ok(Self {
             state: Arc::new(state),
             applied: meta.applied.map(log_id),

@@ -1,4 +1,4 @@
-//! Tests that need private parts of the room.
+//! Tests that need private parts of the crate.
 
 mod network;
 mod simulation;
@@ -10,8 +10,8 @@ use std::io;
 use std::sync::{Arc, Mutex};
 
 use super::*;
-use crate::cluster::{Command, State};
-use crate::core::{DatabaseName, EntryId, Incarnation, TransactionId};
+use litefs_py_base::{DatabaseName, EntryId, Incarnation, TransactionId};
+use litefs_py_logic::cluster::{Command, State};
 
 /// A replica without databases that records the entries it is told of.
 #[derive(Default)]

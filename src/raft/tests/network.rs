@@ -15,9 +15,9 @@ use rand::{Rng, SeedableRng};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::mesh::Purpose;
-use crate::raft::links::{LinkError, Links, Receiver, Sender, Stream};
-use crate::raft::network::server::Services;
+use crate::links::{LinkError, Links, Receiver, Sender, Stream};
+use crate::network::server::Services;
+use litefs_py_mesh::Purpose;
 
 pub struct Net {
     nodes: Mutex<BTreeMap<u64, Weak<Services>>>,

@@ -18,10 +18,10 @@ use tokio::time::{Instant, sleep, timeout};
 use super::super::{Compaction, LogConfig, Member, NoStagedFiles, RaftConfig, RaftNode};
 use super::network::{Net, NetLinks};
 use super::{Recorder, propose, recorder};
-use crate::cluster::Command;
-use crate::core::{Boot, EntryId, NodeId, TransactionId};
-use crate::raft::methods::{APPEND, PRE_VOTE, VOTE};
-use crate::raft::wire::{WireAppend, WireVote, encode};
+use crate::methods::{APPEND, PRE_VOTE, VOTE};
+use crate::wire::{WireAppend, WireVote, encode};
+use litefs_py_base::{Boot, EntryId, NodeId, TransactionId};
+use litefs_py_logic::cluster::Command;
 
 const NODES: [u64; 3] = [1, 2, 3];
 const RUN_TIME: Duration = Duration::from_millis(2_500);

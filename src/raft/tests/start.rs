@@ -13,9 +13,9 @@ use super::super::wire::{WireMembership, WireMeta};
 use super::super::{NoStagedFiles, RaftConfig, RaftError, RaftNode};
 use super::network::{Net, NetLinks};
 use super::recorder;
-use crate::cluster::State;
-use crate::core::{EntryId, NodeId};
-use crate::raft::state_file::StateFile;
+use crate::state_file::StateFile;
+use litefs_py_base::{EntryId, NodeId};
+use litefs_py_logic::cluster::State;
 
 const LOG: LogConfig = LogConfig { segment: 4096, cache: 1000, read: 1000, background: false };
 

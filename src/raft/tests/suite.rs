@@ -11,8 +11,8 @@ use super::super::log::disk::Folder;
 use super::super::log::{Log, LogConfig};
 use super::super::types::Types;
 use super::recorder;
-use crate::raft::state::machine::{Machine, Now, SharedMachine};
-use crate::raft::state_file::StateFile;
+use crate::state::machine::{Machine, Now, SharedMachine};
+use crate::state_file::StateFile;
 
 struct Builder;
 

@@ -10,15 +10,15 @@ use std::path::Path;
 use rustix::fs::{Advice, fadvise};
 
 use super::mount::Mount;
-use crate::backup::read_block;
-use crate::blocks::Content;
-use crate::files::Entry;
-use crate::restore::contents::{Contents, Item, JOURNALS};
-use crate::restore::downloads::has_data;
-use crate::restore::error::Result;
-use crate::restore::progress::Progress;
-use crate::restore::source::{Source, unless_damaged};
-use crate::store::beside;
+use crate::contents::{Contents, Item, JOURNALS};
+use crate::downloads::has_data;
+use crate::error::Result;
+use crate::progress::Progress;
+use crate::source::{Source, unless_damaged};
+use litefs_py_backup::read_block;
+use litefs_py_blocks::Content;
+use litefs_py_files::Entry;
+use litefs_py_store::beside;
 
 pub struct Comparison<'a> {
     source: &'a Source,

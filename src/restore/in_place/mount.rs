@@ -5,11 +5,11 @@ use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use crate::core::Position;
-use crate::core::config::Config;
-use crate::files::Permissions;
-use crate::restore::contents::{Contents, database_name};
-use crate::restore::error::{NodeError, Result, cannot};
+use crate::contents::{Contents, database_name};
+use crate::error::{NodeError, Result, cannot};
+use litefs_py_base::Position;
+use litefs_py_base::config::Config;
+use litefs_py_files::Permissions;
 
 /// Backs up what a restore is about to replace.
 pub trait Undo {

@@ -8,15 +8,15 @@ use super::compare::Comparison;
 use super::mount::{Mount, Undo};
 use super::staging::Staging;
 use super::switch::{Options, StagedFile, Switch, Work};
-use crate::backup::check_room;
-use crate::core::date::utc;
-use crate::files::{set_attributes, set_xattrs};
-use crate::restore::contents::{Contents, Item, JOURNALS};
-use crate::restore::downloads::{Downloads, Outcome};
-use crate::restore::error::{RestoreError, Result, cannot};
-use crate::restore::source::Source;
-use crate::restore::workspace::{Workspace, name_for, remove};
-use crate::store::beside;
+use crate::contents::{Contents, Item, JOURNALS};
+use crate::downloads::{Downloads, Outcome};
+use crate::error::{RestoreError, Result, cannot};
+use crate::source::Source;
+use crate::workspace::{Workspace, name_for, remove};
+use litefs_py_backup::check_room;
+use litefs_py_base::date::utc;
+use litefs_py_files::{set_attributes, set_xattrs};
+use litefs_py_store::beside;
 
 pub struct InPlace<'a> {
     source: &'a Source,

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use super::mount::Mount;
-use crate::restore::error::{Result, cannot};
-use crate::restore::workspace::{remove, staging_name};
+use crate::error::{Result, cannot};
+use crate::workspace::{remove, staging_name};
 
 /// The directory is made when it is first needed, and removed when this is dropped.
 pub struct Staging {

@@ -10,13 +10,13 @@ use rustix::fs::{Access, access};
 
 use super::mount::{Mount, Undo};
 use super::staging::Staging;
-use crate::files::{Entry, remove_other_xattrs, set_attributes, set_permissions, set_xattrs};
-use crate::restore::contents::{Contents, Item, JOURNALS, database_name};
-use crate::restore::downloads::Outcome;
-use crate::restore::error::{Damage, NodeError, RestoreError, Result, cannot};
-use crate::restore::progress::{Observer, Progress};
-use crate::restore::workspace::remove;
-use crate::store::{beside, replace};
+use crate::contents::{Contents, Item, JOURNALS, database_name};
+use crate::downloads::Outcome;
+use crate::error::{Damage, NodeError, RestoreError, Result, cannot};
+use crate::progress::{Observer, Progress};
+use crate::workspace::remove;
+use litefs_py_files::{Entry, remove_other_xattrs, set_attributes, set_permissions, set_xattrs};
+use litefs_py_store::{beside, replace};
 
 /// How long a restore waits for programs to release a database's lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);

@@ -9,16 +9,16 @@ use std::mem;
 
 use super::page_source::PageSource;
 use super::zero_pages::ZeroPages;
-use crate::core::{EntryId, Incarnation, JournalMode, Position};
-use crate::ltx::{Decoder, Header};
-use crate::sqlite::wal_index;
-use crate::sqlite::{IndexHeader, WalHeader};
-use crate::store::checksums::Changes;
-use crate::store::database::Database;
-use crate::store::error::StoreError;
-use crate::store::files::shm::View;
-use crate::store::files::wal_writer::WalWriter;
-use crate::store::state::HistoryPoint;
+use crate::checksums::Changes;
+use crate::database::Database;
+use crate::error::StoreError;
+use crate::files::shm::View;
+use crate::files::wal_writer::WalWriter;
+use crate::state::HistoryPoint;
+use litefs_py_base::{EntryId, Incarnation, JournalMode, Position};
+use litefs_py_logic::ltx::{Decoder, Header};
+use litefs_py_logic::sqlite::wal_index;
+use litefs_py_logic::sqlite::{IndexHeader, WalHeader};
 
 impl Database {
     /// Appends a transaction to the WAL of a database in WAL mode. New readers see it (Rule 18).
@@ -135,11 +135,7 @@ impl Database {
     }
 
     /// Checks a transaction's header before anything is written.
-    pub(in crate::store) fn check_header(
-        &self,
-        header: &Header,
-        whole: bool,
-    ) -> Result<(), StoreError> {
+    pub(crate) fn check_header(&self, header: &Header, whole: bool) -> Result<(), StoreError> {
         let state = self.state();
         self.check_published(&state)?;
         if header.is_deletion() {

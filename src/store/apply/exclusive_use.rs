@@ -6,10 +6,10 @@
 use std::os::unix::fs::FileExt;
 
 use super::wal_restart::next_salts;
-use crate::sqlite::wal::{FRAME_HEADER_SIZE, HEADER_SIZE, WalHeader, frame_offset};
-use crate::sqlite::{FrameHeader, IndexHeader, WalTip, wal_index};
-use crate::store::database::Database;
-use crate::store::error::StoreError;
+use crate::database::Database;
+use crate::error::StoreError;
+use litefs_py_logic::sqlite::wal::{FRAME_HEADER_SIZE, HEADER_SIZE, WalHeader, frame_offset};
+use litefs_py_logic::sqlite::{FrameHeader, IndexHeader, WalTip, wal_index};
 
 impl Database {
     /// Makes the WAL file hold exactly the frames that the wal-index has, because the application will read it to its

@@ -8,17 +8,17 @@ use std::os::unix::fs::FileExt;
 
 use super::page_source::PageSource;
 use super::zero_pages::ZeroPages;
-use crate::core::{EntryId, Incarnation, Position};
-use crate::ltx::{Decoder, Header};
-use crate::sqlite::IndexHeader;
-use crate::sqlite::wal_index;
-use crate::store::checksums::{Changes, Preview};
-use crate::store::database::Database;
-use crate::store::error::StoreError;
-use crate::store::files::overlay::Overlay;
-use crate::store::files::periodic_sync::PeriodicSync;
-use crate::store::files::shm::View;
-use crate::store::state::HistoryPoint;
+use crate::checksums::{Changes, Preview};
+use crate::database::Database;
+use crate::error::StoreError;
+use crate::files::overlay::Overlay;
+use crate::files::periodic_sync::PeriodicSync;
+use crate::files::shm::View;
+use crate::state::HistoryPoint;
+use litefs_py_base::{EntryId, Incarnation, Position};
+use litefs_py_logic::ltx::{Decoder, Header};
+use litefs_py_logic::sqlite::IndexHeader;
+use litefs_py_logic::sqlite::wal_index;
 
 impl Database {
     /// Writes a transaction into the database file, without syncing it. The caller replays the log,
@@ -86,7 +86,7 @@ impl Database {
     }
 
     /// Writes a committed transaction into the database file. Syncs the log's committed mark first (Rule 10).
-    pub(in crate::store) fn write_down(&self, overlay: &Overlay) -> Result<(), StoreError> {
+    pub(crate) fn write_down(&self, overlay: &Overlay) -> Result<(), StoreError> {
         self.sync_mark()?;
         self.save_pending_file_write();
         let files = self.files()?;
@@ -101,7 +101,7 @@ impl Database {
 
     /// Drops the header from the kernel's cache if this node has left WAL mode. Programs then see a change counter that
     /// moves with every transaction, whether it wrote the first page or not.
-    pub(in crate::store) fn show_counter(&self) {
+    pub(crate) fn show_counter(&self) {
         if self.is_wal_left() {
             self.cache().invalidate(0, 1);
         }
@@ -109,7 +109,7 @@ impl Database {
 
     /// Advances the position, after the pages were written to the file. A record that is written in
     /// between still names the old position.
-    pub(in crate::store) fn adopt_in_place(
+    pub(crate) fn adopt_in_place(
         &self,
         preview: &Preview,
         entry: EntryId,
@@ -131,7 +131,7 @@ impl Database {
     }
 
     /// Writes the size of the database into the wal-index of an empty WAL.
-    pub(in crate::store) fn tell_size(
+    pub(crate) fn tell_size(
         &self,
         view: &View,
         page_size: u32,
@@ -147,7 +147,7 @@ impl Database {
 
     /// Empties the WAL before the file is changed in place. Otherwise readers would see the WAL's
     /// frames instead of the new pages.
-    pub(in crate::store) fn empty_wal(&self) -> Result<(), StoreError> {
+    pub(crate) fn empty_wal(&self) -> Result<(), StoreError> {
         let view = self.view()?;
         let live = self.live_header(&view)?;
         if live.max_frame == 0 || self.try_restart(&view, &live)? {
@@ -176,10 +176,7 @@ impl Database {
 
     /// Writes pages into the database file, sets its size, and updates the checksums. The resulting
     /// checksum is computed from the bytes, not taken from the source.
-    pub(in crate::store) fn write_pages(
-        &self,
-        source: &mut impl PageSource,
-    ) -> Result<Preview, StoreError> {
+    pub(crate) fn write_pages(&self, source: &mut impl PageSource) -> Result<Preview, StoreError> {
         let header = source.header();
         let writing = |e| self.io("replaying the log", "database", e);
         let files = self.files()?;

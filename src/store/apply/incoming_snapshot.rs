@@ -14,15 +14,15 @@ use std::path::{Path, PathBuf};
 use parking_lot::MutexGuard;
 
 use super::page_source::PageSource;
-use crate::core::{Checksum, EntryId, Incarnation};
-use crate::durable;
-use crate::ltx::{Decoder, Header, LtxError, page_checksum};
-use crate::store::checksums::Preview;
-use crate::store::database::Database;
-use crate::store::error::{StoreError, io_at};
-use crate::store::files::bytes::remove_if_there;
-use crate::store::files::page_file::{PageFile, Pages};
-use crate::store::record::Record;
+use crate::checksums::Preview;
+use crate::database::Database;
+use crate::error::{StoreError, io_at};
+use crate::files::bytes::remove_if_there;
+use crate::files::page_file::{PageFile, Pages};
+use crate::record::Record;
+use litefs_py_base::durable;
+use litefs_py_base::{Checksum, EntryId, Incarnation};
+use litefs_py_logic::ltx::{Decoder, Header, LtxError, page_checksum};
 
 /// Where the snapshot is.
 pub enum IncomingSnapshot {
@@ -106,7 +106,7 @@ impl Database {
         installed
     }
 
-    pub(in crate::store) fn open_incoming(
+    pub(crate) fn open_incoming(
         &self,
         snapshot: &IncomingSnapshot,
     ) -> Result<SnapshotPages, StoreError> {

@@ -9,13 +9,13 @@ use std::os::unix::fs::FileExt;
 
 use super::incoming_snapshot::IncomingSnapshot;
 use super::page_source::PageSource;
-use crate::core::{EntryId, Incarnation, Position};
-use crate::store::checksums::Changes;
-use crate::store::database::Database;
-use crate::store::error::StoreError;
-use crate::store::files::bytes::reserve_space;
-use crate::store::files::page_file::PageFile;
-use crate::store::files::periodic_sync::PeriodicSync;
+use crate::checksums::Changes;
+use crate::database::Database;
+use crate::error::StoreError;
+use crate::files::bytes::reserve_space;
+use crate::files::page_file::PageFile;
+use crate::files::periodic_sync::PeriodicSync;
+use litefs_py_base::{EntryId, Incarnation, Position};
 
 impl Database {
     /// Installs a snapshot, given as LTX, as one transaction in the WAL. Applications may have the

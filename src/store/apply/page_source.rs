@@ -2,8 +2,8 @@
 
 use std::io::Read;
 
-use crate::core::Checksum;
-use crate::ltx::{Decoder, Header, LtxError};
+use litefs_py_base::Checksum;
+use litefs_py_logic::ltx::{Decoder, Header, LtxError};
 
 /// Gives pages by rising page number.
 pub trait PageSource {

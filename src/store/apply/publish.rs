@@ -2,11 +2,11 @@
 
 use std::os::unix::fs::FileExt;
 
-use crate::sqlite::wal_index;
-use crate::sqlite::{FrameHeader, IndexHeader, Salts, WalTip, wal};
-use crate::store::database::Database;
-use crate::store::error::StoreError;
-use crate::store::state::State;
+use crate::database::Database;
+use crate::error::StoreError;
+use crate::state::State;
+use litefs_py_logic::sqlite::wal_index;
+use litefs_py_logic::sqlite::{FrameHeader, IndexHeader, Salts, WalTip, wal};
 
 impl Database {
     /// Makes the last commit of a local writer visible if the writer has not done it itself. The
@@ -48,7 +48,7 @@ impl Database {
 
     /// Notices that an application has made its transaction visible. It does that in the wal-index, without telling the
     /// daemon.
-    pub(in crate::store) fn see_published(&self, state: &mut State) {
+    pub(crate) fn see_published(&self, state: &mut State) {
         let Some(tip) = state.head.tip.filter(|_| !state.is_published()) else { return };
         let live = self.header_view().and_then(|view| self.live_header(&view));
         if live.is_ok_and(|live| live.salts == tip.salts && live.max_frame >= tip.frame) {

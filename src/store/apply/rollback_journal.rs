@@ -6,12 +6,12 @@
 
 use parking_lot::MutexGuard;
 
-use crate::core::EntryId;
-use crate::store::checksums::Preview;
-use crate::store::database::Database;
-use crate::store::error::StoreError;
-use crate::store::files::bytes::read_full;
-use crate::store::files::overlay::Overlay;
+use crate::checksums::Preview;
+use crate::database::Database;
+use crate::error::StoreError;
+use crate::files::bytes::read_full;
+use crate::files::overlay::Overlay;
+use litefs_py_base::EntryId;
 
 impl Database {
     /// Keeps an application's write to the database file in the overlay. Not for writes of a
@@ -103,12 +103,12 @@ impl Database {
     }
 
     /// Drops from the kernel's cache everything that the overlay had changed (Rule 16).
-    pub(in crate::store) fn invalidate(&self, overlay: &Overlay) {
+    pub(crate) fn invalidate(&self, overlay: &Overlay) {
         self.cache().invalidate_ranges(&overlay.ranges());
     }
 
     /// Tells the kernel the new size of the file (Rule 16).
-    pub(in crate::store) fn tell_end(&self) -> Result<(), StoreError> {
+    pub(crate) fn tell_end(&self) -> Result<(), StoreError> {
         let len = self.len()?;
         let size = u64::from(self.page_size().max(512)).min(len);
         let mut last = vec![0; usize::try_from(size).unwrap_or(0)];

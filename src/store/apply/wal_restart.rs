@@ -1,17 +1,17 @@
 //! Restarts a WAL from its beginning once all of its frames are in the database file.
 
-use crate::core::ports::{ByteRange, LockFile, LockKind};
-use crate::sqlite::index_header::READ_MARK_NOT_USED;
-use crate::sqlite::locks::{READ0, READERS};
-use crate::sqlite::wal_index::{self, regions_for};
-use crate::sqlite::{IndexHeader, IndexMemory, Salts};
-use crate::store::database::{APPLIER_LOCK_OWNER, Database};
-use crate::store::error::{StoreError, io_at};
-use crate::store::files::shm::View;
+use crate::database::{APPLIER_LOCK_OWNER, Database};
+use crate::error::{StoreError, io_at};
+use crate::files::shm::View;
+use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
+use litefs_py_logic::sqlite::index_header::READ_MARK_NOT_USED;
+use litefs_py_logic::sqlite::locks::{READ0, READERS};
+use litefs_py_logic::sqlite::wal_index::{self, regions_for};
+use litefs_py_logic::sqlite::{IndexHeader, IndexMemory, Salts};
 
 impl Database {
     /// The header of the wal-index as applications see it now.
-    pub(in crate::store) fn live_header(&self, view: &View) -> Result<IndexHeader, StoreError> {
+    pub(crate) fn live_header(&self, view: &View) -> Result<IndexHeader, StoreError> {
         wal_index::read_header(view).map_err(|e| self.index(e))
     }
 
@@ -22,11 +22,7 @@ impl Database {
 
     /// Restarts the WAL if all of it is in the database file and no reader uses it, as SQLite's
     /// writers do (`walRestartLog`). Returns whether it did. The caller holds byte 120.
-    pub(in crate::store) fn try_restart(
-        &self,
-        view: &View,
-        live: &IndexHeader,
-    ) -> Result<bool, StoreError> {
+    pub(crate) fn try_restart(&self, view: &View, live: &IndexHeader) -> Result<bool, StoreError> {
         if !self.is_backfilled(view, live)? {
             return Ok(false);
         }
@@ -54,7 +50,7 @@ impl Database {
 
     /// Empties the WAL file if all of its frames are in the database file. Only the wal-index knows
     /// that, and a database that is set aside has none. Nobody uses the database any more.
-    pub(in crate::store) fn trim_wal(&self) -> Result<(), StoreError> {
+    pub(crate) fn trim_wal(&self) -> Result<(), StoreError> {
         let Ok(files) = self.files_if_open() else { return Ok(()) };
         let view = self.view()?;
         let live = self.live_header(&view)?;

@@ -1,6 +1,6 @@
 //! The pages that a growing database gets without a transaction writing them.
 
-use crate::ltx::{Header, lock_page};
+use litefs_py_logic::ltx::{Header, lock_page};
 
 /// Finds the new pages that a transaction leaves out. They are zeros, but must be written all the
 /// same: otherwise readers could see an older frame of such a page, or old bytes of the file.

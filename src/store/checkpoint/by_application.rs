@@ -5,8 +5,8 @@
 
 use std::os::unix::fs::FileExt;
 
-use crate::store::database::Database;
-use crate::store::error::StoreError;
+use crate::database::Database;
+use crate::error::StoreError;
 
 impl Database {
     /// Writes pages of the WAL into the database file, for an application's checkpoint.

@@ -8,21 +8,21 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::vfs::{self, CheckpointMode, Checkpointed};
-use crate::core::{Checksum, EntryId, JournalMode, Txid};
-use crate::durable;
-use crate::ltx::{Encoder, Header, WalSpan, lock_page};
-use crate::sqlite::IndexHeader;
-use crate::sqlite::wal_index::{self, IndexError};
-use crate::store::apply::incoming_snapshot::IncomingSnapshot;
-use crate::store::apply::page_source::PageSource;
-use crate::store::database::Database;
-use crate::store::error::{StoreError, io_at};
-use crate::store::files::bytes::remove_if_there;
-use crate::store::files::page_file::PageFile;
-use crate::store::files::shm::View;
-use crate::store::read::reader::PageLocations;
-use crate::store::record::Record;
-use crate::store::state::HistoryPoint;
+use crate::apply::incoming_snapshot::IncomingSnapshot;
+use crate::apply::page_source::PageSource;
+use crate::database::Database;
+use crate::error::{StoreError, io_at};
+use crate::files::bytes::remove_if_there;
+use crate::files::page_file::PageFile;
+use crate::files::shm::View;
+use crate::read::reader::PageLocations;
+use crate::record::Record;
+use crate::state::HistoryPoint;
+use litefs_py_base::durable;
+use litefs_py_base::{Checksum, EntryId, JournalMode, Txid};
+use litefs_py_logic::ltx::{Encoder, Header, WalSpan, lock_page};
+use litefs_py_logic::sqlite::IndexHeader;
+use litefs_py_logic::sqlite::wal_index::{self, IndexError};
 
 /// How long to wait for a writer that is between the two copies of the wal-index header.
 const HEADER_TIMEOUT: Duration = Duration::from_millis(20);
@@ -56,7 +56,7 @@ impl Database {
     }
 
     /// Reports a full disk like every other failed write, with the path of the file.
-    pub(in crate::store) fn checkpoint_failed(&self, source: rusqlite::Error) -> StoreError {
+    pub(crate) fn checkpoint_failed(&self, source: rusqlite::Error) -> StoreError {
         if source.sqlite_error_code() == Some(rusqlite::ErrorCode::DiskFull) {
             let full = io::Error::from_raw_os_error(libc::ENOSPC);
             return io_at("a checkpoint", &self.folder().join("database"))(full);
@@ -152,7 +152,7 @@ impl Database {
     }
 
     /// Writes and syncs the record. Removes the pinned file that the previous record named.
-    pub(in crate::store) fn replace_record(&self, record: Record) -> Result<(), StoreError> {
+    pub(crate) fn replace_record(&self, record: Record) -> Result<(), StoreError> {
         record.write(&self.folder().join("record"))?;
         let pinned = record.pinned;
         let before = std::mem::replace(&mut self.state().record, record);
@@ -175,12 +175,12 @@ impl Database {
     }
 
     /// The pinned file that belongs to the record of this log index.
-    pub(in crate::store) fn pinned_path(&self, index: u64) -> PathBuf {
+    pub(crate) fn pinned_path(&self, index: u64) -> PathBuf {
         self.folder().join(format!("pinned-{index}.ltx"))
     }
 
     /// Like [`Self::pinned_path`], for a snapshot that came as a file of pages.
-    pub(in crate::store) fn pinned_pages_path(&self, index: u64) -> PathBuf {
+    pub(crate) fn pinned_pages_path(&self, index: u64) -> PathBuf {
         self.folder().join(format!("pinned-{index}.pages"))
     }
 
@@ -248,7 +248,7 @@ impl Database {
 
     /// Copies the pinned file that the record names into the database file. It has pages that a
     /// reader had kept in the WAL, or a snapshot that was being installed. Only at a start.
-    pub(in crate::store) fn apply_pinned(&self) -> Result<(), StoreError> {
+    pub(crate) fn apply_pinned(&self) -> Result<(), StoreError> {
         let record = self.record();
         let Some(index) = record.pinned else { return Ok(()) };
         let path = self.pinned_pages_path(index);

@@ -2,11 +2,11 @@
 
 use std::os::unix::fs::FileExt;
 
-use crate::sqlite::{IndexHeader, lock_page, wal_index};
-use crate::store::database::Database;
-use crate::store::error::StoreError;
-use crate::store::files::shm::View;
-use crate::store::read::reader::PageLocations;
+use crate::database::Database;
+use crate::error::StoreError;
+use crate::files::shm::View;
+use crate::read::reader::PageLocations;
+use litefs_py_logic::sqlite::{IndexHeader, lock_page, wal_index};
 
 impl Database {
     /// Handles the removal of the WAL by the application. Copies the frames that it has not copied into the database

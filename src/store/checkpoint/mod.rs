@@ -5,4 +5,4 @@ mod durability;
 mod end_of_wal;
 mod vfs;
 
-pub use vfs::{CheckpointMode, Checkpointed};
+pub use vfs::CheckpointMode;

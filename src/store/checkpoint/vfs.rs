@@ -35,13 +35,15 @@ use parking_lot::{Mutex, MutexGuard};
 use rusqlite::ffi;
 use rusqlite::{Connection, OpenFlags};
 
-use crate::core::ports::{ByteRange, DaemonLocks, LockFile, LockKind};
-use crate::sqlite::locks::{PENDING, RECOVER, RESERVED, SHARED_FIRST, SHARED_SIZE, WRITE};
-use crate::sqlite::wal_index::REGION_SIZE;
-use crate::store::database::{Database, new_lock_owner};
-use crate::store::files::bytes::{read_full, read_or_zeros};
-use crate::store::files::open_files::OpenFiles;
-use crate::store::files::shm::View;
+use crate::database::{Database, new_lock_owner};
+use crate::files::bytes::{read_full, read_or_zeros};
+use crate::files::open_files::OpenFiles;
+use crate::files::shm::View;
+use litefs_py_base::ports::{ByteRange, DaemonLocks, LockFile, LockKind};
+use litefs_py_logic::sqlite::locks::{
+    PENDING, RECOVER, RESERVED, SHARED_FIRST, SHARED_SIZE, WRITE,
+};
+use litefs_py_logic::sqlite::wal_index::REGION_SIZE;
 
 const NAME: &CStr = c"litefs-py-store";
 

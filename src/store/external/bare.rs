@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, fcntl_lock};
 
-use crate::sqlite::{DatabaseHeader, header};
-use crate::store::files::bytes::read_full;
+use crate::files::bytes::read_full;
+use litefs_py_logic::sqlite::{DatabaseHeader, header};
 
 /// The first page's header begins at byte 100 of a database (file format 1.6). It must be a table
 /// leaf; its number of cells is at byte 3. Without cells, the database has no table.

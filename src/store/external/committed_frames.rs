@@ -8,9 +8,9 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use super::error::SqliteFileError;
-use crate::ltx::WalSpan;
-use crate::sqlite::wal::{self, FRAME_HEADER_SIZE};
-use crate::sqlite::{FrameHeader, WalHeader, WalTip};
+use litefs_py_logic::ltx::WalSpan;
+use litefs_py_logic::sqlite::wal::{self, FRAME_HEADER_SIZE};
+use litefs_py_logic::sqlite::{FrameHeader, WalHeader, WalTip};
 
 /// The committed frames of a WAL.
 pub struct CommittedFrames {

@@ -3,8 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::ltx::LtxError;
-use crate::sqlite::HeaderError;
+use litefs_py_logic::ltx::LtxError;
+use litefs_py_logic::sqlite::HeaderError;
 
 /// Why the database cannot be used.
 #[derive(Debug, thiserror::Error)]

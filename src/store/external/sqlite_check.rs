@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 
 use super::error::SqliteFileError;
-use crate::store::files::bytes::read_full;
+use crate::files::bytes::read_full;
 
 /// Memory that SQLite may use for pages during a check, in KiB.
 const CHECK_CACHE_KIB: u32 = 16 << 10;

@@ -12,12 +12,12 @@ use std::path::{Path, PathBuf};
 use super::committed_frames::CommittedFrames;
 use super::error::SqliteFileError;
 use super::sqlite_check::{beside, is_hot, quick_check};
-use crate::core::engine::JournalMode;
-use crate::core::{Checksum, Position, Txid};
-use crate::ltx::{Encoder, Header, WalSpan, lock_page, page_checksum};
-use crate::sqlite::wal::{self, FRAME_HEADER_SIZE};
-use crate::sqlite::{DatabaseHeader, header};
-use crate::store::files::bytes::{read_full, read_or_zeros};
+use crate::files::bytes::{read_full, read_or_zeros};
+use litefs_py_base::engine::JournalMode;
+use litefs_py_base::{Checksum, Position, Txid};
+use litefs_py_logic::ltx::{Encoder, Header, WalSpan, lock_page, page_checksum};
+use litefs_py_logic::sqlite::wal::{self, FRAME_HEADER_SIZE};
+use litefs_py_logic::sqlite::{DatabaseHeader, header};
 
 /// Bytes that are copied at once.
 const COPY_BUFFER: usize = 1 << 20;

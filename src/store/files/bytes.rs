@@ -7,7 +7,7 @@ use std::path::Path;
 
 use rustix::fs::{FallocateFlags, fallocate};
 
-use crate::store::error::{StoreError, io_at};
+use crate::error::{StoreError, io_at};
 
 /// A removed file of at least this many bytes is freed by a separate thread.
 const LARGE: u64 = 64 << 20;

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use super::bytes::remove_if_there;
-use crate::store::error::{StoreError, io_at};
+use crate::error::{StoreError, io_at};
 
 /// This file exists in a database's directory if programs have left WAL mode.
 const FILE: &str = "rollback";

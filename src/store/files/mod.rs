@@ -1,7 +1,7 @@
 //! The files of one database, and the helpers that read and write them. Nothing here knows
 //! [`Database`].
 //!
-//! [`Database`]: crate::store::Database
+//! [`Database`]: crate::Database
 
 pub mod bytes;
 pub mod left_wal;

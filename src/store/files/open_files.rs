@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::bytes::{file_len, read_full, remove_if_there, reserve_space};
 use super::restart_file::RestartFile;
 use super::shm::{Shm, View};
-use crate::core::JournalMode;
-use crate::sqlite::wal_index::{self, REGION_SIZE};
-use crate::sqlite::{IndexHeader, Salts};
-use crate::store::error::{StoreError, io_at};
+use crate::error::{StoreError, io_at};
+use litefs_py_base::JournalMode;
+use litefs_py_logic::sqlite::wal_index::{self, REGION_SIZE};
+use litefs_py_logic::sqlite::{IndexHeader, Salts};
 
 /// Size of a new wal-index, in bytes.
 pub const SHM_LEN: u64 = REGION_SIZE as u64;
@@ -22,13 +22,13 @@ const WAL_AHEAD_BYTES_MAX: u64 = 256 << 10;
 /// The open files of a database. They are closed when the last owner drops them.
 pub struct OpenFiles {
     /// The database file.
-    pub(in crate::store) main: File,
-    pub(in crate::store) wal: File,
+    pub(crate) main: File,
+    pub(crate) wal: File,
     /// The WAL has disk space up to here. It only changes under the write lock.
     wal_reserved_bytes: AtomicU64,
-    pub(in crate::store) shm: Shm,
+    pub(crate) shm: Shm,
     /// The state that the next daemon needs to resume with these files.
-    pub(in crate::store) restart: RestartFile,
+    pub(crate) restart: RestartFile,
 }
 
 /// What is remembered of files that are closed. Their WAL is empty.
@@ -52,7 +52,7 @@ pub struct Files {
 
 impl OpenFiles {
     /// Opens the files. The WAL must be empty; the wal-index is created.
-    pub(in crate::store) fn open(folder: &Path, generation: u64) -> Result<Self, StoreError> {
+    pub(crate) fn open(folder: &Path, generation: u64) -> Result<Self, StoreError> {
         let main = open(&folder.join("database"))?;
         let wal = open(&folder.join("wal"))?;
         let len = file_len(&main, &folder.join("database"))?;
@@ -66,7 +66,7 @@ impl OpenFiles {
     }
 
     /// Opens the files that the previous daemon left. Applications still have them open.
-    pub(in crate::store) fn reopen(folder: &Path, generation: u64) -> Result<Self, StoreError> {
+    pub(crate) fn reopen(folder: &Path, generation: u64) -> Result<Self, StoreError> {
         let (main, wal) = (open(&folder.join("database"))?, open(&folder.join("wal"))?);
         let path = folder.join(format!("shm-{generation}"));
         let shm = Shm::reopen(&path).map_err(io_at("opening the wal-index", &path))?;
@@ -105,7 +105,7 @@ impl OpenFiles {
     }
 
     /// Reserves disk space for `len` bytes after the last frame, which ends at `offset` (Rule 7).
-    pub(in crate::store) fn reserve_wal(&self, offset: u64, len: u64) -> std::io::Result<()> {
+    pub(crate) fn reserve_wal(&self, offset: u64, len: u64) -> std::io::Result<()> {
         let end = offset.saturating_add(len);
         if end <= self.wal_reserved_bytes.load(Ordering::Acquire) {
             return Ok(());

@@ -5,8 +5,8 @@ use std::io;
 use std::path::PathBuf;
 
 use super::bytes::read_or_zeros;
-use crate::core::{Checksum, Position, Txid};
-use crate::ltx::{Header, LtxError, WalSpan, lock_page};
+use litefs_py_base::{Checksum, Position, Txid};
+use litefs_py_logic::ltx::{Header, LtxError, WalSpan, lock_page};
 
 /// Bytes that are read at once.
 const READ_AHEAD: usize = 1 << 20;
@@ -22,7 +22,7 @@ pub struct PageFile {
 }
 
 impl PageFile {
-    pub(in crate::store) fn read(&self, file: File) -> Pages {
+    pub(crate) fn read(&self, file: File) -> Pages {
         Pages { file, of: self.clone(), next: 1, run: Vec::new(), first: 1 }
     }
 }

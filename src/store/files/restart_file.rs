@@ -11,8 +11,8 @@ use crc_fast::{CrcAlgorithm, Digest};
 use parking_lot::Mutex;
 
 use super::shm::{Shm, View};
-use crate::sqlite::IndexMemory;
-use crate::sqlite::wal_index::REGION_SIZE;
+use litefs_py_logic::sqlite::IndexMemory;
+use litefs_py_logic::sqlite::wal_index::REGION_SIZE;
 
 /// 32-bit words of a region.
 const WORDS: usize = REGION_SIZE / 4;

@@ -20,8 +20,8 @@ use memmap2::{MmapOptions, MmapRaw};
 use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, fallocate};
 
-use crate::sqlite::IndexMemory;
-use crate::sqlite::wal_index::{self, REGION_SIZE, SLOTS, slot_offset};
+use litefs_py_logic::sqlite::IndexMemory;
+use litefs_py_logic::sqlite::wal_index::{self, REGION_SIZE, SLOTS, slot_offset};
 
 /// The prefix of a lock cache's file name. A lock cache is an [`Shm`] file, too.
 pub const LOCK_CACHE: &str = "locks-";
@@ -205,7 +205,7 @@ impl Mapped {
 
 impl Drop for Mapped {
     /// Never unmaps what is mapped through the mount: the kernel would write it back first, and the
-    /// daemon would wait for itself ([`mount`](crate::mount)).
+    /// daemon would wait for itself ([`mount`](litefs_py_mount)).
     fn drop(&mut self) {
         if self.through_mount {
             std::mem::forget(std::mem::take(&mut self.regions));

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use crate::sqlite::{WalHeader, WalTip, wal};
+use litefs_py_logic::sqlite::{WalHeader, WalTip, wal};
 
 /// Frames are written together, up to about this many bytes.
 const BUFFER: usize = 1 << 20;

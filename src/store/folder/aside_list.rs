@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use super::names::{INCOMPLETE, WHY, folders, number};
-use crate::durable;
-use crate::store::error::{StoreError, io_at};
-use crate::store::external::error::SqliteFileError;
-use crate::store::external::sqlite_file::SqliteFile;
-use crate::store::record::Record;
+use crate::error::{StoreError, io_at};
+use crate::external::error::SqliteFileError;
+use crate::external::sqlite_file::SqliteFile;
+use crate::record::Record;
+use litefs_py_base::durable;
 
 /// The longest reason that is read, in bytes.
 const WHY_BYTES_MAX: u64 = 4096;

@@ -5,12 +5,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::store::Store;
-use crate::core::{DatabaseName, EntryId, Incarnation};
-use crate::durable;
-use crate::store::database::Database;
-use crate::store::error::{StoreError, io_at};
-use crate::store::files::page_file::PageFile;
-use crate::store::record::Record;
+use crate::database::Database;
+use crate::error::{StoreError, io_at};
+use crate::files::page_file::PageFile;
+use crate::record::Record;
+use litefs_py_base::durable;
+use litefs_py_base::{DatabaseName, EntryId, Incarnation};
 
 impl Store {
     /// Creates the database. After a crash it exists completely, or not at all (Rule 9). Its

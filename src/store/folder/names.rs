@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::store::error::{StoreError, io_at};
+use crate::error::{StoreError, io_at};
 
 /// Prefix of a slot's directory that is not complete yet. The slot's number follows.
 pub const NEW: &str = "new-";

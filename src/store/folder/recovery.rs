@@ -8,14 +8,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::names::{GAVE_WAY, WHY, number};
-use crate::durable;
-use crate::store::database::Database;
-use crate::store::error::{StoreError, io_at};
-use crate::store::files::bytes::remove_if_there;
-use crate::store::files::open_files::RESTART_FILE_PREFIX;
-use crate::store::files::shm;
-use crate::store::progress::{AppliedState, forget_applied};
-use crate::store::record::Record;
+use crate::database::Database;
+use crate::error::{StoreError, io_at};
+use crate::files::bytes::remove_if_there;
+use crate::files::open_files::RESTART_FILE_PREFIX;
+use crate::files::shm;
+use crate::progress::{AppliedState, forget_applied};
+use crate::record::Record;
+use litefs_py_base::durable;
 
 /// The largest number of threads that read databases.
 const THREADS_MAX: usize = 16;

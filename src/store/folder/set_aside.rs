@@ -10,11 +10,11 @@ use super::aside_list::{self, Aside, AsideGroup, aside_in};
 use super::names::{GAVE_WAY, WHY, folders};
 use super::recovery::recover;
 use super::store::Store;
-use crate::core::{DatabaseName, Incarnation};
-use crate::durable;
-use crate::store::database::Database;
-use crate::store::error::{StoreError, io_at};
-use crate::store::record::Record;
+use crate::database::Database;
+use crate::error::{StoreError, io_at};
+use crate::record::Record;
+use litefs_py_base::durable;
+use litefs_py_base::{DatabaseName, Incarnation};
 
 /// The largest part of a database's name, in bytes, that goes into the name of its directory in `aside`.
 const NAME_BYTES_MAX: usize = 180;

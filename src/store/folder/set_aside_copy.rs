@@ -5,9 +5,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::names::{INCOMPLETE, WHY};
-use crate::core::{DatabaseName, Position};
-use crate::durable;
-use crate::store::record::Record;
+use crate::record::Record;
+use litefs_py_base::durable;
+use litefs_py_base::{DatabaseName, Position};
 
 /// A database that another engine is about to overwrite.
 pub struct ForeignDatabase<'a> {

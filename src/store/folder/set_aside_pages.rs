@@ -6,8 +6,8 @@ use std::io;
 use std::os::unix::fs::FileExt;
 
 use super::store::Store;
-use crate::core::DatabaseName;
-use crate::store::error::{StoreError, io_at};
+use crate::error::{StoreError, io_at};
+use litefs_py_base::DatabaseName;
 
 /// The database file. Transactions in its WAL are ignored.
 pub struct PagesAside {

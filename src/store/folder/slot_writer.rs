@@ -4,11 +4,11 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use crate::core::Checksum;
-use crate::durable;
-use crate::store::external::error::SqliteFileError;
-use crate::store::external::sqlite_file::SqliteFile;
-use crate::store::record::Record;
+use crate::external::error::SqliteFileError;
+use crate::external::sqlite_file::SqliteFile;
+use crate::record::Record;
+use litefs_py_base::Checksum;
+use litefs_py_base::durable;
 
 /// Fills the directory of a slot with a copy of the database and its record. Returns the checksum of the copy.
 ///

@@ -4,10 +4,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::names::{folders, number};
-use crate::store::error::StoreError;
-use crate::store::external::error::SqliteFileError;
-use crate::store::external::sqlite_file::SqliteFile;
-use crate::store::record::Record;
+use crate::error::StoreError;
+use crate::external::error::SqliteFileError;
+use crate::external::sqlite_file::SqliteFile;
+use crate::record::Record;
 
 /// A database in this directory.
 pub struct StoppedDatabase {

@@ -12,11 +12,11 @@ use parking_lot::Mutex;
 use super::aside_list::{self, Aside};
 use super::names::{DELETED, NEW, folders, number};
 use super::recovery::{Slot, Start, recover_all};
-use crate::core::DatabaseName;
-use crate::durable;
-use crate::store::database::Database;
-use crate::store::error::{StoreError, io_at};
-use crate::store::record::Record;
+use crate::database::Database;
+use crate::error::{StoreError, io_at};
+use crate::record::Record;
+use litefs_py_base::DatabaseName;
+use litefs_py_base::durable;
 
 /// The number of digits in the largest possible slot number.
 const SLOT_DIGITS: usize = 20;

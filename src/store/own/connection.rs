@@ -9,10 +9,10 @@ use rusqlite::Connection;
 
 use super::vfs::connect;
 use super::view::{PAGE_SIZE, View};
-use crate::core::{Incarnation, Position, Txid};
-use crate::ltx::{Encoder, Header, LtxError, WalSpan, lock_page, page_checksum};
-use crate::store::database::Database;
-use crate::store::error::StoreError;
+use crate::database::Database;
+use crate::error::StoreError;
+use litefs_py_base::{Incarnation, Position, Txid};
+use litefs_py_logic::ltx::{Encoder, Header, LtxError, WalSpan, lock_page, page_checksum};
 
 pub struct OwnConnection {
     pub sql: Connection,

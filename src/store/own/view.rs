@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::ltx::page_checksum;
-use crate::store::database::Database;
-use crate::store::read::reader::ReadPoint;
+use crate::database::Database;
+use crate::read::reader::ReadPoint;
+use litefs_py_logic::ltx::page_checksum;
 
 pub const PAGE_SIZE: u32 = 4096;
 

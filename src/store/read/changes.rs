@@ -6,11 +6,11 @@
 //! (`OldPages`), and each page is compared with the checksum that it had at the beginning.
 
 use super::reader::{ATTEMPTS, ReadPoint};
-use crate::core::{Incarnation, JournalMode, Position};
-use crate::ltx::page_checksum;
-use crate::store::changed_pages::{PageSet, PageWatch};
-use crate::store::database::Database;
-use crate::store::error::StoreError;
+use crate::changed_pages::{PageSet, PageWatch};
+use crate::database::Database;
+use crate::error::StoreError;
+use litefs_py_base::{Incarnation, JournalMode, Position};
+use litefs_py_logic::ltx::page_checksum;
 
 /// The database at one position.
 pub struct Reading<'a> {

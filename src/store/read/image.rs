@@ -4,10 +4,10 @@ use std::io::{self, Read};
 use std::sync::Arc;
 
 use super::reader::{HeldLock, PageLocations, ReadPoint};
-use crate::core::{Checksum, EntryId, JournalMode, Position};
-use crate::ltx::{lock_page, page_checksum};
-use crate::store::database::Database;
-use crate::store::error::StoreError;
+use crate::database::Database;
+use crate::error::StoreError;
+use litefs_py_base::{Checksum, EntryId, JournalMode, Position};
+use litefs_py_logic::ltx::{lock_page, page_checksum};
 
 /// Bytes that are read ahead.
 const READ_AHEAD: usize = 256 << 10;

@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
-use crate::ltx::{lock_page, page_checksum};
-use crate::sqlite::wal_index;
-use crate::store::database::Database;
-use crate::store::error::StoreError;
+use crate::database::Database;
+use crate::error::StoreError;
+use litefs_py_logic::ltx::{lock_page, page_checksum};
+use litefs_py_logic::sqlite::wal_index;
 
 impl Database {
     /// Looks for a corrupted page in `bytes`, which were read from `offset`. Only complete pages

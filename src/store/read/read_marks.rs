@@ -5,10 +5,10 @@
 //! daemon for the first read transaction after every commit. The daemon knows these locks, so it
 //! sets the mark in advance.
 
-use crate::sqlite::locks::READERS;
-use crate::sqlite::wal_index;
-use crate::store::database::Database;
-use crate::store::error::StoreError;
+use crate::database::Database;
+use crate::error::StoreError;
+use litefs_py_logic::sqlite::locks::READERS;
+use litefs_py_logic::sqlite::wal_index;
 
 impl Database {
     /// Sets an unused read mark to the live end of the WAL, if no mark is there yet

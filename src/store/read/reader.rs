@@ -6,17 +6,17 @@
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
-use crate::core::ports::{ByteRange, DaemonLocks, LockFile, LockKind};
-use crate::core::{EntryId, Incarnation, JournalMode, Position};
-use crate::sqlite::locks::{PENDING, READ0, READERS, SHARED_FIRST, SHARED_SIZE};
-use crate::sqlite::wal_index;
-use crate::sqlite::{IndexHeader, IndexMemory, wal};
-use crate::store::database::{Database, new_lock_owner};
-use crate::store::error::StoreError;
-use crate::store::files::bytes::read_or_zeros;
-use crate::store::files::open_files::OpenFiles;
-use crate::store::files::shm::View;
-use crate::store::old_pages::OldPages;
+use crate::database::{Database, new_lock_owner};
+use crate::error::StoreError;
+use crate::files::bytes::read_or_zeros;
+use crate::files::open_files::OpenFiles;
+use crate::files::shm::View;
+use crate::old_pages::OldPages;
+use litefs_py_base::ports::{ByteRange, DaemonLocks, LockFile, LockKind};
+use litefs_py_base::{EntryId, Incarnation, JournalMode, Position};
+use litefs_py_logic::sqlite::locks::{PENDING, READ0, READERS, SHARED_FIRST, SHARED_SIZE};
+use litefs_py_logic::sqlite::wal_index;
+use litefs_py_logic::sqlite::{IndexHeader, IndexMemory, wal};
 
 /// How often a reader starts again because a writer or a checkpoint came in between.
 pub const ATTEMPTS: u32 = 100;
@@ -69,7 +69,7 @@ pub struct ReadPoint {
 
 impl Database {
     /// Begins to read what a new SQLite reader would see now.
-    pub(in crate::store) fn begin_read(&self) -> Result<ReadPoint, StoreError> {
+    pub(crate) fn begin_read(&self) -> Result<ReadPoint, StoreError> {
         match self.journal_mode()? {
             JournalMode::Wal => self.begin_wal_read(),
             JournalMode::Rollback => self.begin_file_read(),
@@ -177,9 +177,7 @@ impl Database {
 
     /// Begins to read in rollback-journal mode without a lock, so that writers go on. A page may be wrong then: compare
     /// each with the checksums that this returns.
-    pub(in crate::store) fn begin_unlocked_read(
-        &self,
-    ) -> Result<(ReadPoint, Vec<u64>), StoreError> {
+    pub(crate) fn begin_unlocked_read(&self) -> Result<(ReadPoint, Vec<u64>), StoreError> {
         let files = self.files()?;
         // This lock ensures that no local COMMIT is half written.
         let _overlay = self.overlay.lock();
@@ -218,7 +216,7 @@ impl Database {
     }
 
     /// The pages of these frames, ascending, each once.
-    pub(in crate::store) fn pages_in_frames(
+    pub(crate) fn pages_in_frames(
         &self,
         view: &View,
         first: u32,
@@ -233,7 +231,7 @@ impl Database {
     }
 
     /// Reads a page from the WAL or from the database file.
-    pub(in crate::store) fn read_page(
+    pub(crate) fn read_page(
         &self,
         source: &PageLocations,
         pgno: u32,

@@ -10,12 +10,12 @@ use std::sync::Arc;
 
 use super::reader::HeldLock;
 use super::snapshot::Snapshot;
-use crate::core::ports::{ByteRange, LockFile, LockKind};
-use crate::core::{Checksum, JournalMode, Position};
-use crate::ltx::{lock_page, page_checksum};
-use crate::sqlite::locks::CKPT;
-use crate::store::database::{Database, new_lock_owner};
-use crate::store::error::StoreError;
+use crate::database::{Database, new_lock_owner};
+use crate::error::StoreError;
+use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
+use litefs_py_base::{Checksum, JournalMode, Position};
+use litefs_py_logic::ltx::{lock_page, page_checksum};
+use litefs_py_logic::sqlite::locks::CKPT;
 
 /// How often a page that looks corrupted is read again. A transaction may have changed it in
 /// between.
@@ -57,7 +57,7 @@ impl Database {
         Ok(Scrubbed { position, pages, rotten })
     }
 
-    pub(in crate::store) fn still_corrupt(
+    pub(crate) fn still_corrupt(
         self: &Arc<Self>,
         mut suspects: Vec<u32>,
     ) -> Result<Vec<u32>, StoreError> {
@@ -131,7 +131,7 @@ impl Database {
     }
 
     /// The checksum that a page must have. `None`: there is no such page.
-    pub(in crate::store) fn expected(&self, pgno: u32) -> Option<Checksum> {
+    pub(crate) fn expected(&self, pgno: u32) -> Option<Checksum> {
         let state = self.state();
         (pgno <= state.table.pages()).then(|| state.table.get(pgno))
     }
@@ -155,7 +155,7 @@ impl Snapshot {
 
     fn is_in_wal(&self, pgno: u32) -> Result<bool, StoreError> {
         let Some((view, min, max)) = &self.locations.frames else { return Ok(false) };
-        let found = crate::sqlite::wal_index::lookup(view, *max, pgno, *min);
+        let found = litefs_py_logic::sqlite::wal_index::lookup(view, *max, pgno, *min);
         found.map(|frame| frame.is_some()).map_err(|error| self.database.index(error))
     }
 }

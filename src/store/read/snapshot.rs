@@ -7,10 +7,10 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::reader::{ATTEMPTS, HeldLock, PageLocations, ReadPoint};
-use crate::core::{Checksum, EntryId, Incarnation, JournalMode, Position, Txid};
-use crate::ltx::{Encoder, Header, WalSpan, lock_page};
-use crate::store::database::Database;
-use crate::store::error::StoreError;
+use crate::database::Database;
+use crate::error::StoreError;
+use litefs_py_base::{Checksum, EntryId, Incarnation, JournalMode, Position, Txid};
+use litefs_py_logic::ltx::{Encoder, Header, WalSpan, lock_page};
 
 /// An LTX snapshot that is encoded while it is read. The database is locked for reading until this
 /// is dropped: the WAL is not restarted, and a rollback-journal writer waits.

@@ -1,7 +1,7 @@
 //! Tests of applying transactions from other nodes while unmodified SQLite reads.
 
 use super::*;
-use crate::sqlite::wal_index;
+use litefs_py_logic::sqlite::wal_index;
 
 /// readers-go-on, one-history: 3,000 transactions are appended while two stock connections read:
 /// each of their reads is of one whole transaction, and they see them in order.
@@ -194,7 +194,7 @@ fn sqlite_and_the_store_append_to_the_same_wal_in_turns() {
         let view = node.database.view().unwrap();
         let live = wal_index::read_header(&view).unwrap();
         let mut changes = Changes::new(4096, live.pages);
-        let source = crate::store::read::reader::PageLocations {
+        let source = crate::read::reader::PageLocations {
             overwritten: None,
             files: node.database.files().unwrap(),
             page_size: 4096,

@@ -3,8 +3,8 @@
 use std::sync::{Mutex, Weak};
 
 use super::*;
-use crate::core::ports::{CommittedMark, KernelCache};
-use crate::sqlite::wal_index;
+use litefs_py_base::ports::{CommittedMark, KernelCache};
+use litefs_py_logic::sqlite::wal_index;
 
 /// readers-go-on: a reader's pages are not overwritten. The WAL restarts after the reader has finished.
 #[test]
@@ -217,7 +217,7 @@ fn space_is_reserved() {
     let node = Node::from(&origin.run("CREATE TABLE t(v)"));
     node.database.reserve(4096, 9000, 9000).unwrap();
     let view = node.database.view().unwrap();
-    assert_eq!(crate::sqlite::IndexMemory::regions(&view), 3);
+    assert_eq!(litefs_py_logic::sqlite::IndexMemory::regions(&view), 3);
     let files = node.database.files().unwrap();
     let blocks = std::os::unix::fs::MetadataExt::blocks(&files.wal().metadata().unwrap());
     assert!(blocks * 512 >= 9000 * 4120);

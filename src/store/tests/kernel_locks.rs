@@ -10,7 +10,7 @@ use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-use crate::core::ports::{ByteRange, DaemonLocks, LockFile, LockKind};
+use litefs_py_base::ports::{ByteRange, DaemonLocks, LockFile, LockKind};
 
 pub struct KernelLocks {
     database: PathBuf,

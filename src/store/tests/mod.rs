@@ -25,12 +25,12 @@ use kernel_locks::KernelLocks;
 
 use super::checksums::{Changes, ChecksumTable};
 use super::*;
-use crate::core::ports::{
+use litefs_py_base::ports::{
     ByteRange, CommittedMark, DaemonLocks, LockFile, LockKind, NoKernelCache,
 };
-use crate::core::{Checksum, DatabaseName, EntryId, Position, Txid};
-use crate::ltx::{Encoder, Header, WalSpan, lock_page};
-use crate::sqlite::locks;
+use litefs_py_base::{Checksum, DatabaseName, EntryId, Position, Txid};
+use litefs_py_logic::ltx::{Encoder, Header, WalSpan, lock_page};
+use litefs_py_logic::sqlite::locks;
 
 /// A test that waits for longer than this is hanging.
 const DEADLINE: Duration = Duration::from_mins(1);

@@ -1,8 +1,8 @@
 //! Tests of Rules 2 and 3, which cover writers that die.
 
 use super::*;
-use crate::sqlite::wal_index::REGION_SIZE;
-use crate::sqlite::{IndexMemory, WalTip};
+use litefs_py_logic::sqlite::wal_index::REGION_SIZE;
+use litefs_py_logic::sqlite::{IndexMemory, WalTip};
 
 /// The words of the first region, from which a test can restore the wal-index.
 fn words(node: &Node) -> Vec<u32> {
@@ -24,7 +24,7 @@ fn commit(node: &mut Node, sql: &str) -> (WalTip, Position) {
     let page_size = tip.page_size;
     let frames = Some((view, 1, tip.frame));
     let files = node.database.files().unwrap();
-    let source = crate::store::read::reader::PageLocations::new(files, page_size, frames);
+    let source = crate::read::reader::PageLocations::new(files, page_size, frames);
     let mut changes = Changes::new(page_size, tip.pages);
     for pgno in 1..=tip.pages {
         let mut page = Vec::new();

@@ -1,8 +1,8 @@
 //! Tests of the read marks that the daemon sets in advance.
 
 use super::*;
-use crate::sqlite::locks::READERS;
-use crate::sqlite::wal_index;
+use litefs_py_logic::sqlite::locks::READERS;
+use litefs_py_logic::sqlite::wal_index;
 
 fn marks(node: &Node) -> [u32; READERS] {
     wal_index::checkpoint_info(&node.database.view().unwrap()).unwrap().read_marks

@@ -231,7 +231,7 @@ fn a_damaged_file_is_found_and_set_aside() {
     fs::write(&path, &bytes).unwrap();
     let (store, recovered) = open(dir.path());
     let database = &recovered.databases[0];
-    assert_eq!(database.incarnation(), Some(crate::core::Incarnation(1)));
+    assert_eq!(database.incarnation(), Some(litefs_py_base::Incarnation(1)));
     assert!(matches!(database.finish_recovery(), Err(StoreError::Diverged { .. })));
     let now = SystemTime::UNIX_EPOCH + Duration::from_secs(77);
     let aside = store.set_aside(database, now, "damaged").unwrap();
@@ -329,7 +329,7 @@ fn a_database_that_gave_way_is_taken_back() {
 
     let (store, recovered) = open(dir.path());
     assert!(recovered.databases.is_empty() && recovered.set_aside.is_empty());
-    let other = crate::core::Incarnation(life.0 + 1);
+    let other = litefs_py_base::Incarnation(life.0 + 1);
     assert!(store.take_back(&name(), other).unwrap().is_none());
     let back = store.take_back(&name(), life).unwrap().unwrap();
     assert_eq!(back.finish_recovery().unwrap(), position);

@@ -7,8 +7,8 @@ use tempfile::TempDir;
 
 use super::recovery::{copy, open, restart};
 use super::*;
-use crate::store::checksum_file::PAGES_MIN;
-use crate::store::folder::Start;
+use crate::checksum_file::PAGES_MIN;
+use crate::folder::Start;
 
 /// Two transactions of a database that is large enough for a checksum file, and a node that has applied them.
 fn large() -> (Vec<Transaction>, Node) {

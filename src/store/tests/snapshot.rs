@@ -3,8 +3,8 @@
 use std::io::Read;
 
 use super::*;
-use crate::core::Incarnation;
-use crate::ltx::Decoder;
+use litefs_py_base::Incarnation;
+use litefs_py_logic::ltx::Decoder;
 
 fn image_of(ltx: &[u8]) -> (Vec<u8>, Position) {
     let mut decoder = Decoder::new(ltx).unwrap();

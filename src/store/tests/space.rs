@@ -3,7 +3,7 @@
 use std::os::unix::fs::{FileExt, MetadataExt};
 
 use super::*;
-use crate::sqlite::IndexMemory;
+use litefs_py_logic::sqlite::IndexMemory;
 
 /// A small btrfs file system for one test.
 struct Btrfs(tempfile::TempDir);

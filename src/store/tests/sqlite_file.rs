@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use rusqlite::Connection;
 
-use crate::core::Txid;
-use crate::store::{JournalMode, SqliteFile, SqliteFileError, beside, quick_check};
+use crate::{JournalMode, SqliteFile, SqliteFileError, beside, quick_check};
+use litefs_py_base::Txid;
 
 fn new(page_size: u32, wal: bool) -> (tempfile::TempDir, PathBuf, Connection) {
     let dir = tempfile::tempdir().unwrap();
@@ -119,7 +119,7 @@ fn a_database_is_encoded_as_a_first_transaction() {
         connection.execute_batch("INSERT INTO t VALUES ('last')").unwrap();
         let outside = SqliteFile::open(&path).unwrap();
         let (ltx, encoded) = outside.encode(Vec::new(), 1, 0, as_wal).unwrap();
-        let mut decoder = crate::ltx::Decoder::new(&ltx[..]).unwrap();
+        let mut decoder = litefs_py_logic::ltx::Decoder::new(&ltx[..]).unwrap();
         let (mut page, mut first) = (Vec::new(), Vec::new());
         while let Some(pgno) = decoder.next_page(&mut page).unwrap() {
             if pgno == 1 {

@@ -4,12 +4,12 @@ use stateright::{Model, Property};
 
 use crate::application::Habit;
 use crate::breaks::Break;
-use crate::cluster::Command;
-use crate::core::TransactionId;
-use crate::gate::cluster_lock::ClusterLock;
-use crate::gate::{Mode, Phase};
 use crate::properties;
 use crate::world::{App, Bounds, Message, World, id_of};
+use litefs_py_base::TransactionId;
+use litefs_py_logic::cluster::Command;
+use litefs_py_logic::gate::cluster_lock::ClusterLock;
+use litefs_py_logic::gate::{Mode, Phase};
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Action {

@@ -1,12 +1,12 @@
 //! The locks that SQLite takes, by its journal mode and its locking mode.
 
 use crate::breaks::Break;
-use crate::core::ports::{ByteRange, LockFile, LockKind};
 use crate::database::REQUEST;
-use crate::gate::request::{Handle, LockRequest, Owner};
-use crate::gate::{Event, Mode, Phase};
-use crate::sqlite::locks;
 use crate::world::{App, World};
+use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
+use litefs_py_logic::gate::request::{Handle, LockRequest, Owner};
+use litefs_py_logic::gate::{Event, Mode, Phase};
+use litefs_py_logic::sqlite::locks;
 
 /// How the application of a node uses the database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::breaks::Break;
-use crate::cluster::{Action, Command, Ticket, Verdict, WriteLocks};
-use crate::core::{DatabaseName, TransactionId};
 use crate::world::{Entry, Message, NAME, World, Wrong, id_of};
+use litefs_py_base::{DatabaseName, TransactionId};
+use litefs_py_logic::cluster::{Action, Command, Ticket, Verdict, WriteLocks};
 
 impl World {
     /// `Arbiter::with`: one step of the table, if this node still leads `term`.

@@ -6,13 +6,15 @@ use std::time::Duration;
 
 use crate::application::Habit;
 use crate::breaks::Break;
-use crate::cluster::{Command, Commit, Effect as Judged, Payload, RESERVATION, Ticket, Verdict};
-use crate::core::ports::LockFile;
-use crate::core::{Boot, EntryId, Incarnation, TransactionId};
-use crate::gate::cluster_lock::{ClusterLock, Held};
-use crate::gate::request::RequestId;
-use crate::gate::{Answer, Conditions, Effect, Event, Phase, Queued};
 use crate::world::{App, Message, Told, World, Writing, Wrong, counter};
+use litefs_py_base::ports::LockFile;
+use litefs_py_base::{Boot, EntryId, Incarnation, TransactionId};
+use litefs_py_logic::cluster::{
+    Command, Commit, Effect as Judged, Payload, RESERVATION, Ticket, Verdict,
+};
+use litefs_py_logic::gate::cluster_lock::{ClusterLock, Held};
+use litefs_py_logic::gate::request::RequestId;
+use litefs_py_logic::gate::{Answer, Conditions, Effect, Event, Phase, Queued};
 
 /// Longer than every timer of the gate.
 const LONG: Duration = Duration::from_secs(10);

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use stateright::Property;
 
 use crate::actions::Cluster;
-use crate::cluster::{Command, Verdict};
-use crate::core::{Position, TransactionId};
-use crate::gate::Phase;
-use crate::gate::cluster_lock::ClusterLock;
 use crate::world::{Entry, NAME, Told, World, Wrong, counter};
+use litefs_py_base::{Position, TransactionId};
+use litefs_py_logic::cluster::{Command, Verdict};
+use litefs_py_logic::gate::Phase;
+use litefs_py_logic::gate::cluster_lock::ClusterLock;
 
 /// What a log says, judged once more by simple means that share no code with `cluster`: which
 /// transactions are the database's, and where each led to.

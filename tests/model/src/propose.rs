@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use crate::breaks::Break;
-use crate::cluster::{Command, Refusal, Verdict};
-use crate::core::{Boot, Position, TransactionId};
-use crate::gate::{Mode, Phase};
 use crate::world::{App, Message, Told, Waiting, World, Wrong, commit, counter, id_of, position};
+use litefs_py_base::{Boot, Position, TransactionId};
+use litefs_py_logic::cluster::{Command, Refusal, Verdict};
+use litefs_py_logic::gate::{Mode, Phase};
 
 impl World {
     /// `Database::wal_write` or `journal_event`, for the operation that completes a COMMIT.

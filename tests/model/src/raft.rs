@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::breaks::Break;
-use crate::cluster::{Command, State, WriteLocks};
-use crate::core::EntryId;
 use crate::world::{App, Database, Entry, Message, NAME, Reign, World, position};
+use litefs_py_base::EntryId;
+use litefs_py_logic::cluster::{Command, State, WriteLocks};
 
 /// The entries that every node of the world begins with.
 const AT_REST: usize = 2;

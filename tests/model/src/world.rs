@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use crate::application::Habit;
 use crate::breaks::Break;
-use crate::cluster::{Command, Commit, Payload, State, Ticket, WriteLocks};
-use crate::core::{
+use litefs_py_base::{
     Boot, Checksum, DatabaseName, EntryId, Incarnation, NodeId, Position, TransactionId, Txid,
 };
-use crate::gate::{Gate, Mode};
+use litefs_py_logic::cluster::{Command, Commit, Payload, State, Ticket, WriteLocks};
+use litefs_py_logic::gate::{Gate, Mode};
 
 /// The one database.
 pub static NAME: LazyLock<DatabaseName> =

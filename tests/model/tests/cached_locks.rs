@@ -3,7 +3,7 @@
 
 use std::sync::atomic::AtomicU32;
 
-use model::locks::CachedLock;
+use litefs_py_logic::locks::CachedLock;
 use stateright::{Checker, Model, Property};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]

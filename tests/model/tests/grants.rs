@@ -7,10 +7,12 @@
 
 use std::time::Duration;
 
-use model::cluster::applications::{ApplicationChange, Decision, Fenced, Guard, Report, Scheduler};
-use model::cluster::{Change, State};
-use model::core::applications::{ApplicationOptions, InstanceReport};
-use model::core::{Boot, EntryId, NodeId, TransactionId};
+use litefs_py_base::applications::{ApplicationOptions, InstanceReport};
+use litefs_py_base::{Boot, EntryId, NodeId, TransactionId};
+use litefs_py_logic::cluster::applications::{
+    ApplicationChange, Decision, Fenced, Guard, Report, Scheduler,
+};
+use litefs_py_logic::cluster::{Change, State};
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
 const NAME: &str = "web";
@@ -116,7 +118,8 @@ impl World {
                 Ok(Decision::Fence) => {
                     self.machines[node].fences += 1;
                     let index = self.state.applications().get(NAME).map_or(0, |one| one.index);
-                    report.fenced = Some(Fenced { index, first: id(node, self.machines[node].fences) });
+                    report.fenced =
+                        Some(Fenced { index, first: id(node, self.machines[node].fences) });
                 }
                 Ok(Decision::Renew(epoch)) => break Some((epoch, self.now)),
                 Ok(Decision::Wait) | Err(_) => break None,
@@ -128,7 +131,10 @@ impl World {
     fn transactions(&self) -> impl Iterator<Item = (TransactionId, u64)> {
         self.machines.iter().enumerate().flat_map(|(node, machine)| {
             let present = machine.instance.map(|(epoch, _)| (machine.fences, epoch));
-            present.into_iter().chain(machine.transaction).map(move |(sequence, epoch)| (id(node, sequence), epoch))
+            present
+                .into_iter()
+                .chain(machine.transaction)
+                .map(move |(sequence, epoch)| (id(node, sequence), epoch))
         })
     }
 }
@@ -200,7 +206,8 @@ impl Model for Protocol {
             Action::Receive(node) => {
                 let machine = &mut world.machines[node];
                 let (epoch, sent) = machine.answer.take()?;
-                let from = if self.0 == Some(Break::CountsFromTheAnswer) { world.now } else { sent };
+                let from =
+                    if self.0 == Some(Break::CountsFromTheAnswer) { world.now } else { sent };
                 if epoch > machine.last_epoch {
                     machine.instance = Some((epoch, from + LEASE));
                 }
@@ -221,12 +228,14 @@ impl Model for Protocol {
         vec![
             Property::always(ONE_WRITER, |_, world: &World| {
                 let all = world.state.applications();
-                let is_vacant = all.get(NAME).is_some_and(|application| application.grant.is_none());
+                let is_vacant =
+                    all.get(NAME).is_some_and(|application| application.grant.is_none());
                 let mut old = world.transactions().filter(|(_, epoch)| *epoch < world.last_epoch);
                 is_vacant || old.all(|(id, _)| !all.admits(id, b"web/app.db"))
             }),
             Property::always(ONE_INSTANCE, |_, world: &World| {
-                world.machines[0].is_paused || world.machines.iter().any(|machine| machine.instance.is_none())
+                world.machines[0].is_paused
+                    || world.machines.iter().any(|machine| machine.instance.is_none())
             }),
             Property::sometimes(FAILS_OVER, |_, world: &World| {
                 let [first, second] = &world.machines;

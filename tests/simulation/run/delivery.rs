@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use litefs_py::commit::METHOD;
-use litefs_py::core::{DatabaseName, NodeId};
-use litefs_py::raft::links::LinkError;
+use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_commit::METHOD;
+use litefs_py_raft::links::LinkError;
 
 use super::{Do, MILLI, Status, World};
 use crate::grants::{self, Request};

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use litefs_py::cluster::Command;
-use litefs_py::core::{Boot, NodeId, TransactionId};
+use litefs_py_base::{Boot, NodeId, TransactionId};
+use litefs_py_logic::cluster::Command;
 
 use super::{Do, MILLI, World};
 use crate::os::threads::machine;

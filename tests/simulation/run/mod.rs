@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
-use litefs_py::core::NodeId;
+use litefs_py_base::NodeId;
 
 use crate::app;
 use crate::checker::Ledger;

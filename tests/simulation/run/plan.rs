@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use litefs_py::commit::Settings;
-use litefs_py::raft::Compaction;
+use litefs_py_commit::Settings;
+use litefs_py_raft::Compaction;
 
 use super::MILLI;
 use crate::app::Work;

@@ -6,10 +6,10 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 
 use super::*;
-use crate::cluster::{Commit, Payload};
-use crate::commit::peers::{Group, Leadership};
-use crate::core::{Boot, Checksum, Incarnation, Position, SystemClock, Txid};
-use crate::raft::IncomingDatabase;
+use crate::peers::{Group, Leadership};
+use litefs_py_base::{Boot, Checksum, Incarnation, Position, SystemClock, Txid};
+use litefs_py_logic::cluster::{Commit, Payload};
+use litefs_py_raft::IncomingDatabase;
 
 const ME: NodeId = NodeId(1);
 const OTHER: NodeId = NodeId(2);

@@ -6,28 +6,28 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use super::lag_watch::LAG_MAX_MS;
-use crate::commit::{AllDatabases, Arbiter, Uploads};
-use crate::core::config::{ChangeError, Config, ConfigView};
-use crate::core::engine::{
+use crate::fitness::StateReader;
+use crate::machine::MachineWatch;
+use crate::parts::Parts;
+use crate::rpc::Services;
+use crate::runtime_config::RuntimeConfig;
+use crate::scrub::check_copy;
+use litefs_py_base::config::{ChangeError, Config, ConfigView};
+use litefs_py_base::engine::{
     BackupRefusal, BackupRequest, BackupStatus, BarrierPassed, BoxedFuture, CatchUpFailure,
     CheckedDatabase, Copy, DatabaseStatus, Engine, JournalMode, MemberRole, MemberStatus, Metrics,
     Quorum, RaftRole, Role, Safety, SnapshotStage, Status, Switchover, SwitchoverError,
     Unavailable, Writer,
 };
-use crate::core::history::LeaderChange;
-use crate::core::members::{MemberRefusal, MemberRequest, Told};
-use crate::core::{DatabaseName, NodeId};
-use crate::files::Files;
-use crate::members::methods::CHECK;
-use crate::members::{Membership, Named, NodeGroup};
-use crate::mesh::PeerEventKind;
-use crate::node::fitness::StateReader;
-use crate::node::machine::MachineWatch;
-use crate::node::parts::Parts;
-use crate::node::rpc::Services;
-use crate::node::runtime_config::RuntimeConfig;
-use crate::node::scrub::check_copy;
-use crate::raft::RaftNode;
+use litefs_py_base::history::LeaderChange;
+use litefs_py_base::members::{MemberRefusal, MemberRequest, Told};
+use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_commit::{AllDatabases, Arbiter, Uploads};
+use litefs_py_files::Files;
+use litefs_py_members::methods::CHECK;
+use litefs_py_members::{Membership, Named, NodeGroup};
+use litefs_py_mesh::PeerEventKind;
+use litefs_py_raft::RaftNode;
 
 /// A node reports that it has no quorum if no majority has answered for this long: three election timeouts, by
 /// default.
@@ -278,10 +278,12 @@ impl EmbeddedEngine {
             uptime_seconds: self.started.elapsed().as_secs(),
             role: if leading { Role::Primary } else { Role::Replica },
             raft_role: match raft.role {
-                crate::raft::Role::Leader => RaftRole::Leader,
-                crate::raft::Role::Candidate => RaftRole::Candidate,
-                crate::raft::Role::Learner => RaftRole::Learner,
-                crate::raft::Role::Follower | crate::raft::Role::Stopped => RaftRole::Follower,
+                litefs_py_raft::Role::Leader => RaftRole::Leader,
+                litefs_py_raft::Role::Candidate => RaftRole::Candidate,
+                litefs_py_raft::Role::Learner => RaftRole::Learner,
+                litefs_py_raft::Role::Follower | litefs_py_raft::Role::Stopped => {
+                    RaftRole::Follower
+                }
             },
             term: raft.term,
             leader: raft.leader.map(|id| self.name_of(id)),
@@ -291,7 +293,8 @@ impl EmbeddedEngine {
             lag_ms,
             serving: !stopping,
             not_ready,
-            stuck: (raft.role == crate::raft::Role::Stopped).then(|| "Raft has stopped".to_owned()),
+            stuck: (raft.role == litefs_py_raft::Role::Stopped)
+                .then(|| "Raft has stopped".to_owned()),
             members: self.members(raft.leader),
             indeterminate: self.databases.shared().proposer.open_outcomes(),
             snapshots,

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::core::engine::{Engine, Role, Status};
-use crate::raft::RaftNode;
+use litefs_py_base::engine::{Engine, Role, Status};
+use litefs_py_raft::RaftNode;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -6,17 +6,17 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::blocks::Blocks;
-use crate::commit::AllDatabases;
-use crate::core::config::{Config, Immutable, Passthrough};
-use crate::files::{Files, Lease, Permissions, Timing};
-use crate::mount::{HelperConfig, Mount, MountConfig, MountError, PausedMount};
-use crate::node::accounts;
-use crate::node::data_folder::DataFolder;
-use crate::node::error::{NodeError, run_blocking};
-use crate::node::fd_store;
-use crate::node::parts::Parts;
-use crate::node::restart::{KILL_VISIBLE_TIMEOUT, RETRY_DELAY};
+use crate::accounts;
+use crate::data_folder::DataFolder;
+use crate::error::{NodeError, run_blocking};
+use crate::fd_store;
+use crate::parts::Parts;
+use crate::restart::{KILL_VISIBLE_TIMEOUT, RETRY_DELAY};
+use litefs_py_base::config::{Config, Immutable, Passthrough};
+use litefs_py_blocks::Blocks;
+use litefs_py_commit::AllDatabases;
+use litefs_py_files::{Files, Lease, Permissions, Timing};
+use litefs_py_mount::{HelperConfig, Mount, MountConfig, MountError, PausedMount};
 
 /// Each start of the node has a range of file handles of its own, with this many bits.
 const HANDLE_BITS: u32 = 24;

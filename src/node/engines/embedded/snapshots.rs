@@ -1,8 +1,8 @@
 //! The progress of databases that are being sent from node to node, for the API.
 
 use super::engine::EmbeddedEngine;
-use crate::core::engine::{SnapshotProgress, SnapshotStage};
-use crate::raft::{DatabaseTransfer, Stage};
+use litefs_py_base::engine::{SnapshotProgress, SnapshotStage};
+use litefs_py_raft::{DatabaseTransfer, Stage};
 
 impl EmbeddedEngine {
     /// The databases that this node is receiving or sending.

@@ -6,12 +6,12 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::engine::EmbeddedEngine;
-use crate::core::DatabaseName;
-use crate::core::engine::BoxedFuture;
-use crate::core::transfer::{
+use litefs_py_base::DatabaseName;
+use litefs_py_base::engine::BoxedFuture;
+use litefs_py_base::transfer::{
     Diverged, Export, Imported, TransferError, Transfers, Upload, UploadId, Uploaded,
 };
-use crate::files::Files;
+use litefs_py_files::Files;
 
 impl Transfers for EmbeddedEngine {
     fn begin_upload(&self, upload: Upload) -> BoxedFuture<'_, Result<Uploaded, TransferError>> {

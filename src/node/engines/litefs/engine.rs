@@ -13,26 +13,26 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::import::LitefsIntake;
-use crate::cluster::Tenure;
-use crate::commit::Uploads;
-use crate::core::config::{ChangeError, Config, ConfigView, JournalPolicy};
-use crate::core::engine::{
+use crate::engines::embedded::EmbeddedEngine;
+use crate::error::NodeError;
+use crate::parts::Parts;
+use crate::runtime_config::RuntimeConfig;
+use litefs_py_base::config::{ChangeError, Config, ConfigView, JournalPolicy};
+use litefs_py_base::engine::{
     BackupRefusal, BackupRequest, BackupStatus, BarrierPassed, BoxedFuture, CheckedDatabase,
     DatabaseStatus, Engine, JournalMode, Metrics, Role, Status, Switchover, SwitchoverError,
     Unavailable,
 };
-use crate::core::history::LeaderChange;
-use crate::core::members::{MemberRefusal, MemberRequest, Told};
-use crate::core::transfer::{
+use litefs_py_base::history::LeaderChange;
+use litefs_py_base::members::{MemberRefusal, MemberRequest, Told};
+use litefs_py_base::transfer::{
     Diverged, Export, Imported, TransferError, Transfers, Upload, UploadId, Uploaded,
 };
-use crate::core::{DatabaseName, Incarnation, Position};
-use crate::litefs::{Litefs, LitefsShape, Positions, holds_all_of, litefs_shape};
-use crate::members::Tasks;
-use crate::node::engines::embedded::EmbeddedEngine;
-use crate::node::error::NodeError;
-use crate::node::parts::Parts;
-use crate::node::runtime_config::RuntimeConfig;
+use litefs_py_base::{DatabaseName, Incarnation, Position};
+use litefs_py_commit::Uploads;
+use litefs_py_litefs::{Litefs, LitefsShape, Positions, holds_all_of, litefs_shape};
+use litefs_py_logic::cluster::Tenure;
+use litefs_py_members::Tasks;
 
 /// How often the files of changed databases are read.
 const FILES_POLL_INTERVAL: Duration = Duration::from_secs(1);

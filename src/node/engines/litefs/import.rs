@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 
-use crate::commit::{Intake, look_through};
-use crate::core::DatabaseName;
-use crate::core::transfer::{Imported, TransferError, Upload, UploadId};
-use crate::litefs::Litefs;
+use litefs_py_base::DatabaseName;
+use litefs_py_base::transfer::{Imported, TransferError, Upload, UploadId};
+use litefs_py_commit::{Intake, look_through};
+use litefs_py_litefs::Litefs;
 
 pub struct LitefsIntake {
     pub litefs: Arc<Litefs>,

@@ -3,10 +3,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::*;
-use crate::cluster::Command;
-use crate::core::{Boot, EntryId, NodeId, TransactionId};
-use crate::raft::membership::Membership;
-use crate::raft::types::{Vote, log_id};
+use crate::membership::Membership;
+use crate::types::{Vote, log_id};
+use litefs_py_base::{Boot, EntryId, NodeId, TransactionId};
+use litefs_py_logic::cluster::Command;
 
 const LEADER: u64 = 1;
 const STEP: Duration = Duration::from_micros(100);

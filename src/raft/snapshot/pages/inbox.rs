@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
-use crate::raft::replica::Replica;
-use crate::raft::snapshot::pages::{self, Turns};
-use crate::raft::snapshot::spool::Spool;
-use crate::raft::transfer_progress::DatabaseTransfers;
+use crate::replica::Replica;
+use crate::snapshot::pages::{self, Turns};
+use crate::snapshot::spool::Spool;
+use crate::transfer_progress::DatabaseTransfers;
 
 pub struct Inbox {
     pub folder: PathBuf,

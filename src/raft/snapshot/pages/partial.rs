@@ -11,14 +11,14 @@ use std::time::{Duration, SystemTime};
 
 use super::page_set::PageSet;
 use super::turns::Turn;
-use crate::core::Incarnation;
-use crate::ltx::{lock_page, page_checksum, unpack};
-use crate::raft::page_source::Pages;
-use crate::raft::received_pages::ReceivedPages;
-use crate::raft::received_pages::{PARTIAL, RECEIVED, keep_for_next_attempt};
-use crate::raft::snapshot::offer::Offer;
-use crate::raft::transfer_progress::{Stage, Transferring};
-use crate::store::{PageFile, PeriodicSync};
+use crate::page_source::Pages;
+use crate::received_pages::ReceivedPages;
+use crate::received_pages::{PARTIAL, RECEIVED, keep_for_next_attempt};
+use crate::snapshot::offer::Offer;
+use crate::transfer_progress::{Stage, Transferring};
+use litefs_py_base::Incarnation;
+use litefs_py_logic::ltx::{lock_page, page_checksum, unpack};
+use litefs_py_store::{PageFile, PeriodicSync};
 
 /// A start removes incomplete files that are older than this.
 const PARTIAL_AGE_MAX: Duration = Duration::from_hours(24);

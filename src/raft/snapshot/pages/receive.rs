@@ -8,14 +8,14 @@ use bytes::Bytes;
 use super::page_set::PageSet;
 use super::partial::{self, Partial};
 use super::turns::Turn;
-use crate::raft::blocking::blocking;
-use crate::raft::links::{LinkError, Receiver, Sender};
-use crate::raft::received_pages::ReceivedPages;
-use crate::raft::snapshot::messages::{Part, Reply};
-use crate::raft::snapshot::offer::Offer;
-use crate::raft::snapshot::pages::inbox::Inbox;
-use crate::raft::snapshot::transfer::{keep_alive, receive, receive_chunk};
-use crate::raft::wire::encode;
+use crate::blocking::blocking;
+use crate::links::{LinkError, Receiver, Sender};
+use crate::received_pages::ReceivedPages;
+use crate::snapshot::messages::{Part, Reply};
+use crate::snapshot::offer::Offer;
+use crate::snapshot::pages::inbox::Inbox;
+use crate::snapshot::transfer::{keep_alive, receive, receive_chunk};
+use crate::wire::encode;
 
 /// Bytes of the set of missing pages in one frame.
 const FRAME_BYTES: usize = 256 << 10;

@@ -7,17 +7,17 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use super::page_set::PageSet;
-use crate::ltx::{lock_page, pack, page_checksum};
-use crate::raft::blocking::blocking;
-use crate::raft::links::{LinkError, Stream};
-use crate::raft::page_source::Offered;
-use crate::raft::replica::Replica;
-use crate::raft::snapshot::header::DatabaseHeader;
-use crate::raft::snapshot::messages::{Part, Reply};
-use crate::raft::snapshot::offer::Offer;
-use crate::raft::snapshot::transfer::{Give, PARTS_AHEAD, read_parts, receive, send_parts};
-use crate::raft::transfer_progress::{Stage, Transferring};
-use crate::raft::wire::encode;
+use crate::blocking::blocking;
+use crate::links::{LinkError, Stream};
+use crate::page_source::Offered;
+use crate::replica::Replica;
+use crate::snapshot::header::DatabaseHeader;
+use crate::snapshot::messages::{Part, Reply};
+use crate::snapshot::offer::Offer;
+use crate::snapshot::transfer::{Give, PARTS_AHEAD, read_parts, receive, send_parts};
+use crate::transfer_progress::{Stage, Transferring};
+use crate::wire::encode;
+use litefs_py_logic::ltx::{lock_page, pack, page_checksum};
 
 /// If at most this many bytes are missing, they are read at one position, in the last round.
 const LAST_ROUND_BYTES: u64 = if cfg!(test) { 16 << 10 } else { 64 << 20 };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 
-use crate::raft::links::LinkError;
+use crate::links::LinkError;
 
 /// Kept for as long as a transfer writes into a file.
 pub type Turn = Arc<OwnedMutexGuard<()>>;

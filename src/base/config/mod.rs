@@ -1,0 +1,30 @@
+//! The configuration file: its types, how it is parsed and checked, and its manual.
+//!
+//! An unknown key is an error, which names the key, the line and the nearest known key. [`parse`]
+//! takes the text of a file and always checks it.
+//!
+//! Every time that a node waits has an upper limit (bounded-answer).
+
+mod check;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
+mod manual;
+mod overlay;
+mod parse;
+mod shared;
+mod types;
+mod units;
+
+pub use check::{LITEFS_TTL_MAX, LITEFS_TTL_MIN, Reach, check_address, check_member};
+pub use manual::{example, manual, schema};
+pub use overlay::{ChangeError, ConfigView, LIVE, Overlay, flat};
+pub use parse::{ConfigError, Problem, parse, parse_yaml, show, show_changed};
+pub use shared::{hide_tokens, is_shared, patch_of, shared_digests, without_tokens};
+pub use types::{
+    ApiSettings, BackupSettings, BackupTarget, Config, EngineKind, Immutable, JournalPolicy,
+    LogFormat, LogLevel, LogSettings, Member, Passthrough, TlsSettings, WebhookSettings,
+};
+pub use units::{DURATION_PATTERN, DurationText, UnitError, parse_duration, show_duration};
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,90 @@
+//! The settings that have to be equal on all nodes, and those that must not be shown to everybody.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+use super::Config;
+use crate::hex;
+
+/// A part of a URL's path that is at least this long is taken for a token.
+const TOKEN_BYTES_MIN: usize = 16;
+
+/// Whether the leader acts on this setting or section for the whole cluster.
+pub fn is_shared(key: &str) -> bool {
+    matches!(key.split('.').next(), Some("backup" | "webhooks"))
+}
+
+/// A digest of each setting that has to be equal on all nodes. The paths of secrets may differ.
+pub fn shared_digests(config: &Config) -> BTreeMap<String, String> {
+    let backup = &config.backup;
+    let targets = backup.targets.iter().map(|one| json!([one.url, one.key_file.is_some()]));
+    let webhooks = config
+        .webhooks
+        .iter()
+        .map(|one| json!([one.url, one.databases, one.types, one.secret_file.is_some()]));
+    let values = [
+        ("backup.targets", targets.collect()),
+        ("backup.exclude", json!(backup.exclude)),
+        ("backup.interval", json!(backup.interval)),
+        ("backup.keep", json!(backup.keep)),
+        ("backup.drill_interval", json!(backup.drill_interval)),
+        ("backup.drill_changed_interval", json!(backup.drill_changed_interval)),
+        ("webhooks", webhooks.collect()),
+        ("mount.files", json!(config.has_files())),
+    ];
+    let digest = |(key, value): (&str, Value)| {
+        (key.to_owned(), hex(&Sha256::digest(value.to_string())[..8]))
+    };
+    values.map(digest).into()
+}
+
+/// The JSON merge patch that sets one key.
+pub fn patch_of(key: &str, value: Value) -> Value {
+    key.rsplit('.').fold(value, |value, key| json!({ key: value }))
+}
+
+/// The URL of a webhook without what may be a token: the values of its query, and long parts of its path. Four digits of
+/// a hash tell URLs apart that differ only there.
+pub fn without_tokens(url: &str) -> String {
+    let (address, query) = url.split_once('?').unwrap_or((url, ""));
+    let parts = address.split('/').enumerate();
+    let parts =
+        parts.map(|(at, part)| if at > 2 && part.len() >= TOKEN_BYTES_MIN { "***" } else { part });
+    let mut shown = parts.collect::<Vec<_>>().join("/");
+    for (at, option) in query.split('&').filter(|option| !option.is_empty()).enumerate() {
+        shown.push(if at == 0 { '?' } else { '&' });
+        shown.extend(option.find('=').and_then(|end| option.get(..=end)));
+        shown.push_str("***");
+    }
+    if shown == url { shown } else { format!("{shown}#{}", hex(&Sha256::digest(url)[..2])) }
+}
+
+/// Hides the tokens in the `webhooks` of a configuration.
+pub fn hide_tokens(webhooks: Option<&mut Value>) {
+    let webhooks = webhooks.and_then(Value::as_array_mut).into_iter().flatten();
+    for url in webhooks.filter_map(|webhook| webhook.get_mut("url")) {
+        *url = without_tokens(url.as_str().unwrap_or_default()).into();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::without_tokens;
+
+    #[test]
+    fn tokens_in_a_url_are_hidden() {
+        for (url, shown) in [
+            (
+                "https://a-host-with-a-long-name.example/hook",
+                "https://a-host-with-a-long-name.example/hook",
+            ),
+            ("http://h/hook?token=SECRET&SECRET", "http://h/hook?token=***&***"),
+            ("https://h/services/T01/SECRETSECRETSECRET", "https://h/services/T01/***"),
+        ] {
+            assert_eq!(without_tokens(url).split('#').next(), Some(shown));
+        }
+        assert_ne!(without_tokens("http://h/?token=a"), without_tokens("http://h/?token=b"));
+    }
+}

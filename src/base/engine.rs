@@ -1,0 +1,86 @@
+//! The interface of a replication engine, towards the API and the command line.
+//!
+//! There are two engines: the embedded one and LiteFS. Both answer with the plain data in
+//! [`report`](super::report).
+
+use std::time::Duration;
+
+pub use super::JournalMode;
+pub use super::boxed_future::BoxedFuture;
+use super::config::{ChangeError, ConfigView};
+pub use super::report::actions::*;
+pub use super::report::backup::*;
+pub use super::report::check::*;
+pub use super::report::database::*;
+use super::report::history::LeaderChange;
+use super::report::members::{MemberRefusal, MemberRequest, Told};
+pub use super::report::metrics::*;
+pub use super::report::safety::*;
+pub use super::report::status::*;
+use super::report::transfer::Transfers;
+use crate::DatabaseName;
+
+/// The replication engine of this node.
+///
+/// Methods that do not return [`BoxedFuture`] answer from memory, because health checks call them. The
+/// others return within their `timeout` (bounded-answer).
+pub trait Engine: Transfers {
+    fn status(&self) -> Status;
+
+    /// All databases, sorted by name. This fails while the disk hangs.
+    fn databases(&self) -> Result<Vec<DatabaseStatus>, Unavailable>;
+
+    /// The last leaders, the newest one last.
+    fn history(&self) -> Vec<LeaderChange>;
+
+    fn metrics(&self) -> Metrics;
+
+    /// The configuration that is in effect.
+    fn config(&self) -> ConfigView;
+
+    /// Changes settings while the node runs, by a JSON merge patch. Changes nothing if any part of
+    /// it is invalid.
+    fn change_config(
+        &self,
+        patch: serde_json::Value,
+    ) -> BoxedFuture<'_, Result<ConfigView, ChangeError>>;
+
+    /// Waits until this node has applied, visibly to a new reader (Rule 18), all that was committed
+    /// before the call.
+    fn barrier(&self, timeout: Duration) -> BoxedFuture<'_, Result<BarrierPassed, Unavailable>>;
+
+    /// Hands the leadership over, to the named node or to the one with the most entries. `asked`:
+    /// through which interface the switchover was requested, for the history.
+    fn switchover(
+        &self,
+        to: Option<String>,
+        asked: &'static str,
+        timeout: Duration,
+    ) -> BoxedFuture<'_, Result<Switchover, SwitchoverError>>;
+
+    /// Changes the members of the cluster. Any node can do this.
+    fn administer(
+        &self,
+        wish: MemberRequest,
+        timeout: Duration,
+    ) -> BoxedFuture<'_, Result<Told, MemberRefusal>>;
+
+    /// Waits until every backup target has everything that was committed before the call.
+    fn back_up(
+        &self,
+        request: BackupRequest,
+        timeout: Duration,
+    ) -> BoxedFuture<'_, Result<Vec<BackupStatus>, BackupRefusal>>;
+
+    /// Like [`Self::change_config`], and changes the settings of the backup and the webhooks on all nodes. An engine that
+    /// has neither changes this node alone.
+    fn change_config_everywhere(
+        &self,
+        patch: serde_json::Value,
+    ) -> BoxedFuture<'_, Result<ConfigView, ChangeError>> {
+        self.change_config(patch)
+    }
+
+    /// Reads a database byte by byte on every node, and compares the copies. Writers can go on.
+    fn check(&self, database: DatabaseName, timeout: Duration) -> BoxedFuture<'_, CheckedDatabase>;
+}

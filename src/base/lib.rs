@@ -1,0 +1,29 @@
+//! Types that every crate may use: identifiers, positions, the configuration, the reports of a node,
+//! the clock, changes to files that survive a power loss, and the traits through which a lower crate calls a higher one.
+#![forbid(unsafe_code)]
+
+mod backoff;
+mod boxed_future;
+pub mod clock;
+pub mod config;
+pub mod console;
+pub mod date;
+pub mod durable;
+pub mod engine;
+pub mod hex;
+mod ids;
+mod journal_mode;
+pub mod panics;
+pub mod patterns;
+pub mod ports;
+mod position;
+pub mod report;
+pub mod text;
+
+pub use backoff::Backoff;
+pub use clock::{Clock, SystemClock};
+pub use hex::hex;
+pub use ids::{Boot, DatabaseName, EntryId, Incarnation, NameError, NodeId, TransactionId};
+pub use journal_mode::JournalMode;
+pub use position::{Checksum, Position, Txid};
+pub use report::{applications, history, members, transfer};

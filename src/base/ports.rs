@@ -1,0 +1,118 @@
+//! Traits through which a lower crate calls a higher one. The crate `node` connects them.
+
+use std::fmt;
+use std::io;
+
+use serde::{Deserialize, Serialize};
+
+/// The two kinds of a POSIX lock, and its absence.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum LockKind {
+    Shared,
+    Exclusive,
+    Unlock,
+}
+
+/// The files of one database that take locks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum LockFile {
+    Database,
+    Shm,
+}
+
+/// A range of bytes, both ends included, as FUSE gives it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct ByteRange {
+    pub start: u64,
+    pub end: u64,
+}
+
+/// The lock table of a database, for locks that the daemon itself takes. `store` uses it instead of
+/// kernel locks, because applications do not see kernel locks on the files behind the mount.
+///
+/// Implemented by `commit`.
+pub trait DaemonLocks: Send + Sync {
+    /// Takes or releases a lock for `owner`. Each SQLite connection of the daemon, the
+    /// applier, and each snapshot reader is an owner of its own. Never waits. Returns whether the
+    /// lock was granted; an unlock always is.
+    fn lock(&self, owner: u64, file: LockFile, range: ByteRange, kind: LockKind) -> bool;
+
+    /// Whether anyone holds an exclusive lock in the range (SQLite's `xCheckReservedLock`).
+    fn is_locked_exclusively(&self, file: LockFile, range: ByteRange) -> bool;
+}
+
+/// The kernel's page cache of a database file in the mount.
+///
+/// Rule 16: when the daemon changes a file, it drops the old bytes from the cache before readers
+/// can reach the new ones. It must not do this from a FUSE worker, nor while it holds a lock that a
+/// reader needs.
+///
+/// Implemented by `mount`.
+pub trait KernelCache: Send + Sync {
+    /// Drops the given bytes of the database file, and its cached attributes. `len` 0: to the end.
+    fn invalidate(&self, offset: u64, len: u64);
+
+    /// Like [`Self::invalidate`] for each offset and length, but cheaper.
+    fn invalidate_ranges(&self, ranges: &[(u64, u64)]) {
+        for &(offset, len) in ranges {
+            self.invalidate(offset, len);
+        }
+    }
+
+    /// Tells the kernel that the database file has these bytes now, so that it learns the new size.
+    /// Call this before readers can reach the bytes, and before [`Self::invalidate`].
+    fn grown(&self, offset: u64, bytes: &[u8]);
+
+    /// Makes the kernel forget the names of a deleted database. Returns false if that is not
+    /// possible at the moment.
+    fn deleted(&self) -> bool {
+        true
+    }
+}
+
+/// The committed mark of the Raft log: the last entry that is known to be committed.
+///
+/// Rule 10: the mark must be durable before the changes of an entry go into a database file.
+/// Otherwise the file could be ahead of the replayed log after a power loss.
+///
+/// Implemented by `commit`.
+pub trait CommittedMark: Send + Sync {
+    /// Blocks until the mark on disk covers all entries that were applied so far.
+    ///
+    /// # Errors
+    /// The log's disk failed, or the log is closed.
+    fn sync(&self) -> io::Result<()>;
+
+    /// Whether the mark on disk is known to cover this entry.
+    fn covers(&self, _index: u64) -> bool {
+        false
+    }
+}
+
+/// A mark that needs no sync: while the log is replayed, and in tests.
+#[derive(Debug, Default, Clone, Copy)]
+pub struct NoMark;
+
+impl CommittedMark for NoMark {
+    fn sync(&self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Does nothing: before the file system is mounted, and in tests.
+#[derive(Debug, Default, Clone, Copy)]
+pub struct NoKernelCache;
+
+impl KernelCache for NoKernelCache {
+    fn invalidate(&self, _offset: u64, _len: u64) {}
+    fn grown(&self, _offset: u64, _bytes: &[u8]) {}
+}
+
+impl fmt::Display for LockFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            LockFile::Database => "database",
+            LockFile::Shm => "shm",
+        })
+    }
+}

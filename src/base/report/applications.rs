@@ -1,0 +1,254 @@
+//! Applications that run on one machine at a time, as the API reports them and as their guards describe them.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::DatabaseName;
+
+const NAME_BYTES_MAX: usize = 64;
+const LEASE_MS_MIN: u64 = 2000;
+const LEASE_MS_MAX: u64 = 600_000;
+
+/// The longest version, or description of a failure.
+pub const TEXT_BYTES_MAX: usize = 256;
+
+/// The protocol of a tunnel that carries resets too, in the header `Upgrade`.
+pub const CHUNKED_TUNNEL: &str = "litefs-py-chunks";
+
+/// The options on which all guards of an application have to agree.
+// The log stores this type, so a new field needs a new format.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+pub struct ApplicationOptions {
+    /// The application's directory, relative to the mount.
+    pub directory: String,
+    /// The floating address, without its prefix length.
+    pub address: Option<String>,
+    /// The name of the node on which it should run whenever it can.
+    pub preferred: Option<String>,
+    /// How long an instance may run after the last renewal of its grant.
+    pub lease_ms: u64,
+    pub proxy_protocol: bool,
+    /// Whether an instance keeps running when its grant cannot be renewed.
+    pub keep_running: bool,
+}
+
+impl ApplicationOptions {
+    /// The flag of `litefs-py run` on which two guards disagree.
+    pub fn first_difference(&self, other: &Self) -> Option<&'static str> {
+        let differences = [
+            ("--data", self.directory != other.directory),
+            ("--address", self.address != other.address),
+            ("--prefer", self.preferred != other.preferred),
+            ("--lease", self.lease_ms != other.lease_ms),
+            ("--proxy-protocol", self.proxy_protocol != other.proxy_protocol),
+            ("--keep-running", self.keep_running != other.keep_running),
+        ];
+        differences.into_iter().find_map(|(flag, differs)| differs.then_some(flag))
+    }
+}
+
+/// A name appears in URLs, metrics and the names of systemd units.
+fn is_valid_name(name: &str) -> bool {
+    name.len() <= NAME_BYTES_MAX
+        && name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+}
+
+/// Checks what a guard wants to put into the log. The error says what is allowed.
+pub fn check_guard(
+    name: &str,
+    options: &ApplicationOptions,
+    version: Option<&str>,
+) -> Result<(), &'static str> {
+    let directory = &options.directory;
+    let texts = [version, options.address.as_deref(), options.preferred.as_deref()];
+    if !is_valid_name(name) {
+        Err(
+            "a name has up to 64 letters, digits, dots, dashes and underscores, and begins with a letter or a digit",
+        )
+    } else if DatabaseName::of_path(format!("{directory}/db")).is_err()
+        || is_within(directory.as_bytes(), b"lost+found")
+    {
+        Err("--data cannot be this directory; choose another below the mount")
+    } else if !(LEASE_MS_MIN..=LEASE_MS_MAX).contains(&options.lease_ms) {
+        Err("--lease has to be between 2s and 10m")
+    } else if texts
+        .iter()
+        .flatten()
+        .any(|text| text.len() > TEXT_BYTES_MAX || text.contains(char::is_control))
+    {
+        Err("--app-version and --prefer have at most 256 bytes, on one line")
+    } else {
+        Ok(())
+    }
+}
+
+/// Whether `path` is `directory`, or lies below it. Both are relative to the mount.
+pub fn is_within(path: &[u8], directory: &[u8]) -> bool {
+    path.strip_prefix(directory).is_some_and(|rest| matches!(rest.first(), None | Some(b'/')))
+}
+
+/// What an application is doing.
+// The backlog of events stores this type, so new variants go to the end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum ApplicationState {
+    /// The application should run, but no machine has its grant.
+    Waiting,
+    /// A machine has the grant, but the application is not ready for clients yet.
+    Starting,
+    Running,
+    /// Its instance is being stopped, for a move or because an operator asked for that.
+    Stopping,
+    /// An operator has stopped it.
+    Stopped,
+    /// It keeps failing on every machine. The cluster goes on trying.
+    Failed,
+}
+
+impl ApplicationState {
+    /// Its name, as in JSON.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Waiting => "waiting",
+            Self::Starting => "starting",
+            Self::Running => "running",
+            Self::Stopping => "stopping",
+            Self::Stopped => "stopped",
+            Self::Failed => "failed",
+        }
+    }
+}
+
+/// An application, according to the Raft log of the node that answers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ApplicationStatus {
+    pub name: String,
+    pub state: ApplicationState,
+    /// The node that has the grant, and so may write the application's directory.
+    pub node: Option<String>,
+    /// The number of that grant. Each grant has a higher one.
+    pub epoch: Option<u64>,
+    /// How many grants there have been.
+    pub grants: u64,
+    /// The nodes on whose machines a guard runs, except standbys that clients cannot reach.
+    pub guards: Vec<String>,
+    /// The nodes that could take the application over.
+    pub standbys: Vec<String>,
+    /// The highest version that has been started, if the guards state one.
+    pub version: Option<String>,
+    /// The reason for the last failure. It is cleared when the application has run for a minute.
+    pub failure: Option<String>,
+    pub options: ApplicationOptions,
+    /// The index of the last log entry that changed the application.
+    pub index: u64,
+}
+
+/// What a guard knows about the application's processes on its machine.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+#[serde(tag = "type", rename_all = "lowercase")]
+pub enum InstanceReport {
+    /// Processes of an earlier instance may still exist. This report neither renews nor releases a grant.
+    Unknown,
+    /// No process and no floating address is left, and the guard will never use an epoch up to `last_epoch`.
+    Idle {
+        last_epoch: u64,
+        failure: Option<String>,
+    },
+    Running {
+        epoch: u64,
+        is_ready: bool,
+    },
+}
+
+/// What a guard tells its node twice a second.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct GuardReport {
+    /// A random number that tells this guard from another one on the same machine.
+    pub guard: u32,
+    pub options: ApplicationOptions,
+    /// The version of the application on this machine.
+    pub version: Option<String>,
+    /// Where the instance on this machine listens, as `host:port`.
+    pub to: Option<String>,
+    /// The same for its further ports.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub further_to: Vec<String>,
+    pub instance: InstanceReport,
+    /// The guard is about to exit.
+    pub is_leaving: bool,
+    /// Clients could not reach the floating address on this machine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_cut_off: bool,
+}
+
+impl GuardReport {
+    /// Like [`check_guard`], for a whole report.
+    pub fn check(&self, name: &str) -> Result<(), &'static str> {
+        if matches!(&self.instance, InstanceReport::Idle { failure: Some(why), .. } if why.len() > TEXT_BYTES_MAX)
+        {
+            return Err("a failure has at most 256 bytes");
+        }
+        check_guard(name, &self.options, self.version.as_deref())
+    }
+}
+
+/// The leader's answer to a report.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct GuardAnswer {
+    /// The grant of this machine. It holds for the lease time, counted from the moment at which the report was sent.
+    pub epoch: Option<u64>,
+    /// The guard has to stop its instance, and release the grant.
+    pub is_ending: bool,
+    /// Why the instance cannot start yet.
+    pub obstacle: Option<String>,
+    /// The index of the last log entry that changed the application. No epoch so far is higher.
+    pub index: u64,
+}
+
+/// What an operator can ask for.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ApplicationAction {
+    /// Without a node, the cluster chooses one.
+    Move {
+        to: Option<String>,
+    },
+    Stop,
+    /// `reset_version`: an older version than the last one may run.
+    Start {
+        reset_version: bool,
+    },
+    Forget,
+}
+
+/// Why a request about an application was not carried out. Each text says what failed and what to do.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum ApplicationError {
+    #[error("there is no application {0:?}; litefs-py app list shows them")]
+    Unknown(String),
+    /// A retry would get the same answer.
+    #[error("{0}")]
+    Refused(String),
+    /// A retry may succeed.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_is_within_a_directory_only_at_a_slash() {
+        assert!(is_within(b"web", b"web") && is_within(b"web/a/b.db", b"web"));
+        assert!(!is_within(b"web2", b"web") && !is_within(b"we", b"web"));
+    }
+
+    #[test]
+    fn a_name_fits_into_a_url() {
+        assert!(is_valid_name("uptime-kuma_2.0"));
+        for name in ["", "..", "-f", "a/b", "a b", "é", &"a".repeat(65)] {
+            assert!(!is_valid_name(name), "{name}");
+        }
+    }
+}

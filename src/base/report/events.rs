@@ -1,0 +1,211 @@
+//! Changes in the cluster, as `/events` and webhooks report them.
+
+use futures::stream::BoxStream;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::applications::ApplicationState;
+use super::position_text::{self, PositionText};
+use super::status::{Role, Status};
+use crate::patterns::fits;
+use crate::{DatabaseName, Incarnation, Position};
+
+/// A change in the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct Event {
+    /// The index of the event's entry in the Raft log. It grows with each event, and is the same on all nodes. It is
+    /// null for `health` events, and with LiteFS as the engine.
+    pub id: Option<u64>,
+    #[serde(flatten)]
+    pub data: EventData,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(tag = "type", rename_all = "lowercase")]
+pub enum EventData {
+    /// The whole state. The events that follow build on it.
+    State(ClusterState),
+    /// A transaction was committed.
+    Position(DatabasePosition),
+    /// A database was deleted.
+    Deleted { database: DatabaseName, incarnation: Incarnation },
+    /// A term has begun. `leader` is null if this node cannot learn who led it.
+    Leader { term: u64, leader: Option<String> },
+    /// The membership has changed. The event lists all members.
+    Members { members: Vec<EventMember> },
+    /// The health of the node that reports it.
+    Health(NodeHealth),
+    /// An application has changed its state, or its node.
+    Application(ApplicationPlace),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct ApplicationPlace {
+    pub application: String,
+    /// Null if the application was forgotten.
+    pub state: Option<ApplicationState>,
+    /// The node that has the grant, and the epoch of that grant.
+    pub node: Option<String>,
+    pub epoch: Option<u64>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct ClusterState {
+    /// Whether this state replaces requested events that no node has any more.
+    pub missed: bool,
+    pub databases: Vec<DatabasePosition>,
+    pub term: u64,
+    pub leader: Option<String>,
+    pub members: Vec<EventMember>,
+    pub applications: Vec<ApplicationPlace>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct DatabasePosition {
+    pub database: DatabaseName,
+    pub incarnation: Incarnation,
+    #[serde(with = "position_text")]
+    #[schemars(with = "PositionText")]
+    pub position: Position,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct EventMember {
+    pub name: String,
+    pub address: String,
+    /// False for a learner.
+    pub voter: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct NodeHealth {
+    pub node: String,
+    pub role: Role,
+    /// Whether the node is ready for requests.
+    pub ready: bool,
+    /// The reasons why the node is not ready.
+    pub not_ready: Vec<String>,
+    /// Whether a quorum is reachable.
+    pub quorum: bool,
+    /// The members to which the node has no connection.
+    pub unreachable: Vec<String>,
+}
+
+impl NodeHealth {
+    pub fn of(status: Status) -> Self {
+        let unreachable = status.members.into_iter().filter(|member| !member.reachable);
+        Self {
+            node: status.name,
+            role: status.role,
+            ready: status.serving && status.not_ready.is_empty(),
+            not_ready: status.not_ready,
+            quorum: status.quorum.ok,
+            unreachable: unreachable.map(|member| member.name).collect(),
+        }
+    }
+}
+
+/// A type of event.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum EventType {
+    State,
+    Position,
+    Deleted,
+    Leader,
+    Members,
+    Health,
+    Application,
+}
+
+impl EventType {
+    /// Its name, as in JSON.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::State => "state",
+            Self::Position => "position",
+            Self::Deleted => "deleted",
+            Self::Leader => "leader",
+            Self::Members => "members",
+            Self::Health => "health",
+            Self::Application => "application",
+        }
+    }
+}
+
+impl EventData {
+    pub fn event_type(&self) -> EventType {
+        match self {
+            Self::State(_) => EventType::State,
+            Self::Position(_) => EventType::Position,
+            Self::Deleted { .. } => EventType::Deleted,
+            Self::Leader { .. } => EventType::Leader,
+            Self::Members { .. } => EventType::Members,
+            Self::Health(_) => EventType::Health,
+            Self::Application(_) => EventType::Application,
+        }
+    }
+}
+
+/// Which events somebody wants. An empty list means all. `state` always passes, because it may say that events were
+/// missed.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct EventFilter {
+    /// Patterns in which `*` matches any characters. The tree of files matches only its exact name.
+    pub databases: Vec<String>,
+    pub types: Vec<EventType>,
+}
+
+impl EventFilter {
+    pub fn has_database(&self, name: &DatabaseName) -> bool {
+        if name.is_tree() {
+            return self.databases.iter().any(|pattern| pattern == name.as_str());
+        }
+        self.databases.is_empty()
+            || self.databases.iter().any(|pattern| fits(pattern, name.as_str()))
+    }
+
+    pub fn has_type(&self, event_type: EventType) -> bool {
+        self.types.is_empty() || event_type == EventType::State || self.types.contains(&event_type)
+    }
+}
+
+/// Where a stream of events begins.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum EventStart {
+    /// With the present state.
+    Now,
+    AfterId(u64),
+    /// After the transaction that brought this database to this position.
+    AfterPosition(DatabaseName, Position),
+}
+
+/// Events in their order. There may be none, if the filter has dropped them all.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct EventBatch {
+    pub events: Vec<Event>,
+    /// The id after which the stream goes on.
+    pub cursor: Option<u64>,
+}
+
+/// A stream of events, which ends when the node stops.
+pub type EventStream = BoxStream<'static, EventBatch>;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_tree_passes_only_by_its_name_and_the_state_always() {
+        let filter = |pattern: &str| EventFilter {
+            databases: vec![pattern.to_owned()],
+            types: vec![EventType::Leader],
+        };
+        let (app, tree) = (DatabaseName::new("app.db").unwrap(), DatabaseName::of_tree());
+        assert!(EventFilter::default().has_database(&app) && filter("a*").has_database(&app));
+        assert!(!filter("b*").has_database(&app));
+        assert!(!EventFilter::default().has_database(&tree) && !filter("*").has_database(&tree));
+        assert!(filter(DatabaseName::TREE).has_database(&tree));
+        assert!(filter("").has_type(EventType::State) && !filter("").has_type(EventType::Health));
+    }
+}

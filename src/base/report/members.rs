@@ -1,0 +1,199 @@
+//! Requests that change the members of the cluster, and their answers.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::NodeId;
+
+/// A request to the leader.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "wish", rename_all = "snake_case")]
+pub enum MemberRequest {
+    /// Create a token with which one node can join.
+    CreateToken {
+        learner: bool,
+        ttl_seconds: u64,
+    },
+    ListTokens,
+    RevokeToken {
+        id: String,
+    },
+    /// Add a node that has a certificate already.
+    Add {
+        name: String,
+        address: String,
+        learner: bool,
+    },
+    Remove {
+        name: String,
+    },
+    /// Make a learner a voter.
+    Promote {
+        name: String,
+    },
+    /// Make a voter a learner.
+    Demote {
+        name: String,
+    },
+    /// Change the address of a node.
+    SetAddress {
+        name: String,
+        address: String,
+    },
+    /// Replace the cluster's CA.
+    RotateCa,
+    /// Report the progress of the CA's replacement.
+    CaStatus,
+    /// Upgrade the tree to format 2, and report the progress.
+    UpgradeFiles,
+}
+
+/// The answer to a request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(tag = "state", rename_all = "snake_case")]
+pub enum Told {
+    /// The new token. It is shown only this once.
+    Token {
+        token: String,
+        id: String,
+        expires_seconds: u64,
+    },
+    Tokens {
+        tokens: Vec<TokenStatus>,
+    },
+    Revoked {
+        id: String,
+    },
+    /// The change was made.
+    Done {
+        name: String,
+        id: NodeId,
+    },
+    /// The change has begun, and continues by itself.
+    Accepted {
+        what: String,
+    },
+    /// The cluster's CA, and the progress of its replacement.
+    Ca {
+        /// The SHA-256 of the certificate that signs now.
+        sha256: String,
+        step: CaStep,
+        /// The members for which the next step waits.
+        waits_for: Vec<WaitsFor>,
+    },
+    /// The tree has format 2. `upgrade` says how far its old content has been moved into blocks.
+    Files {
+        upgrade: FilesUpgrade,
+    },
+}
+
+/// The step that the upgrade of the tree has reached.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(tag = "step", rename_all = "snake_case")]
+pub enum FilesUpgrade {
+    /// The leader is moving large files into blocks. At least `files` of them are left.
+    Packing {
+        files: u64,
+    },
+    /// The old copies of these files have to expire before the tree can be rebuilt.
+    Expiring,
+    Done,
+    /// The tree has too many small files to be rebuilt. It reuses its free space, but does not give it back.
+    DoneWithoutRebuild,
+}
+
+/// The step that the replacement of the CA has reached.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum CaStep {
+    /// The CA is not being replaced.
+    Done,
+    /// The members learn to trust the new CA. The old one still signs.
+    Spreading,
+    /// The new CA signs. The members get new certificates.
+    Renewing,
+}
+
+/// A member that is not ready for the next step.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct WaitsFor {
+    pub name: String,
+    pub why: String,
+}
+
+/// A change of a member that was accepted, and is not done yet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct WaitingChange {
+    pub change: MemberChange,
+    /// What it waits for, in words.
+    pub why: String,
+}
+
+/// The kinds of changes, in the order in which the leader tries them.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
+#[serde(rename_all = "lowercase")]
+pub enum MemberChange {
+    Removal,
+    Demotion,
+    Promotion,
+}
+
+impl WaitingChange {
+    /// A line for operators about the member with this name.
+    #[must_use]
+    pub fn describe(&self, name: &str) -> String {
+        let (change, undo) = match self.change {
+            MemberChange::Removal => ("removal", "promote"),
+            MemberChange::Demotion => ("demotion", "promote"),
+            MemberChange::Promotion => ("promotion", "demote"),
+        };
+        format!(
+            "the {change} of {name} waits: {}; litefs-py member {undo} {name} cancels it",
+            self.why
+        )
+    }
+}
+
+/// A token, without its secret.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct TokenStatus {
+    pub id: String,
+    /// When the token expires, in seconds since 1970.
+    pub expires_seconds: u64,
+    /// `voter` or `learner`.
+    pub role: String,
+    pub state: TokenUse,
+    /// The node that used it.
+    pub node: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum TokenUse {
+    Unused,
+    Used,
+    Revoked,
+    Expired,
+}
+
+/// Why a request failed. Nothing was changed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum MemberRefusal {
+    /// There is no such member or token.
+    #[error("{0}")]
+    Unknown(String),
+    /// The name exists already, the change was made before, or another change is in progress.
+    #[error("{0}")]
+    Conflict(String),
+    /// The change would be harmful in the present state of the cluster.
+    #[error("{0}")]
+    Refused(String),
+    /// There is no leader, or it has just changed. The request was not started.
+    #[error("{0}")]
+    NoLeader(String),
+    /// The change is not possible at the moment, because there is no quorum or no answer.
+    #[error("{0}")]
+    Unavailable(String),
+}

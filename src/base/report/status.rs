@@ -1,0 +1,278 @@
+//! A node and its cluster, as `/status` reports them.
+
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::applications::ApplicationStatus;
+use super::backup::BackupStatus;
+use super::safety::Safety;
+use crate::{DatabaseName, NodeId};
+
+/// A node's role, as health checks show it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    Primary,
+    Replica,
+}
+
+/// A node's role in its Raft group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum RaftRole {
+    Leader,
+    Follower,
+    Candidate,
+    Learner,
+}
+
+/// The status of this node, and of the cluster as this node sees it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Status {
+    pub cluster: String,
+    pub id: NodeId,
+    pub name: String,
+    /// The version of the program.
+    pub version: String,
+    pub uptime_seconds: u64,
+    pub role: Role,
+    pub raft_role: RaftRole,
+    pub term: u64,
+    /// The leader's name, if there is one.
+    pub leader: Option<String>,
+    pub quorum: Quorum,
+    pub applied_index: u64,
+    pub committed_index: u64,
+    /// How stale this node's data may be. It is 0 on the primary, and null without a leader.
+    pub lag_ms: Option<u64>,
+    /// Whether applications can read the databases. Reading needs no quorum (readers-go-on).
+    pub serving: bool,
+    /// The reasons why this node is not ready for requests, if any. They never name a database, because health checks
+    /// show them to anyone.
+    pub not_ready: Vec<String>,
+    /// Why the process should be restarted, or null if it works.
+    pub stuck: Option<String>,
+    /// All members, including this node, sorted by id.
+    pub members: Vec<MemberStatus>,
+    /// Transactions of this node's applications that got the error EIO although they may have been committed
+    /// (*indeterminate*). The list has the last 100 at most, oldest first.
+    pub indeterminate: Vec<Indeterminate>,
+    /// Databases that are being sent from or to this node.
+    #[serde(default)]
+    pub snapshots: Vec<SnapshotProgress>,
+    /// The targets of the backup.
+    #[serde(default)]
+    pub backups: Vec<BackupStatus>,
+    /// Files whose newest content only this node has, because a close, a sync or a writeback failed.
+    #[serde(default)]
+    pub unpublished_files: Vec<String>,
+    /// The age of the oldest write to a file that only this node has; 0 if there is none.
+    #[serde(default)]
+    pub unpublished_age_ms: u64,
+    /// The content of large files.
+    #[serde(default)]
+    pub blocks: BlockStatus,
+    /// The state of the webhooks. Only the leader reports it.
+    #[serde(default)]
+    pub webhooks: Vec<WebhookStatus>,
+    /// Settings that have to be equal on all nodes, and are not.
+    #[serde(default)]
+    pub config_differences: Vec<ConfigDifference>,
+    /// The nodes whose last snapshot failed. The leader reports all of them, and a follower only itself.
+    #[serde(default)]
+    pub catch_up_failures: Vec<CatchUpFailure>,
+    /// The applications that `litefs-py run` has registered, sorted by name.
+    #[serde(default)]
+    pub applications: Vec<ApplicationStatus>,
+    /// The nodes that run no applications, because an operator has drained them.
+    #[serde(default)]
+    pub drained: Vec<String>,
+    /// Whether the cluster is safe, according to what the members reported in the last few seconds.
+    #[serde(default)]
+    pub safety: Safety,
+}
+
+/// The blocks, which hold the content of large files.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct BlockStatus {
+    /// The format of the tree. It is 0 if there is no tree, and 1 until `litefs-py files upgrade`.
+    pub format: u32,
+    /// The size of all blocks, including those of files that were removed in the last two minutes.
+    pub bytes: u64,
+    /// The size of the blocks that this node does not have.
+    pub missing_bytes: u64,
+    /// The size of the blocks that neither a quorum of the nodes nor the backup has.
+    pub lost_bytes: u64,
+    /// The largest number of bytes that any member is missing. A member that has not reported counts as missing all blocks.
+    pub under_replicated_bytes: u64,
+    /// The number of missing bytes of each member that does not have all blocks.
+    pub missing_bytes_by_member: BTreeMap<String, u64>,
+}
+
+/// A setting that differs between the nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ConfigDifference {
+    pub key: String,
+    /// The nodes whose value differs from the most common one.
+    pub nodes: Vec<String>,
+}
+
+impl ConfigDifference {
+    pub fn advice(&self) -> &'static str {
+        if self.key == "mount.files" {
+            "correct the configuration there, and restart the node"
+        } else {
+            "litefs-py config set gives all nodes one value"
+        }
+    }
+}
+
+impl std::fmt::Display for ConfigDifference {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} differs on {}", self.key, self.nodes.join(" and "))
+    }
+}
+
+/// Why a node cannot catch up.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct CatchUpFailure {
+    pub node: String,
+    pub why: String,
+}
+
+/// A webhook, as the leader sees it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct WebhookStatus {
+    pub url: String,
+    /// How long the leader has been trying to deliver the next events, or 0 if none are waiting.
+    pub behind_ms: u64,
+    /// Why the last attempt failed, or null if it succeeded.
+    pub failure: Option<String>,
+}
+
+/// A database that is being sent from one node to another.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct SnapshotProgress {
+    pub database: DatabaseName,
+    /// The other node's name.
+    pub node: String,
+    pub stage: SnapshotStage,
+    /// The size of the database in bytes.
+    pub bytes: u64,
+    /// How many of these bytes the receiver has.
+    pub done: u64,
+    /// How many bytes the receiver had before the transfer, and which were therefore not sent.
+    pub there_before: u64,
+    /// Milliseconds since the transfer began.
+    pub running_ms: u64,
+}
+
+/// The stage of the transfer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum SnapshotStage {
+    /// The receiver checks which pages it has already.
+    Comparing,
+    Sending,
+    Receiving,
+    /// All pages have arrived, and are being installed.
+    Installing,
+}
+
+/// A COMMIT that got an error although the transaction was, or may have been, committed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Indeterminate {
+    /// The transaction's id in the Raft log, made of node, boot and sequence number.
+    pub transaction: String,
+    pub database: DatabaseName,
+    /// When it got the error: milliseconds since 1970.
+    pub answered_ms: i64,
+    pub outcome: Outcome,
+}
+
+/// The outcome of a transaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Outcome {
+    /// The Raft log has not decided the outcome yet.
+    Open,
+    Committed,
+    Refused,
+}
+
+/// Whether a quorum of the voters is reachable. A leader knows this from its followers, and a follower from its leader.
+/// A leader without a quorum still calls itself leader, so health checks use this instead.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Quorum {
+    pub ok: bool,
+    /// Milliseconds since a quorum last answered, or null if none ever has.
+    pub age_ms: Option<u64>,
+}
+
+/// A member, as this node sees it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct MemberStatus {
+    pub id: NodeId,
+    pub name: String,
+    pub address: String,
+    pub role: MemberRole,
+    /// Whether this node has a connection to it.
+    pub reachable: bool,
+    /// The last log entry that the member has. Only the leader reports it.
+    pub matched: Option<u64>,
+    /// How many log entries the member does not have yet. Only the leader reports it.
+    pub lag: Option<u64>,
+    /// Its promotion, demotion or removal, if one was accepted and is not done yet.
+    pub waiting: Option<super::members::WaitingChange>,
+    /// The round trip from this node to the member, or null if it is unknown.
+    pub round_trip_ms: Option<u64>,
+    /// What the member has reported about its disk in the last seconds, or null if it has not.
+    pub disk: Option<DiskCondition>,
+}
+
+/// The condition of the disk that holds a node's data directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct DiskCondition {
+    /// How long a sync takes, or how long the present one has been waiting.
+    pub sync_ms: u64,
+    /// Why the node is unfit: its disk is slow, fails or lacks room, or its mount does not answer. It is null if the node
+    /// is fit.
+    pub fault: Option<String>,
+}
+
+impl DiskCondition {
+    /// Whether it is too slow for an application.
+    #[must_use]
+    pub fn is_slow(&self) -> bool {
+        self.sync_ms >= 1000
+    }
+
+    /// Whether it is so slow that the node does no useful work.
+    #[must_use]
+    pub fn is_stalled(&self) -> bool {
+        self.sync_ms >= 3000
+    }
+}
+
+/// A member's role. `voter` means a voter that is not the leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum MemberRole {
+    Leader,
+    Voter,
+    Learner,
+}
+
+impl MemberRole {
+    /// The name of the role, as in JSON.
+    #[must_use]
+    pub fn word(self) -> &'static str {
+        match self {
+            MemberRole::Leader => "leader",
+            MemberRole::Voter => "voter",
+            MemberRole::Learner => "learner",
+        }
+    }
+}

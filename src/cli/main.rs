@@ -1,0 +1,235 @@
+//! The command line. Each subcommand has its own file.
+//!
+//! Subcommands ask a running node over its HTTP API: through the Unix socket that the node's configuration names,
+//! or at a URL. An error is one line that says what failed, on what, and what to do. Exit codes are those of
+//! sysexits(3).
+//!
+//! May know: what `node`, `guard` and `api` export, and the configuration.
+#![forbid(unsafe_code)]
+
+mod app;
+mod arguments;
+mod backup;
+mod barrier;
+mod can_stop;
+mod check;
+mod client;
+mod config;
+mod config_file;
+mod convert;
+mod databases;
+mod dev;
+mod diverged;
+mod doctor;
+mod export;
+mod failure;
+mod files;
+mod full_screen;
+mod history;
+mod import;
+mod join;
+mod litefs_guard;
+mod logging;
+mod login;
+mod manual;
+mod member;
+mod named_files;
+mod native;
+mod node;
+mod output;
+mod recover;
+mod run;
+mod runtime;
+mod screen;
+mod status;
+mod supervision;
+mod switchover;
+mod target;
+mod token;
+mod top;
+mod unmount;
+mod unpack;
+mod views;
+mod watch;
+
+#[cfg(test)]
+mod tests;
+
+use std::io::Write;
+use std::process::ExitCode;
+
+use clap::{CommandFactory, Parser, Subcommand};
+
+use config_file::CONFIG_PATH;
+use failure::file_failure;
+use failure::{Exit, Failure};
+use runtime::block_on;
+
+/// SQLite on more than one machine.
+#[derive(Debug, Parser)]
+#[command(name = "litefs-py", version = env!("LITEFS_PY_VERSION"), about, propagate_version = true)]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Run a node until it gets SIGTERM or Ctrl-C, or its terminal is closed.
+    Node(node::Args),
+    /// Set up the first node of a new cluster.
+    Init(join::InitArgs),
+    /// Set up a node that joins an existing cluster with a token.
+    Join(join::JoinArgs),
+    /// Create, list and revoke the tokens that let nodes join.
+    Token(token::Args),
+    /// List, add, remove, promote and demote members, or change their addresses.
+    Member(member::Args),
+    /// Recover the cluster from one node after the quorum is permanently lost.
+    Recover(recover::Args),
+    /// Replace the cluster's certificate authority, and show the progress.
+    Ca(token::CaArgs),
+    /// Run a cluster of several nodes on this machine, to try things out.
+    Dev(dev::Args),
+    /// Run an application on one machine at a time, and move it when that machine fails.
+    Run(Box<run::Args>),
+    /// List, move, stop and start the applications, or drain a machine.
+    App(app::Args),
+    /// Show the status of this node and of the cluster.
+    Status(status::Args),
+    /// Watch the cluster in a full-screen view, with the busiest databases first. Press q to quit.
+    Top(top::Args),
+    /// Print a link to the cluster's web page that allows you to make changes.
+    Login(login::Args),
+    /// List the databases with their positions.
+    Databases(databases::Args),
+    /// Show the history of leaders, with the reason for each change.
+    History(history::Args),
+    /// Hand the leadership over to another node without failing any transaction.
+    Switchover(switchover::Args),
+    /// Wait until this node shows everything that was committed so far.
+    Barrier(barrier::Args),
+    /// Compare the copies of a database on all nodes, byte by byte, while it is in use.
+    Check(check::Args),
+    /// Import an SQLite file as a database, on all nodes.
+    Import(import::Args),
+    /// Export a database to an SQLite file while it is in use.
+    Export(export::Args),
+    /// Show the state of the backup, bring it up to date, list it or test it.
+    Backup(backup::commands::Args),
+    /// Restore a database, a file or a directory from the backup, to a new place or into the cluster.
+    Restore(backup::restore::Args),
+    /// Extract the directories and ordinary files from an exported or restored tree.
+    Unpack(unpack::Args),
+    /// Upgrade the storage format of directories and ordinary files.
+    Files(files::Args),
+    /// Convert a stopped node's data from one engine to the other. The original data stays unchanged.
+    Convert(convert::Args),
+    /// List, export and remove data that was set aside on a node because another history replaced it.
+    Diverged(diverged::Args),
+    /// Check this machine for problems that keep a node from running, or from running well.
+    Doctor(doctor::Args),
+    /// Force the unmount after a daemon was killed or has hung.
+    Unmount(unmount::Args),
+    /// Print the path of the library with which programs read at native speed.
+    Native(native::Args),
+    /// Check and show configuration files, or change the settings of a running node.
+    Config(config::Args),
+    /// Print the description of the HTTP API, as `OpenAPI` 3.1.
+    Openapi,
+    /// Print the completion script for a shell.
+    Completions(manual::CompletionsArgs),
+    /// Write the manual pages into a directory.
+    Man(manual::ManArgs),
+    /// Runs a node, LiteFS or an application, so that it dies with its parent.
+    #[command(name = "dev-child", hide = true)]
+    DevChild(supervision::ChildArgs),
+    /// Runs LiteFS for the daemon, and ends it when the daemon is silent.
+    #[command(name = "litefs-guard", hide = true)]
+    LitefsGuard(litefs_guard::Args),
+    /// Makes the daemon's calls that may wait for its own mount.
+    #[command(hide = true)]
+    MountHelper,
+    /// Runs an application for `run`, and kills it when the grant runs out.
+    #[command(hide = true)]
+    RunWatchdog(run::WatchdogArgs),
+    /// Tells systemd whether a service of `run --unit` may start.
+    #[command(hide = true)]
+    RunPermit(run::PermitArgs),
+}
+
+impl Cli {
+    /// Runs the subcommand.
+    fn run(self) -> Result<(), Failure> {
+        match self.command {
+            Command::Node(args) if args.restart => supervision::run(&args.config),
+            Command::Node(args) => {
+                node::run(&args, |config| litefs_py_node::run(config, logging::set_level))
+            }
+            Command::Init(args) => join::init(&args),
+            Command::Join(args) => join::join(&args),
+            Command::Token(args) => token::run(&args),
+            Command::Member(args) => member::run(&args),
+            Command::Recover(args) => recover::run(&args),
+            Command::Ca(args) => token::run_ca(&args),
+            Command::Unpack(args) => unpack::run(&args),
+            Command::Files(args) => files::run(&args),
+            Command::Native(args) => native::run(&args),
+            Command::Dev(args) => dev::run(&args),
+            Command::Run(args) => run::run(&args),
+            Command::RunWatchdog(args) => run::run_watchdog(&args),
+            Command::RunPermit(args) => run::check_permit(&args),
+            Command::App(args) => app::run(&args),
+            Command::Status(args) => status::run(&args),
+            Command::Top(args) => top::run(&args),
+            Command::Login(args) => login::run(&args),
+            Command::Databases(args) => databases::run(&args),
+            Command::History(args) => history::run(&args),
+            Command::Switchover(args) => switchover::run(&args),
+            Command::Barrier(args) => barrier::run(&args),
+            Command::Check(args) => check::run(&args),
+            Command::Import(args) => import::run(&args),
+            Command::Export(args) => export::run(&args),
+            Command::Backup(args) => backup::commands::run(&args),
+            Command::Restore(args) => backup::restore::run(&args),
+            Command::Convert(args) => convert::run(&args),
+            Command::Diverged(args) => diverged::run(&args),
+            Command::Doctor(args) => doctor::run(&args),
+            Command::Unmount(args) => unmount::run(&args),
+            Command::Config(args) => config::run(&args),
+            Command::Openapi => output::print(&output::json(&litefs_py_api::document())?),
+            Command::Completions(args) => manual::completions(&args, Self::command()),
+            Command::Man(args) => manual::pages(&args, Self::command()),
+            Command::DevChild(args) => Err(supervision::run_child(&args)),
+            Command::MountHelper => litefs_py_node::run_mount_helper().map_err(|error| {
+                Failure::new(Exit::OsError, format!("the mount's helper has failed: {error}"))
+            }),
+            Command::LitefsGuard(args) => litefs_guard::run(&args),
+        }
+    }
+}
+
+#[cfg(target_env = "musl")]
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+fn main() -> ExitCode {
+    let cli = match Cli::try_parse() {
+        Ok(cli) => cli,
+        Err(answer) => {
+            // clap also returns help and the version as errors. They go to standard output, and are a success.
+            let wrong = answer.use_stderr();
+            // Printing fails only if the terminal is closed.
+            let _ = answer.print();
+            return if wrong { ExitCode::from(Exit::Usage as u8) } else { ExitCode::SUCCESS };
+        }
+    };
+    match cli.run() {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => {
+            // If standard error is closed, the exit code still reports the failure.
+            let _ = writeln!(std::io::stderr(), "{failure}");
+            failure.code()
+        }
+    }
+}

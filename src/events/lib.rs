@@ -1,0 +1,21 @@
+//! What a node keeps and sends so that no event is lost.
+//!
+//! Every entry of the Raft log that changes a database, the leader or the members is an event, and the entry's index is
+//! its id. All nodes apply the same entries, so a client can go on at any node after the last id that it got. Each node
+//! keeps the newest events in its [`Backlog`], in memory and in a file. For a webhook the cluster is that client: its
+//! [`Cursors`] say how far each [`Webhook`] has acknowledged.
+//!
+//! May know: `cluster`; `store` for durable files; `mesh` for the provider of its cryptography.
+#![forbid(unsafe_code)]
+
+mod backlog;
+mod backlog_file;
+mod cursors;
+mod record;
+mod webhook;
+
+pub use backlog::{Backlog, Records};
+pub use backlog_file::{read_backlog, write_backlog};
+pub use cursors::{Cursor, Cursors};
+pub use record::{Fact, Placement, Record};
+pub use webhook::{Webhook, WebhookError};

@@ -1,0 +1,73 @@
+//! Directories, ordinary files and their locks, for a mount with `mount.files`.
+//!
+//! All of them are rows of one SQLite database, the *tree* ([`tables`], [`tree`]). The cluster replicates, checks and
+//! backs it up like any other. A change of [`names`] is one transaction. What programs write stays in a *draft* on this
+//! node ([`open`]) until they close or sync the file, or until its [`writeback`]. It is then published as a new version
+//! ([`publish`], [`merge`]). The content of large files is in *blocks* beside the tree ([`sending`], [`packing`],
+//! [`fetching`], [`retention`]). A database hides the file of its path; [`to_database`] and [`to_file`] turn one into
+//! the other.
+//!
+//! Calls that wait for other nodes are `async`, and run on any executor. Their changes go through one [`queue`].
+//!
+//! May know: `commit`, `blocks`, `store`, `locks`.
+#![forbid(unsafe_code)]
+
+mod adoption;
+mod attributes;
+mod cached_entries;
+mod caching;
+mod content;
+mod counting;
+mod epochs;
+mod error;
+mod extent;
+mod fetching;
+mod holdings;
+mod instance;
+mod kernel;
+mod leases;
+mod links;
+mod locking;
+mod merge;
+mod names;
+mod open;
+mod packing;
+mod pool;
+mod process;
+mod publish;
+mod queue;
+mod retention;
+mod salvage;
+mod sending;
+mod state;
+mod tables;
+mod to_database;
+mod to_file;
+mod tree;
+mod tree_copy;
+mod unpack;
+mod upkeep;
+mod waiters;
+mod writeback;
+mod xattrs;
+
+pub use attributes::{NewAttributes, Stat, database_mtime_ns};
+pub use caching::{Asked, CacheTimes};
+pub use content::Writing;
+pub use error::FileError;
+pub use extent::Extent;
+pub use holdings::{Holder, Lease};
+pub use instance::Instance;
+pub use locking::LockRequest;
+pub use names::{Found, NewEntry, Renaming, RequestId};
+pub use open::Opener;
+pub use process::process_of;
+pub use retention::BlockRows;
+pub use state::{Files, Kernel, Timing};
+pub use tables::{Entry, FileId, Locker, Permissions, ROOT, Subject};
+pub use to_database::Caller;
+pub use to_file::CLOSE_TIMEOUT;
+pub use tree::{SizeLimit, content_reserve_bytes};
+pub use tree_copy::{BlockSource, TreeCopy};
+pub use unpack::{remove_other_xattrs, set_attributes, set_permissions, set_xattrs, unpack};
+pub use xattrs::is_stored_xattr;

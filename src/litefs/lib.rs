@@ -1,0 +1,76 @@
+//! The second replication engine: an unmodified LiteFS, which the daemon supervises.
+//!
+//! LiteFS mounts the file system and replicates its databases itself, asynchronously. The daemon
+//! starts it, keeps it running, and decides which node's LiteFS is primary. To LiteFS, the daemon
+//! looks like a Consul server.
+//!
+//! ```text
+//!   application -- mount -- LiteFS --- /v1/kv, /v1/session ---> consul --+
+//!                             |                                          |  lease: raft, cluster
+//!                             +--- http://127.0.0.1:PORT ---> tunnel     |
+//!                                                               | mesh, mutual TLS
+//!                                                               v
+//!                                                       the primary's LiteFS
+//! ```
+//!
+//! | module | what it does |
+//! |---|---|
+//! | [`node`], [`lifecycle`] | [`Litefs`]: its state; start and stop |
+//! | [`process`] | runs LiteFS's process |
+//! | [`lease`] | decides which node is primary |
+//! | [`consul`] | answers LiteFS's requests for the lease |
+//! | [`attachment`] | compares databases before LiteFS attaches to a new primary |
+//! | [`switchover`], [`import`], [`copies`] | the operations that users request |
+//! | [`messages`], [`answers`] | requests between the nodes |
+//! | [`data`] | LiteFS's data directory |
+//! | [`yml`] | converts a `litefs.yml` |
+//!
+//! Promises:
+//!
+//! - one-primary: the lease is in the replicated log, and a quorum confirms each renewal. Another
+//!   node gets it only when the old primary has certainly stopped writing ([`timing`]). A daemon
+//!   without a quorum stops its LiteFS ([`lease::holding`]). A paused daemon's LiteFS is killed
+//!   ([`process::guard`]).
+//! - caught-up: the leader chooses the next primary after a quorum has reported its positions
+//!   ([`lease::election`]).
+//! - nothing-discarded: databases that LiteFS would overwrite are copied aside first
+//!   ([`attachment`]).
+//! - bounded-answer: every request of LiteFS is answered within an eighth of the lease's time to
+//!   live, with the safe answer if there is no better one ([`consul`]).
+//! - authenticated-access: everything listens on 127.0.0.1. Between nodes, LiteFS's traffic goes through
+//!   the mesh ([`tunnel`]).
+//! - converges: LiteFS is restarted whenever it exits.
+//!
+//! May know: `raft`, `mesh`, `cluster`; and for LiteFS's data directory `store`, `ltx` and `sqlite`.
+#![forbid(unsafe_code)]
+
+mod answers;
+mod attachment;
+mod client;
+mod consul;
+mod copies;
+mod data;
+mod error;
+mod import;
+mod lease;
+mod lifecycle;
+mod messages;
+mod node;
+mod positions;
+mod process;
+mod sessions;
+mod settings;
+mod switchover;
+mod timing;
+mod tunnel;
+mod yml;
+
+pub use data::{LitefsDatabase, LitefsShape, litefs_shape, make_for_litefs};
+pub use lifecycle::LitefsError;
+pub use messages::METHOD;
+pub use node::{Litefs, Parts};
+pub use positions::{Positions, holds_all_of};
+pub use process::application::Application;
+pub use process::guard::run as run_guard;
+pub use settings::Settings;
+pub use yml::{ImportOptions, import_config};

@@ -1,0 +1,395 @@
+//! The leader's decisions about applications: who gets a grant, when it expires, and when it moves.
+//!
+//! Each leader has a scheduler of its own, for one term. Renewals are only in its memory. The caller supplies the time,
+//! and proposes the changes in that term alone.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::table::{
+    Application, ApplicationChange, Applications, Conflict, FAILURES_MAX, Goal, Grant, Guard, Move,
+    Step,
+};
+use litefs_py_base::applications::{ApplicationOptions, InstanceReport};
+use litefs_py_base::{NodeId, TransactionId};
+
+/// Rule 58: a grant expires this long after its holder has stopped trusting it. The margin covers clocks that run at
+/// different speeds, and the time that it takes to kill the instance.
+pub const LEASE_MARGIN: Duration = Duration::from_millis(500);
+
+/// A guard that has been silent for longer is passed over. Guards report twice a second.
+const REPORT_AGE_MAX: Duration = Duration::from_millis(1500);
+
+/// An application returns to its preferred node when the guard there has been available for this long.
+const RETURN_DELAY: Duration = Duration::from_secs(10);
+
+/// Failures are forgotten when an instance has been ready for this long.
+const STABLE_TIME: Duration = Duration::from_mins(1);
+
+/// Rule 78: an application leaves a machine that has had a fault for this long, for one that has had none for as long. So
+/// neither a short fault nor one that all machines share moves it.
+const FAULT_DELAY: Duration = Duration::from_secs(4);
+
+const BACKOFF_UNIT: Duration = Duration::from_millis(250);
+
+/// Rule 54: a node's statement that it has fenced all handles in the application's directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Fenced {
+    /// The application's `index` at the time when the node fenced them.
+    pub index: u64,
+    /// No transaction from this one on was made through these handles.
+    pub first: TransactionId,
+}
+
+/// A guard's report, as its node passes it on.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "they are independent, and 0.2.0 reads them by name"
+)]
+pub struct Report {
+    pub name: String,
+    pub node: NodeId,
+    pub options: ApplicationOptions,
+    pub guard: Guard,
+    pub instance: InstanceReport,
+    pub is_leaving: bool,
+    /// The node may write, and is up to date.
+    pub is_fit: bool,
+    /// Clients could not reach the floating address on this machine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_cut_off: bool,
+    /// The node's disk is slow, fails, or lacks room.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_disk_fault: bool,
+    pub fenced: Option<Fenced>,
+}
+
+impl Report {
+    fn has_fault(&self) -> bool {
+        self.is_cut_off || self.has_disk_fault
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub enum Decision {
+    /// Commit this change, and then ask again.
+    Change(ApplicationChange),
+    /// The node has to fence its handles, and report again.
+    Fence,
+    /// The grant of this epoch is renewed, provided that a quorum confirms this leader afterwards.
+    Renew(u64),
+    /// The node has no grant.
+    Wait,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct Heard {
+    at: Duration,
+    /// The time since which the guard has been able to take the application without interruption, and without a fault
+    /// beginning or ending.
+    available_since: Option<Duration>,
+    has_fault: bool,
+}
+
+/// The grant as the scheduler last saw it, and since when it has been like that.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct Phase {
+    grants: u64,
+    grant: Option<Grant>,
+    since: Duration,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct Scheduler {
+    /// Rule 58: an earlier leader may have renewed any grant until this moment.
+    began: Duration,
+    heard: BTreeMap<(String, NodeId), Heard>,
+    phases: BTreeMap<String, Phase>,
+    /// The epochs whose expiry has been proposed. They are never renewed again.
+    expired: BTreeSet<u64>,
+}
+
+fn change(name: &str, application: &Application, step: Step) -> ApplicationChange {
+    ApplicationChange::Step { name: name.to_owned(), base: application.index, step }
+}
+
+/// Rule 61: the first failure moves the application at once. Each further one doubles the pause, up to 8 s.
+fn backoff(application: &Application) -> Duration {
+    match application.failure_count() {
+        0 | 1 => Duration::ZERO,
+        count => BACKOFF_UNIT * 2_u32.pow((count - 1).min(5)),
+    }
+}
+
+impl Scheduler {
+    pub fn new(now: Duration) -> Self {
+        Self {
+            began: now,
+            heard: BTreeMap::new(),
+            phases: BTreeMap::new(),
+            expired: BTreeSet::new(),
+        }
+    }
+
+    /// Call this while the leader has no quorum, because the silence of the guards means nothing then.
+    pub fn restart_timers(&mut self, now: Duration) {
+        self.began = now;
+    }
+
+    /// Decides what follows from a guard's report.
+    pub fn hear(
+        &mut self,
+        now: Duration,
+        all: &Applications,
+        report: &Report,
+    ) -> Result<Decision, Conflict> {
+        let (name, options) = (&report.name, &report.options);
+        let Some(application) = all.get(name) else {
+            if report.is_leaving {
+                return Ok(Decision::Wait);
+            }
+            all.check_options(name, options)?;
+            let step = Step::Configure(options.clone());
+            return Ok(Decision::Change(ApplicationChange::Step {
+                name: name.clone(),
+                base: 0,
+                step,
+            }));
+        };
+        let take = |step| Ok(Decision::Change(change(name, application, step)));
+        if matches!(report.instance, InstanceReport::Idle { last_epoch, .. } if last_epoch > application.index)
+        {
+            return Err(Conflict::History);
+        }
+        let grant = application.grant.filter(|grant| grant.node == report.node);
+        // Rule 58: only an explicit release shortens the wait for the next grant.
+        if let (Some(grant), InstanceReport::Idle { last_epoch, failure }) =
+            (grant, &report.instance)
+            && *last_epoch >= grant.epoch
+        {
+            let failure = failure.clone().filter(|_| *last_epoch == grant.epoch);
+            return take(Step::Release { failure });
+        }
+        if let Some(flag) = application.options.first_difference(options) {
+            if application.guards.keys().any(|node| *node != report.node) {
+                return Err(Conflict::Options(flag));
+            }
+            all.check_options(name, options)?;
+            // The previous guard on this machine may have left a grant, which this one will release.
+            return if grant.is_some() {
+                Ok(Decision::Wait)
+            } else {
+                take(Step::Configure(options.clone()))
+            };
+        }
+        Ok(match grant {
+            Some(grant) => self.hear_holder(now, application, grant, report),
+            None => self.hear_standby(now, all, application, report),
+        })
+    }
+
+    fn hear_holder(
+        &mut self,
+        now: Duration,
+        application: &Application,
+        grant: Grant,
+        report: &Report,
+    ) -> Decision {
+        let is_ready = match report.instance {
+            _ if self.expired.contains(&grant.epoch) => return Decision::Wait,
+            InstanceReport::Running { epoch, is_ready } if epoch == grant.epoch => is_ready,
+            InstanceReport::Idle { .. } => false,
+            InstanceReport::Running { .. } | InstanceReport::Unknown => return Decision::Wait,
+        };
+        self.note(now, report, true);
+        if is_ready == grant.is_ready || application.is_ending() {
+            return Decision::Renew(grant.epoch);
+        }
+        Decision::Change(change(&report.name, application, Step::Ready(is_ready)))
+    }
+
+    fn hear_standby(
+        &mut self,
+        now: Duration,
+        all: &Applications,
+        application: &Application,
+        report: &Report,
+    ) -> Decision {
+        let (name, node) = (&report.name, report.node);
+        let take = |step| Decision::Change(change(name, application, step));
+        // Rule 56: a machine that may still have processes of the application gets no grant.
+        let is_idle = matches!(report.instance, InstanceReport::Idle { .. });
+        self.note(now, report, is_idle && report.is_fit);
+        let known = application.guards.get(&node);
+        if report.is_leaving {
+            return if known.is_some() { take(Step::Leave(node)) } else { Decision::Wait };
+        }
+        // A machine with a fault is no standby, but it is better than none.
+        let is_listed = !report.has_fault()
+            || (application.grant.is_none()
+                && self.choose(now, all, name, None).is_none_or(|best| self.has_fault(name, best)));
+        if !is_listed && known.is_some() {
+            return take(Step::Leave(node));
+        }
+        if is_listed && known != Some(&report.guard) {
+            return take(Step::Join(node, report.guard.clone()));
+        }
+        let first = report.fenced.filter(|fenced| fenced.index == application.index);
+        let first = first.map(|fenced| fenced.first);
+        if is_idle && application.is_fenced(node) {
+            return first.map_or(Decision::Fence, |first| take(Step::Unfence(first)));
+        }
+        let is_vacant = application.grant.is_none() && application.goal == Goal::Run;
+        if !is_vacant || self.choose(now, all, name, Some(node)) != Some(node) {
+            return Decision::Wait;
+        }
+        let has_failed = application.failures_on(node) > 0;
+        if has_failed && self.phase_age(now, name, application) < backoff(application) {
+            return Decision::Wait;
+        }
+        first.map_or(Decision::Fence, |first| take(Step::Grant(first)))
+    }
+
+    /// The changes that are due because time has passed. There is at most one for each application.
+    pub fn tick(&mut self, now: Duration, all: &Applications) -> Vec<ApplicationChange> {
+        self.heard.retain(|(name, _), _| all.get(name).is_some());
+        self.phases.retain(|name, _| all.get(name).is_some());
+        let epochs: BTreeSet<u64> =
+            all.all().filter_map(|(_, one)| Some(one.grant?.epoch)).collect();
+        self.expired.retain(|epoch| epochs.contains(epoch));
+        let due = |(name, application): (&String, &Application)| {
+            Some(change(name, application, self.due_step(now, all, name, application)?))
+        };
+        all.all().filter_map(due).collect()
+    }
+
+    fn due_step(
+        &mut self,
+        now: Duration,
+        all: &Applications,
+        name: &str,
+        application: &Application,
+    ) -> Option<Step> {
+        let age = self.phase_age(now, name, application);
+        let limit = Duration::from_millis(application.options.lease_ms) + LEASE_MARGIN;
+        if let Some(grant) = application.grant
+            && (self.silence(now, name, grant.node) > limit || self.expired.contains(&grant.epoch))
+        {
+            self.expired.insert(grant.epoch);
+            return Some(Step::Expire);
+        }
+        let mut guards = application.guards.keys();
+        if let Some(node) = guards.find(|node| self.silence(now, name, **node) > limit) {
+            return Some(Step::Leave(*node));
+        }
+        if application.goal == Goal::GiveUp {
+            return Some(Step::Start { reset_version: false });
+        }
+        let grant = application.grant.filter(|_| !application.is_ending())?;
+        if grant.is_ready && age >= STABLE_TIME && application.last_failure.is_some() {
+            return Some(Step::ClearFailures);
+        }
+        let to = self.choose(now, all, name, None).filter(|to| !self.has_fault(name, *to))?;
+        let steady_for = |node| {
+            Some(now.saturating_sub(self.heard.get(&(name.to_owned(), node))?.available_since?))
+        };
+        let available_for = steady_for(to)?;
+        let returns = application.guards.get(&to)?.is_preferred
+            && !grant.is_pinned
+            && available_for >= RETURN_DELAY;
+        let has_better_machine = self.has_fault(name, grant.node)
+            && steady_for(grant.node).is_some_and(|time| time.min(available_for) >= FAULT_DELAY);
+        (returns || has_better_machine || all.drained().contains(&grant.node))
+            .then_some(Step::Move(Move { to, is_requested: false }))
+    }
+
+    /// The step that moves an application at an operator's request. Returns `None` if it already runs there.
+    pub fn plan_move(
+        &self,
+        now: Duration,
+        all: &Applications,
+        (name, application): (&str, &Application),
+        to: Option<NodeId>,
+    ) -> Result<Option<Move>, Conflict> {
+        if application.goal != Goal::Run {
+            return Err(Conflict::Stopped);
+        }
+        if to.is_some() && to == application.holder() && !application.is_ending() {
+            return Ok(None);
+        }
+        let to = to.or_else(|| self.choose(now, all, name, None)).ok_or(Conflict::NoStandby)?;
+        all.check_candidate(application, to)?;
+        if !self.is_available(now, name, to) {
+            return Err(Conflict::NoGuard);
+        }
+        Ok(Some(Move { to, is_requested: true }))
+    }
+
+    /// The best node for the next grant, other than the holder. `asking` wins a tie, which saves waiting for a report.
+    fn choose(
+        &self,
+        now: Duration,
+        all: &Applications,
+        name: &str,
+        asking: Option<NodeId>,
+    ) -> Option<NodeId> {
+        let application = all.get(name)?;
+        let last_failed = application.last_failure.as_ref().map(|(node, _)| *node);
+        let rank = |node: &NodeId| {
+            let failures = application.failures_on(*node).min(FAILURES_MAX);
+            (
+                self.has_fault(name, *node),
+                application.planned_move.is_none_or(|planned| planned.to != *node),
+                failures,
+                // Rule 61: the machines on which it keeps failing take turns.
+                (failures == FAILURES_MAX).then_some((Some(*node) <= last_failed, *node)),
+                application.guards.get(node).is_none_or(|guard| !guard.is_preferred),
+                all.all().filter(|(_, other)| other.holder() == Some(*node)).count(),
+                asking != Some(*node),
+            )
+        };
+        let standbys = all.standbys(application).into_iter();
+        standbys.filter(|node| self.is_available(now, name, *node)).min_by_key(rank)
+    }
+
+    fn note(&mut self, now: Duration, report: &Report, is_available: bool) {
+        let key = (report.name.clone(), report.node);
+        let last =
+            self.heard.get(&key).filter(|last| now.saturating_sub(last.at) <= REPORT_AGE_MAX);
+        let has_fault = report.has_fault();
+        let last = last.filter(|last| last.has_fault == has_fault);
+        let since = last.and_then(|last| last.available_since).unwrap_or(now);
+        self.heard.insert(
+            key,
+            Heard { at: now, available_since: is_available.then_some(since), has_fault },
+        );
+    }
+
+    fn has_fault(&self, name: &str, node: NodeId) -> bool {
+        self.heard.get(&(name.to_owned(), node)).is_some_and(|heard| heard.has_fault)
+    }
+
+    fn silence(&self, now: Duration, name: &str, node: NodeId) -> Duration {
+        let heard = self.heard.get(&(name.to_owned(), node)).map(|heard| heard.at);
+        now.saturating_sub(heard.unwrap_or_default().max(self.began))
+    }
+
+    /// A new leader treats each guard as available until it has had time to report.
+    fn is_available(&self, now: Duration, name: &str, node: NodeId) -> bool {
+        let heard = self.heard.get(&(name.to_owned(), node));
+        self.silence(now, name, node) <= REPORT_AGE_MAX
+            && heard.is_none_or(|heard| heard.available_since.is_some())
+    }
+
+    fn phase_age(&mut self, now: Duration, name: &str, application: &Application) -> Duration {
+        let present = Phase { grants: application.grants, grant: application.grant, since: now };
+        let phase = self.phases.entry(name.to_owned()).or_insert(present);
+        if (phase.grants, phase.grant) != (present.grants, present.grant) {
+            *phase = present;
+        }
+        now.saturating_sub(phase.since)
+    }
+}

@@ -1,0 +1,380 @@
+//! The applications in the replicated state, and the entries of the log that change them.
+//!
+//! The order of all fields and variants in this file is part of the formats of the log and of the state.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::version::is_older;
+use crate::cluster::Refused;
+use litefs_py_base::applications::{ApplicationOptions, ApplicationState, is_within};
+use litefs_py_base::{NodeId, TransactionId};
+
+const APPLICATIONS_MAX: usize = 256;
+
+/// Rule 61: an application counts as failed after this many failures for each machine that has tried it.
+pub(super) const FAILURES_MAX: u32 = 2;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Goal {
+    Run,
+    /// An operator has stopped it.
+    Stop,
+    /// A leader of version 0.2 has given it up. A later one starts it again.
+    GiveUp,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Guard {
+    /// The version of the application on its machine.
+    pub version: Option<String>,
+    pub is_preferred: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Grant {
+    pub node: NodeId,
+    /// The index of the entry that made it.
+    pub epoch: u64,
+    pub is_ready: bool,
+    /// The application does not return to the preferred node, because an operator chose this one or because it failed
+    /// there.
+    pub is_pinned: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Move {
+    pub to: NodeId,
+    /// An operator asked for it.
+    pub is_requested: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Application {
+    pub options: ApplicationOptions,
+    pub goal: Goal,
+    pub guards: BTreeMap<NodeId, Guard>,
+    pub grant: Option<Grant>,
+    /// The move stays planned until the next grant.
+    pub planned_move: Option<Move>,
+    /// How often it has failed on each node since it last ran well, and the last failure.
+    pub failures: BTreeMap<NodeId, u32>,
+    pub last_failure: Option<(NodeId, String)>,
+    /// The highest version that has had a grant.
+    pub version: Option<String>,
+    /// Rule 53: the first transaction of each node that cannot stem from an earlier epoch. It is `None` while the
+    /// node's last instance may still exist.
+    first_transactions: BTreeMap<NodeId, Option<TransactionId>>,
+    pub grants: u64,
+    /// The last entry that changed it.
+    pub index: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Step {
+    /// Creates the application, or replaces its options.
+    Configure(ApplicationOptions),
+    Join(NodeId, Guard),
+    Leave(NodeId),
+    /// Grants the directory to the node of this transaction, from this transaction on.
+    Grant(TransactionId),
+    /// The expired instance on the node of this transaction is gone.
+    Unfence(TransactionId),
+    Ready(bool),
+    /// The holder's processes and its address are gone.
+    Release {
+        failure: Option<String>,
+    },
+    /// The holder has not renewed its grant. Its instance may still exist.
+    Expire,
+    Move(Move),
+    ClearFailures,
+    Stop,
+    Start {
+        reset_version: bool,
+    },
+    GiveUp,
+    Forget,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum ApplicationChange {
+    /// It is refused unless the application was last changed by the entry `base`, which is 0 for a new one.
+    Step { name: String, base: u64, step: Step },
+    /// A drained node gets no grants.
+    Drain { node: NodeId, is_drained: bool },
+}
+
+/// Why a guard or an operator is refused. The caller adds what was requested.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Conflict {
+    #[error(
+        "its directory overlaps {directory}, which belongs to {other}; choose another, or run litefs-py app forget {other}"
+    )]
+    Directory { other: String, directory: String },
+    #[error("its address belongs to {0}; choose another, or run litefs-py app forget {0}")]
+    Address(String),
+    #[error("a cluster has at most {APPLICATIONS_MAX} applications; forget one")]
+    TooMany,
+    #[error(
+        "its other guards run with a different {0}; use the same on all machines, or stop all guards to change it"
+    )]
+    Options(&'static str),
+    #[error("it is stopped; start it first")]
+    Stopped,
+    #[error("no guard is ready there; start litefs-py run on that machine, or read its log")]
+    NoGuard,
+    #[error("no other machine can take it; start litefs-py run on one")]
+    NoStandby,
+    #[error("that node is drained; run litefs-py app undrain first")]
+    Drained,
+    #[error("that machine has an older version than {0}, which has already run; upgrade it")]
+    Version(String),
+    #[error("its guards are still running; stop them first")]
+    InUse,
+    #[error("this guard has run under another history of the cluster; start it again")]
+    History,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Applications {
+    by_name: BTreeMap<String, Application>,
+    drained: BTreeSet<NodeId>,
+}
+
+impl Application {
+    fn new(options: ApplicationOptions) -> Self {
+        Self {
+            options,
+            goal: Goal::Run,
+            guards: BTreeMap::new(),
+            grant: None,
+            planned_move: None,
+            failures: BTreeMap::new(),
+            last_failure: None,
+            version: None,
+            first_transactions: BTreeMap::new(),
+            grants: 0,
+            index: 0,
+        }
+    }
+
+    pub fn state(&self) -> ApplicationState {
+        match (self.grant, self.goal) {
+            (Some(_), _) if self.is_ending() => ApplicationState::Stopping,
+            (Some(grant), _) if grant.is_ready => ApplicationState::Running,
+            (_, Goal::Run) if self.keeps_failing() => ApplicationState::Failed,
+            (Some(_), _) => ApplicationState::Starting,
+            (None, Goal::Run) => ApplicationState::Waiting,
+            (None, Goal::Stop) => ApplicationState::Stopped,
+            (None, Goal::GiveUp) => ApplicationState::Failed,
+        }
+    }
+
+    /// It stays true during further attempts, unless they are on a machine where it has not failed.
+    fn keeps_failing(&self) -> bool {
+        let next = self.holder().or(self.planned_move.map(|planned| planned.to));
+        self.failure_count() >= FAILURES_MAX * self.failures.len().max(1) as u32
+            && next.is_none_or(|node| self.failures_on(node) > 0)
+    }
+
+    pub(super) fn failure_count(&self) -> u32 {
+        self.failures.values().copied().fold(0, u32::saturating_add)
+    }
+
+    pub fn holder(&self) -> Option<NodeId> {
+        self.grant.map(|grant| grant.node)
+    }
+
+    /// Whether the holder has to release its grant.
+    pub fn is_ending(&self) -> bool {
+        self.goal != Goal::Run || self.planned_move.is_some()
+    }
+
+    /// Whether this node's grant has expired, and its guard has not confirmed since that the instance is gone.
+    pub fn is_fenced(&self, node: NodeId) -> bool {
+        self.first_transactions.get(&node).is_some_and(Option::is_none)
+    }
+
+    /// While nobody has the grant, all nodes that are not fenced may write.
+    pub fn may_write(&self, node: NodeId) -> bool {
+        self.holder().is_none_or(|holder| holder == node) && !self.is_fenced(node)
+    }
+
+    pub fn failures_on(&self, node: NodeId) -> u32 {
+        self.failures.get(&node).copied().unwrap_or(0)
+    }
+
+    fn grant_to(&mut self, first: TransactionId, epoch: u64) {
+        let node = first.node;
+        let is_requested =
+            self.planned_move.take().is_some_and(|moved| moved.is_requested && moved.to == node);
+        let is_pinned = is_requested || !self.failures.is_empty();
+        self.grant = Some(Grant { node, epoch, is_ready: false, is_pinned });
+        self.first_transactions.insert(node, Some(first));
+        self.grants = self.grants.saturating_add(1);
+        // The instance may migrate the data as soon as it starts.
+        if let Some(version) = self.guards.get(&node).and_then(|guard| guard.version.clone()) {
+            self.version = Some(version);
+        }
+    }
+
+    fn take(&mut self, step: &Step, index: u64) {
+        match step {
+            Step::Configure(options) => self.options = options.clone(),
+            Step::Join(node, guard) => _ = self.guards.insert(*node, guard.clone()),
+            Step::Leave(node) => _ = self.guards.remove(node),
+            Step::Grant(first) => self.grant_to(*first, index),
+            Step::Unfence(first) => _ = self.first_transactions.insert(first.node, Some(*first)),
+            Step::Ready(is_ready) => {
+                self.grant = self.grant.map(|grant| Grant { is_ready: *is_ready, ..grant });
+            }
+            Step::Release { failure } => {
+                if let (Some(grant), Some(failure)) = (self.grant.take(), failure) {
+                    let count = self.failures_on(grant.node).saturating_add(1);
+                    self.failures.insert(grant.node, count);
+                    self.last_failure = Some((grant.node, failure.clone()));
+                }
+            }
+            Step::Expire => {
+                if let Some(grant) = self.grant.take() {
+                    self.first_transactions.insert(grant.node, None);
+                    self.guards.remove(&grant.node);
+                }
+            }
+            Step::Move(planned) => {
+                self.failures.remove(&planned.to);
+                self.planned_move = Some(*planned);
+            }
+            Step::ClearFailures => (self.failures, self.last_failure) = (BTreeMap::new(), None),
+            Step::Stop => {
+                // It starts again where it was, if it can.
+                let back = |grant: Grant| Move { to: grant.node, is_requested: grant.is_pinned };
+                self.planned_move = self.planned_move.or(self.grant.map(back));
+                self.goal = Goal::Stop;
+            }
+            Step::Start { reset_version } => {
+                (self.goal, self.failures, self.last_failure) = (Goal::Run, BTreeMap::new(), None);
+                self.version.take_if(|_| *reset_version);
+            }
+            Step::GiveUp => self.goal = Goal::GiveUp,
+            Step::Forget => {}
+        }
+        self.index = index;
+    }
+}
+
+impl Applications {
+    pub fn get(&self, name: &str) -> Option<&Application> {
+        self.by_name.get(name)
+    }
+
+    /// The applications, sorted by name.
+    pub fn all(&self) -> impl Iterator<Item = (&String, &Application)> {
+        self.by_name.iter()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.by_name.is_empty()
+    }
+
+    pub fn drained(&self) -> &BTreeSet<NodeId> {
+        &self.drained
+    }
+
+    /// The node that has the application's grant, if that is of this epoch.
+    pub fn holder_in(&self, name: &str, epoch: u64) -> Option<NodeId> {
+        self.get(name)?.grant.filter(|grant| grant.epoch == epoch).map(|grant| grant.node)
+    }
+
+    /// The application whose directory has this path.
+    pub fn owner_of(&self, path: &[u8]) -> Option<(&String, &Application)> {
+        self.all().find(|(_, one)| is_within(path, one.options.directory.as_bytes()))
+    }
+
+    pub fn may_write(&self, node: NodeId, path: &[u8]) -> bool {
+        self.owner_of(path).is_none_or(|(_, application)| application.may_write(node))
+    }
+
+    /// Rule 53: whether this transaction may change the database at `path`.
+    pub fn admits(&self, id: TransactionId, path: &[u8]) -> bool {
+        self.owner_of(path).is_none_or(|(_, application)| {
+            let first = application.first_transactions.get(&id.node).copied().flatten();
+            application.may_write(id.node) && first.is_none_or(|first| first <= id)
+        })
+    }
+
+    /// Rule 62: whether this node may get the application's grant.
+    pub fn check_candidate(&self, application: &Application, node: NodeId) -> Result<(), Conflict> {
+        let guard = application.guards.get(&node).ok_or(Conflict::NoGuard)?;
+        if self.drained.contains(&node) {
+            return Err(Conflict::Drained);
+        }
+        match (&guard.version, &application.version) {
+            (Some(own), Some(last)) if is_older(own, last) => Err(Conflict::Version(last.clone())),
+            _ => Ok(()),
+        }
+    }
+
+    /// The nodes that may get the application's grant, apart from its holder.
+    pub fn standbys(&self, application: &Application) -> Vec<NodeId> {
+        let nodes = application.guards.keys().copied();
+        let others = nodes.filter(|node| Some(*node) != application.holder());
+        others.filter(|node| self.check_candidate(application, *node).is_ok()).collect()
+    }
+
+    /// Whether an application with these options fits beside the others.
+    pub fn check_options(&self, name: &str, options: &ApplicationOptions) -> Result<(), Conflict> {
+        if self.by_name.len() >= APPLICATIONS_MAX && self.get(name).is_none() {
+            return Err(Conflict::TooMany);
+        }
+        for (other, application) in self.all().filter(|(other, _)| *other != name) {
+            let directory = &application.options.directory;
+            let (ours, theirs) = (options.directory.as_bytes(), directory.as_bytes());
+            if is_within(ours, theirs) || is_within(theirs, ours) {
+                return Err(Conflict::Directory {
+                    other: other.clone(),
+                    directory: directory.clone(),
+                });
+            }
+            if options.address.is_some() && options.address == application.options.address {
+                return Err(Conflict::Address(other.clone()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies the entry of this index. It is total and deterministic, and a refused change changes nothing.
+    pub(in crate::cluster) fn change(
+        &mut self,
+        index: u64,
+        change: &ApplicationChange,
+    ) -> Result<(), Refused> {
+        let (name, base, step) = match change {
+            ApplicationChange::Step { name, base, step } => (name, *base, step),
+            ApplicationChange::Drain { node, is_drained } => {
+                if *is_drained {
+                    self.drained.insert(*node);
+                } else {
+                    self.drained.remove(node);
+                }
+                return Ok(());
+            }
+        };
+        if self.get(name).map_or(0, |application| application.index) != base {
+            return Err(Refused::ApplicationChanged);
+        }
+        match step {
+            Step::Forget => _ = self.by_name.remove(name),
+            Step::Configure(options) => {
+                // Another application may have been created since the leader checked this.
+                self.check_options(name, options).map_err(|_| Refused::ApplicationChanged)?;
+                let new = || Application::new(options.clone());
+                self.by_name.entry(name.clone()).or_insert_with(new).take(step, index);
+            }
+            _ => self.by_name.get_mut(name).ok_or(Refused::ApplicationChanged)?.take(step, index),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,152 @@
+//! The commands in Raft entries, and the answers of the state machine.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use litefs_py_base::{DatabaseName, Incarnation, Position, TransactionId};
+
+/// The LTX file with the changed pages of a transaction.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Payload {
+    /// A small file is stored inside the entry.
+    Inline(Bytes),
+    /// A large file is staged on every voter, and named by its SHA-256 (Rule 19).
+    Staged { sha256: [u8; 32], len: u64 },
+}
+
+/// A transaction that is proposed as the next one of its database.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Commit {
+    pub id: TransactionId,
+    pub database: DatabaseName,
+    /// The incarnation in which it was made, or `None` if it creates the database.
+    pub incarnation: Option<Incarnation>,
+    /// The position on which it was made. It is refused if the database is at another position (one-history).
+    pub base: Position,
+    /// The position it leads to.
+    pub new: Position,
+    /// In bytes.
+    pub page_size: u32,
+    /// The size of the database afterwards, in pages.
+    pub pages: u32,
+    pub payload: Payload,
+}
+
+/// The data of a Raft entry.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Command {
+    Commit(Commit),
+    /// Ends an incarnation: the database is deleted on every node.
+    Delete {
+        id: TransactionId,
+        database: DatabaseName,
+        incarnation: Incarnation,
+    },
+    /// Settles a transaction whose proposer has timed out. Unless the transaction is in the log before this entry, it
+    /// is refused from here on (Rule 6).
+    Abandon {
+        id: TransactionId,
+    },
+    /// Like `Delete`, and refused unless the database is at `base`. Only nodes with `mount.files` propose it.
+    DeleteAt {
+        id: TransactionId,
+        database: DatabaseName,
+        incarnation: Incarnation,
+        base: Position,
+    },
+}
+
+impl Command {
+    /// The transaction that this command decides.
+    #[must_use]
+    pub fn id(&self) -> TransactionId {
+        match self {
+            Command::Commit(commit) => commit.id,
+            Command::Delete { id, .. } | Command::DeleteAt { id, .. } | Command::Abandon { id } => {
+                *id
+            }
+        }
+    }
+
+    /// The database that it changes.
+    #[must_use]
+    pub fn database(&self) -> Option<&DatabaseName> {
+        match self {
+            Command::Commit(commit) => Some(&commit.database),
+            Command::Delete { database, .. } | Command::DeleteAt { database, .. } => Some(database),
+            Command::Abandon { .. } => None,
+        }
+    }
+}
+
+/// The outcome of a transaction. The state holds the latest verdicts of every node, also in snapshots (Rule 5).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Verdict {
+    /// The entry at `index` made the transaction part of this incarnation's history.
+    Accepted { incarnation: Incarnation, index: u64 },
+    /// The transaction is not part of the history, and never will be.
+    Refused(Refusal),
+}
+
+/// Why a transaction was refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
+pub enum Refusal {
+    #[error("the database has changed since the transaction began")]
+    Base,
+    #[error("the database was deleted or recreated since the transaction began")]
+    Incarnation,
+    #[error("the database exists already")]
+    Exists,
+    #[error("its proposer abandoned it before it reached the log")]
+    Abandoned,
+    #[error(
+        "it is too old: the cluster no longer remembers the outcome of its node's transactions from that time"
+    )]
+    Forgotten,
+    #[error("its page size differs from the database's")]
+    PageSize,
+    #[error(
+        "it contradicts itself: its TXID does not follow its base, or its page size or its number \
+         of pages is impossible for an SQLite database"
+    )]
+    Invalid,
+    #[error("its directory belongs to an application that this node does not run now")]
+    Grant,
+}
+
+/// Why a change of the registry was refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
+pub enum Refused {
+    #[error("a token with this id already exists")]
+    TokenExists,
+    #[error(
+        "there are too many tokens; revoked and used ones are removed a week after they expire"
+    )]
+    TooManyTokens,
+    #[error("the token is not known here, or expired long ago; make a new one")]
+    TokenUnknown,
+    #[error("the token was used already; make a new one")]
+    TokenUsed,
+    #[error("the token was revoked; make a new one")]
+    TokenRevoked,
+    #[error("the token has expired; make a new one")]
+    TokenExpired,
+    #[error("another member has this name; choose another, or remove that member first")]
+    NameTaken,
+    #[error("this number was given to another node before; numbers are never used again")]
+    NumberTaken,
+    #[error("another session holds the lease")]
+    LeaseHeld,
+    #[error("this node is not chosen to hold the lease")]
+    NotChosen,
+    #[error("the session is not the one that holds the lease")]
+    SessionUnknown,
+    #[error("LiteFS's cluster has another id already")]
+    OtherCluster,
+    #[error("the database has changed since")]
+    DatabaseChanged,
+    #[error("a name or an id is too long")]
+    TooLong,
+    #[error("the application has changed since")]
+    ApplicationChanged,
+}

@@ -1,0 +1,342 @@
+//! Encodes the state for snapshots and for the file beside the log.
+//!
+//! The format is eight bytes of magic, the version (4 bytes, big-endian), the CRC-32C of the rest (4 bytes,
+//! big-endian), and the state as postcard. A released version never changes. A new shape of the state gets a new
+//! version, and the old ones are converted when they are read.
+//!
+//! - Version 1 has the databases, the verdicts and the applied entry.
+//! - Version 2 adds the registry. It is written only if the registry is not empty, so that older nodes can read the
+//!   state of a cluster without tokens or membership changes.
+//! - Version 3 adds the lease of LiteFS. It is written only if there is one.
+//! - Version 4 adds the applications. It is written only if there are any.
+
+use std::sync::Arc;
+
+use super::applications::Applications;
+use super::{Lease, Registry, State};
+
+/// "litefs-py cluster state".
+const MAGIC: [u8; 8] = *b"LFSPYCST";
+const VERSION: u32 = 4;
+const WITHOUT_APPLICATIONS: u32 = 3;
+const WITHOUT_LEASE: u32 = 2;
+const WITHOUT_REGISTRY: u32 = 1;
+const HEADER: usize = 16;
+
+/// Why bytes cannot be decoded as a state.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum DecodeError {
+    #[error("not a cluster state: {0} bytes are too few")]
+    Short(usize),
+    #[error("not a cluster state: its magic number is wrong")]
+    Magic,
+    #[error(
+        "the cluster state is of version {0}, and this program knows version {VERSION}; \
+         use the version of litefs-py that wrote it, or a later one"
+    )]
+    Version(u32),
+    #[error(
+        "the cluster state is damaged: its checksum is {found:08x}, but should be {expected:08x}"
+    )]
+    Checksum { expected: u32, found: u32 },
+    #[error("the cluster state cannot be read, though its checksum is right: {0}")]
+    Content(String),
+}
+
+impl State {
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let version = if *self.applications != Applications::default() {
+            VERSION
+        } else if self.lease != Lease::default() {
+            WITHOUT_APPLICATIONS
+        } else if self.registry != Registry::default() {
+            WITHOUT_LEASE
+        } else {
+            WITHOUT_REGISTRY
+        };
+        let mut bytes = Vec::from(MAGIC);
+        bytes.extend(version.to_be_bytes());
+        bytes.extend([0; 4]);
+        // Encoding into memory cannot fail, because every map knows its length. If it did, `decode` would refuse the
+        // empty result.
+        let parts = (&self.databases, &self.verdicts, &self.applied);
+        let mut bytes = postcard::to_extend(&parts, bytes).unwrap_or_default();
+        if version >= WITHOUT_LEASE {
+            bytes = postcard::to_extend(&self.registry, bytes).unwrap_or_default();
+        }
+        if version >= WITHOUT_APPLICATIONS {
+            bytes = postcard::to_extend(&self.lease, bytes).unwrap_or_default();
+        }
+        if version >= VERSION {
+            bytes = postcard::to_extend(&self.applications, bytes).unwrap_or_default();
+        }
+        let crc = crc_fast::crc32_iscsi(bytes.get(HEADER..).unwrap_or_default());
+        if let Some(place) = bytes.get_mut(12..HEADER) {
+            place.copy_from_slice(&crc.to_be_bytes());
+        }
+        bytes
+    }
+
+    /// Decodes the result of [`Self::encode`].
+    ///
+    /// # Errors
+    /// The bytes are not a state, have an unknown version, or are damaged.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        let short = || DecodeError::Short(bytes.len());
+        let (magic, rest) = bytes.split_first_chunk::<8>().ok_or_else(short)?;
+        let (version, rest) = rest.split_first_chunk::<4>().ok_or_else(short)?;
+        let (crc, body) = rest.split_first_chunk::<4>().ok_or_else(short)?;
+        if *magic != MAGIC {
+            return Err(DecodeError::Magic);
+        }
+        let version = u32::from_be_bytes(*version);
+        if !(WITHOUT_REGISTRY..=VERSION).contains(&version) {
+            return Err(DecodeError::Version(version));
+        }
+        let (expected, found) = (u32::from_be_bytes(*crc), crc_fast::crc32_iscsi(body));
+        if found != expected {
+            return Err(DecodeError::Checksum { expected, found });
+        }
+        let content = |error: postcard::Error| DecodeError::Content(error.to_string());
+        let (parts, rest) = postcard::take_from_bytes(body).map_err(content)?;
+        let (databases, verdicts, applied) = parts;
+        let (registry, rest) = if version >= WITHOUT_LEASE {
+            postcard::take_from_bytes(rest).map_err(content)?
+        } else {
+            (Registry::default(), rest)
+        };
+        let (lease, rest) = if version >= WITHOUT_APPLICATIONS {
+            postcard::take_from_bytes(rest).map_err(content)?
+        } else {
+            (Lease::default(), rest)
+        };
+        let (applications, rest) = if version >= VERSION {
+            postcard::take_from_bytes(rest).map_err(content)?
+        } else {
+            (Arc::default(), rest)
+        };
+        let state = State { databases, verdicts, applied, registry, lease, applications };
+        if !rest.is_empty() {
+            return Err(DecodeError::Content(format!("{} bytes are left over", rest.len())));
+        }
+        if !state.is_consistent() {
+            return Err(DecodeError::Content("its parts contradict each other".into()));
+        }
+        Ok(state)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::cluster::{
+        Authority, Change, Command, Commit, End, LeaseChange, Part, Payload, Root, Rotation,
+    };
+    use litefs_py_base::{
+        Boot, Checksum, DatabaseName, EntryId, NodeId, Position, TransactionId, Txid,
+    };
+
+    fn state() -> State {
+        let mut state = State::default();
+        let id = |sequence| TransactionId { node: NodeId(2), boot: Boot(3), sequence };
+        state.apply(
+            EntryId { term: 4, index: 300 },
+            &Command::Commit(Commit {
+                id: id(1),
+                database: DatabaseName::new("app.db").unwrap(),
+                incarnation: None,
+                base: Position::EMPTY,
+                new: Position { txid: Txid(1), checksum: Checksum(Checksum::FLAG | 5) },
+                page_size: 4096,
+                pages: 2,
+                payload: Payload::Inline(Bytes::new()),
+            }),
+        );
+        state.apply(EntryId { term: 4, index: 301 }, &Command::Abandon { id: id(2) });
+        state
+    }
+
+    /// Prepends a header with the correct checksum to any content.
+    fn sealed(body: &[u8]) -> Vec<u8> {
+        sealed_as(WITHOUT_REGISTRY, body)
+    }
+
+    fn sealed_as(version: u32, body: &[u8]) -> Vec<u8> {
+        let mut bytes = Vec::from(MAGIC);
+        bytes.extend(version.to_be_bytes());
+        bytes.extend(crc_fast::crc32_iscsi(body).to_be_bytes());
+        bytes.extend(body);
+        bytes
+    }
+
+    /// Every release must read the bytes of all earlier ones. If this fails, the shape of the state has changed: raise
+    /// VERSION, and keep the reader of this one.
+    #[test]
+    fn the_format_of_version_1_is_unchanged() {
+        assert_eq!(State::decode(&VERSION_1), Ok(state()));
+        assert_eq!(state().encode(), VERSION_1);
+    }
+    #[rustfmt::skip]
+    const VERSION_1: [u8; 59] = [
+        0x4c, 0x46, 0x53, 0x50, 0x59, 0x43, 0x53, 0x54, 0x00, 0x00, 0x00, 0x01, 0xb3, 0x66, 0xff, 0x96,
+        0x01, 0x06, 0x61, 0x70, 0x70, 0x2e, 0x64, 0x62, 0xac, 0x02, 0x01, 0x85, 0x80, 0x80, 0x80, 0x80,
+        0x80, 0x80, 0x80, 0x80, 0x01, 0x80, 0x20, 0x02, 0xac, 0x02, 0x01, 0x02, 0x02, 0x03, 0x01, 0x00,
+        0xac, 0x02, 0xac, 0x02, 0x03, 0x02, 0x01, 0x03, 0x04, 0xad, 0x02,
+    ];
+
+    #[test]
+    fn the_format_of_version_2_is_unchanged() {
+        let mut state = state();
+        let token = Change::CreateToken {
+            id: "ab".into(),
+            secret_sha256: [1; 32],
+            expires: 300,
+            part: Part::Learner,
+            now: 1,
+        };
+        state.change(EntryId { term: 4, index: 302 }, &token).unwrap();
+        let admit = Change::Admit {
+            token: "ab".into(),
+            key_sha256: [2; 32],
+            node: NodeId(4),
+            name: "n4".into(),
+            address: "h:1".into(),
+            now: 2,
+        };
+        state.change(EntryId { term: 4, index: 303 }, &admit).unwrap();
+        let root = |name: &str| Root { certificate_pem: name.into(), key_pem: "k".into() };
+        let rotation = Some(Rotation::Spreading { next: root("b") });
+        let authority = Authority { signs: root("a"), rotation };
+        state.change(EntryId { term: 4, index: 304 }, &Change::Certify(authority)).unwrap();
+        assert_eq!(state.encode(), VERSION_2);
+        assert_eq!(State::decode(&VERSION_2), Ok(state.clone()));
+        // Missing or extra bytes are noticed even if the checksum is correct.
+        let body = &VERSION_2[HEADER..];
+        for len in 0..body.len() {
+            let cut = sealed_as(WITHOUT_LEASE, &body[..len]);
+            assert!(State::decode(&cut).is_err(), "cut at {len}");
+        }
+    }
+    #[rustfmt::skip]
+    const VERSION_2: [u8; 153] = [
+        0x4c, 0x46, 0x53, 0x50, 0x59, 0x43, 0x53, 0x54, 0x00, 0x00, 0x00, 0x02, 0xbb, 0x6b, 0xa8, 0x91,
+        0x01, 0x06, 0x61, 0x70, 0x70, 0x2e, 0x64, 0x62, 0xac, 0x02, 0x01, 0x85, 0x80, 0x80, 0x80, 0x80,
+        0x80, 0x80, 0x80, 0x80, 0x01, 0x80, 0x20, 0x02, 0xac, 0x02, 0x01, 0x02, 0x02, 0x03, 0x01, 0x00,
+        0xac, 0x02, 0xac, 0x02, 0x03, 0x02, 0x01, 0x03, 0x04, 0xb0, 0x02, 0x01, 0x04, 0x02, 0x6e, 0x34,
+        0x03, 0x68, 0x3a, 0x31, 0x01, 0x01, 0x02, 0x61, 0x62, 0x01, 0x01, 0x01, 0x01, 0x01, 0x01, 0x01,
+        0x01, 0x01, 0x01, 0x01, 0x01, 0x01, 0x01, 0x01, 0x01, 0x01, 0x01, 0x01, 0x01, 0x01, 0x01, 0x01,
+        0x01, 0x01, 0x01, 0x01, 0x01, 0x01, 0x01, 0x01, 0x01, 0xac, 0x02, 0x01, 0x01, 0x04, 0x02, 0x02,
+        0x02, 0x02, 0x02, 0x02, 0x02, 0x02, 0x02, 0x02, 0x02, 0x02, 0x02, 0x02, 0x02, 0x02, 0x02, 0x02,
+        0x02, 0x02, 0x02, 0x02, 0x02, 0x02, 0x02, 0x02, 0x02, 0x02, 0x02, 0x02, 0x02, 0x02, 0x01, 0x01,
+        0x61, 0x01, 0x6b, 0x01, 0x00, 0x01, 0x62, 0x01, 0x6b,
+    ];
+
+    #[test]
+    fn the_format_of_version_3_is_unchanged() {
+        let mut state = state();
+        let session = || "s".to_owned();
+        let changes = [
+            LeaseChange::Identify { cluster_id: "LFSC".into() },
+            LeaseChange::Choose { node: NodeId(1), asked: None },
+            LeaseChange::Acquire { node: NodeId(1), session: session(), ttl_ms: 3000, now_ms: 5 },
+            LeaseChange::End { node: NodeId(1), session: session(), end: End::Died, now_ms: 6 },
+            LeaseChange::Choose { node: NodeId(2), asked: Some("n".into()) },
+            LeaseChange::Acquire { node: NodeId(2), session: session(), ttl_ms: 3000, now_ms: 7 },
+            LeaseChange::Choose { node: NodeId(1), asked: Some("m".into()) },
+        ];
+        for (index, change) in (302..).zip(changes) {
+            state.change(EntryId { term: 4, index }, &Change::Lease(change)).unwrap();
+        }
+        assert_eq!(state.encode(), VERSION_3);
+        assert_eq!(State::decode(&VERSION_3), Ok(state.clone()));
+        let body = &VERSION_3[HEADER..];
+        for len in 0..body.len() {
+            assert!(
+                State::decode(&sealed_as(WITHOUT_APPLICATIONS, &body[..len])).is_err(),
+                "cut at {len}"
+            );
+        }
+        state
+            .change(
+                EntryId { term: 4, index: 310 },
+                &Change::Lease(LeaseChange::End {
+                    node: NodeId(2),
+                    session: session(),
+                    end: End::Hung,
+                    now_ms: 9,
+                }),
+            )
+            .unwrap();
+        assert_eq!(State::decode(&state.encode()), Ok(state), "also while it is free");
+    }
+    #[rustfmt::skip]
+    const VERSION_3: [u8; 101] = [
+        0x4c, 0x46, 0x53, 0x50, 0x59, 0x43, 0x53, 0x54, 0x00, 0x00, 0x00, 0x03, 0xb7, 0x40, 0xa4, 0x51,
+        0x01, 0x06, 0x61, 0x70, 0x70, 0x2e, 0x64, 0x62, 0xac, 0x02, 0x01, 0x85, 0x80, 0x80, 0x80, 0x80,
+        0x80, 0x80, 0x80, 0x80, 0x01, 0x80, 0x20, 0x02, 0xac, 0x02, 0x01, 0x02, 0x02, 0x03, 0x01, 0x00,
+        0xac, 0x02, 0xac, 0x02, 0x03, 0x02, 0x01, 0x03, 0x04, 0xb4, 0x02, 0x00, 0x00, 0x00, 0x01, 0x04,
+        0x4c, 0x46, 0x53, 0x43, 0x01, 0x01, 0x01, 0x01, 0x6d, 0x01, 0x02, 0x01, 0x73, 0xb8, 0x17, 0x02,
+        0x00, 0x02, 0x02, 0x01, 0x01, 0x05, 0x00, 0x00, 0x00, 0x00, 0x02, 0x02, 0x07, 0x01, 0x01, 0x01,
+        0x00, 0x01, 0x01, 0x6e, 0x01,
+    ];
+
+    #[test]
+    fn other_bytes_are_refused_with_the_reason() {
+        let good = state().encode();
+        assert_eq!(State::decode(&good), Ok(state()));
+        assert_eq!(State::decode(&good[..15]), Err(DecodeError::Short(15)));
+        let mut bytes = good.clone();
+        bytes[0] = b'X';
+        assert_eq!(State::decode(&bytes), Err(DecodeError::Magic));
+        let mut bytes = good.clone();
+        bytes[11] = 5;
+        assert_eq!(State::decode(&bytes), Err(DecodeError::Version(5)));
+
+        let mut body = good[HEADER..].to_vec();
+        body.push(0);
+        assert!(matches!(State::decode(&sealed(&body)), Err(DecodeError::Content(_))));
+        // A map that claims 2^63 entries and has none.
+        let huge = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f];
+        assert!(matches!(State::decode(&sealed(&huge)), Err(DecodeError::Content(_))));
+        // The database's last entry lies beyond the last that was applied.
+        let mut body = good[HEADER..].to_vec();
+        let end = body.len() - 2;
+        body[end] = 0;
+        body.truncate(end + 1);
+        assert!(matches!(State::decode(&sealed(&body)), Err(DecodeError::Content(_))));
+    }
+
+    #[test]
+    fn every_damaged_bit_and_every_cut_is_noticed() {
+        let good = state().encode();
+        for bit in 0..good.len() * 8 {
+            let mut bytes = good.clone();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            assert!(State::decode(&bytes).is_err(), "bit {bit}");
+        }
+        for len in 0..good.len() {
+            assert!(State::decode(&good[..len]).is_err(), "cut at {len}");
+        }
+    }
+
+    proptest! {
+        /// No content causes a panic, and any accepted state survives a round trip.
+        #[test]
+        fn any_content_is_an_error_or_a_state(
+            body in prop::collection::vec(any::<u8>(), 0..200),
+            change in any::<(prop::sample::Index, u8)>(),
+        ) {
+            let mut near = state().encode()[HEADER..].to_vec();
+            *change.0.get_mut(&mut near) = change.1;
+            for content in [body, near] {
+                if let Ok(state) = State::decode(&sealed(&content)) {
+                    prop_assert_eq!(State::decode(&state.encode()), Ok(state));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,254 @@
+//! The lease for the LiteFS engine: which node is primary, which may become primary, and the id of LiteFS's cluster.
+//!
+//! This replaces what LiteFS would store in Consul. A session is recorded only once it holds the lease, under the name
+//! that its node gave it. Before that, only its own node needs to know it.
+//!
+//! one-primary: one session holds the lease at a time. The lease goes only to the chosen node, or to the node to which
+//! the holder handed its session. caught-up: the leader chooses after it has asked a quorum for their positions. This
+//! module only records the choice.
+//!
+//! This module reads no clock. The proposer supplies times, which are only displayed. The leader tracks when a session
+//! expires, and proposes its end.
+
+use std::collections::VecDeque;
+
+use serde::{Deserialize, Serialize};
+
+use super::Refused;
+use litefs_py_base::NodeId;
+use litefs_py_base::history::Cause;
+
+/// The number of tenures that are remembered.
+const HISTORY: usize = 100;
+/// The maximum length in bytes of a cluster id, a session id, or a requester's name.
+const TEXT_MAX: usize = 256;
+
+/// A change of the lease: an entry of the log.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum LeaseChange {
+    /// Sets LiteFS's id for the cluster. The first id stays, because a second one would split the cluster.
+    Identify { cluster_id: String },
+    /// Only this node may take the lease, when it is free or when its holder hands it over.
+    Choose {
+        node: NodeId,
+        /// The name of whoever requested this node, if anybody did.
+        asked: Option<String>,
+    },
+    /// Takes the lease for the chosen node, or for the node to which the holder gave its session.
+    Acquire {
+        node: NodeId,
+        session: String,
+        ttl_ms: u64,
+        /// Milliseconds since 1970, at the proposer.
+        now_ms: u64,
+    },
+    /// Ends the session and frees the lease, after which a node has to be chosen again. It names the holder, because
+    /// after a handover another node holds the same session.
+    End { node: NodeId, session: String, end: End, now_ms: u64 },
+}
+
+/// Why a session ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum End {
+    /// The node reports that its LiteFS process has died.
+    Died,
+    /// It was not renewed in time.
+    Expired,
+    /// LiteFS released the lease itself.
+    Released,
+    /// LiteFS did not answer its own node, which killed it.
+    Hung,
+}
+
+/// Who holds the lease.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Holder {
+    pub node: NodeId,
+    pub session: String,
+    pub ttl_ms: u64,
+    /// The number of this tenure, which increases each time that a node takes the lease.
+    pub tenure: u64,
+}
+
+/// Who may take the lease.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Chosen {
+    pub node: NodeId,
+    pub asked: Option<String>,
+}
+
+/// The lease is free.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Vacancy {
+    pub before: NodeId,
+    pub end: End,
+    pub since_ms: u64,
+}
+
+/// A node began to be the primary.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Tenure {
+    pub number: u64,
+    pub node: NodeId,
+    pub since_ms: u64,
+    pub before: Option<NodeId>,
+    /// How the previous tenure ended. It is `None` after a handover, and for the first tenure.
+    pub end: Option<End>,
+    pub asked: Option<String>,
+    /// How long the lease was free.
+    pub vacant_ms: u64,
+}
+
+impl Tenure {
+    /// Why the tenure began, as the history reports it.
+    #[must_use]
+    pub fn cause(&self) -> Cause {
+        match (self.before, self.end) {
+            (None, _) => Cause::First,
+            (Some(_), None) => Cause::Switchover,
+            (Some(_), Some(_)) if self.asked.is_some() => Cause::Switchover,
+            (Some(_), Some(End::Died)) => Cause::Died,
+            (Some(_), Some(End::Expired | End::Hung)) => Cause::Silent,
+            (Some(_), Some(End::Released)) => Cause::Stopped,
+        }
+    }
+}
+
+/// The replicated state of the lease.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Lease {
+    cluster_id: Option<String>,
+    chosen: Option<Chosen>,
+    holder: Option<Holder>,
+    vacancy: Option<Vacancy>,
+    tenures: u64,
+    history: VecDeque<Tenure>,
+}
+
+impl Lease {
+    #[must_use]
+    pub fn cluster_id(&self) -> Option<&str> {
+        self.cluster_id.as_deref()
+    }
+
+    #[must_use]
+    pub fn chosen(&self) -> Option<&Chosen> {
+        self.chosen.as_ref()
+    }
+
+    #[must_use]
+    pub fn holder(&self) -> Option<&Holder> {
+        self.holder.as_ref()
+    }
+
+    /// The latest tenures, oldest first.
+    #[must_use]
+    pub fn history(&self) -> &VecDeque<Tenure> {
+        &self.history
+    }
+
+    /// How often a node has taken the lease.
+    #[must_use]
+    pub fn tenures(&self) -> u64 {
+        self.tenures
+    }
+
+    /// Whether this node may take or keep the lease with this session.
+    #[must_use]
+    pub fn is_free_for(&self, node: NodeId, session: &str) -> bool {
+        match &self.holder {
+            Some(holder) => holder.session == session,
+            None => self.chosen.as_ref().is_some_and(|chosen| chosen.node == node),
+        }
+    }
+
+    /// Applies a change. Like [`super::State::apply`], this is total and deterministic. A refused change has no effect.
+    pub(super) fn change(&mut self, change: &LeaseChange) -> Result<(), Refused> {
+        match change {
+            LeaseChange::Identify { cluster_id } => {
+                check(cluster_id)?;
+                match &self.cluster_id {
+                    None => self.cluster_id = Some(cluster_id.clone()),
+                    Some(known) if known == cluster_id => {}
+                    Some(_) => return Err(Refused::OtherCluster),
+                }
+                Ok(())
+            }
+            LeaseChange::Choose { node, asked } => {
+                if let Some(asked) = asked {
+                    check(asked)?;
+                }
+                self.chosen = Some(Chosen { node: *node, asked: asked.clone() });
+                Ok(())
+            }
+            LeaseChange::Acquire { node, session, ttl_ms, now_ms } => {
+                self.acquire(*node, session, *ttl_ms, *now_ms)
+            }
+            LeaseChange::End { node, session, end, now_ms } => {
+                let holds =
+                    |holder: &mut Holder| holder.node == *node && holder.session == *session;
+                let holder = self.holder.take_if(holds).ok_or(Refused::SessionUnknown)?;
+                self.chosen = None;
+                self.vacancy = Some(Vacancy { before: holder.node, end: *end, since_ms: *now_ms });
+                Ok(())
+            }
+        }
+    }
+
+    fn acquire(
+        &mut self,
+        node: NodeId,
+        session: &str,
+        ttl_ms: u64,
+        now_ms: u64,
+    ) -> Result<(), Refused> {
+        check(session)?;
+        if !self.is_free_for(node, session) {
+            let held = self.holder.is_some();
+            return Err(if held { Refused::LeaseHeld } else { Refused::NotChosen });
+        }
+        let before = self.holder.as_ref().map(|holder| holder.node);
+        if before == Some(node) {
+            // LiteFS has written the same key again, which changes nothing.
+            return Ok(());
+        }
+        self.tenures = self.tenures.saturating_add(1);
+        let vacancy = self.vacancy.take();
+        let asked = self.chosen.take().filter(|chosen| chosen.node == node);
+        let vacant = vacancy.as_ref().map_or(0, |free| now_ms.saturating_sub(free.since_ms));
+        self.history.push_back(Tenure {
+            number: self.tenures,
+            node,
+            since_ms: now_ms,
+            before: before.or(vacancy.as_ref().map(|free| free.before)),
+            end: vacancy.map(|free| free.end),
+            asked: asked.and_then(|chosen| chosen.asked),
+            vacant_ms: vacant,
+        });
+        while self.history.len() > HISTORY {
+            self.history.pop_front();
+        }
+        let session = session.to_owned();
+        self.holder = Some(Holder { node, session, ttl_ms, tenure: self.tenures });
+        self.chosen = Some(Chosen { node, asked: None });
+        Ok(())
+    }
+
+    /// Whether [`Self::change`] could have produced this value. Used to validate what was read from disk.
+    pub(super) fn is_consistent(&self) -> bool {
+        let numbers = self.history.iter().map(|tenure| tenure.number);
+        self.history.len() <= HISTORY
+            && numbers.is_sorted()
+            && self.history.back().map_or(0, |last| last.number) == self.tenures
+            && self.holder.as_ref().is_none_or(|holder| holder.tenure == self.tenures)
+            && (self.holder.is_none() || self.vacancy.is_none())
+    }
+}
+
+/// Limits the length of text that a node can put into the state.
+fn check(text: &str) -> Result<(), Refused> {
+    if text.len() <= TEXT_MAX { Ok(()) } else { Err(Refused::TooLong) }
+}
+
+#[cfg(test)]
+mod tests;

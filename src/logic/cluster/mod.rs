@@ -1,0 +1,42 @@
+//! What the nodes agree on: the state machine that every node drives by the entries of the log,
+//! and the leader's table of cluster-wide write locks.
+//!
+//! - [`State`]: the databases with their positions, and the verdicts on the latest transactions. [`State::apply`] is
+//!   total and deterministic: the same entries produce the same state on every node, and no input causes a panic.
+//! - [`Registry`]: the intended members, the join tokens, and the cluster's CA.
+//! - [`Lease`]: which node is primary under the LiteFS engine, and which may become primary.
+//! - [`applications`]: which node runs each application, and so may write its directory.
+//! - [`WriteLocks`]: which node may write to which database. Only the leader has this table. Each new leader rebuilds
+//!   it, and none of it is in the log.
+//!
+//! This module enforces one-history (a transaction is accepted only on its base), Rule 5 (identity and verdicts),
+//! Rule 14, and the cluster's half of Rule 15 (when a write lock is granted and recalled). The promise no-lost-ack
+//! depends on a verdict never changing.
+//!
+//! It depends only on `core`, and uses no I/O, no clock and no tokio.
+
+pub mod applications;
+mod authority;
+mod command;
+mod encoding;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
+#[cfg(test)]
+mod invariants;
+mod lease;
+mod registry;
+mod state;
+mod verdicts;
+mod write_locks;
+
+pub use authority::{Authority, Root, Rotation};
+pub use command::{Command, Commit, Payload, Refusal, Refused, Verdict};
+pub use lease::{End, Holder, Lease, LeaseChange, Tenure};
+pub(crate) use registry::Registry;
+pub use registry::{Change, Node, Part, Resize, TokenState};
+pub use state::{DatabaseState, Effect, State};
+pub use verdicts::KEPT_VERDICTS;
+pub use write_locks::{
+    Action, CRASH_RETURN_TIME, RESERVATION, RETURN_TIME, Reclaimed, Ticket, WriteLocks,
+    WriteLocksStatus,
+};

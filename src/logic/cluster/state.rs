@@ -1,0 +1,263 @@
+//! The replicated state machine.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::applications::Applications;
+use super::verdicts::NodeVerdicts;
+use super::{Change, Command, Commit, Lease, Refusal, Refused, Registry, Resize, Verdict};
+use litefs_py_base::{DatabaseName, EntryId, Incarnation, NodeId, Position, TransactionId, Txid};
+
+/// A database, as the cluster knows it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct DatabaseState {
+    pub incarnation: Incarnation,
+    pub position: Position,
+    /// In bytes.
+    pub page_size: u32,
+    /// Its size, in pages.
+    pub pages: u32,
+    /// The last entry that changed it.
+    pub index: u64,
+}
+
+/// What an entry did to the state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Effect {
+    /// The database changed: a `Commit` is its newest transaction (the first, if the entry's
+    /// index is the incarnation's number), or a `Delete` ended this incarnation.
+    Accepted { incarnation: Incarnation, index: u64 },
+    /// No database changed, and this transaction will never change one.
+    ///
+    /// [`Refusal::Forgotten`] is an exception. It says only that *this* entry did nothing, because the effect of an
+    /// earlier entry of the same transaction is no longer known.
+    Refused(Refusal),
+    /// An earlier entry has decided this transaction. This entry changed nothing, so nothing must be applied, whatever
+    /// the verdict is.
+    Duplicate(Verdict),
+}
+
+impl Effect {
+    /// The answer for the proposer.
+    #[must_use]
+    pub fn verdict(self) -> Verdict {
+        match self {
+            Effect::Accepted { incarnation, index } => Verdict::Accepted { incarnation, index },
+            Effect::Refused(refusal) => Verdict::Refused(refusal),
+            Effect::Duplicate(verdict) => verdict,
+        }
+    }
+}
+
+/// The result of applying the log so far: the databases, the latest verdicts, the registry, LiteFS's lease, and the
+/// applications.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+pub struct State {
+    pub(super) databases: BTreeMap<DatabaseName, DatabaseState>,
+    pub(super) verdicts: BTreeMap<NodeId, NodeVerdicts>,
+    pub(super) applied: EntryId,
+    pub(super) registry: Registry,
+    pub(super) lease: Lease,
+    pub(super) applications: Arc<Applications>,
+}
+
+impl State {
+    /// The initial state of a cluster whose databases are older than its log (`litefs-py convert`). The log begins
+    /// after `applied`. Returns `None` if the state would be inconsistent.
+    #[must_use]
+    pub fn founded(
+        applied: EntryId,
+        databases: BTreeMap<DatabaseName, DatabaseState>,
+    ) -> Option<Self> {
+        let state = Self { databases, applied, ..Self::default() };
+        state.is_consistent().then_some(state)
+    }
+
+    /// The last entry that was applied.
+    #[must_use]
+    pub fn applied(&self) -> EntryId {
+        self.applied
+    }
+
+    #[must_use]
+    pub fn database(&self, name: &DatabaseName) -> Option<&DatabaseState> {
+        self.databases.get(name)
+    }
+
+    /// The databases, sorted by name.
+    pub fn databases(&self) -> impl ExactSizeIterator<Item = (&DatabaseName, &DatabaseState)> {
+        self.databases.iter()
+    }
+
+    /// The verdict that an entry for this transaction would get now, or `None` if no entry has decided it yet. The
+    /// proposing node learns the outcome only from here (Rule 6).
+    #[must_use]
+    pub fn verdict(&self, id: TransactionId) -> Option<Verdict> {
+        self.verdicts.get(&id.node).and_then(|verdicts| verdicts.get(id))
+    }
+
+    /// Members, tokens and the CA.
+    #[must_use]
+    pub fn registry(&self) -> &Registry {
+        &self.registry
+    }
+
+    /// LiteFS's lease.
+    #[must_use]
+    pub fn lease(&self) -> &Lease {
+        &self.lease
+    }
+
+    #[must_use]
+    pub fn applications(&self) -> &Arc<Applications> {
+        &self.applications
+    }
+
+    /// The newest transaction of this node that has a verdict.
+    #[must_use]
+    pub fn last_transaction_of(&self, node: NodeId) -> Option<TransactionId> {
+        let (boot, sequence) = self.verdicts.get(&node)?.last()?;
+        Some(TransactionId { node, boot, sequence })
+    }
+
+    /// Applies an entry that changes no database's content. This is total and deterministic (one-history). A refused
+    /// change only advances the applied entry.
+    ///
+    /// # Errors
+    /// The change was refused.
+    pub fn change(&mut self, entry: EntryId, change: &Change) -> Result<(), Refused> {
+        self.applied = entry;
+        match change {
+            Change::Lease(change) => self.lease.change(change),
+            Change::Resize(resize) => self.resize(resize),
+            Change::Application(change) => {
+                Arc::make_mut(&mut self.applications).change(entry.index, change)
+            }
+            change => self.registry.change(change),
+        }
+    }
+
+    fn resize(&mut self, resize: &Resize) -> Result<(), Refused> {
+        let present = self.databases.get_mut(&resize.database).filter(|present| {
+            present.incarnation == resize.incarnation && present.position == resize.base
+        });
+        present.ok_or(Refused::DatabaseChanged)?.page_size = resize.page_size;
+        Ok(())
+    }
+
+    /// Advances past an entry without a command, which is a blank entry or a membership change.
+    pub fn pass(&mut self, entry: EntryId) {
+        self.applied = entry;
+    }
+
+    /// Applies the next entry of the log. Total and deterministic (one-history).
+    ///
+    /// Rule 5: a transaction is identified by its id. A repeated id gets the same verdict, and an id whose verdict is
+    /// forgotten is refused. So nothing is ever applied twice.
+    pub fn apply(&mut self, entry: EntryId, command: &Command) -> Effect {
+        self.applied = entry;
+        let id = command.id();
+        match self.verdict(id) {
+            Some(Verdict::Refused(Refusal::Forgotten)) => {
+                return Effect::Refused(Refusal::Forgotten);
+            }
+            Some(verdict) => return Effect::Duplicate(verdict),
+            None => {}
+        }
+        let is_fenced =
+            |name: &DatabaseName| !self.applications.admits(id, name.as_str().as_bytes());
+        let judged = match command {
+            _ if command.database().is_some_and(is_fenced) => Err(Refusal::Grant),
+            Command::Commit(commit) => self.commit(entry.index, commit),
+            // Rule 36: the copy that would replace the database lacks a transaction.
+            Command::DeleteAt { database, base, .. }
+                if self.database(database).is_some_and(|now| now.position != *base) =>
+            {
+                Err(Refusal::Base)
+            }
+            Command::Delete { database, incarnation, .. }
+            | Command::DeleteAt { database, incarnation, .. } => {
+                self.delete(database, *incarnation)
+            }
+            Command::Abandon { .. } => Err(Refusal::Abandoned),
+        };
+        let effect = match judged {
+            Ok(incarnation) => Effect::Accepted { incarnation, index: entry.index },
+            Err(refusal) => Effect::Refused(refusal),
+        };
+        self.verdicts.entry(id.node).or_default().keep(id, effect.verdict());
+        effect
+    }
+
+    /// Accepts a transaction if it is the next one of its database.
+    fn commit(&mut self, index: u64, commit: &Commit) -> Result<Incarnation, Refusal> {
+        let present = self.databases.get(&commit.database);
+        let (incarnation, position) = match (commit.incarnation, present) {
+            (None, None) => (Incarnation(index), Position::EMPTY),
+            (None, Some(_)) => return Err(Refusal::Exists),
+            (Some(made_in), Some(database)) if made_in == database.incarnation => {
+                (made_in, database.position)
+            }
+            (Some(_), _) => return Err(Refusal::Incarnation),
+        };
+        // one-history: the transaction must have been made on the current content.
+        if commit.base != position {
+            return Err(Refusal::Base);
+        }
+        if present.is_some_and(|database| database.page_size != commit.page_size) {
+            return Err(Refusal::PageSize);
+        }
+        if !could_be_sqlites(commit) {
+            return Err(Refusal::Invalid);
+        }
+        self.databases.insert(
+            commit.database.clone(),
+            DatabaseState {
+                incarnation,
+                position: commit.new,
+                page_size: commit.page_size,
+                pages: commit.pages,
+                index,
+            },
+        );
+        Ok(incarnation)
+    }
+
+    fn delete(
+        &mut self,
+        database: &DatabaseName,
+        incarnation: Incarnation,
+    ) -> Result<Incarnation, Refusal> {
+        match self.databases.get(database) {
+            Some(present) if present.incarnation == incarnation => {
+                self.databases.remove(database);
+                Ok(incarnation)
+            }
+            _ => Err(Refusal::Incarnation),
+        }
+    }
+
+    /// Whether [`Self::apply`] could have produced this state. Used to validate what was read from disk.
+    pub(super) fn is_consistent(&self) -> bool {
+        self.lease.is_consistent()
+            && self.verdicts.values().all(NodeVerdicts::is_consistent)
+            && self.databases.values().all(|database| {
+                database.incarnation.0 <= database.index && database.index <= self.applied.index
+            })
+    }
+}
+
+/// Whether the TXID follows that of the base (Rule 5), and the size is possible for an SQLite database. The page size
+/// must be a power of two from 512 to 65536 (SQLite file format 1.3.2). There must be at least one page, because a
+/// commit size of 0 is a deletion (LTX spec).
+fn could_be_sqlites(commit: &Commit) -> bool {
+    commit.base.txid.0.checked_add(1).map(Txid) == Some(commit.new.txid)
+        && commit.page_size.is_power_of_two()
+        && (512..=65536).contains(&commit.page_size)
+        && commit.pages > 0
+}
+
+#[cfg(test)]
+mod tests;

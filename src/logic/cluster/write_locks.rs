@@ -1,0 +1,500 @@
+//! The leader's table of cluster-wide write locks: which node may write to which database.
+//!
+//! A lock belongs to a node, not to an application. The node keeps it after the application has unlocked, so that the
+//! next transaction needs no request. The leader recalls it when another node wants it. Nodes are served in the order
+//! of their requests, and the leader's own node gets no priority (Rule 15).
+//!
+//! # What the nodes do
+//! - Every request has a [`Ticket`] that is higher than all earlier ones of its node. A node uses a grant only if it is
+//!   still waiting with that ticket, and otherwise releases it.
+//! - A request with a new ticket gives up everything that the node's older tickets gave it.
+//! - A recalled node lets its application finish, and then releases the ticket. It releases immediately if it does not
+//!   hold the lock by that ticket.
+//! - The actions for one node are delivered in order. Requests and releases may be delayed, duplicated or reordered,
+//!   and their tickets identify the stale ones.
+//!
+//! # What the table promises
+//! - Each database has at most one holder at any time.
+//! - Rule 14: nothing is granted until this leader has applied the first entry of its term, and every other node has
+//!   reported its locks, is lost, or has missed the deadline. A lock is not granted while a proposal for its database
+//!   is in flight.
+//! - Rule 15: a node that had to wait for its lock keeps it for [`RESERVATION`], unless it writes or releases the lock
+//!   earlier. Its application got EAGAIN, and SQLite's busy handler may retry only about 100 ms later. If the lock were
+//!   recalled immediately, two busy nodes would pass it back and forth and neither would write.
+//!
+//! A node that is considered lost but is still running may believe that it holds a lock. That does not endanger the
+//! data, because its proposals are checked against their base (one-history), and it dooms its local hold (Rule 1).
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use litefs_py_base::{Boot, DatabaseName, NodeId};
+
+/// How long a lock is not recalled from a node that had to wait for it (Rule 15). This is a little more than twice the
+/// 100 ms that SQLite's busy handler sleeps at most between two attempts.
+pub const RESERVATION: Duration = Duration::from_millis(250);
+
+/// How long a node keeps its locks during a planned restart of its daemon. The application's connections outlive the
+/// daemon, and the next daemon resumes its transaction. A busy machine needs more than a second to start it, and other
+/// writers usually have a busy timeout of 5 s.
+pub const RETURN_TIME: Duration = Duration::from_secs(4);
+
+/// How long a node keeps its locks after a crash of its daemon. Including the election, writers on other nodes wait for
+/// less than half a second.
+pub const CRASH_RETURN_TIME: Duration = Duration::from_millis(400);
+
+/// Identifies one request of a node. It increases with every request, also across restarts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Ticket {
+    pub boot: Boot,
+    pub number: u64,
+}
+
+impl Ticket {
+    /// Stands for the ticket of a lock that the previous leader may have granted to itself. Only that node knows the
+    /// real one.
+    const UNKNOWN: Self = Self { boot: Boot(0), number: 0 };
+}
+
+/// What the leader has to tell a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Action {
+    /// The node now holds the lock for the request with this ticket.
+    Grant { database: DatabaseName, node: NodeId, ticket: Ticket },
+    /// The node must release the lock, because another one is waiting. This is sent once for each hold.
+    Recall { database: DatabaseName, node: NodeId, ticket: Ticket },
+}
+
+/// The answer to a node that has reported its locks.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Reclaimed {
+    /// The locks that the node no longer holds. It dooms these holds (Rule 1), and requests the locks again.
+    pub lost: Vec<DatabaseName>,
+    pub actions: Vec<Action>,
+}
+
+/// The state of one database's lock, for display.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LockStatus {
+    pub database: DatabaseName,
+    pub holder: Option<NodeId>,
+    /// The holder was asked to give it back.
+    pub recalled: bool,
+    /// The waiting nodes, in the order in which they will get the lock.
+    pub waiting: Vec<NodeId>,
+    /// Transactions proposed and not yet decided.
+    pub proposals: usize,
+}
+
+/// The state of the whole table, for display.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WriteLocksStatus {
+    pub term: u64,
+    /// Whether the leader has applied its own term's first entry.
+    pub first_entry_applied: bool,
+    /// The nodes that have not reported their locks yet.
+    pub unheard: Vec<NodeId>,
+    pub databases: Vec<LockStatus>,
+}
+
+/// A lock that was granted or reclaimed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct Hold {
+    node: NodeId,
+    ticket: Ticket,
+    /// The lock is not recalled before this time.
+    reserved_until: Duration,
+    recalled: bool,
+    /// Set while the node's daemon restarts. The lock is freed at this time unless the next daemon claims it.
+    free_at: Option<Duration>,
+}
+
+impl Hold {
+    fn new(node: NodeId, ticket: Ticket, reserved_until: Duration) -> Self {
+        Self { node, ticket, reserved_until, recalled: false, free_at: None }
+    }
+}
+
+/// A place in the queue. `waited` is set once a call has ended without granting the lock to it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct Waiter {
+    node: NodeId,
+    ticket: Ticket,
+    waited: bool,
+}
+
+/// The lock of one database. A node is the holder, or in the queue once, or neither.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+struct Lock {
+    holder: Option<Hold>,
+    queue: VecDeque<Waiter>,
+    proposals: usize,
+}
+
+impl Lock {
+    /// Removes this node's hold and its place in the queue if `which` accepts their tickets.
+    fn end(&mut self, node: NodeId, which: impl Fn(Ticket) -> bool) {
+        self.holder.take_if(|hold| hold.node == node && which(hold.ticket));
+        self.queue.retain(|waiter| !(waiter.node == node && which(waiter.ticket)));
+    }
+
+    /// Performs the grants and recalls that are due, if the table is `open`. Returns whether the lock is still in use.
+    fn settle(
+        &mut self,
+        now: Duration,
+        open: bool,
+        database: &DatabaseName,
+        actions: &mut Vec<Action>,
+    ) -> bool {
+        self.holder.take_if(|hold| hold.free_at.is_some_and(|free_at| free_at <= now));
+        if open {
+            self.grant(now, database, actions);
+            self.recall(now, database, actions);
+        }
+        for waiter in &mut self.queue {
+            waiter.waited = true;
+        }
+        self.holder.is_some() || !self.queue.is_empty() || self.proposals > 0
+    }
+
+    fn grant(&mut self, now: Duration, database: &DatabaseName, actions: &mut Vec<Action>) {
+        // Rule 14: a proposal in flight may still change the position that is sent with the grant.
+        if self.holder.is_some() || self.proposals > 0 {
+            return;
+        }
+        if let Some(Waiter { node, ticket, waited }) = self.queue.pop_front() {
+            // Rule 15.
+            let reserved_until = if waited { now.saturating_add(RESERVATION) } else { now };
+            self.holder = Some(Hold::new(node, ticket, reserved_until));
+            actions.push(Action::Grant { database: database.clone(), node, ticket });
+        }
+    }
+
+    fn recall(&mut self, now: Duration, database: &DatabaseName, actions: &mut Vec<Action>) {
+        if self.due().is_some_and(|due| due <= now)
+            && let Some(hold) = &mut self.holder
+        {
+            hold.recalled = true;
+            let Hold { node, ticket, .. } = *hold;
+            actions.push(Action::Recall { database: database.clone(), node, ticket });
+        }
+    }
+
+    /// When the lock should be recalled. It is `None` if nobody waits, the lock was already recalled, or its node
+    /// restarts.
+    fn due(&self) -> Option<Duration> {
+        let hold = self.holder.filter(|hold| !hold.recalled && !self.queue.is_empty())?;
+        hold.free_at.is_none().then_some(hold.reserved_until)
+    }
+
+    /// The next time at which a timer of this lock expires.
+    fn next_tick(&self) -> Option<Duration> {
+        self.holder.and_then(|hold| hold.free_at).or_else(|| self.due())
+    }
+}
+
+fn is_free_or_unknown(holder: Option<Hold>) -> bool {
+    holder.is_none_or(|hold| hold.ticket == Ticket::UNKNOWN)
+}
+
+/// The lock table of one leader in one term. It is dropped when the node stops being the leader.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct WriteLocks {
+    term: u64,
+    first_entry_applied: bool,
+    unheard: BTreeSet<NodeId>,
+    hear_until: Duration,
+    /// The nodes whose daemon ended before it reported its locks, with the deadline for the next daemon's report.
+    returning: BTreeMap<NodeId, Duration>,
+    locks: BTreeMap<DatabaseName, Lock>,
+}
+
+impl WriteLocks {
+    /// Creates the table of a new leader. `nodes_to_hear` are the nodes that may hold locks from an earlier leader,
+    /// possibly including this one. Those that have not reported by `hear_until` lose their locks.
+    #[must_use]
+    pub fn new(term: u64, nodes_to_hear: BTreeSet<NodeId>, hear_until: Duration) -> Self {
+        Self {
+            term,
+            first_entry_applied: false,
+            unheard: nodes_to_hear,
+            hear_until,
+            returning: BTreeMap::new(),
+            locks: BTreeMap::new(),
+        }
+    }
+
+    #[must_use]
+    pub fn term(&self) -> u64 {
+        self.term
+    }
+
+    /// Rule 14: whether anything may be granted yet.
+    #[must_use]
+    pub fn is_open(&self) -> bool {
+        self.first_entry_applied && self.unheard.is_empty()
+    }
+
+    /// Which node may propose transactions of this database.
+    #[must_use]
+    pub fn holder(&self, database: &DatabaseName) -> Option<NodeId> {
+        self.locks.get(database)?.holder.map(|hold| hold.node)
+    }
+
+    /// The holder of a lock, with its ticket.
+    #[must_use]
+    pub fn hold(&self, database: &DatabaseName) -> Option<(NodeId, Ticket)> {
+        self.locks.get(database)?.holder.map(|hold| (hold.node, hold.ticket))
+    }
+
+    /// This leader has applied its own term's first entry, and with it all that earlier leaders
+    /// committed (Rule 14).
+    pub fn first_entry_applied(&mut self, now: Duration) -> Vec<Action> {
+        self.first_entry_applied = true;
+        self.settle_all(now)
+    }
+
+    /// Handles a node's report of the locks that it holds, each with its ticket. Every node reports to a new leader,
+    /// and repeats the report if it is not sure that it was answered.
+    ///
+    /// The first node that claims a lock gets it. Once the reporting period is over, claims no longer win locks.
+    pub fn reclaim(
+        &mut self,
+        now: Duration,
+        node: NodeId,
+        claims: &[(DatabaseName, Ticket)],
+    ) -> Reclaimed {
+        let hearing = !self.unheard.is_empty();
+        let mut lost = Vec::new();
+        for (database, ticket) in claims {
+            let lock = self.locks.entry(database.clone()).or_default();
+            // Drop a delayed request that is older than the claim. A newer request means that the node has given up the
+            // lock that it claims here.
+            lock.queue.retain(|waiter| waiter.node != node || waiter.ticket > *ticket);
+            let asks_anew = lock.queue.iter().any(|waiter| waiter.node == node);
+            match lock.holder {
+                Some(hold) if hold.node == node && hold.ticket == *ticket => {}
+                hold if hearing && !asks_anew && is_free_or_unknown(hold) => {
+                    lock.holder = Some(Hold::new(node, *ticket, now));
+                }
+                _ => lost.push(database.clone()),
+            }
+        }
+        self.unheard.remove(&node);
+        Reclaimed { lost, actions: self.settle_all(now) }
+    }
+
+    /// Handles a request for the lock, which is granted now or by a later call. Repeating a request with the same
+    /// ticket keeps its place in the queue, and repeats the grant if there was one.
+    pub fn request(
+        &mut self,
+        now: Duration,
+        database: &DatabaseName,
+        node: NodeId,
+        ticket: Ticket,
+    ) -> Vec<Action> {
+        let open = self.is_open();
+        let lock = self.locks.entry(database.clone()).or_default();
+        if let Some(hold) = lock.holder.filter(|hold| hold.node == node) {
+            // A stale request must not end the hold of a newer one.
+            if ticket < hold.ticket {
+                return Vec::new();
+            }
+            if ticket == hold.ticket {
+                let grant = Action::Grant { database: database.clone(), node, ticket };
+                return if open { vec![grant] } else { Vec::new() };
+            }
+            lock.holder = None;
+        }
+        match lock.queue.iter_mut().find(|waiter| waiter.node == node) {
+            Some(waiter) => waiter.ticket = waiter.ticket.max(ticket),
+            None => lock.queue.push_back(Waiter { node, ticket, waited: false }),
+        }
+        self.settle(now, database)
+    }
+
+    /// Releases the lock or the place in the queue that belongs to this ticket.
+    pub fn release(
+        &mut self,
+        now: Duration,
+        database: &DatabaseName,
+        node: NodeId,
+        ticket: Ticket,
+    ) -> Vec<Action> {
+        if let Some(lock) = self.locks.get_mut(database) {
+            lock.end(node, |held| held == ticket);
+        }
+        self.settle(now, database)
+    }
+
+    /// Handles a node that has died or is unreachable. It loses its locks and its places in the queues, and the leader
+    /// stops waiting for its report. If it is still running, it requests the locks again.
+    pub fn node_lost(&mut self, now: Duration, node: NodeId) -> Vec<Action> {
+        self.unheard.remove(&node);
+        self.returning.remove(&node);
+        for lock in self.locks.values_mut() {
+            lock.end(node, |_| true);
+        }
+        self.settle_all(now)
+    }
+
+    /// Handles a node whose daemon has ended and may restart soon ([`Self::node_returned`]). The node keeps its locks
+    /// for `wait`, but has to repeat the requests that were waiting.
+    pub fn node_left(&mut self, now: Duration, node: NodeId, wait: Duration) -> Vec<Action> {
+        let until = now.saturating_add(wait);
+        if self.unheard.remove(&node) {
+            self.returning.insert(node, until);
+        }
+        for lock in self.locks.values_mut() {
+            lock.queue.retain(|waiter| waiter.node != node);
+            if let Some(hold) = lock.holder.as_mut().filter(|hold| hold.node == node) {
+                hold.free_at.get_or_insert(until);
+            }
+        }
+        self.settle_all(now)
+    }
+
+    /// Records that some node was waiting for this lock when the previous leader died. If no running node holds it, an
+    /// application on that leader's node may. So the lock stays with that node, as during any restart.
+    pub fn was_waited_for(&mut self, now: Duration, database: &DatabaseName, leader: NodeId) {
+        let until = self.returning.get(&leader).copied().filter(|until| *until > now);
+        if let Some(until) = until {
+            let lock = self.locks.entry(database.clone()).or_default();
+            lock.holder.get_or_insert(Hold {
+                free_at: Some(until),
+                ..Hold::new(leader, Ticket::UNKNOWN, now)
+            });
+        }
+    }
+
+    /// Whether this node's next daemon should be asked for its locks.
+    #[must_use]
+    pub fn awaits(&self, node: NodeId) -> bool {
+        let mut holders = self.locks.values().filter_map(|lock| lock.holder);
+        self.returning.contains_key(&node)
+            || holders.any(|hold| hold.node == node && hold.free_at.is_some())
+    }
+
+    /// Handles the next daemon's report of the locks that its inherited applications hold. The node's other locks are
+    /// freed.
+    pub fn node_returned(
+        &mut self,
+        now: Duration,
+        node: NodeId,
+        claims: &[(DatabaseName, Ticket)],
+    ) -> Reclaimed {
+        if self.returning.remove(&node).is_some() {
+            for (database, ticket) in claims {
+                let lock = self.locks.entry(database.clone()).or_default();
+                if is_free_or_unknown(lock.holder) {
+                    lock.holder = Some(Hold::new(node, *ticket, now));
+                }
+            }
+        }
+        for (database, lock) in &mut self.locks {
+            let is_claimed =
+                |ticket| claims.iter().any(|claim| *claim == (database.clone(), ticket));
+            lock.holder.take_if(|hold| {
+                hold.node == node && hold.free_at.is_some() && !is_claimed(hold.ticket)
+            });
+            if let Some(hold) = lock.holder.as_mut().filter(|hold| hold.node == node) {
+                // An earlier recall may have been lost in the restart.
+                (hold.free_at, hold.recalled) = (None, false);
+            }
+        }
+        let is_held = |(database, ticket): &&(DatabaseName, Ticket)| {
+            let holder = self.locks.get(database).and_then(|lock| lock.holder);
+            holder.is_some_and(|hold| hold.node == node && hold.ticket == *ticket)
+        };
+        let lost = claims.iter().filter(|claim| !is_held(claim)).map(|(name, _)| name.clone());
+        Reclaimed { lost: lost.collect(), actions: self.settle_all(now) }
+    }
+
+    /// Stops waiting for a node's report of its locks. The node keeps its requests to this leader and the grants for
+    /// them.
+    pub fn not_heard(&mut self, now: Duration, node: NodeId) -> Vec<Action> {
+        self.unheard.remove(&node);
+        self.settle_all(now)
+    }
+
+    /// Records that a transaction of this database is being proposed. Until it is decided, the lock is not passed on
+    /// (Rule 14), even if its holder is lost.
+    pub fn proposal_started(&mut self, database: &DatabaseName) {
+        let lock = self.locks.entry(database.clone()).or_default();
+        lock.proposals = lock.proposals.saturating_add(1);
+    }
+
+    /// Records that this leader has applied the proposal. Call it once for each [`Self::proposal_started`].
+    pub fn proposal_finished(&mut self, now: Duration, database: &DatabaseName) -> Vec<Action> {
+        if let Some(lock) = self.locks.get_mut(database) {
+            lock.proposals = lock.proposals.saturating_sub(1);
+            // The holder has written, which is what the lock was reserved for (Rule 15).
+            if let Some(hold) = &mut lock.holder {
+                hold.reserved_until = hold.reserved_until.min(now);
+            }
+        }
+        self.settle(now, database)
+    }
+
+    /// Handles expired timers. Call it at [`Self::next_tick`] or soon after.
+    pub fn tick(&mut self, now: Duration) -> Vec<Action> {
+        if now >= self.hear_until {
+            self.unheard.clear();
+        }
+        self.settle_all(now)
+    }
+
+    /// When [`Self::tick`] has something to do, if nothing is called before.
+    #[must_use]
+    pub fn next_tick(&self) -> Option<Duration> {
+        if !self.unheard.is_empty() {
+            return Some(self.hear_until);
+        }
+        if !self.first_entry_applied {
+            return None;
+        }
+        self.locks.values().filter_map(Lock::next_tick).min()
+    }
+
+    #[must_use]
+    pub fn status(&self) -> WriteLocksStatus {
+        let lock_status = |(database, lock): (&DatabaseName, &Lock)| LockStatus {
+            database: database.clone(),
+            holder: lock.holder.map(|hold| hold.node),
+            recalled: lock.holder.is_some_and(|hold| hold.recalled),
+            waiting: lock.queue.iter().map(|waiter| waiter.node).collect(),
+            proposals: lock.proposals,
+        };
+        WriteLocksStatus {
+            term: self.term,
+            first_entry_applied: self.first_entry_applied,
+            unheard: self.unheard.iter().copied().collect(),
+            databases: self.locks.iter().map(lock_status).collect(),
+        }
+    }
+
+    fn settle(&mut self, now: Duration, database: &DatabaseName) -> Vec<Action> {
+        let mut actions = Vec::new();
+        let open = self.is_open();
+        if let Some(lock) = self.locks.get_mut(database)
+            && !lock.settle(now, open, database, &mut actions)
+        {
+            self.locks.remove(database);
+        }
+        actions
+    }
+
+    fn settle_all(&mut self, now: Duration) -> Vec<Action> {
+        let mut actions = Vec::new();
+        let open = self.is_open();
+        self.locks.retain(|database, lock| lock.settle(now, open, database, &mut actions));
+        actions
+    }
+}
+
+#[cfg(test)]
+mod simulation;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,91 @@
+//! An application has a database in WAL mode to itself.
+//!
+//! SQLite asks for a write lock on all of SHARED. What it holds at that moment says what it wants
+//! ([`ExclusiveUse`]): to write, with `locking_mode=EXCLUSIVE`; or to end the WAL, when the last connection closes or
+//! the journal mode changes. From then on it locks nothing more, whatever it does. So the gate gives it all the bytes
+//! that it could lock, and the daemon changes nothing beneath it (Rule 21).
+//!
+//! To write, it also needs the cluster's lock, and keeps it. Ending the WAL concerns only this node.
+
+use super::event::{Answer, Mode};
+use super::file_locks::ExclusiveUse;
+use super::hold::{Hold, Phase};
+use super::request::{LockOwner, LockRequest, Owner, RequestId};
+use super::state::{Gate, Life};
+use super::step::Step;
+use litefs_py_base::ports::LockFile;
+
+/// Whether the request is for exclusive use in WAL mode.
+pub(super) fn is_for_exclusive_use(request: LockRequest, mode: Mode) -> bool {
+    mode == Mode::Wal && request.is_for_whole_database()
+}
+
+impl Gate {
+    pub(super) fn ask_for_exclusive_use(
+        &mut self,
+        id: RequestId,
+        request: LockRequest,
+        step: &mut Step<'_>,
+    ) {
+        if self.locks.is_exclusive_user(request.owner) {
+            return step.answer(id, Answer::Granted);
+        }
+        if self.locks.is_reserved() {
+            // It began without a WAL, and another connection of its process has written to one since.
+            return step.answer(id, Answer::Busy);
+        }
+        if self.locks.purpose(request) == ExclusiveUse::ToWrite {
+            return self.ask_to_write(id, request, step);
+        }
+        if self.life == Life::Deleted || self.is_written() {
+            return step.answer(id, Answer::Busy);
+        }
+        let is_short = self.applying.is_some() || self.locks.is_checkpointed();
+        match self.locks.use_exclusively(request) {
+            Ok(()) => step.answer(id, Answer::Granted),
+            // SQLite does not ask again. The daemon applies or checkpoints in a moment, but a backup may take long.
+            Err(LockOwner::Daemon(_)) if is_short => self.wait(id, request, step),
+            Err(_) => step.answer(id, Answer::Busy),
+        }
+    }
+
+    /// Whether the application falls back to SHARED, so that others may come again.
+    pub(super) fn shares_again(&self, request: LockRequest) -> bool {
+        request.is_to_read() && self.locks.is_exclusive_user(request.owner)
+    }
+
+    pub(super) fn share_again(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
+        let ends_hold = self.hold.as_ref().is_some_and(|hold| {
+            hold.owner == LockOwner::App(request.owner) && hold.file == LockFile::Shm
+        });
+        let is_inherited = ends_hold && self.end_hold(step);
+        self.locks.share_again(request);
+        if is_inherited {
+            self.locks.inherit(LockFile::Shm);
+        }
+        step.answer(id, Answer::Granted);
+        self.after_release(step);
+    }
+
+    /// Begins another transaction of exclusive use under the same hold. `file` is the file that the application would
+    /// lock in its current journal mode if it shared the database.
+    pub fn next_transaction(&mut self, file: LockFile) {
+        let Some(hold) = &mut self.hold else { return };
+        if let Phase::Committed { index } = hold.phase {
+            self.visible = index;
+            // Rule 1: what it has cached is old if another node has committed.
+            hold.phase = if self.queue.is_empty() { Phase::Writing } else { Phase::Doomed };
+        }
+        hold.file = file;
+        if file == LockFile::Shm
+            && let LockOwner::App(owner) = hold.owner
+        {
+            self.locks.lock_index(owner, hold.pid);
+        }
+    }
+
+    /// Whether this application writes, and has the database to itself.
+    pub fn writes_alone(&self, hold: &Hold) -> bool {
+        hold.application().is_some_and(|owner: Owner| self.locks.has_database_alone(owner))
+    }
+}

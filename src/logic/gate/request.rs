@@ -1,0 +1,100 @@
+//! Lock requests, and who makes them.
+
+use serde::{Deserialize, Serialize};
+
+use crate::sqlite::locks;
+use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
+
+/// The kernel's lock owner. Each process has one, and so has each open file description.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Owner(pub u64);
+
+/// One open file of an application. The mount assigns it, and it is unique while the daemon runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Handle(pub u64);
+
+/// Identifies a request until it is answered. The gate's owner assigns it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RequestId(pub u64);
+
+/// A request for a lock, or for its release.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct LockRequest {
+    pub handle: Handle,
+    pub owner: Owner,
+    /// The process, for `F_GETLK`.
+    pub pid: u32,
+    pub file: LockFile,
+    pub range: ByteRange,
+    pub kind: LockKind,
+    /// `F_SETLKW`: wait for it (within `commit_timeout`).
+    pub wait: bool,
+}
+
+/// The lock that stands in the way of one asked for (`F_GETLK`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Conflict {
+    pub range: ByteRange,
+    pub kind: LockKind,
+    pub pid: u32,
+}
+
+/// An owner in the lock tables.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum LockOwner {
+    App(Owner),
+    /// A connection of the daemon's own SQLite, by its number.
+    Daemon(u64),
+}
+
+/// Keeps the WAL and the wal-index alive when the last application leaves (Rule 3).
+pub(super) const WAL_HOLDER: LockOwner = LockOwner::Daemon(u64::MAX);
+/// Applies what other nodes committed.
+pub(super) const APPLIER: LockOwner = LockOwner::Daemon(u64::MAX - 1);
+/// Holds the write lock in place of an application that let go of it before its transaction was decided.
+pub(super) const HEIR: LockOwner = LockOwner::Daemon(u64::MAX - 2);
+/// Turns a new database to WAL.
+pub(super) const CONVERTER: LockOwner = LockOwner::Daemon(u64::MAX - 3);
+
+/// The byte that is the write lock, by file.
+pub fn write_byte(file: LockFile) -> u64 {
+    match file {
+        LockFile::Database => locks::RESERVED,
+        LockFile::Shm => locks::WRITE,
+    }
+}
+
+pub fn covers(range: ByteRange, byte: u64) -> bool {
+    range.start <= byte && byte <= range.end
+}
+
+impl LockRequest {
+    /// An unlock that the daemon makes for an application.
+    pub fn unlock(handle: Handle, owner: Owner, file: LockFile, range: ByteRange) -> Self {
+        Self { handle, owner, pid: 0, file, range, kind: LockKind::Unlock, wait: false }
+    }
+
+    /// Whether it asks for the write lock.
+    pub fn is_to_write(&self) -> bool {
+        self.kind == LockKind::Exclusive && covers(self.range, write_byte(self.file))
+    }
+
+    /// Whether it asks for SHARED on the database file.
+    pub fn is_to_read(&self) -> bool {
+        self.kind == LockKind::Shared
+            && self.file == LockFile::Database
+            && covers(self.range, locks::SHARED_FIRST)
+    }
+
+    /// Whether it asks for an exclusive lock of the SHARED range of the database file.
+    pub fn is_for_whole_database(&self) -> bool {
+        self.kind == LockKind::Exclusive
+            && self.file == LockFile::Database
+            && covers(self.range, locks::SHARED_FIRST)
+    }
+
+    /// Whether it asks for an exclusive lock of this byte of the wal-index.
+    pub(super) fn is_for_shm(&self, byte: u64) -> bool {
+        self.kind == LockKind::Exclusive && self.file == LockFile::Shm && covers(self.range, byte)
+    }
+}

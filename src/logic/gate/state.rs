@@ -1,0 +1,208 @@
+//! The state of the gate, and the queries on it.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::cluster_lock::ClusterLock;
+use super::fairness::Fairness;
+use super::file_locks::FileLocks;
+use super::hold::Hold;
+use super::new_readers::NewReaders;
+use super::request::{LockRequest, RequestId};
+use super::turn::Turn;
+use crate::cluster::{Payload, Ticket};
+use litefs_py_base::{EntryId, Incarnation, Position};
+
+/// The stages of a database on this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Life {
+    /// The log is being replayed into the files, and no application may open them. Once the node wants to serve, only
+    /// the entries up to `until` are replayed. Later ones are applied beneath the applications.
+    Replaying {
+        until: Option<u64>,
+    },
+    /// Applications may open it.
+    Serving,
+    /// The files were damaged, and are not fetched yet (Rule 13). `bytes` is their former size.
+    Lost {
+        bytes: u64,
+    },
+    Deleted,
+}
+
+/// A committed transaction of another node that the files do not hold yet.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Queued {
+    pub entry: EntryId,
+    pub incarnation: Incarnation,
+    pub new: Position,
+    /// The page size in bytes.
+    pub page_size: u32,
+    pub payload: Payload,
+    /// When the log had applied it, since the node's start.
+    pub since: Duration,
+}
+
+/// A lock request that waits for its answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(super) struct Waiting {
+    pub id: RequestId,
+    pub request: LockRequest,
+    /// Since the node's start.
+    pub deadline: Duration,
+}
+
+/// The daemon changes the files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(super) enum Applying {
+    /// The entry `index`, which the log applied at `since`, counted from the node's start.
+    Entry { index: u64, since: Duration },
+    /// A snapshot, or other work that is not an entry.
+    Work,
+}
+
+/// The result of trying to lock the database for a snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SnapshotLock {
+    /// The lock is taken. `serving` says that applications may have the database open.
+    Taken { serving: bool },
+    /// An application holds the write lock, or the daemon is at work.
+    Busy { pid: Option<u32> },
+    /// The database was deleted, or the queue has begun another incarnation.
+    Gone,
+}
+
+/// Other modules only read the `pub` fields.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Gate {
+    pub life: Life,
+    /// The incarnation of the last commit. It is `None` while the database is only a file on this node.
+    pub incarnation: Option<Incarnation>,
+    /// The last entry of this database that a new reader sees (Rule 18).
+    pub visible: u64,
+    pub hold: Option<Hold>,
+    pub cluster: ClusterLock,
+    /// Committed by other nodes, and not in the files yet.
+    pub queue: VecDeque<Queued>,
+    pub(super) locks: FileLocks,
+    /// Requests that wait for the daemon to release something, in the order in which they came.
+    pub(super) waiting: Vec<Waiting>,
+    /// The one request that waits for the cluster's lock.
+    pub(super) pending: Option<Waiting>,
+    pub(super) fairness: Fairness,
+    pub(super) turn: Turn,
+    pub(super) new_readers: NewReaders,
+    /// When an application last asked for the write lock, since the node's start.
+    pub(super) wanted: Option<Duration>,
+    /// A recall that overtook the grant it is about.
+    pub(super) recalled_early: Option<Ticket>,
+    pub(super) applying: Option<Applying>,
+    /// The daemon is switching the database to WAL mode.
+    pub(super) converting: bool,
+    /// The last transaction was made on this node, so this node switches the database to WAL mode.
+    pub(super) wrote_here: bool,
+    /// The daemon has its own locks of the WAL (Rule 3).
+    pub(super) keeps_wal: bool,
+}
+
+impl Gate {
+    /// `visible` is the last entry that the files hold.
+    pub fn new(incarnation: Option<Incarnation>, visible: u64) -> Self {
+        Self {
+            life: Life::Replaying { until: None },
+            incarnation,
+            visible,
+            hold: None,
+            cluster: ClusterLock::None,
+            queue: VecDeque::new(),
+            locks: FileLocks::default(),
+            waiting: Vec::new(),
+            pending: None,
+            fairness: Fairness::default(),
+            turn: Turn::default(),
+            new_readers: NewReaders::default(),
+            wanted: None,
+            recalled_early: None,
+            applying: None,
+            converting: false,
+            wrote_here: false,
+            keeps_wal: false,
+        }
+    }
+
+    pub fn locks(&self) -> &FileLocks {
+        &self.locks
+    }
+
+    /// The daemon changes the files just now.
+    pub fn is_applying(&self) -> bool {
+        self.applying.is_some()
+    }
+
+    /// Whether an application writes, or is about to.
+    pub fn is_written(&self) -> bool {
+        self.hold.is_some() || self.pending.is_some()
+    }
+
+    /// Whether applications may have the database open. A deletion does not close their files.
+    pub fn is_open_to_applications(&self) -> bool {
+        matches!(self.life, Life::Serving | Life::Deleted)
+    }
+
+    /// Whether nothing is in progress. That can also be true during the replay, which may touch thousands of databases.
+    pub fn is_idle(&self) -> bool {
+        matches!(self.life, Life::Replaying { .. } | Life::Serving)
+            && !self.is_written()
+            && self.waiting.is_empty()
+            && self.queue.is_empty()
+            && self.applying.is_none()
+            && !self.converting
+    }
+
+    /// Whether this is an empty file that this node created, with no commit finished or in progress.
+    pub fn is_only_here(&self) -> bool {
+        self.incarnation.is_none()
+            && self.queue.is_empty()
+            && self.applying.is_none()
+            && !self.hold.as_ref().is_some_and(Hold::is_undecided)
+    }
+
+    /// Whether a new reader sees everything up to the entry of this index (Rule 18). A lost database is
+    /// shown to nobody until it is whole.
+    pub fn shows(&self, index: u64) -> bool {
+        if matches!(self.life, Life::Deleted | Life::Lost { .. }) {
+            return true;
+        }
+        let is_queued = self.queue.front().is_some_and(|next| next.entry.index <= index);
+        // Nobody else can read a database that one application has to itself.
+        let is_unpublished = self.hold.as_ref().is_some_and(|hold| {
+            matches!(hold.phase, super::hold::Phase::Committed { index: at } if at <= index)
+                && !self.writes_alone(hold)
+        });
+        let is_applied_now = match self.applying {
+            Some(Applying::Entry { index: at, .. }) => at <= index,
+            Some(Applying::Work) => true,
+            None => false,
+        };
+        !is_queued && !is_unpublished && !is_applied_now
+    }
+
+    /// When the log applied the oldest entry that is not shown yet, counted from the node's start.
+    pub fn behind_since(&self) -> Option<Duration> {
+        match self.applying {
+            Some(Applying::Entry { since, .. }) => Some(since),
+            _ => self.queue.front().map(|next| next.since),
+        }
+    }
+
+    /// Whether the queue is applied up to the end of the replay, or completely if no end is set.
+    pub fn is_replayed(&self) -> bool {
+        let until = match self.life {
+            Life::Replaying { until } => until.unwrap_or(u64::MAX),
+            _ => u64::MAX,
+        };
+        self.applying.is_none() && self.queue.front().is_none_or(|next| next.entry.index > until)
+    }
+}

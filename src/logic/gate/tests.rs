@@ -1,0 +1,360 @@
+//! Single steps. All their orders are searched by `tests/model`.
+
+use std::time::Duration;
+
+use super::cluster_lock::RESERVATION;
+use super::event::{Answer, Conditions, Effect, Event, Mode};
+use super::hold::Phase;
+use super::request::{Handle, LockRequest, Owner, RequestId};
+use super::state::{Gate, Life, Queued};
+use crate::cluster::{Payload, Ticket};
+use crate::sqlite::locks;
+use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
+use litefs_py_base::{Boot, EntryId, Incarnation, Position};
+
+const ID: RequestId = RequestId(1);
+const TICKET: Ticket = Ticket { boot: Boot(1), number: 1 };
+const LIFE: Incarnation = Incarnation(1);
+const PAGE_SIZE: u32 = 4096;
+
+fn at(mode: Mode) -> Conditions {
+    Conditions {
+        now: Duration::ZERO,
+        mode,
+        term: 1,
+        in_touch: true,
+        closed: false,
+        applied: 1,
+        has_leftovers: false,
+        ticket: TICKET,
+        lock_wait: Duration::from_millis(50),
+        turn: Duration::ZERO,
+    }
+}
+
+fn request(owner: u64, file: LockFile, byte: u64, kind: LockKind) -> LockRequest {
+    let range = ByteRange { start: byte, end: byte };
+    LockRequest {
+        handle: Handle(owner),
+        owner: Owner(owner),
+        pid: 7,
+        file,
+        range,
+        kind,
+        wait: false,
+    }
+}
+
+fn write_lock(owner: u64, mode: Mode, kind: LockKind) -> LockRequest {
+    match mode {
+        Mode::Wal => request(owner, LockFile::Shm, locks::WRITE, kind),
+        _ => request(owner, LockFile::Database, locks::RESERVED, kind),
+    }
+}
+
+/// A database that the application 1 writes.
+fn written(mode: Mode) -> Gate {
+    let mut gate = Gate::new(Some(LIFE), 1);
+    gate.serve(mode);
+    let request = write_lock(1, mode, LockKind::Exclusive);
+    let asked = gate.step(&at(mode), Event::Lock { id: ID, request });
+    assert!(asked.contains(&Effect::CallLeader { ticket: TICKET }), "{asked:?}");
+    let granted = gate.step(&at(mode), Event::Granted { ticket: TICKET, term: 1, index: 1 });
+    assert_eq!(granted, [Effect::BeginWrite { id: ID }]);
+    gate
+}
+
+fn queued(index: u64) -> Event {
+    let payload = Payload::Inline(bytes::Bytes::from_static(b"ltx"));
+    let (entry, new) = (EntryId { term: 1, index }, Position::EMPTY);
+    Event::Queued(Queued {
+        entry,
+        incarnation: LIFE,
+        new,
+        page_size: PAGE_SIZE,
+        payload,
+        since: Duration::ZERO,
+    })
+}
+
+fn answers(effects: &[Effect]) -> Vec<Answer> {
+    let answer = |effect: &Effect| match effect {
+        Effect::Answer { answer, .. } => Some(*answer),
+        _ => None,
+    };
+    effects.iter().filter_map(answer).collect()
+}
+
+/// Another process can resume from the serialised state.
+#[test]
+fn the_gate_survives_serialisation() {
+    let mut gate = written(Mode::Wal);
+    let other = write_lock(2, Mode::Wal, LockKind::Exclusive);
+    gate.step(&at(Mode::Wal), Event::Lock { id: RequestId(2), request: other });
+    gate.step(&at(Mode::Wal), queued(2));
+    let written = postcard::to_stdvec(&gate).unwrap();
+    assert_eq!(postcard::from_bytes::<Gate>(&written).unwrap(), gate);
+}
+
+/// A large transaction is gathered without the mutex. Its application may be killed meanwhile.
+#[test]
+fn the_lock_of_a_killed_application_is_free_when_its_transaction_is_refused() {
+    for mode in [Mode::Wal, Mode::Rollback] {
+        for event in [Event::NothingChanged, Event::Refused] {
+            let mut gate = written(mode);
+            gate.step(&at(mode), Event::CommitPoint);
+            gate.step(&at(mode), Event::Unlock(write_lock(1, mode, LockKind::Unlock)));
+            assert!(gate.hold.is_some(), "the log may still have it");
+            gate.step(&at(mode), event);
+            assert_eq!(gate.hold, None);
+            let request = write_lock(2, mode, LockKind::Exclusive);
+            let next = gate.step(&at(mode), Event::Lock { id: ID, request });
+            assert_eq!(next, [Effect::BeginWrite { id: ID }]);
+        }
+    }
+}
+
+/// Rule 1, Rule 8: with a rollback journal the files are cleaned before anybody writes again.
+#[test]
+fn what_a_killed_writer_left_is_removed_first() {
+    let mode = Mode::Rollback;
+    let mut gate = written(mode);
+    let left = Conditions { has_leftovers: true, ..at(mode) };
+    let effects = gate.step(&left, Event::Unlock(write_lock(1, mode, LockKind::Unlock)));
+    assert!(effects.contains(&Effect::RemoveChanges), "{effects:?}");
+    let request = write_lock(2, mode, LockKind::Exclusive);
+    let refused = gate.step(&left, Event::Lock { id: ID, request });
+    assert_eq!(answers(&refused), [Answer::Taken]);
+    gate.step(&at(mode), Event::ChangesRemoved);
+    assert_eq!(gate.hold, None);
+}
+
+/// Rule 1.
+#[test]
+fn a_writer_is_doomed_by_another_nodes_commit_and_nothing_is_applied_beneath_it() {
+    let mut gate = written(Mode::Wal);
+    let effects = gate.step(&at(Mode::Wal), queued(2));
+    assert!(effects.contains(&Effect::Doomed { pid: 7 }), "{effects:?}");
+    assert!(effects.contains(&Effect::Release { ticket: TICKET, term: 1 }), "{effects:?}");
+    assert_eq!(gate.begin_to_apply(Mode::Wal, PAGE_SIZE), None);
+    let unlock = write_lock(1, Mode::Wal, LockKind::Unlock);
+    let effects = gate.step(&at(Mode::Wal), Event::Unlock(unlock));
+    assert!(effects.contains(&Effect::Apply), "{effects:?}");
+    assert!(gate.begin_to_apply(Mode::Wal, PAGE_SIZE).is_some() && !gate.shows(2));
+    gate.step(&at(Mode::Wal), Event::Applied { incarnation: LIFE, index: 2 });
+    assert!(gate.shows(2) && gate.visible == 2);
+}
+
+/// Rule 15.
+#[test]
+fn a_recalled_lock_goes_back_after_its_reservation() {
+    let mut gate = written(Mode::Wal);
+    gate.step(&at(Mode::Wal), Event::Recalled { ticket: TICKET, term: 1 });
+    let unlock = write_lock(1, Mode::Wal, LockKind::Unlock);
+    let released = gate.step(&at(Mode::Wal), Event::Unlock(unlock));
+    let later = Effect::After { time: RESERVATION, event: Event::ReservationOver };
+    assert!(released.contains(&later), "{released:?}");
+    let now = Conditions { now: RESERVATION, ..at(Mode::Wal) };
+    let over = gate.step(&now, Event::ReservationOver);
+    assert_eq!(over, [Effect::Release { ticket: TICKET, term: 1 }]);
+}
+
+#[test]
+fn only_a_writer_without_a_pause_keeps_a_recalled_lock_and_only_for_its_turn() {
+    let keeps = |asks_us, commits_us| {
+        let (us, length) = (Duration::from_micros, Duration::from_millis(16));
+        let mut turn = super::turn::Turn::default();
+        turn.begin(us(0), length);
+        turn.commit(us(1000), length);
+        turn.ask(us(asks_us));
+        turn.ask(us(commits_us));
+        turn.commit(us(commits_us), length) > us(commits_us)
+    };
+    assert_eq!([keeps(1500, 3000), keeps(5000, 6000), keeps(1500, 17_000)], [true, false, false]);
+}
+
+/// bounded-answer.
+#[test]
+fn a_request_is_answered_when_its_time_is_up() {
+    let mut gate = Gate::new(Some(LIFE), 1);
+    gate.serve(Mode::Wal);
+    let request = write_lock(1, Mode::Wal, LockKind::Exclusive);
+    gate.step(&at(Mode::Wal), Event::Lock { id: ID, request });
+    let early = gate.step(&at(Mode::Wal), Event::TimeIsUp { id: ID });
+    assert_eq!(early, [], "a timer of an earlier wait");
+    let late = Conditions { now: at(Mode::Wal).lock_wait, ..at(Mode::Wal) };
+    assert_eq!(answers(&gate.step(&late, Event::TimeIsUp { id: ID })), [Answer::NotInTime]);
+}
+
+#[test]
+fn a_deleted_database_refuses_writers() {
+    let mut gate = written(Mode::Wal);
+    gate.step(&at(Mode::Wal), Event::Deleted);
+    assert_eq!(gate.life, Life::Deleted);
+    let request = write_lock(2, Mode::Wal, LockKind::Exclusive);
+    let refused = gate.step(&at(Mode::Wal), Event::Lock { id: ID, request });
+    assert_eq!(answers(&refused), [Answer::Deleted]);
+    assert!(gate.hold.is_some_and(|hold| hold.phase == Phase::Writing));
+}
+
+/// SQLite's request for exclusive use: all of SHARED.
+fn whole(owner: u64, kind: LockKind) -> LockRequest {
+    let end = locks::SHARED_FIRST + locks::SHARED_SIZE - 1;
+    let range = ByteRange { start: locks::SHARED_FIRST, end };
+    LockRequest { range, ..request(owner, LockFile::Database, 0, kind) }
+}
+
+/// In WAL mode; the application 1 holds SHARED, and these bytes of the wal-index.
+fn opened(bytes: &[u64]) -> Gate {
+    let mut gate = Gate::new(Some(LIFE), 1);
+    gate.serve(Mode::Wal);
+    let index = bytes.iter().map(|byte| request(1, LockFile::Shm, *byte, LockKind::Shared));
+    for request in index.chain([whole(1, LockKind::Shared)]) {
+        let effects = gate.step(&at(Mode::Wal), Event::Lock { id: ID, request });
+        assert_eq!(answers(&effects), [Answer::Granted]);
+    }
+    gate
+}
+
+/// Rule 21: `locking_mode=EXCLUSIVE` writes as byte 120 does, and SQLite gives its read lock back at once.
+#[test]
+fn exclusive_use_keeps_the_clusters_lock_until_it_ends() {
+    for bytes in [&[][..], &[locks::DMS, locks::READ0 + 1]] {
+        let mut gate = opened(bytes);
+        let request = whole(1, LockKind::Exclusive);
+        let asked = gate.step(&at(Mode::Wal), Event::Lock { id: ID, request });
+        assert!(asked.contains(&Effect::CallLeader { ticket: TICKET }), "{asked:?}");
+        let granted =
+            gate.step(&at(Mode::Wal), Event::Granted { ticket: TICKET, term: 1, index: 1 });
+        assert_eq!(granted, [Effect::BeginWrite { id: ID }]);
+        let all_of_index = ByteRange { start: 0, end: u64::MAX };
+        let unlock = self::request(1, LockFile::Shm, 0, LockKind::Unlock);
+        gate.step(&at(Mode::Wal), Event::Unlock(LockRequest { range: all_of_index, ..unlock }));
+        assert!(gate.hold.is_some_and(|hold| hold.file == LockFile::Shm));
+        let other = Event::Lock { id: ID, request: whole(2, LockKind::Shared) };
+        assert_eq!(answers(&gate.step(&at(Mode::Wal), other.clone())), [Answer::Taken]);
+        let request = whole(1, LockKind::Shared);
+        let shared = gate.step(&at(Mode::Wal), Event::Lock { id: ID, request });
+        assert!(shared.contains(&Effect::EndWrite { pid: 7, committed: false }), "{shared:?}");
+        assert_eq!(answers(&gate.step(&at(Mode::Wal), other)), [Answer::Granted]);
+    }
+}
+
+/// Rule 21: between the end of the WAL and the last lock nothing is appended to it.
+#[test]
+fn nothing_is_applied_while_an_application_ends_the_wal() {
+    let mut gate = opened(&[locks::DMS]);
+    let request = whole(1, LockKind::Exclusive);
+    let granted = gate.step(&at(Mode::Wal), Event::Lock { id: ID, request });
+    assert_eq!(answers(&granted), [Answer::Granted], "without the cluster");
+    gate.step(&at(Mode::Wal), queued(2));
+    assert_eq!(gate.begin_to_apply(Mode::Wal, PAGE_SIZE), None);
+    let closed = gate.step(&at(Mode::Wal), Event::Unlock(whole(1, LockKind::Unlock)));
+    assert!(closed.contains(&Effect::Apply), "{closed:?}");
+    assert!(gate.begin_to_apply(Mode::Wal, PAGE_SIZE).is_some());
+}
+
+/// No busy timeout covers `PRAGMA journal_mode=delete`.
+#[test]
+fn ending_the_wal_waits_for_the_daemons_checkpoint() {
+    let mut gate = opened(&[locks::DMS]);
+    let (slot, file, range) =
+        (9, LockFile::Shm, ByteRange { start: locks::CKPT, end: locks::CKPT });
+    assert!(gate.lock_for_daemon(slot, file, range, LockKind::Exclusive));
+    let request = whole(1, LockKind::Exclusive);
+    assert_eq!(answers(&gate.step(&at(Mode::Wal), Event::Lock { id: ID, request })), []);
+    let done = gate.step(&at(Mode::Wal), Event::DaemonUnlock { slot, file, range });
+    assert_eq!(answers(&done), [Answer::Granted]);
+}
+
+/// Rule 1, for an application that does not unlock between its transactions.
+#[test]
+fn exclusive_use_is_doomed_by_another_nodes_commit_between_two_transactions() {
+    let mut gate = written_alone();
+    gate.step(&at(Mode::Wal), Event::CommitPoint);
+    gate.step(&at(Mode::Wal), Event::Refused);
+    assert!(gate.hold.is_some_and(|hold| hold.phase == Phase::Writing), "it writes over it");
+    gate.step(&at(Mode::Wal), Event::CommitPoint);
+    gate.step(&at(Mode::Wal), Event::Committed { incarnation: LIFE, index: 2 });
+    assert!(gate.shows(2), "nobody else reads here");
+    gate.next_transaction(LockFile::Shm);
+    assert!(gate.hold.is_some_and(|hold| hold.phase == Phase::Writing));
+    gate.step(&at(Mode::Wal), Event::CommitPoint);
+    gate.step(&at(Mode::Wal), Event::Committed { incarnation: LIFE, index: 3 });
+    gate.step(&at(Mode::Wal), queued(4));
+    gate.next_transaction(LockFile::Shm);
+    assert!(gate.hold.is_some_and(|hold| hold.phase == Phase::Doomed));
+}
+
+/// In WAL mode; the application 1 has the database to itself, to write.
+fn written_alone() -> Gate {
+    let mut gate = opened(&[]);
+    gate.step(&at(Mode::Wal), Event::Lock { id: ID, request: whole(1, LockKind::Exclusive) });
+    gate.step(&at(Mode::Wal), Event::Granted { ticket: TICKET, term: 1, index: 1 });
+    gate
+}
+
+/// Rule 20: the holder empties or ends its WAL meanwhile.
+#[test]
+fn no_transaction_follows_one_whose_outcome_is_open() {
+    let mut gate = written_alone();
+    gate.step(&at(Mode::Wal), Event::CommitPoint);
+    gate.step(&at(Mode::Wal), Event::OutcomeOpen);
+    gate.next_transaction(LockFile::Shm);
+    assert!(gate.hold.is_some_and(|hold| hold.phase == Phase::OutcomeOpen));
+}
+
+/// Newer versions of SQLite ask whether others have the wal-index open, before they ask for exclusive use.
+#[test]
+fn the_daemons_lock_of_the_wal_index_is_hidden_from_programs_that_have_it_open() {
+    let gate = opened(&[locks::DMS]);
+    let alone = |owner| request(owner, LockFile::Shm, locks::DMS, LockKind::Exclusive);
+    assert_eq!(gate.locks().conflict(alone(1)), None);
+    assert!(gate.locks().conflict(alone(2)).is_some(), "a first opener would wipe it");
+}
+
+/// converges: with a rollback journal, a reader between each two transactions would keep the node behind for ever.
+#[test]
+fn readers_wait_until_all_is_applied_with_a_rollback_journal() {
+    let mode = Mode::Rollback;
+    let mut gate = Gate::new(Some(LIFE), 1);
+    gate.serve(mode);
+    gate.step(&at(mode), queued(2));
+    gate.step(&at(mode), queued(3));
+    assert!(gate.begin_to_apply(mode, PAGE_SIZE).is_some());
+    let reader = Event::Lock { id: ID, request: whole(1, LockKind::Shared) };
+    assert_eq!(answers(&gate.step(&at(mode), reader)), []);
+    let applied = gate.step(&at(mode), Event::Applied { incarnation: LIFE, index: 2 });
+    assert_eq!(answers(&applied), []);
+    assert!(gate.begin_to_apply(mode, PAGE_SIZE).is_some());
+    let applied = gate.step(&at(mode), Event::Applied { incarnation: LIFE, index: 3 });
+    assert_eq!(answers(&applied), [Answer::Granted]);
+}
+
+/// A WAL has pages of one size, and its readers look at it only when they begin to read.
+#[test]
+fn another_page_size_waits_for_readers_of_the_wal() {
+    let mut gate = opened(&[locks::DMS, locks::READ0 + 1]);
+    gate.step(&at(Mode::Wal), queued(2));
+    assert_eq!(gate.begin_to_apply(Mode::Wal, 1024), None);
+    // Not even beside the one that reads.
+    let mark = |owner, kind| request(owner, LockFile::Shm, locks::READ0 + 1, kind);
+    let reader = Event::Lock { id: ID, request: mark(2, LockKind::Shared) };
+    assert_eq!(answers(&gate.step(&at(Mode::Wal), reader)), []);
+    let ended = gate.step(&at(Mode::Wal), Event::Unlock(mark(1, LockKind::Unlock)));
+    assert!(ended.contains(&Effect::Apply) && answers(&ended).is_empty(), "{ended:?}");
+    assert!(gate.begin_to_apply(Mode::Wal, 1024).is_some());
+    let applied = gate.step(&at(Mode::Wal), Event::Applied { incarnation: LIFE, index: 2 });
+    assert_eq!(answers(&applied), [Answer::Granted]);
+}
+
+/// `walTryBeginRead` takes this lock to wait for a recovery that may be running.
+#[test]
+fn a_shared_recovery_lock_is_not_exclusive_use() {
+    let mut gate = opened(&[locks::DMS, locks::RECOVER]);
+    assert_eq!(gate.locks().exclusive_user(), None);
+    let unlock = request(1, LockFile::Shm, locks::RECOVER, LockKind::Unlock);
+    gate.step(&at(Mode::Wal), Event::Unlock(unlock));
+    let other = request(2, LockFile::Shm, locks::RECOVER, LockKind::Exclusive);
+    assert_eq!(gate.locks().conflict(other), None);
+}

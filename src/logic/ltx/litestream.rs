@@ -1,0 +1,266 @@
+//! Files for Litestream: LTX version 3 without checksums of the database, and with each page as an LZ4 frame.
+//!
+//! Every Litestream 0.5 reads these files. It restores only from files without checksums, and reads the LZ4 blocks of
+//! [`super::Encoder`] only since 0.5.16. The checksum of the database after the file is stored in the header's node id,
+//! which Litestream neither sets nor reads (LTX spec: `Header`).
+
+use std::io::{self, Read, Write};
+
+use lz4_flex::frame::{BlockSize, FrameDecoder, FrameEncoder, FrameInfo};
+
+use super::LtxError;
+use super::checksum::Crc;
+use super::decoder::read_exact;
+use super::encoder::{END_OF_PAGES, Sink};
+use super::header::Header;
+use super::index;
+use super::order::PageOrder;
+use litefs_py_base::Checksum;
+
+/// A page's number and its flags.
+const PAGE_HEADER: usize = 6;
+
+/// Writes one file page by page. Use a buffered writer.
+pub struct LitestreamEncoder<W: Write> {
+    sink: Sink<W>,
+    page_size: u32,
+    order: PageOrder,
+    index: Vec<u8>,
+    frames: FrameEncoder<Vec<u8>>,
+}
+
+impl<W: Write> LitestreamEncoder<W> {
+    /// Checks the header and writes it. Its checksum before the file is left out.
+    ///
+    /// # Errors
+    /// The header is invalid, or writing failed.
+    pub fn new(writer: W, header: Header) -> Result<Self, LtxError> {
+        let mut sink = Sink::new(writer);
+        sink.put(&header.to_bytes_without_checksums()?, "the header")?;
+        let info = FrameInfo::new().block_size(BlockSize::Max64KB).content_checksum(true);
+        Ok(Self {
+            sink,
+            page_size: header.page_size,
+            order: PageOrder::new(&header),
+            index: Vec::new(),
+            frames: FrameEncoder::with_frame_info(info, Vec::new()),
+        })
+    }
+
+    /// Writes one page. Page numbers must rise. A snapshot needs all pages except the lock page.
+    ///
+    /// # Errors
+    /// The page is out of order or has a wrong length, or writing failed.
+    pub fn page(&mut self, pgno: u32, page: &[u8]) -> Result<(), LtxError> {
+        if page.len() != self.page_size as usize {
+            let (len, page_size) = (page.len(), self.page_size);
+            return Err(LtxError::PageLength { pgno, len, page_size });
+        }
+        self.order.next(pgno)?;
+        let offset = self.sink.offset();
+        self.frames.get_mut().clear();
+        let packed = self.frames.write_all(page).map_err(|error| error.to_string());
+        let packed =
+            packed.and_then(|()| self.frames.try_finish().map_err(|error| error.to_string()));
+        packed.map_err(|reason| LtxError::Block { pgno, offset, reason })?;
+        let mut head = [0; PAGE_HEADER];
+        head[..4].copy_from_slice(&pgno.to_be_bytes());
+        self.sink.put(&head, "a page")?;
+        self.sink.put_packed(self.frames.get_ref(), page)?;
+        index::push_record(&mut self.index, pgno, offset, self.sink.offset() - offset);
+        Ok(())
+    }
+
+    /// Writes the page index and the trailer, and returns the writer.
+    ///
+    /// # Errors
+    /// Pages are missing in a snapshot, or writing failed.
+    pub fn finish(mut self) -> Result<W, LtxError> {
+        self.order.end()?;
+        self.sink.put(&END_OF_PAGES, "the end of the pages")?;
+        self.sink.put(&self.index, "the page index")?;
+        self.sink.put(&index::end(self.index.len() as u64), "the page index")?;
+        self.sink.put(&[0; 8], "the trailer")?;
+        Ok(self.sink.end()?.0)
+    }
+}
+
+/// Reads one file page by page. Use a buffered reader. Do not use the pages before [`LitestreamDecoder::finish`] has
+/// succeeded.
+pub struct LitestreamDecoder<R: Read> {
+    frames: FrameDecoder<Counted<R>>,
+    header: Header,
+    order: PageOrder,
+    file: Crc,
+    is_resumed: bool,
+}
+
+/// A reader that knows its offset in the file.
+struct Counted<R> {
+    reader: R,
+    offset: u64,
+    has_failed: bool,
+}
+
+impl<R: Read> Read for Counted<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let len = self.reader.read(buffer).inspect_err(|_| self.has_failed = true)?;
+        self.offset += len as u64;
+        Ok(len)
+    }
+}
+
+impl<R: Read> LitestreamDecoder<R> {
+    /// Reads the header and checks it.
+    ///
+    /// # Errors
+    /// The input is not such a file, it is truncated, or reading failed.
+    pub fn new(mut reader: R) -> Result<Self, LtxError> {
+        let mut bytes = [0; Header::SIZE];
+        read_exact(&mut reader, &mut bytes, 0, "the header")?;
+        let header = Header::from_bytes_without_checksums(bytes)?;
+        let mut file = Crc::new();
+        file.update(&bytes);
+        Ok(Self { file, is_resumed: false, ..Self::resume(reader, header, Header::SIZE as u64, 0) })
+    }
+
+    /// Continues after the page `pgno`, at the [`LitestreamDecoder::offset`] that another decoder had reached. Only the
+    /// pages are checked then, not the file as a whole.
+    pub fn resume(reader: R, header: Header, offset: u64, pgno: u32) -> Self {
+        Self {
+            frames: FrameDecoder::new(Counted { reader, offset, has_failed: false }),
+            header,
+            order: PageOrder::after(&header, pgno),
+            file: Crc::new(),
+            is_resumed: true,
+        }
+    }
+
+    /// Where the next page begins in the file.
+    pub fn offset(&self) -> u64 {
+        self.frames.get_ref().offset
+    }
+
+    pub fn header(&self) -> &Header {
+        &self.header
+    }
+
+    /// Reads the next page into `page`, and returns its number. `None` after the last page.
+    ///
+    /// # Errors
+    /// The file is damaged or cut short, or reading failed. The decoder cannot be used any more.
+    pub fn next_page(&mut self, page: &mut Vec<u8>) -> Result<Option<u32>, LtxError> {
+        let offset = self.offset();
+        let mut head = [0; PAGE_HEADER];
+        read_exact(self.frames.get_mut(), &mut head, offset, "a page's number")?;
+        self.file.update(&head);
+        if head == END_OF_PAGES {
+            self.order.end()?;
+            return Ok(None);
+        }
+        let [a, b, c, d, flags @ ..] = head;
+        let (pgno, flags) = (u32::from_be_bytes([a, b, c, d]), u16::from_be_bytes(flags));
+        self.order.next(pgno)?;
+        if flags != 0 {
+            return Err(LtxError::PageFlags { pgno, offset, flags });
+        }
+        page.resize(self.header.page_size as usize, 0);
+        let frame = &mut self.frames;
+        // The second read finds the end of the frame, and its checksum.
+        let read = frame.read_exact(page).and_then(|()| frame.read(&mut [0]));
+        match read {
+            Ok(0) => {}
+            Ok(_) => {
+                let reason = "it holds more than a page".to_owned();
+                return Err(LtxError::Block { pgno, offset, reason });
+            }
+            Err(source) if frame.get_ref().has_failed => {
+                return Err(LtxError::Read { what: "a page", offset, source });
+            }
+            Err(error) => {
+                return Err(LtxError::Block { pgno, offset, reason: error.to_string() });
+            }
+        }
+        self.file.update(page);
+        Ok(Some(pgno))
+    }
+
+    /// Reads the rest of the file after the last page, and checks the whole file.
+    ///
+    /// # Errors
+    /// The file is damaged or cut short, or reading failed.
+    pub fn finish(mut self) -> Result<(), LtxError> {
+        // The last 8 bytes are the checksum of everything before them.
+        let (mut last, mut chunk) = (Vec::new(), vec![0; 1 << 16]);
+        loop {
+            let (what, offset) = ("the trailer", self.offset());
+            let read = self.frames.get_mut().read(&mut chunk);
+            let read = read.map_err(|source| LtxError::Read { what, offset, source })?;
+            last.extend_from_slice(chunk.get(..read).unwrap_or_default());
+            let known = last.len().saturating_sub(8);
+            self.file.update(last.get(..known).unwrap_or_default());
+            last.drain(..known);
+            if read == 0 {
+                let said = last.first_chunk().ok_or(LtxError::Truncated { what, offset })?;
+                let (said, computed) = (Checksum(u64::from_be_bytes(*said)), self.file.checksum());
+                return if said == computed || self.is_resumed {
+                    Ok(())
+                } else {
+                    Err(LtxError::FileChecksum { said, computed })
+                };
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ltx::WalSpan;
+    use litefs_py_base::Txid;
+
+    fn file() -> Vec<u8> {
+        let header = Header {
+            page_size: 65_536,
+            commit: 3,
+            min_txid: Txid(1),
+            max_txid: Txid(9),
+            timestamp_ms: 1_764_300_000_000,
+            pre_apply: Checksum(0),
+            node_id: Checksum::FLAG | 7,
+            wal: WalSpan::default(),
+        };
+        let mut encoder = LitestreamEncoder::new(Vec::new(), header).unwrap();
+        for pgno in 1..=3 {
+            encoder.page(pgno, &vec![pgno as u8; 65_536]).unwrap();
+        }
+        encoder.finish().unwrap()
+    }
+
+    fn read(bytes: &[u8]) -> Result<Vec<(u32, u8)>, LtxError> {
+        let mut decoder = LitestreamDecoder::new(bytes)?;
+        assert_eq!(decoder.header().node_id, Checksum::FLAG | 7);
+        let (mut pages, mut page) = (Vec::new(), Vec::new());
+        while let Some(pgno) = decoder.next_page(&mut page)? {
+            pages.push((pgno, page[65_535]));
+        }
+        decoder.finish()?;
+        Ok(pages)
+    }
+
+    #[test]
+    fn what_is_written_is_read() {
+        assert_eq!(read(&file()).unwrap(), [(1, 1), (2, 2), (3, 3)]);
+    }
+
+    #[test]
+    fn a_changed_or_shortened_file_is_refused() {
+        let file = file();
+        for at in [300, file.len() - 30, file.len() - 1] {
+            let mut changed = file.clone();
+            changed[at] ^= 1;
+            assert!(read(&changed).is_err(), "{at}");
+            assert!(read(&file[..at]).is_err(), "{at}");
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! The members of the cluster: who belongs to it, who leads it, and how both change.
+//!
+//! [`Roster`] is this node's list of the members, and [`Leaders`] tracks who leads. [`NodeGroup`] presents both to the
+//! write path. [`Membership`] combines them with Raft and the mesh. It carries out operators' requests, admits new
+//! nodes, renews certificates, and runs the node's periodic checks as [`Tasks`].
+//!
+//! Promises: a cluster is founded only once, and a node that is a stale copy stops (one-history). The leader refuses a
+//! change that would cost the cluster its quorum. A change that has to wait holds up no other.
+//!
+//! May depend on: `files`, `blocks`, `commit`, `raft`, `store`, `mesh`, `cluster`, `core`.
+#![forbid(unsafe_code)]
+
+mod address;
+mod administration;
+mod admission;
+mod blocks;
+mod caretaker;
+mod certificates;
+mod commit_pause;
+mod founding;
+mod group;
+mod leader_history;
+mod leaders;
+mod membership;
+mod mesh;
+pub mod methods;
+mod peer_watch;
+mod raft_port;
+mod reconciling;
+mod resizing;
+mod roster;
+mod rotation;
+mod stale_copy;
+mod steps;
+mod switchover;
+mod tasks;
+mod tls_files;
+
+pub use caretaker::{follow_members, listen_for_removal, maintain_membership, tell_mesh};
+pub use certificates::Certificates;
+pub use founding::{FirstStep, Found, file_of, first_step, known_members, remember, remembered};
+pub use group::NodeGroup;
+pub use leader_history::LeaderHistory;
+pub use leaders::Leaders;
+pub use membership::Membership;
+pub use mesh::make_mesh;
+pub use peer_watch::watch_peers;
+pub use raft_port::{RaftPort, leadership_of};
+pub use roster::{Known, MEMBERS_FILE, Named, Roster};
+pub use stale_copy::DuplicateNode;
+pub use tasks::Tasks;
+pub use tls_files::TlsFileError;

@@ -1,0 +1,73 @@
+//! The connections between the nodes: mutual TLS over one port.
+//!
+//! [`Mesh::call`] sends a request and waits for the answer. [`Mesh::connect`] opens a stream of
+//! frames. [`Mesh::peer_events`] tells when the process of another node has died.
+//!
+//! What it promises:
+//! - **authenticated-access**: nobody gets past the handshake without a certificate of this cluster's CA
+//!   for a configured member. The node that connects also checks the name of the other one,
+//!   whatever its address.
+//! - **bounded-answer**: connecting, the handshake, a frame that has begun, a write that the other
+//!   side does not read, and a call all end after a known time. Only the wait for the next frame
+//!   has no limit of its own ([`FrameReceiver::recv`]).
+//!
+//! A node that is not a member yet joins with a token ([`JoinHandler`]).
+//!
+//! # How a connection begins
+//! 1. TCP, without Nagle's algorithm, and with a limit for the time that sent bytes stay
+//!    unacknowledged.
+//! 2. TLS 1.3. ALPN tells the [`Purpose`]. Both sides show a certificate whose only DNS name is
+//!    `<node>.<cluster>.litefs.internal`.
+//! 3. The node that connects sends a hello: version, its own id, and the id that it wants to reach.
+//!    The other one answers with its version and a verdict. Later versions append more
+//!    (`greeting.rs`), which earlier ones ignore.
+//! 4. Frames in both directions: a length (4 bytes, big-endian), then that many bytes.
+
+mod calls;
+mod connection;
+mod error;
+mod framing;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
+mod greeting;
+mod handler;
+pub mod http;
+mod identity;
+mod joining;
+mod link;
+mod listen;
+mod members;
+mod node;
+mod outgoing;
+mod purpose;
+pub mod relay;
+mod shared;
+#[cfg(test)]
+mod tests;
+mod tls;
+mod unverified;
+
+pub use calls::unknown_method::unknown_method;
+pub use error::{CallError, MeshError, Rejection};
+pub use framing::frame::{Connection, FrameError, FrameReceiver, FrameSender};
+pub use framing::log_throttle::LogThrottle;
+pub use greeting::{LogMembers, Stranger};
+pub use handler::{HandlerError, Handlers, NoStreams, RpcHandler, StreamHandler};
+pub use identity::ca::{
+    Ca, CaError, Identity, certificate_dates, certificate_expires, request_certificate,
+    write_private, write_public,
+};
+use identity::names::IdentityNameError;
+pub use identity::token::{JoinToken, TokenError, ca_sha256, secret_sha256};
+pub use joining::exchange::{JoinError, ask_to_join};
+pub use joining::messages::{
+    Admission, CLOCK_OFF, JoinAnswer, JoinHandler, JoinRequest, Member, NoJoins,
+};
+pub use link::{PeerEvent, PeerEventKind};
+pub use listen::Listening;
+pub use members::Peer;
+pub use node::{Mesh, MeshConfig};
+pub use outgoing::{agent_for, certificate_advice};
+pub use purpose::Purpose;
+pub use tls::is_signed_by;
+pub use unverified::unverified_tls;

@@ -1,0 +1,317 @@
+//! A node: what it starts, in which order, and how it stops.
+//!
+//! [`run`] opens the data directory. [`start`] then starts what every node has: the store, the mesh, the write path
+//! ([`wiring`]), Raft, which replays its log into the databases, and the background tasks. Then the engine serves. The
+//! embedded engine mounts the databases ([`engines::embedded`]), and the other one supervises LiteFS
+//! ([`engines::litefs`]). Both open the API last, and report to systemd that the node is ready.
+//!
+//! A stop has the reverse order. The engine refuses new work and lets transactions finish. It hands the leadership
+//! over, so that no statement fails on other nodes, and closes the API and the mount. Then [`Parts::stop`] makes the
+//! databases durable, and ends the tasks, Raft and the mesh.
+//!
+//! May depend on: `members`, `api`, `mount`, `backup`, `events`, `files`, `blocks`, `litefs`, `commit`, `raft`,
+//! `store`, `mesh`, `cluster`, `core`. It decides nothing about data.
+#![forbid(unsafe_code)]
+
+mod accounts;
+mod applications;
+mod backup;
+mod block_count;
+mod console;
+mod conversion;
+mod data_folder;
+mod engines;
+mod error;
+mod events;
+mod fd_store;
+mod fitness;
+mod machine;
+mod parts;
+mod recovery;
+mod restart;
+mod restoration;
+mod rpc;
+mod runtime_config;
+mod safety;
+mod scrub;
+mod sd_status;
+mod settings;
+mod signals;
+mod standing;
+pub mod wiring;
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::watch::{Sender, channel as watch_channel};
+
+pub use block_count::BlockCount;
+pub use conversion::{Conversion, ConvertError, Converted, Part, convert};
+pub use data_folder::{BLOCKS, DataFolder, DataFolderError};
+use engines::{Ended, embedded, litefs};
+pub use error::{Blame, NodeError};
+pub use fd_store::{MOUNT_DESCRIPTOR, is_followed};
+use parts::Parts;
+pub use recovery::{Recovered, recover, who_answers};
+pub use restoration::{FirstDatabase, found_with};
+use runtime_config::RuntimeConfig;
+pub use signals::Hangup;
+use signals::StopSignals;
+use wiring::Wiring;
+
+use litefs_py_base::NodeId;
+use litefs_py_base::config::{Config, LogLevel};
+use litefs_py_blocks::Blocks;
+use litefs_py_commit::AllDatabases;
+pub use litefs_py_litefs::run_guard as run_litefs_guard;
+use litefs_py_members::{
+    self as members, Certificates, FirstStep, LeaderHistory, Leaders, Membership, NodeGroup,
+    Roster, Tasks,
+};
+pub use litefs_py_members::{file_of as founding_file, known_members};
+pub use litefs_py_mount::{
+    BareRecord, Protection, aside_of, clear_litefs, clear_mount, end_by_force, is_fuse_mounted,
+    run_mount_helper,
+};
+use litefs_py_mount::{InheritedMount, PausedMount};
+use litefs_py_raft::{RaftNode, has_log};
+
+/// How long a stopping node goes on applying what its log has.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Runs a node until SIGTERM, SIGINT or SIGHUP. `set_level` changes which messages are logged.
+///
+/// # Errors
+/// The node could not start, or a failure stopped it.
+pub async fn run(config: Config, set_level: fn(LogLevel)) -> Result<(), NodeError> {
+    let mut signals = StopSignals::new()?;
+    let has_files = standing::known_mount_mode(&config).unwrap_or(true);
+    let inherited = fd_store::inherited(&config, has_files);
+    let opened = restart::open_data_folder(&config, inherited.is_some()).await;
+    let folder = opened
+        .inspect_err(|why| fd_store::end_mount_if_final(&config, inherited.is_some(), why))?;
+    keep_private(&config);
+    set_level(RuntimeConfig::open(&folder, config.clone()).running().log.level);
+
+    let (parts, runtime_config) = start(&config, folder, inherited).await?;
+    let config = runtime_config.running();
+    let ended = match &parts.litefs {
+        None => embedded::run(&config, &parts, &runtime_config, &mut signals, set_level).await?,
+        Some(litefs) => {
+            litefs::run(&config, &parts, litefs, &runtime_config, &mut signals, set_level).await?
+        }
+    };
+
+    if matches!(ended, Ended::Restart) {
+        parts.stop_for_restart().await;
+        return Ok(());
+    }
+    let replayed = !matches!(ended, Ended::BeforeReplay);
+    let folder = parts.stop(if replayed { APPLY_TIMEOUT } else { Duration::ZERO }).await;
+    match ended {
+        Ended::BeforeReplay | Ended::Restart => Ok(()),
+        Ended::Stopped(outcome) => outcome,
+        Ended::Removed(why) => {
+            let kept = folder.leave(&why)?.display().to_string();
+            Err(DataFolderError::Removed { why, kept }.into())
+        }
+    }
+}
+
+/// Restricts the data directory to its owner. It has the content of all databases and files, whatever their own modes
+/// are.
+fn keep_private(config: &Config) {
+    let path = config.data_dir.display();
+    if config.api.socket.starts_with(&config.data_dir) {
+        tracing::warn!(%path, "the data directory keeps its mode, because api.socket lies in it; move the socket");
+    } else if let Err(error) = DataFolder::make(&config.data_dir) {
+        tracing::warn!(%path, %error, "other users may be able to read the data directory; give it the mode 0700");
+    }
+}
+
+/// Starts what every node has, whichever its engine.
+///
+/// With `engine: litefs` there is an `AllDatabases` with its write path, too, but it has no databases. Raft needs it
+/// as the replica of its log, and it lists, exports and drops what was set aside in the data directory. Without
+/// databases it does nothing else, and to make it optional would complicate everything that manages the members.
+async fn start(
+    config: &Config,
+    folder: DataFolder,
+    inherited: Option<InheritedMount>,
+) -> Result<(Parts, Arc<RuntimeConfig>), NodeError> {
+    let me = NodeId(config.node.id);
+    let tasks = Tasks::default();
+
+    let mut can_resume = inherited.is_some();
+    let (store, recovered) = wiring::open_store(folder.path(), can_resume, |why| {
+        fd_store::end_inherited_mount(&config.mount.path, why);
+        can_resume = false;
+    })?;
+    let inherited = inherited.filter(|_| can_resume);
+    for (aside, why) in &recovered.set_aside {
+        tracing::error!(kept = %aside.folder.display(), %why, "a database was set aside");
+    }
+
+    let (roster, founded) = open_roster(config, &folder)?;
+    let certificates = Arc::new(Certificates::read(config)?);
+    let mesh = members::make_mesh(config, &roster, &certificates)?;
+    let mut file = config.clone();
+    file.mount.files =
+        Some(standing::decide_mount_mode(config, &mesh, roster.others(me), founded).await);
+    let runtime_config = Arc::new(RuntimeConfig::open(&folder, file));
+    let config = &runtime_config.running();
+
+    // The databases come before Raft, which replays its log into them.
+    let staged =
+        wiring::open_staged(folder.path()).map_err(NodeError::io("open the staged files"))?;
+    let group =
+        NodeGroup::new(me, roster.clone(), mesh.clone(), staged.clone(), config.raft.heartbeat);
+    let wiring = Wiring {
+        data_dir: folder.path(),
+        boot: folder.boot(),
+        settings: settings::write_settings(config),
+        group: Arc::clone(&group) as _,
+        links: Arc::new(mesh.clone()),
+    };
+    let names = Arc::clone(&roster);
+    let name_of = move |id| names.now().members.get(&id).map(|member| member.name.clone());
+    let (databases, blocks) = wiring.build(store, recovered.databases, name_of);
+    let time_left = inherited.as_ref().map(InheritedMount::time_left);
+    let paused_mount =
+        Arc::new(Mutex::new(resume(config, &folder, &databases, &blocks, inherited)?));
+    if let Some(time_left) = time_left {
+        let (paused, databases) = (Arc::clone(&paused_mount), Arc::clone(&databases));
+        tasks.spawn(embedded::end_late_mount(paused, databases, time_left));
+    }
+    let service = wiring::write_service(&databases);
+    let (failure, failed) = watch_channel(None);
+    let raft_config = settings::raft_config(config, &folder, &roster, founded, failure.clone());
+    let recorder = events::Recorder::new(Arc::clone(&databases) as _, folder.part("events"));
+    let raft =
+        Arc::new(RaftNode::start(raft_config, mesh.clone(), recorder.clone(), staged).await?);
+    group.follow(Arc::clone(&raft), &tasks);
+    litefs::check_engine(config, &folder, &raft.state())?;
+    let litefs = litefs::build(config, &folder, &mesh, &raft);
+
+    // The other nodes can connect from here on.
+    let leaders = Leaders::new(
+        me,
+        Arc::clone(&roster),
+        config.raft.election_timeout_max,
+        LeaderHistory::open(folder.part("history")),
+        Arc::clone(&raft),
+        mesh.clone(),
+        tasks.clone(),
+    );
+    let membership = Arc::new(Membership {
+        me,
+        config: config.clone(),
+        mesh: mesh.clone(),
+        raft: Arc::clone(&raft),
+        group: Arc::clone(&group),
+        leaders,
+        roster,
+        certificates,
+        databases,
+        arbiter: Arc::clone(&service.arbiter),
+        blocks,
+        files: OnceLock::new(),
+        busy: tokio::sync::Mutex::default(),
+        wait_reasons: parking_lot::Mutex::default(),
+        removed: Sender::default(),
+        tasks: tasks.clone(),
+    });
+    members::tell_mesh(&membership);
+    tasks.spawn(members::follow_members(Arc::clone(&membership)));
+    let services = services(&membership, recorder, &folder, &runtime_config);
+    let handlers = rpc::handlers(&raft, service, &membership, services.clone(), litefs.clone());
+    let listening = mesh.listen_on(&config.mesh.listen.to_string(), handlers).await?;
+    membership.check_for_duplicate().await?;
+    spawn_tasks(&membership, time_left.is_some(), &failure);
+    let parts = Parts {
+        folder,
+        group,
+        membership,
+        services,
+        listening,
+        paused_mount,
+        litefs,
+        failure: failed,
+        tasks,
+    };
+    Ok((parts, runtime_config))
+}
+
+/// The members, and whether the cluster is known to be founded. Fails if this node would found it a second time.
+fn open_roster(config: &Config, folder: &DataFolder) -> Result<(Arc<Roster>, bool), NodeError> {
+    let remembered = members::remembered(config);
+    let founded = remembered.is_some();
+    let roster = Arc::new(Roster::open(config, folder.part(members::MEMBERS_FILE), remembered));
+    let first_step = members::first_step(members::Found {
+        has_log: has_log(&folder.part("raft")),
+        is_configured: config.bootstrap,
+        was_founded: founded,
+        others: roster.other_voters(NodeId(config.node.id)).len(),
+    });
+    if first_step == FirstStep::Stop {
+        let remembered = founding_file(&config.mesh.tls.cert).display().to_string();
+        return Err(NodeError::Lost { remembered });
+    }
+    Ok((roster, founded))
+}
+
+fn services(
+    membership: &Arc<Membership>,
+    recorder: Arc<events::Recorder>,
+    folder: &DataFolder,
+    config: &Arc<RuntimeConfig>,
+) -> rpc::Services {
+    let events = Arc::new(events::EventSource { membership: Arc::clone(membership), recorder });
+    let fitness = fitness::Fitness::start(membership, folder.part("identity"));
+    rpc::Services {
+        applications: applications::ApplicationService::start(membership, &fitness),
+        backups: backup::Backups::new(membership),
+        webhooks: events::Webhooks::new(&events, folder.part("webhook-cursors")),
+        events,
+        reports: Arc::default(),
+        survey: safety::Survey::new(membership),
+        standings: standing::Standings::new(membership, config, &fitness, fd_store::is_available()),
+        fitness,
+    }
+}
+
+/// Resumes the databases that applications have open. From now on, changes to them reach the kernel's cache.
+fn resume(
+    config: &Config,
+    folder: &DataFolder,
+    databases: &Arc<AllDatabases>,
+    blocks: &Arc<Blocks>,
+    inherited: Option<InheritedMount>,
+) -> Result<Option<PausedMount>, NodeError> {
+    let Some(inherited) = inherited else { return Ok(None) };
+    let mount_config = embedded::mount_config(config, folder, databases, blocks, true)?;
+    if let Err(error) = databases.resume() {
+        // The next start then makes a new mount.
+        fd_store::end_inherited_mount(&config.mount.path, &error);
+        return Err(error.into());
+    }
+    Ok(Some(inherited.connect(mount_config, Arc::clone(databases) as _)))
+}
+
+/// Starts the background tasks that every node has.
+fn spawn_tasks(membership: &Arc<Membership>, is_resuming: bool, failure: &Sender<Option<String>>) {
+    let Membership { tasks, mesh, raft, arbiter, leaders, config, .. } = &**membership;
+    let shared = || Arc::clone(membership);
+    tasks.spawn(shared().watch_for_duplicates(failure.clone()));
+    tasks.spawn(shared().watch_for_newer_logs());
+    tasks.spawn(members::listen_for_removal(shared()));
+    tasks.spawn(shared().begin_or_fail(is_resuming, failure.clone()));
+    tasks.spawn(Arc::clone(arbiter).run());
+    tasks.spawn(Arc::clone(leaders).follow());
+    tasks.spawn(members::watch_peers(mesh.clone(), Arc::clone(raft), Arc::clone(arbiter)));
+    tasks.spawn(members::maintain_membership(shared()));
+    tasks.spawn(scrub::repair_on_reads(shared()));
+    tasks.spawn(scrub::scrub_unread(shared()));
+    tasks.spawn(scrub::scrub_on_schedule(shared(), config.scrub_interval));
+}

@@ -1,0 +1,69 @@
+//! Raft: every node applies the same log entries in the same order ([`RaftNode`]).
+//!
+//! The crate `commit` proposes entries and is told of each one that is applied ([`Replica`]). The
+//! protocol itself is openraft's. This crate adds the log on disk, the network between the nodes,
+//! snapshots, and the replicated state.
+//!
+//! What it promises:
+//! - **no-lost-ack**: an entry is committed once a majority holds it durably. After a crash a node
+//!   finds again what was durable, or it does not start.
+//! - **one-history**: there is one log, and a proposal is valid only for one leader and its term.
+//! - **one-primary**: each term has at most one leader (Raft paper §5.2). No clock is trusted.
+//! - **caught-up**: only a node whose log has all committed entries can be elected (§5.4.1).
+//! - **bounded-answer**: every wait for another node ends after a known time.
+//! - **converges**: a node that was away gets the entries that it lacks, or a snapshot.
+//! - Rules 6, 7, 10, 11 and 19, where the code names them.
+//!
+//! The crate uses `store` for databases that arrive as files, and
+//! `ltx` for compressed pages and their checksums. No other crate uses openraft. Everything on disk
+//! and between nodes has types and versions of our own.
+#![forbid(unsafe_code)]
+
+mod blocking;
+mod compaction;
+mod config;
+mod error;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
+mod group;
+pub mod links;
+mod log;
+mod membership;
+mod methods;
+mod network;
+mod node;
+mod offline;
+mod page_source;
+mod received_pages;
+mod replica;
+mod snapshot;
+mod spare_streams;
+mod staged_name;
+mod state;
+mod state_file;
+#[cfg(test)]
+mod tests;
+mod transfer_progress;
+mod types;
+mod wire;
+
+pub use config::{Compaction, RaftConfig};
+pub use error::{ProposeError, RaftError};
+pub use group::status::{Leadership, Role};
+pub use log::LogConfig;
+use log::LogError;
+pub use log::staged::{NoStagedFiles, StagedFiles, StagedFolder, stage};
+pub use membership::Membership;
+pub use network::server::RaftHandlers;
+pub use node::RaftNode;
+pub use offline::founding::{found, has_log};
+pub use offline::survivor::{Survivor, go_on_alone, look};
+pub use page_source::Offered;
+pub use page_source::Pages;
+pub use replica::{Applied, Content, IncomingDatabase, Replica, SnapshotDatabase};
+pub use staged_name::StagedName;
+use state_file::StateFileError;
+pub use transfer_progress::DatabaseTransfer;
+pub use transfer_progress::Stage;
+pub use types::{Member, Members};
+use wire::WireError;
