@@ -17,8 +17,8 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: "No node{{ with $labels.cluster }} of {{ . }}{{ end }} leads with a majority; writes wait, reads go on."
-          description: Are a majority of the nodes up, and do they reach each other? `litefs-py status` on any of them.
+          summary: "No node{{ with $labels.cluster }} of {{ . }}{{ end }} leads with a quorum; writes wait, and reads continue."
+          description: Are more than half of the nodes up, and do they reach each other? `litefs-py status` on any of them.
       - alert: LitefsPyNotScraped
         expr: absent(up{job=~"litefs.*"})
         for: 5m
@@ -38,7 +38,7 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} has not heard of a majority."
+          summary: "{{ $labels.instance }} has not heard from a quorum."
           description: It serves reads that get older. Look at its network, and at the other nodes.
       - alert: LitefsPyMemberDown
         expr: litefs_py_members_up < litefs_py_members
@@ -79,7 +79,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: One COMMIT of a hundred takes more than a second on {{ $labels.instance }}.
-          description: The disk or the network of a majority is slow.
+          description: The disk or the network of a quorum is slow.
       - alert: LitefsPyWalKept
         expr: litefs_py_database_wal_bytes > 1e9
         for: 10m
@@ -112,13 +112,13 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} set a database aside."
-          description: It is in aside/ of the data folder, and stays there until somebody has looked at it.
+          description: It is in aside/ of the data directory, and stays there until somebody has looked at it.
       - alert: LitefsPyBackupBehind
         expr: max by (cluster, target) (litefs_py_backup_behind_seconds) > 600
         labels: { severity: critical }
         annotations:
           summary: "The backup to {{ $labels.target }} is more than ten minutes behind."
-          description: litefs-py backup status says why. Nothing is lost while the cluster has its majority.
+          description: litefs-py backup status says why. Nothing is lost while the cluster has a quorum.
       - alert: LitefsPyBackupDrillFailed
         expr: max by (cluster, target) (litefs_py_backup_drill_failed) > 0
         labels: { severity: critical }

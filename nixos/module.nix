@@ -67,7 +67,7 @@ let
     };
 
   backupTarget = section {
-    url = option types.str "`file:///PATH` or `s3://BUCKET/FOLDER?region=REGION`.";
+    url = option types.str "`file:///PATH` or `s3://BUCKET/PREFIX?region=REGION`.";
     credentials = text "For S3: a file like `~/.aws/credentials`; not in the store.";
     key_file = text "File with the key that encrypts the backup; not in the store.";
   };
@@ -234,7 +234,7 @@ in
       example = "/persist/litefs-py/config.yml";
       description = ''
         The machine's own configuration, with certificates and key in `tls` beside it. A node that loses them has to join
-        anew: if `/etc` is read-only or does not survive a boot, name a folder that stays.
+        again, so if `/etc` is read-only or does not survive a boot, name a directory that does.
       '';
     };
 
@@ -283,7 +283,7 @@ in
               )
             );
           };
-          data_dir = string "/var/lib/litefs-py" "Folder of all that the node keeps.";
+          data_dir = string "/var/lib/litefs-py" "The directory in which the node stores its data.";
           backup = optional backup "Continuous backup (docs/backup.md).";
           webhooks = optional (types.listOf webhook) "Where events go (docs/events.md).";
           mount = mkOption {
@@ -297,7 +297,7 @@ in
                 group = string "root" "Group of the files.";
                 mode = text "Mode of the files, in octal, as text.";
                 files = optional types.bool ''
-                  Whether the mount also takes folders and ordinary files; the same on all machines. With `null` a cluster
+                  Whether the mount also takes directories and ordinary files; the same on all machines. With `null` a cluster
                   keeps the mode that it has.
                 '';
                 exec = optional types.bool ''

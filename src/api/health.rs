@@ -62,7 +62,7 @@ pub(super) async fn primary(State(engine): Shared) -> Response {
     let status = engine.status();
     let reason = not_serving(&status)
         .or((status.role != Role::Primary).then_some("this node is a replica"))
-        .or((!status.quorum.ok).then_some("no majority of the nodes answers"));
+        .or((!status.quorum.ok).then_some("no quorum answers"));
     answer(&status, reason)
 }
 

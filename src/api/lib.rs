@@ -8,8 +8,7 @@
 //! - bounded-answer: every request is answered or refused within a known time, and the number of connections is
 //!   limited. Only a stream of events has no end.
 //!
-//! May know: the traits `Engine` and `Console` of `core`, and its own trait `Applications`. Through these it asks the
-//! node for everything.
+//! It asks the node for everything through the traits `Engine` and `Console` of `base`, and its own trait `Applications`.
 #![forbid(unsafe_code)]
 
 mod access;

@@ -129,7 +129,7 @@ pub fn drill(
             if let Some(own) = position_of(name)
                 .filter(|own| own.txid == plan.position.txid && *own != plan.position)
             {
-                let why = format!("it leads to {}, and this node has {own}", plan.position);
+                let why = format!("it results in {}, and this node has {own}", plan.position);
                 return Err(BackupError::Damaged { place: target.place(&line.folder(name)), why });
             }
             prepare_folder(scratch, plan.bytes())?;

@@ -19,12 +19,12 @@ pub enum BackupError {
     Storage { what: &'static str, place: String, why: String },
     #[error(
         "{url:?} is not a valid target: write file:// and the path of a directory, such as file:///mnt/backup, \
-         or s3://BUCKET/FOLDER"
+         or s3://BUCKET/PREFIX"
     )]
     Url { url: String },
     #[error(
-        "{url:?} is not a valid target: {why}; write s3://BUCKET/FOLDER?region=REGION, or \
-         s3://BUCKET/FOLDER?endpoint=https://HOST:9000"
+        "{url:?} is not a valid target: {why}; write s3://BUCKET/PREFIX?region=REGION, or \
+         s3://BUCKET/PREFIX?endpoint=https://HOST:9000"
     )]
     BucketUrl { url: String, why: String },
     #[error(
@@ -63,9 +63,9 @@ pub enum BackupError {
     Newer { place: String },
     #[error("another node has claimed {place}, or its catalog is gone")]
     Displaced { place: String },
-    #[error("the backup waits for a majority of the nodes: {0}")]
+    #[error("the backup waits for a quorum: {0}")]
     NoMajority(String),
-    #[error("no majority of the nodes has clocks within 10 s of each other; set the clocks (NTP)")]
+    #[error("no quorum has clocks within 10 s of each other; set the clocks (NTP)")]
     ClocksApart,
     #[error(
         "{place} was last written at {written}, and the clock says {now}; set the clocks (NTP), or use \

@@ -7,8 +7,6 @@
 //! Litestream. A [`drill`] restores everything, to prove that it can be done.
 //!
 //! Everything here blocks. The node gives it threads, and a [`Cluster`].
-//!
-//! May know: `blocks`, `store`, `ltx`, `core`; `mesh` for requests to S3.
 #![forbid(unsafe_code)]
 
 mod claims;

@@ -3,8 +3,6 @@
 //! A [`Block`] has up to 4 MiB of one file. Each node keeps its blocks in a [`BlockStore`]. [`Blocks`] sends a block to
 //! a quorum, and fetches one that this node lacks. Blocks travel over connections of their own, and never through the
 //! Raft log. This crate does not know which blocks are in use: the tree says that.
-//!
-//! May know: `store` for durable files, and the network of `raft` and `mesh`.
 #![forbid(unsafe_code)]
 
 mod aside;

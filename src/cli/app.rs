@@ -137,7 +137,7 @@ fn report(named: &Named, status: &ApplicationStatus, is_done: bool) -> Result<St
     let line = format!("{} is {}{place}", status.name, status.state.word());
     if !is_done {
         let why = views::trouble(status)
-            .unwrap_or_else(|| "litefs-py app list shows how it goes on".to_owned());
+            .unwrap_or_else(|| "litefs-py app list shows how it continues".to_owned());
         return Err(Failure::new(Exit::Unavailable, format!("{line}; {why}")));
     }
     if named.common.json { json(status) } else { Ok(line + "\n") }

@@ -142,7 +142,7 @@ fn shown(to: EngineKind, converted: &Converted) -> String {
             "The cluster begins with this node's data: start it first, or with the others.\n"
         }
         Some(Part::Newcomer) => {
-            "The node takes what the founder has (bootstrap: true), and keeps the pages that are the same.\n"
+            "The node takes the databases of the node with bootstrap: true, and keeps the pages that are the same.\n"
         }
         None => "",
     };

@@ -3,8 +3,6 @@
 //! Subcommands ask a running node over its HTTP API: through the Unix socket that the node's configuration names,
 //! or at a URL. An error is one line that says what failed, on what, and what to do. Exit codes are those of
 //! sysexits(3).
-//!
-//! May know: what `node`, `guard` and `api` export, and the configuration.
 #![forbid(unsafe_code)]
 
 mod app;

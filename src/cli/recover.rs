@@ -36,7 +36,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         let (answer, is_majority) = asked.unwrap_or_default();
         if is_majority {
             let why = format!(
-                "{} answer, and are a majority: the cluster is not lost. Start this node; or, if its data is \
+                "{} answer, and are a quorum: the cluster is not lost. Start this node; or, if its data is \
                  damaged: litefs-py member remove {} there, and litefs-py join --replace here",
                 answer.join(", "),
                 config.node.name

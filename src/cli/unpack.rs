@@ -17,7 +17,7 @@ pub struct Args {
     #[arg(value_name = "FILE")]
     tree: PathBuf,
     /// The directory to create.
-    #[arg(value_name = "FOLDER")]
+    #[arg(value_name = "DIR")]
     folder: PathBuf,
     #[command(flatten)]
     source: SourceArgs,
@@ -59,6 +59,6 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         }
     })?;
     print(&format!(
-        "{count} files and folders in {folder}; databases are empty files there, and are restored by their names\n"
+        "{count} files and directories in {folder}; databases are empty files there, and are restored by their names\n"
     ))
 }

@@ -9,8 +9,6 @@
 //! Promises kept here: no-lost-ack and invisible-until-committed (the commit point is withheld until
 //! the verdict), one-history (each transaction carries the position it was made on), bounded-answer
 //! (every wait has a deadline), readers-go-on (nothing here waits on a reader in WAL mode).
-//!
-//! May know: raft, store, cluster, capture, locks, mesh's calls through [`consensus::group`].
 #![forbid(unsafe_code)]
 
 mod announcements;

@@ -141,7 +141,7 @@ impl AllDatabases {
         let shared = self.shared();
         loop {
             if !self.hears_majority() || Instant::now() >= deadline {
-                return Err(unavailable("no majority of the nodes answers in time"));
+                return Err(unavailable("no quorum answers in time"));
             }
             let Some(database) = self.find(name) else { return Ok(Turn(None)) };
             database.step(gate::Event::AskAhead);
@@ -239,9 +239,7 @@ impl AllDatabases {
                 Ok(Event::Verdict { verdict, .. }) => return Ok(verdict),
                 Err(RecvTimeoutError::Timeout) if self.hears_majority() => {}
                 _ => {
-                    return Err(unavailable(
-                        "no majority answered in time, and the outcome is open",
-                    ));
+                    return Err(unavailable("no quorum answered in time, and the outcome is open"));
                 }
             }
         }

@@ -4,8 +4,6 @@
 //! its id. All nodes apply the same entries, so a client can go on at any node after the last id that it got. Each node
 //! keeps the newest events in its [`Backlog`], in memory and in a file. For a webhook the cluster is that client: its
 //! [`Cursors`] say how far each [`Webhook`] has acknowledged.
-//!
-//! May know: `cluster`; `store` for durable files; `mesh` for the provider of its cryptography.
 #![forbid(unsafe_code)]
 
 mod backlog;

@@ -8,8 +8,6 @@
 //! the other.
 //!
 //! Calls that wait for other nodes are `async`, and run on any executor. Their changes go through one [`queue`].
-//!
-//! May know: `commit`, `blocks`, `store`, `locks`.
 #![forbid(unsafe_code)]
 
 mod adoption;

@@ -8,7 +8,7 @@
 //! The guard decides nothing about data. The log refuses the writes of an instance that has lost its grant, whatever
 //! the guard does (one-instance).
 //!
-//! May know: `mesh` and `core`. It reaches its node through the trait [`Node`], which `cli` implements.
+//! It reaches its node through the trait [`Node`], which `cli` implements.
 
 mod address;
 mod clock;

@@ -40,8 +40,6 @@
 //! - authenticated-access: everything listens on 127.0.0.1. Between nodes, LiteFS's traffic goes through
 //!   the mesh ([`tunnel`]).
 //! - converges: LiteFS is restarted whenever it exits.
-//!
-//! May know: `raft`, `mesh`, `cluster`; and for LiteFS's data directory `store`, `ltx` and `sqlite`.
 #![forbid(unsafe_code)]
 
 mod answers;

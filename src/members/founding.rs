@@ -39,7 +39,7 @@ pub fn file_of(certificate: &Path) -> PathBuf {
     certificate.with_extension("cluster")
 }
 
-/// The members of the cluster, if it was founded before.
+/// The members of the cluster, if it was created before.
 pub fn remembered(config: &Config) -> Option<Known> {
     let path = file_of(&config.mesh.tls.cert);
     let bytes = std::fs::read(&path).ok()?;

@@ -6,8 +6,6 @@
 //!
 //! Promises: a cluster is founded only once, and a node that is a stale copy stops (one-history). The leader refuses a
 //! change that would cost the cluster its quorum. A change that has to wait holds up no other.
-//!
-//! May depend on: `files`, `blocks`, `commit`, `raft`, `store`, `mesh`, `cluster`, `core`.
 #![forbid(unsafe_code)]
 
 mod address;

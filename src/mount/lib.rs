@@ -39,8 +39,6 @@
 //! - Never use the file on a FUSE worker, of which there are only two, or under a lock that `read` or `write` needs.
 //! - If the file is not mapped, close it before [`Mount::stop`]. Otherwise that waits for it and then aborts the
 //!   connection, after which a mapping is unusable too.
-//!
-//! May know: `core`, `fuse`, `files`, `commit::file_api`.
 #![forbid(unsafe_code)]
 
 mod bare;

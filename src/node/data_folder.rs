@@ -152,7 +152,7 @@ impl DataFolder {
             Some(found) if found.format > FORMAT => {
                 return Err(DataFolderError::Newer { path: path.into(), found: found.format });
             }
-            Some(found) if found == wanted => put_back(path, &found).map_err(failed("mend"))?,
+            Some(found) if found == wanted => put_back(path, &found).map_err(failed("repair"))?,
             Some(found) => {
                 set_aside(path, &found).map_err(failed("set aside"))?;
                 write_identity(path, &wanted).map_err(failed("write the identity of"))?;
@@ -202,7 +202,7 @@ impl DataFolder {
         let Some(found) = read_identity(path)? else {
             // The data of a removed node is set aside already.
             if path.join(REMOVED).exists() {
-                remove(path, REMOVED).map_err(failed("begin anew in"))?;
+                remove(path, REMOVED).map_err(failed("start over in"))?;
             }
             return Ok(None);
         };
@@ -210,7 +210,7 @@ impl DataFolder {
         let aside = aside_of(path, &found).map_err(failed("set aside"))?;
         move_history(path, &aside).map_err(failed("set aside"))?;
         for mark in [REMOVED, NEWCOMER] {
-            remove(path, mark).map_err(failed("begin anew in"))?;
+            remove(path, mark).map_err(failed("start over in"))?;
         }
         Ok(Some(aside))
     }

@@ -31,7 +31,7 @@ pub enum NodeError {
     )]
     OtherEngine { path: String, found: &'static str, wanted: &'static str },
     #[error(
-        "this node's data directory has no log, and its cluster was founded before, with no other member that \
+        "this node's data directory has no log, and its cluster was created before, with no other member that \
          is known ({remembered}): put its data back from a backup; or begin a new cluster with litefs-py \
          init --replace; or, if others are members, litefs-py member remove it there, and litefs-py join \
          --replace"

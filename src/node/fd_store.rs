@@ -87,7 +87,7 @@ pub fn store(mount: &Mount) {
         sd_notify::notify_with_fds(&states, &descriptors)
     });
     match stored {
-        Ok(()) => tracing::info!("applications go on if this node is restarted"),
+        Ok(()) => tracing::info!("applications continue if this node is restarted"),
         Err(error) => tracing::warn!(%error, "the mount cannot be kept over a restart"),
     }
 }

@@ -9,8 +9,7 @@
 //! over, so that no statement fails on other nodes, and closes the API and the mount. Then [`Parts::stop`] makes the
 //! databases durable, and ends the tasks, Raft and the mesh.
 //!
-//! May depend on: `members`, `api`, `mount`, `backup`, `events`, `files`, `blocks`, `litefs`, `commit`, `raft`,
-//! `store`, `mesh`, `cluster`, `core`. It decides nothing about data.
+//! It decides nothing about data.
 #![forbid(unsafe_code)]
 
 mod accounts;

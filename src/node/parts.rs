@@ -80,7 +80,7 @@ impl Parts {
             Ok(Some(Err(error))) => {
                 tracing::warn!(%error, "leadership not handed over; the other nodes elect a leader");
             }
-            Ok(None) => tracing::info!("no majority is left that could take the leadership"),
+            Ok(None) => tracing::info!("no quorum is left that could take the leadership"),
             Err(_) => {
                 tracing::warn!(
                     "leadership not handed over in time; the other nodes elect a leader"

@@ -70,12 +70,12 @@ impl Majority {
     fn update(&mut self, ok: bool) {
         match (ok, self.lost_since) {
             (false, None) if self.had_one => {
-                tracing::warn!("no majority of the members answers: reads go on, writes wait");
+                tracing::warn!("no quorum answers: reads continue, writes wait");
                 self.lost_since = Some(Instant::now());
             }
             (true, Some(since)) => {
                 let seconds = since.elapsed().as_secs();
-                tracing::info!("a majority answers again, after {seconds} s");
+                tracing::info!("a quorum answers again, after {seconds} s");
                 self.lost_since = None;
             }
             _ => {}
@@ -97,7 +97,7 @@ fn status_line(status: &Status, databases: &[DatabaseStatus]) -> String {
     let _ = match (status.role, &status.leader) {
         (Role::Replica, Some(leader)) => write!(line, ", leader {leader}"),
         (Role::Replica, None) => write!(line, ", no leader"),
-        (Role::Primary, _) if !status.quorum.ok => write!(line, ", NO MAJORITY"),
+        (Role::Primary, _) if !status.quorum.ok => write!(line, ", NO QUORUM"),
         (Role::Primary, _) => Ok(()),
     };
     let _ = match status.lag_ms {

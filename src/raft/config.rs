@@ -28,7 +28,7 @@ pub struct RaftConfig {
     /// The number of this node was never used before. So it cannot have lost anything, and takes
     /// part at once.
     pub newcomer: bool,
-    /// The cluster was founded before: this node never founds another one, whatever the others say.
+    /// The cluster was created before: this node never founds another one, whatever the others say.
     pub founded: bool,
     /// The node neither founds a group nor campaigns before [`super::RaftNode::begin`].
     pub waits: bool,

@@ -4,8 +4,6 @@
 //! A restore first finds the [`Contents`] that the path had. It then [`downloads`] all that it needs into a
 //! [`Workspace`] and checks it, and only then changes the destination. The workspace outlasts an interruption, so the
 //! same command resumes. Everything here blocks, and runs in the command's process, not in a node.
-//!
-//! May know: `backup`, `files`, `blocks`, `store`.
 #![forbid(unsafe_code)]
 
 mod contents;

@@ -4,8 +4,7 @@
 
 Medians and ranges as a Markdown table on stdout, every single value in tests/bench/results/<date>.json. All
 nodes and their clients share this machine: absolute figures do not travel, ratios do. Nothing is
-asserted. "reach" is what the project aims for, "got" how far it is; docs/performance.md says how to
-read it.
+asserted. "reach" is what the project aims for, and "got" is how far it is.
 """
 
 import argparse

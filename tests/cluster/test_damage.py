@@ -203,7 +203,7 @@ def test_a_database_is_fetched_when_a_staged_transaction_is_lost(cluster, db):
     cluster.restart(node)
     cluster.same(db)
     assert node.sql(db, "SELECT count(*) FROM t") == [[60]]
-    node.wait_for_log("fetched anew")
+    node.wait_for_log("fetched again")
 
 
 def test_check_names_the_corrupt_copy_while_the_cluster_writes(cluster, db):

@@ -43,7 +43,7 @@ SHOWN = [
     *("application (anything", "data_dir/", "/mnt/backup/app/"),
 ]
 ELSEWHERE = {
-    "make demo": "the step demo runs it, and `make test` runs this",
+    "make demo": "the step demo of `make verify` runs it, and CI runs `make test`",
     "cargo build-for-tests && .venv/bin/python tests/released/record.py": "it writes down a release",
     "make deb": "the steps packages and machines make the package",
     "apt install ./litefs-py": "the step machines installs the package, by vm-tests/debian/package_life.py",
@@ -214,7 +214,7 @@ def test_the_failover_page_runs(cluster):
 
 
 def test_a_rolling_restart_fails_no_statement(cluster):
-    """docs/operations.md, "Upgrades": one node after the other."""
+    """docs/upgrades.md: one node after the other."""
     cluster["n1"].sh("sqlite3 -cmd '.timeout 5000' /litefs/rolling.db 'create table t(node)'")
     for place in cluster.values():
         other = next(one for one in cluster.values() if one is not place)
@@ -246,7 +246,7 @@ def test_an_example_configuration_is_valid(block, tmp_path):
 
 
 def test_make_demo_runs_the_demo():
-    """`make test` runs the demo itself, as a step of its own."""
+    """`make verify` runs the demo itself, as a step of its own."""
     assert "python3 tests/demo/demo.py" in run("make", "--dry-run", "demo", cwd=ROOT).stdout
 
 

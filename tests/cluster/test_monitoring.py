@@ -222,10 +222,10 @@ def test_a_lost_quorum_is_logged(cluster):
     mark = len(node.log())
     for other in others:
         cluster.pause(other)
-    wait_for(lambda: "no majority of the members answers" in node.log()[mark:], 15)
+    wait_for(lambda: "no quorum answers" in node.log()[mark:], 15)
     for other in others:
         cluster.resume(other)
-    wait_for(lambda: "a majority answers again" in node.log()[mark:], 15)
+    wait_for(lambda: "a quorum answers again" in node.log()[mark:], 15)
 
 
 # systemd

@@ -153,7 +153,7 @@ def test_a_bind_mount_of_the_file_alone_fails_with_advice(cluster, db, tmp_path)
     script = 'mount --bind "$1" "$2" && exec sqlite3 "$2" "INSERT INTO t VALUES (1)"'
     answer = run("unshare", "--mount", "sh", "-c", script, "sh", node.db(db), bound, check=False)
     assert "disk I/O error" in answer.stderr
-    node.wait_for_log("Bind the folder")
+    node.wait_for_log("Bind the directory")
 
 
 CLOSES_ITS_LAST_CONNECTION = """

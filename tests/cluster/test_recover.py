@@ -36,7 +36,7 @@ def test_a_cluster_is_recovered_from_one_survivor(three):
         node.start(ready=False)
     wait_for(lambda: first.is_ready() and second.is_ready(), 30, "a majority")
     alive = third.cli(*recover, "--i-accept-data-loss")
-    assert (alive.returncode, "are a majority" in alive.stderr) == (UNAVAILABLE, True), alive
+    assert (alive.returncode, "are a quorum" in alive.stderr) == (UNAVAILABLE, True), alive
     for node in (first, second):
         node.stop(signal.SIGKILL)
     before = {

@@ -37,7 +37,7 @@ tests:
         exp_alerts:
           - exp_labels: { cluster: two, severity: critical }
             exp_annotations:
-              summary: No node of two leads with a majority; writes wait, reads go on.
+              summary: No node of two leads with a quorum; writes wait, and reads continue.
               description: &asked Are a majority of the nodes up, and do they reach each other? `litefs-py status` on any of them.
       - eval_time: 5m
         alertname: LitefsPyNotScraped
@@ -65,7 +65,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical }
             exp_annotations:
-              summary: No node leads with a majority; writes wait, reads go on.
+              summary: No node leads with a quorum; writes wait, and reads continue.
               description: *asked
       - eval_time: 5m
         alertname: LitefsPyDown

@@ -7,6 +7,7 @@ Needs root, /dev/fuse and python/.venv (`make setup`); a minute. VERSION is Carg
 What is there stays as it is: it is what people have.
 """
 
+import argparse
 import json
 import subprocess
 import sys
@@ -60,7 +61,9 @@ def left_on_disk(folder):
 
 
 def main():
-    folder = RELEASED / (sys.argv[1] if sys.argv[1:] else version())
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("version", nargs="?", default=version())
+    folder = RELEASED / parser.parse_args().version
     if folder.exists():
         sys.exit(f"{folder} is there")
     isolation.enter_network_and_mounts()

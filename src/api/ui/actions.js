@@ -77,7 +77,7 @@ const ACTIONS = {
       if (moment) request[isPosition ? "position" : "at"] = withZone(moment);
       let restore = await askAsOperator("restore?timeout=2s", request);
       while (restore && !restore.restored && !restore.failure) {
-        say(`${describeRestore(restore)} That goes on if you close this.`);
+        say(`${describeRestore(restore)} That continues if you close this.`);
         await pause(1e3);
         restore = await ask("restore");
       }

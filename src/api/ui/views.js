@@ -176,7 +176,7 @@ function showHistory() {
       silent: `${old} was silent`,
       switchover: `switchover from ${old}, asked for by ${asked ?? "somebody"}`,
       stopped: `${old} was stopped`,
-      "no-quorum": "there had been no majority",
+      "no-quorum": "there had been no quorum",
       unseen: "no running node saw it",
     }[cause] ?? cause;
   };

@@ -115,7 +115,7 @@ impl Download<'_> {
             return Err(BackupError::Damaged {
                 place: target.place(plan.files.last().map_or("", String::as_str)),
                 why: format!(
-                    "it leads to the checksum {found:016x}, and the cluster had {expected:016x}"
+                    "it results in the checksum {found:016x}, and the cluster had {expected:016x}"
                 ),
             });
         }

@@ -86,7 +86,7 @@ impl Plan {
         let position = position_after(&header);
         // Files without encryption, and those of version 0.1.0, do not say to which database they belong.
         if position.txid == line.position.txid && position != line.position {
-            let why = format!("it leads to {position}, and the catalog has {}", line.position);
+            let why = format!("it results in {position}, and the catalog has {}", line.position);
             return Err(BackupError::Damaged { place: target.place(&folder), why });
         }
         Ok(Self {

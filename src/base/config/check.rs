@@ -265,7 +265,7 @@ fn check_backup(config: &Config, problems: &mut Problems) {
             is_bucket || path.is_some_and(Path::is_absolute),
             format!(
                 "backup.targets: {url:?} is not a valid target: write file:// and the path of a directory, such as \
-                 file:///mnt/backup, or s3://BUCKET/FOLDER"
+                 file:///mnt/backup, or s3://BUCKET/PREFIX"
             ),
         );
         problems.unless(

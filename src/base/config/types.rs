@@ -41,7 +41,7 @@ pub struct Config {
     #[serde(default = "default_wal_warn_bytes", with = "units::size")]
     #[schemars(with = "SizeText")]
     pub wal_warn_bytes: u64,
-    /// How often the node reads all its databases and large files to find corruption, which it repairs from the other
+    /// How often the node reads all its databases and large files to find damage, which it repairs from the other
     /// nodes. Large files are read at 4 MB a second, so a pass over many of them can take up to 30 days. `0s` turns the
     /// scrub off.
     #[serde(default = "default_scrub_interval", with = "units::duration")]
@@ -346,8 +346,8 @@ pub struct BackupSettings {
 #[serde(deny_unknown_fields)]
 pub struct BackupTarget {
     /// The target, which no other cluster may use. Write `file:///mnt/backup` for a directory on another disk or a
-    /// network share, `s3://BUCKET/FOLDER?region=eu-central-1` for Amazon S3, and
-    /// `s3://BUCKET/FOLDER?endpoint=https://HOST:9000` for a compatible service.
+    /// network share, `s3://BUCKET/PREFIX?region=eu-central-1` for Amazon S3, and
+    /// `s3://BUCKET/PREFIX?endpoint=https://HOST:9000` for a compatible service.
     pub url: String,
     /// A file with S3 credentials in the format of `~/.aws/credentials`, whose section `default` is used. If it is not
     /// set, the node reads `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY` from its environment.

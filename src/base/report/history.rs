@@ -72,7 +72,7 @@ impl fmt::Display for LeaderChange {
                 write!(f, "switchover from {before}, asked for by {asked}")
             }
             Cause::Stopped => write!(f, "{before} was stopped"),
-            Cause::NoQuorum => f.write_str("there had been no majority"),
+            Cause::NoQuorum => f.write_str("there had been no quorum"),
             Cause::Unseen => f.write_str("no running node saw it"),
         }
     }

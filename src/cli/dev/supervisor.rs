@@ -216,11 +216,7 @@ impl Cluster<'_> {
         slot.ended = None;
         self.until_ready(&[index]).await?;
         self.write_ready()?;
-        let writes = if self.has_majority() {
-            ""
-        } else {
-            "; writes wait until a majority of the nodes runs"
-        };
+        let writes = if self.has_majority() { "" } else { "; writes wait until a quorum runs" };
         say(&format!("{name} serves again{writes}"));
         Ok(pid)
     }

@@ -27,7 +27,7 @@ const COPY_ON_WRITE: [(u32, &str); 3] =
     [(0x9123_683e, "btrfs"), (0x2fc1_2fc1, "ZFS"), (0xca45_1a4e, "bcachefs")];
 
 pub fn inspect(data: &Path) -> Vec<Check> {
-    let name = "data folder";
+    let name = "data directory";
     let Some(folder) = existing(data) else {
         let found = format!("{}: none of its parent directories exists", data.display());
         return vec![Check::wrong(name, found, "see data_dir in the configuration")];
@@ -73,7 +73,7 @@ fn is_overwritten(folder: &Path) -> bool {
 }
 
 pub fn about_kind(number: u32, overwritten: bool, shown: String, reserves: bool) -> Check {
-    let name = "data folder";
+    let name = "data directory";
     if number == TMPFS {
         return Check::warning(
             name,
@@ -140,7 +140,7 @@ fn speed(sync: Duration) -> Check {
     let name = "disk speed";
     let found = format!("a sync takes {:.2} ms", sync.as_secs_f64() * 1e3);
     if sync > SYNC_TIME_MAX {
-        let advice = "each COMMIT waits for the disks of a majority: an SSD with power-loss \
+        let advice = "each COMMIT waits for the disks of a quorum: an SSD with power-loss \
                       protection syncs in well below a millisecond";
         return Check::warning(name, found, advice);
     }

@@ -126,7 +126,7 @@ pub fn check_request_timeout(limit: Option<u64>, commit: Duration) -> Check {
         name,
         format!("the kernel ends a mount that does not answer for {limit} s"),
         format!(
-            "a COMMIT waits for a majority, {} s and longer (write.commit_timeout), and would take the \
+            "a COMMIT waits for a quorum, {} s and longer (write.commit_timeout), and would take the \
              mount down: sysctl -w fs.fuse.default_request_timeout=0 fs.fuse.max_request_timeout=0, and \
              the same in /etc/sysctl.d",
             commit.as_secs()

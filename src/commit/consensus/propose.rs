@@ -367,7 +367,7 @@ impl Proposer {
         self.indeterminate.fetch_add(1, Ordering::Relaxed);
         tracing::warn!(
             transaction = %id,
-            "indeterminate: no verdict in time; the outcome follows from the log"
+            "indeterminate: no outcome in time; it follows from the log"
         );
         on_event(id, Event::TimedOut);
         true

@@ -295,10 +295,10 @@ impl Storage {
     /// Logs why a reader with a foreign wal-index is refused ([`super::handles`]).
     pub(super) fn refuse_foreign_index(&self, pid: u32) {
         self.refuse(
-            "a database file without its folder",
+            "a database file without its directory",
             pid,
             "a program reads this database, which is in WAL mode, but not its WAL: perhaps the \
-             file alone is bound into a container, where changes would be lost. Bind the folder, \
+             file alone is bound into a container, where changes would be lost. Bind the directory, \
              not the file",
         );
     }

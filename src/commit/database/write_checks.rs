@@ -136,7 +136,7 @@ fn refuse_if_read_beside(storage: &Storage, state: &State) -> Result<(), Errno> 
     storage.refuse(
         "checkpoint",
         state.gate.hold.map_or(0, |hold| hold.pid),
-        "the daemon copies the database beside a program that has it to itself; commits go on, and \
+        "the daemon copies the database beside a program that has it to itself; commits continue, and \
              the program's next checkpoint does the work",
     );
     Err(Errno(libc::EIO))

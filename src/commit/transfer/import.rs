@@ -182,10 +182,8 @@ impl AllDatabases {
             }
             let have = 1 + others.len() - without.len();
             if have * 2 <= 1 + others.len() {
-                let why = format!(
-                    "no majority of the nodes received the file ({}); try again",
-                    without.join("; ")
-                );
+                let why =
+                    format!("no quorum received the file ({}); try again", without.join("; "));
                 return Err(unavailable(name, &why));
             }
             if begun.elapsed() < ROUND_TIMEOUT {
@@ -224,7 +222,7 @@ impl AllDatabases {
                 Err(unavailable(name, &format!("refused: {why}; try again")))
             }
             Ok(Event::TimedOut) => {
-                let why = "no majority answered in time; the import may still succeed, so check whether the database exists before you try again";
+                let why = "no quorum answered in time; the import may still succeed, so check whether the database exists before you try again";
                 Err(unavailable(name, why))
             }
             Ok(Event::NotProposed) | Err(_) => {

@@ -127,10 +127,10 @@ impl AllDatabases {
                 database = %name, why,
                 "the database cannot be opened, and there is no other node to fetch it from. Repair a copy of what \
                  was set aside, or take a backup; remove the database in the mount, and bring it \
-                 in anew by .restore"
+                 back with .restore"
             );
         } else {
-            tracing::error!(database = %name, why, "the database cannot be opened until it is fetched anew from another node");
+            tracing::error!(database = %name, why, "the database cannot be opened until it is fetched again from another node");
         }
     }
 
@@ -151,7 +151,7 @@ impl AllDatabases {
             for database in lost {
                 match self.fetch_from_any(&database).await {
                     Ok(from) => {
-                        tracing::info!(database = %database.name, from = from.0, "fetched anew");
+                        tracing::info!(database = %database.name, from = from.0, "fetched again");
                     }
                     Err(why)
                         if rounds == WARN_AFTER_ROUNDS

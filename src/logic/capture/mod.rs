@@ -4,7 +4,7 @@
 //! until the transaction is committed. It also enforces Rule 8 (a journal that ends without a changed page is not a
 //! transaction) and Rule 20 (at most one transaction for each hold of the write lock).
 //!
-//! It depends only on `sqlite` and `core`, and does no I/O except reading earlier writes through [`ReadAt`]. A capture
+//! It does no I/O except reading earlier writes through [`ReadAt`]. A capture
 //! lasts for one hold of the write lock. After an error or a refusal, the operation fails with EIO and the hold is
 //! doomed (Rule 1), so none of its later operations is carried out.
 

@@ -12,8 +12,6 @@
 //! This module enforces one-history (a transaction is accepted only on its base), Rule 5 (identity and verdicts),
 //! Rule 14, and the cluster's half of Rule 15 (when a write lock is granted and recalled). The promise no-lost-ack
 //! depends on a verdict never changing.
-//!
-//! It depends only on `core`, and uses no I/O, no clock and no tokio.
 
 pub mod applications;
 mod authority;

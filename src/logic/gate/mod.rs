@@ -19,8 +19,6 @@
 //! 3. [`Event::CommitPoint`] says that its transaction is on its way, [`Event::Committed`] that the log
 //!    has it.
 //! 4. [`Event::Unlock`] ends the write: [`Effect::EndWrite`] makes it visible.
-//!
-//! Knows of `core`, `cluster`, `locks`, and SQLite's lock bytes.
 
 mod applying;
 pub mod cluster_lock;

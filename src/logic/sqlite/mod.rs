@@ -4,7 +4,7 @@
 //! This module makes no promises of its own. `capture` and `store` use [`wal_index`] to follow Rule 3 (the daemon
 //! initialises and repairs wal-indexes) and Rule 4 (the append position is read from the live wal-index).
 //!
-//! It depends only on `core`, and does no I/O. It reaches the live wal-index through [`IndexMemory`]. The sources are
+//! It reaches the live wal-index through [`IndexMemory`]. The sources are
 //! SQLite's documents "Database File Format" and "WAL-mode File Format", and its `wal.c` and `pager.c`.
 
 #[cfg(feature = "fuzzing")]

@@ -19,7 +19,7 @@ const SHARE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
 pub enum CursorError {
-    #[error("no majority of the voters keeps its cursor: they are unreachable, or need an upgrade")]
+    #[error("no quorum keeps its cursor: the voters are unreachable, or need an upgrade")]
     NoQuorum,
     #[error("cannot write {}: {source}", path.display())]
     Write { path: PathBuf, source: std::io::Error },

@@ -13,7 +13,7 @@
 //!
 //! If no node that answers has more than the first entry of a group, the group is new, and this
 //! node is a full member at once. For that all nodes must answer, or a majority after
-//! [`NEW_GROUP_DELAY`]. It does not hold where this node knows that its cluster was founded before:
+//! [`NEW_GROUP_DELAY`]. It does not hold where this node knows that its cluster was created before:
 //! then all nodes that answer have lost their log, and only an operator can decide how to go on.
 
 use std::collections::BTreeMap;
@@ -66,7 +66,7 @@ pub struct Joiner {
     pub id: NodeId,
     /// The other members, according to the configuration.
     pub peers: Vec<NodeId>,
-    /// The cluster was founded before.
+    /// The cluster was created before.
     pub founded: bool,
     pub bootstrap: Option<Members>,
     pub applied: Receiver<Option<EntryId>>,
@@ -97,7 +97,7 @@ impl Joiner {
                     if reminded.is_none_or(|at| at.elapsed() >= REMINDER_INTERVAL) {
                         reminded = Some(Instant::now());
                         tracing::error!(
-                            "this cluster was founded before, but no member that answers has \
+                            "this cluster was created before, but no member that answers has \
                              its log: start a member that has it, or continue with one member \
                              alone (litefs-py recover); to begin a new cluster, use litefs-py \
                              init --replace"

@@ -159,7 +159,7 @@ def test_the_board_in_a_browser(tmp_path, monkeypatch, playwright):
         page.fill("#id_password", "admin")
         page.click("[type=submit]")
         page.goto(f"{site.url}/admin/litefs_django/cluster/")
-        assert "A majority answers" in page.content()
+        assert "A quorum answers" in page.content()
         browser.close()
         # Browsers ask for an icon by themselves, and for the admin's styles.
         assert [

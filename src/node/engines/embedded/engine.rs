@@ -238,7 +238,7 @@ impl EmbeddedEngine {
         if raft.leader.is_none() {
             not_ready.push("no leader is known".to_owned());
         } else if leading && !quorum.ok {
-            not_ready.push("no majority of the members answers".to_owned());
+            not_ready.push("no quorum answers".to_owned());
         }
         let disk = self.services.fitness.own_disk();
         if disk.is_stalled() {

@@ -190,7 +190,7 @@ async fn finish_writes(
     }
     if !databases.close_to_writers(WRITERS_TIMEOUT).await {
         tracing::warn!(
-            "an application keeps a transaction open, or its COMMIT has no verdict; it is cut off"
+            "an application keeps a transaction open, or its COMMIT has no outcome; it is cut off"
         );
     }
     Ok(())

@@ -71,7 +71,7 @@ def diagnose(failure: Failure, status: Status | None, stale: bool) -> LitefsErro
             f"{failure.error}: the daemon was restarted after this connection was opened"
         )
     if code in (Code.BUSY, Code.IOERR) and not status.can_write:
-        return QuorumLost(f"{failure.error}: there is no leader with a majority")
+        return QuorumLost(f"{failure.error}: there is no leader with a quorum")
     return None
 
 
@@ -101,7 +101,7 @@ def _diagnose_commit(failure: Failure, status: Status | None, stale: bool) -> Li
             names,
         )
     if not status.can_write:
-        return QuorumLost(f"{failure.error}: there is no leader with a majority; rolled back")
+        return QuorumLost(f"{failure.error}: there is no leader with a quorum; rolled back")
     return None
 
 

@@ -40,7 +40,7 @@ class Command(BaseCommand):
             }
             self.stdout.write(json.dumps(body))
             return
-        majority = "a majority answers" if status.quorum.ok else "NO MAJORITY"
+        majority = "a quorum answers" if status.quorum.ok else "NO QUORUM"
         self.stdout.write(
             f"{status.name} of {status.cluster}: {status.role}, leader {status.leader or 'none'}, "
             f"term {status.term}, {majority}"

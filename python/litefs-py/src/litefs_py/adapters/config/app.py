@@ -99,7 +99,7 @@ class AppSettings(BaseModel):
     retry_after: Annotated[int, Field(ge=0, le=3600)] = Field(
         default=1,
         description="The `Retry-After` of a 503, which the middleware answers when the node is down or there is no "
-        "majority.",
+        "quorum.",
     )
     query_only: bool = Field(
         default=True,

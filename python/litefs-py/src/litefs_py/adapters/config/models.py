@@ -54,7 +54,7 @@ class BackupTarget(Section):
         description="A file with the encryption key: one line of at least 32 random characters. Everything is encrypted before it leaves the machine. Only litefs-py can restore an encrypted backup.",
     )
     url: str = Field(
-        description="The target, which no other cluster may use. Write `file:///mnt/backup` for a directory on another disk or a network share, `s3://BUCKET/FOLDER?region=eu-central-1` for Amazon S3, and `s3://BUCKET/FOLDER?endpoint=https://HOST:9000` for a compatible service."
+        description="The target, which no other cluster may use. Write `file:///mnt/backup` for a directory on another disk or a network share, `s3://BUCKET/PREFIX?region=eu-central-1` for Amazon S3, and `s3://BUCKET/PREFIX?endpoint=https://HOST:9000` for a compatible service."
     )
 
 
@@ -342,7 +342,7 @@ class Config(Section):
     )
     scrub_interval: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="24h",
-        description="How often the node reads all its databases and large files to find corruption, which it repairs from the other nodes. Large files are read at 4 MB a second, so a pass over many of them can take up to 30 days. `0s` turns the scrub off.",
+        description="How often the node reads all its databases and large files to find damage, which it repairs from the other nodes. Large files are read at 4 MB a second, so a pass over many of them can take up to 30 days. `0s` turns the scrub off.",
     )
     wal_warn_bytes: Annotated[str, Field(pattern=_SIZE)] = Field(
         default="256MiB",
