@@ -41,7 +41,7 @@ fn a_correct_setup_passes_the_checks() {
     let folder = tempfile::tempdir().unwrap();
     let config = config(folder.path());
     let checks = inspect(&known(&config));
-    for name in ["data folder", "certificate", "private key", "port of the mesh"] {
+    for name in ["data directory", "certificate", "private key", "port of the mesh"] {
         assert_ne!(of(&checks, name).state, State::Wrong, "{checks:?}");
     }
     assert!(!config.data_dir.exists(), "it changes nothing");
@@ -63,7 +63,7 @@ fn what_is_missing_is_named() {
     assert_eq!(of(&checks, "certificate").state, State::Wrong);
     assert_eq!(of(&checks, "certificate of the CA").state, State::Wrong);
     assert_eq!(of(&checks, "private key").state, State::Warning);
-    assert_eq!(of(&checks, "data folder").state, State::Wrong);
+    assert_eq!(of(&checks, "data directory").state, State::Wrong);
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn a_machine_can_be_checked_before_it_is_set_up() {
     let checks = inspect(&known);
     assert!(of(&checks, "configuration").found.ends_with("config.yml is not there yet"));
     assert!(!checks.iter().any(|check| check.name.contains("certificate")), "{checks:?}");
-    assert_eq!(of(&checks, "data folder").state, State::Fine, "{checks:?}");
+    assert_eq!(of(&checks, "data directory").state, State::Fine, "{checks:?}");
 }
 
 /// The configuration file has only the members from the time when it was written.
