@@ -10,7 +10,7 @@ pub mod console;
 pub mod date;
 pub mod durable;
 pub mod engine;
-pub mod hex;
+mod hex;
 mod ids;
 mod journal_mode;
 pub mod panics;
@@ -22,7 +22,7 @@ pub mod text;
 
 pub use backoff::Backoff;
 pub use clock::{Clock, SystemClock};
-pub use hex::hex;
+pub use hex::{hex, unhex};
 pub use ids::{Boot, DatabaseName, EntryId, Incarnation, NameError, NodeId, TransactionId};
 pub use journal_mode::JournalMode;
 pub use position::{Checksum, Position, Txid};

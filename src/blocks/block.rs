@@ -5,7 +5,7 @@ use crc_fast::{CrcAlgorithm, checksum};
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
-use litefs_py_base::hex::hex;
+use litefs_py_base::hex;
 
 /// The tree never reuses an id, so the removal of a block is final.
 pub type BlockId = i64;

@@ -13,12 +13,12 @@ use http_body_util::Empty;
 use hyper::header::{AUTHORIZATION, CONNECTION, HOST, USER_AGENT};
 use hyper::{Request, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
+use percent_encoding::percent_decode_str;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process_group, waitpgid};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::process::Command;
 
-use litefs_py_mesh::http::percent_decode;
 use litefs_py_mesh::relay::Stream;
 use litefs_py_mesh::unverified_tls;
 
@@ -82,7 +82,7 @@ impl FromStr for HealthUrl {
         // RFC 7617, 2.
         let authorization = authority.as_str().rsplit_once('@').map(|(login, _)| {
             let login = if login.contains(':') { login.to_owned() } else { format!("{login}:") };
-            format!("Basic {}", STANDARD.encode(percent_decode(&login)))
+            format!("Basic {}", STANDARD.encode(percent_decode_str(&login).collect::<Vec<u8>>()))
         });
         let path = uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
         Ok(Self { has_tls, address: format!("{host}:{port}"), host, path, authorization })

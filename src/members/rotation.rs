@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::certificates::Shown;
 use super::membership::{Membership, unavailable};
-use litefs_py_base::hex::hex;
+use litefs_py_base::hex;
 use litefs_py_base::members::{CaStep, MemberRefusal, Told, WaitsFor};
 use litefs_py_logic::cluster::{Authority, Change, Root, Rotation};
 use litefs_py_mesh::{Ca, ca_sha256};

@@ -1,17 +1,20 @@
 //! A minimal HTTP/1 client over a stream that the caller has connected. The caller also sets the timeouts.
 
 use std::error::Error;
-use std::fmt::Write as _;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::{Body, Incoming};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// The size limit of a response body. It is enough for a list of many thousands of databases.
 const BODY_BYTES_MAX: usize = 64 << 20;
+
+/// All characters but the unreserved ones (RFC 3986, 2.3). The signature of a request to S3 relies on exactly this set.
+const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
@@ -35,30 +38,15 @@ pub async fn read_body(body: Incoming) -> Result<Bytes, BoxError> {
     Ok(Limited::new(body, BODY_BYTES_MAX).collect().await?.to_bytes())
 }
 
-/// Decodes a part of a URL. A percent sign that begins no code stands for itself.
-pub fn percent_decode(text: &str) -> Vec<u8> {
-    let mut parts = text.split('%');
-    let mut bytes = Vec::from(parts.next().unwrap_or_default());
-    for part in parts {
-        let code = part.get(..2).filter(|code| code.bytes().all(|digit| digit.is_ascii_hexdigit()));
-        let byte = code.and_then(|code| u8::from_str_radix(code, 16).ok());
-        bytes.push(byte.unwrap_or(b'%'));
-        bytes.extend(part.bytes().skip(code.map_or(0, str::len)));
-    }
-    bytes
-}
-
 /// Encodes a name for the path or the query of a URL (RFC 3986, 2.1).
 pub fn percent_encode(name: &str) -> String {
-    name.bytes().fold(String::with_capacity(name.len()), |mut text, byte| {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            text.push(char::from(byte));
-        } else {
-            // Writing to a `String` cannot fail.
-            let _ = write!(text, "%{byte:02X}");
-        }
-        text
-    })
+    utf8_percent_encode(name, ENCODED).to_string()
+}
+
+/// Like [`percent_encode`], but keeps the slashes.
+pub fn percent_encode_path(path: &str) -> String {
+    const ENCODED_IN_PATH: &AsciiSet = &ENCODED.remove(b'/');
+    utf8_percent_encode(path, ENCODED_IN_PATH).to_string()
 }
 
 #[cfg(test)]
@@ -70,5 +58,6 @@ mod tests {
         assert_eq!(percent_encode("app-1_b~.db"), "app-1_b~.db");
         assert_eq!(percent_encode("a b/ü%?#.db"), "a%20b%2F%C3%BC%25%3F%23.db");
         assert_eq!(percent_encode("a b&c=d.db"), "a%20b%26c%3Dd.db");
+        assert_eq!(percent_encode_path("a b/ü~.db"), "a%20b/%C3%BC~.db");
     }
 }

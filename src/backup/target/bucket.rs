@@ -18,13 +18,14 @@ use ureq::{Agent, Body, SendBody};
 use super::address::Address;
 use super::credentials::credentials;
 use super::retry::{Patience, Retries, is_transient_answer, is_transient_error};
-use super::signature::{Request, escape};
+use super::signature::Request;
 use super::storage::{ALL, Content, Reader, Storage};
 use crate::error::{BackupError, io_at};
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::config::BackupTarget;
 use litefs_py_base::date::utc;
-use litefs_py_base::hex::hex;
+use litefs_py_base::hex;
+use litefs_py_mesh::http::{percent_encode, percent_encode_path};
 use litefs_py_mesh::{agent_for, certificate_advice};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -92,9 +93,10 @@ impl Bucket {
     ) -> Result<Response<Body>, BackupError> {
         let failed = |why: String| self.failed("requesting", name, &why);
         let key = if name.is_empty() { String::new() } else { self.key(name) };
-        let path = format!("{}/{}", self.address.root, escape(&key, '/'));
-        let pair =
-            |(key, value): &(&str, &str)| format!("{}={}", escape(key, '~'), escape(value, '~'));
+        let path = format!("{}/{}", self.address.root, percent_encode_path(&key));
+        let pair = |(key, value): &(&str, &str)| {
+            format!("{}={}", percent_encode(key), percent_encode(value))
+        };
         let query = query.iter().map(pair).collect::<Vec<_>>().join("&");
         let (hash, md5) = digests(&mut content).map_err(|error| failed(error.to_string()))?;
         let now = utc(signed_unix_ms());
@@ -358,7 +360,7 @@ impl Storage for Bucket {
 
     fn copy(&self, from: &str, to: &str, time_ms: i64) -> Result<(), BackupError> {
         let source = format!("/{}/{}", self.address.bucket, self.key(from));
-        let source = ("x-amz-copy-source", escape(&source, '/'));
+        let source = ("x-amz-copy-source", percent_encode_path(&source));
         let head = self.send("HEAD", from, &[], &[], Payload::Nothing)?;
         let len = self.header(from, head, "content-length")?.parse().unwrap_or_default();
         if len > PART_BYTES {

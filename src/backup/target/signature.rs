@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use hmac::{Hmac, Mac};
 use sha2::{Digest, Sha256};
 
-use litefs_py_base::hex::hex;
+use litefs_py_base::hex;
 
 #[derive(Clone)]
 pub struct Credentials {
@@ -56,19 +56,6 @@ fn mac(key: &[u8], text: &str) -> Vec<u8> {
     mac.finalize().into_bytes().to_vec()
 }
 
-/// Escapes a text for a URL, as the signature wants it (RFC 3986: all but the unreserved characters).
-pub fn escape(text: &str, keeps: char) -> String {
-    text.bytes().fold(String::new(), |mut escaped, byte| {
-        let c = char::from(byte);
-        if byte.is_ascii_alphanumeric() || "-._~".contains(c) || c == keeps {
-            escaped.push(c);
-        } else {
-            let _ = write!(escaped, "%{byte:02X}");
-        }
-        escaped
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -105,11 +92,5 @@ mod tests {
             &[host, hash, date],
             "34b48302e7b5fa45bde8084f4b7868a86f0a534bc59db6670ed5711ef69dc6f7",
         );
-    }
-
-    #[test]
-    fn reserved_characters_are_escaped() {
-        assert_eq!(escape("a b/ü~.db", '/'), "a%20b/%C3%BC~.db");
-        assert_eq!(escape("a/b", '~'), "a%2Fb");
     }
 }

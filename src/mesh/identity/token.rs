@@ -90,15 +90,7 @@ fn unhex<const N: usize>(part: &'static str, text: &str) -> Result<[u8; N], Toke
     if text.len() != 2 * N {
         return Err(TokenError::Length { part, found: text.len(), expected: 2 * N });
     }
-    let mut bytes = [0; N];
-    for (byte, digits) in bytes.iter_mut().zip(text.as_bytes().chunks(2)) {
-        let digits = std::str::from_utf8(digits).map_err(|_| TokenError::Digits(part))?;
-        if !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-            return Err(TokenError::Digits(part));
-        }
-        *byte = u8::from_str_radix(digits, 16).map_err(|_| TokenError::Digits(part))?;
-    }
-    Ok(bytes)
+    litefs_py_base::unhex(text).ok_or(TokenError::Digits(part))
 }
 
 impl fmt::Display for JoinToken {

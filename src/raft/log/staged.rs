@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 
 use crate::staged_name::StagedName;
-use litefs_py_base::hex;
+use litefs_py_base::{hex, unhex};
 use litefs_py_store::off_worker;
 
 /// The staged files of a node.
@@ -72,7 +72,7 @@ impl StagedFolder {
         let mut last_asked = HashMap::new();
         for entry in std::fs::read_dir(path)? {
             let entry = entry?;
-            match parse_hex(&entry.file_name().to_string_lossy()) {
+            match unhex(&entry.file_name().to_string_lossy()) {
                 Some(sha256) => {
                     last_asked.insert(sha256, Instant::now());
                 }
@@ -119,17 +119,6 @@ fn log_unsynced(error: &io::Error) {
     tracing::error!(%error, "cannot sync the directory of staged files: the file counts as missing");
 }
 
-fn parse_hex(name: &str) -> Option<[u8; 32]> {
-    let mut bytes = [0; 32];
-    if name.len() != 64 || !name.is_ascii() {
-        return None;
-    }
-    for (i, byte) in bytes.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(name.get(2 * i..2 * i + 2)?, 16).ok()?;
-    }
-    Some(bytes)
-}
-
 impl StagedFiles for StagedFolder {
     fn has(&self, sha256: [u8; 32], len: u64) -> bool {
         off_worker(|| {
@@ -160,7 +149,7 @@ impl StagedFiles for StagedFolder {
         last_asked.retain(|_, when| when.elapsed() < self.retention);
         for entry in std::fs::read_dir(&self.path)? {
             let entry = entry?;
-            let Some(sha256) = parse_hex(&entry.file_name().to_string_lossy()) else { continue };
+            let Some(sha256) = unhex(&entry.file_name().to_string_lossy()) else { continue };
             if !named.contains(&sha256) && !last_asked.contains_key(&sha256) {
                 self.durable.lock().remove(&sha256);
                 std::fs::remove_file(entry.path())?;
