@@ -9,10 +9,10 @@ use std::{fmt, io};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use http_body_util::Empty;
+use http_body_util::{BodyExt, Empty};
+use hyper::body::Bytes;
 use hyper::header::{AUTHORIZATION, CONNECTION, HOST, USER_AGENT};
 use hyper::{Request, StatusCode, Uri};
-use hyper_util::rt::TokioIo;
 use percent_encoding::percent_decode_str;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process_group, waitpgid};
 use tokio::io::AsyncWriteExt;
@@ -20,7 +20,7 @@ use tokio::net::TcpStream;
 use tokio::process::Command;
 
 use litefs_py_mesh::relay::Stream;
-use litefs_py_mesh::unverified_tls;
+use litefs_py_mesh::{http, unverified_tls};
 
 const PORT_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -193,17 +193,12 @@ impl HealthUrl {
         if let Some(authorization) = &self.authorization {
             request = request.header(AUTHORIZATION, authorization);
         }
-        let request = request.body(Empty::<&[u8]>::new()).map_err(io::Error::other)?;
-        let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream));
-        let (mut sender, connection) = handshake.await.map_err(io::Error::other)?;
-        let exchange = async {
-            let response = sender.send_request(request).await.map_err(io::Error::other)?;
-            let (head, mut body) = response.into_parts();
-            // The application would log a broken connection.
-            while let Some(Ok(_)) = http_body_util::BodyExt::frame(&mut body).await {}
-            Ok::<_, io::Error>(head.status)
-        };
-        let status = tokio::join!(exchange, connection).0?;
+        let request = request.body(Empty::<Bytes>::new()).map_err(io::Error::other)?;
+        let mut sender = http::handshake(stream).await.map_err(io::Error::other)?;
+        let mut response = sender.send_request(request).await.map_err(io::Error::other)?;
+        // Unless the body is read to its end, the application would log a broken connection.
+        while let Some(Ok(_)) = response.frame().await {}
+        let status = response.status();
         // Forwarded clients have the same address as the check, so they can use up its share of a rate limit.
         if status.is_success() || status.is_redirection() || status == StatusCode::TOO_MANY_REQUESTS
         {
