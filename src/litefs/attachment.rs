@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures::future::OptionFuture;
 use tokio::task::JoinError;
 use tokio::time::{Instant, sleep};
 
@@ -115,23 +114,23 @@ impl Litefs {
         let mut logged: Option<Instant> = None;
         loop {
             let is_recovered = self.attachment.is_recovered.lock().await;
-            let compared =
-                OptionFuture::from(is_recovered.then(|| self.compare_and_set_aside(holder, last)));
-            match compared.await {
-                Some(Ok(stale)) => {
-                    *self.attachment.allowed.lock() = Some(holder.tenure);
-                    return stale;
+            if *is_recovered {
+                match self.compare_and_set_aside(holder, last).await {
+                    Ok(stale) => {
+                        *self.attachment.allowed.lock() = Some(holder.tenure);
+                        return stale;
+                    }
+                    Err(error) if logged.is_none_or(|at| at.elapsed() > LOG_INTERVAL) => {
+                        let primary = self.name_of(holder.node);
+                        tracing::info!(
+                            primary,
+                            why = error.to_string(),
+                            "cannot compare the databases with the new primary's yet"
+                        );
+                        logged = Some(Instant::now());
+                    }
+                    Err(_) => {}
                 }
-                Some(Err(error)) if logged.is_none_or(|at| at.elapsed() > LOG_INTERVAL) => {
-                    let primary = self.name_of(holder.node);
-                    tracing::info!(
-                        primary,
-                        why = error.to_string(),
-                        "cannot compare the databases with the new primary's yet"
-                    );
-                    logged = Some(Instant::now());
-                }
-                Some(Err(_)) | None => {}
             }
             drop(is_recovered);
             sleep(RETRY_DELAY).await;
