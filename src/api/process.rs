@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use litefs_py_base::procfs::Stat;
+
 /// A field is `None` if it cannot be read.
 #[derive(Debug, Default)]
 pub(super) struct Process {
@@ -15,21 +17,18 @@ pub(super) struct Process {
     pub max_files: Option<u64>,
 }
 
-/// The indexes of fields in `/proc/self/stat`, counted after the name in parentheses. Their numbers in proc(5) are
-/// greater by 3.
-const UTIME: usize = 11;
-const STIME: usize = 12;
-const THREADS: usize = 17;
-const START: usize = 19;
-const VSIZE: usize = 20;
-const RSS: usize = 21;
+/// The numbers of fields in `proc_pid_stat(5)`.
+const UTIME: usize = 14;
+const STIME: usize = 15;
+const THREADS: usize = 20;
+const START: usize = 22;
+const VSIZE: usize = 23;
+const RSS: usize = 24;
 
 impl Process {
     pub fn read() -> Self {
-        let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-        let fields: Vec<&str> =
-            stat.rsplit_once(") ").map(|(_, rest)| rest.split(' ').collect()).unwrap_or_default();
-        let field = |number: usize| fields.get(number)?.parse::<u64>().ok();
+        let stat = Stat::of("self");
+        let field = |number| stat.as_ref()?.field(number);
         let ticks = rustix::param::clock_ticks_per_second();
         let seconds = |count: u64| to_float(count) / to_float(ticks);
         let resources = rustix::process::getrlimit(rustix::process::Resource::Nofile);

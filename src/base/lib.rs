@@ -1,5 +1,6 @@
 //! Types that every crate may use: identifiers, positions, the configuration, the reports of a node,
-//! the clock, changes to files that survive a power loss, and the traits through which a lower crate calls a higher one.
+//! the clock, the readers of `/proc`, changes to files that survive a power loss, and the traits through which a lower
+//! crate calls a higher one.
 #![forbid(unsafe_code)]
 
 mod backoff;
@@ -17,6 +18,7 @@ pub mod panics;
 pub mod patterns;
 pub mod ports;
 mod position;
+pub mod procfs;
 pub mod report;
 pub mod text;
 

@@ -24,7 +24,6 @@ pub mod fuzzing;
 mod notice;
 mod ordinary_files;
 mod own_database;
-mod process;
 mod retry;
 mod service;
 mod settings;

@@ -59,7 +59,6 @@ pub use instance::Instance;
 pub use locking::LockRequest;
 pub use names::{Found, NewEntry, Renaming, RequestId};
 pub use open::Opener;
-pub use process::process_of;
 pub use retention::BlockRows;
 pub use state::{Files, Kernel, Timing};
 pub use tables::{Entry, FileId, Locker, Permissions, ROOT, Subject};

@@ -7,6 +7,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, waitpid};
 
 use litefs_py_base::Backoff;
+use litefs_py_base::procfs::{Stat, pids};
 
 /// Every process of an instance inherits this variable. By its value, a guard finds what an earlier guard has left.
 pub const MARKER_VARIABLE: &str = "LITEFS_PY_INSTANCE_OF";
@@ -14,15 +15,11 @@ pub const MARKER_VARIABLE: &str = "LITEFS_PY_INSTANCE_OF";
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
-/// The parent of each process. It is the second field after the name, which is in parentheses (`proc_pid_stat(5)`).
+/// The parent of each process.
 fn parents() -> BTreeMap<i32, i32> {
-    let parent = |pid: i32| {
-        let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
-        String::from_utf8_lossy(&stat).rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
-    };
-    let listed = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let pids = listed.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    pids.filter_map(|pid| Some((pid, parent(pid)?))).collect()
+    pids()
+        .filter_map(|pid| Some((pid.cast_signed(), Stat::of(pid)?.parent()?.cast_signed())))
+        .collect()
 }
 
 /// These processes and all their descendants.

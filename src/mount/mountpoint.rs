@@ -10,12 +10,13 @@ use std::time::{Duration, Instant};
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::{UnmountFlags, unmount};
 
+use litefs_py_base::procfs::{self, Mount};
+
 /// The source that `mount` shows. It identifies a mount of litefs-py.
 pub(super) const SOURCE: &str = "litefs-py";
 /// The source of the read-only file system that may lie beneath the mount. It is never unmounted here.
 pub(super) const COVER: &str = "litefs-py-cover";
 const DEVICE: &str = "/dev/fuse";
-pub(super) const MOUNT_TABLE: &str = "/proc/self/mountinfo";
 /// The FUSE control file system, through which connections are aborted.
 const CONNECTIONS: &str = "/sys/fs/fuse/connections";
 /// How long an existing mount may take to answer a `stat`.
@@ -119,10 +120,8 @@ fn stat(path: &Path) -> Result<Option<io::Result<bool>>, MountError> {
     Ok(answered.recv_timeout(STAT_TIMEOUT).ok())
 }
 
-fn mounts(path: &Path) -> Result<String, MountError> {
-    let table = std::fs::read(MOUNT_TABLE);
-    let table = table.map_err(|source| MountError::Look { path: path.to_owned(), source })?;
-    Ok(String::from_utf8_lossy(&table).into_owned())
+fn mounts(path: &Path) -> Result<Vec<Mount>, MountError> {
+    procfs::mounts().map_err(|source| MountError::Look { path: path.to_owned(), source })
 }
 
 fn check_unused(path: &Path) -> Result<(), MountError> {
@@ -149,29 +148,21 @@ pub fn is_fuse_mounted(path: &Path) -> bool {
 pub(super) fn is_covered(path: &Path) -> bool {
     let path = &resolve(path);
     mounts(path).is_ok_and(|table| {
-        any_mount(&table, path, |_, source| source == COVER) && !is_fuse(&table, path)
+        mounts_on(&table, path).any(|mount| mount.source == COVER) && !is_fuse(&table, path)
     })
 }
 
-/// `proc_pid_mountinfo(5)`: the fifth field is the mount point. The type, the source and the options follow a field
-/// "-". Spaces and backslashes are escaped in octal.
-fn is_ours(table: &str, path: &Path) -> bool {
-    any_mount(table, path, |_, source| source == SOURCE)
+fn is_ours(table: &[Mount], path: &Path) -> bool {
+    minor_of(table, path).is_some()
 }
 
-fn is_fuse(table: &str, path: &Path) -> bool {
-    any_mount(table, path, |kind, _| kind == "fuse" || kind.starts_with("fuse."))
+fn is_fuse(table: &[Mount], path: &Path) -> bool {
+    mounts_on(table, path).any(|mount| mount.kind == "fuse" || mount.kind.starts_with("fuse."))
 }
 
-/// Whether a mount on `path` has a type and a source that `wanted` accepts.
-fn any_mount(table: &str, path: &Path, wanted: impl Fn(&str, &str) -> bool) -> bool {
-    table.lines().any(|line| {
-        let Some((mount, about)) = line.split_once(" - ") else { return false };
-        let point = mount.split(' ').nth(4).map(|p| p.replace("\\040", " "));
-        let mut about = about.split(' ');
-        let (kind, source) = (about.next().unwrap_or(""), about.next().unwrap_or(""));
-        point.as_deref() == path.to_str() && wanted(kind, source)
-    })
+/// The mounts on exactly this path, from the top one down.
+fn mounts_on<'a>(table: &'a [Mount], path: &Path) -> impl Iterator<Item = &'a Mount> {
+    table.iter().rev().filter(move |mount| mount.point.as_os_str() == path.as_os_str())
 }
 
 /// Aborts and detaches the mount of a daemon that is dead or hangs, without accessing the mount. Programs that still
@@ -236,16 +227,13 @@ fn end_connection(path: &Path) -> io::Result<()> {
     std::fs::write(format!("{CONNECTIONS}/{minor}/abort"), "1")
 }
 
-/// `proc_pid_mountinfo(5)`: the third field has the device's major and minor numbers. The last mount is on top.
-fn minor_of(table: &str, path: &Path) -> Option<u32> {
-    let ours = table.lines().rev().find(|line| is_ours(line, path))?;
-    ours.split(' ').nth(2)?.split_once(':')?.1.parse().ok()
+fn minor_of(table: &[Mount], path: &Path) -> Option<u32> {
+    mounts_on(table, path).find(|mount| mount.source == SOURCE).map(|mount| mount.minor)
 }
 
 /// The minor device number of our mount on `path`, if there is one.
 pub(super) fn device_of(path: &Path) -> io::Result<Option<u32>> {
-    let table = std::fs::read(MOUNT_TABLE)?;
-    Ok(minor_of(&String::from_utf8_lossy(&table), path))
+    Ok(minor_of(&procfs::mounts()?, path))
 }
 
 fn fusermount(path: &Path, lazily: bool) -> io::Result<()> {
@@ -274,6 +262,7 @@ mod tests {
                      90 27 0:50 / /my\\040litefs rw,nosuid shared:1 - fuse.litefs-py litefs-py rw\n\
                      91 27 0:51 / /other rw - fuse.sshfs host: rw\n\
                      92 27 0:51";
+        let table = &procfs::parse_mounts(table.as_bytes());
         assert!(is_ours(table, Path::new("/my litefs")));
         assert_eq!(minor_of(table, Path::new("/my litefs")), Some(50));
         assert_eq!(minor_of(table, Path::new("/other")), None);

@@ -1,9 +1,11 @@
 //! Finds the process that a request came from.
 
+use litefs_py_base::procfs::{process_and_parent, program_of};
+
 /// FUSE reports the calling thread, but locks belong to its process. Returns the thread's own id if `/proc` does not
 /// show it, because it has ended or is in another PID namespace.
 pub(super) fn of_thread(thread: u32) -> u32 {
-    litefs_py_files::process_of(thread).unwrap_or(thread)
+    process_and_parent(thread).map_or(thread, |(process, _)| process)
 }
 
 /// Programs that remove a file because they put, or have put, a copy of its bytes elsewhere.
@@ -19,12 +21,6 @@ pub(super) fn is_copier(thread: u32) -> bool {
 pub(super) fn reads_to_copy(thread: u32) -> bool {
     program_of(thread)
         .is_some_and(|program| program == "rsync" || COPIERS.contains(&program.as_str()))
-}
-
-/// The name of the program (`proc_pid_comm(5)`: its first 15 bytes).
-fn program_of(thread: u32) -> Option<String> {
-    let name = std::fs::read_to_string(format!("/proc/{thread}/comm")).ok()?;
-    Some(name.trim_end().to_owned())
 }
 
 #[cfg(test)]

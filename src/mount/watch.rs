@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use super::mountpoint::{MOUNT_TABLE, device_of, resolve};
+use super::mountpoint::{device_of, resolve};
 use super::session::Mount;
+use litefs_py_base::procfs::MOUNT_TABLE;
 use litefs_py_fuse::Connection;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

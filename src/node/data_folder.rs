@@ -40,6 +40,7 @@ use serde::{Deserialize, Serialize};
 use litefs_py_base::Boot;
 use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::durable;
+use litefs_py_base::procfs::Stat;
 
 /// The version of the directory's layout.
 const FORMAT: u32 = 1;
@@ -219,8 +220,7 @@ impl DataFolder {
     pub fn holder_is_dead(path: &Path) -> bool {
         let Ok(holder) = fs::read_to_string(path.join("lock")) else { return false };
         let Ok(holder) = holder.trim().parse::<u32>() else { return false };
-        let stat = fs::read_to_string(format!("/proc/{holder}/stat")).unwrap_or_default();
-        is_exiting(&stat)
+        Stat::of(holder).is_some_and(|stat| stat.is_exiting())
     }
 
     /// Marks the directory for a node that has just got its number. At its first start the node then knows that it
@@ -286,15 +286,6 @@ fn hold(path: &Path) -> Result<File, DataFolderError> {
     flock(&lock, FlockOperation::NonBlockingLockExclusive)
         .map_err(|_| DataFolderError::InUse(path.into()))?;
     Ok(lock)
-}
-
-/// Reads `/proc/PID/stat` (proc(5)): the kernel's flags are the seventh field after the name, which is in
-/// parentheses.
-fn is_exiting(stat: &str) -> bool {
-    const PF_EXITING: u32 = 4;
-    let Some((_, fields)) = stat.rsplit_once(") ") else { return false };
-    let flags = fields.split(' ').nth(6).and_then(|flags| flags.parse::<u32>().ok());
-    flags.is_some_and(|flags| flags & PF_EXITING != 0)
 }
 
 fn remove(path: &Path, name: &str) -> io::Result<()> {
@@ -423,13 +414,6 @@ mod tests {
         assert!(!DataFolder::holder_is_dead(folder.path()), "it is this process");
         drop(first);
         assert!(DataFolder::open(folder.path(), "c", 1).unwrap().boot() > Boot(number));
-    }
-
-    #[test]
-    fn an_exiting_process_is_recognised() {
-        assert!(is_exiting("7 (a) name) D 1 7 7 0 -1 4194564 0 0"));
-        assert!(!is_exiting("7 (a) name) S 1 7 7 0 -1 4194560 0 0"));
-        assert!(!is_exiting(""));
     }
 
     #[test]

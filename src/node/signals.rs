@@ -41,8 +41,7 @@ impl Hangup {
     /// # Errors
     /// The signal handler cannot be installed.
     pub fn new() -> std::io::Result<Self> {
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        if ignores_hangup(&status) {
+        if litefs_py_base::procfs::ignores_hangup() {
             return Ok(Self(None));
         }
         signal(SignalKind::hangup()).map(Some).map(Self)
@@ -53,24 +52,5 @@ impl Hangup {
             Some(signal) => _ = signal.recv().await,
             None => std::future::pending().await,
         }
-    }
-}
-
-/// `proc_pid_status(5)`: `SigIgn` is the mask of the ignored signals, in hexadecimal; SIGHUP is the first.
-fn ignores_hangup(status: &str) -> bool {
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
-        .is_some_and(|mask| mask & 1 == 1)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::ignores_hangup;
-
-    #[test]
-    fn a_process_started_by_nohup_ignores_sighup() {
-        assert!(ignores_hangup("SigBlk:\t0000000000000000\nSigIgn:\t0000000000001001\n"));
-        assert!(!ignores_hangup("SigIgn:\t0000000000001000\n"));
-        assert!(!ignores_hangup(""));
     }
 }

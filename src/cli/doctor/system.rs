@@ -6,6 +6,7 @@ use std::time::Duration;
 use rustix::process::{Resource, geteuid, getrlimit};
 
 use litefs_py_base::config::{Config, Passthrough};
+use litefs_py_base::procfs::{pids, program_of};
 use litefs_py_base::report::doctor::Check;
 
 /// The first version of Linux with FUSE passthrough.
@@ -155,8 +156,5 @@ pub fn clock() -> Check {
 /// Whether a process of that name runs (`proc_pid_comm(5)`: 15 bytes of it).
 fn runs(name: &str) -> bool {
     let name = name.get(..15).unwrap_or(name);
-    let Ok(processes) = std::fs::read_dir("/proc") else { return false };
-    processes.flatten().any(|process| {
-        std::fs::read_to_string(process.path().join("comm")).is_ok_and(|comm| comm.trim() == name)
-    })
+    pids().filter_map(program_of).any(|program| program.trim() == name)
 }

@@ -7,8 +7,8 @@ use tokio::time::Instant;
 use super::shared::Shared;
 use super::storage::Storage;
 use crate::consensus::rpc::Program;
-use crate::process;
 use litefs_py_base::NodeId;
+use litefs_py_base::procfs;
 use litefs_py_logic::gate::Gate;
 
 /// If a lock that was held for this long causes a refusal, the log names its holder.
@@ -51,7 +51,7 @@ pub fn local_holder(shared: &Shared, gate: &Gate) -> Option<Program> {
     let held = shared.now().saturating_sub(hold.since);
     let held_ms = u64::try_from(held.as_millis()).unwrap_or(u64::MAX);
     let pid = (hold.pid != 0).then_some(hold.pid);
-    Some(Program { pid, name: pid.and_then(process::program_of), held_ms })
+    Some(Program { pid, name: pid.and_then(procfs::program_of), held_ms })
 }
 
 #[derive(Default)]

@@ -18,8 +18,8 @@ use crate::consensus::group::Leadership;
 use crate::consensus::rpc::{self, Program};
 use crate::counters::count;
 use crate::file_api::{Errno, Handle, LockRequest, Owner, Reply};
-use crate::process;
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
+use litefs_py_base::procfs;
 use litefs_py_logic::cluster::Ticket;
 use litefs_py_logic::gate::{Answer, Event, RequestId};
 use litefs_py_store::LockCache;
@@ -76,7 +76,7 @@ impl Database {
                 return reply(result);
             }
             me.after(BLOCKING_RETRY_DELAY, move |database| {
-                if process::has_signal(request.pid) {
+                if procfs::has_signal(request.pid) {
                     reply(Err(Errno(libc::EINTR)));
                 } else {
                     database.try_until(deadline, request, reply);

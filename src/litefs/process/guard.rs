@@ -20,6 +20,8 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 
+use litefs_py_base::procfs::Stat;
+
 /// The interval at which the daemon sends a byte.
 pub const BEAT: Duration = Duration::from_millis(100);
 
@@ -102,14 +104,12 @@ fn watch(child: &mut Child, pid_file: &Path, silence: Duration) -> io::Result<bo
     }
 }
 
-/// Identifies a process by its id and its start time (proc(5), `stat`), because ids are reused.
+/// Identifies a process by its id and its start time, because ids are reused.
 pub fn identity(pid: u32) -> Option<String> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    let (_, fields) = stat.rsplit_once(") ")?;
-    let state = fields.split(' ').next()?;
-    let started = fields.split(' ').nth(19)?;
+    let stat = Stat::of(pid)?;
+    let started = stat.start_ticks()?;
     // A zombie holds no resources.
-    (state != "Z").then(|| format!("{pid} {started}"))
+    (!stat.is_zombie()).then(|| format!("{pid} {started}"))
 }
 
 /// Kills a LiteFS that an earlier daemon may have left behind, and waits until it has ended. Its

@@ -26,8 +26,7 @@ use crate::node::{Litefs, PreparedMountPoint};
 use crate::positions::LitefsStatus;
 use crate::timing;
 use litefs_py_base::clock::unix_seconds;
-use litefs_py_base::durable;
-use litefs_py_base::{Backoff, DatabaseName, Position};
+use litefs_py_base::{Backoff, DatabaseName, Position, durable, procfs};
 use litefs_py_logic::cluster::End;
 
 /// The interval between requests for LiteFS's status.
@@ -412,17 +411,11 @@ fn write_private(path: &Path, text: &str) -> io::Result<()> {
     })
 }
 
-/// Whether a FUSE file system is mounted there, by the kernel's table. The path is the fifth field of
-/// `mountinfo`, with blanks and backslashes in octal (proc(5)).
+/// Whether a FUSE file system is mounted there, by the kernel's table.
 fn is_mounted(path: &Path) -> bool {
-    let table = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    let table = procfs::mounts().unwrap_or_default();
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let is_there = |line: &str| {
-        let point = line.split(' ').nth(4).unwrap_or_default();
-        let point = point.replace("\\040", " ").replace("\\134", "\\");
-        Path::new(&point) == path && line.contains(" - fuse")
-    };
-    table.lines().any(is_there)
+    table.iter().any(|mount| mount.point == path && mount.kind.starts_with("fuse"))
 }
 
 #[cfg(test)]

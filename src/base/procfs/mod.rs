@@ -1,0 +1,36 @@
+//! Readers of the files in `/proc` (proc(5)).
+//!
+//! A process is missing there if it has ended, or if it is in another PID namespace.
+
+mod mounts;
+mod stat;
+mod status;
+
+use std::fs;
+
+pub use mounts::{MOUNT_TABLE, Mount, mounts, parse_mounts};
+pub use stat::Stat;
+pub use status::{has_signal, ignores_hangup, process_and_parent};
+
+/// The ids of all processes.
+pub fn pids() -> impl Iterator<Item = u32> {
+    let listed = fs::read_dir("/proc").into_iter().flatten().flatten();
+    listed.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+}
+
+/// The name of the program of a process or a thread (`proc_pid_comm(5)`: the first 15 bytes).
+pub fn program_of(pid: u32) -> Option<String> {
+    let name = fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;
+    Some(name.trim_end().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_program_has_a_name_while_it_runs() {
+        assert!(program_of(std::process::id()).is_some_and(|name| !name.is_empty()));
+        assert_eq!(program_of(0), None);
+    }
+}
