@@ -25,7 +25,7 @@ rustPlatform.buildRustPackage (finalAttrs: {
       ../images/packaging/litefs-py-stop.service
       ../images/packaging/litefs-py.target
       ../images/packaging/exec.conf
-      # Cargo.toml names some of them, and two members of the workspace are here.
+      # Cargo.toml names some of them, and three members of the workspace are here.
       ../tests
     ];
   };

@@ -14,19 +14,15 @@ use litefs_py_logic::capture::{
 };
 use litefs_py_logic::sqlite::wal::{FRAME_HEADER_SIZE, FrameHeader, frame_offset};
 use litefs_py_logic::sqlite::{DatabaseHeader, WalTip, locks};
+use litefs_py_record::{DATABASE, JOURNAL, Op, SHM, WAL};
 use rusqlite::Connection;
-
-#[path = "common/recorded.rs"]
-mod recorded;
-
-use recorded::{DATABASE, JOURNAL, Op, SHM, WAL};
 
 fn fixtures() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/capture")
 }
 
 fn read_ops(name: &str) -> Vec<Op> {
-    recorded::parse(name, &std::fs::read(fixtures().join(format!("{name}.ops"))).unwrap())
+    litefs_py_record::parse(name, &std::fs::read(fixtures().join(format!("{name}.ops"))).unwrap())
 }
 
 #[derive(Default)]

@@ -31,7 +31,7 @@ SOURCES = (
     "LICENSE",
 )
 # Cargo reads every member of the workspace, also those that the program does not use.
-OTHER_MEMBERS = ("tests/fuzz", "tests/model")
+OTHER_MEMBERS = ("tests/fuzz", "tests/model", "tests/record")
 # The architectures by their ELF machine numbers.
 MACHINES = {62: "x86_64", 183: "aarch64"}
 

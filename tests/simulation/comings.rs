@@ -13,6 +13,7 @@ use std::sync::Arc;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::ports::{LockFile, LockKind};
 use litefs_py_commit::file_api::{Errno, FileKind, Handle};
+use litefs_py_record::{DATABASE, JOURNAL, Op};
 use rusqlite::{Connection, OpenFlags};
 
 use crate::app::{self, COUNTS, Failed, add};
@@ -22,11 +23,6 @@ use crate::kernel::{Kernel, Process};
 use crate::node::{Sim, Up};
 use crate::os::threads::{self, machine};
 use crate::vfs;
-
-#[path = "../common/recorded.rs"]
-mod recorded;
-
-use recorded::{DATABASE, JOURNAL, Op};
 
 const MILLI: u64 = 1_000_000;
 const SECOND: u64 = 1_000 * MILLI;
@@ -115,7 +111,7 @@ impl Comer {
             return add(&COUNTS.errors);
         }
         let mut player = Player { comer: self, file, open: None, raw: BTreeMap::new() };
-        for op in recorded::parse(name, bytes) {
+        for op in litefs_py_record::parse(name, bytes) {
             if app::is_quiet() || player.does(op).is_err() {
                 player.ends();
                 return add(&COUNTS.errors);

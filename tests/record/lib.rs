@@ -1,5 +1,5 @@
-//! Recorded file operations of SQLite: tests/fixtures/capture, made by tests/record.
-#![allow(dead_code, clippy::panic)] // not every test needs all of it
+//! Reads the recorded file operations of SQLite in tests/fixtures/capture.
+#![allow(clippy::panic, clippy::missing_panics_doc)]
 
 pub const DATABASE: u8 = 0;
 pub const JOURNAL: u8 = 1;
@@ -15,7 +15,7 @@ pub enum Op {
     Exit,
 }
 
-/// The format is told in tests/record/record.py.
+/// `record.py` describes the format.
 pub fn parse(name: &str, bytes: &[u8]) -> Vec<Op> {
     let mut at = 0;
     let mut ops = Vec::new();
