@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::links::LinkError;
 use crate::log::Log;
 use litefs_py_base::EntryId;
+use litefs_py_base::durable::sync_folder;
 use litefs_py_store::off_worker;
 
 const MARK_FILE: &str = "joining";
@@ -59,7 +60,7 @@ impl Joining {
         let mark = folder.join(MARK_FILE);
         if empty && !nothing_to_forget {
             File::create(&mark)?.sync_all()?;
-            File::open(folder)?.sync_all()?;
+            sync_folder(folder)?;
         }
         let phase = if mark.exists() { Phase::Asking } else { Phase::Member };
         Ok(Self { mark, phase: Mutex::new(phase) })
@@ -104,7 +105,7 @@ impl Joining {
     pub fn joined(&self) -> io::Result<()> {
         off_worker(|| {
             fs::remove_file(&self.mark)?;
-            self.mark.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
+            self.mark.parent().map_or(Ok(()), sync_folder)
         })?;
         *self.phase.lock() = Phase::Member;
         Ok(())
