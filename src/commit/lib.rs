@@ -32,7 +32,7 @@ mod transfer;
 
 pub use consensus::arbiter::Arbiter;
 pub use consensus::group as peers;
-pub use consensus::rpc::METHOD;
+pub use consensus::rpc::WriteCall;
 pub use database::{Database, Shared};
 pub use databases::AllDatabases;
 pub use ordinary_files::Except;

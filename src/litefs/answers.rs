@@ -7,12 +7,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::task::JoinError;
 
 use super::client::ClientError;
 use super::data::litefs_checksum_at;
 use super::error::LeaseError;
-use super::messages::{RemoteError, Request};
+use super::messages::{LitefsCall, RemoteError, Request};
 use super::node::Litefs;
 use super::positions::{Comparison, Positions, compare};
 use super::timing;
@@ -33,7 +34,7 @@ enum AnswerError {
     #[error("this node is not primary")]
     NotPrimary,
     #[error(transparent)]
-    Json(#[from] serde_json::Error),
+    Encoding(#[from] HandlerError),
     #[error(transparent)]
     Lease(#[from] LeaseError),
     #[error(transparent)]
@@ -44,8 +45,11 @@ enum AnswerError {
 
 impl Litefs {
     /// Answers another node.
-    async fn answer(self: &Arc<Self>, from: NodeId, request: &[u8]) -> Result<Bytes, AnswerError> {
-        let request: Request = serde_json::from_slice(request)?;
+    async fn answer(
+        self: &Arc<Self>,
+        from: NodeId,
+        request: Request,
+    ) -> Result<Bytes, AnswerError> {
         match request {
             Request::Hello => json(&()),
             Request::Change(change) => {
@@ -97,8 +101,8 @@ impl Litefs {
     }
 }
 
-fn json(value: &impl Serialize) -> Result<Bytes, AnswerError> {
-    Ok(serde_json::to_vec(value)?.into())
+fn json<T: Serialize + DeserializeOwned>(value: &T) -> Result<Bytes, AnswerError> {
+    Ok(LitefsCall::write_answer(value)?)
 }
 
 impl RpcHandler for Litefs {
@@ -110,7 +114,8 @@ impl RpcHandler for Litefs {
     ) -> BoxFuture<'_, Result<Bytes, HandlerError>> {
         Box::pin(async move {
             let this = self.this().ok_or_else(|| HandlerError::failed("the node is stopping"))?;
-            this.answer(from, &request).await.map_err(HandlerError::failed)
+            let request = <LitefsCall>::read_request(&request)?;
+            this.answer(from, request).await.map_err(HandlerError::failed)
         })
     }
 }

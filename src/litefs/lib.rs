@@ -65,7 +65,7 @@ mod yml;
 
 pub use data::{LitefsDatabase, LitefsShape, litefs_shape, make_for_litefs};
 pub use lifecycle::LitefsError;
-pub use messages::METHOD;
+pub use messages::LitefsCall;
 pub use node::{Litefs, Parts};
 pub use positions::{Positions, holds_all_of};
 pub use process::application::Application;

@@ -9,10 +9,10 @@ use super::node::Litefs;
 use super::positions::Positions;
 use litefs_py_base::NodeId;
 use litefs_py_logic::cluster::LeaseChange;
-use litefs_py_mesh::CallError;
+use litefs_py_mesh::{CallError, Endpoint, Json};
 
-/// The number of the method in the mesh.
-pub const METHOD: u8 = 90;
+/// The one call of this crate. The type of the answer, `T`, depends on the request.
+pub type LitefsCall<T = ()> = Endpoint<90, Json<Request>, Json<T>>;
 
 /// A request. `answers` says what each of them returns.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -44,16 +44,29 @@ impl Litefs {
     ///
     /// # Errors
     /// The node cannot be reached, did not answer in time, or refused.
-    pub(super) async fn ask<T: DeserializeOwned>(
+    pub(super) async fn ask<T: Serialize + DeserializeOwned>(
         &self,
         node: NodeId,
         request: &Request,
         within: Duration,
     ) -> Result<T, CallError> {
-        let unreadable =
-            |error: serde_json::Error| CallError::Unreadable { node, why: error.to_string() };
-        let request = serde_json::to_vec(request).map_err(unreadable)?;
-        let answer = self.mesh.call(node, METHOD, request.into(), within).await?;
-        serde_json::from_slice(&answer).map_err(unreadable)
+        LitefsCall::call(&self.mesh, node, request, within)
+            .await
+            .map_err(|error| error.naming(node))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_wire_format_is_that_of_earlier_versions() {
+        <LitefsCall>::assert_wire(90, br#""Hello""#, b"null");
+        LitefsCall::<Result<NodeId, RemoteError>>::assert_wire(
+            90,
+            br#"{"HandOver":{"to":2,"asked":"a","within_ms":5}}"#,
+            br#"{"Err":"no"}"#,
+        );
     }
 }

@@ -51,7 +51,11 @@ fn refused(why: String) -> Result<(), MemberRefusal> {
 
 impl Membership {
     /// On the leader: changes a member's address. The caller holds `busy`.
-    pub async fn set_address(&self, name: &str, address: String) -> Result<Told, MemberRefusal> {
+    pub(super) async fn set_address(
+        &self,
+        name: &str,
+        address: String,
+    ) -> Result<Told, MemberRefusal> {
         check_member(name, &address)?;
         let known = self.current_members().await;
         let id = known.by_name(name);
@@ -76,7 +80,7 @@ impl Membership {
                 .any(|own| NodeId(own.id) == id && own.address == address);
             own || self.mesh.is_self_at(&address).await == Some(true)
         } else {
-            !self.is_up(id) || self.mesh.answers_at(&there).await
+            !self.mesh.is_up(id) || self.mesh.answers_at(&there).await
         };
         if !answers {
             return Err(MemberRefusal::Refused(format!(

@@ -6,19 +6,18 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::address;
+use super::endpoints::AdministerCall;
 use super::membership::{Membership, unavailable};
-use super::methods::ADMINISTER;
 use super::roster::Known;
 use super::steps;
 use litefs_py_base::NodeId;
 use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::members::{MemberRefusal, MemberRequest, TokenStatus, TokenUse, Told};
 use litefs_py_logic::cluster::{Change, Node, Part, TokenState};
-use litefs_py_mesh::{JoinToken, secret_sha256};
+use litefs_py_mesh::{CallError, JoinToken, secret_sha256};
 
 /// The delay before a retry while there is no leader.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -65,11 +64,10 @@ impl Membership {
         if leader == self.me {
             return self.decide_within(wish.clone(), time).await;
         }
-        let request = serde_json::to_vec(&(wish, time.as_millis() as u64)).map_err(unavailable)?;
-        let answer = self.mesh.call(leader, ADMINISTER, request.into(), time).await;
-        let answer = answer.map_err(|error| {
+        let request = (wish.clone(), time.as_millis() as u64);
+        AdministerCall::call(&self.mesh, leader, &request, time).await.map_err(|error| {
             let why = error.to_string();
-            if why.contains("unknown variant") {
+            if matches!(error, CallError::Handler { .. }) && why.contains("unknown variant") {
                 let leader = self.roster.now().name_of(leader);
                 let why = format!(
                     "{leader} leads, and runs a version without this feature; upgrade all nodes first"
@@ -77,18 +75,11 @@ impl Membership {
                 return MemberRefusal::Refused(why);
             }
             if error.never_arrived() { MemberRefusal::NoLeader(why) } else { MemberRefusal::Unavailable(why) }
-        })?;
-        serde_json::from_slice::<Result<Told, MemberRefusal>>(&answer).map_err(unavailable)?
+        })?
     }
 
-    /// On the leader: answers another node that passes on what an operator asked for.
-    pub async fn answer(&self, request: &[u8]) -> serde_json::Result<Bytes> {
-        let (wish, ms): (MemberRequest, u64) = serde_json::from_slice(request)?;
-        let told = self.decide_within(wish, Duration::from_millis(ms)).await;
-        serde_json::to_vec(&told).map(Bytes::from)
-    }
-
-    async fn decide_within(
+    /// On the leader: carries out what an operator asked for.
+    pub(super) async fn decide_within(
         &self,
         wish: MemberRequest,
         time: Duration,
@@ -257,7 +248,7 @@ impl Membership {
     ) -> Result<(), MemberRefusal> {
         let mut voters = known.voters.clone();
         voters.insert(id);
-        if steps::has_quorum(&voters, |node| self.is_up(node)) {
+        if steps::has_quorum(&voters, |node| self.mesh.is_up(node)) {
             return Ok(());
         }
         Err(MemberRefusal::Refused(format!(
@@ -279,7 +270,7 @@ impl Membership {
                 "{name} is the last voter: without it there is no cluster"
             )));
         }
-        if !steps::has_quorum(&rest, |node| self.is_up(node)) {
+        if !steps::has_quorum(&rest, |node| self.mesh.is_up(node)) {
             return Err(MemberRefusal::Refused(format!(
                 "without {name}, only a minority of the {} voters left would answer now: the cluster \
                  would lose its quorum",

@@ -5,8 +5,8 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::address;
+use super::endpoints::JoinCall;
 use super::membership::{Membership, ca_of, unavailable};
-use super::methods::JOIN;
 use litefs_py_base::NodeId;
 use litefs_py_base::clock::{unix_ms, unix_seconds};
 use litefs_py_base::members::MemberRefusal;
@@ -29,17 +29,12 @@ impl Membership {
         if leader == self.me {
             return self.admit(request).await;
         }
-        let passed_on = async {
-            let request = serde_json::to_vec(&request).map_err(|error| error.to_string())?;
-            let answer = self.mesh.call(leader, JOIN, request.into(), JOIN_TIMEOUT).await;
-            serde_json::from_slice(&answer.map_err(|error| error.to_string())?)
-                .map_err(|error| error.to_string())
-        };
-        passed_on.await.unwrap_or_else(JoinAnswer::Retry)
+        let answer = JoinCall::call(&self.mesh, leader, &request, JOIN_TIMEOUT).await;
+        answer.unwrap_or_else(|error| JoinAnswer::Retry(error.to_string()))
     }
 
     /// On the leader: decides about a node that wants to join.
-    pub async fn admit(&self, request: JoinRequest) -> JoinAnswer {
+    pub(super) async fn admit(&self, request: JoinRequest) -> JoinAnswer {
         if !self.leads() {
             return JoinAnswer::Retry("the leader has just changed; try again".into());
         }
@@ -129,7 +124,7 @@ impl Membership {
     }
 
     /// On the leader: signs a new certificate for a member whose own expires soon.
-    pub fn renew(&self, from: NodeId, request_pem: &str) -> Result<String, MemberRefusal> {
+    pub(super) fn renew(&self, from: NodeId, request_pem: &str) -> Result<String, MemberRefusal> {
         let refused = |why: &str| MemberRefusal::Refused(why.to_owned());
         if !self.leads() {
             return Err(MemberRefusal::NoLeader("this node does not lead; ask the leader".into()));

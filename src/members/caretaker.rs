@@ -8,17 +8,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use tokio::time::sleep;
 
 use super::admission::check_clock;
+use super::endpoints::{HereCall, LeaveCall, RenewCall};
 use super::founding;
 use super::membership::{Membership, unavailable};
-use super::methods::{HERE, LEAVE, RENEW};
 use super::rotation::RotationDelay;
 use litefs_py_base::NodeId;
 use litefs_py_base::durable;
 use litefs_py_base::members::{MemberRefusal, MemberRequest};
+use litefs_py_commit::Arbiter;
 use litefs_py_logic::cluster::Part;
 use litefs_py_mesh::{Identity, LogMembers, Rejection, request_certificate};
 use litefs_py_store::off_worker;
@@ -41,7 +41,7 @@ const HERE_TIMEOUT: Duration = Duration::from_secs(1);
 const ANNOUNCED_FILE: &str = "address";
 
 /// Keeps the roster and the mesh up to date with the log's list of members. Runs until the node stops.
-pub async fn follow_members(membership: Arc<Membership>) {
+pub async fn follow_members(membership: Arc<Membership>, arbiter: Arc<Arbiter>) {
     let mut changes = membership.raft.membership();
     let known = membership.roster.now();
     if known.index.is_some() && membership.raft.applied().borrow().is_some() {
@@ -49,7 +49,7 @@ pub async fn follow_members(membership: Arc<Membership>) {
     }
     loop {
         changes.mark_unchanged();
-        follow_once(&membership).await;
+        follow_once(&membership, &arbiter).await;
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { return },
             () = sleep(POLL_INTERVAL) => {}
@@ -57,7 +57,7 @@ pub async fn follow_members(membership: Arc<Membership>) {
     }
 }
 
-async fn follow_once(membership: &Membership) {
+async fn follow_once(membership: &Membership, arbiter: &Arbiter) {
     let before = membership.roster.now();
     let same_members = membership.raft.membership().borrow().index == before.index;
     if same_members && removed(membership).keys().all(|id| before.removed.contains_key(id)) {
@@ -79,7 +79,7 @@ async fn follow_once(membership: &Membership) {
     if membership.leads() {
         // Every member refuses their connections from now on, so this is their last chance to hear of it.
         let calls =
-            gone.iter().map(|id| membership.mesh.call(*id, LEAVE, Bytes::new(), LEAVE_TIMEOUT));
+            gone.iter().map(|id| LeaveCall::call(&membership.mesh, *id, &(), LEAVE_TIMEOUT));
         futures::future::join_all(calls).await;
     }
     if let Err(error) = membership.mesh.set_peers(known.peers()) {
@@ -87,7 +87,7 @@ async fn follow_once(membership: &Membership) {
     }
     for id in gone {
         // It can no longer return its write locks, so they are free.
-        membership.arbiter.node_lost(id);
+        arbiter.node_lost(id);
     }
 }
 
@@ -114,9 +114,7 @@ pub async fn listen_for_removal(membership: Arc<Membership>) {
     if let Ok(by) = removed_by.wait_for(Option::is_some).await
         && let Some(by) = *by
     {
-        let by = membership.roster.now().name_of(by);
-        let why = format!("{by} says that this node was removed from the cluster");
-        membership.removed.send_replace(Some(why));
+        membership.note_removal_by(by);
     }
 }
 
@@ -235,9 +233,8 @@ async fn renew(membership: &Membership) -> Result<(), MemberRefusal> {
     let chain_pem = if leader == membership.me {
         membership.renew(membership.me, &request)?
     } else {
-        let request = request.into();
-        let answer = membership.mesh.call(leader, RENEW, request, CERTIFICATE_INTERVAL).await;
-        String::from_utf8(answer.map_err(unavailable)?.to_vec()).map_err(unavailable)?
+        let answer = RenewCall::call(&membership.mesh, leader, &request, CERTIFICATE_INTERVAL);
+        answer.await.map_err(unavailable)?
     };
     let identity = Identity { chain_pem, key_pem };
     membership.certificates.show(&membership.mesh, identity).map_err(unavailable)
@@ -268,8 +265,8 @@ async fn announce_address(membership: &Membership) -> Result<bool, MemberRefusal
     }
     if listed.address != own.address {
         // The log can change only with a majority, and there may be none until the others find this node.
-        let others = roster.others(*me).into_iter().filter(|id| membership.is_up(*id));
-        let calls = others.map(|id| mesh.call(id, HERE, own.address.clone().into(), HERE_TIMEOUT));
+        let others = roster.others(*me).into_iter().filter(|id| membership.mesh.is_up(*id));
+        let calls = others.map(|id| HereCall::call(mesh, id, &own.address, HERE_TIMEOUT));
         futures::future::join_all(calls).await;
         let (name, address) = (listed.name.clone(), own.address.clone());
         membership.ask(MemberRequest::SetAddress { name, address }, ANNOUNCE_TIMEOUT).await?;

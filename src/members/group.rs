@@ -16,7 +16,7 @@ use super::raft_port::{RaftPort, leadership_of};
 use super::roster::Roster;
 use super::tasks::Tasks;
 use litefs_py_base::{DatabaseName, Incarnation, NodeId};
-use litefs_py_commit::METHOD;
+use litefs_py_commit::WriteCall;
 use litefs_py_commit::peers::{Group, GroupError, Leadership};
 use litefs_py_logic::cluster::Command;
 use litefs_py_mesh::{Mesh, PeerEventKind};
@@ -263,7 +263,7 @@ impl Group for NodeGroup {
         timeout: Duration,
     ) -> BoxFuture<'_, Result<Bytes, GroupError>> {
         Box::pin(async move {
-            self.mesh.call(to, METHOD, request, timeout).await.map_err(GroupError::call)
+            self.mesh.call(to, WriteCall::NUMBER, request, timeout).await.map_err(GroupError::call)
         })
     }
 

@@ -11,14 +11,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::Instant;
 
+use super::endpoints::{HandOverCall, HistoryCall};
 use super::leader_history::LeaderHistory;
-use super::methods::{HAND_OVER, HISTORY};
 use super::roster::Roster;
 use super::tasks::Tasks;
 use litefs_py_base::NodeId;
@@ -39,7 +38,7 @@ const HANDOVER_VALID: Duration = Duration::from_secs(30);
 
 /// What a leader tells the others before it hands over.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Handover {
+pub struct Handover {
     term: u64,
     cause: Cause,
     asked: Option<String>,
@@ -47,7 +46,7 @@ struct Handover {
 
 /// What a node answers when it is asked who led, and when.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Report {
+pub struct Report {
     /// The node's term, if it leads.
     leading: Option<u64>,
     changes: Vec<LeaderChange>,
@@ -147,16 +146,15 @@ impl Leaders {
         };
         let to = to.or_else(furthest).ok_or(RaftError::NoLeader)?;
         let handover = Handover { term: status.term, cause, asked };
-        if let Ok(message) = serde_json::to_vec(&handover).map(Bytes::from) {
-            *self.handover.lock() = Some((self.me, handover, Instant::now()));
-            for other in status.voters.into_iter().filter(|id| *id != self.me && *id != to) {
-                let (mesh, message) = (self.mesh.clone(), message.clone());
-                self.tasks
-                    .spawn(async move { mesh.call(other, HAND_OVER, message, CALL_TIMEOUT).await });
-            }
-            if let Err(error) = self.mesh.call(to, HAND_OVER, message, CALL_TIMEOUT).await {
-                tracing::debug!(%error, "cannot tell the next leader why it leads");
-            }
+        *self.handover.lock() = Some((self.me, handover.clone(), Instant::now()));
+        for other in status.voters.into_iter().filter(|id| *id != self.me && *id != to) {
+            let (mesh, handover) = (self.mesh.clone(), handover.clone());
+            self.tasks.spawn(async move {
+                HandOverCall::call(&mesh, other, &handover, CALL_TIMEOUT).await
+            });
+        }
+        if let Err(error) = HandOverCall::call(&self.mesh, to, &handover, CALL_TIMEOUT).await {
+            tracing::debug!(%error, "cannot tell the next leader why it leads");
         }
         self.raft.transfer_leadership(to).await?;
         // The leadership follows Raft's metrics a moment later, and may still name this node.
@@ -167,16 +165,15 @@ impl Leaders {
     }
 
     /// Another node, which leads, announces that it hands over.
-    pub fn handover_announced(&self, from: NodeId, message: &[u8]) -> serde_json::Result<()> {
-        *self.handover.lock() = Some((from, serde_json::from_slice(message)?, Instant::now()));
-        Ok(())
+    pub(super) fn handover_announced(&self, from: NodeId, handover: Handover) {
+        *self.handover.lock() = Some((from, handover, Instant::now()));
     }
 
     /// The answer to another node that asks who led, and when.
-    pub fn report(&self) -> serde_json::Result<Vec<u8>> {
+    pub(super) fn report(&self) -> Report {
         let leadership = *self.raft.leadership().borrow();
         let leading = leadership.me_leading.then_some(leadership.term);
-        serde_json::to_vec(&Report { leading, changes: self.history() })
+        Report { leading, changes: self.history() }
     }
 
     /// Runs until the node stops.
@@ -349,9 +346,7 @@ impl Leaders {
 
     /// The changes that another node knows of; none, if it does not answer.
     async fn fetch_history(&self, node: NodeId) -> Vec<LeaderChange> {
-        let answer = self.mesh.call(node, HISTORY, Bytes::new(), CALL_TIMEOUT).await;
-        let report: Option<Report> =
-            answer.ok().and_then(|answer| serde_json::from_slice(&answer).ok());
+        let report = HistoryCall::call(&self.mesh, node, &(), CALL_TIMEOUT).await;
         let Report { leading, changes } = report.unwrap_or_default();
         if let Some(term) = leading {
             self.confirmed_term.store(term, Ordering::Relaxed);

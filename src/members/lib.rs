@@ -1,8 +1,8 @@
 //! The members of the cluster: who belongs to it, who leads it, and how both change.
 //!
 //! [`Roster`] is this node's list of the members, and [`Leaders`] tracks who leads. [`NodeGroup`] presents both to the
-//! write path. [`Membership`] combines them with Raft and the mesh. It carries out operators' requests, admits new
-//! nodes, renews certificates, and runs the node's periodic checks as [`Tasks`].
+//! write path. [`Peers`] is how the rest of the node reaches the members. [`Membership`] changes them: it carries out
+//! operators' requests, admits new nodes and renews certificates. Background work runs as [`Tasks`].
 //!
 //! Promises: a cluster is founded only once, and a node that is a stale copy stops (one-history). The leader refuses a
 //! change that would cost the cluster its quorum. A change that has to wait holds up no other.
@@ -15,14 +15,15 @@ mod blocks;
 mod caretaker;
 mod certificates;
 mod commit_pause;
+mod endpoints;
 mod founding;
 mod group;
 mod leader_history;
 mod leaders;
 mod membership;
 mod mesh;
-pub mod methods;
 mod peer_watch;
+mod peers;
 mod raft_port;
 mod reconciling;
 mod resizing;
@@ -43,6 +44,7 @@ pub use leaders::Leaders;
 pub use membership::Membership;
 pub use mesh::make_mesh;
 pub use peer_watch::watch_peers;
+pub use peers::Peers;
 pub use raft_port::{RaftPort, leadership_of};
 pub use roster::{Known, MEMBERS_FILE, Named, Roster};
 pub use stale_copy::DuplicateNode;

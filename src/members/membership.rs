@@ -1,4 +1,4 @@
-//! What this node needs to manage the members, and the steps that all changes have in common.
+//! The state that this node needs to change the members, and the steps that all changes have in common.
 //!
 //! The leader makes every change. It first writes the intended members into the registry, with a log entry. Then it
 //! adjusts Raft's membership, step by step ([`Membership::reconcile`]). After a failover, the next leader
@@ -8,52 +8,47 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
 use super::certificates::{Certificates, Shown};
-use super::group::NodeGroup;
+use super::endpoints::IdentityCall;
 use super::leaders::Leaders;
-use super::methods::IDENTITY;
+use super::peers::Peers;
 use super::roster::{Known, Roster};
-use super::tasks::Tasks;
 use litefs_py_base::NodeId;
 use litefs_py_base::config::Config;
 use litefs_py_base::history::Cause;
 use litefs_py_base::members::MemberRefusal;
 use litefs_py_blocks::Blocks;
-use litefs_py_commit::{AllDatabases, Arbiter};
+use litefs_py_commit::AllDatabases;
 use litefs_py_files::Files;
 use litefs_py_logic::cluster::{Authority, Change, Refused, Root};
-use litefs_py_mesh::{Ca, CallError, Mesh, PeerEventKind};
+use litefs_py_mesh::{Ca, CallError, Mesh};
 use litefs_py_raft::{ProposeError, RaftError, RaftNode};
 
 /// How long another node, or this node's own log, may take to answer.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct Membership {
-    pub me: NodeId,
+    pub(super) me: NodeId,
     /// The configuration that this node was started with.
-    pub config: Config,
-    pub mesh: Mesh,
-    pub raft: Arc<RaftNode>,
-    pub group: Arc<NodeGroup>,
-    pub leaders: Arc<Leaders>,
-    pub roster: Arc<Roster>,
-    pub certificates: Arc<Certificates>,
-    pub databases: Arc<AllDatabases>,
-    pub arbiter: Arc<Arbiter>,
-    pub blocks: Arc<Blocks>,
+    pub(super) config: Config,
+    pub(super) mesh: Mesh,
+    pub(super) raft: Arc<RaftNode>,
+    pub(super) leaders: Arc<Leaders>,
+    pub(super) roster: Arc<Roster>,
+    pub(super) certificates: Arc<Certificates>,
+    pub(super) databases: Arc<AllDatabases>,
+    pub(super) blocks: Arc<Blocks>,
     /// With `mount.files`, once the node serves them.
-    pub files: OnceLock<Arc<Files>>,
+    pub(super) files: OnceLock<Arc<Files>>,
     /// Held while the members are changed on this leader: one change at a time.
-    pub busy: Mutex<()>,
+    pub(super) busy: Mutex<()>,
     /// For each member whose change waits, the reason that the leader found last.
-    pub wait_reasons: parking_lot::Mutex<BTreeMap<NodeId, String>>,
+    pub(super) wait_reasons: parking_lot::Mutex<BTreeMap<NodeId, String>>,
     /// Set to the reason when this node is removed from the cluster.
-    pub removed: watch::Sender<Option<String>>,
-    pub tasks: Tasks,
+    pub(super) removed: watch::Sender<Option<String>>,
 }
 
 #[allow(clippy::needless_pass_by_value)] // for `map_err`
@@ -68,6 +63,54 @@ pub fn ca_of(authority: &Authority) -> Result<Ca, MemberRefusal> {
 }
 
 impl Membership {
+    pub fn new(
+        config: Config,
+        peers: Peers,
+        raft: Arc<RaftNode>,
+        leaders: Arc<Leaders>,
+        certificates: Arc<Certificates>,
+        databases: Arc<AllDatabases>,
+        blocks: Arc<Blocks>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            me: peers.me(),
+            config,
+            mesh: peers.mesh,
+            raft,
+            leaders,
+            roster: peers.roster,
+            certificates,
+            databases,
+            blocks,
+            files: OnceLock::new(),
+            busy: Mutex::default(),
+            wait_reasons: parking_lot::Mutex::default(),
+            removed: watch::Sender::default(),
+        })
+    }
+
+    /// From now on, a change of the voters waits for the blocks of these files.
+    pub fn protect_files(&self, files: &Arc<Files>) {
+        self.files.get_or_init(|| Arc::clone(files));
+    }
+
+    /// Gets the reason when this node is removed from the cluster.
+    pub fn removal(&self) -> watch::Receiver<Option<String>> {
+        self.removed.subscribe()
+    }
+
+    pub(super) fn note_removal_by(&self, member: NodeId) {
+        let by = self.roster.now().name_of(member);
+        let why = format!("{by} says that this node was removed from the cluster");
+        self.removed.send_replace(Some(why));
+    }
+
+    /// Whether a majority of the voters is connected to this node.
+    pub fn reaches_majority(&self) -> bool {
+        let voters = self.raft.membership().borrow().voters.clone();
+        self.mesh.reaches_majority(&voters)
+    }
+
     /// Whether this node leads, and has applied the first entry of its term.
     pub fn leads(&self) -> bool {
         let leadership = *self.raft.leadership().borrow();
@@ -87,13 +130,9 @@ impl Membership {
         let _ = timeout(ANSWER_TIMEOUT, settled).await;
     }
 
-    pub fn is_up(&self, node: NodeId) -> bool {
-        node == self.me || self.mesh.peer_state(node) == Some(PeerEventKind::Up)
-    }
-
     /// The members as the log lists them now. The roster follows the log a moment later, and an operator who makes
     /// two changes in a row must not meet the old list.
-    pub async fn current_members(&self) -> Arc<Known> {
+    pub(super) async fn current_members(&self) -> Arc<Known> {
         let mut list = self.roster.changes();
         let index = self.raft.membership().borrow().index;
         let _ = timeout(ANSWER_TIMEOUT, list.wait_for(|known| known.index >= index)).await;
@@ -101,16 +140,16 @@ impl Membership {
     }
 
     /// The number for a new member. Numbers are never used again.
-    pub fn next_number(&self, known: &Known) -> NodeId {
+    pub(super) fn next_number(&self, known: &Known) -> NodeId {
         let present: BTreeSet<NodeId> = known.members.keys().copied().collect();
         self.raft.state().registry().next_number(&present)
     }
 
     /// Writes a change into the registry, by an entry of the log.
-    pub async fn change(&self, change: Change) -> Result<(), MemberRefusal> {
+    pub(super) async fn change(&self, change: Change) -> Result<(), MemberRefusal> {
         // A node of an older version could not read its log once that has such an entry.
         for node in self.roster.others(self.me) {
-            if self.is_up(node)
+            if self.mesh.is_up(node)
                 && let Err(CallError::UnknownMethod { .. }) = self.ask_certificates(node).await
             {
                 let name = self.roster.now().name_of(node);
@@ -133,18 +172,17 @@ impl Membership {
     }
 
     /// Asks a node which certificate it shows, and which CAs it trusts.
-    pub async fn ask_certificates(&self, node: NodeId) -> Result<Shown, CallError> {
+    pub(super) async fn ask_certificates(&self, node: NodeId) -> Result<Shown, CallError> {
         if node == self.me {
             return Ok(self.certificates.shown());
         }
-        let answer = self.mesh.call(node, IDENTITY, Bytes::new(), ANSWER_TIMEOUT).await?;
-        serde_json::from_slice(&answer)
-            .map_err(|error| CallError::Unreadable { node, why: error.to_string() })
+        let answer = IdentityCall::call(&self.mesh, node, &(), ANSWER_TIMEOUT).await;
+        answer.map_err(|error| error.naming(node))
     }
 
     /// The CA that signs certificates. If the cluster does not hold its key yet, it is taken from the files that
     /// the configuration names.
-    pub async fn authority(&self) -> Result<Authority, MemberRefusal> {
+    pub(super) async fn authority(&self) -> Result<Authority, MemberRefusal> {
         if let Some(authority) = self.raft.state().registry().authority() {
             return Ok(authority.clone());
         }
@@ -167,10 +205,10 @@ impl Membership {
     }
 
     /// Hands the leadership over to the furthest of these voters, because this node is being removed or demoted.
-    pub async fn hand_over(&self, voters: &BTreeSet<NodeId>) -> Result<NodeId, RaftError> {
+    pub(super) async fn hand_over(&self, voters: &BTreeSet<NodeId>) -> Result<NodeId, RaftError> {
         let peers = self.raft.status().peers.into_iter();
         let peers =
-            peers.filter(|(id, _)| *id != self.me && voters.contains(id) && self.is_up(*id));
+            peers.filter(|(id, _)| *id != self.me && voters.contains(id) && self.mesh.is_up(*id));
         let (to, _) = peers
             .max_by_key(|(_, peer)| peer.matched)
             .ok_or_else(|| RaftError::Membership("no voter that could lead is reachable".into()))?;

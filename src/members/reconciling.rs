@@ -3,11 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::time::timeout;
 
+use super::endpoints::WaitingCall;
 use super::membership::{ANSWER_TIMEOUT, Membership, unavailable};
-use super::methods::WAITING;
 use super::steps::{self, Step, Voters};
 use litefs_py_base::NodeId;
 use litefs_py_base::members::{MemberRefusal, WaitingChange};
@@ -35,14 +34,14 @@ fn note(reasons: &mut Reasons, present: &Voters, next: &Voters, why: &str) {
 
 impl Membership {
     /// Applies a change of the registry to Raft's membership, and waits until `GET /members` on this node shows it.
-    pub async fn settle(&self) -> Result<(), MemberRefusal> {
+    pub(super) async fn settle(&self) -> Result<(), MemberRefusal> {
         self.reconcile().await?;
         let _shown = self.current_members().await;
         Ok(())
     }
 
     /// Brings Raft's membership to what the registry says, as far as that is possible now. The caller holds `busy`.
-    pub async fn reconcile(&self) -> Result<(), MemberRefusal> {
+    pub(super) async fn reconcile(&self) -> Result<(), MemberRefusal> {
         while self.leads() {
             let (present, mut reasons) = (self.raft.membership().borrow().clone(), Reasons::new());
             let step = steps::next(self.raft.state().registry().nodes(), &present);
@@ -123,7 +122,7 @@ impl Membership {
         let (state, progress) = (self.raft.state(), self.raft.status());
         let mut changing = steps::changing(state.registry().nodes(), present);
         for id in changing.iter().filter(|id| !present.voters.contains(id)) {
-            if !self.is_up(*id) {
+            if !self.mesh.is_up(*id) {
                 reasons.insert(*id, "the leader cannot reach it".into());
             } else if !progress.has_caught_up(*id, LAG_MAX_ENTRIES) {
                 reasons.insert(*id, "it has not caught up with the log yet".into());
@@ -131,7 +130,7 @@ impl Membership {
         }
         changing.retain(|id| !reasons.contains_key(id));
         let mut choices = steps::choices(&present.voters, &changing);
-        choices.retain(|voters| steps::has_quorum(voters, |id| self.is_up(id)));
+        choices.retain(|voters| steps::has_quorum(voters, |id| self.mesh.is_up(id)));
         let possible: BTreeSet<_> =
             choices.iter().flat_map(|next| next ^ &present.voters).collect();
         for id in changing.into_iter().filter(|id| !possible.contains(id)) {
@@ -161,8 +160,7 @@ impl Membership {
         let ask = async {
             self.roster.now().members.keys().find_map(|id| self.waiting_change(*id))?;
             let leader = self.leader().ok()?;
-            let answer = self.mesh.call(leader, WAITING, Bytes::new(), ANSWER_TIMEOUT).await;
-            postcard::from_bytes(&answer.ok()?).ok()
+            WaitingCall::call(&self.mesh, leader, &(), ANSWER_TIMEOUT).await.ok()
         };
         let reasons: Option<Reasons> = ask.await;
         *self.wait_reasons.lock() = reasons.unwrap_or_default();

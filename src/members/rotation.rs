@@ -41,7 +41,7 @@ impl RotationDelay {
 }
 
 impl Membership {
-    pub async fn start_rotation(&self) -> Result<Told, MemberRefusal> {
+    pub(super) async fn start_rotation(&self) -> Result<Told, MemberRefusal> {
         let _one_change = self.busy.lock().await;
         let mut authority = self.authority().await?;
         if authority.rotation.is_some() {
@@ -65,7 +65,7 @@ impl Membership {
     }
 
     /// How far the rotation is, and which members it waits for.
-    pub async fn ca_status(&self) -> Result<Told, MemberRefusal> {
+    pub(super) async fn ca_status(&self) -> Result<Told, MemberRefusal> {
         let held = self.raft.state().registry().authority().is_some();
         if !held && self.certificates.configured_ca().is_none() {
             let why =
@@ -112,7 +112,7 @@ impl Membership {
     }
 
     /// Takes the next step, if all members are ready for it.
-    pub async fn continue_rotation(&self, delay: &mut RotationDelay) {
+    pub(super) async fn continue_rotation(&self, delay: &mut RotationDelay) {
         let state = self.raft.state();
         let Some(authority) = state.registry().authority() else { return };
         let Some(rotation) = &authority.rotation else { return };

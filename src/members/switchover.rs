@@ -5,10 +5,8 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-
+use super::endpoints::SwitchoverCall;
 use super::membership::Membership;
-use super::methods::SWITCHOVER;
 use litefs_py_base::NodeId;
 use litefs_py_base::engine::SwitchoverError;
 use litefs_py_base::history::Cause;
@@ -30,20 +28,18 @@ impl Membership {
         asked: &str,
         timeout: Duration,
     ) -> Result<NodeId, SwitchoverError> {
-        let unavailable = |error: postcard::Error| SwitchoverError::Unavailable(error.to_string());
-        let request = postcard::to_allocvec(&(to, asked)).map_err(unavailable)?;
-        let answer = self.mesh.call(leader, SWITCHOVER, request.into(), timeout).await;
-        postcard::from_bytes(&answer.map_err(|error| from_message(&error))?).map_err(unavailable)
+        let request = (to, asked.to_owned());
+        let answer = SwitchoverCall::call(&self.mesh, leader, &request, timeout).await;
+        answer.map_err(|error| from_message(&error))
     }
 
     /// On the leader: answers another node that asks it to hand over.
-    pub async fn answer_switchover(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
-        let (to, rest) = postcard::take_from_bytes(request)?;
-        // Nodes of the first version do not say who asked.
-        let asked = postcard::from_bytes(rest).unwrap_or_else(|_| "another node".to_owned());
-        let leader =
-            self.switch_over(to, asked).await.map_err(to_message).map_err(HandlerError::failed)?;
-        Ok(postcard::to_allocvec(&leader)?.into())
+    pub(super) async fn answer_switchover(
+        &self,
+        to: Option<NodeId>,
+        asked: String,
+    ) -> Result<NodeId, HandlerError> {
+        self.switch_over(to, asked).await.map_err(to_message).map_err(HandlerError::failed)
     }
 
     /// On the leader: hands over to the given voter, or to the one whose log is furthest.
@@ -58,7 +54,7 @@ impl Membership {
         }
         let name = to.map(|to| self.roster.now().name_of(to)).unwrap_or_default();
         if let Some(to) = to.filter(|to| *to != self.me) {
-            if !self.is_up(to) {
+            if !self.mesh.is_up(to) {
                 return Err(SwitchoverError::Refused(format!("{name} is not reachable")));
             }
             // A frozen node stays connected for a while, but does not answer. An older version answers that it
@@ -83,7 +79,7 @@ impl Membership {
             error => SwitchoverError::Unavailable(error.to_string()),
         })?;
         let Some(to) = to.filter(|to| *to != leader) else { return Ok(leader) };
-        if self.is_up(to) && leader != self.me {
+        if self.mesh.is_up(to) && leader != self.me {
             // Another node was faster in the election, and can hand over in its turn.
             return self.ask_to_switch_over(leader, Some(to), &asked, SECOND_TIMEOUT).await;
         }

@@ -16,10 +16,7 @@ pub enum HandlerError {
     /// The caller gets [`super::CallError::UnknownMethod`]. All versions recognise it by this exact text.
     #[error("there is no method {0}")]
     UnknownMethod(u8),
-    #[error(transparent)]
-    Json(#[from] serde_json::Error),
-    #[error(transparent)]
-    Postcard(#[from] postcard::Error),
+
     /// The error of the crate that handled the call.
     #[error(transparent)]
     Failed(Box<dyn Error + Send + Sync>),

@@ -1,6 +1,6 @@
 //! The connections between the nodes: mutual TLS over one port.
 //!
-//! [`Mesh::call`] sends a request and waits for the answer. [`Mesh::connect`] opens a stream of
+//! [`Endpoint::call`] sends a request and waits for the answer. [`Mesh::connect`] opens a stream of
 //! frames. [`Mesh::peer_events`] tells when the process of another node has died.
 //!
 //! What it promises:
@@ -24,7 +24,9 @@
 //! 4. Frames in both directions: a length (4 bytes, big-endian), then that many bytes.
 
 mod calls;
+mod codec;
 mod connection;
+mod endpoint;
 mod error;
 mod framing;
 #[cfg(feature = "fuzzing")]
@@ -48,6 +50,8 @@ mod tls;
 mod unverified;
 
 pub use calls::unknown_method::unknown_method;
+pub use codec::{Codec, Empty, Json, Postcard, Raw, Text};
+pub use endpoint::{Endpoint, Transport};
 pub use error::{CallError, MeshError, Rejection};
 pub use framing::frame::{Connection, FrameError, FrameReceiver, FrameSender};
 pub use framing::log_throttle::LogThrottle;

@@ -283,10 +283,12 @@ impl Mesh {
     /// Whether more than half of these nodes can be reached, including this one.
     #[must_use]
     pub fn reaches_majority(&self, of: &BTreeSet<NodeId>) -> bool {
-        let up = |node: &&NodeId| {
-            **node == self.me().id || self.peer_state(**node) == Some(PeerEventKind::Up)
-        };
-        of.iter().filter(up).count() * 2 > of.len()
+        of.iter().filter(|node| self.is_up(**node)).count() * 2 > of.len()
+    }
+
+    /// Whether the node is this one, or is connected to it.
+    pub fn is_up(&self, node: NodeId) -> bool {
+        node == self.me().id || self.peer_state(node) == Some(PeerEventKind::Up)
     }
 
     /// The caller must not hold the link while it waits: when a peer is removed, its connection must be closed.

@@ -34,12 +34,13 @@ mod runtime_config;
 mod safety;
 mod scrub;
 mod sd_status;
+mod services;
 mod settings;
 mod signals;
 mod standing;
 pub mod wiring;
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -55,6 +56,8 @@ use parts::Parts;
 pub use recovery::{Recovered, recover, who_answers};
 pub use restoration::{FirstDatabase, found_with};
 use runtime_config::RuntimeConfig;
+use scrub::Scrubber;
+use services::Services;
 pub use signals::Hangup;
 use signals::StopSignals;
 use wiring::Wiring;
@@ -65,10 +68,11 @@ use litefs_py_blocks::Blocks;
 use litefs_py_commit::AllDatabases;
 pub use litefs_py_litefs::run_guard as run_litefs_guard;
 use litefs_py_members::{
-    self as members, Certificates, FirstStep, LeaderHistory, Leaders, Membership, NodeGroup,
+    self as members, Certificates, FirstStep, LeaderHistory, Leaders, Membership, NodeGroup, Peers,
     Roster, Tasks,
 };
 pub use litefs_py_members::{file_of as founding_file, known_members};
+use litefs_py_mesh::{Listening, Mesh};
 pub use litefs_py_mount::{
     BareRecord, Protection, aside_of, clear_litefs, clear_mount, end_by_force, is_fuse_mounted,
     run_mount_helper,
@@ -93,21 +97,21 @@ pub async fn run(config: Config, set_level: fn(LogLevel)) -> Result<(), NodeErro
     keep_private(&config);
     set_level(RuntimeConfig::open(&folder, config.clone()).running().log.level);
 
-    let (parts, runtime_config) = start(&config, folder, inherited).await?;
-    let config = runtime_config.running();
+    let (parts, services, listening) = start(&config, folder, inherited).await?;
+    let config = services.runtime_config.running();
     let ended = match &parts.litefs {
-        None => embedded::run(&config, &parts, &runtime_config, &mut signals, set_level).await?,
+        None => embedded::run(&config, &parts, &services, &mut signals, set_level).await?,
         Some(litefs) => {
-            litefs::run(&config, &parts, litefs, &runtime_config, &mut signals, set_level).await?
+            litefs::run(&config, &parts, litefs, &services, &mut signals, set_level).await?
         }
     };
 
     if matches!(ended, Ended::Restart) {
-        parts.stop_for_restart().await;
+        parts.stop_for_restart(listening).await;
         return Ok(());
     }
     let replayed = !matches!(ended, Ended::BeforeReplay);
-    let folder = parts.stop(if replayed { APPLY_TIMEOUT } else { Duration::ZERO }).await;
+    let folder = parts.stop(listening, if replayed { APPLY_TIMEOUT } else { Duration::ZERO }).await;
     match ended {
         Ended::BeforeReplay | Ended::Restart => Ok(()),
         Ended::Stopped(outcome) => outcome,
@@ -138,7 +142,7 @@ async fn start(
     config: &Config,
     folder: DataFolder,
     inherited: Option<InheritedMount>,
-) -> Result<(Parts, Arc<RuntimeConfig>), NodeError> {
+) -> Result<(Parts, Services, Listening), NodeError> {
     let me = NodeId(config.node.id);
     let tasks = Tasks::default();
 
@@ -203,43 +207,42 @@ async fn start(
         mesh.clone(),
         tasks.clone(),
     );
-    let membership = Arc::new(Membership {
-        me,
-        config: config.clone(),
-        mesh: mesh.clone(),
-        raft: Arc::clone(&raft),
-        group: Arc::clone(&group),
-        leaders,
-        roster,
+    let peers = Peers::new(mesh.clone(), roster);
+    let membership = Membership::new(
+        config.clone(),
+        peers.clone(),
+        Arc::clone(&raft),
+        Arc::clone(&leaders),
         certificates,
-        databases,
-        arbiter: Arc::clone(&service.arbiter),
-        blocks,
-        files: OnceLock::new(),
-        busy: tokio::sync::Mutex::default(),
-        wait_reasons: parking_lot::Mutex::default(),
-        removed: Sender::default(),
-        tasks: tasks.clone(),
-    });
+        Arc::clone(&databases),
+        Arc::clone(&blocks),
+    );
     members::tell_mesh(&membership);
-    tasks.spawn(members::follow_members(Arc::clone(&membership)));
-    let services = services(&membership, recorder, &folder, &runtime_config);
-    let handlers = rpc::handlers(&raft, service, &membership, services.clone(), litefs.clone());
-    let listening = mesh.listen_on(&config.mesh.listen.to_string(), handlers).await?;
-    membership.check_for_duplicate().await?;
-    spawn_tasks(&membership, time_left.is_some(), &failure);
+    let arbiter = Arc::clone(&service.arbiter);
+    tasks.spawn(members::follow_members(Arc::clone(&membership), Arc::clone(&arbiter)));
     let parts = Parts {
+        config: config.clone(),
         folder,
-        group,
+        peers,
         membership,
-        services,
-        listening,
+        raft,
+        group,
+        leaders,
+        databases,
+        arbiter,
+        blocks,
+        files: Arc::default(),
         paused_mount,
         litefs,
         failure: failed,
         tasks,
     };
-    Ok((parts, runtime_config))
+    let services = Services::start(&parts, recorder, runtime_config);
+    let handlers = rpc::handlers(&parts, service, services.clone());
+    let listening = mesh.listen_on(&config.mesh.listen.to_string(), handlers).await?;
+    parts.membership.check_for_duplicate().await?;
+    spawn_tasks(&parts, mesh, &services.scrubber, time_left.is_some(), &failure);
+    Ok((parts, services, listening))
 }
 
 /// The members, and whether the cluster is known to be founded. Fails if this node would found it a second time.
@@ -258,26 +261,6 @@ fn open_roster(config: &Config, folder: &DataFolder) -> Result<(Arc<Roster>, boo
         return Err(NodeError::Lost { remembered });
     }
     Ok((roster, founded))
-}
-
-fn services(
-    membership: &Arc<Membership>,
-    recorder: Arc<events::Recorder>,
-    folder: &DataFolder,
-    config: &Arc<RuntimeConfig>,
-) -> rpc::Services {
-    let events = Arc::new(events::EventSource { membership: Arc::clone(membership), recorder });
-    let fitness = fitness::Fitness::start(membership, folder.part("identity"));
-    rpc::Services {
-        applications: applications::ApplicationService::start(membership, &fitness),
-        backups: backup::Backups::new(membership),
-        webhooks: events::Webhooks::new(&events, folder.part("webhook-cursors")),
-        events,
-        reports: Arc::default(),
-        survey: safety::Survey::new(membership),
-        standings: standing::Standings::new(membership, config, &fitness, fd_store::is_available()),
-        fitness,
-    }
 }
 
 /// Resumes the databases that applications have open. From now on, changes to them reach the kernel's cache.
@@ -299,8 +282,14 @@ fn resume(
 }
 
 /// Starts the background tasks that every node has.
-fn spawn_tasks(membership: &Arc<Membership>, is_resuming: bool, failure: &Sender<Option<String>>) {
-    let Membership { tasks, mesh, raft, arbiter, leaders, config, .. } = &**membership;
+fn spawn_tasks(
+    parts: &Parts,
+    mesh: Mesh,
+    scrubber: &Scrubber,
+    is_resuming: bool,
+    failure: &Sender<Option<String>>,
+) {
+    let Parts { tasks, membership, raft, arbiter, leaders, config, .. } = parts;
     let shared = || Arc::clone(membership);
     tasks.spawn(shared().watch_for_duplicates(failure.clone()));
     tasks.spawn(shared().watch_for_newer_logs());
@@ -308,9 +297,9 @@ fn spawn_tasks(membership: &Arc<Membership>, is_resuming: bool, failure: &Sender
     tasks.spawn(shared().begin_or_fail(is_resuming, failure.clone()));
     tasks.spawn(Arc::clone(arbiter).run());
     tasks.spawn(Arc::clone(leaders).follow());
-    tasks.spawn(members::watch_peers(mesh.clone(), Arc::clone(raft), Arc::clone(arbiter)));
+    tasks.spawn(members::watch_peers(mesh, Arc::clone(raft), Arc::clone(arbiter)));
     tasks.spawn(members::maintain_membership(shared()));
-    tasks.spawn(scrub::repair_on_reads(shared()));
-    tasks.spawn(scrub::scrub_unread(shared()));
-    tasks.spawn(scrub::scrub_on_schedule(shared(), config.scrub_interval));
+    tasks.spawn(scrubber.clone().repair_on_reads());
+    tasks.spawn(scrubber.clone().scrub_unread());
+    tasks.spawn(scrubber.clone().scrub_on_schedule(config.scrub_interval));
 }

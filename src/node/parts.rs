@@ -1,7 +1,7 @@
 //! The parts that every node runs, whichever engine it has, and how they stop.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -9,14 +9,17 @@ use tokio::sync::watch::Receiver;
 
 use super::data_folder::DataFolder;
 use super::error::run_blocking;
-use super::rpc::Services;
+use litefs_py_base::config::Config;
 use litefs_py_base::history::Cause;
 use litefs_py_base::panics;
+use litefs_py_blocks::Blocks;
+use litefs_py_commit::{AllDatabases, Arbiter};
+use litefs_py_files::Files;
 use litefs_py_litefs::Litefs;
-use litefs_py_members::Tasks;
-use litefs_py_members::{Membership, NodeGroup};
+use litefs_py_members::{Leaders, Membership, NodeGroup, Peers, Tasks};
 use litefs_py_mesh::Listening;
 use litefs_py_mount::PausedMount;
+use litefs_py_raft::RaftNode;
 
 /// How long a stopping leader waits for another node to take over.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -27,13 +30,23 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the background tasks may take to end. Each ends where it next waits.
 const TASKS_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// With `mount.files`, the files once the node serves them.
+pub type LateFiles = Arc<OnceLock<Arc<Files>>>;
+
+/// Each service takes the parts that it uses from here when it is built, and keeps only those.
 pub struct Parts {
+    /// The configuration that this node was started with.
+    pub config: Config,
     pub folder: DataFolder,
-    pub group: Arc<NodeGroup>,
-    /// Also holds Raft, the mesh and the databases.
+    pub peers: Peers,
     pub membership: Arc<Membership>,
-    pub services: Services,
-    pub listening: Listening,
+    pub raft: Arc<RaftNode>,
+    pub group: Arc<NodeGroup>,
+    pub leaders: Arc<Leaders>,
+    pub databases: Arc<AllDatabases>,
+    pub arbiter: Arc<Arbiter>,
+    pub blocks: Arc<Blocks>,
+    pub files: LateFiles,
     /// The inherited mount, until this daemon resumes it.
     pub paused_mount: Arc<Mutex<Option<PausedMount>>>,
     /// With `engine: litefs`.
@@ -54,24 +67,23 @@ impl Parts {
 
     /// Waits until this node is removed from its cluster, and returns how it found out.
     pub async fn removed(&self) -> String {
-        first_reason(self.membership.removed.subscribe()).await
+        first_reason(self.membership.removal()).await
     }
 
     /// Hands leadership over, if this node leads: the other nodes then need not wait for an election.
     pub async fn hand_over(&self) {
-        let Membership { raft, mesh, leaders, .. } = &*self.membership;
-        if !raft.leadership().borrow().me_leading {
+        if !self.raft.leadership().borrow().me_leading {
             return;
         }
         // When all nodes stop at once, there is soon no majority left.
         let no_majority = async {
-            while mesh.reaches_majority(&raft.membership().borrow().voters.clone()) {
+            while self.membership.reaches_majority() {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         let handed = tokio::time::timeout(HANDOVER_TIMEOUT, async {
             tokio::select! {
-                handed = leaders.hand_over(None, Cause::Stopped, None) => Some(handed),
+                handed = self.leaders.hand_over(None, Cause::Stopped, None) => Some(handed),
                 () = no_majority => None,
             }
         });
@@ -91,24 +103,23 @@ impl Parts {
 
     /// Stops without making the databases durable. The next daemon starts at once, and resumes with the log and the
     /// files as they are.
-    pub async fn stop_for_restart(self) {
-        self.membership.databases.shared().stopped.store(true, Ordering::Release);
+    pub async fn stop_for_restart(self, listening: Listening) {
+        self.databases.shared().stopped.store(true, Ordering::Release);
         self.tasks.stop(TASKS_TIMEOUT).await;
-        self.membership.raft.stop().await;
-        self.listening.stop().await;
+        self.raft.stop().await;
+        listening.stop().await;
     }
 
     /// Stops everything. For up to `apply_timeout` the databases go on applying what the log has, so that the
     /// next start has less to replay. Returns the data directory, which this process still holds.
-    pub async fn stop(self, apply_timeout: Duration) -> DataFolder {
-        let Self { membership, listening, tasks, folder, .. } = self;
-        let databases = Arc::clone(&membership.databases);
+    pub async fn stop(self, listening: Listening, apply_timeout: Duration) -> DataFolder {
+        let Self { databases, raft, tasks, folder, .. } = self;
         let kept = run_blocking(move || databases.keep_what_is_applied(apply_timeout)).await;
         if let Err(error) = kept.and_then(|kept| Ok(kept?)) {
             tracing::warn!(%error, "cannot make the databases durable; the next start replays more of the log");
         }
         tasks.stop(TASKS_TIMEOUT).await;
-        membership.raft.stop().await;
+        raft.stop().await;
         listening.stop().await;
         folder
     }

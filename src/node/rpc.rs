@@ -1,47 +1,42 @@
 //! Answers the calls that other nodes make over the mesh, or passes them to the crate that they are for.
 
-use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
-use super::applications::ApplicationService;
-use super::backup::Backups;
-use super::console::Reports;
-use super::events::{EventSource, Webhooks};
-use super::fitness::Fitness;
-use super::safety::Survey;
-use super::scrub::{check_copy, send_page};
-use super::standing::Standings;
-use litefs_py_base::config::check_member;
-use litefs_py_base::{DatabaseName, NodeId};
-use litefs_py_commit::{METHOD as COMMIT_METHOD, Service};
-use litefs_py_litefs::{Litefs, METHOD as LITEFS_METHOD};
+use super::applications::ApplicationsCall;
+use super::backup::BackupCall;
+use super::console::ReportCall;
+use super::events::{CursorsCall, EventsCall};
+use super::parts::Parts;
+use super::safety::ConditionCall;
+use super::scrub::{CheckCall, PageCall};
+use super::services::Services;
+use super::standing::StandingCall;
+use litefs_py_base::NodeId;
+use litefs_py_commit::{Service, WriteCall};
+use litefs_py_litefs::{Litefs, LitefsCall};
 use litefs_py_members::Membership;
-use litefs_py_members::methods::{
-    ADMINISTER, APPLICATIONS, BACKUP, CHECK, CONDITION, CURSORS, EVENTS, HAND_OVER, HERE, HISTORY,
-    IDENTITY, JOIN, LEAVE, PAGE, RENEW, REPORT, STANDING, SWITCHOVER, WAITING,
-};
 use litefs_py_mesh::{
     HandlerError, Handlers, JoinAnswer, JoinHandler, JoinRequest, NoStreams, RpcHandler,
     unknown_method,
 };
-use litefs_py_raft::{RaftHandlers, RaftNode};
+use litefs_py_raft::RaftHandlers;
 
-/// What a node does beside replication. Each of these answers calls of its own.
-#[derive(Clone)]
-pub struct Services {
-    pub applications: Arc<ApplicationService>,
-    pub backups: Arc<Backups>,
-    pub events: Arc<EventSource>,
-    pub fitness: Arc<Fitness>,
-    pub webhooks: Arc<Webhooks>,
-    pub reports: Arc<Reports>,
-    pub standings: Arc<Standings>,
-    pub survey: Arc<Survey>,
-}
+/// The numbers of the calls that [`answer`] answers.
+const METHODS: [u8; 9] = [
+    CheckCall::NUMBER,
+    PageCall::NUMBER,
+    <BackupCall>::NUMBER,
+    EventsCall::NUMBER,
+    CursorsCall::NUMBER,
+    ReportCall::NUMBER,
+    StandingCall::NUMBER,
+    ApplicationsCall::NUMBER,
+    ConditionCall::NUMBER,
+];
 
 struct Calls {
     /// With `engine: litefs`.
@@ -60,10 +55,10 @@ impl RpcHandler for Calls {
         request: Bytes,
     ) -> BoxFuture<'_, Result<Bytes, HandlerError>> {
         match method {
-            COMMIT_METHOD => {
-                Box::pin(async move { to_answer(self.writes.call(from, &request).await) })
-            }
-            LITEFS_METHOD => {
+            WriteCall::NUMBER => Box::pin(async move {
+                self.writes.call(from, &request).await.map_err(HandlerError::failed)
+            }),
+            <LitefsCall>::NUMBER => {
                 if let Some(litefs) = &self.litefs {
                     return litefs.call(from, method, request);
                 }
@@ -71,76 +66,60 @@ impl RpcHandler for Calls {
                 let why = format!("{}: the engine is embedded", unknown_method(method));
                 Box::pin(std::future::ready(Err(HandlerError::failed(why))))
             }
-            SWITCHOVER..=WAITING | HAND_OVER..=CONDITION => {
-                Box::pin(self.answer(from, method, request))
+            _ if Membership::METHODS.contains(&method) => {
+                Box::pin(async move { self.membership.answer(from, method, &request).await })
+            }
+            _ if METHODS.contains(&method) => {
+                Box::pin(async move { answer(&self.services, from, method, &request).await })
             }
             _ => self.raft.call(from, method, request),
         }
     }
 }
 
-impl Calls {
-    /// Answers the calls in [`litefs_py_members::methods`].
-    async fn answer(
-        &self,
-        from: NodeId,
-        method: u8,
-        request: Bytes,
-    ) -> Result<Bytes, HandlerError> {
-        let membership = &self.membership;
-        let name_of = |node| membership.roster.now().name_of(node);
-        match method {
-            SWITCHOVER => membership.answer_switchover(&request).await,
-            HAND_OVER => {
-                let announced = membership.leaders.handover_announced(from, &request);
-                announced.map(|()| Bytes::new()).map_err(HandlerError::failed)
-            }
-            HISTORY => to_answer(membership.leaders.report()),
-            BACKUP => to_answer(self.services.backups.answer(&request).await),
-            EVENTS => to_answer(self.services.events.answer(&request)),
-            CURSORS => to_answer(self.services.webhooks.cursors.answer(&request).await),
-            REPORT => to_answer(self.services.reports.answer().await),
-            STANDING => to_answer(self.services.standings.answer(from, &request).await),
-            APPLICATIONS => to_answer(self.services.applications.answer(&request).await),
-            CONDITION => to_answer(self.services.survey.answer(&request).await),
-            CHECK => {
-                let (name, timeout_ms): (DatabaseName, u64) = postcard::from_bytes(&request)?;
-                let copy = check_copy(membership, name, Duration::from_millis(timeout_ms)).await;
-                to_answer(serde_json::to_vec(&copy))
-            }
-            ADMINISTER => to_answer(membership.answer(&request).await),
-            IDENTITY => to_answer(serde_json::to_vec(&membership.certificates.shown())),
-            HERE => {
-                let address = std::str::from_utf8(&request).map_err(HandlerError::failed)?;
-                check_member(&name_of(from), address).map_err(HandlerError::failed)?;
-                membership.mesh.look_for(from, address.to_owned());
-                Ok(Bytes::new())
-            }
-            WAITING => to_answer(postcard::to_allocvec(&*membership.wait_reasons.lock())),
-            PAGE => send_page(membership, &request).await,
-            LEAVE => {
-                let why =
-                    format!("{} says that this node was removed from the cluster", name_of(from));
-                membership.removed.send_replace(Some(why));
-                Ok(Bytes::new())
-            }
-            RENEW => {
-                let request = std::str::from_utf8(&request).map_err(HandlerError::failed)?;
-                to_answer(membership.renew(from, request))
-            }
-            JOIN => {
-                let request = serde_json::from_slice(&request)?;
-                to_answer(serde_json::to_vec(&membership.admit(request).await))
-            }
-            _ => Err(HandlerError::UnknownMethod(method)),
-        }
-    }
-}
-
-fn to_answer(
-    outcome: Result<impl Into<Bytes>, impl Error + Send + Sync + 'static>,
+async fn answer(
+    services: &Services,
+    from: NodeId,
+    method: u8,
+    request: &[u8],
 ) -> Result<Bytes, HandlerError> {
-    outcome.map(Into::into).map_err(HandlerError::failed)
+    match method {
+        CheckCall::NUMBER => {
+            let (name, timeout_ms) = CheckCall::read_request(request)?;
+            let copy = services.scrubber.check_copy(name, Duration::from_millis(timeout_ms));
+            CheckCall::write_answer(&copy.await)
+        }
+        PageCall::NUMBER => {
+            let wanted = PageCall::read_request(request)?;
+            PageCall::write_answer(&services.scrubber.read_page(wanted).await?)
+        }
+        <BackupCall>::NUMBER => services.backups.answer(<BackupCall>::read_request(request)?).await,
+        EventsCall::NUMBER => {
+            let id = EventsCall::read_request(request)?;
+            EventsCall::write_answer(&services.events.own_records_after(id))
+        }
+        CursorsCall::NUMBER => {
+            let theirs = CursorsCall::read_request(request)?;
+            let ours = services.webhooks.cursors.answer(&theirs).await;
+            CursorsCall::write_answer(&ours.map_err(HandlerError::failed)?)
+        }
+        ReportCall::NUMBER => {
+            ReportCall::write_answer(&services.reports.own().await.map_err(HandlerError::failed)?)
+        }
+        StandingCall::NUMBER => {
+            let theirs = StandingCall::read_request(request)?;
+            StandingCall::write_answer(&services.standings.answer(from, theirs).await)
+        }
+        ApplicationsCall::NUMBER => {
+            let request = ApplicationsCall::read_request(request)?;
+            ApplicationsCall::write_answer(&services.applications.answer(&request).await)
+        }
+        ConditionCall::NUMBER => {
+            let request = ConditionCall::read_request(request)?;
+            ConditionCall::write_answer(&services.survey.answer(request).await)
+        }
+        _ => Err(HandlerError::UnknownMethod(method)),
+    }
 }
 
 /// Answers nodes that want to join.
@@ -152,28 +131,56 @@ impl JoinHandler for Joins {
     }
 }
 
-pub fn handlers(
-    raft: &Arc<RaftNode>,
-    writes: Service,
-    membership: &Arc<Membership>,
-    services: Services,
-    litefs: Option<Arc<Litefs>>,
-) -> Handlers {
-    let parts = raft.handlers();
-    let streams = litefs.as_ref().map_or_else(|| Arc::new(NoStreams) as _, |one| one.streams());
+pub fn handlers(parts: &Parts, writes: Service, services: Services) -> Handlers {
+    let (raft, litefs) = (parts.raft.handlers(), parts.litefs.clone());
+    let membership = Arc::clone(&parts.membership);
     Handlers {
-        raft: parts.raft(),
-        bulk: parts.bulk(),
-        litefs: streams,
+        raft: raft.raft(),
+        bulk: raft.bulk(),
+        litefs: litefs.as_ref().map_or_else(|| Arc::new(NoStreams) as _, |one| one.streams()),
         application: Arc::clone(&services.applications) as _,
-        blocks: membership.blocks.handler(),
-        joins: Arc::new(Joins(Arc::clone(membership))),
-        rpc: Arc::new(Calls {
-            litefs,
-            raft: parts,
-            writes,
-            membership: Arc::clone(membership),
-            services,
-        }),
+        blocks: parts.blocks.handler(),
+        joins: Arc::new(Joins(Arc::clone(&membership))),
+        rpc: Arc::new(Calls { litefs, raft, writes, membership, services }),
     }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The test of Raft's own calls pins them to numbers below 64.
+    #[test]
+    fn no_two_endpoints_share_a_number() {
+        let mut all =
+            [&METHODS[..], &Membership::METHODS, &[WriteCall::NUMBER, <LitefsCall>::NUMBER]]
+                .concat();
+        all.sort_unstable();
+        assert_eq!(all, (64..=74).chain(80..=88).chain([90]).collect::<Vec<u8>>());
+    }
+
+    #[test]
+    fn the_wire_format_is_that_of_earlier_versions() {
+        CheckCall::assert_wire(66, b"\x04a.db\xf4\x03", br#"{"state":"missing"}"#);
+        PageCall::assert_wire(72, br#"{"name":"a.db","incarnation":3,"pgno":2}"#, &[0, 255, 7]);
+        BackupCall::<i64>::assert_wire(82, br#""Time""#, b"17");
+        EventsCall::assert_wire(83, &[0, 0, 0, 0, 0, 0, 1, 2], &[1, 5, 6, 0]);
+        CursorsCall::assert_wire(84, br#"{"url":{"term":2,"id":9}}"#, b"{}");
+        ReportCall::assert_wire(85, b"", REPORT.as_bytes());
+        let standing = br#"{"standing":null,"settings":{"a":{"value":1,"version":[5,2]}}}"#;
+        StandingCall::assert_wire(86, standing, standing);
+        ApplicationsCall::assert_wire(87, br#""IsSupported""#, br#"{"Ok":{"Done":{"index":9}}}"#);
+        ConditionCall::assert_wire(88, br#"{"barrier":true}"#, br#"{"Err":"NoAnswer"}"#);
+    }
+
+    const REPORT: &str = concat!(
+        r#"{"status":{"cluster":"c","id":1,"name":"a","version":"0.3.0","uptime_seconds":5,"role":"primary","#,
+        r#""raft_role":"leader","term":2,"leader":"a","quorum":{"ok":true,"age_ms":1},"applied_index":9,"#,
+        r#""committed_index":9,"lag_ms":0,"serving":true,"not_ready":[],"stuck":null,"members":[],"#,
+        r#""indeterminate":[],"snapshots":[],"backups":[],"unpublished_files":[],"unpublished_age_ms":0,"#,
+        r#""blocks":{"format":2,"bytes":0,"missing_bytes":0,"lost_bytes":0,"under_replicated_bytes":0,"#,
+        r#""missing_bytes_by_member":{}},"webhooks":[],"config_differences":[],"catch_up_failures":[],"#,
+        r#""applications":[],"drained":[],"safety":{"level":"safe","problems":[]}},"#,
+        r#""disk_bytes":8,"disk_free_bytes":4,"certificates_expire_seconds":{"ca":7},"locked":[],"diverged":[]}"#,
+    );
 }

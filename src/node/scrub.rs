@@ -6,14 +6,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::parts::Parts;
 use litefs_py_base::engine::Copy;
 use litefs_py_base::{DatabaseName, Incarnation};
-use litefs_py_members::Membership;
-use litefs_py_members::methods::PAGE;
-use litefs_py_mesh::HandlerError;
+use litefs_py_commit::AllDatabases;
+use litefs_py_members::{Peers, Tasks};
+use litefs_py_mesh::{Endpoint, HandlerError, Json, Postcard, Raw};
 
 /// The pause after each MiB of a scheduled scrub. It limits the scrub to about 100 MB/s, which leaves most of the
 /// disk's time to others.
@@ -23,9 +23,14 @@ const FIRST_PAUSE: Duration = Duration::from_secs(10);
 /// How long another node may take to send a page.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// Asks another node for a page.
+/// Check your copy of this database, within this many milliseconds.
+pub type CheckCall = Endpoint<66, Postcard<(DatabaseName, u64)>, Json<Copy>>;
+
+/// Send me this page, because mine is damaged.
+pub type PageCall = Endpoint<72, Json<PageRequest>, Raw>;
+
 #[derive(Debug, Serialize, Deserialize)]
-struct PageRequest {
+pub struct PageRequest {
     name: DatabaseName,
     incarnation: Incarnation,
     pgno: u32,
@@ -38,143 +43,157 @@ enum RepairError {
     /// It has the reason of each other node.
     #[error("{}", .0.join("; "))]
     NoCopy(Vec<String>),
-    #[error(transparent)]
-    Json(#[from] serde_json::Error),
+
     #[error(transparent)]
     Task(#[from] tokio::task::JoinError),
 }
 
-/// Reads all databases at every `interval`; never, if that is 0. Runs until the node stops.
-pub async fn scrub_on_schedule(membership: Arc<Membership>, interval: Duration) {
-    if interval.is_zero() {
-        return;
-    }
-    loop {
-        tokio::time::sleep(interval).await;
-        for database in membership.databases.all() {
-            scrub(&membership, database.name.clone(), PAUSE_PER_MIB).await;
+#[derive(Clone)]
+pub struct Scrubber {
+    peers: Peers,
+    databases: Arc<AllDatabases>,
+    tasks: Tasks,
+}
+
+impl Scrubber {
+    pub fn new(parts: &Parts) -> Self {
+        Self {
+            peers: parts.peers.clone(),
+            databases: Arc::clone(&parts.databases),
+            tasks: parts.tasks.clone(),
         }
     }
-}
 
-/// Scrubs the databases that the start did not read, because their checksums were stored.
-pub async fn scrub_unread(membership: Arc<Membership>) {
-    tokio::time::sleep(FIRST_PAUSE).await;
-    for database in membership.databases.all() {
-        if database.store().has_checksums_from_file() {
-            scrub(&membership, database.name.clone(), PAUSE_PER_MIB).await;
+    /// Reads all databases at every `interval`; never, if that is 0. Runs until the node stops.
+    pub async fn scrub_on_schedule(self, interval: Duration) {
+        if interval.is_zero() {
+            return;
+        }
+        loop {
+            tokio::time::sleep(interval).await;
+            for database in self.databases.all() {
+                self.scrub(database.name.clone(), PAUSE_PER_MIB).await;
+            }
         }
     }
-}
 
-/// Reads one database, and replaces its damaged pages.
-async fn scrub(membership: &Arc<Membership>, name: DatabaseName, pause: Duration) {
-    let (databases, read) = (Arc::clone(&membership.databases), name.clone());
-    let work = move || databases.scrub(&read, &|| std::thread::sleep(pause));
-    let (incarnation, scrubbed) = match tokio::task::spawn_blocking(work).await {
-        Ok(Ok(Some(scrubbed))) => scrubbed,
-        Ok(Ok(None)) => return,
-        Ok(Err(error)) => {
-            return tracing::warn!(database = %name, %error, "cannot read the whole database");
+    /// Scrubs the databases that the start did not read, because their checksums were stored.
+    pub async fn scrub_unread(self) {
+        tokio::time::sleep(FIRST_PAUSE).await;
+        for database in self.databases.all() {
+            if database.store().has_checksums_from_file() {
+                self.scrub(database.name.clone(), PAUSE_PER_MIB).await;
+            }
         }
-        Err(error) => {
-            return tracing::error!(database = %name, %error, "reading the database failed");
-        }
-    };
-    if scrubbed.rotten.is_empty() {
-        return tracing::debug!(database = %name, pages = scrubbed.pages, "the scrub found no corrupt page");
     }
-    tracing::error!(
-        database = %name, pages = ?scrubbed.rotten, position = %scrubbed.position,
-        "pages are not what was written: the disk changed them; asking the other nodes"
-    );
-    for pgno in scrubbed.rotten {
-        repair_and_log(membership, &name, incarnation, pgno).await;
-    }
-}
 
-/// Replaces the damaged pages that applications' reads find. Runs until the node stops.
-pub async fn repair_on_reads(membership: Arc<Membership>) {
-    let rotten = &membership.databases.shared().corrupt;
-    loop {
-        let page = rotten.next().await;
-        let (name, incarnation, pgno) = &page;
-        let repaired = repair_and_log(&membership, name, *incarnation, *pgno).await;
-        rotten.done(&page, repaired);
-    }
-}
-
-async fn repair_and_log(
-    membership: &Arc<Membership>,
-    name: &DatabaseName,
-    incarnation: Incarnation,
-    pgno: u32,
-) -> bool {
-    let repaired = repair(membership, name, incarnation, pgno).await;
-    match &repaired {
-        Ok(from) => tracing::warn!(database = %name, pgno, from, "a corrupt page was repaired"),
-        Err(why) => tracing::error!(
-            database = %name, pgno, why = why.to_string(),
-            "a corrupt page could not be repaired; restart the node, so that it fetches the database again"
-        ),
-    }
-    repaired.is_ok()
-}
-
-/// Returns the name of the node that had the page.
-async fn repair(
-    membership: &Arc<Membership>,
-    name: &DatabaseName,
-    incarnation: Incarnation,
-    pgno: u32,
-) -> Result<String, RepairError> {
-    let known = membership.roster.now();
-    let mut whys = Vec::new();
-    for node in membership.roster.others(membership.me) {
-        let wanted = PageRequest { name: name.clone(), incarnation, pgno };
-        let request = serde_json::to_vec(&wanted)?;
-        let page = match membership.mesh.call(node, PAGE, request.into(), PAGE_TIMEOUT).await {
-            Ok(page) => page,
+    /// Reads one database, and replaces its damaged pages.
+    async fn scrub(&self, name: DatabaseName, pause: Duration) {
+        let (databases, read) = (Arc::clone(&self.databases), name.clone());
+        let work = move || databases.scrub(&read, &|| std::thread::sleep(pause));
+        let (incarnation, scrubbed) = match tokio::task::spawn_blocking(work).await {
+            Ok(Ok(Some(scrubbed))) => scrubbed,
+            Ok(Ok(None)) => return,
+            Ok(Err(error)) => {
+                return tracing::warn!(database = %name, %error, "cannot read the whole database");
+            }
             Err(error) => {
-                whys.push(error.to_string());
-                continue;
+                return tracing::error!(database = %name, %error, "reading the database failed");
             }
         };
-        let (databases, name) = (Arc::clone(&membership.databases), name.clone());
-        let put =
-            tokio::task::spawn_blocking(move || databases.repair_page(&name, pgno, &page)).await;
-        match put? {
-            Ok(true) => return Ok(known.name_of(node)),
-            Ok(false) => {
-                whys.push(format!("{}: its page is not of the same version", known.name_of(node)));
-            }
-            Err(error) => whys.push(error.to_string()),
+        if scrubbed.rotten.is_empty() {
+            return tracing::debug!(database = %name, pages = scrubbed.pages, "the scrub found no corrupt page");
+        }
+        tracing::error!(
+            database = %name, pages = ?scrubbed.rotten, position = %scrubbed.position,
+            "pages are not what was written: the disk changed them; asking the other nodes"
+        );
+        for pgno in scrubbed.rotten {
+            self.repair_and_log(&name, incarnation, pgno).await;
         }
     }
-    Err(if whys.is_empty() { RepairError::NoOtherNode } else { RepairError::NoCopy(whys) })
-}
 
-/// Reads this node's copy of a database. Damaged pages are repaired right afterwards, so that the next check passes.
-pub async fn check_copy(
-    membership: &Arc<Membership>,
-    name: DatabaseName,
-    timeout: Duration,
-) -> Copy {
-    let (databases, read) = (Arc::clone(&membership.databases), name.clone());
-    let read = tokio::task::spawn_blocking(move || databases.check(&read, timeout)).await;
-    let copy = read.unwrap_or_else(|error| Copy::Unread { why: error.to_string() });
-    if matches!(copy, Copy::Damaged { .. }) {
-        let shared = Arc::clone(membership);
-        membership.tasks.spawn(async move { scrub(&shared, name, Duration::ZERO).await });
+    /// Replaces the damaged pages that applications' reads find. Runs until the node stops.
+    pub async fn repair_on_reads(self) {
+        let rotten = &self.databases.shared().corrupt;
+        loop {
+            let page = rotten.next().await;
+            let (name, incarnation, pgno) = &page;
+            let repaired = self.repair_and_log(name, *incarnation, *pgno).await;
+            rotten.done(&page, repaired);
+        }
     }
-    copy
-}
 
-/// Sends a page to a node whose own copy is damaged.
-pub async fn send_page(membership: &Membership, request: &[u8]) -> Result<Bytes, HandlerError> {
-    let wanted: PageRequest = serde_json::from_slice(request)?;
-    let databases = Arc::clone(&membership.databases);
-    let read = move || databases.page_for(&wanted.name, wanted.incarnation, wanted.pgno);
-    let page = tokio::task::spawn_blocking(read).await.map_err(HandlerError::failed)?;
-    page.map(Bytes::from).map_err(|error| error.to_string()).map_err(HandlerError::failed)
+    async fn repair_and_log(
+        &self,
+        name: &DatabaseName,
+        incarnation: Incarnation,
+        pgno: u32,
+    ) -> bool {
+        let repaired = self.repair(name, incarnation, pgno).await;
+        match &repaired {
+            Ok(from) => tracing::warn!(database = %name, pgno, from, "a corrupt page was repaired"),
+            Err(why) => tracing::error!(
+                database = %name, pgno, why = why.to_string(),
+                "a corrupt page could not be repaired; restart the node, so that it fetches the database again"
+            ),
+        }
+        repaired.is_ok()
+    }
+
+    /// Returns the name of the node that had the page.
+    async fn repair(
+        &self,
+        name: &DatabaseName,
+        incarnation: Incarnation,
+        pgno: u32,
+    ) -> Result<String, RepairError> {
+        let known = self.peers.known();
+        let mut whys = Vec::new();
+        for node in self.peers.others() {
+            let wanted = PageRequest { name: name.clone(), incarnation, pgno };
+            let page = match PageCall::call(&self.peers, node, &wanted, PAGE_TIMEOUT).await {
+                Ok(page) => page,
+                Err(error) => {
+                    whys.push(error.to_string());
+                    continue;
+                }
+            };
+            let (databases, name) = (Arc::clone(&self.databases), name.clone());
+            let put =
+                tokio::task::spawn_blocking(move || databases.repair_page(&name, pgno, &page))
+                    .await;
+            match put? {
+                Ok(true) => return Ok(known.name_of(node)),
+                Ok(false) => {
+                    whys.push(format!(
+                        "{}: its page is not of the same version",
+                        known.name_of(node)
+                    ));
+                }
+                Err(error) => whys.push(error.to_string()),
+            }
+        }
+        Err(if whys.is_empty() { RepairError::NoOtherNode } else { RepairError::NoCopy(whys) })
+    }
+
+    /// Reads this node's copy of a database. Damaged pages are repaired right afterwards, so that the next check passes.
+    pub async fn check_copy(&self, name: DatabaseName, timeout: Duration) -> Copy {
+        let (databases, read) = (Arc::clone(&self.databases), name.clone());
+        let read = tokio::task::spawn_blocking(move || databases.check(&read, timeout)).await;
+        let copy = read.unwrap_or_else(|error| Copy::Unread { why: error.to_string() });
+        if matches!(copy, Copy::Damaged { .. }) {
+            let this = self.clone();
+            self.tasks.spawn(async move { this.scrub(name, Duration::ZERO).await });
+        }
+        copy
+    }
+
+    /// Reads a page for a node whose own copy is damaged.
+    pub async fn read_page(&self, wanted: PageRequest) -> Result<Vec<u8>, HandlerError> {
+        let databases = Arc::clone(&self.databases);
+        let read = move || databases.page_for(&wanted.name, wanted.incarnation, wanted.pgno);
+        let page = tokio::task::spawn_blocking(read).await.map_err(HandlerError::failed)?;
+        page.map_err(|error| error.to_string()).map_err(HandlerError::failed)
+    }
 }

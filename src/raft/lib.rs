@@ -22,6 +22,7 @@
 mod blocking;
 mod compaction;
 mod config;
+mod endpoints;
 mod error;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
@@ -29,7 +30,6 @@ mod group;
 pub mod links;
 mod log;
 mod membership;
-mod methods;
 mod network;
 mod node;
 mod offline;

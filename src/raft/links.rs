@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use litefs_py_base::NodeId;
 use litefs_py_mesh::{
     CallError, Connection, FrameError, FrameReceiver, FrameSender, Mesh, MeshError, PeerEventKind,
-    Purpose,
+    Purpose, Transport,
 };
 
 /// Why a message did not reach another node, or its answer did not come back.
@@ -44,6 +44,24 @@ pub trait Links: Send + Sync + 'static {
 
     /// Opens a stream of frames, in both directions.
     fn stream(&self, to: u64, purpose: Purpose) -> BoxFuture<'_, Result<Stream, LinkError>>;
+}
+
+impl Transport for dyn Links + '_ {
+    type Error = LinkError;
+
+    fn send(
+        &self,
+        to: NodeId,
+        method: u8,
+        request: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<Bytes, LinkError>> {
+        self.call(to.0, method, request, timeout)
+    }
+
+    fn codec_error(error: &dyn std::error::Error) -> LinkError {
+        LinkError::new(error.to_string())
+    }
 }
 
 /// The two halves of a stream.

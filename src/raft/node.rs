@@ -35,11 +35,11 @@ use super::snapshot::staged::StagedTransfer;
 use super::state::machine::{Machine, Now, Raft, SharedMachine};
 use super::state::pins::Pins;
 use super::types::{CommittedLeaderId, Member, Members, Proposal, entry_id};
-use super::wire::{WireEntry, WirePayload, decode, encode, encoded_body_len};
+use super::wire::{WireEntry, WirePayload, encoded_body_len};
 use super::{ProposeError, RaftError};
 use crate::compaction::{Compactor, compact_by_size};
+use crate::endpoints::ReadIndexCall;
 use crate::links::Links;
-use crate::methods;
 use crate::snapshot::pages::inbox::Inbox;
 use crate::staged_name::StagedName;
 use crate::state_file::StateFile;
@@ -349,10 +349,8 @@ impl RaftNode {
             }
             let leader = self.leader().ok_or(RaftError::NoLeader)?;
             let left = deadline.saturating_duration_since(Instant::now());
-            let call = self.inner.links.call(leader.0, methods::READ_INDEX, encode(&()), left);
-            let peer = |why: String| RaftError::Peer { node: leader, why };
-            let answer = call.await.map_err(|error| peer(error.to_string()))?;
-            decode("a read index", &answer).map_err(|error| peer(error.to_string()))
+            let answer = ReadIndexCall::call(&*self.inner.links, leader, &(), left).await;
+            answer.map_err(|error| RaftError::Peer { node: leader, why: error.to_string() })
         };
         timeout(within, ask).await.map_err(|_| RaftError::Timeout(within))?
     }

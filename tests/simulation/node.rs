@@ -14,7 +14,7 @@ use litefs_py_base::{Boot, DatabaseName, EntryId, Incarnation, NodeId, Position}
 use litefs_py_blocks::Blocks;
 use litefs_py_commit::file_api::Databases;
 use litefs_py_commit::peers::{Group, GroupError, Leadership};
-use litefs_py_commit::{AllDatabases, Arbiter, METHOD, Service, Settings};
+use litefs_py_commit::{AllDatabases, Arbiter, Service, Settings, WriteCall};
 use litefs_py_files::Files;
 use litefs_py_logic::cluster::{Command, State};
 use litefs_py_members::{RaftPort, leadership_of};
@@ -117,7 +117,7 @@ impl Calls {
         method: u8,
         request: Bytes,
     ) -> Result<Bytes, HandlerError> {
-        if method == METHOD {
+        if method == WriteCall::NUMBER {
             self.writes.call(from, &request).await.map_err(HandlerError::failed)
         } else if method == crate::instances::METHOD {
             crate::instances::answer(&self.log, &request).await
@@ -203,7 +203,7 @@ impl Group for SimGroup {
         timeout: Duration,
     ) -> BoxFuture<'_, Result<Bytes, GroupError>> {
         Box::pin(async move {
-            let answer = self.links.call(to.0, METHOD, request, timeout).await;
+            let answer = self.links.call(to.0, WriteCall::NUMBER, request, timeout).await;
             answer.map_err(GroupError::call)
         })
     }

@@ -2,15 +2,19 @@
 //!
 //! A message is a version byte and a postcard body. Method numbers below 64 belong to `raft`.
 
+use std::marker::PhantomData;
+
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_logic::cluster::{Command, Ticket};
+use litefs_py_mesh::{Codec, Endpoint};
 use litefs_py_store::CommitTime;
 
-/// The method number of every message of this crate.
-pub const METHOD: u8 = 64;
+/// The one call of this crate. [`Group::call`](super::group::Group::call) carries its bytes.
+pub type WriteCall = Endpoint<64, Versioned<Request>, Versioned<Answer>>;
 
 const VERSION: u8 = 1;
 
@@ -104,39 +108,47 @@ pub enum RpcError {
     Body(String),
 }
 
-fn encode<T: Serialize>(message: &T) -> Result<Bytes, RpcError> {
-    postcard::to_extend(message, vec![VERSION])
-        .map(Bytes::from)
-        .map_err(|error| RpcError::Body(error.to_string()))
-}
+/// The codec of these messages.
+pub struct Versioned<T>(PhantomData<T>);
 
-fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, RpcError> {
-    match bytes.split_first() {
-        None => Err(RpcError::Empty),
-        Some((&VERSION, body)) => {
-            postcard::from_bytes(body).map_err(|error| RpcError::Body(error.to_string()))
+impl<T: Serialize + DeserializeOwned> Codec for Versioned<T> {
+    type Value = T;
+    type Error = RpcError;
+
+    fn encode(message: &T) -> Result<Bytes, RpcError> {
+        postcard::to_extend(message, vec![VERSION])
+            .map(Bytes::from)
+            .map_err(|error| RpcError::Body(error.to_string()))
+    }
+
+    fn decode(bytes: &[u8]) -> Result<T, RpcError> {
+        match bytes.split_first() {
+            None => Err(RpcError::Empty),
+            Some((&VERSION, body)) => {
+                postcard::from_bytes(body).map_err(|error| RpcError::Body(error.to_string()))
+            }
+            Some((&version, _)) => Err(RpcError::Version(version)),
         }
-        Some((&version, _)) => Err(RpcError::Version(version)),
     }
 }
 
 impl Request {
     pub fn encode(&self) -> Result<Bytes, RpcError> {
-        encode(self)
+        Versioned::encode(self)
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, RpcError> {
-        decode(bytes)
+        Versioned::decode(bytes)
     }
 }
 
 impl Answer {
     pub fn encode(&self) -> Result<Bytes, RpcError> {
-        encode(self)
+        Versioned::encode(self)
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, RpcError> {
-        decode(bytes)
+        Versioned::decode(bytes)
     }
 }
 
@@ -158,5 +170,10 @@ mod tests {
         assert_eq!(Request::decode(&[]), Err(RpcError::Empty));
         assert_eq!(Request::decode(&[9, 9]), Err(RpcError::Version(9)));
         assert!(matches!(Request::decode(&[1, 200]), Err(RpcError::Body(_))));
+    }
+
+    #[test]
+    fn the_wire_format_is_that_of_earlier_versions() {
+        WriteCall::assert_wire(64, &[1, 4, 7], &[1, 1, 9]);
     }
 }

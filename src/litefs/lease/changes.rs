@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -52,7 +53,7 @@ impl Litefs {
     }
 
     /// Asks the leader, or calls `here` if this node is the leader. Retries until `within` has passed.
-    async fn ask_leader<'a, T: DeserializeOwned>(
+    async fn ask_leader<'a, T: Serialize + DeserializeOwned>(
         &self,
         request: &Request,
         within: Duration,

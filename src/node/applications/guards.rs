@@ -12,9 +12,13 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::leader::Leader;
 use super::messages::{Answer, Request, keeps_changing, unavailable};
+use crate::parts::Parts;
+use litefs_py_base::NodeId;
 use litefs_py_base::applications::{ApplicationError, GuardAnswer, GuardReport, InstanceReport};
+use litefs_py_commit::AllDatabases;
 use litefs_py_files::Files;
 use litefs_py_logic::cluster::applications::{Applications, Fenced, Guard, Report};
+use litefs_py_members::{Membership, NodeGroup, Tasks};
 
 /// A second guard of the same application is refused unless the first one has been silent for this long.
 const SILENCE_OF_DEAD_GUARD: Duration = Duration::from_millis(1500);
@@ -47,7 +51,14 @@ struct LocalGuard {
 }
 
 pub struct Guards {
+    me: NodeId,
+    /// The name of this node.
+    name: String,
     leader: Arc<Leader>,
+    membership: Arc<Membership>,
+    group: Arc<NodeGroup>,
+    databases: Arc<AllDatabases>,
+    tasks: Tasks,
     files: Arc<Files>,
     /// The first entry of the log after this node's mount was made, if this daemon made it. The files of an instance
     /// from before then are dead.
@@ -61,11 +72,17 @@ pub struct Guards {
 }
 
 impl Guards {
-    pub fn new(leader: &Arc<Leader>, files: Arc<Files>, is_new_mount: bool) -> Self {
-        let applied = leader.membership.databases.applied().borrow().index;
+    pub fn new(parts: &Parts, leader: &Arc<Leader>, files: Arc<Files>, is_new_mount: bool) -> Self {
+        let applied = parts.databases.applied().borrow().index;
         let first_index_of_mount = if is_new_mount { applied + 1 } else { 0 };
         Self {
+            me: parts.peers.me(),
+            name: parts.config.node.name.clone(),
             leader: Arc::clone(leader),
+            membership: Arc::clone(&parts.membership),
+            group: Arc::clone(&parts.group),
+            databases: Arc::clone(&parts.databases),
+            tasks: parts.tasks.clone(),
             files,
             first_index_of_mount,
             by_name: Mutex::default(),
@@ -94,10 +111,9 @@ impl Guards {
     /// An application that this node still holds. The grant of a dead guard expires. Without a quorum, no guard gets an
     /// answer and no grant can be released, so there is nothing to wait for.
     fn awaited(&self) -> Option<String> {
-        let (all, membership) = (self.leader.applications(), &self.leader.membership);
-        let (name, _) = all.all().find(|(_, one)| one.holder() == Some(membership.me))?;
-        let voters = membership.raft.membership().borrow().voters.clone();
-        membership.mesh.reaches_majority(&voters).then(|| name.clone())
+        let all = self.leader.applications();
+        let (name, _) = all.all().find(|(_, one)| one.holder() == Some(self.me))?;
+        self.membership.reaches_majority().then(|| name.clone())
     }
 
     /// Rule 60: where the instance of this epoch listens, if it runs here and is ready.
@@ -181,20 +197,19 @@ impl Guards {
 
     /// Completes a guard's report with what only the node knows.
     fn complete(&self, name: &str, report: &GuardReport) -> Result<Report> {
-        let membership = &self.leader.membership;
         let GuardReport { options, version, instance, is_leaving, is_cut_off, .. } = report.clone();
         let is_new = self.leader.applications().get(name).is_none_or(|it| it.options != options);
         if let Some(preferred) = options.preferred.as_deref().filter(|_| is_new) {
             self.leader.member(preferred)?;
         }
-        let is_preferred = options.preferred.as_ref() == Some(&membership.config.node.name);
-        let is_fit = !membership.databases.shared().is_read_only()
-            && !membership.databases.is_catching_up()
-            && !membership.tasks.is_stopping()
-            && membership.group.lag().is_some_and(|lag| lag < LAG_MAX);
+        let is_preferred = options.preferred.as_ref() == Some(&self.name);
+        let is_fit = !self.databases.shared().is_read_only()
+            && !self.databases.is_catching_up()
+            && !self.tasks.is_stopping()
+            && self.group.lag().is_some_and(|lag| lag < LAG_MAX);
         Ok(Report {
             name: name.to_owned(),
-            node: membership.me,
+            node: self.me,
             options,
             guard: Guard { version, is_preferred },
             instance,
@@ -242,8 +257,7 @@ impl Guards {
             return Ok(None);
         };
         let (directory, turn) = (application.options.directory.clone(), Arc::clone(turn));
-        let (files, databases) =
-            (Arc::clone(&self.files), Arc::clone(&self.leader.membership.databases));
+        let (files, databases) = (Arc::clone(&self.files), Arc::clone(&self.databases));
         let fence = move || {
             let _turn = turn;
             files.fence_directory(&directory).map(|()| databases.fence_directory(&directory))
@@ -256,7 +270,7 @@ impl Guards {
     /// Rule 56: an instance starts only when this node shows all that its predecessors have committed.
     async fn prepare(&self, report: &Report, mut answer: GuardAnswer) -> GuardAnswer {
         let Some(epoch) = answer.epoch else { return answer };
-        let databases = &self.leader.membership.databases;
+        let databases = &self.databases;
         let loses_files =
             epoch < self.first_index_of_mount || self.is_mount_ending.load(Ordering::Relaxed);
         if loses_files || databases.shared().is_read_only() {
@@ -286,8 +300,7 @@ impl Guards {
         if let Some((_, begun)) = all.get(&report.name).filter(|(of, _)| *of == epoch) {
             return begun.clone();
         }
-        let (files, databases) =
-            (Arc::clone(&self.files), Arc::clone(&self.leader.membership.databases));
+        let (files, databases) = (Arc::clone(&self.files), Arc::clone(&self.databases));
         let directory = report.options.directory.clone();
         let prepare = async move {
             databases.until_directory_shows(&directory, epoch).await;
@@ -300,7 +313,7 @@ impl Guards {
 
     /// Makes sure that no earlier instance changes the files of a stopped application.
     pub async fn close_epoch(&self, directory: &str) -> Result<()> {
-        if self.leader.membership.databases.shared().is_read_only() {
+        if self.databases.shared().is_read_only() {
             return Ok(());
         }
         self.files.begin_epoch(directory).await.map_err(|error| unavailable(&error))

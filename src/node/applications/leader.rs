@@ -9,13 +9,16 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::messages::{Answer, Request, keeps_changing, unavailable};
 use crate::fitness::Fitness;
+use crate::parts::Parts;
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::{ApplicationAction, ApplicationError, GuardAnswer};
+use litefs_py_commit::AllDatabases;
 use litefs_py_logic::cluster::Change;
 use litefs_py_logic::cluster::applications::{
     Application, ApplicationChange, Applications, Conflict, Decision, Goal, Report, Scheduler, Step,
 };
-use litefs_py_members::Membership;
+use litefs_py_members::{Membership, NodeGroup, Peers};
+use litefs_py_raft::RaftNode;
 
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -41,7 +44,11 @@ const ROUNDS_MAX: usize = 16;
 type Result<T> = std::result::Result<T, ApplicationError>;
 
 pub struct Leader {
-    pub membership: Arc<Membership>,
+    pub(super) peers: Peers,
+    pub(super) membership: Arc<Membership>,
+    pub(super) raft: Arc<RaftNode>,
+    group: Arc<NodeGroup>,
+    databases: Arc<AllDatabases>,
     pub fitness: Arc<Fitness>,
     started: Instant,
     /// The last term for which this node was elected, and when.
@@ -59,20 +66,29 @@ fn leader_has_changed() -> ApplicationError {
 }
 
 impl Leader {
-    pub fn new(membership: &Arc<Membership>, fitness: &Arc<Fitness>) -> Arc<Self> {
-        let (membership, fitness) = (Arc::clone(membership), Arc::clone(fitness));
+    pub fn new(parts: &Parts, fitness: &Arc<Fitness>) -> Arc<Self> {
         let (elected, scheduler) = Default::default();
-        Arc::new(Self { membership, fitness, started: Instant::now(), elected, scheduler })
+        Arc::new(Self {
+            peers: parts.peers.clone(),
+            membership: Arc::clone(&parts.membership),
+            raft: Arc::clone(&parts.raft),
+            group: Arc::clone(&parts.group),
+            databases: Arc::clone(&parts.databases),
+            fitness: Arc::clone(fitness),
+            started: Instant::now(),
+            elected,
+            scheduler,
+        })
     }
 
     /// The applications as this node has applied them.
     pub fn applications(&self) -> Arc<Applications> {
-        Arc::clone(&self.membership.databases.shared().applications.borrow())
+        Arc::clone(&self.databases.shared().applications.borrow())
     }
 
     /// Waits until this node's applications satisfy `is_so`, and returns them.
     pub async fn until(&self, is_so: impl Fn(&Applications) -> bool) -> Arc<Applications> {
-        let mut all = self.membership.databases.shared().applications.subscribe();
+        let mut all = self.databases.shared().applications.subscribe();
         // The sender lives as long as this node.
         let reached = all.wait_for(|all| is_so(all)).await.map(|all| Arc::clone(&all));
         reached.unwrap_or_default()
@@ -80,20 +96,20 @@ impl Leader {
 
     /// Has the leader answer a request, whichever node that is. A frozen leader is not waited for once it is replaced.
     pub async fn ask(&self, request: &Request) -> Result<Answer> {
-        let (membership, began) = (&self.membership, Instant::now());
+        let began = Instant::now();
         let deadline = began + REQUEST_TIMEOUT;
         let is_report = matches!(request, Request::Report(_));
         let retry_time = if is_report { REPORT_RETRY_TIME } else { REQUEST_TIMEOUT };
-        let mut leadership = membership.raft.leadership();
+        let mut leadership = self.raft.leadership();
         loop {
             let leader = leadership.borrow_and_update().leader;
             let send = async {
                 match leader {
                     None => Err(unavailable("no leader is known; is a quorum of the nodes up?")),
-                    Some(leader) if leader == membership.me => self.answer(request).await,
+                    Some(leader) if leader == self.peers.me() => self.answer(request).await,
                     Some(leader) => {
-                        let name = membership.roster.now().name_of(leader);
-                        request.send(&membership.mesh, (leader, &name), REQUEST_TIMEOUT).await
+                        let name = self.peers.name_of(leader);
+                        request.send(&self.peers, (leader, &name), REQUEST_TIMEOUT).await
                     }
                 }
             };
@@ -120,17 +136,16 @@ impl Leader {
             Request::Act { name, action } => self.act(name, action).await?,
             Request::Drain { node, is_drained } => self.drain(*node, *is_drained).await?,
         }
-        Ok(Answer::Done { index: self.membership.raft.state().applied().index })
+        Ok(Answer::Done { index: self.raft.state().applied().index })
     }
 
     /// Runs until the node stops. A node without applications never wakes up for it.
     pub async fn run(self: Arc<Self>) {
-        let mut leadership = self.membership.raft.leadership();
+        let mut leadership = self.raft.leadership();
         while let Ok(term) = leadership.wait_for(|now| now.me_leading).await.map(|now| now.term) {
             self.elected_at(term);
             self.until(|all| !all.is_empty()).await;
-            let has_quorum =
-                self.membership.group.quorum_age().is_some_and(|age| age < QUORUM_AGE_MAX);
+            let has_quorum = self.group.quorum_age().is_some_and(|age| age < QUORUM_AGE_MAX);
             let due = self.decide(|scheduler, now, all| {
                 if !has_quorum {
                     scheduler.restart_timers(now);
@@ -155,7 +170,7 @@ impl Leader {
 
     /// The term that this node leads, once it has applied everything that earlier leaders committed.
     fn term(&self) -> Result<u64> {
-        let leadership = *self.membership.raft.leadership().borrow();
+        let leadership = *self.raft.leadership().borrow();
         let leads = leadership.me_leading && leadership.first_entry_applied;
         leads.then_some(leadership.term).ok_or_else(leader_has_changed)
     }
@@ -188,8 +203,7 @@ impl Leader {
             }
         };
         // Rule 58: a later term may follow one in which another leader renewed the grant.
-        let submitted =
-            self.membership.raft.submit_change(term, Change::Application(change.clone()));
+        let submitted = self.raft.submit_change(term, Change::Application(change.clone()));
         submitted.await.map_err(|error| unavailable(&error))?;
         let settled = timeout(COMMIT_TIMEOUT, self.until(is_settled)).await;
         settled.map_err(|_| unavailable("no quorum answered in time; try again"))?;
@@ -198,11 +212,11 @@ impl Leader {
 
     /// An earlier version cannot read a log that has applications.
     async fn check_members(&self) -> Result<()> {
-        let (membership, known) = (&self.membership, self.membership.roster.now());
+        let known = self.peers.known();
         for (node, member) in &known.members {
-            if *node != membership.me && membership.is_up(*node) {
+            if *node != self.peers.me() && self.peers.is_up(*node) {
                 Request::IsSupported
-                    .send(&membership.mesh, (*node, &member.name), COMMIT_TIMEOUT)
+                    .send(&self.peers, (*node, &member.name), COMMIT_TIMEOUT)
                     .await?;
             }
         }
@@ -211,9 +225,7 @@ impl Leader {
 
     async fn hear(&self, report: &Report) -> Result<Answer> {
         // A new leader waits for its first entry, because a refusal would cost a distant guard another round trip.
-        let mut leadership = self.membership.raft.leadership();
-        let settled = leadership.wait_for(|now| !now.me_leading || now.first_entry_applied);
-        drop(timeout(COMMIT_TIMEOUT, settled).await);
+        self.membership.until_leading().await;
         for _ in 0..ROUNDS_MAX {
             let (term, all, decision) =
                 self.decide(|scheduler, now, all| scheduler.hear(now, all, report))?;
@@ -238,7 +250,7 @@ impl Leader {
 
     /// Rule 57: a quorum confirms that no other leader had been elected when the report arrived.
     async fn confirm(&self, term: u64) -> Result<()> {
-        let confirmed = self.membership.raft.read_index(COMMIT_TIMEOUT).await;
+        let confirmed = self.raft.read_index(COMMIT_TIMEOUT).await;
         confirmed.map_err(|error| unavailable(&error))?;
         if self.term()? == term { Ok(()) } else { Err(leader_has_changed()) }
     }
@@ -318,7 +330,7 @@ impl Leader {
     }
 
     pub fn member(&self, name: &str) -> Result<NodeId> {
-        self.membership.roster.now().by_name(name).ok_or_else(|| {
+        self.peers.known().by_name(name).ok_or_else(|| {
             ApplicationError::Refused(format!(
                 "there is no member {name:?}; litefs-py member list shows them"
             ))

@@ -32,21 +32,22 @@ fn busiest(before: &Sample, after: &Sample) -> Option<NodeId> {
 
 /// Runs until the node stops. A node has to be the busiest in two samples in a row.
 pub async fn follow_writes(leader: Arc<Leader>) {
-    let membership = &leader.membership;
     let (mut sample, mut last_busiest) = (Sample::new(), None);
     loop {
         leader.until(|all| !all.is_empty()).await;
         tokio::time::sleep(SAMPLE_INTERVAL).await;
-        if !membership.leads() {
+        if !leader.membership.leads() {
             (sample, last_busiest) = (Sample::new(), None);
             continue;
         }
-        let (state, known) = (membership.raft.state(), membership.roster.now());
+        let (state, known) = (leader.raft.state(), leader.peers.known());
         let last = |node: &NodeId| Some((*node, state.last_transaction_of(*node)?));
         let before = std::mem::replace(&mut sample, known.voters.iter().filter_map(last).collect());
         let now = busiest(&before, &sample);
         let is_steady = std::mem::replace(&mut last_busiest, now) == now;
-        let Some(node) = now.filter(|node| is_steady && *node != membership.me) else { continue };
+        let Some(node) = now.filter(|node| is_steady && *node != leader.peers.me()) else {
+            continue;
+        };
         let all = leader.applications();
         let held = all.all().find(|(_, one)| one.holder() == Some(node) && !one.is_ending());
         let Some((name, _)) = held.filter(|_| !all.drained().contains(&node)) else { continue };
@@ -54,11 +55,11 @@ pub async fn follow_writes(leader: Arc<Leader>) {
         // An election needs both disks, and a leader with a faulty one hands over by itself.
         let has_fault =
             |node| leader.fitness.disk_of(node).is_some_and(|disk| disk.fault.is_some());
-        if has_fault(node) || has_fault(membership.me) {
+        if has_fault(node) || has_fault(leader.peers.me()) {
             continue;
         }
         if let Err(error) =
-            membership.switch_over(Some(node), format!("the application {name}")).await
+            leader.membership.switch_over(Some(node), format!("the application {name}")).await
         {
             tracing::warn!(application = name, %error, "the leadership cannot follow the application");
             tokio::time::sleep(FAILURE_PAUSE).await;

@@ -7,8 +7,11 @@ use serde::{Deserialize, Serialize};
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::{ApplicationAction, ApplicationError, GuardAnswer};
 use litefs_py_logic::cluster::applications::Report;
-use litefs_py_members::methods::APPLICATIONS;
-use litefs_py_mesh::{CallError, Mesh};
+use litefs_py_members::Peers;
+use litefs_py_mesh::{CallError, Endpoint, Json};
+
+/// Earlier versions do not know this call.
+pub type ApplicationsCall = Endpoint<87, Json<Request>, Json<Result<Answer, ApplicationError>>>;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Request {
@@ -57,13 +60,12 @@ impl Request {
     /// `name` is the name of `node`, for messages.
     pub async fn send(
         &self,
-        mesh: &Mesh,
+        peers: &Peers,
         (node, name): (NodeId, &str),
         timeout: Duration,
     ) -> Result<Answer, ApplicationError> {
-        let request = serde_json::to_vec(self).map_err(|error| unavailable(&error))?;
-        match mesh.call(node, APPLICATIONS, request.into(), timeout).await {
-            Ok(answer) => serde_json::from_slice(&answer).map_err(|error| unavailable(&error))?,
+        match ApplicationsCall::call(peers, node, self, timeout).await {
+            Ok(answer) => answer,
             Err(CallError::UnknownMethod { .. }) => Err(too_old(name)),
             Err(error) => Err(unavailable(&error)),
         }

@@ -12,4 +12,5 @@ mod service;
 mod status;
 mod tunnels;
 
+pub use messages::ApplicationsCall;
 pub use service::ApplicationService;

@@ -12,6 +12,7 @@ use super::leadership::follow_writes;
 use super::messages::{Answer, Request, unavailable};
 use super::{status, tunnels};
 use crate::fitness::Fitness;
+use crate::parts::Parts;
 use litefs_py_api::{self as api, Tunnel, TunnelRequest};
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::{
@@ -19,15 +20,19 @@ use litefs_py_base::applications::{
     GuardReport,
 };
 use litefs_py_base::engine::BoxedFuture;
+use litefs_py_commit::AllDatabases;
 use litefs_py_files::Files;
 use litefs_py_logic::cluster::applications::{Application, Applications, Goal};
-use litefs_py_members::Membership;
+use litefs_py_members::{Membership, Peers};
 use litefs_py_mesh::{Connection, StreamHandler};
 
 type Result<T> = std::result::Result<T, ApplicationError>;
 
 pub struct ApplicationService {
     leader: Arc<Leader>,
+    peers: Peers,
+    membership: Arc<Membership>,
+    databases: Arc<AllDatabases>,
     /// It is set when the mount is up.
     guards: OnceLock<Guards>,
 }
@@ -43,17 +48,23 @@ fn is_settled(all: &Applications, application: &Application) -> bool {
 
 impl ApplicationService {
     /// The leader's tasks begin at once, so that a new leader's clock starts when it is elected.
-    pub fn start(membership: &Arc<Membership>, fitness: &Arc<Fitness>) -> Arc<Self> {
-        let leader = Leader::new(membership, fitness);
-        membership.tasks.spawn(Arc::clone(&leader).run());
-        membership.tasks.spawn(follow_writes(Arc::clone(&leader)));
-        Arc::new(Self { leader, guards: OnceLock::new() })
+    pub fn start(parts: &Parts, fitness: &Arc<Fitness>) -> Arc<Self> {
+        let leader = Leader::new(parts, fitness);
+        parts.tasks.spawn(Arc::clone(&leader).run());
+        parts.tasks.spawn(follow_writes(Arc::clone(&leader)));
+        Arc::new(Self {
+            leader,
+            peers: parts.peers.clone(),
+            membership: Arc::clone(&parts.membership),
+            databases: Arc::clone(&parts.databases),
+            guards: OnceLock::new(),
+        })
     }
 
     /// Admits guards from now on. `is_new_mount`: programs have lost the files that they had open under the last
     /// daemon.
-    pub fn admit_guards(&self, files: Arc<Files>, is_new_mount: bool) {
-        self.guards.get_or_init(|| Guards::new(&self.leader, files, is_new_mount));
+    pub fn admit_guards(&self, parts: &Parts, files: Arc<Files>, is_new_mount: bool) {
+        self.guards.get_or_init(|| Guards::new(parts, &self.leader, files, is_new_mount));
     }
 
     /// Has the instances on this machine stop and release their grants, because the mount is about to end.
@@ -64,12 +75,12 @@ impl ApplicationService {
     }
 
     pub fn list(&self) -> Vec<ApplicationStatus> {
-        let (all, known) = (self.leader.applications(), self.leader.membership.roster.now());
+        let (all, known) = (self.leader.applications(), self.peers.known());
         all.all().map(|(name, one)| status::describe(&all, (name, one), &known)).collect()
     }
 
     pub fn drained(&self) -> Vec<String> {
-        let (all, known) = (self.leader.applications(), self.leader.membership.roster.now());
+        let (all, known) = (self.leader.applications(), self.peers.known());
         all.drained()
             .iter()
             .filter_map(|node| Some(known.members.get(node)?.name.clone()))
@@ -77,8 +88,8 @@ impl ApplicationService {
     }
 
     /// Answers another node.
-    pub async fn answer(&self, request: &[u8]) -> serde_json::Result<Vec<u8>> {
-        serde_json::to_vec(&self.leader.answer(&serde_json::from_slice(request)?).await)
+    pub async fn answer(&self, request: &Request) -> Result<Answer> {
+        self.leader.answer(request).await
     }
 
     fn guards(&self) -> Result<&Guards> {
@@ -88,13 +99,13 @@ impl ApplicationService {
     fn describe(&self, all: &Applications, name: &str) -> Result<ApplicationStatus> {
         let application =
             all.get(name).ok_or_else(|| ApplicationError::Unknown(name.to_owned()))?;
-        Ok(status::describe(all, (name, application), &self.leader.membership.roster.now()))
+        Ok(status::describe(all, (name, application), &self.peers.known()))
     }
 
     /// Returns when this node has applied what the leader did.
     async fn carry_out(&self, request: &Request, deadline: Instant) -> Result<()> {
         if let Answer::Done { index } = self.leader.ask(request).await? {
-            let mut applied = self.leader.membership.databases.applied();
+            let mut applied = self.databases.applied();
             let reached =
                 timeout_at(deadline, applied.wait_for(|entry| entry.index >= index)).await;
             reached.map(drop).map_err(|_| unavailable("this node is behind its leader"))?;
@@ -144,16 +155,15 @@ impl ApplicationService {
     }
 
     async fn take_leadership_from(&self, node: NodeId, time: Duration) -> Result<()> {
-        let membership = &self.leader.membership;
-        let others = membership.roster.other_voters(node);
-        if membership.leader().ok() != Some(node) || others.is_empty() {
+        let others = self.peers.voters_except(node);
+        if self.membership.leader().ok() != Some(node) || others.is_empty() {
             return Ok(());
         }
         let asked = "litefs-py app drain";
-        let handed = if node == membership.me {
-            membership.switch_over(None, asked.to_owned()).await
+        let handed = if node == self.peers.me() {
+            self.membership.switch_over(None, asked.to_owned()).await
         } else {
-            membership.ask_to_switch_over(node, None, asked, time).await
+            self.membership.ask_to_switch_over(node, None, asked, time).await
         };
         handed.map(drop).map_err(|error| unavailable(&error))
     }

@@ -64,7 +64,7 @@ fn holder(leader: &Leader, name: &str, epoch: u64) -> Result<NodeId> {
 }
 
 async fn dial(leader: &Leader, node: NodeId) -> Result<Connection> {
-    let connected = leader.membership.mesh.connect(node, Purpose::Application).await;
+    let connected = leader.peers.connect(node, Purpose::Application).await;
     connected.map_err(|error| unavailable(&error))
 }
 
@@ -87,8 +87,7 @@ async fn ask(
 /// Connects to the instance of an epoch, through a third node if the holder cannot be reached.
 pub async fn open(leader: &Leader, name: &str, request: TunnelRequest) -> Result<Tunnel> {
     let TunnelRequest { epoch, port, has_chunks } = request;
-    let (membership, holder, place) =
-        (&leader.membership, holder(leader, name, epoch)?, take_place()?);
+    let (holder, place) = (holder(leader, name, epoch)?, take_place()?);
     let attempt = |node: NodeId, turn: u32| {
         async move {
             if turn > 0 {
@@ -102,10 +101,10 @@ pub async fn open(leader: &Leader, name: &str, request: TunnelRequest) -> Result
         .boxed()
     };
     let mut attempts = vec![attempt(holder, 0)];
-    let known = membership.roster.now();
+    let known = leader.peers.known();
     let is_third =
-        |node: &NodeId| ![holder, membership.me].contains(node) && membership.is_up(*node);
-    let turns = u32::from(membership.is_up(holder))..;
+        |node: &NodeId| ![holder, leader.peers.me()].contains(node) && leader.peers.is_up(*node);
+    let turns = u32::from(leader.peers.is_up(holder))..;
     for (node, turn) in known.members.keys().copied().filter(is_third).zip(turns) {
         attempts.push(attempt(node, turn));
     }

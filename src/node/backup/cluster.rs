@@ -6,24 +6,29 @@ use std::time::{Duration, Instant};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::peers::{ANSWER_TIMEOUT, PeerError, Peers, Request};
+use super::peers::{ANSWER_TIMEOUT, ClaimsFile, PeerError, Request, ask};
 use super::reader::Reader;
+use crate::parts::{LateFiles, Parts};
 use litefs_py_backup::{
     BackupError, BlockList, Claim, Claims, Cluster, Committed, Pause, Version, Watch,
     agreed_offset_ms,
 };
 use litefs_py_base::DatabaseName;
 use litefs_py_base::clock::{signed_unix_ms, since_boot};
-use litefs_py_blocks::{Block, BlockError, Content};
+use litefs_py_blocks::{Block, BlockError, Blocks, Content};
+use litefs_py_commit::AllDatabases;
+use litefs_py_commit::peers::Group;
 use litefs_py_files::{BlockRows, Files};
 use litefs_py_logic::cluster::DatabaseState;
-use litefs_py_members::Membership;
+use litefs_py_members::{NodeGroup, Peers};
+use litefs_py_raft::RaftNode;
 
 /// How long the rest of the voters is waited for, once a majority has answered.
 const MINORITY_TIMEOUT: Duration = Duration::from_millis(300);
@@ -36,22 +41,47 @@ const READ_TIMEOUT: Duration = Duration::from_millis(30);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
+#[derive(Clone)]
 pub struct LedCluster {
-    peers: Arc<Peers>,
+    name: String,
+    peers: Peers,
+    raft: Arc<RaftNode>,
+    group: Arc<NodeGroup>,
+    databases: Arc<AllDatabases>,
+    blocks: Arc<Blocks>,
+    files: LateFiles,
+    claims: Arc<ClaimsFile>,
     term: u64,
     runtime: Handle,
     /// The time that a quorum agreed on, and when it was measured. Setting the system clock does not affect it.
-    time: Mutex<(i64, Instant)>,
+    time: Arc<Mutex<(i64, Instant)>>,
 }
 
 impl LedCluster {
-    pub fn new(peers: &Arc<Peers>, term: u64) -> Arc<Self> {
-        let time = Mutex::new((signed_unix_ms(), Instant::now()));
-        Arc::new(Self { peers: Arc::clone(peers), term, runtime: Handle::current(), time })
+    /// The cluster before this node has led it.
+    pub fn new(parts: &Parts, claims: &Arc<ClaimsFile>) -> Self {
+        Self {
+            name: parts.config.cluster.clone(),
+            peers: parts.peers.clone(),
+            raft: Arc::clone(&parts.raft),
+            group: Arc::clone(&parts.group),
+            databases: Arc::clone(&parts.databases),
+            blocks: Arc::clone(&parts.blocks),
+            files: Arc::clone(&parts.files),
+            claims: Arc::clone(claims),
+            term: 0,
+            runtime: Handle::current(),
+            time: Arc::new(Mutex::new((0, Instant::now()))),
+        }
+    }
+
+    pub fn in_term(&self, term: u64) -> Arc<Self> {
+        let time = Arc::new(Mutex::new((signed_unix_ms(), Instant::now())));
+        Arc::new(Self { term, time, ..self.clone() })
     }
 
     fn files(&self) -> Result<&Arc<Files>, BackupError> {
-        self.peers.membership.files.get().ok_or_else(tree_is_busy)
+        self.files.get().ok_or_else(tree_is_busy)
     }
 
     /// Runs a task on the node's runtime, which may end before this thread does.
@@ -67,11 +97,11 @@ impl LedCluster {
 
 impl Cluster for LedCluster {
     fn name(&self) -> String {
-        self.peers.membership.config.cluster.clone()
+        self.name.clone()
     }
 
     fn addresses(&self) -> Vec<String> {
-        let known = self.peers.membership.roster.now();
+        let known = self.peers.known();
         known.members.values().map(|member| member.address.clone()).collect()
     }
 
@@ -82,11 +112,11 @@ impl Cluster for LedCluster {
     }
 
     fn pause(&self) -> Pause {
-        let membership = Arc::clone(&self.peers.membership);
+        let this = self.clone();
         let ((pause, dropped), (tell, drained)) = (oneshot::channel::<()>(), oneshot::channel());
         self.runtime.spawn(async move {
-            let _paused = membership.group.pause.begin().await;
-            drain(&membership).await;
+            let _paused = this.group.pause.begin().await;
+            drain(&this.raft, &this.databases).await;
             if tell.send(()).is_ok() {
                 let _either = timeout(READ_TIMEOUT, dropped).await;
             }
@@ -97,11 +127,11 @@ impl Cluster for LedCluster {
     }
 
     fn index(&self) -> u64 {
-        self.peers.membership.raft.state().applied().index
+        self.raft.state().applied().index
     }
 
     fn committed(&self) -> Committed {
-        let state = self.peers.membership.raft.state();
+        let state = self.raft.state();
         let databases = state.databases().filter(|(_, at)| at.pages > 0).map(|(name, at)| {
             let DatabaseState { incarnation, position, page_size, pages, .. } = *at;
             (name.clone(), Version { incarnation, position, page_size, pages })
@@ -115,9 +145,9 @@ impl Cluster for LedCluster {
     }
 
     fn compare_clocks(&self) -> Result<(), BackupError> {
-        let peers = Arc::clone(&self.peers);
+        let peers = self.peers.clone();
         let offset_ms = self.wait(async move {
-            let voters = peers.membership.roster.now().voters.len();
+            let voters = peers.known().voters.len();
             let mut others_ms = Vec::new();
             let take = |their_ms: i64| {
                 others_ms.push(their_ms - signed_unix_ms());
@@ -132,15 +162,15 @@ impl Cluster for LedCluster {
     }
 
     fn confirm(&self) -> Result<Claims, BackupError> {
-        let (peers, term) = (Arc::clone(&self.peers), self.term);
+        let this = self.clone();
         self.wait(async move {
-            let applied = peers.membership.databases.until_applied(ANSWER_TIMEOUT).await;
+            let applied = this.databases.until_applied(ANSWER_TIMEOUT).await;
             applied.map_err(|why| PeerError::NotCaughtUp(why.into()))?;
-            let now = *peers.membership.databases.shared().group.leadership().borrow();
-            if !now.ready || now.term != term {
+            let now = *this.group.leadership().borrow();
+            if !now.ready || now.term != this.term {
                 return Err(PeerError::NotLeading);
             }
-            exchange_claims(&peers, Claims::default()).await
+            exchange_claims(&this.peers, &this.claims, Claims::default()).await
         })
     }
 
@@ -150,12 +180,12 @@ impl Cluster for LedCluster {
     }
 
     fn store_claims(&self, claims: Claims) -> Result<(), BackupError> {
-        let peers = Arc::clone(&self.peers);
-        self.wait(async move { exchange_claims(&peers, claims).await.map(drop) })
+        let this = self.clone();
+        self.wait(async move { exchange_claims(&this.peers, &this.claims, claims).await.map(drop) })
     }
 
     fn watch(&self, name: &DatabaseName) -> Result<Box<dyn Watch>, BackupError> {
-        Ok(Box::new(Reader::open(&self.peers.membership.databases, name)?))
+        Ok(Box::new(Reader::open(&self.databases, name)?))
     }
 
     fn list_blocks(
@@ -166,8 +196,7 @@ impl Cluster for LedCluster {
         let files = self.files()?;
         let rows = files.block_rows(published_after).map_err(|_| tree_is_busy())?;
         let Some(BlockRows { blocks, last_number }) = rows else { return Ok(None) };
-        let pin =
-            self.peers.membership.blocks.pin(blocks.iter().map(|(_, block)| block.id).collect());
+        let pin = self.blocks.pin(blocks.iter().map(|(_, block)| block.id).collect());
         // Rule 68: the rows are newer than the state that is backed up, but none of its blocks can have expired yet.
         if since_boot().saturating_sub(read_at) > files.expiry() / 2 {
             return Err(tree_is_busy());
@@ -176,7 +205,7 @@ impl Cluster for LedCluster {
     }
 
     fn read_block(&self, block: &Block) -> Result<Option<Content>, BackupError> {
-        let (files, blocks) = (self.files()?, &self.peers.membership.blocks);
+        let (files, blocks) = (self.files()?, &self.blocks);
         match futures::executor::block_on(blocks.fetch(*block, files.quorums())) {
             // The block expired before this node fetched it. The next attempt begins with a newer tree.
             Err(_) if !files.has_block(block.id).unwrap_or(false) => Err(tree_is_busy()),
@@ -191,12 +220,11 @@ fn tree_is_busy() -> BackupError {
 }
 
 /// Waits until readers see the transactions that are in the log, but not for long.
-async fn drain(membership: &Membership) {
-    let databases = &membership.databases;
+async fn drain(raft: &RaftNode, databases: &AllDatabases) {
     let applied = async {
         // This call queues behind the transactions that Raft has been given and has not appended yet.
         databases.until_applied(DRAIN_TIMEOUT).await.ok()?;
-        let last = membership.raft.status().last_log?;
+        let last = raft.status().last_log?;
         databases.applied().wait_for(|entry| entry.index >= last).await.ok().map(|_| last)
     };
     if let Ok(Some(index)) = timeout(DRAIN_TIMEOUT, applied).await {
@@ -205,8 +233,12 @@ async fn drain(membership: &Membership) {
 }
 
 /// Sends these claims and this node's own to a quorum, and merges theirs.
-async fn exchange_claims(peers: &Arc<Peers>, more: Claims) -> Result<Claims, PeerError> {
-    let mut claims = peers.store_claims(more).await?;
+async fn exchange_claims(
+    peers: &Peers,
+    file: &Arc<ClaimsFile>,
+    more: Claims,
+) -> Result<Claims, PeerError> {
+    let mut claims = file.store(more).await?;
     let request = Request::Claims(claims.clone());
     // Wait for every node that answers in time, because one node of a bare quorum may have lost its disk.
     let take = |theirs| {
@@ -214,20 +246,19 @@ async fn exchange_claims(peers: &Arc<Peers>, more: Claims) -> Result<Claims, Pee
         false
     };
     ask_majority(peers, &request, take).await?;
-    peers.store_claims(claims).await
+    file.store(claims).await
 }
 
 /// Asks the other voters, until `take` has enough or all have answered. Fails without a majority.
-async fn ask_majority<T: DeserializeOwned>(
+async fn ask_majority<T: Serialize + DeserializeOwned>(
     peers: &Peers,
     request: &Request,
     mut take: impl FnMut(T) -> bool,
 ) -> Result<(), PeerError> {
-    let membership = &peers.membership;
-    let others = membership.roster.other_voters(membership.me);
-    let asked = others.iter().filter(|node| membership.is_up(**node));
+    let others = peers.voters_except(peers.me());
+    let asked = others.iter().filter(|node| peers.is_up(**node));
     let mut answers: FuturesUnordered<_> =
-        asked.map(|node| peers.ask(*node, request, ANSWER_TIMEOUT)).collect();
+        asked.map(|node| ask(peers, *node, request, ANSWER_TIMEOUT)).collect();
     let (mut missing, mut why) = (others.len().div_ceil(2), PeerError::NoQuorum);
     loop {
         let limit = if missing == 0 { MINORITY_TIMEOUT } else { ANSWER_TIMEOUT };

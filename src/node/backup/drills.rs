@@ -2,6 +2,7 @@
 //! same target.
 
 use std::collections::{BTreeSet, HashMap};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,13 +12,16 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::peers::{ANSWER_TIMEOUT, DrillOrder, Peers, Request};
+use super::peers::{ANSWER_TIMEOUT, DrillOrder, Request, ask};
+use crate::parts::Parts;
 use litefs_py_backup::{
     BackupError, BlockCheck, Catalog, Cluster, Findings, Progress, Target, Uploader, drill,
 };
 use litefs_py_base::config::{BackupSettings, BackupTarget};
 use litefs_py_base::{DatabaseName, NodeId, panics};
 use litefs_py_files::TreeCopy;
+use litefs_py_members::Peers;
+use litefs_py_raft::RaftNode;
 
 /// How often the leader checks whether a drill is due or has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -49,15 +53,27 @@ enum DrillError {
 }
 
 pub struct Drills {
-    peers: Arc<Peers>,
+    peers: Peers,
+    raft: Arc<RaftNode>,
+    scratch: PathBuf,
     settings: watch::Receiver<BackupSettings>,
     /// This node's last drill of each target, with the id of its order.
     last: Mutex<HashMap<String, (u64, Stage)>>,
 }
 
 impl Drills {
-    pub fn new(peers: &Arc<Peers>, settings: watch::Receiver<BackupSettings>) -> Arc<Self> {
-        Arc::new(Self { peers: Arc::clone(peers), settings, last: Mutex::default() })
+    pub fn new(
+        parts: &Parts,
+        scratch: PathBuf,
+        settings: watch::Receiver<BackupSettings>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            peers: parts.peers.clone(),
+            raft: Arc::clone(&parts.raft),
+            scratch,
+            settings,
+            last: Mutex::default(),
+        })
     }
 
     /// Runs on the leader, for as long as it sends to this target.
@@ -75,7 +91,7 @@ impl Drills {
                 continue;
             };
             let (node, findings) = self.order(&order).await;
-            let node = self.peers.membership.roster.now().name_of(node);
+            let node = self.peers.name_of(node);
             if let Some(why) = &findings.failure {
                 tracing::error!(url, node, why, "a drill could not restore the backup");
             } else {
@@ -123,7 +139,7 @@ impl Drills {
         if interval.is_zero() || age(last.ended_ms) < interval || progress.index == last.index {
             return None;
         }
-        let state = self.peers.membership.raft.state();
+        let state = self.raft.state();
         let changed = state
             .databases()
             .filter(|(name, at)| at.index > last.index && !settings.excludes(name));
@@ -133,8 +149,8 @@ impl Drills {
 
     /// Asks one node after the other, until one has done the drill.
     async fn order(self: &Arc<Self>, order: &DrillOrder) -> (NodeId, Findings) {
-        let me = self.peers.membership.me;
-        let mut nodes = self.peers.membership.roster.others(me);
+        let me = self.peers.me();
+        let mut nodes = self.peers.others();
         nodes.shuffle(&mut rand::rng());
         let (request, mut failure) = (Request::Drill(order.clone()), None);
         for node in nodes.into_iter().chain([me]) {
@@ -142,8 +158,7 @@ impl Drills {
                 let stage = if node == me {
                     self.stage(order)
                 } else {
-                    self.peers
-                        .ask(node, &request, ANSWER_TIMEOUT)
+                    ask(&self.peers, node, &request, ANSWER_TIMEOUT)
                         .await
                         .unwrap_or_else(Stage::impossible)
                 };
@@ -194,19 +209,12 @@ impl Drills {
             return Err(DrillError::OtherCatalog { url: order.url.clone() });
         }
         let position_of = |name: &DatabaseName| {
-            let own = *self.peers.membership.raft.state().database(name)?;
+            let own = *self.raft.state().database(name)?;
             let line = catalog.live_line(name).filter(|line| !line.is_stale)?;
             (line.incarnation == own.incarnation).then_some(own.position)
         };
         let blocks = BlockCheck { list: &TreeCopy::used_blocks, reads_all: false };
-        Ok(drill(
-            &target,
-            &catalog,
-            order.only.as_ref(),
-            &self.peers.scratch(),
-            &position_of,
-            blocks,
-        ))
+        Ok(drill(&target, &catalog, order.only.as_ref(), &self.scratch, &position_of, blocks))
     }
 }
 

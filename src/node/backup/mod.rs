@@ -8,4 +8,5 @@ mod reader;
 mod repair;
 mod service;
 
+pub use peers::BackupCall;
 pub use service::Backups;

@@ -11,9 +11,11 @@ use serde::{Deserialize, Serialize};
 
 use litefs_py_backup::{BackupError, Claim, Claims};
 use litefs_py_base::{DatabaseName, NodeId};
-use litefs_py_members::Membership;
-use litefs_py_members::methods::BACKUP;
-use litefs_py_mesh::CallError;
+use litefs_py_members::Peers;
+use litefs_py_mesh::{CallError, Endpoint, Json};
+
+/// The type of the answer, `T`, depends on the request. Earlier versions do not know this call.
+pub type BackupCall<T = ()> = Endpoint<82, Json<Request>, Json<T>>;
 
 /// The timeout of calls that another node can answer at once.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -65,50 +67,43 @@ pub enum PeerError {
     NotCaughtUp(Box<dyn std::error::Error + Send + Sync>),
     #[error(transparent)]
     Call(CallError),
-    #[error(transparent)]
-    Json(#[from] serde_json::Error),
+
     #[error(transparent)]
     ClaimsFile(#[from] Box<BackupError>),
     #[error(transparent)]
     Task(#[from] tokio::task::JoinError),
 }
 
-pub struct Peers {
-    pub membership: Arc<Membership>,
-    /// Held while the file of claims is changed.
-    claims_lock: Mutex<()>,
+pub async fn ask<T: Serialize + DeserializeOwned>(
+    peers: &Peers,
+    node: NodeId,
+    request: &Request,
+    timeout: Duration,
+) -> Result<T, PeerError> {
+    BackupCall::call(peers, node, request, timeout).await.map_err(|error| match error {
+        CallError::UnknownMethod { .. } => PeerError::EarlierVersion,
+        error => PeerError::Call(error),
+    })
 }
 
-impl Peers {
-    pub fn new(membership: &Arc<Membership>) -> Arc<Self> {
-        Arc::new(Self { membership: Arc::clone(membership), claims_lock: Mutex::default() })
-    }
+/// The claims that this node knows.
+pub struct ClaimsFile {
+    data_dir: PathBuf,
+    /// Held while the file is changed.
+    lock: Mutex<()>,
+}
 
-    /// The directory for files on their way to or from a target.
-    pub fn scratch(&self) -> PathBuf {
-        self.membership.config.data_dir.join("backup")
-    }
-
-    pub async fn ask<T: DeserializeOwned>(
-        &self,
-        node: NodeId,
-        request: &Request,
-        timeout: Duration,
-    ) -> Result<T, PeerError> {
-        let request = serde_json::to_vec(request)?;
-        match self.membership.mesh.call(node, BACKUP, request.into(), timeout).await {
-            Ok(answer) => Ok(serde_json::from_slice(&answer)?),
-            Err(CallError::UnknownMethod { .. }) => Err(PeerError::EarlierVersion),
-            Err(error) => Err(PeerError::Call(error)),
-        }
+impl ClaimsFile {
+    pub fn new(data_dir: PathBuf) -> Arc<Self> {
+        Arc::new(Self { data_dir, lock: Mutex::default() })
     }
 
     /// Stores claims on this node, and returns all that it knows.
-    pub async fn store_claims(self: &Arc<Self>, more: Claims) -> Result<Claims, PeerError> {
+    pub async fn store(self: &Arc<Self>, more: Claims) -> Result<Claims, PeerError> {
         let me = Arc::clone(self);
         let stored = tokio::task::spawn_blocking(move || {
-            let _alone = me.claims_lock.lock();
-            Claims::update(&me.membership.config.data_dir, |claims| claims.merge(&more))
+            let _alone = me.lock.lock();
+            Claims::update(&me.data_dir, |claims| claims.merge(&more))
         });
         Ok(stored.await?.map_err(Box::new)?)
     }

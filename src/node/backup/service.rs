@@ -1,22 +1,28 @@
 //! Starts and stops the uploaders with the leadership and the settings, and answers questions about them.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use futures::future::{join_all, select_ok};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::cluster::LedCluster;
 use super::drills::Drills;
-use super::peers::{ANSWER_TIMEOUT, PeerError, Peers, Request};
+use super::peers::{ANSWER_TIMEOUT, BackupCall, ClaimsFile, PeerError, Request, ask};
 use super::repair::read_from_any;
+use crate::parts::Parts;
 use litefs_py_backup::{Claim, Claims, Progress, Uploader};
 use litefs_py_base::NodeId;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::config::{BackupSettings, BackupTarget};
 use litefs_py_base::engine::{BackupRefusal, BackupRequest, BackupStatus};
-use litefs_py_members::Membership;
+use litefs_py_commit::AllDatabases;
+use litefs_py_commit::peers::Group;
+use litefs_py_members::{Membership, NodeGroup, Peers};
+use litefs_py_mesh::HandlerError;
 
 /// How often a follower asks the leader how far the backup is.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,7 +31,14 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 type Report = (BackupStatus, Option<Claim>);
 
 pub struct Backups {
-    peers: Arc<Peers>,
+    peers: Peers,
+    membership: Arc<Membership>,
+    group: Arc<NodeGroup>,
+    databases: Arc<AllDatabases>,
+    cluster: LedCluster,
+    claims: Arc<ClaimsFile>,
+    /// The directory for files on their way to or from a target.
+    scratch: PathBuf,
     settings: watch::Sender<BackupSettings>,
     drills: Arc<Drills>,
     /// The uploaders, which run only while this node leads.
@@ -36,20 +49,27 @@ pub struct Backups {
 }
 
 impl Backups {
-    pub fn new(membership: &Arc<Membership>) -> Arc<Self> {
-        let (peers, settings) =
-            (Peers::new(membership), watch::Sender::<BackupSettings>::default());
+    pub fn new(parts: &Parts) -> Arc<Self> {
+        let settings = watch::Sender::<BackupSettings>::default();
+        let claims = ClaimsFile::new(parts.config.data_dir.clone());
+        let scratch = parts.config.data_dir.join("backup");
         // The previous daemon may have ended during a drill. A failure to clean up does no harm.
-        let _ = std::fs::remove_dir_all(peers.scratch());
-        let drills = Drills::new(&peers, settings.subscribe());
+        let _ = std::fs::remove_dir_all(&scratch);
+        let drills = Drills::new(parts, scratch.clone(), settings.subscribe());
         let current = settings.subscribe();
         // It is set once.
-        let _ = membership.blocks.backup.set(Box::new(move |block| {
+        let _ = parts.blocks.backup.set(Box::new(move |block| {
             let targets = current.borrow().targets.clone();
             read_from_any(&targets, block)
         }));
         Arc::new(Self {
-            peers,
+            peers: parts.peers.clone(),
+            membership: Arc::clone(&parts.membership),
+            group: Arc::clone(&parts.group),
+            databases: Arc::clone(&parts.databases),
+            cluster: LedCluster::new(parts, &claims),
+            claims,
+            scratch,
             settings,
             drills,
             uploaders: watch::Sender::default(),
@@ -68,7 +88,7 @@ impl Backups {
     /// Runs until the node stops.
     pub async fn run(self: Arc<Self>) {
         let mut settings = self.settings.subscribe();
-        let mut leadership = self.peers.membership.databases.shared().group.leadership();
+        let mut leadership = self.group.leadership();
         loop {
             let (targets, now) = (settings.borrow().targets.clone(), *leadership.borrow());
             let work = async {
@@ -99,7 +119,7 @@ impl Backups {
             }
         }
 
-        let cluster = LedCluster::new(&self.peers, term);
+        let cluster = self.cluster.in_term(term);
         let _leading = Leading(self);
         self.heard.lock().clear();
         let uploaders = {
@@ -110,7 +130,7 @@ impl Backups {
                     cluster.clone(),
                     target.clone(),
                     settings.clone(),
-                    self.peers.scratch(),
+                    self.scratch.clone(),
                 );
                 (target.clone(), Arc::new(uploader))
             };
@@ -133,15 +153,14 @@ impl Backups {
         }
         let mut known = Claims::default();
         loop {
-            let reports: Result<Vec<Report>, _> =
-                match leader.filter(|id| *id != self.peers.membership.me) {
-                    Some(leader) => self.peers.ask(leader, &Request::Status, ANSWER_TIMEOUT).await,
-                    None => Err(PeerError::NoLeader),
-                };
+            let reports: Result<Vec<Report>, _> = match leader.filter(|id| *id != self.peers.me()) {
+                Some(leader) => ask(&self.peers, leader, &Request::Status, ANSWER_TIMEOUT).await,
+                None => Err(PeerError::NoLeader),
+            };
             self.hear(targets, reports.as_deref());
             for claim in reports.into_iter().flatten().filter_map(|(_, claim)| claim) {
                 if !known.knows(claim) {
-                    known = self.peers.store_claims(Claims::of(claim)).await.unwrap_or_default();
+                    known = self.claims.store(Claims::of(claim)).await.unwrap_or_default();
                 }
             }
             tokio::time::sleep(STATUS_INTERVAL).await;
@@ -216,22 +235,21 @@ impl Backups {
         request: BackupRequest,
         timeout: Duration,
     ) -> Result<Vec<BackupStatus>, BackupRefusal> {
-        let membership = &self.peers.membership;
         let leader =
-            membership.leader().map_err(|why| BackupRefusal::Unavailable(why.to_string()))?;
-        if leader == membership.me {
+            self.membership.leader().map_err(|why| BackupRefusal::Unavailable(why.to_string()))?;
+        if leader == self.peers.me() {
             return self.now_as_leader(request, timeout).await;
         }
         let BackupRequest { take_over: takes_over, any_target } = request;
         let request = Request::Now { takes_over, timeout, any_target };
         // A retry would get the same answer from this leader, so the error is final.
         let too_old = || {
-            let name = membership.roster.now().name_of(leader);
+            let name = self.peers.name_of(leader);
             BackupRefusal::Failed(format!(
                 "the leader {name} runs a version without backups; upgrade it, or run litefs-py switchover"
             ))
         };
-        match self.peers.ask(leader, &request, timeout + ANSWER_TIMEOUT).await {
+        match ask(&self.peers, leader, &request, timeout + ANSWER_TIMEOUT).await {
             Err(PeerError::EarlierVersion) => Err(too_old()),
             answer => answer.map_err(|why| BackupRefusal::Unavailable(why.to_string()))?,
         }
@@ -252,7 +270,7 @@ impl Backups {
             BackupRefusal::Unavailable("the leader or its targets have changed; try again".into())
         };
         let sent = async {
-            let applied = self.peers.membership.databases.until_applied(ANSWER_TIMEOUT);
+            let applied = self.databases.until_applied(ANSWER_TIMEOUT);
             let index =
                 applied.await.map_err(|error| BackupRefusal::Unavailable(error.to_string()))?;
             let mut uploaders = self.uploaders.subscribe();
@@ -288,18 +306,19 @@ impl Backups {
     }
 
     /// Answers another node.
-    pub async fn answer(&self, request: &[u8]) -> Result<Vec<u8>, PeerError> {
-        let answer = match serde_json::from_slice(request)? {
-            Request::Claims(claims) => serde_json::to_vec(&self.peers.store_claims(claims).await?),
-            Request::Time => serde_json::to_vec(&signed_unix_ms()),
-            Request::Status => serde_json::to_vec(&self.reports()),
+    pub async fn answer(&self, request: Request) -> Result<Bytes, HandlerError> {
+        match request {
+            Request::Claims(claims) => BackupCall::write_answer(
+                &self.claims.store(claims).await.map_err(HandlerError::failed)?,
+            ),
+            Request::Time => BackupCall::write_answer(&signed_unix_ms()),
+            Request::Status => BackupCall::write_answer(&self.reports()),
             Request::Now { takes_over, timeout, any_target } => {
                 let request = BackupRequest { take_over: takes_over, any_target };
-                serde_json::to_vec(&self.now_as_leader(request, timeout).await)
+                BackupCall::write_answer(&self.now_as_leader(request, timeout).await)
             }
-            Request::Drill(order) => serde_json::to_vec(&self.drills.stage(&order)),
-        };
-        Ok(answer?)
+            Request::Drill(order) => BackupCall::write_answer(&self.drills.stage(&order)),
+        }
     }
 }
 

@@ -7,10 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use commands::Commands;
-pub use reports::Reports;
+pub use reports::{ReportCall, Reports};
 
 use crate::events::{EventSource, subscribe};
+use crate::parts::Parts;
 use crate::safety::Survey;
+use crate::services::Services;
 use litefs_py_base::console::{
     BackupContents, Check, Console, ContentsRequest, EventFilter, EventStart, EventStream,
     ReportedNode, RestoreRequest, RestoreStatus, RestoreUnderWay,
@@ -27,21 +29,16 @@ pub struct NodeConsole {
 
 impl NodeConsole {
     /// From now on the other nodes get this one's report and condition.
-    pub fn new(
-        engine: Arc<dyn Engine>,
-        events: &Arc<EventSource>,
-        reports: &Arc<Reports>,
-        survey: &Arc<Survey>,
-    ) -> Arc<Self> {
+    pub fn new(engine: Arc<dyn Engine>, parts: &Parts, services: &Services) -> Arc<Self> {
+        let Services { events, reports, survey, .. } = services;
         reports.set_engine(&engine);
         survey.start(&engine);
-        let membership = &events.membership;
         Arc::new(Self {
             engine,
             events: Arc::clone(events),
             reports: Arc::clone(reports),
             survey: Arc::clone(survey),
-            commands: Commands::new(&membership.config.api.socket, membership.tasks.clone()),
+            commands: Commands::new(&parts.config.api.socket, parts.tasks.clone()),
         })
     }
 }
@@ -52,7 +49,7 @@ impl Console for NodeConsole {
     }
 
     fn nodes(&self) -> BoxedFuture<'_, Vec<ReportedNode>> {
-        Box::pin(self.reports.collect(&self.events.membership))
+        Box::pin(self.reports.collect())
     }
 
     fn can_stop(&self, name: String, wipe: bool) -> BoxedFuture<'_, Option<StopCheck>> {

@@ -4,16 +4,17 @@ use std::cmp::Reverse;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::join_all;
 
 use litefs_py_base::NodeId;
 use litefs_py_base::console::{NodeReport, ReportedNode};
 use litefs_py_base::engine::{DatabaseStatus, Engine};
 use litefs_py_base::transfer::TransferError;
-use litefs_py_members::Membership;
-use litefs_py_members::methods::REPORT;
-use litefs_py_mesh::CallError;
+use litefs_py_members::Peers;
+use litefs_py_mesh::{CallError, Empty, Endpoint, Json};
+
+/// Send me your report for `/nodes`. Earlier versions do not know this call.
+pub type ReportCall = Endpoint<85, Empty, Json<NodeReport>>;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -33,31 +34,34 @@ pub enum ReportError {
     Starting,
     #[error(transparent)]
     Call(#[from] CallError),
-    #[error(transparent)]
-    Json(#[from] serde_json::Error),
+
     #[error(transparent)]
     Diverged(#[from] TransferError),
     #[error(transparent)]
     Task(#[from] tokio::task::JoinError),
 }
 
-#[derive(Default)]
 pub struct Reports {
+    peers: Peers,
     /// The other nodes can ask before there is an engine.
     engine: OnceLock<Weak<dyn Engine>>,
 }
 
 impl Reports {
+    pub fn new(peers: Peers) -> Arc<Self> {
+        Arc::new(Self { peers, engine: OnceLock::new() })
+    }
+
     pub fn set_engine(&self, engine: &Arc<dyn Engine>) {
         // It is set once.
         let _ = self.engine.set(Arc::downgrade(engine));
     }
 
-    pub async fn collect(&self, membership: &Membership) -> Vec<ReportedNode> {
-        let known = membership.roster.now();
+    pub async fn collect(&self) -> Vec<ReportedNode> {
+        let known = self.peers.known();
         let one = async |id: NodeId, name: String| {
             let late = |_| Err(ReportError::Timeout);
-            let report = tokio::time::timeout(ANSWER_TIMEOUT, self.of(membership, id)).await;
+            let report = tokio::time::timeout(ANSWER_TIMEOUT, self.of(id)).await;
             let report = report.unwrap_or_else(late);
             ReportedNode {
                 name,
@@ -70,26 +74,20 @@ impl Reports {
         join_all(asked).await
     }
 
-    async fn of(&self, membership: &Membership, node: NodeId) -> Result<NodeReport, ReportError> {
-        if node == membership.me {
+    async fn of(&self, node: NodeId) -> Result<NodeReport, ReportError> {
+        if node == self.peers.me() {
             return self.own().await;
         }
-        if !membership.is_up(node) {
+        if !self.peers.is_up(node) {
             return Err(ReportError::Unreachable);
         }
-        match membership.mesh.call(node, REPORT, Bytes::new(), ANSWER_TIMEOUT).await {
-            Ok(answer) => Ok(serde_json::from_slice(&answer)?),
+        match ReportCall::call(&self.peers, node, &(), ANSWER_TIMEOUT).await {
             Err(CallError::UnknownMethod { .. }) => Err(ReportError::EarlierVersion),
-            Err(error) => Err(error.into()),
+            answer => Ok(answer?),
         }
     }
 
-    /// Answers another node.
-    pub async fn answer(&self) -> Result<Vec<u8>, ReportError> {
-        Ok(serde_json::to_vec(&self.own().await?)?)
-    }
-
-    async fn own(&self) -> Result<NodeReport, ReportError> {
+    pub async fn own(&self) -> Result<NodeReport, ReportError> {
         let engine = self.engine.get().and_then(Weak::upgrade).ok_or(ReportError::Starting)?;
         let diverged = engine.diverged().await?;
         // With thousands of databases, this would block the runtime's thread for longer than Raft can wait.

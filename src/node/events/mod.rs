@@ -9,6 +9,7 @@ mod subscription;
 mod webhooks;
 
 pub use recorder::Recorder;
-pub use source::EventSource;
+pub use shared_cursors::CursorsCall;
+pub use source::{EventSource, EventsCall};
 pub use subscription::subscribe;
 pub use webhooks::Webhooks;

@@ -4,13 +4,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
 
 use litefs_py_events::{Cursor, Cursors};
-use litefs_py_members::Membership;
-use litefs_py_members::methods::CURSORS;
+use litefs_py_members::Peers;
+use litefs_py_mesh::{Endpoint, Json};
+
+/// Keep these cursors, and answer with yours. Earlier versions do not know this call.
+pub type CursorsCall = Endpoint<84, Json<Cursors>, Json<Cursors>>;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -23,14 +25,13 @@ pub enum CursorError {
     NoQuorum,
     #[error("cannot write {}: {source}", path.display())]
     Write { path: PathBuf, source: std::io::Error },
-    #[error(transparent)]
-    Json(#[from] serde_json::Error),
+
     #[error(transparent)]
     Task(#[from] tokio::task::JoinError),
 }
 
 pub struct SharedCursors {
-    membership: Arc<Membership>,
+    peers: Peers,
     path: PathBuf,
     now: Mutex<Cursors>,
     /// The content of the file. The lock is held while the file is written.
@@ -38,10 +39,10 @@ pub struct SharedCursors {
 }
 
 impl SharedCursors {
-    pub fn open(membership: Arc<Membership>, path: PathBuf) -> Arc<Self> {
+    pub fn open(peers: Peers, path: PathBuf) -> Arc<Self> {
         let stored = Cursors::read(&path);
         let (now, stored) = (Mutex::new(stored.clone()), Mutex::new(stored));
-        Arc::new(Self { membership, path, now, stored })
+        Arc::new(Self { peers, path, now, stored })
     }
 
     pub fn advance(&self, url: &str, cursor: Cursor) {
@@ -71,31 +72,28 @@ impl SharedCursors {
 
     /// Gives the other voters this node's cursors, and learns theirs. Fails without a majority.
     async fn exchange(self: &Arc<Self>) -> Result<(), CursorError> {
-        let Membership { me, mesh, roster, .. } = &*self.membership;
-        let request = Bytes::from(self.store().await?);
-        let others = roster.other_voters(*me);
-        let asked = others.iter().filter(|node| self.membership.is_up(**node));
-        let calls = asked.map(|node| mesh.call(*node, CURSORS, request.clone(), ANSWER_TIMEOUT));
-        let answers = join_all(calls).await.into_iter().flatten();
-        let count = answers.filter(|answer| self.merge(answer).is_ok()).count();
-        if count < others.len().div_ceil(2) {
+        let ours = self.store().await?;
+        let others = self.peers.voters_except(self.peers.me());
+        let asked = others.iter().filter(|node| self.peers.is_up(**node));
+        let calls = asked.map(|node| CursorsCall::call(&self.peers, *node, &ours, ANSWER_TIMEOUT));
+        let answers: Vec<_> = join_all(calls).await.into_iter().flatten().collect();
+        for theirs in &answers {
+            self.now.lock().merge(theirs);
+        }
+        if answers.len() < others.len().div_ceil(2) {
             return Err(CursorError::NoQuorum);
         }
         Ok(())
     }
 
     /// Answers the leader.
-    pub async fn answer(self: &Arc<Self>, request: &[u8]) -> Result<Vec<u8>, CursorError> {
-        self.merge(request)?;
+    pub async fn answer(self: &Arc<Self>, theirs: &Cursors) -> Result<Cursors, CursorError> {
+        self.now.lock().merge(theirs);
         self.store().await
     }
 
-    fn merge(&self, json: &[u8]) -> serde_json::Result<()> {
-        serde_json::from_slice(json).map(|theirs| self.now.lock().merge(&theirs))
-    }
-
-    /// Makes the cursors durable, and returns them as JSON.
-    async fn store(self: &Arc<Self>) -> Result<Vec<u8>, CursorError> {
+    /// Makes the cursors durable, and returns them.
+    async fn store(self: &Arc<Self>) -> Result<Cursors, CursorError> {
         let me = Arc::clone(self);
         let store = move || -> std::io::Result<_> {
             let mut stored = me.stored.lock();
@@ -104,7 +102,7 @@ impl SharedCursors {
                 now.write(&me.path)?;
                 *stored = now;
             }
-            Ok(serde_json::to_vec(&*stored)?)
+            Ok(stored.clone())
         };
         let stored = tokio::task::spawn_blocking(store).await?;
         stored.map_err(|source| CursorError::Write { path: self.path.clone(), source })

@@ -3,18 +3,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
 use super::recorder::Recorder;
+use crate::parts::Parts;
+use litefs_py_base::config::EngineKind;
 use litefs_py_base::console::{
     ApplicationPlace, ClusterState, DatabasePosition, Event, EventBatch, EventData, EventFilter,
     EventMember,
 };
 use litefs_py_base::{DatabaseName, Position};
+use litefs_py_commit::AllDatabases;
+use litefs_py_commit::peers::Group;
 use litefs_py_events::{Fact, Placement, Record, Records};
-use litefs_py_members::Membership;
-use litefs_py_members::methods::EVENTS;
-use litefs_py_mesh::HandlerError;
+use litefs_py_members::{Leaders, NodeGroup, Peers};
+use litefs_py_mesh::{Codec, Endpoint, Postcard};
+use litefs_py_raft::RaftNode;
 
 /// How many events are read at once, and sent to a webhook in one request.
 const BATCH_EVENTS_MAX: usize = 1000;
@@ -30,12 +35,47 @@ const HISTORY_TIMEOUT: Duration = Duration::from_secs(1);
 
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
+/// Send me the events after this id. Earlier versions do not know this call.
+pub type EventsCall = Endpoint<83, BigEndian, Postcard<Option<Records>>>;
+
+pub struct BigEndian;
+
+impl Codec for BigEndian {
+    type Value = u64;
+    type Error = std::array::TryFromSliceError;
+
+    fn encode(id: &u64) -> Result<Bytes, Self::Error> {
+        Ok(Bytes::copy_from_slice(&id.to_be_bytes()))
+    }
+
+    fn decode(bytes: &[u8]) -> Result<u64, Self::Error> {
+        bytes.try_into().map(u64::from_be_bytes)
+    }
+}
+
 pub struct EventSource {
-    pub membership: Arc<Membership>,
-    pub recorder: Arc<Recorder>,
+    pub(super) engine: EngineKind,
+    peers: Peers,
+    raft: Arc<RaftNode>,
+    group: Arc<NodeGroup>,
+    leaders: Arc<Leaders>,
+    databases: Arc<AllDatabases>,
+    recorder: Arc<Recorder>,
 }
 
 impl EventSource {
+    pub fn new(parts: &Parts, recorder: Arc<Recorder>) -> Arc<Self> {
+        Arc::new(Self {
+            engine: parts.config.engine,
+            peers: parts.peers.clone(),
+            raft: Arc::clone(&parts.raft),
+            group: Arc::clone(&parts.group),
+            leaders: Arc::clone(&parts.leaders),
+            databases: Arc::clone(&parts.databases),
+            recorder,
+        })
+    }
+
     /// The id up to which the backlog is complete.
     pub fn last_id(&self) -> u64 {
         self.recorder.backlog.lock().until()
@@ -43,7 +83,7 @@ impl EventSource {
 
     /// The present state as an event.
     pub fn state(&self, filter: &EventFilter, missed: bool) -> EventBatch {
-        let (state, known) = (self.membership.raft.state(), self.membership.roster.now());
+        let (state, known) = (self.raft.state(), self.peers.known());
         let databases = state.databases().filter(|(name, _)| filter.has_database(name));
         let databases = databases.map(|(name, at)| DatabasePosition {
             database: name.clone(),
@@ -73,7 +113,7 @@ impl EventSource {
     /// never existed.
     pub async fn id_of(&self, name: &DatabaseName, position: Position) -> Option<u64> {
         let find = || {
-            let state = self.membership.raft.state();
+            let state = self.raft.state();
             if state.database(name).is_some_and(|now| now.position == position) {
                 return Some(state.applied().index);
             }
@@ -83,14 +123,14 @@ impl EventSource {
             return found;
         }
         // The client may have read it on a node that is ahead of this one.
-        self.membership.databases.until_applied(ANSWER_TIMEOUT).await.ok()?;
+        self.databases.until_applied(ANSWER_TIMEOUT).await.ok()?;
         find()
     }
 
     /// Waits until the log has entries after an id, and returns their events. `None`: no node has these, or the id is
     /// from another history.
     pub async fn records_after(&self, id: u64) -> Option<Records> {
-        let databases = &self.membership.databases;
+        let databases = &self.databases;
         while id > databases.applied().borrow().index {
             match databases.until_applied(ANSWER_TIMEOUT).await {
                 Ok(committed) if committed < id && self.last_id() < id => return None,
@@ -106,25 +146,22 @@ impl EventSource {
         Some(records)
     }
 
-    fn own_records_after(&self, id: u64) -> Option<Records> {
+    pub fn own_records_after(&self, id: u64) -> Option<Records> {
         self.recorder.backlog.lock().records_after(id, BATCH_EVENTS_MAX)
     }
 
     /// A node lacks the events of the entries that a snapshot has replaced.
     async fn fetch_records_after(&self, id: u64) -> Option<Records> {
-        let Membership { me, mesh, roster, .. } = &*self.membership;
         let mut deadline = Instant::now() + MEMBER_TIMEOUT;
-        let mut unanswered = Vec::from_iter(roster.others(*me));
+        let mut unanswered = self.peers.others();
         while !unanswered.is_empty() && Instant::now() < deadline {
             for node in std::mem::take(&mut unanswered) {
-                let request = id.to_be_bytes().to_vec().into();
-                let answer = if self.membership.is_up(node) {
-                    mesh.call(node, EVENTS, request, ANSWER_TIMEOUT).await.ok()
+                let answer = if self.peers.is_up(node) {
+                    EventsCall::call(&self.peers, node, &id, ANSWER_TIMEOUT).await.ok()
                 } else {
                     None
                 };
-                match answer.and_then(|bytes| postcard::from_bytes::<Option<Records>>(&bytes).ok())
-                {
+                match answer {
                     Some(Some(records)) if records.until > id => return Some(records),
                     Some(None) => {}
                     // The node is unreachable, or has not caught up.
@@ -132,18 +169,12 @@ impl EventSource {
                 }
             }
             // During a network partition, missing answers say nothing about the other nodes.
-            if !self.membership.databases.shared().group.in_touch() {
+            if !self.group.in_touch() {
                 deadline = Instant::now() + MEMBER_TIMEOUT;
             }
             sleep(RETRY_DELAY).await;
         }
         None
-    }
-
-    /// Answers another node that lacks events.
-    pub fn answer(&self, request: &[u8]) -> Result<Vec<u8>, HandlerError> {
-        let id = request.try_into().map(u64::from_be_bytes).map_err(HandlerError::failed)?;
-        Ok(postcard::to_allocvec(&self.own_records_after(id))?)
     }
 
     pub async fn event_of(&self, record: Record) -> Event {
@@ -170,13 +201,13 @@ impl EventSource {
 
     fn place_of(&self, Placement { name, state, grant }: Placement) -> ApplicationPlace {
         let (node, epoch) = grant.unzip();
-        let node = node.map(|node| self.membership.roster.now().name_of(node));
+        let node = node.map(|node| self.peers.name_of(node));
         ApplicationPlace { application: name, state, node, epoch }
     }
 
     /// The log does not name its leaders.
     fn leader_of(&self, term: u64) -> Option<String> {
-        let history = self.membership.leaders.history();
+        let history = self.leaders.history();
         history.into_iter().find(|change| change.term == term).map(|change| change.leader)
     }
 
@@ -187,7 +218,7 @@ impl EventSource {
             EventData::Position(position) => std::slice::from_ref(position),
             _ => return,
         };
-        let (databases, index) = (&self.membership.databases, event.id.unwrap_or_default());
+        let (databases, index) = (&self.databases, event.id.unwrap_or_default());
         // It fails only when the node stops.
         let _ = databases.applied().wait_for(|entry| entry.index >= index).await;
         for database in positions.iter().filter_map(|at| databases.find(&at.database)) {

@@ -24,7 +24,7 @@ pub async fn subscribe(
     filter: EventFilter,
 ) -> EventStream {
     let health = filter.has_type(EventType::Health).then(|| polling::health(Arc::clone(engine)));
-    let changes = match source.membership.config.engine {
+    let changes = match source.engine {
         EngineKind::Embedded => from_log(Arc::clone(source), start, filter).await,
         EngineKind::Litefs => {
             polling::changes(Arc::clone(engine), filter, start != EventStart::Now)

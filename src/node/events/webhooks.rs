@@ -17,17 +17,23 @@ use tokio::sync::watch;
 use super::shared_cursors::SharedCursors;
 use super::source::EventSource;
 use super::subscription::subscribe;
+use crate::parts::Parts;
 use litefs_py_base::Backoff;
 use litefs_py_base::config::{WebhookSettings, without_tokens};
 use litefs_py_base::console::{Event, EventFilter, EventStart};
 use litefs_py_base::engine::{Engine, WebhookStatus};
+use litefs_py_commit::peers::Group;
 use litefs_py_events::{Cursor, Webhook, WebhookError};
+use litefs_py_members::NodeGroup;
 
 /// The pause after a failure. It doubles with each further one.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
 const RETRY_DELAY_MAX: Duration = Duration::from_mins(1);
 
 pub struct Webhooks {
+    /// The name of the cluster.
+    cluster: String,
+    group: Arc<NodeGroup>,
     source: Arc<EventSource>,
     pub cursors: Arc<SharedCursors>,
     /// Each webhook, with the last event id at the time when this node learned of it. A new webhook begins there.
@@ -44,14 +50,16 @@ struct Progress {
 
 impl Webhooks {
     /// `path`: the file of the cursors.
-    pub fn new(source: &Arc<EventSource>, path: PathBuf) -> Arc<Self> {
+    pub fn new(parts: &Parts, source: &Arc<EventSource>, path: PathBuf) -> Arc<Self> {
         let webhooks = Arc::new(Self {
+            cluster: parts.config.cluster.clone(),
+            group: Arc::clone(&parts.group),
             source: Arc::clone(source),
-            cursors: SharedCursors::open(Arc::clone(&source.membership), path),
+            cursors: SharedCursors::open(parts.peers.clone(), path),
             settings: watch::Sender::default(),
             progress: Mutex::default(),
         });
-        webhooks.set(&source.membership.config.webhooks);
+        webhooks.set(&parts.config.webhooks);
         webhooks
     }
 
@@ -77,7 +85,7 @@ impl Webhooks {
     /// Runs until the node stops.
     pub async fn run(self: Arc<Self>, engine: Arc<dyn Engine>) {
         let mut settings = self.settings.subscribe();
-        let mut leadership = self.source.membership.databases.shared().group.leadership();
+        let mut leadership = self.group.leadership();
         loop {
             self.progress.lock().clear();
             let (all, now) = (settings.borrow().clone(), *leadership.borrow());
@@ -102,7 +110,7 @@ impl Webhooks {
         let id = self.retry(url, || self.cursors.agree(url, new)).await;
         let filter = EventFilter { databases: databases.clone(), types: types.clone() };
         let mut batches = subscribe(&self.source, engine, EventStart::AfterId(id), filter).await;
-        let webhook = Webhook::new(&self.source.membership.config.cluster, settings);
+        let webhook = Webhook::new(&self.cluster, settings);
         while let Some(batch) = batches.next().await {
             let events: Arc<[Event]> = batch.events.into();
             let mut sent = 0;

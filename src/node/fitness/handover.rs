@@ -1,11 +1,15 @@
 //! Rule 78: a leader whose disk has a fault hands over to a voter whose disk has none.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::reports::Fitness;
+use crate::parts::Parts;
 use litefs_py_base::NodeId;
 use litefs_py_base::history::Cause;
+use litefs_py_members::{Leaders, Membership, Peers};
+use litefs_py_raft::RaftNode;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -18,48 +22,72 @@ const MOUNT_FAULT_TIME: Duration = Duration::from_secs(5);
 /// The pause after a handover that failed.
 const FAILURE_PAUSE: Duration = Duration::from_secs(10);
 
-/// Logs the faults of this node's disk, and acts on them, until the node stops.
-pub async fn leave_faulty_disk(fitness: Arc<Fitness>) {
-    let membership = &fitness.membership;
-    let (mut since, mut is_logged) = (None, false);
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let Some(fault) = fitness.own_disk().fault else {
-            if std::mem::take(&mut is_logged) {
-                tracing::info!("this node is fit again");
-            }
-            since = None;
-            continue;
-        };
-        let is_mount = fitness.blocking_fault().is_some() && !fitness.own_disk().is_slow();
-        let time = if is_mount { MOUNT_FAULT_TIME } else { FAULT_TIME };
-        if since.get_or_insert_with(Instant::now).elapsed() < time {
-            continue;
-        }
-        if !std::mem::replace(&mut is_logged, true) {
-            let path = membership.config.data_dir.display();
-            tracing::warn!(%path, "this node is unfit, because {fault}; fit nodes take over its work");
-        }
-        let Some(to) = successor(&fitness).filter(|_| membership.leads()) else { continue };
-        let asked = format!("{}, because {fault}", membership.config.node.name);
-        let handed = membership.leaders.hand_over(Some(to), Cause::Switchover, Some(asked)).await;
-        if let Err(error) = handed {
-            tracing::warn!(%error, "cannot confirm that a fit node has taken the leadership");
-            tokio::time::sleep(FAILURE_PAUSE).await;
-        }
-    }
+pub struct Handover {
+    name: String,
+    data_dir: PathBuf,
+    fitness: Arc<Fitness>,
+    peers: Peers,
+    membership: Arc<Membership>,
+    raft: Arc<RaftNode>,
+    leaders: Arc<Leaders>,
 }
 
-/// The best voter whose disk is known to have no fault.
-fn successor(fitness: &Fitness) -> Option<NodeId> {
-    let membership = &fitness.membership;
-    let (raft, state) = (membership.raft.status(), membership.raft.state());
-    let is_fit = |node: NodeId| fitness.disk_of(node).is_some_and(|disk| disk.fault.is_none());
-    let voters = raft.peers.iter().filter(|(node, _)| raft.voters.contains(node));
-    let fit = voters.filter(|(node, _)| membership.is_up(**node) && is_fit(**node));
-    let is_drained = |node: &NodeId| state.applications().drained().contains(node);
-    let best = fit.min_by_key(|(node, peer)| {
-        (is_drained(node), peer.lag, fitness.round_trip_to(**node).unwrap_or(Duration::MAX))
-    });
-    best.map(|(node, _)| *node)
+impl Handover {
+    pub fn new(parts: &Parts, fitness: Arc<Fitness>) -> Self {
+        Self {
+            name: parts.config.node.name.clone(),
+            data_dir: parts.config.data_dir.clone(),
+            fitness,
+            peers: parts.peers.clone(),
+            membership: Arc::clone(&parts.membership),
+            raft: Arc::clone(&parts.raft),
+            leaders: Arc::clone(&parts.leaders),
+        }
+    }
+
+    /// Logs the faults of this node's disk, and acts on them, until the node stops.
+    pub async fn leave_faulty_disk(self) {
+        let fitness = &self.fitness;
+        let (mut since, mut is_logged) = (None, false);
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let Some(fault) = fitness.own_disk().fault else {
+                if std::mem::take(&mut is_logged) {
+                    tracing::info!("this node is fit again");
+                }
+                since = None;
+                continue;
+            };
+            let is_mount = fitness.blocking_fault().is_some() && !fitness.own_disk().is_slow();
+            let time = if is_mount { MOUNT_FAULT_TIME } else { FAULT_TIME };
+            if since.get_or_insert_with(Instant::now).elapsed() < time {
+                continue;
+            }
+            if !std::mem::replace(&mut is_logged, true) {
+                let path = self.data_dir.display();
+                tracing::warn!(%path, "this node is unfit, because {fault}; fit nodes take over its work");
+            }
+            let Some(to) = self.successor().filter(|_| self.membership.leads()) else { continue };
+            let asked = format!("{}, because {fault}", self.name);
+            let handed = self.leaders.hand_over(Some(to), Cause::Switchover, Some(asked)).await;
+            if let Err(error) = handed {
+                tracing::warn!(%error, "cannot confirm that a fit node has taken the leadership");
+                tokio::time::sleep(FAILURE_PAUSE).await;
+            }
+        }
+    }
+
+    /// The best voter whose disk is known to have no fault.
+    fn successor(&self) -> Option<NodeId> {
+        let fitness = &self.fitness;
+        let (raft, state) = (self.raft.status(), self.raft.state());
+        let is_fit = |node: NodeId| fitness.disk_of(node).is_some_and(|disk| disk.fault.is_none());
+        let voters = raft.peers.iter().filter(|(node, _)| raft.voters.contains(node));
+        let fit = voters.filter(|(node, _)| self.peers.is_up(**node) && is_fit(**node));
+        let is_drained = |node: &NodeId| state.applications().drained().contains(node);
+        let best = fit.min_by_key(|(node, peer)| {
+            (is_drained(node), peer.lag, fitness.round_trip_to(**node).unwrap_or(Duration::MAX))
+        });
+        best.map(|(node, _)| *node)
+    }
 }

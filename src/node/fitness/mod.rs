@@ -9,6 +9,6 @@ mod handover;
 mod reader;
 mod reports;
 
-pub use handover::leave_faulty_disk;
+pub use handover::Handover;
 pub use reader::StateReader;
 pub use reports::Fitness;

@@ -9,9 +9,10 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::disk::DiskWatch;
+use crate::parts::Parts;
 use litefs_py_base::NodeId;
 use litefs_py_base::engine::DiskCondition;
-use litefs_py_members::Membership;
+use litefs_py_commit::Arbiter;
 use litefs_py_mount::MountWatch;
 
 /// The nodes report every two seconds, so an older report is not used.
@@ -21,7 +22,8 @@ const REPORT_AGE_MAX: Duration = Duration::from_secs(6);
 const MOUNT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct Fitness {
-    pub(super) membership: Arc<Membership>,
+    me: NodeId,
+    arbiter: Arc<Arbiter>,
     disk: Arc<DiskWatch>,
     is_mount_stuck: AtomicBool,
     disks: Mutex<BTreeMap<NodeId, (DiskCondition, Instant)>>,
@@ -35,12 +37,13 @@ fn recent<T: Clone>(all: &Mutex<BTreeMap<NodeId, (T, Instant)>>, node: NodeId) -
 
 impl Fitness {
     /// `probed` is a file of the data directory that is not empty.
-    pub fn start(membership: &Arc<Membership>, probed: PathBuf) -> Arc<Self> {
-        let (has_files, raft) = (membership.config.has_files(), Arc::clone(&membership.raft));
+    pub fn start(parts: &Parts, probed: PathBuf) -> Arc<Self> {
+        let (has_files, raft) = (parts.config.has_files(), Arc::clone(&parts.raft));
         let disk = Arc::new(DiskWatch::new(probed, has_files, raft));
-        membership.tasks.spawn(Arc::clone(&disk).run());
+        parts.tasks.spawn(Arc::clone(&disk).run());
         Arc::new(Self {
-            membership: Arc::clone(membership),
+            me: parts.peers.me(),
+            arbiter: Arc::clone(&parts.arbiter),
             disk,
             is_mount_stuck: AtomicBool::new(false),
             disks: Mutex::default(),
@@ -77,7 +80,7 @@ impl Fitness {
 
     /// Returns `None` if the member has not reported lately, or runs a version that does not report.
     pub fn disk_of(&self, node: NodeId) -> Option<DiskCondition> {
-        if node == self.membership.me { Some(self.own_disk()) } else { recent(&self.disks, node) }
+        if node == self.me { Some(self.own_disk()) } else { recent(&self.disks, node) }
     }
 
     pub fn round_trip_to(&self, node: NodeId) -> Option<Duration> {
@@ -87,7 +90,7 @@ impl Fitness {
     pub fn note_disk(&self, node: NodeId, disk: DiskCondition) {
         if disk.is_stalled() && !self.own_disk().is_slow() {
             // It still answers, but it can finish no transaction, and so would never return its write locks.
-            self.membership.arbiter.node_lost(node);
+            self.arbiter.node_lost(node);
         }
         self.disks.lock().insert(node, (disk, Instant::now()));
     }

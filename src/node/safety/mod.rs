@@ -8,4 +8,4 @@ mod survey;
 #[cfg(test)]
 mod tests;
 
-pub use survey::Survey;
+pub use survey::{ConditionCall, Survey};

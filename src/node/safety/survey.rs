@@ -3,7 +3,6 @@
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -13,11 +12,12 @@ use tokio::time::{sleep, timeout};
 use super::assessment::{assess, count_copies};
 use super::condition::{Condition, Conditions, NoCondition};
 use super::stop_check::check_stop;
+use crate::parts::{LateFiles, Parts};
 use litefs_py_base::NodeId;
 use litefs_py_base::engine::{BlockStatus, Engine, Status, StopCheck};
-use litefs_py_members::Membership;
-use litefs_py_members::methods::CONDITION;
-use litefs_py_mesh::CallError;
+use litefs_py_members::{Peers, Tasks};
+use litefs_py_mesh::{CallError, Endpoint, Json};
+use litefs_py_raft::RaftNode;
 
 const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -25,14 +25,20 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
 /// An older survey is not used. That happens only if this node has been paused.
 const SURVEY_AGE_MAX: Duration = Duration::from_secs(12);
 
+/// Are you ready, and which blocks do you lack? Earlier versions do not know this call.
+pub type ConditionCall = Endpoint<88, Json<Request>, Json<Result<Condition, NoCondition>>>;
+
 #[derive(Clone, Copy, Serialize, Deserialize)]
-struct Request {
+pub struct Request {
     /// The member is ready only if it shows everything that was committed before this request.
     barrier: bool,
 }
 
 pub struct Survey {
-    membership: Arc<Membership>,
+    peers: Peers,
+    raft: Arc<RaftNode>,
+    files: LateFiles,
+    tasks: Tasks,
     /// The other nodes can ask before there is an engine.
     engine: OnceLock<Weak<dyn Engine>>,
     /// The last survey, and when it began.
@@ -46,9 +52,12 @@ fn failed(error: impl std::fmt::Display) -> NoCondition {
 }
 
 impl Survey {
-    pub fn new(membership: &Arc<Membership>) -> Arc<Self> {
+    pub fn new(parts: &Parts) -> Arc<Self> {
         Arc::new(Self {
-            membership: Arc::clone(membership),
+            peers: parts.peers.clone(),
+            raft: Arc::clone(&parts.raft),
+            files: Arc::clone(&parts.files),
+            tasks: parts.tasks.clone(),
             engine: OnceLock::new(),
             last: Mutex::new((Conditions::default(), Instant::now())),
             measuring: Arc::default(),
@@ -58,11 +67,11 @@ impl Survey {
     /// Answers and asks the other members until the node stops.
     pub fn start(self: &Arc<Self>, engine: &Arc<dyn Engine>) {
         self.engine.get_or_init(|| Arc::downgrade(engine));
-        self.membership.tasks.spawn(Arc::clone(self).run());
+        self.tasks.spawn(Arc::clone(self).run());
     }
 
     async fn run(self: Arc<Self>) {
-        let mut events = self.membership.mesh.peer_events();
+        let mut events = self.peers.events();
         loop {
             let round = async {
                 let began = Instant::now();
@@ -75,7 +84,7 @@ impl Survey {
                 biased;
                 event = events.recv() => match event {
                     Ok(event) => {
-                        let name = self.membership.roster.now().name_of(event.node);
+                        let name = self.peers.name_of(event.node);
                         self.last.lock().0.0.remove(&name);
                     }
                     Err(RecvError::Lagged(_)) => self.last.lock().0 = Conditions::default(),
@@ -112,7 +121,7 @@ impl Survey {
         let member = status.members.iter().find(|one| one.name.eq_ignore_ascii_case(name));
         // Otherwise this node's lists of members and applications may be out of date.
         let doubt = conditions.ready(&status.name).err().or_else(|| {
-            let is_joint = self.membership.raft.membership().borrow().joint;
+            let is_joint = self.raft.membership().borrow().joint;
             is_joint.then(|| "the voters are changing".to_owned())
         });
         Some(match doubt {
@@ -128,31 +137,30 @@ impl Survey {
             let answer = timeout(ANSWER_TIMEOUT, self.ask(id, request)).await;
             (name, answer.unwrap_or(Err(NoCondition::NoAnswer)))
         };
-        let known = self.membership.roster.now();
+        let known = self.peers.known();
         let asked: Vec<_> =
             known.members.iter().map(|(id, one)| ask(*id, one.name.clone())).collect();
         Conditions(join_all(asked).await.into_iter().collect())
     }
 
     async fn ask(&self, node: NodeId, request: Request) -> Result<Condition, NoCondition> {
-        if node == self.membership.me {
+        if node == self.peers.me() {
             return self.measure(request).await;
         }
-        if !self.membership.is_up(node) {
+        if !self.peers.is_up(node) {
             return Err(NoCondition::Unreachable);
         }
-        let request = Bytes::from(serde_json::to_vec(&request).map_err(failed)?);
-        match self.membership.mesh.call(node, CONDITION, request, ANSWER_TIMEOUT).await {
-            Ok(answer) => serde_json::from_slice(&answer).map_err(failed)?,
+        match ConditionCall::call(&self.peers, node, &request, ANSWER_TIMEOUT).await {
+            Ok(answer) => answer,
+            Err(CallError::Codec(why)) => Err(failed(why)),
             Err(CallError::UnknownMethod { .. }) => Err(NoCondition::EarlierVersion),
             Err(_) => Err(NoCondition::NoAnswer),
         }
     }
 
     /// Answers another node.
-    pub async fn answer(&self, request: &[u8]) -> serde_json::Result<Vec<u8>> {
-        let measured = timeout(ANSWER_TIMEOUT, self.measure(serde_json::from_slice(request)?));
-        serde_json::to_vec(&measured.await.unwrap_or(Err(NoCondition::NoAnswer)))
+    pub async fn answer(&self, request: Request) -> Result<Condition, NoCondition> {
+        timeout(ANSWER_TIMEOUT, self.measure(request)).await.unwrap_or(Err(NoCondition::NoAnswer))
     }
 
     async fn measure(&self, request: Request) -> Result<Condition, NoCondition> {
@@ -160,16 +168,16 @@ impl Survey {
         let behind =
             if request.barrier { engine.barrier(BARRIER_TIMEOUT).await.err() } else { None };
         let turn = Arc::clone(&self.measuring).lock_owned().await;
-        let membership = Arc::clone(&self.membership);
+        let (raft, files) = (Arc::clone(&self.raft), Arc::clone(&self.files));
         let measure = move || {
             let (_turn, status) = (turn, engine.status());
-            let is_joining = !membership.raft.may_vote();
+            let is_joining = !raft.may_vote();
             let not_ready = (status.stuck.or(status.not_ready.into_iter().next()))
                 .or_else(|| {
                     is_joining.then(|| "it began without a log, and may not vote yet".to_owned())
                 })
                 .or_else(|| behind.map(|why| why.to_string()));
-            let blocks = match membership.files.get() {
+            let blocks = match files.get() {
                 Some(files) => files.count_blocks().map_err(failed)?,
                 None => BlockStatus::default(),
             };

@@ -1,6 +1,7 @@
 //! Exchanges the standing with the other nodes, and acts on what they say.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,12 +13,14 @@ use super::cluster_settings::ClusterSettings;
 use super::message::{Message, NoAnswer, Restart, Room, Standing};
 use super::room::{MemberRoom, RoomMeter, size_limit};
 use crate::fitness::Fitness;
+use crate::parts::{LateFiles, Parts};
 use crate::runtime_config::RuntimeConfig;
 use litefs_py_base::config::{ChangeError, shared_digests};
 use litefs_py_base::engine::{ConfigDifference, Disk};
 use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_commit::{AllDatabases, Arbiter};
 use litefs_py_logic::cluster::{CRASH_RETURN_TIME, RETURN_TIME};
-use litefs_py_members::Membership;
+use litefs_py_members::{Membership, Peers};
 
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(2);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -29,7 +32,12 @@ const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(100);
 const EARLIER_RETURN_TIME: Duration = Duration::from_secs(1);
 
 pub struct Standings {
+    data_dir: PathBuf,
+    peers: Peers,
     membership: Arc<Membership>,
+    databases: Arc<AllDatabases>,
+    arbiter: Arc<Arbiter>,
+    files: LateFiles,
     config: Arc<RuntimeConfig>,
     fitness: Arc<Fitness>,
     settings: ClusterSettings,
@@ -42,14 +50,19 @@ pub struct Standings {
 impl Standings {
     /// `has_fd_store` is true if an fd store keeps the mount when this daemon ends.
     pub fn new(
-        membership: &Arc<Membership>,
+        parts: &Parts,
         config: &Arc<RuntimeConfig>,
         fitness: &Arc<Fitness>,
         has_fd_store: bool,
     ) -> Arc<Self> {
-        let path = membership.config.data_dir.join("cluster-settings.json");
+        let path = parts.config.data_dir.join("cluster-settings.json");
         Arc::new(Self {
-            membership: Arc::clone(membership),
+            data_dir: parts.config.data_dir.clone(),
+            peers: parts.peers.clone(),
+            membership: Arc::clone(&parts.membership),
+            databases: Arc::clone(&parts.databases),
+            arbiter: Arc::clone(&parts.arbiter),
+            files: Arc::clone(&parts.files),
             config: Arc::clone(config),
             fitness: Arc::clone(fitness),
             settings: ClusterSettings::open(path, Arc::clone(config)),
@@ -76,7 +89,7 @@ impl Standings {
         self.exchange(ANSWER_TIMEOUT).await;
         let me = Arc::clone(self);
         let changed =
-            tokio::task::spawn_blocking(move || me.settings.change(&patch, me.membership.me));
+            tokio::task::spawn_blocking(move || me.settings.change(&patch, me.peers.me()));
         changed.await.map_err(|error| ChangeError::Failed(error.to_string()))??;
         self.exchange(ANSWER_TIMEOUT).await;
         Ok(())
@@ -89,26 +102,22 @@ impl Standings {
     }
 
     /// Answers another node.
-    pub async fn answer(
-        self: &Arc<Self>,
-        from: NodeId,
-        request: &[u8],
-    ) -> serde_json::Result<Vec<u8>> {
-        self.hear(from, serde_json::from_slice(request)?).await;
-        serde_json::to_vec(&self.message())
+    pub async fn answer(self: &Arc<Self>, from: NodeId, theirs: Message) -> Message {
+        self.hear(from, theirs).await;
+        self.message()
     }
 
     /// The shared settings that are not equal on the nodes that can be reached.
     pub fn differences(&self) -> Vec<ConfigDifference> {
-        let (membership, own) = (&self.membership, shared_digests(&self.config.running()));
-        let (known, heard) = (membership.roster.now(), self.heard.lock());
+        let own = shared_digests(&self.config.running());
+        let (known, heard) = (self.peers.known(), self.heard.lock());
         let others =
-            heard.iter().filter(|(id, _)| known.members.contains_key(id) && membership.is_up(**id));
+            heard.iter().filter(|(id, _)| known.members.contains_key(id) && self.peers.is_up(**id));
         let all: Vec<_> = others
             .map(|(id, standing)| (*id, &standing.digests))
-            .chain([(membership.me, &own)])
+            .chain([(self.peers.me(), &own)])
             .collect();
-        let leader = membership.leader().ok();
+        let leader = self.membership.leader().ok();
         let difference = |key: &String| {
             let mut groups = BTreeMap::<_, BTreeSet<NodeId>>::new();
             for (id, digest) in
@@ -136,7 +145,6 @@ impl Standings {
             room: *self.room.lock(),
             disk: Some(self.fitness.own_disk()),
             missing_block_bytes: self
-                .membership
                 .files
                 .get()
                 .map_or(0, |files| files.block_status().missing_bytes),
@@ -145,21 +153,21 @@ impl Standings {
     }
 
     async fn exchange(self: &Arc<Self>, timeout: Duration) {
-        let (membership, message) = (&self.membership, self.message());
+        let message = self.message();
         let sent = Instant::now();
-        let ask = async |node| match message.exchange(&membership.mesh, node, timeout).await {
+        let ask = async |node| match message.exchange(&self.peers, node, timeout).await {
             Ok(answer) => {
                 self.fitness.note_round_trip(node, sent.elapsed());
                 self.hear(node, answer).await;
             }
             Err(NoAnswer::EarlierVersion) => {
                 self.heard.lock().remove(&node);
-                membership.arbiter.set_return_time(node, EARLIER_RETURN_TIME);
+                self.arbiter.set_return_time(node, EARLIER_RETURN_TIME);
             }
             Err(NoAnswer::Failed) => {}
         };
-        let mut others = membership.roster.others(membership.me);
-        others.retain(|node| membership.is_up(*node));
+        let mut others = self.peers.others();
+        others.retain(|node| self.peers.is_up(*node));
         join_all(others.into_iter().map(ask).collect::<Vec<_>>()).await;
     }
 
@@ -170,7 +178,7 @@ impl Standings {
                 Restart::Possible => CRASH_RETURN_TIME,
                 Restart::Announced => RETURN_TIME,
             };
-            self.membership.arbiter.set_return_time(node, return_time);
+            self.arbiter.set_return_time(node, return_time);
             if let Some(disk) = standing.disk.clone() {
                 self.fitness.note_disk(node, disk);
             }
@@ -188,16 +196,14 @@ impl Standings {
     }
 
     async fn measure_room(&self, meter: &mut RoomMeter) {
-        let membership = Arc::clone(&self.membership);
+        let (databases, data_dir) = (Arc::clone(&self.databases), self.data_dir.clone());
         let measure = move || {
             // The size comes first, so that what is applied in between counts as used twice rather than never.
-            let tree = membership.databases.find(&DatabaseName::of_tree());
+            let tree = databases.find(&DatabaseName::of_tree());
             let tree_bytes = tree.map_or(0, |tree| {
                 u64::from(tree.store().pages()) * u64::from(tree.store().page_size())
             });
-            let disk = rustix::fs::statvfs(&membership.config.data_dir)
-                .ok()
-                .filter(|disk| disk.f_blocks > 0)?;
+            let disk = rustix::fs::statvfs(&data_dir).ok().filter(|disk| disk.f_blocks > 0)?;
             let [bytes, free] =
                 [disk.f_blocks, disk.f_bavail].map(|blocks| blocks.saturating_mul(disk.f_frsize));
             Some((Disk { bytes, free }, tree_bytes))
@@ -207,14 +213,14 @@ impl Standings {
     }
 
     fn limit_files(&self) {
-        let Some(files) = self.membership.files.get() else { return };
-        let (membership, heard) = (&self.membership, self.heard.lock());
-        let known = membership.roster.now();
+        let Some(files) = self.files.get() else { return };
+        let heard = self.heard.lock();
+        let known = self.peers.known();
         let member = |id: &NodeId| MemberRoom {
             name: known.name_of(*id),
             is_voter: known.voters.contains(id),
-            is_up: *id == membership.me || membership.is_up(*id),
-            room: if *id == membership.me {
+            is_up: self.peers.is_up(*id),
+            room: if *id == self.peers.me() {
                 *self.room.lock()
             } else {
                 heard.get(id).and_then(|heard| heard.room)

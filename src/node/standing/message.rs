@@ -8,8 +8,10 @@ use serde_json::Value;
 
 use litefs_py_base::NodeId;
 use litefs_py_base::engine::DiskCondition;
-use litefs_py_members::methods::STANDING;
-use litefs_py_mesh::{CallError, Mesh};
+use litefs_py_mesh::{CallError, Endpoint, Json, Transport};
+
+/// Here are my standing and the cluster's settings; answer with yours. Earlier versions do not know this call.
+pub type StandingCall = Endpoint<86, Json<Message>, Json<Message>>;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Message {
@@ -70,15 +72,13 @@ pub enum NoAnswer {
 impl Message {
     pub async fn exchange(
         &self,
-        mesh: &Mesh,
+        transport: &impl Transport<Error = CallError>,
         node: NodeId,
         timeout: Duration,
     ) -> Result<Self, NoAnswer> {
-        let request = serde_json::to_vec(self).map_err(|_| NoAnswer::Failed)?;
-        match mesh.call(node, STANDING, request.into(), timeout).await {
-            Ok(answer) => serde_json::from_slice(&answer).map_err(|_| NoAnswer::Failed),
-            Err(CallError::UnknownMethod { .. }) => Err(NoAnswer::EarlierVersion),
-            Err(_) => Err(NoAnswer::Failed),
-        }
+        StandingCall::call(transport, node, self, timeout).await.map_err(|error| match error {
+            CallError::UnknownMethod { .. } => NoAnswer::EarlierVersion,
+            _ => NoAnswer::Failed,
+        })
     }
 }

@@ -8,4 +8,5 @@ mod mount_mode;
 mod room;
 
 pub use exchange::Standings;
+pub use message::StandingCall;
 pub use mount_mode::{decide_mount_mode, known_mount_mode};

@@ -26,13 +26,15 @@ use super::joining::Joining;
 use super::metrics::quorum_age;
 use super::timers::Timers;
 use super::view::View;
+use crate::RaftError;
 use crate::config::RaftConfig;
+use crate::endpoints::PreVoteCall;
 use crate::links::Links;
 use crate::log::Log;
 use crate::spare_streams::SpareStreams;
 use crate::state::machine::Raft;
-use crate::wire::{WireVote, WireVoteRequest, WireVoteResponse, decode, encode};
-use crate::{RaftError, methods};
+use crate::wire::{WireVote, WireVoteRequest, WireVoteResponse};
+use litefs_py_base::NodeId;
 use litefs_py_base::panics;
 
 /// How long a voter may take to answer a pre-vote, and this node's disk to store its own vote.
@@ -148,11 +150,10 @@ impl Elections {
     async fn wins_pre_vote(&self, view: &View) -> bool {
         let concessions = self.concessions.load(Ordering::Relaxed);
         let vote = WireVote { term: view.vote.term + 1, node: self.id, committed: false };
-        let request = encode(&WireVoteRequest { vote, last: self.log.last(), transfer: false });
+        let request = WireVoteRequest { vote, last: self.log.last(), transfer: false };
         let ask = async |voter: u64| {
-            let call = self.links.call(voter, methods::PRE_VOTE, request.clone(), ANSWER_TIMEOUT);
-            let answer: WireVoteResponse = decode("a pre-vote", &call.await.ok()?).ok()?;
-            Some((voter, answer.granted))
+            let call = PreVoteCall::call(&*self.links, NodeId(voter), &request, ANSWER_TIMEOUT);
+            Some((voter, call.await.ok()?.granted))
         };
         let mut agreed = BTreeSet::from([self.id]);
         let mut answers: FuturesUnordered<_> =

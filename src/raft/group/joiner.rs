@@ -28,12 +28,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::bootstrap::bootstrap;
 use super::joining::{Joining, Standing};
+use crate::endpoints::{ReadIndexCall, StandingCall};
 use crate::links::Links;
 use crate::log::Log;
-use crate::methods;
 use crate::state::machine::Raft;
 use crate::types::Members;
-use crate::wire::{decode, encode};
 use litefs_py_base::{EntryId, NodeId, panics};
 
 /// The delay before the other nodes are asked again.
@@ -133,9 +132,7 @@ impl Joiner {
     /// The standing of every other node that answers.
     async fn ask(&self) -> BTreeMap<NodeId, Standing> {
         let asked = self.peers.iter().map(|peer| async move {
-            let answer =
-                self.links.call(peer.0, methods::STANDING, encode(&()), CALL_TIMEOUT).await;
-            Some((*peer, decode("a standing", &answer.ok()?).ok()?))
+            Some((*peer, StandingCall::call(&*self.links, *peer, &(), CALL_TIMEOUT).await.ok()?))
         });
         futures::future::join_all(asked).await.into_iter().flatten().collect()
     }
@@ -160,10 +157,8 @@ impl Joiner {
         if leader == self.id.0 {
             return None;
         }
-        let answer =
-            self.links.call(leader, methods::READ_INDEX, encode(&()), CALL_TIMEOUT).await.ok()?;
-        let entry: EntryId = decode("a read index", &answer).ok()?;
-        Some(entry.index)
+        let entry = ReadIndexCall::call(&*self.links, NodeId(leader), &(), CALL_TIMEOUT).await;
+        Some(entry.ok()?.index)
     }
 }
 

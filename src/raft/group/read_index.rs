@@ -20,11 +20,12 @@ use openraft::raft::linearizable_read::LinearizerOption;
 use parking_lot::Mutex;
 
 use super::view::{View, Voters};
+use crate::RaftError;
+use crate::endpoints::AppendCall;
 use crate::links::Links;
 use crate::state::machine::Raft;
 use crate::types::entry_id;
-use crate::wire::{WireAppend, WireAppended, WireVote, decode, encode};
-use crate::{RaftError, methods};
+use crate::wire::{WireAppend, WireAppended, WireVote};
 use litefs_py_base::{EntryId, NodeId};
 
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -97,10 +98,8 @@ impl ReadIndex {
 async fn acknowledges(links: &dyn Links, voter: u64, vote: WireVote) -> bool {
     let heartbeat =
         WireAppend { vote, previous: None, commit: None, entries: Vec::new(), quiet: false };
-    let answer = links.call(voter, methods::APPEND, encode(&heartbeat), HEARTBEAT_TIMEOUT).await;
-    answer.is_ok_and(|answer| {
-        matches!(decode("an answer to a heartbeat", &answer), Ok(WireAppended::Success))
-    })
+    let answer = AppendCall::call(links, NodeId(voter), &heartbeat, HEARTBEAT_TIMEOUT).await;
+    matches!(answer, Ok(WireAppended::Success))
 }
 
 /// The commit index, or the first entry of this leader's term if that is later. This fails on a leader that has not heard
@@ -153,7 +152,7 @@ mod tests {
         ) -> BoxFuture<'_, Result<Bytes, LinkError>> {
             let (sender, answer) = oneshot::channel();
             self.0.send((to, sender)).unwrap();
-            async move { Ok(encode(&answer.await.unwrap())) }.boxed()
+            async move { Ok(crate::wire::encode(&answer.await.unwrap())) }.boxed()
         }
 
         fn stream(&self, _: u64, _: Purpose) -> BoxFuture<'_, Result<Stream, LinkError>> {

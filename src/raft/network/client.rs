@@ -8,7 +8,6 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use openraft::OptionalSend;
@@ -21,16 +20,14 @@ use openraft::raft::{
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use super::append_sender;
-use super::convert::{rpc_error, wire_error};
+use super::convert::rpc_error;
 use super::pacer::Pacer;
 use super::shortcut::Shortcut;
+use crate::endpoints::{AppendCall, PreVoteCall, TransferCall, VoteCall};
 use crate::links::{Links, Stream};
 use crate::log::Log;
-use crate::methods;
 use crate::snapshot::data::SnapshotData;
 use crate::snapshot::send::send_snapshot;
 use crate::spare_streams::SpareStreams;
@@ -39,8 +36,9 @@ use crate::transfer_progress::DatabaseTransfers;
 use crate::types::{Member, Types, Vote, entry_id};
 use crate::wire::{
     WireAppend, WireAppended, WireTransfer, WireTransferred, WireVote, WireVoteRequest,
-    WireVoteResponse, decode, encode,
+    WireVoteResponse,
 };
+use litefs_py_base::NodeId;
 use litefs_py_mesh::LogThrottle;
 
 /// The pauses before an unreachable node is tried again. They are short, because connecting is
@@ -119,21 +117,6 @@ impl RaftNetworkFactory<Types> for Network {
     }
 }
 
-impl Client {
-    async fn call<T: DeserializeOwned>(
-        &self,
-        method: u8,
-        what: &'static str,
-        request: &impl Serialize,
-        option: &RPCOption,
-    ) -> Result<T, RPCError<Types>> {
-        let request: Bytes = encode(request);
-        let answer = self.links.call(self.to, method, request, option.hard_ttl()).await;
-        decode(what, &answer.map_err(|error| rpc_error(&error))?)
-            .map_err(|error| wire_error(&error))
-    }
-}
-
 impl RaftNetworkV2<Types> for Client {
     type SnapshotData = SnapshotData;
 
@@ -143,9 +126,8 @@ impl RaftNetworkV2<Types> for Client {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
         let request = WireAppend::of(&request);
-        self.call(methods::APPEND, "an answer to a heartbeat", &request, &option)
-            .await
-            .map(WireAppended::response)
+        let answer = AppendCall::call(&*self.links, NodeId(self.to), &request, option.hard_ttl());
+        answer.await.map(WireAppended::response).map_err(|error| rpc_error(&error))
     }
 
     fn stream_append<S>(
@@ -175,9 +157,8 @@ impl RaftNetworkV2<Types> for Client {
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let request = WireVoteRequest::of(&request);
-        self.call(methods::VOTE, "an answer to a vote", &request, &option)
-            .await
-            .map(WireVoteResponse::response)
+        let answer = VoteCall::call(&*self.links, NodeId(self.to), &request, option.hard_ttl());
+        answer.await.map(WireVoteResponse::response).map_err(|error| rpc_error(&error))
     }
 
     async fn pre_vote(
@@ -186,9 +167,8 @@ impl RaftNetworkV2<Types> for Client {
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let request = WireVoteRequest::of(&request);
-        self.call(methods::PRE_VOTE, "an answer to a pre-vote", &request, &option)
-            .await
-            .map(WireVoteResponse::response)
+        let answer = PreVoteCall::call(&*self.links, NodeId(self.to), &request, option.hard_ttl());
+        answer.await.map(WireVoteResponse::response).map_err(|error| rpc_error(&error))
     }
 
     async fn full_snapshot(
@@ -240,9 +220,8 @@ impl RaftNetworkV2<Types> for Client {
             to: *request.to_node_id(),
             last: request.last_log_id().map(entry_id),
         };
-        self.call(methods::TRANSFER, "an answer to a transfer of leadership", &request, &option)
-            .await
-            .map(WireTransferred::response)
+        let answer = TransferCall::call(&*self.links, NodeId(self.to), &request, option.hard_ttl());
+        answer.await.map(WireTransferred::response).map_err(|error| rpc_error(&error))
     }
 
     fn backoff(&self) -> Option<Backoff> {

@@ -129,7 +129,3 @@ pub fn rpc_error(error: &LinkError) -> RPCError<Types> {
         RPCError::Network(NetworkError::new(error))
     }
 }
-
-pub fn wire_error(error: &WireError) -> RPCError<Types> {
-    RPCError::Network(NetworkError::new(error))
-}

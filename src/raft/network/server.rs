@@ -11,13 +11,15 @@ use openraft::type_config::alias::SnapshotOf;
 use super::append_receiver::{AppendReceiver, check_sender};
 use super::pacer::Pacer;
 use super::replication_health::ReplicationHealth;
+use crate::endpoints::{
+    AppendCall, PreVoteCall, ReadIndexCall, StandingCall, TransferCall, VoteCall,
+};
 use crate::group::elections::Elections;
 use crate::group::joining::Joining;
 use crate::group::read_index::ReadIndex;
 use crate::group::view::View;
 use crate::links::{LinkError, Stream};
 use crate::log::Log;
-use crate::methods;
 use crate::snapshot::data::SnapshotData;
 use crate::snapshot::messages::Request;
 use crate::snapshot::pages::inbox::Inbox;
@@ -28,8 +30,7 @@ use crate::staged_name::StagedName;
 use crate::state::machine::Raft;
 use crate::types::{SnapshotMeta, Types, Vote, log_id};
 use crate::wire::{
-    WireAppend, WireAppended, WireMeta, WireTransfer, WireTransferred, WireVote, WireVoteRequest,
-    WireVoteResponse, decode, encode,
+    WireAppend, WireAppended, WireMeta, WireTransferred, WireVote, WireVoteResponse,
 };
 use litefs_py_base::NodeId;
 use litefs_py_mesh::{Connection, HandlerError, LogThrottle, Purpose, RpcHandler, StreamHandler};
@@ -87,9 +88,8 @@ impl Services {
     ) -> Result<Bytes, HandlerError> {
         let raft = self.raft().map_err(HandlerError::failed)?;
         match method {
-            methods::APPEND => {
-                let append: WireAppend =
-                    decode("a heartbeat", request).map_err(HandlerError::failed)?;
+            AppendCall::NUMBER => {
+                let append = AppendCall::read_request(request)?;
                 self.check_append(from, append.vote).map_err(HandlerError::failed)?;
                 self.health.note_committed(append.commit);
                 if !append.entries.is_empty() {
@@ -103,28 +103,25 @@ impl Services {
                 if !matches!(answer, WireAppended::HigherVote(_)) {
                     self.elections.timers.note_heartbeat(vote, arrived);
                 }
-                Ok(encode(&answer))
+                AppendCall::write_answer(&answer)
             }
-            methods::VOTE => {
-                let mut request: WireVoteRequest =
-                    decode("a request for a vote", request).map_err(HandlerError::failed)?;
+            VoteCall::NUMBER => {
+                let mut request = VoteCall::read_request(request)?;
                 self.check_candidate(from, request.vote).map_err(HandlerError::failed)?;
                 // openraft's lease is longer than this node's, and only a transfer passes it.
                 let view = View::of(raft).await.map_err(HandlerError::failed)?;
                 request.transfer |= self.elections.has_no_leader(raft, &view);
                 let response = raft.vote(request.request()).await.map_err(HandlerError::failed)?;
-                Ok(encode(&WireVoteResponse::of(&response)))
+                VoteCall::write_answer(&WireVoteResponse::of(&response))
             }
-            methods::PRE_VOTE => {
-                let request: WireVoteRequest =
-                    decode("a request for a pre-vote", request).map_err(HandlerError::failed)?;
+            PreVoteCall::NUMBER => {
+                let request = PreVoteCall::read_request(request)?;
                 self.check_candidate(from, request.vote).map_err(HandlerError::failed)?;
                 let response = self.elections.answer_pre_vote(raft, &request).await;
-                Ok(encode(&response.map_err(HandlerError::failed)?))
+                PreVoteCall::write_answer(&response.map_err(HandlerError::failed)?)
             }
-            methods::TRANSFER => {
-                let request: WireTransfer =
-                    decode("a transfer of leadership", request).map_err(HandlerError::failed)?;
+            TransferCall::NUMBER => {
+                let request = TransferCall::read_request(request)?;
                 check_sender(from, request.from).map_err(HandlerError::failed)?;
                 self.joining.may_vote().map_err(HandlerError::failed)?;
                 let request = TransferLeaderRequest::new(
@@ -134,21 +131,21 @@ impl Services {
                 );
                 let response =
                     raft.handle_transfer_leader(request).await.map_err(HandlerError::failed)?;
-                Ok(encode(&WireTransferred::of(&response)))
+                TransferCall::write_answer(&WireTransferred::of(&response))
             }
-            methods::READ_INDEX => {
+            ReadIndexCall::NUMBER => {
                 self.pacer.hurry(from, tokio::time::Instant::now());
                 let asked =
                     tokio::time::timeout(READ_INDEX_TIMEOUT, self.read_index.read(raft)).await;
                 let index = asked.map_err(|_| HandlerError::failed("no quorum answered"))?;
-                Ok(encode(&index.map_err(HandlerError::failed)?))
+                ReadIndexCall::write_answer(&index.map_err(HandlerError::failed)?)
             }
-            methods::STANDING => {
+            StandingCall::NUMBER => {
                 // Only a node without a log asks this. If it had one before, this leader still
                 // counts the entries that it acknowledged then. They are lost, and everything has
                 // to be sent again.
                 let _ = raft.trigger().allow_next_revert(&from, true).await;
-                Ok(encode(&self.joining.standing(&self.log)))
+                StandingCall::write_answer(&self.joining.standing(&self.log))
             }
             _ => Err(HandlerError::UnknownMethod(method)),
         }

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::super::{Compaction, LogConfig, Member, NoStagedFiles, RaftConfig, RaftNode};
 use super::network::{Net, NetLinks};
 use super::{Recorder, propose, recorder};
-use crate::methods::{APPEND, PRE_VOTE, VOTE};
+use crate::endpoints::{AppendCall, PreVoteCall, VoteCall};
 use crate::wire::{WireAppend, WireVote, encode};
 use litefs_py_base::{Boot, EntryId, NodeId, TransactionId};
 use litefs_py_logic::cluster::Command;
@@ -280,12 +280,16 @@ async fn a_node_that_cannot_win_does_not_raise_its_term_with_each_retry() {
     simulation.net.calls.lock().unwrap().clear();
     follower.peer_died(leader);
     let calls = |method| simulation.net.calls.lock().unwrap().get(&(id, method)).copied();
-    while calls(PRE_VOTE) < Some(16) {
+    while calls(PreVoteCall::NUMBER) < Some(16) {
         assert!(Instant::now() < deadline + TIMEOUT, "no pre-votes");
         sleep(Duration::from_millis(5)).await;
     }
     // An election asks both other nodes. One more may have been under way before the cut.
-    assert!(calls(VOTE) <= Some(4), "{:?} requests for a vote", calls(VOTE));
+    assert!(
+        calls(VoteCall::NUMBER) <= Some(4),
+        "{:?} requests for a vote",
+        calls(VoteCall::NUMBER)
+    );
     for id in NODES {
         simulation.stop(id).await;
     }
@@ -314,7 +318,7 @@ async fn the_silence_of_a_replaced_leader_does_not_slow_the_next_failover() {
     let stale = WireAppend { vote, previous: None, commit: None, entries: vec![], quiet: false };
     for _ in 0..2 {
         sleep(Duration::from_millis(600)).await;
-        services.answer(other, APPEND, &encode(&stale)).await.unwrap();
+        services.answer(other, AppendCall::NUMBER, &encode(&stale)).await.unwrap();
     }
     let timers = &services.elections.timers;
     assert!(timers.lease(Instant::now()) < timers.lease_max());

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use litefs_py_base::{DatabaseName, NodeId};
-use litefs_py_commit::METHOD;
+use litefs_py_commit::WriteCall;
 use litefs_py_raft::links::LinkError;
 
 use super::{Do, MILLI, Status, World};
@@ -35,7 +35,8 @@ impl World {
                     return;
                 };
                 let calls = Arc::clone(&up.calls);
-                let asked = (method == METHOD).then(|| grants::request(&request)).flatten();
+                let asked =
+                    (method == WriteCall::NUMBER).then(|| grants::request(&request)).flatten();
                 if self.verbose
                     && let Some(asked) = &asked
                 {

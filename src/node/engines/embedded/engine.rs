@@ -9,9 +9,8 @@ use super::lag_watch::LAG_MAX_MS;
 use crate::fitness::StateReader;
 use crate::machine::MachineWatch;
 use crate::parts::Parts;
-use crate::rpc::Services;
-use crate::runtime_config::RuntimeConfig;
-use crate::scrub::check_copy;
+use crate::scrub::CheckCall;
+use crate::services::Services;
 use litefs_py_base::config::{ChangeError, Config, ConfigView};
 use litefs_py_base::engine::{
     BackupRefusal, BackupRequest, BackupStatus, BarrierPassed, BoxedFuture, CatchUpFailure,
@@ -24,9 +23,7 @@ use litefs_py_base::members::{MemberRefusal, MemberRequest, Told};
 use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_commit::{AllDatabases, Arbiter, Uploads};
 use litefs_py_files::Files;
-use litefs_py_members::methods::CHECK;
-use litefs_py_members::{Membership, Named, NodeGroup};
-use litefs_py_mesh::PeerEventKind;
+use litefs_py_members::{Leaders, Membership, Named, NodeGroup, Peers, Tasks};
 use litefs_py_raft::RaftNode;
 
 /// A node reports that it has no quorum if no majority has answered for this long: three election timeouts, by
@@ -48,14 +45,17 @@ pub struct EmbeddedEngine {
     id: NodeId,
     name: String,
     started: Instant,
+    peers: Peers,
     membership: Arc<Membership>,
+    leaders: Arc<Leaders>,
+    tasks: Tasks,
     group: Arc<NodeGroup>,
     pub databases: Arc<AllDatabases>,
     arbiter: Arc<Arbiter>,
     pub raft: Arc<RaftNode>,
     pub uploads: Arc<Uploads>,
     machine: Arc<MachineWatch>,
-    runtime_config: Arc<RuntimeConfig>,
+
     pub services: Services,
     pub files: Option<Arc<Files>>,
     reader: StateReader,
@@ -66,27 +66,28 @@ impl EmbeddedEngine {
     pub fn new(
         config: &Config,
         parts: &Parts,
-        runtime_config: Arc<RuntimeConfig>,
+        services: &Services,
         uploads: Arc<Uploads>,
         files: Option<Arc<Files>>,
     ) -> Arc<Self> {
-        let membership = Arc::clone(&parts.membership);
         let machine = MachineWatch::new(config);
-        membership.tasks.spawn(Arc::clone(&machine).run());
+        parts.tasks.spawn(Arc::clone(&machine).run());
         Arc::new_cyclic(|me| Self {
             cluster: config.cluster.clone(),
             id: NodeId(config.node.id),
             name: config.node.name.clone(),
             started: Instant::now(),
-            databases: Arc::clone(&membership.databases),
-            arbiter: Arc::clone(&membership.arbiter),
-            raft: Arc::clone(&membership.raft),
-            membership,
+            databases: Arc::clone(&parts.databases),
+            arbiter: Arc::clone(&parts.arbiter),
+            raft: Arc::clone(&parts.raft),
+            peers: parts.peers.clone(),
+            membership: Arc::clone(&parts.membership),
+            leaders: Arc::clone(&parts.leaders),
+            tasks: parts.tasks.clone(),
             group: Arc::clone(&parts.group),
             uploads,
             machine,
-            runtime_config,
-            services: parts.services.clone(),
+            services: services.clone(),
             files,
             reader: StateReader::new(tokio::runtime::Handle::current()),
             me: Weak::clone(me),
@@ -101,34 +102,29 @@ impl EmbeddedEngine {
     }
 
     pub fn name_of(&self, id: NodeId) -> String {
-        self.membership.roster.now().name_of(id)
+        self.peers.name_of(id)
     }
 
     pub fn by_name(&self, name: &str) -> Option<NodeId> {
-        self.membership.roster.now().by_name(name)
+        self.peers.known().by_name(name)
     }
 
     /// Asks another node to read its copy of a database.
     async fn ask_to_check(&self, node: NodeId, database: &DatabaseName, timeout: Duration) -> Copy {
         // A machine that is off does not refuse the call, so each database would wait for the whole timeout.
-        if self.membership.mesh.peer_state(node) != Some(PeerEventKind::Up) {
+        if !self.peers.is_up(node) {
             return Copy::Unread { why: "the node cannot be reached".to_owned() };
         }
-        let asked = async {
-            // It has to answer before this node gives up.
-            let timeout_ms = u64::try_from(timeout.as_millis() / 2).unwrap_or(u64::MAX);
-            let request =
-                postcard::to_allocvec(&(database, timeout_ms)).map_err(|e| e.to_string())?;
-            let answer = self.membership.mesh.call(node, CHECK, request.into(), timeout).await;
-            let answer = answer.map_err(|error| error.to_string())?;
-            serde_json::from_slice(&answer).map_err(|error| error.to_string())
-        };
-        asked.await.unwrap_or_else(|why: String| Copy::Unread { why })
+        // It has to answer before this node gives up.
+        let timeout_ms = u64::try_from(timeout.as_millis() / 2).unwrap_or(u64::MAX);
+        let request = (database.clone(), timeout_ms);
+        let answer = CheckCall::call(&self.peers, node, &request, timeout).await;
+        answer.unwrap_or_else(|error| Copy::Unread { why: error.to_string() })
     }
 
     pub fn members(&self, leader: Option<NodeId>) -> Vec<MemberStatus> {
         let raft = self.raft.status();
-        let (known, fitness) = (self.membership.roster.now(), &self.services.fitness);
+        let (known, fitness) = (self.peers.known(), &self.services.fitness);
         let role = |id: &NodeId| match leader {
             Some(leader) if leader == *id => MemberRole::Leader,
             _ if known.voters.contains(id) => MemberRole::Voter,
@@ -145,8 +141,7 @@ impl EmbeddedEngine {
                     name: name.clone(),
                     address: address.clone(),
                     role: role(id),
-                    reachable: *id == self.id
-                        || self.membership.mesh.peer_state(*id) == Some(PeerEventKind::Up),
+                    reachable: self.peers.is_up(*id),
                     matched: matched.map(|entry| entry.index),
                     lag: progress.map(|progress| progress.lag),
                     waiting: self.membership.waiting_change(*id),
@@ -226,7 +221,7 @@ impl EmbeddedEngine {
     pub fn own_status(&self) -> Status {
         let raft = self.raft.status();
         let quorum = self.quorum();
-        let stopping = self.membership.tasks.is_stopping();
+        let stopping = self.tasks.is_stopping();
         let leading = raft.leader == Some(self.id);
         let mut not_ready = Vec::new();
         if stopping {
@@ -322,7 +317,7 @@ impl Engine for EmbeddedEngine {
     }
 
     fn history(&self) -> Vec<LeaderChange> {
-        self.membership.leaders.history()
+        self.leaders.history()
     }
 
     fn metrics(&self) -> Metrics {
@@ -340,7 +335,7 @@ impl Engine for EmbeddedEngine {
             locks_granted: value(&counters.locks_granted),
             locks_busy: value(&counters.locks_busy),
             locks_doomed: value(&counters.doomed),
-            leader_changes: self.membership.leaders.changes(),
+            leader_changes: self.leaders.changes(),
             checkpoints: value(&counters.checkpoints),
             snapshots_sent: value(&counters.snapshots_sent),
             snapshots_received: value(&counters.snapshots_received),
@@ -353,14 +348,14 @@ impl Engine for EmbeddedEngine {
     }
 
     fn config(&self) -> ConfigView {
-        self.runtime_config.view()
+        self.services.runtime_config.view()
     }
 
     fn change_config(
         &self,
         patch: serde_json::Value,
     ) -> BoxedFuture<'_, Result<ConfigView, ChangeError>> {
-        let runtime_config = Arc::clone(&self.runtime_config);
+        let runtime_config = Arc::clone(&self.services.runtime_config);
         Box::pin(async move {
             let changed = tokio::task::spawn_blocking(move || runtime_config.change(&patch)).await;
             changed.unwrap_or_else(|error| Err(ChangeError::Failed(error.to_string())))
@@ -373,7 +368,7 @@ impl Engine for EmbeddedEngine {
     ) -> BoxedFuture<'_, Result<ConfigView, ChangeError>> {
         Box::pin(async move {
             self.services.standings.change_everywhere(patch).await?;
-            Ok(self.runtime_config.view())
+            Ok(self.services.runtime_config.view())
         })
     }
 
@@ -445,10 +440,10 @@ impl Engine for EmbeddedEngine {
 
     fn check(&self, database: DatabaseName, timeout: Duration) -> BoxedFuture<'_, CheckedDatabase> {
         Box::pin(async move {
-            let known = self.membership.roster.now();
+            let known = self.peers.known();
             let copies = known.members.iter().map(async |(id, Named { name, .. })| {
                 let copy = if *id == self.id {
-                    let read = check_copy(&self.membership, database.clone(), timeout / 2);
+                    let read = self.services.scrubber.check_copy(database.clone(), timeout / 2);
                     let late = |_| Copy::Unread { why: format!("not read within {timeout:?}") };
                     tokio::time::timeout(timeout, read).await.unwrap_or_else(late)
                 } else {

@@ -102,7 +102,7 @@ pub async fn mount(config: &Config, parts: &Parts) -> Result<Mount, NodeError> {
             return Ok(run_blocking(move || paused.serve()).await??);
         }
         Some(ended) => {
-            let databases = Arc::clone(&parts.membership.databases);
+            let databases = Arc::clone(&parts.databases);
             disconnect_programs(ended, databases, "the mount was taken away").await;
         }
         None => {}
@@ -113,11 +113,11 @@ pub async fn mount(config: &Config, parts: &Parts) -> Result<Mount, NodeError> {
         ErrorKind::AlreadyExists | ErrorKind::NotConnected => Ok(()),
         _ => Err(NodeError::Io { what: "make the mount point", source: error }),
     })?;
-    let (databases, blocks) = (&parts.membership.databases, &parts.membership.blocks);
+    let (databases, blocks) = (&parts.databases, &parts.blocks);
     let mount_config = mount_config(config, &parts.folder, databases, blocks, false)?;
     let started = Instant::now();
     loop {
-        let databases = Arc::clone(&parts.membership.databases);
+        let databases = Arc::clone(&parts.databases);
         let config = mount_config.clone();
         match run_blocking(move || Mount::start(config, databases)).await? {
             // The mount of a daemon that was just killed ends a little later than its lock.

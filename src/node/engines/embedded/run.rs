@@ -14,11 +14,10 @@ use crate::console::NodeConsole;
 use crate::engines::Ended;
 use crate::error::{NodeError, run_blocking};
 use crate::fd_store;
-use crate::fitness::leave_faulty_disk;
+use crate::fitness::Handover;
 use crate::parts::Parts;
-use crate::rpc::Services;
-use crate::runtime_config::RuntimeConfig;
 use crate::sd_status;
+use crate::services::Services;
 use crate::settings::{compaction, write_settings};
 use crate::signals::StopSignals;
 use crate::wiring::{self, WRITERS_TIMEOUT};
@@ -50,11 +49,11 @@ const FIRST_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 pub async fn run(
     config: &Config,
     parts: &Parts,
-    runtime_config: &Arc<RuntimeConfig>,
+    services: &Services,
     signals: &mut StopSignals,
     set_level: fn(LogLevel),
 ) -> Result<Ended, NodeError> {
-    let databases = &parts.membership.databases;
+    let databases = &parts.databases;
     databases.set_catching_up(true);
     // A node that was just let in is mounted first, and shows its progress while it fetches the databases.
     let newcomer = parts.folder.is_newcomer();
@@ -68,18 +67,18 @@ pub async fn run(
     let is_new_mount = parts.paused_mount.lock().as_ref().is_none_or(PausedMount::has_ended);
     let mount = mount(config, parts).await?;
     end_mount_with_process(config);
-    let engine = start_engine(config, parts, runtime_config, mount.files.clone())?;
+    let engine = start_engine(config, parts, services, mount.files.clone())?;
     if let Some(files) = mount.files.clone() {
-        parts.services.applications.admit_guards(files, is_new_mount);
+        services.applications.admit_guards(parts, files, is_new_mount);
     }
-    let api = start_services(config, parts, runtime_config, &engine, set_level).await?;
+    let api = start_services(config, parts, services, &engine, set_level).await?;
     sd_status::report_ready();
     parts.tasks.spawn(sd_status::report(Arc::clone(&engine) as _));
-    let raft = Arc::clone(&parts.membership.raft);
+    let raft = Arc::clone(&parts.raft);
     parts.tasks.spawn(watch_lag(engine, raft, config.data_dir.clone()));
 
     let (mut mount_ended, mount_watch) = (mount.ended(), MountWatch::of(&mount));
-    parts.tasks.spawn(Arc::clone(&parts.services.fitness).watch_mount(mount_watch.clone()));
+    parts.tasks.spawn(Arc::clone(&services.fitness).watch_mount(mount_watch.clone()));
     let mount_is_gone = async {
         tokio::select! {
             _ = mount_ended.wait_for(|ended| *ended) => {}
@@ -105,7 +104,7 @@ pub async fn run(
     sd_status::report_stopping();
     if matches!(outcome, Ended::Restart | Ended::Stopped(Ok(()))) {
         // Applications continue meanwhile. The next daemon replays the log only from this point.
-        let durable = timeout(DURABLE_TIMEOUT, parts.membership.raft.compact()).await;
+        let durable = timeout(DURABLE_TIMEOUT, parts.raft.compact()).await;
         if !matches!(durable, Ok(Ok(()))) {
             tracing::info!(
                 ?durable,
@@ -115,20 +114,19 @@ pub async fn run(
     }
     parts.tasks.announce_stop();
     if matches!(outcome, Ended::Restart) {
-        parts.services.standings.announce_restart().await;
+        services.standings.announce_restart().await;
         parts.hand_over().await;
         api.stop(API_TIMEOUT).await;
         wiring::pause_for_restart(databases, move || mount.leave()).await?;
         return Ok(outcome);
     }
     if matches!(outcome, Ended::Stopped(_)) {
-        parts.services.applications.hand_over().await;
+        services.applications.hand_over().await;
     }
     finish_writes(databases, mount.files.clone()).await?;
     if parts.membership.leads() {
         // There may be no next leader to send the last transactions. The backup logs its own failures.
-        let _ =
-            parts.services.backups.now_as_leader(BackupRequest::default(), BACKUP_TIMEOUT).await;
+        let _ = services.backups.now_as_leader(BackupRequest::default(), BACKUP_TIMEOUT).await;
     }
     parts.hand_over().await;
     api.stop(API_TIMEOUT).await;
@@ -152,21 +150,19 @@ pub async fn run(
 async fn start_services(
     config: &Config,
     parts: &Parts,
-    runtime_config: &Arc<RuntimeConfig>,
+    services: &Services,
     engine: &Arc<EmbeddedEngine>,
     set_level: fn(LogLevel),
 ) -> Result<api::Serving, NodeError> {
     let socket_group = accounts::group(config.api.socket_group.as_deref())?;
     let mut options = api::Options::new(&config.api, socket_group);
     let expose_metrics = Arc::clone(&options.expose_metrics);
-    let (raft, writes) =
-        (Arc::clone(&parts.membership.raft), engine.databases.shared().settings.clone());
-    let Services { backups, events, fitness, webhooks, reports, standings, survey, applications } =
-        parts.services.clone();
+    let (raft, writes) = (Arc::clone(&parts.raft), engine.databases.shared().settings.clone());
+    let Services { backups, fitness, webhooks, standings, applications, .. } = services.clone();
     options.applications = engine.files.is_some().then_some(applications as _);
     parts.tasks.spawn(Arc::clone(&backups).run());
     parts.tasks.spawn(Arc::clone(&webhooks).run(Arc::clone(engine) as _));
-    runtime_config.follow(move |config| {
+    services.runtime_config.follow(move |config| {
         set_level(config.log.level);
         expose_metrics.store(config.api.expose_metrics, Ordering::Relaxed);
         writes.set(write_settings(config));
@@ -175,8 +171,8 @@ async fn start_services(
         webhooks.set(&config.webhooks);
     });
     parts.tasks.spawn(standings.run());
-    parts.tasks.spawn(leave_faulty_disk(fitness));
-    let console = NodeConsole::new(Arc::clone(engine) as _, &events, &reports, &survey);
+    parts.tasks.spawn(Handover::new(parts, fitness).leave_faulty_disk());
+    let console = NodeConsole::new(Arc::clone(engine) as _, parts, services);
     Ok(api::serve(Arc::clone(engine) as _, console, options).await?)
 }
 
@@ -199,7 +195,7 @@ async fn finish_writes(
 fn start_engine(
     config: &Config,
     parts: &Parts,
-    runtime_config: &Arc<RuntimeConfig>,
+    services: &Services,
     files: Option<Arc<Files>>,
 ) -> Result<Arc<EmbeddedEngine>, NodeError> {
     if let Some(files) = &files {
@@ -207,12 +203,13 @@ fn start_engine(
             .start(config.scrub_interval)
             .map_err(NodeError::io("start the maintenance of files"))?;
         // It is set once.
-        let _ = parts.membership.files.set(Arc::clone(files));
+        let _ = parts.files.set(Arc::clone(files));
+        parts.membership.protect_files(files);
     }
-    let intake: Arc<dyn Intake> = parts.membership.databases.clone();
+    let intake: Arc<dyn Intake> = parts.databases.clone();
     let uploads = Uploads::open(&parts.folder.part("imports"), intake);
     let uploads = uploads.map_err(NodeError::io("create the directory for imports"))?;
-    Ok(EmbeddedEngine::new(config, parts, Arc::clone(runtime_config), uploads, files))
+    Ok(EmbeddedEngine::new(config, parts, services, uploads, files))
 }
 
 /// Makes sure that the mount is ended first if the process has to exit at once.
@@ -227,8 +224,8 @@ fn end_mount_with_process(config: &Config) {
 
 /// Shows applications everything that was committed before the node started. Returns only if that fails.
 async fn catch_up(parts: &Parts, newcomer: bool) -> Result<(), NodeError> {
-    let databases = &parts.membership.databases;
-    let committed = parts.membership.raft.catch_up().await;
+    let databases = &parts.databases;
+    let committed = parts.raft.catch_up().await;
     if newcomer {
         open(parts).await?;
     }
@@ -240,7 +237,7 @@ async fn catch_up(parts: &Parts, newcomer: bool) -> Result<(), NodeError> {
 /// Calls [`open`], which takes longer with a longer log. Returns false if the node is told to stop meanwhile.
 async fn open_unless_stopped(parts: &Parts, signals: &mut StopSignals) -> Result<bool, NodeError> {
     let open = async {
-        let _ = timeout(FIRST_CATCH_UP_TIMEOUT, parts.membership.raft.catch_up()).await;
+        let _ = timeout(FIRST_CATCH_UP_TIMEOUT, parts.raft.catch_up()).await;
         open(parts).await
     };
     tokio::select! {
@@ -253,7 +250,7 @@ async fn open_unless_stopped(parts: &Parts, signals: &mut StopSignals) -> Result
 /// Lets applications open the databases. A node that has just joined does so only once it has caught up. Otherwise it
 /// would show databases that were deleted long ago, while it replays the log.
 async fn open(parts: &Parts) -> Result<(), NodeError> {
-    let databases = &parts.membership.databases;
+    let databases = &parts.databases;
     wiring::begin_to_serve(databases).await?;
     parts.tasks.spawn(Arc::clone(databases).fetch_lost());
     Ok(())

@@ -16,7 +16,7 @@ use super::import::LitefsIntake;
 use crate::engines::embedded::EmbeddedEngine;
 use crate::error::NodeError;
 use crate::parts::Parts;
-use crate::runtime_config::RuntimeConfig;
+use crate::services::Services;
 use litefs_py_base::config::{ChangeError, Config, ConfigView, JournalPolicy};
 use litefs_py_base::engine::{
     BackupRefusal, BackupRequest, BackupStatus, BarrierPassed, BoxedFuture, CheckedDatabase,
@@ -53,7 +53,7 @@ impl LitefsEngine {
     pub fn new(
         config: &Config,
         parts: &Parts,
-        runtime_config: Arc<RuntimeConfig>,
+        services: &Services,
         litefs: Arc<Litefs>,
     ) -> Result<Arc<Self>, NodeError> {
         let uploads = parts.folder.part("imports");
@@ -62,7 +62,7 @@ impl LitefsEngine {
         let uploads = Uploads::open(&uploads, intake);
         let uploads = uploads.map_err(NodeError::io("create the directory for imports"))?;
         let engine = Arc::new(Self {
-            common: EmbeddedEngine::new(config, parts, runtime_config, uploads, None),
+            common: EmbeddedEngine::new(config, parts, services, uploads, None),
             litefs,
             tasks: parts.tasks.clone(),
             shapes: Mutex::default(),

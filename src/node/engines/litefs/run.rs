@@ -13,8 +13,8 @@ use crate::data_folder::DataFolder;
 use crate::engines::Ended;
 use crate::error::NodeError;
 use crate::parts::Parts;
-use crate::runtime_config::RuntimeConfig;
 use crate::sd_status;
+use crate::services::Services;
 use crate::settings::compaction;
 use crate::signals::StopSignals;
 use litefs_py_api as api;
@@ -84,29 +84,23 @@ pub async fn run(
     config: &Config,
     parts: &Parts,
     litefs: &Arc<Litefs>,
-    runtime_config: &Arc<RuntimeConfig>,
+    services: &Services,
     signals: &mut StopSignals,
     set_level: fn(LogLevel),
 ) -> Result<Ended, NodeError> {
     end_mount_with_process(config);
     litefs.start().await?;
-    let engine = LitefsEngine::new(config, parts, Arc::clone(runtime_config), Arc::clone(litefs))?;
+    let engine = LitefsEngine::new(config, parts, services, Arc::clone(litefs))?;
     let socket_group = accounts::group(config.api.socket_group.as_deref())?;
     let options = api::Options::new(&config.api, socket_group);
     let expose_metrics = Arc::clone(&options.expose_metrics);
-    let raft = Arc::clone(&parts.membership.raft);
-    runtime_config.follow(move |config| {
+    let raft = Arc::clone(&parts.raft);
+    services.runtime_config.follow(move |config| {
         set_level(config.log.level);
         expose_metrics.store(config.api.expose_metrics, Ordering::Relaxed);
         raft.set_compaction(compaction(config));
     });
-    let services = &parts.services;
-    let console = NodeConsole::new(
-        Arc::clone(&engine) as _,
-        &services.events,
-        &services.reports,
-        &services.survey,
-    );
+    let console = NodeConsole::new(Arc::clone(&engine) as _, parts, services);
     let api = api::serve(Arc::clone(&engine) as _, console, options).await?;
     parts.tasks.spawn(report_ready_when_mounted(Arc::clone(litefs)));
     parts.tasks.spawn(sd_status::report(engine));

@@ -1,0 +1,77 @@
+//! The members as this node reaches them: who they are, which of them are connected, and calls to them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use tokio::sync::broadcast;
+
+use super::roster::{Known, Roster};
+use litefs_py_base::NodeId;
+use litefs_py_mesh::{CallError, Connection, Mesh, MeshError, PeerEvent, Purpose, Transport};
+
+#[derive(Clone)]
+pub struct Peers {
+    pub(super) mesh: Mesh,
+    pub(super) roster: Arc<Roster>,
+}
+
+impl Peers {
+    pub fn new(mesh: Mesh, roster: Arc<Roster>) -> Self {
+        Self { mesh, roster }
+    }
+
+    pub fn me(&self) -> NodeId {
+        self.mesh.me().id
+    }
+
+    /// All members, including this node.
+    pub fn known(&self) -> Arc<Known> {
+        self.roster.now()
+    }
+
+    pub fn name_of(&self, node: NodeId) -> String {
+        self.known().name_of(node)
+    }
+
+    pub fn others(&self) -> Vec<NodeId> {
+        self.roster.others(self.me())
+    }
+
+    pub fn voters_except(&self, node: NodeId) -> Vec<NodeId> {
+        self.roster.other_voters(node)
+    }
+
+    /// Whether the node is this one, or is connected to it.
+    pub fn is_up(&self, node: NodeId) -> bool {
+        self.mesh.is_up(node)
+    }
+
+    /// The changes of the connections from now on.
+    pub fn events(&self) -> broadcast::Receiver<PeerEvent> {
+        self.mesh.peer_events()
+    }
+
+    pub async fn connect(&self, node: NodeId, purpose: Purpose) -> Result<Connection, MeshError> {
+        self.mesh.connect(node, purpose).await
+    }
+}
+
+impl Transport for Peers {
+    type Error = CallError;
+
+    fn send(
+        &self,
+        to: NodeId,
+        method: u8,
+        request: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<Bytes, CallError>> {
+        self.mesh.send(to, method, request, timeout)
+    }
+
+    fn codec_error(error: &dyn std::error::Error) -> CallError {
+        Mesh::codec_error(error)
+    }
+}
