@@ -1,5 +1,5 @@
 /* A read lock that the daemon has granted stays with the program when SQLite releases it, and a word of shared memory
- * says that it is idle. The daemon takes an idle lock back when it is in somebody's way. src/locks/cached.rs is the other
+ * says that it is idle. The daemon takes an idle lock back when it is in somebody's way. src/logic/locks/cached.rs is the other
  * side of that word.
  */
 

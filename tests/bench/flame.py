@@ -57,7 +57,7 @@ def short(name):
     while (bare := re.sub(r"<[^<>]*>", "", name)) != name:
         name = bare
     parts = [part for part in name.replace("&", "").split("::") if part]
-    return "::".join(parts[-2:]).replace("litefs_py::", "") or "(a closure)"
+    return "::".join(parts[-2:]).replace("litefs_py_", "") or "(a closure)"
 
 
 class Box:
