@@ -38,7 +38,7 @@ tests:
           - exp_labels: { cluster: two, severity: critical }
             exp_annotations:
               summary: No node of two leads with a quorum; writes wait, and reads continue.
-              description: &asked Are a majority of the nodes up, and do they reach each other? `litefs-py status` on any of them.
+              description: &asked Are more than half of the nodes up, and do they reach each other? `litefs-py status` on any of them.
       - eval_time: 5m
         alertname: LitefsPyNotScraped
         exp_alerts: []
