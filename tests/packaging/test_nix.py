@@ -273,7 +273,7 @@ def test_backup_webhooks_and_files_reach_the_program_as_they_were_set(evaluate, 
         assert {key: made["source"][key] for key in wanted} == wanted
         config = tmp_path / "config.yml"
         config.write_text(json.dumps(made["checked"]))
-        run(PROGRAM, "config", "check", config)
+        run(PROGRAM, "config", "check", "--text-only", config)
 
 
 @pytest.mark.parametrize(
