@@ -212,6 +212,8 @@ def test_nodes_in_different_journal_modes_see_each_other(cluster, db):
         wal.run("CREATE TABLE u(id INTEGER PRIMARY KEY, n INTEGER, pad TEXT)")
         rows = "WITH RECURSIVE r(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM r WHERE i < 300)"
         wal.run(f"INSERT INTO u {rows} SELECT i, 0, hex(zeroblob(i % 90)) FROM r")
+        # Preparing a statement only reads the schema, so it does not wait for the other node's commits.
+        node.barrier()
         change = "UPDATE u SET n = n + 1, pad = hex(zeroblob(?)) WHERE id = ?"
         for round in range(1, 61):
             for client in (wal, journal, second):
