@@ -126,6 +126,21 @@ def test_a_mount_that_was_detached_comes_back(site, name):
     check_counts(sick, name, [before, after])
 
 
+def test_a_program_leaves_wal_mode_during_a_slow_checkpoint_of_the_daemon(site):
+    """SQLite asks for that lock only once, whatever its busy timeout (sqlite3PagerCloseWal, pager.c)."""
+    node = site.nodes[0]
+    site.create("modes.db", "CREATE TABLE t(x)")
+    site.disks[node].set_sync_seconds(0.1)
+    with node.client("modes.db") as client:
+        client.run("PRAGMA wal_autocheckpoint = 0")
+        for _ in range(3):
+            assert client.run("PRAGMA journal_mode = wal") == [["wal"]]
+            # So many frames make the daemon start a checkpoint.
+            client.run("INSERT INTO t VALUES (zeroblob(5000000))")
+            assert client.run("PRAGMA journal_mode = delete") == [["delete"]]
+    site.same("modes.db")
+
+
 def test_a_node_whose_disk_hangs_keeps_no_write_lock(site):
     sick, leader, _ = site.nodes
     site.lead(leader)

@@ -7,13 +7,19 @@
 //!
 //! To write, it also needs the cluster's lock, and keeps it. Ending the WAL concerns only this node.
 
+use std::time::Duration;
+
 use super::event::{Answer, Mode};
 use super::file_locks::ExclusiveUse;
 use super::hold::{Hold, Phase};
-use super::request::{LockOwner, LockRequest, Owner, RequestId};
+use super::request::{CHECKPOINTER, LockOwner, LockRequest, Owner, RequestId};
 use super::state::{Gate, Life};
 use super::step::Step;
 use litefs_py_base::ports::LockFile;
+
+/// How long an application that ends the WAL waits for the daemon's checkpoint, which syncs the disk. On a local disk
+/// the application would run that checkpoint itself.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether the request is for exclusive use in WAL mode.
 pub(super) fn is_for_exclusive_use(request: LockRequest, mode: Mode) -> bool {
@@ -40,11 +46,12 @@ impl Gate {
         if self.life == Life::Deleted || self.is_written() {
             return step.answer(id, Answer::Busy);
         }
-        let is_short = self.applying.is_some() || self.locks.is_checkpointed();
+        // SQLite asks only once, whatever its busy timeout (`sqlite3PagerCloseWal`, pager.c). So it waits for the
+        // daemon, unless the daemon reads: a backup may take hours, and each last close comes here too.
         match self.locks.use_exclusively(request) {
             Ok(()) => step.answer(id, Answer::Granted),
-            // SQLite does not ask again. The daemon applies or checkpoints in a moment, but a backup may take long.
-            Err(LockOwner::Daemon(_)) if is_short => self.wait(id, request, step),
+            Err(CHECKPOINTER) => self.wait_up_to(CHECKPOINT_TIMEOUT, id, request, step),
+            Err(LockOwner::Daemon(_)) if self.applying.is_some() => self.wait(id, request, step),
             Err(_) => step.answer(id, Answer::Busy),
         }
     }

@@ -221,10 +221,6 @@ impl FileLocks {
         }
     }
 
-    pub(super) fn is_checkpointed(&self) -> bool {
-        self.shm.is_locked_exclusively(byte(locks::CKPT))
-    }
-
     /// The owner that stands in the way of exclusive use.
     pub(super) fn in_the_way_of_exclusive_use(&self, request: LockRequest) -> Option<LockOwner> {
         let owner = LockOwner::App(request.owner);

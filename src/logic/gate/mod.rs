@@ -42,5 +42,7 @@ pub use cluster_lock::ClusterLock;
 pub use event::{Answer, Conditions, Effect, Event, Mode};
 pub use file_locks::FileLocks;
 pub use hold::{Hold, Phase};
-pub use request::{Conflict, Handle, LockOwner, LockRequest, Owner, RequestId, covers};
+pub use request::{
+    CHECKPOINT_SLOT, Conflict, Handle, LockOwner, LockRequest, Owner, RequestId, covers,
+};
 pub use state::{Gate, Life, Queued, SnapshotLock};

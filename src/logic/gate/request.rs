@@ -55,6 +55,11 @@ pub(super) const APPLIER: LockOwner = LockOwner::Daemon(u64::MAX - 1);
 pub(super) const HEIR: LockOwner = LockOwner::Daemon(u64::MAX - 2);
 /// Turns a new database to WAL.
 pub(super) const CONVERTER: LockOwner = LockOwner::Daemon(u64::MAX - 3);
+/// Copies pages from the WAL into the database file. A database has one checkpoint at a time.
+pub(super) const CHECKPOINTER: LockOwner = LockOwner::Daemon(CHECKPOINT_SLOT);
+
+/// The number under which the daemon's checkpoints take their locks.
+pub const CHECKPOINT_SLOT: u64 = u64::MAX - 4;
 
 /// The byte that is the write lock, by file.
 pub fn write_byte(file: LockFile) -> u64 {

@@ -5,6 +5,8 @@
 //! comes first, then the cluster's. The kernel's request waits for `lock_wait` at most. Then it is answered EAGAIN,
 //! while the leader keeps the node's place, and SQLite's busy timeout does the waiting (bounded-answer).
 
+use std::time::Duration;
+
 use super::cluster_lock::{ClusterLock, RESERVATION};
 use super::event::{Answer, Effect, Event, Mode};
 use super::exclusive_use::is_for_exclusive_use;
@@ -55,7 +57,16 @@ impl Gate {
     }
 
     pub(super) fn wait(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
-        let time = step.at.lock_wait;
+        self.wait_up_to(step.at.lock_wait, id, request, step);
+    }
+
+    pub(super) fn wait_up_to(
+        &mut self,
+        time: Duration,
+        id: RequestId,
+        request: LockRequest,
+        step: &mut Step<'_>,
+    ) {
         self.waiting.push(Waiting { id, request, deadline: step.at.now + time });
         step.effects.push(Effect::After { time, event: Event::TimeIsUp { id } });
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::cluster_lock::RESERVATION;
 use super::event::{Answer, Conditions, Effect, Event, Mode};
 use super::hold::Phase;
-use super::request::{Handle, LockRequest, Owner, RequestId};
+use super::request::{CHECKPOINT_SLOT, Handle, LockRequest, Owner, RequestId};
 use super::state::{Gate, Life, Queued};
 use crate::cluster::{Payload, Ticket};
 use crate::sqlite::locks;
@@ -258,13 +258,27 @@ fn nothing_is_applied_while_an_application_ends_the_wal() {
 #[test]
 fn ending_the_wal_waits_for_the_daemons_checkpoint() {
     let mut gate = opened(&[locks::DMS]);
-    let (slot, file, range) =
-        (9, LockFile::Shm, ByteRange { start: locks::CKPT, end: locks::CKPT });
-    assert!(gate.lock_for_daemon(slot, file, range, LockKind::Exclusive));
     let request = whole(1, LockKind::Exclusive);
+    // The checkpoint takes this lock first, and releases it last.
+    let (slot, file, range) = (CHECKPOINT_SLOT, request.file, request.range);
+    assert!(gate.lock_for_daemon(slot, file, range, LockKind::Shared));
     assert_eq!(answers(&gate.step(&at(Mode::Wal), Event::Lock { id: ID, request })), []);
-    let done = gate.step(&at(Mode::Wal), Event::DaemonUnlock { slot, file, range });
+    let later = Conditions { now: Duration::from_secs(2), ..at(Mode::Wal) };
+    assert_eq!(answers(&gate.step(&later, Event::TimeIsUp { id: ID })), []);
+    let done = gate.step(&later, Event::DaemonUnlock { slot, file, range });
     assert_eq!(answers(&done), [Answer::Granted]);
+}
+
+/// Each last close asks to end the WAL, and must not wait for a backup.
+#[test]
+fn ending_the_wal_does_not_wait_for_a_reader_of_the_daemon() {
+    let mut gate = opened(&[locks::DMS]);
+    let request = whole(1, LockKind::Exclusive);
+    for slot in [CHECKPOINT_SLOT, 9] {
+        assert!(gate.lock_for_daemon(slot, request.file, request.range, LockKind::Shared));
+    }
+    let refused = gate.step(&at(Mode::Wal), Event::Lock { id: ID, request });
+    assert_eq!(answers(&refused), [Answer::Busy]);
 }
 
 /// Rule 1, for an application that does not unlock between its transactions.

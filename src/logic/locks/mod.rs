@@ -5,7 +5,7 @@
 //! `F_SETLK` and `F_GETLK` must be exact, because SQLite uses `F_GETLK` on the DMS byte to decide whether it is the
 //! first connection and may truncate the wal-index (`unixLockSharedMemory`, `os_unix.c`).
 //!
-//! Nothing blocks here. The gate in `commit` has the only queue of waiting requests.
+//! Nothing blocks here. The gate has the only queue of waiting requests.
 
 mod cached;
 mod range;

@@ -35,11 +35,12 @@ use parking_lot::{Mutex, MutexGuard};
 use rusqlite::ffi;
 use rusqlite::{Connection, OpenFlags};
 
-use crate::database::{Database, new_lock_owner};
+use crate::database::Database;
 use crate::files::bytes::{read_full, read_or_zeros};
 use crate::files::open_files::OpenFiles;
 use crate::files::shm::View;
 use litefs_py_base::ports::{ByteRange, DaemonLocks, LockFile, LockKind};
+use litefs_py_logic::gate::CHECKPOINT_SLOT;
 use litefs_py_logic::sqlite::locks::{
     PENDING, RECOVER, RESERVED, SHARED_FIRST, SHARED_SIZE, WRITE,
 };
@@ -62,8 +63,6 @@ struct Target {
     database: Arc<Database>,
     files: Arc<OpenFiles>,
     locks: Arc<dyn DaemonLocks>,
-    /// The connection's owner in the daemon's lock table.
-    owner: u64,
     since: Instant,
     progress: Mutex<CheckpointProgress>,
 }
@@ -121,13 +120,12 @@ pub fn checkpoint(
     mode: CheckpointMode,
 ) -> Result<Checkpointed, rusqlite::Error> {
     register()?;
-    let owner = new_lock_owner();
-    let name = format!("litefs-py-{owner}");
+    // No two databases have the same address, and each has one checkpoint at a time.
+    let name = format!("litefs-py-{:p}", Arc::as_ptr(database));
     let target = Arc::new(Target {
         database: database.clone(),
         files,
         locks: database.locks(),
-        owner,
         since: Instant::now(),
         progress: Mutex::default(),
     });
@@ -279,7 +277,7 @@ impl Target {
 
     fn lock(&self, file: LockFile, start: u64, len: u64, kind: LockKind) -> bool {
         let range = ByteRange { start, end: start + len.saturating_sub(1) };
-        self.locks.lock(self.owner, file, range, kind)
+        self.locks.lock(CHECKPOINT_SLOT, file, range, kind)
     }
 
     /// The error for a lock that was refused. SQLite tries again after `SQLITE_BUSY`.
