@@ -67,11 +67,13 @@ location = {path} {{ proxy_pass http://application; proxy_next_upstream error ti
 """
 
 
-def free_port() -> int:
-    """Returns a port that is free right now."""
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        return listener.getsockname()[1]
+def free_ports(count: int) -> list[int]:
+    """Returns different ports that are free right now."""
+    listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
+    ports = [listener.getsockname()[1] for listener in listeners]
+    for listener in listeners:
+        listener.close()
+    return ports
 
 
 class Balanced:
@@ -91,8 +93,8 @@ class Balanced:
         idempotent = "".join(IDEMPOTENT.format(path=path) for path in idempotent_paths)
         self.locations = RETRIES + idempotent if retries else NO_RETRIES
         self.cluster = Cluster(folder / "cluster")
-        self.ports = {name: free_port() for name in ("n1", "n2", "n3")}
-        self.port = free_port()
+        self.port, *ports = free_ports(4)
+        self.ports = dict(zip(("n1", "n2", "n3"), ports, strict=True))
         self.url = f"http://127.0.0.1:{self.port}"
         self.servers: dict[str, subprocess.Popen[bytes]] = {}
         self.nginx: subprocess.Popen[bytes] | None = None

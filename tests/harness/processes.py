@@ -6,6 +6,7 @@ promise (bounded-answer) rather than a slow machine.
 """
 
 import ctypes
+import itertools
 import os
 import random
 import signal
@@ -19,6 +20,8 @@ LONG = 30.0
 # Deadlines are written for a machine that runs one test at a time, and are multiplied by this. `make test` and
 # `make verify` set it, because they run several. A test that passes is not slower for it.
 TIMEOUT_FACTOR = float(os.environ.get("LITEFS_PY_TIMEOUT_FACTOR", "1"))
+# These lie below the ports of `litefs-py dev`, and below those that the kernel gives to outgoing connections.
+PORTS = itertools.cycle(random.sample(range(10_000, 15_000), 5_000))
 
 
 class Hung(Exception):
@@ -144,9 +147,8 @@ def unmount_below(folder):
 
 
 def free_port():
-    """Returns a free port below the range that the kernel uses for outgoing connections."""
-    while True:
-        port = random.randrange(15_000, 32_000)
+    """Returns a free port that no recent call has returned, because its user may not listen yet, or may be stopped."""
+    for port in PORTS:
         with socket.socket() as one:
             try:
                 one.bind(("127.0.0.1", port))

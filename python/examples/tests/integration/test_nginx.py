@@ -52,7 +52,7 @@ def test_a_post_is_stored_at_most_once(balanced, serve_primary, tmp_path, fates,
             self.end_headers()
 
     upstreams = [1, *(serve_primary(Application).server_port for _ in range(2))]
-    port = balanced.free_port()
+    (port,) = balanced.free_ports(1)
     url = f"http://127.0.0.1:{port}"
     locations = balanced.RETRIES + "location /health/ { return 200; }"
     nginx = balanced.start_nginx(tmp_path, port, upstreams, locations)

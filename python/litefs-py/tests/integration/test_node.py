@@ -24,22 +24,22 @@ def _possible():
         pytest.skip(reason)
 
 
-def free_port():
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        return listener.getsockname()[1]
+def two_free_addresses():
+    anywhere = ("127.0.0.1", 0)
+    with socket.create_server(anywhere) as one, socket.create_server(anywhere) as other:
+        return [f"127.0.0.1:{listener.getsockname()[1]}" for listener in (one, other)]
 
 
 @pytest.fixture
 def config(tmp_path):
     """A node of its own, as `litefs-py init` sets it up."""
-    path, address = tmp_path / "config.yml", f"127.0.0.1:{free_port()}"
+    path, (address, api_address) = tmp_path / "config.yml", two_free_addresses()
     command = [find_program(), "init", "--cluster", "app", "--name", "n1", "--address", address]
     command += ["--config", path, "--data-dir", tmp_path / "data", "--mount", tmp_path / "mount"]
     subprocess.run(command, check=True, capture_output=True, timeout=60)
     made = settings.load(path)
     made.mesh.listen = address
-    made.api.listen = f"127.0.0.1:{free_port()}"
+    made.api.listen = api_address
     made.api.socket = str(tmp_path / "api.sock")
     made.mount.immutable = "off"
     settings.save(made, path)
