@@ -50,9 +50,7 @@ impl Litefs {
         request: &Request,
         within: Duration,
     ) -> Result<T, CallError> {
-        LitefsCall::call(&self.mesh, node, request, within)
-            .await
-            .map_err(|error| error.naming(node))
+        LitefsCall::call(&self.mesh, node, request, within).await
     }
 }
 

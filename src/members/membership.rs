@@ -42,7 +42,7 @@ pub struct Membership {
     pub(super) databases: Arc<AllDatabases>,
     pub(super) blocks: Arc<Blocks>,
     /// With `mount.files`, once the node serves them.
-    pub(super) files: OnceLock<Arc<Files>>,
+    pub(super) files: Arc<OnceLock<Arc<Files>>>,
     /// Held while the members are changed on this leader: one change at a time.
     pub(super) busy: Mutex<()>,
     /// For each member whose change waits, the reason that the leader found last.
@@ -82,16 +82,16 @@ impl Membership {
             certificates,
             databases,
             blocks,
-            files: OnceLock::new(),
+            files: Arc::default(),
             busy: Mutex::default(),
             wait_reasons: parking_lot::Mutex::default(),
             removed: watch::Sender::default(),
         })
     }
 
-    /// From now on, a change of the voters waits for the blocks of these files.
-    pub fn protect_files(&self, files: &Arc<Files>) {
-        self.files.get_or_init(|| Arc::clone(files));
+    /// The cell for the node's files. Once it is set, a change of the voters waits for their blocks.
+    pub fn files(&self) -> Arc<OnceLock<Arc<Files>>> {
+        Arc::clone(&self.files)
     }
 
     /// Gets the reason when this node is removed from the cluster.
@@ -176,8 +176,7 @@ impl Membership {
         if node == self.me {
             return Ok(self.certificates.shown());
         }
-        let answer = IdentityCall::call(&self.mesh, node, &(), ANSWER_TIMEOUT).await;
-        answer.map_err(|error| error.naming(node))
+        IdentityCall::call(&self.mesh, node, &(), ANSWER_TIMEOUT).await
     }
 
     /// The CA that signs certificates. If the cluster does not hold its key yet, it is taken from the files that

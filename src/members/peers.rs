@@ -71,7 +71,7 @@ impl Transport for Peers {
         self.mesh.send(to, method, request, timeout)
     }
 
-    fn codec_error(error: &dyn std::error::Error) -> CallError {
-        Mesh::codec_error(error)
+    fn codec_error(node: NodeId, error: &dyn std::error::Error) -> CallError {
+        Mesh::codec_error(node, error)
     }
 }

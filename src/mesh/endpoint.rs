@@ -25,9 +25,9 @@ impl<const N: u8, Q: Codec, A: Codec> Endpoint<N, Q, A> {
         request: &Q::Value,
         timeout: Duration,
     ) -> Result<A::Value, T::Error> {
-        let request = Q::encode(request).map_err(|error| T::codec_error(&error))?;
+        let request = Q::encode(request).map_err(|error| T::codec_error(to, &error))?;
         let answer = transport.send(to, N, request, timeout).await?;
-        A::decode(&answer).map_err(|error| T::codec_error(&error))
+        A::decode(&answer).map_err(|error| T::codec_error(to, &error))
     }
 
     pub fn read_request(request: &[u8]) -> Result<Q::Value, HandlerError> {
@@ -65,7 +65,7 @@ pub trait Transport {
     ) -> BoxFuture<'_, Result<Bytes, Self::Error>>;
 
     /// The error for a request that cannot be encoded, or an answer that cannot be decoded.
-    fn codec_error(error: &dyn Error) -> Self::Error;
+    fn codec_error(node: NodeId, error: &dyn Error) -> Self::Error;
 }
 
 impl Transport for Mesh {
@@ -81,7 +81,7 @@ impl Transport for Mesh {
         Box::pin(self.call(to, method, request, timeout))
     }
 
-    fn codec_error(error: &dyn Error) -> CallError {
-        CallError::Codec(error.to_string())
+    fn codec_error(node: NodeId, error: &dyn Error) -> CallError {
+        CallError::Unreadable { node, why: error.to_string() }
     }
 }

@@ -90,9 +90,6 @@ pub enum CallError {
     Handler { node: NodeId, message: String },
     #[error("the answer of node {node} cannot be read: {why}")]
     Unreadable { node: NodeId, why: String },
-    /// An endpoint's request cannot be encoded, or its answer cannot be decoded.
-    #[error("{0}")]
-    Codec(String),
 }
 
 impl CallError {
@@ -108,17 +105,7 @@ impl CallError {
             | CallError::Timeout { .. }
             | CallError::UnknownMethod { .. }
             | CallError::Handler { .. }
-            | CallError::Unreadable { .. }
-            | CallError::Codec(_) => false,
-        }
-    }
-
-    /// Adds the node that answered to the text of a [`CallError::Codec`].
-    #[must_use]
-    pub fn naming(self, node: NodeId) -> Self {
-        match self {
-            CallError::Codec(why) => CallError::Unreadable { node, why },
-            error => error,
+            | CallError::Unreadable { .. } => false,
         }
     }
 }

@@ -221,6 +221,7 @@ async fn start(
     let arbiter = Arc::clone(&service.arbiter);
     tasks.spawn(members::follow_members(Arc::clone(&membership), Arc::clone(&arbiter)));
     let parts = Parts {
+        files: membership.files(),
         config: config.clone(),
         folder,
         peers,
@@ -231,7 +232,6 @@ async fn start(
         databases,
         arbiter,
         blocks,
-        files: Arc::default(),
         paused_mount,
         litefs,
         failure: failed,

@@ -59,7 +59,7 @@ impl Transport for dyn Links + '_ {
         self.call(to.0, method, request, timeout)
     }
 
-    fn codec_error(error: &dyn std::error::Error) -> LinkError {
+    fn codec_error(_: NodeId, error: &dyn std::error::Error) -> LinkError {
         LinkError::new(error.to_string())
     }
 }

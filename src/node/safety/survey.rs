@@ -152,7 +152,7 @@ impl Survey {
         }
         match ConditionCall::call(&self.peers, node, &request, ANSWER_TIMEOUT).await {
             Ok(answer) => answer,
-            Err(CallError::Codec(why)) => Err(failed(why)),
+            Err(CallError::Unreadable { why, .. }) => Err(failed(why)),
             Err(CallError::UnknownMethod { .. }) => Err(NoCondition::EarlierVersion),
             Err(_) => Err(NoCondition::NoAnswer),
         }

@@ -204,7 +204,6 @@ fn start_engine(
             .map_err(NodeError::io("start the maintenance of files"))?;
         // It is set once.
         let _ = parts.files.set(Arc::clone(files));
-        parts.membership.protect_files(files);
     }
     let intake: Arc<dyn Intake> = parts.databases.clone();
     let uploads = Uploads::open(&parts.folder.part("imports"), intake);
