@@ -102,7 +102,7 @@ impl Scrubber {
             }
         };
         if scrubbed.rotten.is_empty() {
-            return tracing::debug!(database = %name, pages = scrubbed.pages, "the scrub found no corrupt page");
+            return tracing::debug!(database = %name, pages = scrubbed.pages, "the scrub found no damaged page");
         }
         tracing::error!(
             database = %name, pages = ?scrubbed.rotten, position = %scrubbed.position,
@@ -132,10 +132,10 @@ impl Scrubber {
     ) -> bool {
         let repaired = self.repair(name, incarnation, pgno).await;
         match &repaired {
-            Ok(from) => tracing::warn!(database = %name, pgno, from, "a corrupt page was repaired"),
+            Ok(from) => tracing::warn!(database = %name, pgno, from, "a damaged page was repaired"),
             Err(why) => tracing::error!(
                 database = %name, pgno, why = why.to_string(),
-                "a corrupt page could not be repaired; restart the node, so that it fetches the database again"
+                "a damaged page could not be repaired; restart the node, so that it fetches the database again"
             ),
         }
         repaired.is_ok()

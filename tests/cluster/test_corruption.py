@@ -40,7 +40,7 @@ def test_a_corrupt_page_is_reported_and_repaired(cluster, db):
     wait_for(lambda: checkpointed(victim, db), 20, "a checkpoint")
     before = leader.content(db)
     flip(victim, db, 20)
-    wait_for(lambda: "a corrupt page was repaired" in victim.log(), 30, "a page mended")
+    wait_for(lambda: "a damaged page was repaired" in victim.log(), 30, "a page mended")
     victim.wait_for_log("pages=[20]")
     assert victim.content(db) == before
     sound = json.loads(cluster.command("check", db, "--dir", cluster.folder, "--json").stdout)
@@ -80,7 +80,7 @@ def test_a_reader_never_sees_a_corrupt_page(unread, journal):
     assert victim.content(db) == before
     log = victim.log()
     assert "a page that is read is not what was written" in log and "pgno=20" in log
-    wait_for(lambda: "a corrupt page was repaired" in victim.log(), 10, "a page mended")
+    wait_for(lambda: "a damaged page was repaired" in victim.log(), 10, "a page mended")
     sound = json.loads(unread.command("check", db, "--dir", unread.folder, "--json").stdout)
     assert {copy["state"] for copy in sound[0]["copies"].values()} == {"sound"}
 

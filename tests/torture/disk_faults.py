@@ -149,7 +149,7 @@ def rot_while_running(world, rng):
         other = next(each for each in world.daemons.nodes if each is not node)
         world.daemons.kill(other)
     wait_mended(world, rot)
-    named = "pages are not what was written", "a corrupt page was repaired"
+    named = "pages are not what was written", "a damaged page was repaired"
     log = node.log()
     if rot.spots and not all(words in log for words in named):
         raise Failed(f"{node} does not say that pages {rot.pages()} of {STILL} were rotten")

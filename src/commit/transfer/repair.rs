@@ -18,7 +18,7 @@ pub enum PageError {
     Missing(DatabaseName),
     #[error("this node has another incarnation of {0}")]
     OtherIncarnation(DatabaseName),
-    #[error("page {pgno} of {name} is corrupt or missing on this node too")]
+    #[error("page {pgno} of {name} is damaged or missing on this node too")]
     Corrupt { name: DatabaseName, pgno: u32 },
     #[error(transparent)]
     Store(#[from] StoreError),

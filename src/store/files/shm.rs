@@ -205,7 +205,7 @@ impl Mapped {
 
 impl Drop for Mapped {
     /// Never unmaps what is mapped through the mount: the kernel would write it back first, and the
-    /// daemon would wait for itself ([`mount`](litefs_py_mount)).
+    /// daemon would wait for itself (see the crate `mount`).
     fn drop(&mut self) {
         if self.through_mount {
             std::mem::forget(std::mem::take(&mut self.regions));
