@@ -165,6 +165,7 @@ def test_buttons_back_up_restore_undo_and_check(cluster, visit, tmp_path):
         assert count(name) == 0
         proven = page.locator("#backups [data-column='Last proven restore']")
         expect(proven).to_contain_text("UTC")
+    cluster.settle("-copy.db")
     expect(ask(page, "Check")).to_contain_text("sound, and the same on all nodes")
     expect(ask(page, "Check", database="none.db")).to_contain_text("missing on n1")
 

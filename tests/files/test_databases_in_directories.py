@@ -228,6 +228,7 @@ def test_litestream_beside_an_application(programs, tmp_path):
     try:
         wait_for(lambda: restored_rows() is not False, 30, "Litestream's first copy")
         for count, writer in [(40, a), (80, b), (120, a)]:
+            writer.node.barrier()
             sql(writer, "app.db", ROWS)
             wait_for(lambda count=count: restored_rows() == count, 30, "Litestream's copy")
     finally:

@@ -82,6 +82,8 @@ def test_a_browser_on_a_replica_reads_its_forwarded_writes(litefs_primary_cluste
     written = 0
     for _ in range(2):
         leader, (replica, *_) = litefs_primary_cluster.leader(), litefs_primary_cluster.followers()
+        # After the switchover, this may be the node that took no part in it.
+        wait_for(lambda r=replica, name=leader.name: r.mount.primary() == name, 15, "it follows")
         with httpx.Client(base_url=urls[replica.name], timeout=30) as browser:
             for method, path in [("POST", "/notes"), ("GET", "/visit")] * 10:
                 answer = browser.request(method, path)

@@ -105,6 +105,7 @@ def test_the_async_client_works_on_a_cluster(litefs_cluster, litefs_database):
 def test_events_resume_at_another_node(litefs_cluster, litefs_database):
     leader, other = litefs_cluster.leader(), litefs_cluster.followers()[0]
     first = write(leader, litefs_database, "CREATE TABLE t(a)")[litefs_database]
+    litefs_cluster.settle(litefs_database)
 
     async def follow():
         async with AsyncClient([leader.socket, other.api]) as client:

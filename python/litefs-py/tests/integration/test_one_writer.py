@@ -40,6 +40,9 @@ def switch_over(cluster):
     before.client.switchover(attached[0].name)
     wait_for(lambda: attached[0].check("primary") and attached[0].mount.is_primary(), 15, "roles")
     wait_for(before.mount.is_replica, 15, "the old primary follows")
+    # The next switchover is refused if its target does not follow the new primary yet.
+    (third,) = set(cluster.nodes) - {before, attached[0]}
+    wait_for(lambda: third.mount.primary() == attached[0].name, 15, "the third node follows")
     return before, attached[0]
 
 
