@@ -37,6 +37,7 @@ def test_all_nodes_report_the_same_events(cluster, db):
         node.sql(name, "CREATE TABLE IF NOT EXISTS t(x)", ROW)
     cluster.create(db, TABLE)
     run("rm", cluster.nodes[1].db(name))
+    cluster.leader().barrier()
     cluster.create(name, TABLE)
     position = cluster.settle(name)
     seen = []

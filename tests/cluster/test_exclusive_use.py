@@ -237,6 +237,7 @@ def test_a_partitioned_lock_holder_cannot_commit(cluster, db, begin):
         cluster.resume(node)
         with pytest.raises(SqlError):
             client.run("INSERT INTO t VALUES (100)")
+    node.barrier()
     assert node.sql(db, "SELECT sum(x) FROM t") == [[3]]
     node.sql(db, "INSERT INTO t VALUES (4)")
     cluster.same(db)

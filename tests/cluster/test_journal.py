@@ -242,6 +242,7 @@ def test_the_page_size_changes_with_open_connections(cluster, db, way, tmp_path)
     rows = 60
     with other.client(db) as reader, cluster.leader().client(db) as writer:
         for size in (8192, 512, 65536):
+            node.barrier()
             assert reader.one("SELECT count(*) FROM t") == rows
             with closing(sqlite3.connect(node.db(db), isolation_level=None)) as client:
                 assert client.execute("PRAGMA journal_mode = delete").fetchone() == ("delete",)

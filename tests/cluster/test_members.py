@@ -58,6 +58,7 @@ def test_a_cluster_is_made_by_tokens_and_survives_its_first_node(three, tmp_path
     third.barrier()
     assert third.sql("app.db", "SELECT x FROM t") == [[1]]
     third.sql("app.db", "CREATE TABLE log(who TEXT, k INTEGER)")
+    second.barrier()
     writer = Writer(second.db("app.db"), "w", tmp_path / "log")
     wait_for(lambda: len(writer.acknowledged()) > 20, 20, "rows")
     first.stop(signal.SIGKILL)

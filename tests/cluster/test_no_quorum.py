@@ -105,6 +105,8 @@ def test_a_commit_during_quorum_loss_is_on_all_nodes_or_none(cluster, db):
         lambda: leader.ask("/cluster")[1]["indeterminate"][0]["outcome"] != "open",
         what="what became of it",
     )
+    for node in cluster.nodes:
+        node.barrier()
     rows = {tuple(map(tuple, node.sql(db, "SELECT who, k FROM log"))) for node in cluster.nodes}
     assert len(rows) == 1
     cluster.leader().sql(db, "INSERT INTO log VALUES ('next', 1)")

@@ -107,6 +107,7 @@ def test_a_directory_is_restored_in_place_and_that_is_undone(cluster, node, shop
     outside = shop.with_name(f"{shop.name}-outside")
     run("sh", "-c", 'echo later > "$1"', "sh", outside)
     damaged = describe(shop)
+    cluster.leader().barrier()
     with cluster.leader().client(f"{shop.name}/data/shop.db") as reader:
         assert reader.one(COUNT) == 0
         said = restore(shop.name, "--in-place", "--at", at).stdout

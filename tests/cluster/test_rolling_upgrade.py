@@ -62,6 +62,7 @@ def test_a_rolling_upgrade_loses_nothing_and_fails_no_statement_elsewhere(nodes,
     """A downgrade by one version works too, as long as no new feature was used."""
     start_all(nodes, EARLIER)
     nodes[0].sql("app.db", "CREATE TABLE log(who TEXT, k INTEGER)")
+    nodes[1].barrier()
     for programs in (PROGRAM, Path(EARLIER), PROGRAM):
         for node in nodes:
             other = next(one for one in nodes if one is not node)

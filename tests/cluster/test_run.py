@@ -277,6 +277,7 @@ def test_a_connection_waits_for_a_stopped_application(cluster, app):
         assert client.recv(12) == b"HTTP/1.1 200"
     assert "guards are still running" in app.steer("forget", check=False).stderr
     assert (second.stop(), first.stop()) == (0, 0)
+    first.node.barrier()
     assert "no guard is running" in app.command("app", "list").stdout
     app.steer("forget")
     assert "there is no application" in app.steer("stop", check=False).stderr
