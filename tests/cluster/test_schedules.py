@@ -243,6 +243,21 @@ def test_ofd_locks_end_with_their_file(cluster, db):
     cluster.same(db)
 
 
+@pytest.mark.parametrize("copy", [0, 1])
+def test_a_damaged_header_of_the_wal_index_is_repaired(cluster, db, copy):
+    """Rule 3: SQLite would recover the wal-index by itself, and here it may not."""
+    cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
+    node = cluster.followers()[0]
+    damage = f"import os, sys; os.pwrite(os.open(sys.argv[1], os.O_RDWR), b'x' * 16, {48 * copy})"
+    with node.client(db) as client:
+        for rows, statement in enumerate(["SELECT * FROM t", "BEGIN IMMEDIATE"], 1):
+            client.run("INSERT INTO t VALUES (1)")
+            run(sys.executable, "-c", damage, f"{node.db(db)}-shm")
+            client.run(statement)
+            assert client.one("SELECT count(*) FROM t") == rows
+    cluster.same(db)
+
+
 def test_an_idle_holder_does_not_stop_its_node(cluster, db):
     """readers-go-on: nothing is applied while a holder that has lost its lock is active (Rule 1), so this node
     cannot purge its log. The purge waits, and the node keeps running."""

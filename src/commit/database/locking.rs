@@ -159,8 +159,11 @@ impl Database {
             .store(state.handles.fenced.contains(&request.handle), Ordering::SeqCst);
         let file = state.gate.hold.as_ref().map_or(request.file, |hold| hold.file);
         let has_own_index = state.gate.locks().has_own_index(request.owner);
-        let cut = if has_own_index { self.store.match_wal_to_index() } else { Ok(()) };
-        let follow = cut
+        // SQLite also takes this lock when it finds the header damaged, and then reads the header again
+        // (`walIndexReadHdr`, wal.c).
+        let repaired = if file == LockFile::Shm { self.store.repair_header() } else { Ok(()) };
+        let follow = repaired
+            .and_then(|()| if has_own_index { self.store.match_wal_to_index() } else { Ok(()) })
             .map_err(|error| self.storage.errno(&error))
             .and_then(|()| Follow::begin(&self.storage, file));
         match follow {

@@ -46,6 +46,11 @@ impl Database {
         Ok(())
     }
 
+    /// Repairs a header of the wal-index that has one damaged copy (Rule 3). The caller holds byte 120.
+    pub fn repair_header(&self) -> Result<(), StoreError> {
+        wal_index::repair_header(&self.header_view()?).map(drop).map_err(|e| self.index(e))
+    }
+
     /// Notices that an application has made its transaction visible. It does that in the wal-index, without telling the
     /// daemon.
     pub(crate) fn see_published(&self, state: &mut State) {
