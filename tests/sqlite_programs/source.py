@@ -35,6 +35,11 @@ FLAGS = (
 # The durations of threadtest3 are in its source. This patch reduces them to a fraction.
 SHORTER = ("aTest[i].xTest(aTest[i].nMs);", "aTest[i].xTest(aTest[i].nMs*atoi(getenv(\"PERCENT\"))/100);")  # fmt: skip
 
+# stress2 changes the journal mode through a shared cache, and that fails with SQLITE_BUSY on any disk while the cache
+# before it is still closing: sqlite3BtreeClose releases its locks only after it has left the list of shared caches.
+MODE_CHANGE = '"PRAGMA journal_mode = %q", (i%2) ? "delete" : "wal"\n  );'
+MODE_MAY_BE_BUSY = (MODE_CHANGE, MODE_CHANGE + " clear_error(pErr, SQLITE_BUSY);")
+
 
 class Missing(Exception):
     """This machine lacks a program. The text says which."""
@@ -195,10 +200,11 @@ def build(folder: Path, source: Path, sqlite: Path) -> None:
     # In `make verify` the compiler only gets the processor time that the tests leave, which may be none for a long time.
     run_compiler = partial(command, "cc", *FLAGS, f"-I{sqlite}", timeout_seconds=None)
     run_compiler("-c", sqlite / "sqlite3.c", "-o", library)
-    threadtest = (source / "test" / "threadtest3.c").read_text()
-    if SHORTER[0] not in threadtest:
-        raise AssertionError("this threadtest3 is not the one that is known here")
-    (folder / "threadtest3.c").write_text("#include <stdlib.h>\n" + threadtest.replace(*SHORTER))
+    for name, (old, new) in {"threadtest3.c": SHORTER, "tt3_stress.c": MODE_MAY_BE_BUSY}.items():
+        text = (source / "test" / name).read_text()
+        if old not in text:
+            raise AssertionError(f"this {name} is not the one that is known here")
+        (folder / name).write_text("#include <stdlib.h>\n" + text.replace(old, new))
     programs = {
         "mptester": [source / "mptest" / "mptest.c"],
         "speedtest1": [source / "test" / "speedtest1.c"],
