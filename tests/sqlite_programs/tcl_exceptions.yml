@@ -6,9 +6,6 @@ It writes to a database or its companions without SQLite, which is refused: >
   corruptI corruptJ corruptK corruptL crash8 date descidx2 exclusive2 filefmt incrblob3 incrcorrupt mjournal nan pragma
   rdonly waloverwrite walro
 
-It opens a file that is no sound database, and SQLite says "locked" on the mount: >
-  corruptA corruptE incrvacuum misc5
-
 It commits to several attached databases with rollback journals, which is refused: >
   altercol attach2 attach4 e_delete e_reindex jrnlmode savepoint sync syscall tkt-f3e5abed55 trigger1 vtab7
 
@@ -28,10 +25,16 @@ Its VFS spreads a database over several files: >
   multiplex multiplex4
 
 It expects a WAL, a wal-index or a journal to be there or gone, and the daemon looks after these: >
-  e_wal journal2 nockpt walbak walcksum walmode walpersist walro2
+  e_wal journal2 nockpt rowallock walbak walcksum walmode walpersist walro2
 
 It counts what its checkpoints do, and the daemon checkpoints, too: >
   e_walauto sync2 wal5 wal9
+
+It expects a checkpoint to repair the wal-index or to wait for a writer, and on the mount it reports "busy" at once: >
+  walsetlk
+
+It extends a closed database to 5 GB, and SQLite then says "locked" on the mount: >
+  walbig
 
 It locks the byte for recovery, which is the daemon's: >
   shmlock superlock
