@@ -70,7 +70,7 @@ def test_dbshell_opens_the_same_file(options, monkeypatch):
     monkeypatch.setattr("subprocess.run", lambda args, **_: ran.append(args))
     call_command("dbshell", "--", "-json")
     path = one("SELECT file FROM pragma_database_list")
-    assert ran == [["sqlite3", "-cmd", ".timeout 5000", path, "-json"]]
+    assert ran == [["sqlite3", path, "-cmd", ".timeout 5000", "-json"]]
 
 
 def test_a_connection_is_not_reopened_in_a_manual_transaction(monkeypatch):

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
+import copy
 from typing import Any
 
 from django.core.management.base import CommandError
@@ -26,7 +25,8 @@ class DatabaseClient(client.DatabaseClient):
                 conf.mount().require()
             except LitefsError as error:
                 raise CommandError(str(error)) from error
-        settings = {**self.connection.settings_dict, "NAME": self.connection.file_of(name)}
-        args, env = self.settings_to_cmd_args_env(settings, parameters)
-        args[1:1] = ["-cmd", f".timeout {round(timeout * 1000)}"]
-        subprocess.run(args, env={**os.environ, **(env or {})}, check=True)
+        # Django's client takes the path from the settings of its connection.
+        on_file = copy.copy(self.connection)
+        on_file.settings_dict = {**on_file.settings_dict, "NAME": self.connection.file_of(name)}
+        busy_timeout = ["-cmd", f".timeout {round(timeout * 1000)}"]
+        client.DatabaseClient(on_file).runshell([*busy_timeout, *parameters])
