@@ -48,9 +48,9 @@ def test_migrations_beside_a_writer(cluster, db, project):
         assert done.returncode == 0, done.stdout + done.stderr
 
     migrate("deploy")
-    with cluster.writing(db, other, statement="INSERT INTO User(name) VALUES (:who || :k)") as (
-        writer,
-    ):
+    insert = "INSERT INTO User(name) VALUES (:who || :k)"
+    # The process of `migrate dev` lives for a minute after its work and keeps its lock, also on a local disk.
+    with cluster.writing(db, other, statement=insert, timeout=120) as (writer,):
         with (project / "schema.prisma").open("a") as schema:
             schema.write(MORE)
         migrate("dev", "--name", "more", "--skip-generate")
