@@ -29,10 +29,7 @@ def settled(shared_cluster):
 
 def repeat(cluster, name, times):
     for number in range(times):
-        node = cluster.nodes[number % len(cluster.nodes)]
-        # This node may still show the database that the previous one has deleted.
-        node.barrier()
-        CHURN[name](cluster, node)
+        CHURN[name](cluster, cluster.nodes[number % len(cluster.nodes)])
 
 
 def is_within(before, now):

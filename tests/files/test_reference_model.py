@@ -10,6 +10,7 @@ These differences are intended, and the comparison allows them:
   stay for a moment after it.
 - SQLite's first lock absorbs a -wal or -journal, also where SQLite alone would have left it there.
 - The -pos of a database can be opened although it is not listed.
+- A file with bytes after its last page stays an ordinary file for a read-only connection, and only one node can use it.
 """
 
 import os
@@ -244,7 +245,8 @@ class Model:
         if "errno" in self.on_mount(step):
             # The comparison with the plain folder, where the call is not made, shows that nothing has changed.
             for database in held:
-                self.on_both(Step(step.node, ROOT, "sql", [database], ("ro", SELECT)))
+                node = self.node_to_use(database, step.node)
+                self.on_both(Step(node, ROOT, "sql", [database], ("ro", SELECT)))
             return
         expected = self.plain.take(step)
         is_on_companion = any(name in companions_of(one) for one in held for name in step.names)
@@ -276,6 +278,11 @@ class Model:
         file = self.files.get(step.names[0])
         return step.arguments[0] == "ro" or file is not None and not may_write(step.user, file)
 
+    def node_to_use(self, database, wanted):
+        """Returns the node for another connection to a database that is open."""
+        is_ordinary = database in self.readers and is_padded(self.files[database])
+        return self.open[database].node if is_ordinary else wanted
+
     def use_sqlite(self, step):
         (database,) = step.names
         self.used.add(database)
@@ -285,7 +292,7 @@ class Model:
             step = replace(step, arguments=tuple(others))
         if database in self.open:
             # So does the answer to a user who may not write the -shm.
-            step = replace(step, user=ROOT)
+            step = replace(step, user=ROOT, node=self.node_to_use(database, step.node))
         elif self.files.keys() & companions_of(database):
             return self.use_sqlite_beside_companions(step)
         file = self.files.get(database)

@@ -118,6 +118,8 @@ def checks(cluster, node):
 
 def databases(cluster, node):
     """Creates and deletes a database on the mount."""
+    # This node may still show the database that another one has deleted.
+    node.barrier()
     node.sql("short-lived.db", "CREATE TABLE t(x)")
     subprocess.run(["rm", node.db("short-lived.db")], check=True, timeout=LONG)
 

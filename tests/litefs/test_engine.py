@@ -342,7 +342,10 @@ def test_the_whole_cluster_starts_again(cluster, db):
     cluster.start()
     cluster.same(db)
     assert rows(cluster.leader(), db) == {1}
-    assert cluster.leader().ask("/history")[1][: len(before)] == before
+    after = cluster.leader().ask("/history")[1]
+    new = [change for change in after if change["term"] > before[-1]["term"]]
+    # The cluster keeps the last 100 changes, and the tests before this one may have made more.
+    assert after == (before + new)[-100:]
 
 
 def test_another_engine_is_refused(cluster):
