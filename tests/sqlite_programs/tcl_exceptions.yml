@@ -33,7 +33,7 @@ It counts what its checkpoints do, and the daemon checkpoints, too: >
 It expects a checkpoint to repair the wal-index or to wait for a writer, and on the mount it reports "busy" at once: >
   walsetlk
 
-It extends a closed database to 5 GB, and SQLite then says "locked" on the mount: >
+It opens a file of 5 GB without a busy timeout, and the node is still applying its import: >
   walbig
 
 It locks the byte for recovery, which is the daemon's: >
