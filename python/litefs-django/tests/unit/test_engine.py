@@ -73,6 +73,16 @@ def test_dbshell_opens_the_same_file(options, monkeypatch):
     assert ran == [["sqlite3", path, "-cmd", ".timeout 5000", "-json"]]
 
 
+def test_dbshell_runs_the_program_of_a_subclass(monkeypatch):
+    class Client(connection.client_class):
+        executable_name = "another-shell"
+
+    ran = []
+    monkeypatch.setattr("subprocess.run", lambda args, **_: ran.append(args[0]))
+    Client(connection.client.connection).runshell([])
+    assert ran == ["another-shell"]
+
+
 def test_a_connection_is_not_reopened_in_a_manual_transaction(monkeypatch):
     """Otherwise, only its second half would be committed after a restart of the daemon."""
     one("SELECT 1")

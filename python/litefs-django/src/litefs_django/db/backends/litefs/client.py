@@ -29,4 +29,4 @@ class DatabaseClient(client.DatabaseClient):
         on_file = copy.copy(self.connection)
         on_file.settings_dict = {**on_file.settings_dict, "NAME": self.connection.file_of(name)}
         busy_timeout = ["-cmd", f".timeout {round(timeout * 1000)}"]
-        client.DatabaseClient(on_file).runshell([*busy_timeout, *parameters])
+        client.DatabaseClient.runshell(type(self)(on_file), [*busy_timeout, *parameters])
