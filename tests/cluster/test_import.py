@@ -15,6 +15,7 @@ import pytest
 
 from harness import LOG_SCHEMA, die_with_parent, run, shell, wait_for
 from harness.exit_codes import CANNOT_CREATE, DATA, IO, NO_INPUT, TRY_AGAIN, UNAVAILABLE
+from harness.processes import TIMEOUT_FACTOR
 
 FILL = "INSERT INTO t(b) SELECT randomblob(3000) FROM pragma_function_list LIMIT 60"
 
@@ -124,8 +125,8 @@ def test_an_import_includes_the_wal(cluster, db, tmp_path):
         (tmp_path / f"killed.db{suffix}").write_bytes(Path(f"{path}{suffix}").read_bytes())
     connection.close()
     importing(cluster, tmp_path / "killed.db", db, cluster.leader())
-    assert cluster.followers()[0].sql(db, "SELECT count(*) FROM t") == [[60]]
     cluster.same(db)
+    assert cluster.followers()[0].sql(db, "SELECT count(*) FROM t") == [[60]]
 
 
 def test_an_import_does_not_replace_an_existing_database(cluster, db, tmp_path):
@@ -335,7 +336,7 @@ def test_a_large_import_does_not_block_other_commits(cluster, db, tmp_path, meas
     cluster.create(busy, *LOG_SCHEMA)
     path = make(tmp_path / "a.db", *[FILL] * 300)
     node = cluster.followers()[0]
-    with cluster.writing(busy, *cluster.nodes, timeout=20) as writers:
+    with cluster.writing(busy, *cluster.nodes, timeout=20 * TIMEOUT_FACTOR) as writers:
         importing(cluster, path, db, node, deadline=120)
     assert not any(writer.failures() for writer in writers)
     cluster.check_log(busy, writers)

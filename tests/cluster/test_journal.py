@@ -6,6 +6,7 @@ from contextlib import closing
 import pytest
 
 from harness import LOG_SCHEMA, SqlError, shell, wait_for
+from harness.processes import TIMEOUT_FACTOR
 
 MODES = ["delete", "truncate", "persist"]
 FILL = "INSERT INTO t SELECT randomblob(3000) FROM pragma_function_list LIMIT 60"
@@ -13,7 +14,8 @@ FILL = "INSERT INTO t SELECT randomblob(3000) FROM pragma_function_list LIMIT 60
 
 @pytest.fixture(scope="module")
 def settings():
-    return {"journal: wal": "journal: any"}
+    """A busy machine can reach the default of unlink_timeout, which fails a COMMIT with a rollback journal."""
+    return {"journal: wal": "journal: any", "unlink_timeout: 2s": "unlink_timeout: 15s"}
 
 
 @pytest.fixture(params=MODES)
@@ -239,19 +241,19 @@ def test_the_page_size_changes_with_open_connections(cluster, db, way, tmp_path)
     """The other nodes have open connections in WAL mode."""
     cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)", FILL)
     node, other = cluster.followers()
-    rows = 60
+    rows, busy = 60, 5 * TIMEOUT_FACTOR
     with other.client(db) as reader, cluster.leader().client(db) as writer:
         for size in (8192, 512, 65536):
             node.barrier()
             assert reader.one("SELECT count(*) FROM t") == rows
-            with closing(sqlite3.connect(node.db(db), isolation_level=None)) as client:
+            with closing(sqlite3.connect(node.db(db), busy, isolation_level=None)) as client:
                 assert client.execute("PRAGMA journal_mode = delete").fetchone() == ("delete",)
                 if way == "VACUUM":
                     client.execute(f"PRAGMA page_size = {size}")
                     client.execute("VACUUM")
                 else:
                     copy = tmp_path / f"{size}.db"
-                    with closing(sqlite3.connect(copy, isolation_level=None)) as source:
+                    with closing(sqlite3.connect(copy, busy, isolation_level=None)) as source:
                         source.execute(f"PRAGMA page_size = {size}")
                         source.execute(f"ATTACH '{node.db(db)}' AS old")
                         source.execute("CREATE TABLE t AS SELECT * FROM old.t")
@@ -277,7 +279,8 @@ def test_a_journal_commit_without_a_quorum_times_out_early(cluster, db):
     cluster.create("other.db", "CREATE TABLE t(x)")
     cluster.create(db, "PRAGMA journal_mode = delete", "CREATE TABLE t(x)")
     leader, others = cluster.leader(), cluster.followers()
-    with client_on(leader, db, "delete") as client, leader.changed(write={"commit_timeout": "5m"}):
+    timeouts = {"commit_timeout": "5m", "unlink_timeout": "2s"}
+    with client_on(leader, db, "delete") as client, leader.changed(write=timeouts):
         client.run("BEGIN IMMEDIATE")
         client.run("INSERT INTO t VALUES (1)")
         for node in others:
@@ -308,8 +311,7 @@ def test_a_commit_has_its_true_outcome_after_a_crash(cluster, db):
     """The kernel resends the request that ends the journal to the next daemon, which finds the outcome in the log."""
     cluster.create(db, *LOG_SCHEMA)
     node = cluster.followers()[0]
-    # After this timeout the outcome of a COMMIT is open, and a busy machine can reach the default.
-    with node.changed(write={"unlink_timeout": "15s"}), cluster.writing(db, node) as (writer,):
+    with cluster.writing(db, node) as (writer,):
         for _ in range(15):
             cluster.kill(node)
             cluster.restart(node)

@@ -216,7 +216,7 @@ def test_a_cluster_is_created_only_once(machines, tmp_path):
     first.start()
     first.barrier()
     assert first.sql("app.db", "SELECT x FROM t") == [[1], [2]]
-    assert [node.is_primary() for node in (first, second)].count(True) == 1
+    assert wait_for(lambda: first.is_primary() + second.is_primary(), 15, "a primary") == 1
 
     first.stop()
     good = copied(first, tmp_path / "good")

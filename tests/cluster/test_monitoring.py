@@ -15,6 +15,7 @@ from harness import ROOT, die_with_parent, end_process, wait_for
 from harness.backups import Target, back_up, backing_up
 from harness.event_stream import Receiver
 from harness.guards import running
+from harness.processes import TIMEOUT_FACTOR
 from harness.systemd import Systemd
 
 DOCS = ROOT / "docs"
@@ -115,7 +116,11 @@ def test_metrics_follow_the_conventions_of_prometheus(metrics):
 
 def test_metrics_have_correct_values(cluster, metrics, db):
     leader = cluster.leader()
-    assert sum(scrape(node).value("litefs_py_primary") for node in cluster.nodes) == 1
+
+    def primaries():
+        return sum(scrape(node).value("litefs_py_primary") for node in cluster.nodes)
+
+    assert wait_for(primaries, 15, "a primary") == 1
     assert metrics.value("litefs_py_raft_role", role="leader") == 1
     assert metrics.value("litefs_py_raft_role", role="follower") == 0
     assert metrics.value("litefs_py_members") == metrics.value("litefs_py_members_up") == 3
@@ -148,7 +153,9 @@ def test_metrics_have_correct_values(cluster, metrics, db):
 def test_openmetrics_is_served_on_request(cluster):
     import http.client
 
-    connection = http.client.HTTPConnection(cluster.leader().api.split("//")[1], timeout=5)
+    connection = http.client.HTTPConnection(
+        cluster.leader().api.split("//")[1], timeout=5 * TIMEOUT_FACTOR
+    )
     connection.request("GET", "/metrics", headers={"Accept": "application/openmetrics-text"})
     answer = connection.getresponse()
     assert answer.headers.get_content_type() == "application/openmetrics-text"

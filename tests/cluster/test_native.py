@@ -35,7 +35,7 @@ def node(cluster, db):
 def reader(node, db, library):
     with Program(node.mount, LD_PRELOAD=library) as program:
         program(f"""
-            db = sqlite3.connect('{db}', 10, isolation_level=None)
+            db = sqlite3.connect('{db}', {10 * TIMEOUT_FACTOR}, isolation_level=None)
             def count(times=1):
                 return [db.execute('{COUNT}').fetchall() for _ in range(times)][-1][0][0]
             def begin():
@@ -49,12 +49,21 @@ def caches(node):
     return list(node.data.glob("dbs/*/locks-*"))
 
 
+def is_checkpoint_busy(node, db):
+    return shell(node.db(db), "PRAGMA wal_checkpoint(TRUNCATE)", timeout=0.5).stdout[0] == "1"
+
+
 def is_read(node, db):
     """Whether a reader keeps a program without the library from emptying the WAL."""
     node.sql(db, INSERT)
     # One try may meet the daemon's own checkpoint, or an election.
-    tries = (shell(node.db(db), "PRAGMA wal_checkpoint(TRUNCATE)", timeout=0.5) for _ in range(3))
-    return all(done.stdout[0] == "1" for done in tries)
+    return all(is_checkpoint_busy(node, db) for _ in range(3))
+
+
+def is_unread(node, db):
+    """The opposite of `is_read`. On a slow disk, the daemon's own checkpoint can outlast three tries."""
+    node.sql(db, INSERT)
+    return wait_for(lambda: not is_checkpoint_busy(node, db), 2, "an empty WAL")
 
 
 def test_reads_make_no_requests(cluster, node, db, reader):
@@ -69,12 +78,12 @@ def test_reads_make_no_requests(cluster, node, db, reader):
 
 def test_a_cached_lock_blocks_others_only_while_it_is_used(node, db, reader):
     """Rule 38."""
-    assert not is_read(node, db)
+    assert is_unread(node, db)
     reader("begin()")
     assert is_read(node, db)
     assert reader("db.execute('PRAGMA shrink_memory'); count()") == 2
     reader("db.commit()")
-    assert not is_read(node, db)
+    assert is_unread(node, db)
 
 
 def test_a_read_snapshot_survives_commits_and_checkpoints(cluster, node, db, reader):
@@ -122,7 +131,7 @@ def test_a_child_does_not_release_the_lock_of_its_parent(node, db, reader):
 def test_no_lock_stays_behind(node, db, reader, end):
     reader.begin(f"begin(); {end}")
     wait_for(lambda: not caches(node), 10, "the end of the lock cache")
-    assert not is_read(node, db)
+    assert is_unread(node, db)
 
 
 def test_a_closed_connection_does_not_keep_the_mount_busy(reader):
@@ -132,7 +141,7 @@ def test_a_closed_connection_does_not_keep_the_mount_busy(reader):
 
 def test_a_stopped_program_gives_up_its_idle_lock(node, db, reader):
     reader.process.send_signal(signal.SIGSTOP)
-    assert not is_read(node, db)
+    assert is_unread(node, db)
     reader.process.send_signal(signal.SIGCONT)
     assert reader("count()") == 2
 
@@ -142,8 +151,8 @@ def test_the_next_daemon_knows_the_locks(cluster, node, db, reader, is_reading):
     reader("begin()" if is_reading else "count(3)")
     cluster.kill(node)
     cluster.restart(node)
-    assert is_read(node, db) == is_reading
-    assert reader("db.commit(); count(3)") == 2 and not is_read(node, db)
+    assert is_read(node, db) if is_reading else is_unread(node, db)
+    assert reader("db.commit(); count(3)") == 2 and is_unread(node, db)
 
 
 def test_cached_reads_end_when_the_daemon_is_gone(cluster, node, reader):

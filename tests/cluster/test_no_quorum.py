@@ -3,6 +3,7 @@
 import pytest
 
 from harness import LOG_SCHEMA, SqlError, wait_for
+from harness.processes import TIMEOUT_FACTOR
 
 
 @pytest.fixture
@@ -33,7 +34,7 @@ def test_reads_continue_and_writes_are_busy(cluster, db, alone):
     assert alone.ask("/read-only")[0] == 200
     assert alone.ask("/liveness")[0] == 200
     assert alone.ask("/replica?lag=100")[0] == 503
-    assert alone.ask("/barrier?timeout=1s", "POST", timeout=5)[0] == 503
+    assert alone.ask("/barrier?timeout=1s", "POST", timeout=5 * TIMEOUT_FACTOR)[0] == 503
 
 
 @pytest.mark.parametrize("leads", [True, False])
@@ -42,8 +43,9 @@ def test_the_last_writer_also_gets_busy(cluster, db, leads):
     on any node, while a COMMIT without a quorum would have an unknown outcome."""
     cluster.create(db, "PRAGMA journal_mode = wal", *LOG_SCHEMA)
     left = cluster.leader() if leads else cluster.followers()[0]
-    with left.client(db, timeout=1) as client:
+    with left.client(db) as client:
         client.run("INSERT INTO log VALUES ('a', 1)")
+        client.run("PRAGMA busy_timeout = 1000")
         for node in cluster.nodes:
             if node is not left:
                 cluster.kill(node)
@@ -63,14 +65,14 @@ def test_the_last_writer_also_gets_busy(cluster, db, leads):
         assert client.run("SELECT who, k FROM log") == [["a", 1]]
     assert left.ask("/cluster")[1]["indeterminate"] == []
     cluster.heal()
-    cluster.running()[0].sql(db, "INSERT INTO log VALUES ('c', 1)", timeout=10)
+    cluster.running()[0].sql(db, "INSERT INTO log VALUES ('c', 1)", timeout=10 * TIMEOUT_FACTOR)
     cluster.same(db)
 
 
 def test_writes_resume_when_one_node_returns(cluster, db, alone):
     """converges: two of three nodes resume writing without an operator."""
     back = next(node for node in cluster.nodes if node.killed)
-    with alone.client(db, timeout=60) as client:
+    with alone.client(db, timeout=60 * TIMEOUT_FACTOR) as client:
         client.start(sql="INSERT INTO log VALUES ('b', 1)", args=[])
         cluster.restart(back)
         client.finish()

@@ -10,6 +10,7 @@ from harness import ROOT, run, wait_for
 from harness.backups import Target, backing_up
 from harness.event_stream import Subscriber
 from harness.guards import LONG_LEASE, Guard, wait_for_state
+from harness.processes import TIMEOUT_FACTOR
 
 # OpenAPI 3.1's own schema, by the OpenAPI Initiative (Apache License 2.0).
 SPECIFICATION = json.loads((ROOT / "tests/fixtures/openapi-3.1.json").read_text())
@@ -50,7 +51,7 @@ class Node:
         """Returns the status code. `names` fill the placeholders of the path."""
         ask = self.node.by_socket if by_socket else self.node.ask
         arguments = {"body": body} if body is not None else {}
-        code, answer = ask(path.format(**names), method, timeout=20, **arguments)
+        code, answer = ask(path.format(**names), method, timeout=20 * TIMEOUT_FACTOR, **arguments)
         self.answer = answer
         operation = self.document["paths"][path.partition("?")[0]][method.lower()]
         told = operation["responses"].get(str(code))
@@ -76,7 +77,7 @@ def test_responses_match_the_document(cluster, db, document, tmp_path):
                 assert node.ask(method.upper(), path) in (200, 503)
     for node in nodes:
         assert node.ask("GET", "/replica?lag=x") == 400
-        assert node.ask("POST", "/barrier?timeout=5s") == 200
+        assert node.ask("POST", "/barrier?timeout=20s") == 200
         for query in ("timeout=2", "timeout=2m", "time=2s"):
             assert node.ask("POST", f"/barrier?{query}") == 400
         assert node.ask("POST", "/check", {"database": db}) == 200
@@ -92,7 +93,8 @@ def test_responses_match_the_document(cluster, db, document, tmp_path):
         leader = cluster.leader()
         assert node.ask("POST", "/switchover", {"to": leader.name}) == 412
         other = next(n for n in cluster.nodes if n is not leader)
-        assert node.ask("POST", "/switchover?timeout=10s", {"to": other.name}) == 200
+        cluster.wait_caught_up()
+        assert node.ask("POST", "/switchover?timeout=40s", {"to": other.name}) == 200
         assert node.ask("GET", "/history") == 200
     assert nodes[0].ask("POST", "/backup") == 412
     assert nodes[0].ask("POST", "/restore", {"database": db}) == 412

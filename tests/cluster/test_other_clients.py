@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from harness import LOG_SCHEMA, SqlError, Writer, run, wait_for
+from harness import LOG_SCHEMA, SqlError, Writer, end_process, run, wait_for
 
 SHIM = Path(__file__).with_name("ofd_locks.c")
 ROWS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 500)"
@@ -81,7 +81,7 @@ def test_an_ofd_lock_ends_with_its_program(cluster, db, library, monkeypatch):
     client.run("BEGIN IMMEDIATE")
     client.run("INSERT INTO log VALUES ('half', 1)")
     client.process.send_signal(signal.SIGKILL)
-    client.process.wait(10)
+    end_process(client.process, 10)
     for other in cluster.nodes:
         other.sql(db, f"INSERT INTO log VALUES ('{other.name}', 1)")
     cluster.same(db)
@@ -111,11 +111,12 @@ def test_a_program_that_waits_for_a_lock_can_be_ended(cluster, db):
         assert started.stdout.readline() == "asks\n"
         return started
 
-    holder, waiting, ended = waiter(), waiter(), waiter()
+    holder = waiter()
+    assert holder.stdout.readline() == "has it\n"
+    waiting, ended = waiter(), waiter()
     try:
-        assert holder.stdout.readline() == "has it\n"
         ended.terminate()
-        assert ended.wait(5) == -signal.SIGTERM
+        assert end_process(ended, 5) == -signal.SIGTERM
         assert waiting.poll() is None
         holder.stdin.close()
         assert waiting.stdout.readline() == "has it\n"

@@ -10,10 +10,13 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from test_exclusive_use import KINDS
 
-from harness import LOG_SCHEMA, SqlError, Writer, wait_for
+from harness import LOG_SCHEMA, SqlError, Writer, end_process, wait_for
+from harness.processes import TIMEOUT_FACTOR
 
 ROLLBACK_MODES = ["delete", "truncate", "persist"]
 RESTARTS = 10
+# The busy timeout of a program that waits for a lock while a daemon restarts.
+PATIENT = 30 * TIMEOUT_FACTOR
 # The other nodes wait at least so long for a crashed daemon that held the write lock.
 LOCK_KEPT_SECONDS = 0.4
 
@@ -23,7 +26,8 @@ ROWS = 3
 
 @pytest.fixture(scope="module")
 def settings():
-    return {"journal: wal": "journal: any"}
+    """A busy machine can reach the default of unlink_timeout, which fails a COMMIT with a rollback journal."""
+    return {"journal: wal": "journal: any", "unlink_timeout: 2s": "unlink_timeout: 15s"}
 
 
 def in_order(cluster, node):
@@ -113,7 +117,7 @@ def test_a_read_transaction_survives(cluster, restart, node, db):
 
 def test_a_write_transaction_survives(cluster, restart, node, db):
     make(cluster, db)
-    with node.client(db) as writer, node.client(db) as waiting:
+    with node.client(db) as writer, node.client(db, PATIENT) as waiting:
         writer.run("BEGIN IMMEDIATE")
         writer.run("INSERT INTO t VALUES ('before')")
         waiting.start(sql="INSERT INTO t VALUES ('waited')")
@@ -131,7 +135,11 @@ def test_a_transaction_survives_a_crash_of_the_leader(cluster, db, is_late):
     daemon returns too late, they go first, and the transaction fails."""
     make(cluster, db)
     node, other = cluster.leader(), cluster.followers()[0]
-    with ThreadPoolExecutor() as pool, node.client(db) as writer, other.client(db) as waiting:
+    with (
+        ThreadPoolExecutor() as pool,
+        node.client(db) as writer,
+        other.client(db, PATIENT) as waiting,
+    ):
         writer.run("BEGIN IMMEDIATE")
         writer.run("INSERT INTO t VALUES ('before')")
         waiting.start(sql="INSERT INTO t VALUES ('waited')")
@@ -202,7 +210,7 @@ def test_a_restart_waits_for_a_rollback_journal(cluster, node, db, mode):
         restarting = cluster.restarting(node)
         writer.run("INSERT INTO t VALUES ('meanwhile')")
         writer.run("COMMIT")
-        assert restarting.wait(30) == 0
+        assert end_process(restarting) == 0
         cluster.has_restarted(node)
         assert count(writer) == ROWS + 2
     cluster.same(db)
@@ -264,7 +272,7 @@ def test_many_restarts_under_load(cluster, restart, node, db, tmp_path, mode):
     leads = node is cluster.leader()
     cluster.create(db, f"PRAGMA journal_mode={mode}", *LOG_SCHEMA)
     writers = [
-        Writer(one.db(db), one.name, tmp_path / one.name, timeout=30) for one in cluster.nodes
+        Writer(one.db(db), one.name, tmp_path / one.name, timeout=PATIENT) for one in cluster.nodes
     ]
     crashes = RESTARTS * (restart is after_a_crash)
     try:
@@ -306,7 +314,7 @@ def test_a_commit_in_flight_is_answered_with_its_outcome(cluster, db):
             expected = ROWS + 1
         except SqlError:
             expected = ROWS
-        assert restarting.wait(60) == 0
+        assert end_process(restarting, 60) == 0
         cluster.has_restarted(node)
         assert count(writer) == expected
         writer.run("INSERT INTO t VALUES ('then')")

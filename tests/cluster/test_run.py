@@ -215,7 +215,7 @@ def test_other_nodes_read_the_directory_and_cannot_write_it(cluster, app):
             other.sql(f"{name}/counts.db", "DELETE FROM counts")
         with pytest.raises(SqlError, match="locked"):
             early.run("INSERT INTO t VALUES (1)")
-        assert f"belongs to the application {name}" in other.log()
+        other.wait_for_log(f"belongs to the application {name}")
         program(f"write('{name}-beside', 'x')")
         app.steer("stop")
         other.barrier()

@@ -9,6 +9,7 @@ import time
 import pytest
 
 from harness import LOG_SCHEMA, SqlError, die_with_parent, is_alive, run, shell, wait_for
+from harness.processes import TIMEOUT_FACTOR
 
 COUNT = ("PRAGMA journal_mode = wal", "CREATE TABLE c(n)", "INSERT INTO c VALUES (0)")
 TICK = "UPDATE c SET n = n + 1"
@@ -32,7 +33,7 @@ def test_a_lock_holder_that_was_frozen_cannot_commit(cluster, db, touched):
         if touched:
             app.run(TICK)
         cluster.pause(frozen)
-        leader.sql(db, TICK, timeout=25)
+        leader.sql(db, TICK, timeout=25 * TIMEOUT_FACTOR)
         cluster.resume(frozen)
         committed = 0
         try:
@@ -68,7 +69,7 @@ def test_a_reader_that_was_frozen_keeps_its_snapshot_and_cannot_write(cluster, d
         app.run("BEGIN")
         assert app.one("SELECT n FROM c") == 0
         cluster.pause(frozen)
-        leader.sql(db, TICK, timeout=25)
+        leader.sql(db, TICK, timeout=25 * TIMEOUT_FACTOR)
         cluster.resume(frozen)
         frozen.barrier()
         assert app.one("SELECT n FROM c") == 0
@@ -93,7 +94,7 @@ def test_a_commit_on_a_deposed_leader_counts_at_most_once(cluster, db):
             app.run(TICK)
             app.start(sql="COMMIT", args=[])
             cluster.pause(leader)
-            other.sql(db, TICK, timeout=25)
+            other.sql(db, TICK, timeout=25 * TIMEOUT_FACTOR)
             cluster.resume(leader)
             try:
                 app.finish()
@@ -186,6 +187,7 @@ def test_nodes_restart_after_a_purge_and_a_deletion(cluster, db):
     cluster.start()
     cluster.same(other)
     for node in cluster.nodes:
+        node.barrier()
         assert gone not in node.databases()
     cluster.leader().sql(gone, "CREATE TABLE t(y)", "INSERT INTO t VALUES ('anew')")
     cluster.same(gone)
@@ -236,8 +238,8 @@ def test_ofd_locks_end_with_their_file(cluster, db):
             assert failed.value.busy
             app.kill()
             app.wait(20)
-            other.sql(db, TICK, timeout=10)
-            node.sql(db, TICK, timeout=10)
+            other.sql(db, TICK, timeout=10 * TIMEOUT_FACTOR)
+            node.sql(db, TICK, timeout=10 * TIMEOUT_FACTOR)
     finally:
         app.kill()
     cluster.same(db)
@@ -268,7 +270,7 @@ def test_an_idle_holder_does_not_stop_its_node(cluster, db):
     with frozen.client(db) as app:
         app.run("BEGIN IMMEDIATE")
         cluster.pause(frozen)
-        leader.sql(db, TICK, timeout=25)
+        leader.sql(db, TICK, timeout=25 * TIMEOUT_FACTOR)
         cluster.resume(frozen)
         written = 0.0
 
@@ -282,7 +284,7 @@ def test_an_idle_holder_does_not_stop_its_node(cluster, db):
                     leader.sql(
                         f"other-{db}",
                         "INSERT INTO t SELECT randomblob(9000) FROM pragma_function_list LIMIT 90",
-                        timeout=25,
+                        timeout=25 * TIMEOUT_FACTOR,
                     )
             return "trying again to purge the log" in frozen.log()
 
@@ -309,7 +311,7 @@ def test_a_snapshot_is_installed_while_connections_are_open(cluster, db):
         for _ in range(10):
             leader.sql(
                 db, "INSERT INTO t SELECT randomblob(9000) FROM pragma_function_list LIMIT 90",
-                timeout=25,
+                timeout=25 * TIMEOUT_FACTOR,
             )  # fmt: skip
         cluster.resume(frozen)
         cluster.settle(db)
@@ -404,7 +406,9 @@ def test_a_savepoint_rolled_back_after_a_spill_is_replicated(cluster, db):
             app.run(f"INSERT INTO done VALUES ({n})")
             app.run("COMMIT")
             # Another node writes on top of what it has received.
-            cluster.leader().sql(db, "INSERT INTO t(x) VALUES ('elsewhere')", timeout=10)
+            cluster.leader().sql(
+                db, "INSERT INTO t(x) VALUES ('elsewhere')", timeout=10 * TIMEOUT_FACTOR
+            )
     cluster.same(db)
     count = "SELECT count(DISTINCT n) FROM done"
     for each in cluster.nodes:

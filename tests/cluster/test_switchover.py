@@ -53,8 +53,7 @@ def test_a_switchover_to_a_lagging_node_fails(cluster, asked, db):
     refused(cluster, node, target.name)
     node.sql(db, "INSERT INTO t VALUES (2)")
     cluster.resume(target)
-    leader = cluster.leader()
-    wait_for(lambda: reachable(leader, target), 20, "the leader to see it again")
+    cluster.wait_caught_up()
     code, body = node.by_socket("/switchover?timeout=20s", "POST", {"to": target.name}, timeout=30)
     assert code == 200, body
     wait_for(target.is_primary, 10, "it to lead")

@@ -10,6 +10,7 @@ import time
 from contextlib import contextmanager
 
 from harness import die_with_parent, end_process, shell, wait_for
+from harness.processes import TIMEOUT_FACTOR
 
 
 @contextmanager
@@ -35,12 +36,13 @@ def interrupt(process):
 def test_watch_redraws_on_a_terminal(cluster, db):
     cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
     main, terminal = pty.openpty()
-    with cluster.followers()[0].client(db) as client:
+    holder = cluster.followers()[0]
+    with holder.client(db) as client:
         client.run("BEGIN IMMEDIATE")
         with watching(cluster, terminal) as process:
             os.close(terminal)
             text = ""
-            end = time.monotonic() + 20
+            end = time.monotonic() + 20 * TIMEOUT_FACTOR
             while text.count("\x1b[H") < 3 and time.monotonic() < end:
                 if select.select([main], [], [], 1)[0]:
                     text += os.read(main, 65536).decode()
@@ -60,8 +62,7 @@ def test_watch_redraws_on_a_terminal(cluster, db):
         "last change of the leader",
     ):
         assert word in page, page
-    holder = cluster.followers()[0].name
-    assert any(db in line and holder in line for line in page.splitlines()), page
+    assert any(db in line and holder.name in line for line in page.splitlines()), page
 
 
 def test_check_waits_only_once_for_an_unreachable_node(cluster):

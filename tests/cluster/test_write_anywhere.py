@@ -3,6 +3,7 @@
 import pytest
 
 from harness import LOG_SCHEMA, SqlError, wait_for
+from harness.processes import TIMEOUT_FACTOR
 
 TICK = "UPDATE counter SET n = n + 1"
 
@@ -31,7 +32,7 @@ def test_identical_statements_on_all_nodes_each_count(cluster, db):
 def test_several_applications_on_each_node(cluster, db):
     """This uses the local queue and the cluster's queue together (Rule 15: a recall goes before local waiters)."""
     cluster.create(db, *LOG_SCHEMA)
-    with cluster.writing(db, *cluster.nodes * 2, timeout=15) as writers:
+    with cluster.writing(db, *cluster.nodes * 2, timeout=15 * TIMEOUT_FACTOR) as writers:
         wait_for(lambda: all(len(w.acknowledged()) >= 10 for w in writers), 30, "progress of each")
     assert [w.failures() for w in writers] == [[]] * 6
     cluster.check_log(db, writers)
