@@ -147,7 +147,7 @@ def test_many_databases(cluster):
 
 @pytest.mark.parametrize("size", [512, 1024, 8192, 65536])
 def test_page_sizes(cluster, db, size):
-    cluster.nodes[0].sql(db, f"PRAGMA page_size = {size}", "CREATE TABLE t(x)")
+    cluster.create(db, f"PRAGMA page_size = {size}", "CREATE TABLE t(x)", on=cluster.nodes[0])
     for node in cluster.nodes:
         node.sql(
             db, "INSERT INTO t VALUES (zeroblob(100000))", "UPDATE t SET x = randomblob(70000)"

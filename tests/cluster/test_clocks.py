@@ -96,6 +96,8 @@ def test_clock_skew_is_reported_and_the_cluster_keeps_working(three, library, tm
     assert not warned(second, "n1") and not warned(first, "n2")
 
     first.sql("app.db", *LOG_SCHEMA)
+    for node in three:
+        node.barrier()
     writers = [Writer(node.db("app.db"), node.name, tmp_path / f"w-{node.name}") for node in three]
     wait_for(lambda: all(len(writer.acknowledged()) > 20 for writer in writers), 30, "rows of all")
     # The node with the wrong clock can lead too. It then warns about the clocks of the others.

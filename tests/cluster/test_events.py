@@ -59,7 +59,13 @@ def test_no_event_is_lost_when_the_leader_dies(cluster, db):
         writer.sql(db, *[ROW] * 20)
         assert subscriber.problems({db: writer.position(db)}) == []
         assert len(txids(subscriber)) >= 40
-        assert subscriber.of("leader")[-1]["leader"] == cluster.leader().name
+
+        def names_the_leader():
+            return [one["leader"] for one in subscriber.of("leader")[-1:]] == [
+                cluster.leader().name
+            ]
+
+        wait_for(names_the_leader, 30, "the new leader")
 
         def unreachable():
             return subscriber.of("health")[-1]["unreachable"]

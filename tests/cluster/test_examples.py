@@ -22,6 +22,7 @@ import yaml
 from harness import PROGRAM, ROOT, end_process, run, wait_for
 from harness.manual import PAGES, blocks, inline
 from harness.places import three_places
+from harness.processes import TIMEOUT_FACTOR
 
 sys.path.append(str(ROOT / "tests" / "released"))
 from offer import commands  # noqa: E402
@@ -83,6 +84,7 @@ MEANT = {"ID": "app.db-1-1764300000", "FILE": "out.db"}
 RUNS_ON = re.compile(r"(litefs-py node|systemctl start litefs-py)$|\S*litefs-py dev --dir \S+$")
 # This machine does not have LiteFS's own service.
 NOT_HERE = "systemctl stop litefs"
+SQLITE = f"sqlite3 -cmd '.timeout {int(5000 * TIMEOUT_FACTOR)}'"
 
 
 def begins(block, known):
@@ -184,7 +186,7 @@ def test_the_backup_page_runs_from_top_to_bottom(cluster):
     """The last block of the page is for a new machine, after all three are lost."""
     *blocks, last = [one for one in BLOCKS if one.page == BACKUP and is_typed(one)]
     n1 = cluster["n1"]
-    shell = "sqlite3 -cmd '.timeout 5000' /litefs/app.db"
+    shell = f"{SQLITE} /litefs/app.db"
     n1.sh(f"{shell} 'create table orders(x); insert into orders values (7)'")
     for block in blocks:
         type_in(n1, block.text)
@@ -215,12 +217,12 @@ def test_the_failover_page_runs(cluster):
 
 def test_a_rolling_restart_fails_no_statement(cluster):
     """docs/upgrades.md: one node after the other."""
-    cluster["n1"].sh("sqlite3 -cmd '.timeout 5000' /litefs/rolling.db 'create table t(node)'")
+    cluster["n1"].sh(f"{SQLITE} /litefs/rolling.db 'create table t(node)'")
     for place in cluster.values():
         other = next(one for one in cluster.values() if one is not place)
         assert place.stop() == 0
         insert = f'insert into t values ("{place.name}")'
-        other.sh(f"sqlite3 -cmd '.timeout 5000' /litefs/rolling.db '{insert}'")
+        other.sh(f"{SQLITE} /litefs/rolling.db '{insert}'")
         place.start()
     cluster["n3"].sh("litefs-py barrier")
     rows = cluster["n3"].sh("sqlite3 /litefs/rolling.db 'select node from t'").stdout.split()

@@ -228,10 +228,11 @@ def test_a_partitioned_lock_holder_cannot_commit(cluster, db, begin):
     """Other nodes write meanwhile. The holder's transactions fail, and reach no node."""
     started(cluster, db)
     node, other = cluster.followers()
-    with node.client(db, timeout=1) as client:
+    with node.client(db) as client:
         for statement in begin:
             client.run(statement)
         client.run("INSERT INTO t VALUES (1)")
+        client.run("PRAGMA busy_timeout = 1000")
         cluster.pause(node)
         wait_for(lambda: tries(other, db, "INSERT INTO t VALUES (2)"), 30, "a write elsewhere")
         cluster.resume(node)

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from harness import LOG_SCHEMA, LONG, Writer, spawn, wait_for
+from harness.processes import TIMEOUT_FACTOR
 
 
 def go_on(writers, moment, rows=20):
@@ -151,7 +152,7 @@ def test_a_killed_application_releases_its_locks(cluster, db):
         wait_for(lambda w=writer, n=number: len(w.acknowledged()) > n % 7, what="some rows")
         writer.kill()
         writers.append(writer)
-        with cluster.nodes[(number + 1) % 3].client(db, timeout=3) as client:
+        with cluster.nodes[(number + 1) % 3].client(db, timeout=3 * TIMEOUT_FACTOR) as client:
             client.run("INSERT INTO log VALUES ('check', ?)", number)
     cluster.check_log(db, writers)
 
@@ -159,14 +160,15 @@ def test_a_killed_application_releases_its_locks(cluster, db):
 def test_the_open_transaction_of_a_killed_application_is_discarded(cluster, db):
     """The transaction has spilled pages. Its lock is released at once."""
     cluster.create(db, *LOG_SCHEMA)
+    soon = 2 * TIMEOUT_FACTOR
     for node, other in zip(cluster.nodes, cluster.nodes[1:] + cluster.nodes[:1], strict=True):
         client = node.client(db)
         client.run("PRAGMA cache_size = 5")
         client.run("BEGIN IMMEDIATE")
         client.run("INSERT INTO log SELECT hex(randomblob(500)), rowid FROM pragma_function_list")
         client.kill()
-        other.sql(db, "INSERT INTO log VALUES ('after', (SELECT count(*) FROM log))", timeout=2)
-        node.sql(db, "INSERT INTO log VALUES ('here', (SELECT count(*) FROM log))", timeout=2)
+        other.sql(db, "INSERT INTO log VALUES ('after', (SELECT count(*) FROM log))", timeout=soon)
+        node.sql(db, "INSERT INTO log VALUES ('here', (SELECT count(*) FROM log))", timeout=soon)
     cluster.check_log(db, [])
     assert cluster.nodes[0].sql(db, "SELECT n FROM counter") == [[6]]
 

@@ -41,6 +41,8 @@ def three(tmp_path_factory):
 def db(request, three):
     name = f"{request.node.name.translate(str.maketrans('[]', '--'))}.db"
     three[0].sql(name, *LOG_SCHEMA)
+    for node in three:
+        node.barrier()
     return name
 
 
@@ -178,12 +180,17 @@ def test_a_node_that_cannot_store_a_transaction_reports_lag(three, db):
     other = next(each for each in three if each is not node)
     wait_for(node.is_ready, 30, "it follows")
     before = len(node.log())
+
+    def is_behind():
+        """A node is also not ready during an election."""
+        code, answer = node.ask("/readiness")
+        return code == 503 and "behind its leader" in answer["reason"]
+
     with full(node):
         other.sql(db, "INSERT INTO log VALUES (randomblob(3000000), 1)")
-        wait_for(lambda: has_ended(node) or not node.is_ready(), 20, "that it is behind")
+        wait_for(lambda: has_ended(node) or is_behind(), 20, "that it is behind")
         if node.process.poll() is None:
             assert node.ask("/replica?lag=1s")[0] == 503
-            assert "behind its leader" in node.ask("/readiness")[1]["reason"]
             told = "does not follow its leader"
             wait_for(lambda: told in node.log()[before:], 10, "a line")
             assert "is full" in node.log()[before:]
