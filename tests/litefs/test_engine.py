@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from harness import LOG_SCHEMA, is_alive, run, wait_for
+from harness.processes import TIMEOUT_FACTOR
 
 # The number of rounds under load. `make torture` runs more.
 ROUNDS = int(os.environ.get("LITEFS_PY_ROUNDS", "6"))
@@ -223,7 +224,7 @@ def test_without_a_majority_nobody_writes(cluster, db):
         cluster.pause(node)
     began = time.time()
     wait_for(lambda: not leader.info().get("isPrimary"), 10, "the end of the primary")
-    assert time.time() - began < 5
+    assert time.time() - began < 4 + TIMEOUT_FACTOR
     for node in cluster.followers_of(leader):
         cluster.resume(node)
     cluster.heal()
@@ -234,13 +235,16 @@ def test_without_a_majority_nobody_writes(cluster, db):
 def test_diverged_data_is_set_aside(cluster, db, tmp_path):
     """nothing-discarded: what only the old primary had is kept before LiteFS overwrites it."""
     leader, others = cluster.leader(), cluster.followers()
-    for node in others:
-        cluster.pause(node)
-    leader.sql(db, "INSERT INTO log VALUES ('only here', 1)")
+    with leader.client(db) as client:
+        # The client starts before the pause, because the lease ends soon after it.
+        client.run("SELECT count(*) FROM log")
+        for node in others:
+            cluster.pause(node)
+            # Otherwise its LiteFS would still find the transaction in its socket.
+            cluster.kill_litefs(node)
+        client.run("INSERT INTO log VALUES ('only here', 1)")
+        client.close()
     kept = leader.position(db)
-    for node in others:
-        # Otherwise its LiteFS would still find the transaction in its socket.
-        cluster.kill_litefs(node)
     cluster.kill(leader)
     for node in others:
         cluster.resume(node)
@@ -389,7 +393,7 @@ def test_an_application_is_run(make_cluster, tmp_path):
     try:
         wait_for(lambda: log.exists() and log.read_text(), 30, "the application")
         daemon.terminate()
-        assert daemon.wait(30) == 0
+        assert daemon.wait(30 * TIMEOUT_FACTOR) == 0
         assert log.read_text() == 'a  b c "d"\nstopped\n'
         # When the application exits by itself, the node exits with the same code.
         config.write_text(text.replace("exec: []", 'exec: [sh, -c, "exit 5"]'))

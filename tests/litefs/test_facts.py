@@ -170,11 +170,11 @@ def test_a_node_with_other_transactions_is_overwritten_silently(three):
     with one.open("a.db") as db:
         db.execute("INSERT INTO t VALUES ('lost')")
     one.stop(signal.SIGKILL)
+    consul.answer = only("n2")
     with consul.lock:
         consul.sessions.clear()
         consul.holder = None
         consul.values.pop("litefs/primary", None)
-    consul.answer = only("n2")
     two.start().primary(20)
     for number in range(3):
         with two.open("a.db") as db:

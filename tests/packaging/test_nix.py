@@ -13,6 +13,7 @@ import pytest
 from conftest import ROOT, SCENARIOS, named_nixpkgs, need
 
 from harness import PROGRAM, run
+from harness.processes import TIMEOUT_FACTOR
 
 sys.path.insert(0, str(ROOT / "tests" / "scripts"))
 import nix_options  # noqa: E402
@@ -63,7 +64,7 @@ def nix(*arguments, timeout=120):
         ["nix-instantiate", *arguments],
         capture_output=True,
         text=True,
-        timeout=timeout,
+        timeout=timeout * TIMEOUT_FACTOR,
         env={**os.environ, "NIX_REMOTE": "local"},
     )
 

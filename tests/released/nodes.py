@@ -12,6 +12,7 @@ import sys
 from pathlib import Path
 
 from harness import wait_for
+from harness.processes import TIMEOUT_FACTOR
 
 HERE = Path(__file__).resolve().parent
 FOLDERS = ["etc/litefs-py", "var/lib/litefs-py"]
@@ -71,8 +72,10 @@ litefs-py run web --data /litefs/web --lease 1m -- sh -c 'echo $LITEFS_PY_APP_EP
 
 
 def sql(place, name, text):
+    busy_ms = int(10_000 * TIMEOUT_FACTOR)
     place.sh(
-        f"sqlite3 -bail -cmd '.timeout 10000' /litefs/{name} <<'END' >/dev/null\n{text}\nEND", 120
+        f"sqlite3 -bail -cmd '.timeout {busy_ms}' /litefs/{name} <<'END' >/dev/null\n{text}\nEND",
+        120,
     )
 
 

@@ -15,10 +15,13 @@ from harness import DevCluster, die_with_parent
 from harness.api import over, try_request
 from harness.network import Network
 from harness.node import Daemon
+from harness.processes import TIMEOUT_FACTOR
 
 MESH, API = 4321, 8008
 TOKEN = "a-token-of-the-tests"
 FILES = 1024
+# The seconds in which a node accepts a connection, or answers on it.
+TIMEOUT = 5.0 * TIMEOUT_FACTOR
 
 
 def prepare():
@@ -84,13 +87,13 @@ class Fenced(DevCluster):
 
     # From the outside
 
-    def connect(self, node, port, timeout=5.0):
+    def connect(self, node, port, timeout=TIMEOUT):
         """A TCP connection of a stranger to a node."""
         return self.network.call_inside(
             "out", lambda: socket.create_connection((node.address, port), timeout)
         )
 
-    def http(self, node, path, method="GET", token=None, body=None, headers=None, timeout=5.0):
+    def http(self, node, path, method="GET", token=None, body=None, headers=None, timeout=TIMEOUT):
         """A stranger's request to a node; with the token if one is given."""
         headers = dict(headers or {})
         if token:

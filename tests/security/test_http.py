@@ -131,9 +131,7 @@ def test_the_number_of_connections_is_limited(fenced, attack, target):
     assert target.ask("/databases")[0] == 200
     for stream in streams:
         stream.close()
-    began = time.monotonic()
-    while (code := fenced.http(target, "/liveness")[0]) != 200:
-        assert time.monotonic() - began < 10, code
+    wait_for(lambda: fenced.http(target, "/liveness")[0] == 200, 10, "an answer")
 
 
 def test_pipelined_requests_get_backpressure(fenced, attack, target):

@@ -15,6 +15,7 @@ from fenced import MESH
 
 from harness import run
 from harness.certificates import Authority
+from harness.processes import TIMEOUT_FACTOR
 
 # In src/mesh, the timeout is 2 s for a handshake and 10 s for a frame. These limits allow for a busy machine.
 HANDSHAKE, FRAME = 6, 16
@@ -172,7 +173,7 @@ def test_thousands_of_silent_connections_use_bounded_memory(fenced, attack, targ
     """Each connection uses the memory of a handshake for two seconds, and there are at most 512 at once."""
     streams = [fenced.connect(target, MESH) for _ in range(3000)]
     for stream in streams:
-        mesh.until_closed(stream, HANDSHAKE)
+        mesh.until_closed(stream, HANDSHAKE * TIMEOUT_FACTOR)
         stream.close()
 
 
@@ -193,6 +194,7 @@ def test_an_oversized_frame_closes_the_connection(fenced, attack, target, other)
             pass
         assert sent < 1 << 26, f"it took {sent >> 20} MiB"
         assert mesh.until_closed(stream, HANDSHAKE) < HANDSHAKE
+    target.wait_for_log("ended a node's connection")
     told = [line for line in attack.lines(target) if "ended a node's connection" in line]
     assert 1 <= len(told) <= LINES, told
 

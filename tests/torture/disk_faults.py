@@ -12,6 +12,7 @@ from faults import fault, some_node
 from operators import Failed
 
 from harness import isolation
+from harness.processes import TIMEOUT_FACTOR
 
 # Nobody writes to this database, so corruption in it shows only on the disk.
 STILL = "still.db"
@@ -21,7 +22,7 @@ STILL_TABLES = (
     "INSERT INTO still SELECT randomblob(3000) FROM n",
 )
 # Corrupt pages must be found and repaired within this many seconds. A scrub runs every two seconds.
-MENDED = 30
+MENDED = 30 * TIMEOUT_FACTOR
 PAGE, CHANGED = 4096, 8
 
 

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from harness.partitions import between
+from harness.processes import TIMEOUT_FACTOR
 
 FAULTS = {}
 
@@ -230,7 +231,7 @@ def switchovers(world, rng):
         )
         process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         try:
-            process.wait(15)
+            process.wait(15 * TIMEOUT_FACTOR)
         except subprocess.TimeoutExpired:
             process.kill()
             world.daemons.events.add("hung-switchover", node=node.name)

@@ -10,7 +10,7 @@ from checker import files
 from checker.operations import Anomaly, read_history
 
 from harness import run
-from harness.processes import TIMEOUT_FACTOR, wait_until
+from harness.processes import wait_until
 
 
 def spec(folder, workload):
@@ -53,7 +53,7 @@ def judge(folder, nodes, events, is_strict, seconds):
         return all(each == seen[nodes[0].name] for each in seen.values())
 
     anomalies = []
-    if not wait_until(is_same, seconds * TIMEOUT_FACTOR, 0.5):
+    if not wait_until(is_same, seconds, 0.5):
         anomalies.append(Anomaly("not the same everywhere", "the nodes show different files"))
     operations = load(folder)
     files.end_with_machines(operations, events.times("machine-lost"))

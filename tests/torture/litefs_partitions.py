@@ -37,10 +37,16 @@ def others(world, node):
 
 def cut(world, node, cuts, until):
     """Cuts the network under load, and heals it when `until` holds and some more rows were written."""
-    world.note(node=node.name, cut=sorted(cuts), t=time.monotonic_ns())
+    begun = time.monotonic_ns()
+    world.note(node=node.name, cut=sorted(cuts), t=begun)
     world.network.cut(cuts)
     wait_until(until, ELSEWHERE, 0.02)
     time.sleep(1)
+
+    def another_has_written():
+        return any(name != node.name and end > begun for name, _, end in world.acknowledged())
+
+    wait_until(another_has_written, ELSEWHERE, 0.3)
     world.network.heal()
     world.note(healed=time.monotonic_ns())
 
@@ -107,6 +113,7 @@ def scenario(run, name):
         )
 
     def torment(world, _seed):
+        world.acknowledged = lambda: acknowledged(run, number)
         wait_for_writes()
         whole = nemesis.one_fault(world, name, random.Random(0))
         wait_for_writes()

@@ -62,7 +62,10 @@ class LitefsReport(Report):
     def document(self):
         told = {"lost": self.lost.get("acknowledged", 0), "lost_how": self.lost}
         span = round(self.span, 2)
-        return {**super().document(), **told, "lost_after_fault": span, "tenures": self.tenures}
+        common = super().document()
+        # The longest wait is unknown, because a client ends itself when it waits too long (litefs_client.py).
+        del common["longest_wait_of_a_client"], common["longest_wait_on_a_dead_mount"]
+        return {**common, **told, "lost_after_fault": span, "tenures": self.tenures}
 
 
 class LitefsRun(Run):

@@ -10,8 +10,10 @@ import version_faults  # noqa: F401
 from faults import FAULTS
 from operators import Failed
 
+from harness.processes import TIMEOUT_FACTOR
+
 # Within so many seconds after a fault all nodes serve again, with a leader (converges).
-RECOVERY = 20
+RECOVERY = 20 * TIMEOUT_FACTOR
 
 
 class World:

@@ -7,13 +7,13 @@ import subprocess
 import time
 
 from harness.exit_codes import CANNOT_CREATE, NO_INPUT
-from harness.processes import wait_until
+from harness.processes import TIMEOUT_FACTOR, wait_until
 from harness.supervised import REMOVED
 
 # One command answers within so many seconds (bounded-answer).
 ANSWER = 60
 # The cluster decides within this many seconds after the faults are over.
-DECIDED = 40
+DECIDED = 40 * TIMEOUT_FACTOR
 
 
 class Failed(Exception):

@@ -36,11 +36,12 @@ from workloads import WORKLOADS
 
 from harness import ROOT, isolation, run
 from harness.event_stream import Subscriber
+from harness.processes import TIMEOUT_FACTOR
 from harness.programs import newest_build
 from harness.supervised import SupervisedCluster
 
 # When all faults are over: all nodes serve, and are at one position, within so many seconds.
-CONVERGENCE = 30
+CONVERGENCE = 30 * TIMEOUT_FACTOR
 # A program on one node may choose: each node has its own.
 JOURNAL_MODES = ["wal", "wal", "delete", "truncate"]
 

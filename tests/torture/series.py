@@ -45,7 +45,7 @@ def done(folder, wanted):
     return report if report["finished"] and mark == wanted else None
 
 
-def joined(reports):
+def joined(reports, is_litefs):
     """The figures of all runs in one."""
     gaps, stalls, converged = {}, {}, []
     totals, faults, memory = Counter(), Counter(), 0
@@ -67,9 +67,11 @@ def joined(reports):
         + ", ".join(f"{count} {what.replace('_', ' ')}" for what, count in totals.items()),
         f"lost {sum(r['lost'] for r in reports)}, duplicated "
         f"{sum(r['duplicated'] for r in reports)}, problems {sum(len(r['problems']) for r in reports)}",
-        f"longest wait of a client {max(r['longest_wait_of_a_client'][0] for r in reports):.1f} s; "
         f"all nodes the same after {spread(converged)} s; most memory {memory >> 20} MiB",
     ]
+    if not is_litefs:
+        longest = max(r["longest_wait_of_a_client"][0] for r in reports)
+        lines[-1] = f"longest wait of a client {longest:.1f} s; {lines[-1]}"
     return "\n".join(lines)
 
 
@@ -104,7 +106,7 @@ def main():
         else:
             reports.append(report)
     if reports:
-        print(joined(reports))
+        print(joined(reports, options.litefs))
     failed = broken + sum(len({p["round"] for p in r["problems"]}) for r in reports)
     passed = sum(r["rounds"] for r in reports) + broken - failed
     print(f"{passed} passed, {failed} failed, 0 skipped")

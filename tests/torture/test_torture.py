@@ -53,7 +53,7 @@ def test_the_promises_hold_under_a_nemesis(tmp_path, seed, nodes, seconds, which
     report = json.loads((folder / "report.json").read_text())
     assert report["problems"] == []
     assert report["faults_total"] >= least, said
-    assert report["transactions"]["acknowledged"] > 500, said
+    assert report["transactions"]["acknowledged"] > 500 / TIMEOUT_FACTOR, said
     assert (folder / "timeline.svg").read_text().startswith("<svg")
     assert (report["lost"], report["duplicated"]) == (0, 0)
 

@@ -1,6 +1,7 @@
 """The calls of a machine, as scenarios use them: names, parameters and meaning are those of the NixOS test
 driver (nixos/lib/test-driver). tests/packaging compares them with its list."""
 
+import os
 import re
 import subprocess
 import time
@@ -15,11 +16,13 @@ class RequestedAssertionFailed(AssertionError):
 PAUSE = 0.1
 # A command that says nothing for so long has hung, whatever the scenario allows.
 LONGEST = 120
+# Multiplies the deadlines on a busy machine, as in tests/harness/processes.py.
+TIMEOUT_FACTOR = float(os.environ.get("LITEFS_PY_TIMEOUT_FACTOR", "1"))
 
 
 def retry(fn, timeout_seconds=900):
     """Calls `fn` until it returns true. Its argument says whether this is the last try."""
-    end = time.monotonic() + timeout_seconds
+    end = time.monotonic() + timeout_seconds * TIMEOUT_FACTOR
     while time.monotonic() < end:
         if fn(False):
             return
@@ -97,7 +100,7 @@ class Machine:
 
     def execute(self, command, check_return=True, check_output=True, timeout=900):
         self.connect()
-        limit = min(timeout or LONGEST, LONGEST)
+        limit = min(timeout or LONGEST, LONGEST) * TIMEOUT_FACTOR
         try:
             return self.container.run(f"set -euo pipefail; {command}", limit)
         except subprocess.TimeoutExpired:

@@ -17,7 +17,8 @@ with subtest("the databases are seen by a service that is hardened in every way"
     ):
         may_write(n2, n1, n3)[0].succeed(
             f'systemd-run --wait {options} -p ReadWritePaths=/litefs "$(command -v sqlite3)" '
-            "/litefs/app.db \"insert into written values ('service', (select count(*) from written))\"",
+            "-cmd '.timeout 20000' /litefs/app.db "
+            "\"insert into written values ('service', (select count(*) from written))\"",
             timeout=60,
         )
     sees(n3, "select count(*) from written where name = 'service'", "2")
