@@ -11,12 +11,18 @@ import pytest
 from harness import LONG, run, wait_for
 from harness.applications import Program
 from harness.fixtures import (  # noqa: F401
+    SCALED_UNLINK_TIMEOUT,
     cluster,
     make_cluster,
     pytest_collection_modifyitems,
-    settings,
     shared_cluster,
 )
+
+
+@pytest.fixture(scope="module")
+def settings():
+    """The first commit of every new database has a rollback journal."""
+    return SCALED_UNLINK_TIMEOUT
 
 
 @pytest.fixture

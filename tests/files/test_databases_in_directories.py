@@ -7,6 +7,7 @@ import pytest
 
 from harness import LOG_SCHEMA, SqlError, end_process, run, shell, spawn, wait_for
 from harness.backups import LITESTREAMS, ROWS, TABLE, litestream, refusal, rows
+from harness.processes import TIMEOUT_FACTOR
 
 COUNT = "SELECT count(*) FROM t"
 
@@ -80,11 +81,14 @@ def test_a_copy_becomes_a_database_with_its_wal_or_journal(programs, crashed, se
 def test_all_nodes_begin_with_one_file_at_once(cluster, program_on, crashed, settle, is_copy):
     programs = [program_on(node) for node in cluster.nodes * 2]
     script = f"CREATE TABLE IF NOT EXISTS t(x); {ROWS}"
+    busy = 20 * TIMEOUT_FACTOR
     for number in range(8):
         if is_copy:
             programs[0].sh(f"for s in '' -wal; do cp {crashed.folder}/app.db$s {number}$s; done")
         for program in programs:
-            program.begin(f"db = sqlite3.connect('{number}', 20); _ = db.executescript('{script}')")
+            program.begin(
+                f"db = sqlite3.connect('{number}', {busy}); _ = db.executescript('{script}')"
+            )
         assert [program.finish() for program in programs] == [{"value": None}] * 6
         settle()
         for program in programs:

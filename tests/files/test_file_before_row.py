@@ -30,8 +30,8 @@ WATCH = """
 
 
 @pytest.fixture(scope="module")
-def settings():
-    return {"log_purge_bytes: 64MiB": "log_purge_bytes: 1MiB"}
+def settings(settings):
+    return settings | {"log_purge_bytes: 64MiB": "log_purge_bytes: 1MiB"}
 
 
 @pytest.fixture

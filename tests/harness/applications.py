@@ -22,8 +22,10 @@ from harness.processes import (
 SQLITE_CLIENT = Path(__file__).with_name("sqlite_client.py")
 ROVER = Path(__file__).with_name("rover.py")
 
-# SQLite's busy timeout in seconds, unless a test sets another.
+# SQLite's busy timeout in seconds for a Client, unless a test sets another. Some tests wait until it expires.
 BUSY = 5.0
+# The default busy timeout of all other applications. It is a deadline, because no test wants it to expire.
+BUSY_DEADLINE = BUSY * TIMEOUT_FACTOR
 
 # The schema that a Writer uses. The trigger increments the counter in the same transaction as each row, so a lost
 # update shows as a counter below the number of rows.
@@ -49,7 +51,7 @@ class SqlError(Exception):
         return "BUSY" in self.name or "locked" in self.message
 
 
-def shell(database, *commands, deadline=LONG, check=True, timeout=BUSY):
+def shell(database, *commands, deadline=LONG, check=True, timeout=BUSY_DEADLINE):
     """Runs the commands in the sqlite3 shell, after setting its busy timeout."""
     return run(
         "sqlite3", "-bail", "-cmd", f".timeout {int(timeout * 1000)}", database, *commands,
@@ -153,7 +155,7 @@ class Program(Client):
         return run("bash", "-euc", f'cd "$0"; {script}', self.folder, deadline=deadline, **options)
 
 
-def content(database, timeout=BUSY):
+def content(database, timeout=BUSY_DEADLINE):
     """Returns a hash of everything that a reader sees. The database must pass its integrity check."""
     with Client(database, timeout) as client:
         checked = client.run("PRAGMA integrity_check")
@@ -165,7 +167,7 @@ def content(database, timeout=BUSY):
 class Writer:
     """An application that writes as fast as it can, and logs the result of each write."""
 
-    def __init__(self, database, who, log, timeout=BUSY, pause=0, statement=None):
+    def __init__(self, database, who, log, timeout=BUSY_DEADLINE, pause=0, statement=None):
         self.who, self.log = who, Path(log)
         arguments = [database, timeout, who, log, pause, statement or INSERT]
         self.process = subprocess.Popen(

@@ -11,8 +11,9 @@ from contextlib import closing
 from pathlib import Path
 
 from harness.api import UnixConnection
-from harness.processes import LONG, die_with_parent, end_process
+from harness.processes import LONG, TIMEOUT_FACTOR, die_with_parent, end_process
 
+DEADLINE = LONG * TIMEOUT_FACTOR
 DATABASE = "churn.db"
 SCHEMA = (
     "PRAGMA journal_mode = wal",
@@ -39,7 +40,7 @@ def good(answer):
 
 def connections(cluster, node):
     """Opens SQLite connections. Some are closed, and one is killed in the middle of a write."""
-    subprocess.run([sys.executable, "-c", MANY, node.db(DATABASE)], check=True, timeout=LONG)
+    subprocess.run([sys.executable, "-c", MANY, node.db(DATABASE)], check=True, timeout=DEADLINE)
     with node.client(DATABASE, timeout=20) as killed:
         killed.run("BEGIN IMMEDIATE")
         killed.run("INSERT INTO t VALUES (2)")
@@ -51,9 +52,11 @@ def members(cluster, node):
         nobody.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{nobody.getsockname()[1]}"
         good(
-            node.by_socket("/members", "POST", {"name": "guest", "address": address}, timeout=LONG)
+            node.by_socket(
+                "/members", "POST", {"name": "guest", "address": address}, timeout=DEADLINE
+            )
         )
-        good(node.by_socket("/members/guest", "DELETE", timeout=LONG))
+        good(node.by_socket("/members/guest", "DELETE", timeout=DEADLINE))
 
 
 def tokens(cluster, node):
@@ -71,7 +74,7 @@ def transfers(cluster, node):
     upload = f"/databases/never.db/import/{begun['upload']}"
     good(node.by_socket(f"{upload}?offset=0", "PUT", piece))
     good(node.by_socket(upload, "DELETE"))
-    with closing(UnixConnection(node.socket, LONG)) as connection:
+    with closing(UnixConnection(node.socket, DEADLINE)) as connection:
         connection.request("GET", f"/databases/{DATABASE}/export")
         assert connection.getresponse().read(1000)
 
@@ -79,7 +82,7 @@ def transfers(cluster, node):
 def clients(cluster, node):
     """One HTTP client sends two requests, one disconnects within a request, and one does not wait for the response."""
     host = node.api.split("//")[1]
-    with closing(http.client.HTTPConnection(host, timeout=LONG)) as connection:
+    with closing(http.client.HTTPConnection(host, timeout=DEADLINE)) as connection:
         for path in ("/cluster", "/metrics"):
             connection.request("GET", path)
             connection.getresponse().read()
@@ -87,7 +90,7 @@ def clients(cluster, node):
         b"POST /barrier HTTP/1.1\r\nHost: x\r\nContent-Le",
         b"POST /barrier HTTP/1.1\r\nHost: x\r\n\r\n",
     ):
-        with socket.create_connection(host.split(":"), timeout=LONG) as connection:
+        with socket.create_connection(host.split(":"), timeout=DEADLINE) as connection:
             connection.sendall(text)
 
 
@@ -95,7 +98,7 @@ def watchers(cluster, node):
     """Starts `status --watch`, and kills it after its first output."""
     command = [cluster.program, "status", "--watch", "--config", node.config]
     watcher = subprocess.Popen(command, stdout=subprocess.PIPE, preexec_fn=die_with_parent)
-    assert select.select([watcher.stdout], [], [], LONG)[0], "nothing is shown"
+    assert select.select([watcher.stdout], [], [], DEADLINE)[0], "nothing is shown"
     watcher.kill()
     end_process(watcher)
     watcher.stdout.close()
@@ -109,11 +112,13 @@ def settings(cluster, node):
 def leaders(cluster, node):
     """Hands the leadership over to a follower."""
     leader, to = cluster.leader(), cluster.followers()[0]
-    good(leader.by_socket("/switchover?timeout=10s", "POST", {"to": to.name}, timeout=LONG))
+    # The API accepts at most a minute.
+    path = f"/switchover?timeout={min(round(10 * TIMEOUT_FACTOR), 60)}s"
+    good(leader.by_socket(path, "POST", {"to": to.name}, timeout=DEADLINE))
 
 
 def checks(cluster, node):
-    good(node.by_socket("/check", "POST", {"database": DATABASE}, timeout=LONG))
+    good(node.by_socket("/check", "POST", {"database": DATABASE}, timeout=DEADLINE))
 
 
 def databases(cluster, node):
@@ -121,7 +126,7 @@ def databases(cluster, node):
     # This node may still show the database that another one has deleted.
     node.barrier()
     node.sql("short-lived.db", "CREATE TABLE t(x)")
-    subprocess.run(["rm", node.db("short-lived.db")], check=True, timeout=LONG)
+    subprocess.run(["rm", node.db("short-lived.db")], check=True, timeout=DEADLINE)
 
 
 CHURN = {

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from harness.cluster import Cluster
 from harness.node import Node
-from harness.processes import LONG, Hung, end_process, run, spawn, wait_for
+from harness.processes import LONG, TIMEOUT_FACTOR, Hung, end_process, run, spawn, wait_for
 from harness.programs import PROGRAM
 
 
@@ -84,7 +84,7 @@ class DevCluster(Cluster):
             return None
         self.dev.terminate()
         try:
-            return self.dev.wait(60)
+            return self.dev.wait(60 * TIMEOUT_FACTOR)
         except subprocess.TimeoutExpired:
             self.dev.kill()
             raise Hung("litefs-py dev did not stop") from None

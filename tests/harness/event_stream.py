@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import urlencode
 
 from harness.api import UnixConnection
-from harness.processes import wait_for, wait_until
+from harness.processes import TIMEOUT_FACTOR, wait_for, wait_until
 
 
 class Follower:
@@ -58,7 +58,7 @@ class Follower:
             now = dict(self.positions)
             return {name: now.get(name, (0, None))[1] for name in positions}
 
-        if not wait_until(lambda: reached() == positions, seconds):
+        if not wait_until(lambda: reached() == positions, seconds * TIMEOUT_FACTOR):
             self.wrong.append(f"the events end at {reached()}, not at {positions}")
         wrong, self.wrong = self.wrong, []
         return wrong

@@ -9,7 +9,13 @@ from contextlib import contextmanager
 import pytest
 
 from harness.dev_cluster import DevCluster
+from harness.processes import TIMEOUT_FACTOR
 from harness.programs import why_no_cluster
+
+# Settings for tests in which no commit with a rollback journal may time out. The limit is commit_timeout.
+SCALED_UNLINK_TIMEOUT = {
+    "unlink_timeout: 2s": f"unlink_timeout: {min(round(2 * TIMEOUT_FACTOR), 15)}s"
+}
 
 
 def pytest_collection_modifyitems(items):

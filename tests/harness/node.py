@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from harness.api import UnixConnection, request, try_request
-from harness.applications import BUSY, Client, content
-from harness.processes import LONG, end_process, is_alive, spawn, wait_for
+from harness.applications import BUSY, BUSY_DEADLINE, Client, content
+from harness.processes import LONG, TIMEOUT_FACTOR, end_process, is_alive, spawn, wait_for
 
 
 class Node:
@@ -33,11 +33,11 @@ class Node:
             return UnixConnection(self.socket, timeout)
         return http.client.HTTPConnection(self.api.split("//")[1], timeout=timeout)
 
-    def ask(self, path, method="GET", timeout=2.0):
+    def ask(self, path, method="GET", timeout=2.0 * TIMEOUT_FACTOR):
         """Returns the status code and the JSON or text, or (0, None) if the node does not answer."""
         return try_request(self.connection(timeout), path, method)
 
-    def by_socket(self, path, method="GET", body=None, timeout=10.0):
+    def by_socket(self, path, method="GET", body=None, timeout=10.0 * TIMEOUT_FACTOR):
         """Works like `ask`, but uses the Unix socket, which needs no token. Raises an error if the node does not
         answer."""
         return request(UnixConnection(self.socket, timeout), path, method, body)
@@ -60,7 +60,10 @@ class Node:
         return self.ask("/readiness")[0] == 200
 
     def barrier(self, seconds=10):
-        code, body = self.ask(f"/barrier?timeout={seconds}s", "POST", timeout=seconds + 5)
+        # The API accepts at most a minute.
+        seconds = min(round(seconds * TIMEOUT_FACTOR), 60)
+        path = f"/barrier?timeout={seconds}s"
+        code, body = self.ask(path, "POST", timeout=seconds + 5 * TIMEOUT_FACTOR)
         assert code == 200, f"barrier on {self.name}: {code} {body}"
 
     def databases(self, tree=False):
@@ -86,7 +89,7 @@ class Node:
     def client(self, name, timeout=BUSY):
         return Client(self.db(name), timeout)
 
-    def sql(self, name, *statements, timeout=BUSY, deadline=LONG):
+    def sql(self, name, *statements, timeout=BUSY_DEADLINE, deadline=LONG):
         """Runs the statements on a new connection, and returns the rows of the last one."""
         with self.client(name, timeout) as client:
             for statement in statements:

@@ -16,7 +16,7 @@ from harness.descriptor_store import DescriptorStore
 from harness.exit_codes import CONFIG
 from harness.node import Daemon
 from harness.partitions import PartitionedNetwork
-from harness.processes import run, wait_until
+from harness.processes import TIMEOUT_FACTOR, run, wait_until
 
 CLUSTER = "torture"
 # A killed daemon that still exists after this many seconds is waiting for its own mount (mapped shared memory
@@ -196,7 +196,7 @@ class SupervisedCluster(Cluster):
                     node.process.send_signal(signal.SIGTERM)
             for node in started:
                 try:
-                    node.process.wait(20)
+                    node.process.wait(20 * TIMEOUT_FACTOR)
                 except subprocess.TimeoutExpired:
                     self.events.add("hung-at-stop", node=node.name, log=node.log_end())
                     node.process.kill()

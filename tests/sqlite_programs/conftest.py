@@ -18,6 +18,7 @@ from source import VERSIONS, Missing, debian_source, version
 from harness import Hung, die_with_parent
 from harness.applications import content
 from harness.fixtures import (  # noqa: F401
+    SCALED_UNLINK_TIMEOUT,
     make_cluster,
     pytest_collection_modifyitems,
 )
@@ -82,6 +83,11 @@ def same_everywhere(cluster, db, plain=None):
         assert content(cluster.nodes[0].db(db)) == content(plain), f"{db}: not as {plain}"
 
 
+def longest_lock_wait(node):
+    """A program without a busy timeout fails unless its node gets the write lock within lock_wait."""
+    return node.changed(write={"lock_wait": "1s"})
+
+
 def or_skip(make):
     try:
         return make()
@@ -113,6 +119,7 @@ def cluster_for(make_cluster):  # noqa: F811 (the imported fixture)
 
     @functools.cache
     def cluster(any_journal):
-        return make_cluster(settings={"journal: wal": "journal: any"} if any_journal else {})
+        journal = {"journal: wal": "journal: any"} if any_journal else {}
+        return make_cluster(settings=SCALED_UNLINK_TIMEOUT | journal)
 
     return lambda journal: cluster(journal != "wal")

@@ -2,6 +2,9 @@
 
 from conftest import run_in, same_everywhere
 
+from harness.applications import BUSY_DEADLINE
+
+PATIENT = f"PRAGMA busy_timeout = {round(BUSY_DEADLINE * 1000)};"
 EXCLUSIVE = "PRAGMA locking_mode = exclusive;"
 READ = "SELECT count(*) FROM t;"
 KINDS = {
@@ -27,7 +30,7 @@ def test_all_kinds_of_exclusive_use(cluster_for, sqlite):
     node, other = cluster.followers()
     work = SMALL.join([SPILLS, SAVEPOINT, f"BEGIN; {CHANGE} ROLLBACK;", SUM])
     for kind, begin in KINDS.items():
-        done = run_in("/", sqlite.program("client"), "run", node.db(db), begin + work)
+        done = run_in("/", sqlite.program("client"), "run", node.db(db), PATIENT + begin + work)
         assert done.code == 0, f"{kind}: {done.output}"
         other.barrier()
         assert other.sql(db, SUM) == [[int(word) for word in done.output.split()[-2:]]], kind

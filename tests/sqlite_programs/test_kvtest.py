@@ -5,7 +5,7 @@ integrity check, and the number of bytes read.
 """
 
 import pytest
-from conftest import SLOW, run_in, same_everywhere
+from conftest import SLOW, longest_lock_wait, run_in, same_everywhere
 
 COUNT = 3000 if SLOW else 100
 RUNS = [
@@ -33,8 +33,10 @@ def test_statistics_match_the_plain_file_system(cluster_for, sqlite, journal, tm
         told.append(kvtest(path, "stat"))
         return told + [kvtest(path, "stat", "--vacuum")]
 
-    plain, mount = tmp_path / db, cluster.followers()[0].mount / db
-    expected, found = use(plain), use(mount)
+    node = cluster.followers()[0]
+    plain, mount = tmp_path / db, node.mount / db
+    with longest_lock_wait(node):
+        expected, found = use(plain), use(mount)
     assert found == expected
     assert any(line.startswith("Integrity-check:    ok") for line in found[-1])
     same_everywhere(cluster, db)

@@ -7,7 +7,7 @@ has to hold the same on all nodes, and the same as the one on the plain file sys
 import re
 
 import pytest
-from conftest import SLOW, run_in, same_everywhere
+from conftest import SLOW, longest_lock_wait, run_in, same_everywhere
 
 SIZE = "25" if SLOW else "2"
 
@@ -51,9 +51,11 @@ def test_results_match_the_plain_file_system(cluster_for, sqlite, case, tmp_path
         assert sqlite.number in done.output
         return done
 
-    plain, mount = tmp_path / db, cluster.followers()[0].mount / db
+    node = cluster.followers()[0]
+    plain, mount = tmp_path / db, node.mount / db
     for which in SETS if SLOW or name == "wal" else SETS[:1]:
-        expected, found = run(plain, which), run(mount, which)
+        with longest_lock_wait(node):
+            expected, found = run(plain, which), run(mount, which)
         assert without_times(found) == without_times(expected)
         assert found.line("Verification Hash") == expected.line("Verification Hash")
         if plain.stat().st_size > 0:

@@ -11,6 +11,8 @@ import subprocess
 import pytest
 from conftest import SLOW, die_with_parent, run_in, same_everywhere
 
+from harness.processes import TIMEOUT_FACTOR
+
 # The number of transactions for each of nine clients.
 COUNT = 300 if SLOW else 60
 MODES = ["wal", "delete", "truncate", "persist"] if SLOW else ["wal", "delete"]
@@ -73,7 +75,7 @@ def together(cluster, versions, db, journals):
                     preexec_fn=die_with_parent,
                 )
         for who, client in clients.items():
-            output, _ = client.communicate(timeout=1200 if SLOW else 180)
+            output, _ = client.communicate(timeout=(1200 if SLOW else 180) * TIMEOUT_FACTOR)
             assert client.returncode == 0, f"{who}: {output}"
     finally:
         for client in clients.values():
