@@ -13,6 +13,8 @@ import pytest
 from litefs_py.cluster import wait_for
 from litefs_py.testing import why_not
 
+from harness.processes import TIMEOUT_FACTOR
+
 EXAMPLES = Path(__file__).parents[2]
 CHROMIUM = shutil.which("chromium")
 
@@ -115,9 +117,17 @@ def playwright():
 def test_the_board_in_a_browser(tmp_path, monkeypatch, playwright):
     """A person who adds entries and sees each on the next page, whichever node serves it."""
     run = example("django", monkeypatch)
+    # After this time, a page is served without its browser's entries.
+    (tmp_path / "patient.py").write_text(
+        f"from settings import *\nLITEFS['WAIT_TIMEOUT'] = {5 * TIMEOUT_FACTOR}\n"
+    )
+    patient = {"DJANGO_SETTINGS_MODULE": "patient", "PYTHONPATH": f"{run.HERE}:{tmp_path}"}
+    usual = run.environment
+    monkeypatch.setattr(run, "environment", lambda node: usual(node) | patient)
     with run.site(tmp_path) as site, playwright.sync_playwright() as play:
         browser = play.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
         page = browser.new_page()
+        page.set_default_timeout(30_000 * TIMEOUT_FACTOR)
         bad = []
         page.on("response", lambda r: bad.append((r.status, r.url)) if r.status >= 400 else None)
         page.goto(site.url)

@@ -11,6 +11,8 @@ import pytest
 from litefs_py.adapters.binary import find_program
 from litefs_py.testing import why_not
 
+from harness.processes import TIMEOUT_FACTOR
+
 DOCS = Path(__file__).parents[4] / "docs"
 REPOSITORY = DOCS.parent
 MODULES = {"litefs_py", "litefs_django", "litefs_fastapi"}
@@ -50,7 +52,7 @@ class Machine:
     def run(self, *command, check=True, **more):
         done = subprocess.run(
             [*self.enter, *map(str, command)], env=self.environment(**more), capture_output=True,
-            text=True, timeout=120, stdin=subprocess.DEVNULL,
+            text=True, timeout=120 * TIMEOUT_FACTOR, stdin=subprocess.DEVNULL,
         )  # fmt: skip
         assert done.returncode == 0 or not check, done.stdout + done.stderr
         return done.stdout + done.stderr

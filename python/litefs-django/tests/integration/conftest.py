@@ -14,6 +14,8 @@ import pytest
 from litefs_py.adapters.upload import import_file
 from litefs_py.cluster import wait_for
 
+from harness.processes import TIMEOUT_FACTOR
+
 PROJECT = Path(__file__).parents[1] / "project"
 
 
@@ -57,7 +59,7 @@ class Site:
     def manage(self, node, *arguments, check=True, **settings):
         """Runs manage.py and returns its output."""
         process = self.start(node, *arguments, **settings)
-        out, err = process.communicate(timeout=120)
+        out, err = process.communicate(timeout=120 * TIMEOUT_FACTOR)
         assert not (check and process.returncode), out + err
         return out if check else (process.returncode, out + err)
 
@@ -65,6 +67,8 @@ class Site:
     def served(self, node, *command, port=None, **settings):
         """Starts a server on this node and returns its URL."""
         port = port or free_port()
+        # After this time, a request is served without its browser's writes.
+        settings.setdefault("WAIT_TIMEOUT", 5 * TIMEOUT_FACTOR)
         command = command or (
             "gunicorn",
             "--workers",
@@ -137,5 +141,5 @@ def one_writer(litefs_primary_cluster, litefs_database, tmp_path, tables):
 def with_tables(site, tables):
     import_file(site.cluster.leader().client, tables, site.database)
     for node in site.cluster.nodes:
-        node.client.barrier(10)
+        node.client.barrier(10 * TIMEOUT_FACTOR)
     return site

@@ -7,13 +7,17 @@ import subprocess
 import httpx
 from litefs_py import find_program
 
+from harness.processes import TIMEOUT_FACTOR
+
+TIMEOUT = 30 * TIMEOUT_FACTOR
+
 
 def test_concurrent_migrations_apply_once(site):
     first, second = site.cluster.nodes[:2]
     both = [site.start(node, "migrate") for node in (first, second)]
     outputs = []
     for process in both:
-        out, err = process.communicate(timeout=120)
+        out, err = process.communicate(timeout=120 * TIMEOUT_FACTOR)
         assert process.returncode == 0, out + err
         outputs.append(out)
     assert sum("Applying notes.0001_initial" in out for out in outputs) == 1
@@ -69,8 +73,8 @@ def test_import(site, tmp_path):
     assert "position 0000000000000001/" in said
     database.close()
     with site.served(node) as url:
-        assert httpx.get(f"{url}/count").text == "500"
-        assert httpx.get(f"{url}/add/x").status_code == 200
+        assert httpx.get(f"{url}/count", timeout=TIMEOUT).text == "500"
+        assert httpx.get(f"{url}/add/x", timeout=TIMEOUT).status_code == 200
     code, said = site.manage(node, "litefs_import", str(plain), check=False)
     assert code == 1
     assert "already" in said
@@ -172,7 +176,7 @@ def test_dev_starts_a_development_node(site):
     said = site.manage(None, "migrate", DEV=True, FOLDER=folder)
     assert "Applying notes.0001_initial" in said
     with site.served(None, DEV=True, FOLDER=folder) as url:
-        assert httpx.get(f"{url}/add/x", timeout=30).status_code == 200
+        assert httpx.get(f"{url}/add/x", timeout=TIMEOUT).status_code == 200
         said = site.manage(None, "litefs_status", DEV=True, FOLDER=folder)
         assert "primary" in said
-        assert httpx.get(f"{url}/count").text == "1"
+        assert httpx.get(f"{url}/count", timeout=TIMEOUT).text == "1"

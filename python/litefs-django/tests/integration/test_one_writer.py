@@ -5,9 +5,11 @@ import socket
 
 import httpx
 import pytest
-from litefs_py.cluster import wait_for
+
+from harness.processes import TIMEOUT_FACTOR, wait_for
 
 ASGI = "gunicorn", "-k", "uvicorn_worker.UvicornWorker", "--bind", "{}", "asgi"
+TIMEOUT = 30 * TIMEOUT_FACTOR
 
 
 @contextlib.contextmanager
@@ -34,7 +36,7 @@ def test_a_browser_on_a_replica_reads_its_forwarded_writes(one_writer, command, 
     with served(one_writer, *command) as (here, there, replica, leader):
         written = 0
         for url in (here, there):
-            with httpx.Client(base_url=url, timeout=30) as browser:
+            with httpx.Client(base_url=url, timeout=TIMEOUT) as browser:
                 for method in ["POST", "GET"] * 8:
                     answer = browser.request(method, f"{prefix}/add/x")
                     assert (answer.status_code, answer.text) == (200, "added")
@@ -45,14 +47,14 @@ def test_a_browser_on_a_replica_reads_its_forwarded_writes(one_writer, command, 
         leader.client.switchover(replica.name)
         wait_for(replica.mount.is_primary, 15, "primary")
         wait_for(leader.mount.is_replica, 15, "the old one follows")
-        with httpx.Client(base_url=there, timeout=30) as browser:
+        with httpx.Client(base_url=there, timeout=TIMEOUT) as browser:
             assert browser.post(f"{prefix}/add/x").status_code == 200
             assert browser.get(f"{prefix}/count").text == str(written + 1)
 
 
 def test_sessions_work_on_a_replica(one_writer):
     """Sessions are saved even by views that only read."""
-    with served(one_writer) as (here, there, *_), httpx.Client(timeout=30) as browser:
+    with served(one_writer) as (here, there, *_), httpx.Client(timeout=TIMEOUT) as browser:
         seen = [browser.get(f"{url}/session").text for url in (here, there, here, here)]
         assert seen == ["1", "2", "3", "4"]
         assert browser.get(f"{here}/admin/login/").status_code == 200
@@ -62,9 +64,9 @@ def test_a_replica_refuses_writes_without_forwarding(one_writer):
     leader, replica = one_writer.cluster.leader(), one_writer.cluster.followers()[0]
     with one_writer.served(replica, NOT_PRIMARY_STATUS=421) as url:
         for method in ("GET", "POST"):
-            answer = httpx.request(method, f"{url}/add/x", timeout=30)
+            answer = httpx.request(method, f"{url}/add/x", timeout=TIMEOUT)
             assert (answer.status_code, answer.headers["litefs-primary"]) == (421, leader.name)
-        assert httpx.get(f"{url}/count").text == "0"
+        assert httpx.get(f"{url}/count", timeout=TIMEOUT).text == "0"
 
 
 def test_migrations_run_on_the_primary(one_writer):

@@ -8,13 +8,18 @@ from pathlib import Path
 
 import httpx
 from litefs_py import Token
-from litefs_py.cluster import wait_for
 from litefs_py.domain import cookie
+
+from harness.processes import TIMEOUT_FACTOR, wait_for
+
+TIMEOUT = 30 * TIMEOUT_FACTOR
+# For servers whose requests queue for the write lock.
+PATIENT = {"BUSY_TIMEOUT": 5 * TIMEOUT_FACTOR}
 
 
 def add_and_count(one, other, rounds, prefix=""):
     """A browser writes on one node and reads on another. It stores cookies by host, not by port."""
-    with httpx.Client() as browser:
+    with httpx.Client(timeout=TIMEOUT) as browser:
         before = int(browser.get(f"{other}{prefix}/count").text)
         for number in range(1, rounds + 1):
             assert browser.get(f"{one}{prefix}/add/x").status_code == 200
@@ -24,12 +29,12 @@ def add_and_count(one, other, rounds, prefix=""):
 
 def test_a_client_reads_its_writes_on_another_node(migrated):
     first, second = migrated.cluster.nodes[:2]
-    with migrated.served(first) as one, migrated.served(second) as other:
+    with migrated.served(first, **PATIENT) as one, migrated.served(second, **PATIENT) as other:
         add_and_count(one, other, 40)
         with concurrent.futures.ThreadPoolExecutor(4) as pool:
             for done in [pool.submit(add_and_count, one, other, 10) for _ in range(4)]:
                 done.result()
-        with httpx.Client() as browser:
+        with httpx.Client(timeout=TIMEOUT) as browser:
             seen = [browser.get(f"{url}/session").text for url in (one, other, one, other)]
         assert seen == ["1", "2", "3", "4"]
 
@@ -46,9 +51,9 @@ def test_a_request_waits_for_its_position(migrated):
     ):
         headers = {"cookie": f"litefs_position={value}"}
         waits = pool.submit(httpx.get, f"{url}/count", headers=headers, timeout=90)
-        assert httpx.get(f"{url}/count").text == "0"
+        assert httpx.get(f"{url}/count", timeout=TIMEOUT).text == "0"
         assert not concurrent.futures.wait([waits], timeout=1).done
-        assert httpx.get(f"{other}/add/x").status_code == 200
+        assert httpx.get(f"{other}/add/x", timeout=TIMEOUT).status_code == 200
         assert waits.result(60).text == "1"
 
 
@@ -66,30 +71,30 @@ def served_async(site, node):
 def test_requests_recover_after_a_daemon_restart(migrated):
     node = migrated.cluster.followers()[0]
     with migrated.served(node) as url:
-        assert httpx.get(f"{url}/add/x").status_code == 200
+        assert httpx.get(f"{url}/add/x", timeout=TIMEOUT).status_code == 200
         migrated.cluster.kill(node)
-        answer = httpx.get(f"{url}/count", timeout=30)
+        answer = httpx.get(f"{url}/count", timeout=TIMEOUT)
         assert (answer.status_code, answer.headers.get("retry-after")) == (503, "1"), answer.text
-        assert httpx.get(f"{url}/add/y", timeout=30).status_code == 503
-        assert httpx.get(f"{url}/health/readiness").json()["state"] == "down"
+        assert httpx.get(f"{url}/add/y", timeout=TIMEOUT).status_code == 503
+        assert httpx.get(f"{url}/health/readiness", timeout=TIMEOUT).json()["state"] == "down"
         migrated.cluster.restart(node)
-        assert httpx.get(f"{url}/add/z", timeout=30).status_code == 200
-        assert httpx.get(f"{url}/count").text == "2"
-        assert httpx.get(f"{url}/health/readiness").status_code == 200
+        assert httpx.get(f"{url}/add/z", timeout=TIMEOUT).status_code == 200
+        assert httpx.get(f"{url}/count", timeout=TIMEOUT).text == "2"
+        assert httpx.get(f"{url}/health/readiness", timeout=TIMEOUT).status_code == 200
 
 
 def test_writes_fail_without_a_quorum(migrated):
     alone = migrated.cluster.followers()[0]
     with migrated.served(alone, BUSY_TIMEOUT=2.0) as url:
-        assert httpx.get(f"{url}/add/x").status_code == 200
+        assert httpx.get(f"{url}/add/x", timeout=TIMEOUT).status_code == 200
         # Kill the leader last, or this node would briefly become the leader.
         for node in sorted(migrated.cluster.nodes, key=lambda node: node.check("primary")):
             if node is not alone:
                 migrated.cluster.kill(node)
-        assert httpx.get(f"{url}/add/y", timeout=30).status_code == 503
-        assert httpx.get(f"{url}/count").text == "1"
+        assert httpx.get(f"{url}/add/y", timeout=TIMEOUT).status_code == 503
+        assert httpx.get(f"{url}/count", timeout=TIMEOUT).text == "1"
         migrated.cluster.heal()
-        assert httpx.get(f"{url}/add/z", timeout=30).status_code == 200
+        assert httpx.get(f"{url}/add/z", timeout=TIMEOUT).status_code == 200
 
 
 def test_workers_that_are_forked_after_the_first_query(migrated):
@@ -102,12 +107,16 @@ def test_workers_that_are_forked_after_the_first_query(migrated):
         "Note.objects.create(text='by the master'); conf.mount().client.node_status()\n"
     )
     command = ["gunicorn", "--preload", "--workers", "3", "--bind", "{}", "--pythonpath"]
-    with migrated.served(node, *command, str(migrated.folder), "preloaded") as url:
+    with migrated.served(node, *command, str(migrated.folder), "preloaded", **PATIENT) as url:
         with concurrent.futures.ThreadPoolExecutor(6) as pool:
-            codes = list(pool.map(lambda n: httpx.get(f"{url}/add/{n}").status_code, range(60)))
+            codes = list(
+                pool.map(
+                    lambda n: httpx.get(f"{url}/add/{n}", timeout=TIMEOUT).status_code, range(60)
+                )
+            )
         assert set(codes) == {200}
-        assert httpx.get(f"{url}/count").text == "61"
-        assert httpx.get(f"{url}/health/primary").status_code in (200, 503)
+        assert httpx.get(f"{url}/count", timeout=TIMEOUT).text == "61"
+        assert httpx.get(f"{url}/health/primary", timeout=TIMEOUT).status_code in (200, 503)
 
 
 def test_a_server_leaks_no_file_descriptors(migrated):
@@ -124,7 +133,7 @@ def test_a_server_leaks_no_file_descriptors(migrated):
         "--pid",
         str(pid_file),
     ]
-    with migrated.served(node, *command, "wsgi") as url:
+    with migrated.served(node, *command, "wsgi", **PATIENT) as url:
         master = int(pid_file.read_text())
         (worker,) = Path(f"/proc/{master}/task/{master}/children").read_text().split()
 
@@ -134,7 +143,7 @@ def test_a_server_leaks_no_file_descriptors(migrated):
         def load(number):
             # Otherwise httpx loads all CA certificates for each request.
             return httpx.get(
-                f"{url}/{'add/x' if number % 3 else 'count'}", verify=False
+                f"{url}/{'add/x' if number % 3 else 'count'}", verify=False, timeout=TIMEOUT
             ).status_code
 
         with concurrent.futures.ThreadPoolExecutor(8) as pool:

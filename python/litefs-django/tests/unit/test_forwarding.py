@@ -7,6 +7,8 @@ import pytest
 from django.http import HttpResponse
 from django.test import AsyncRequestFactory, RequestFactory
 
+from harness.processes import wait_for
+
 
 class PlayedMount:
     """The mount of a replica that follows n1."""
@@ -179,4 +181,5 @@ def test_a_primary_that_does_not_answer_gives_504(ask, primary):
     run = ask(FORWARD={"n1": primary.url}, FORWARD_TIMEOUT=0.3)
     response, _ = run("POST", "/silent", b"x")
     assert (response.status_code, response.get("Retry-After")) == (504, None)
+    wait_for(lambda: primary.got, 10, "the request at the primary")
     assert len(primary.got) == 1

@@ -9,9 +9,10 @@ import pytest
 from fastapi import Depends, FastAPI, HTTPException
 from litefs_fastapi import Litefs
 from litefs_py import CommitOutcomeUnknown, NodeDown, QuorumLost, Token
-from litefs_py.cluster import wait_for
 from litefs_py.domain import cookie
 from sqlalchemy import text
+
+from harness.processes import TIMEOUT_FACTOR, wait_for
 
 SECRET = "a secret of all nodes"
 
@@ -26,13 +27,15 @@ def table(litefs_cluster, litefs_database):
         connection.execute("CREATE TABLE note(id INTEGER PRIMARY KEY, text TEXT)")
     connection.close()
     for node in litefs_cluster.nodes:
-        node.client.barrier(10)
+        node.client.barrier(10 * TIMEOUT_FACTOR)
     return litefs_database
 
 
 @asynccontextmanager
 async def served(node, database, **settings):
     """An application on a node, and a client for it."""
+    # After this time, a request is served without its client's writes.
+    settings.setdefault("wait_timeout", 5 * TIMEOUT_FACTOR)
     litefs = litefs_of(node, **settings)
     engine = litefs.create_async_engine(database)
     app = FastAPI(lifespan=litefs.lifespan)
@@ -181,7 +184,7 @@ def test_the_pool_reconnects_after_a_restart(litefs_cluster, table):
         with pytest.raises((CommitOutcomeUnknown, NodeDown)):
             connection.commit()
     litefs_cluster.restart(node)
-    node.client.barrier(10)
+    node.client.barrier(10 * TIMEOUT_FACTOR)
     with engine.begin() as connection:
         assert connection.execute(text("SELECT count(*) FROM note")).scalar() == 1
     engine.dispose()

@@ -9,13 +9,16 @@ import pytest
 import uvicorn
 from fastapi import FastAPI, Request
 from litefs_fastapi import Litefs
-from litefs_py.cluster import wait_for
 from sqlalchemy import text
+
+from harness.processes import TIMEOUT_FACTOR, wait_for
 
 SECRET = "a secret of all nodes"
 
 
 def application(node, database, **settings):
+    # After this time, a request is served without its browser's writes.
+    settings = {"wait_timeout": 5 * TIMEOUT_FACTOR, **settings}
     litefs = Litefs(mount=node.mount.path, api=node.socket, secret=SECRET, **settings)
     engine = litefs.create_engine(database)
     app = FastAPI(lifespan=litefs.lifespan)

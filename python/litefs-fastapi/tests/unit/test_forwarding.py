@@ -13,6 +13,8 @@ from fastapi import FastAPI, Request
 from litefs_fastapi import Litefs, LitefsMiddleware, LitefsWsgiMiddleware
 from litefs_py import NotPrimaryError, Token
 
+from harness.processes import wait_for
+
 ZIPPED = gzip.compress(b"what the primary says")
 
 
@@ -242,6 +244,7 @@ def test_a_primary_that_does_not_answer_gives_504(make, primary, path):
     ask = make(litefs_of(forward={"n1": primary.url}, forward_timeout=0.3))
     answer = ask("POST", path, content=b"x")
     assert (answer.status_code, answer.headers.get("retry-after")) == (504, None)
+    wait_for(lambda: primary.got, 10, "the request at the primary")
     assert len(primary.got) == 1
 
 

@@ -6,9 +6,11 @@ from contextlib import closing
 import pytest
 from litefs_py import AsyncClient, Client, NodeDown, NotAllowed, QuorumLost, Refused, WaitTimeout
 
+from harness.processes import TIMEOUT_FACTOR
+
 
 def write(node, name, *statements):
-    with node.connect(name) as connection:
+    with node.connect(name, busy_timeout=5 * TIMEOUT_FACTOR) as connection:
         for statement in statements:
             connection.execute(statement)
         connection.commit()
@@ -24,10 +26,10 @@ def test_answers_are_parsed(litefs_cluster, litefs_database):
     assert (status.leader, status.role, status.can_write) == (leader.name, "replica", True)
     assert {member.name for member in status.members} == {"n1", "n2", "n3"}
     for node in litefs_cluster.nodes:
-        node.client.barrier(5)
+        node.client.barrier(5 * TIMEOUT_FACTOR)
         assert node.client.position(litefs_database).txid == token[litefs_database]
-        node.client.wait(token, 5)
-        node.mount.wait(token, 5)
+        node.client.wait(token, 5 * TIMEOUT_FACTOR)
+        node.mount.wait(token, 5 * TIMEOUT_FACTOR)
     assert follower.client.health("replica", lag="10s").ok
     assert not follower.client.health("primary").ok
     checked = follower.client.check(litefs_database)
@@ -87,10 +89,10 @@ def test_the_async_client_works_on_a_cluster(litefs_cluster, litefs_database):
 
     async def ask():
         async with AsyncClient([follower.socket, leader.socket]) as client:
-            await client.wait(token, 5)
-            await client.barrier(5)
+            await client.wait(token, 5 * TIMEOUT_FACTOR)
+            await client.barrier(5 * TIMEOUT_FACTOR)
             assert (await client.position(litefs_database)).txid == token[litefs_database]
-            await follower.mount.wait_async(token, 5)
+            await follower.mount.wait_async(token, 5 * TIMEOUT_FACTOR)
             with pytest.raises(WaitTimeout):
                 await follower.mount.wait_async({litefs_database: 10**6}, 0.1)
             assert (await client.switchover(follower.name)).leader == follower.name
@@ -121,7 +123,7 @@ def test_events_resume_at_another_node(litefs_cluster, litefs_database):
                     await events.aclose()
             return seen
 
-    state, *later = asyncio.run(asyncio.wait_for(follow(), 60))
+    state, *later = asyncio.run(asyncio.wait_for(follow(), 60 * TIMEOUT_FACTOR))
     assert later[0].type == "leader"
     assert later[0].data["leader"] not in (None, leader.name)
     began = state.databases[litefs_database]

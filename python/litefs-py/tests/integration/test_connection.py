@@ -8,8 +8,10 @@ import threading
 
 import pytest
 from litefs_py import CommitOutcomeUnknown, NodeDown, QuorumLost, SettingsError, connect
-from litefs_py.cluster import Cluster, wait_for
+from litefs_py.cluster import Cluster
 from litefs_py.testing import why_not
+
+from harness.processes import TIMEOUT_FACTOR, wait_for
 
 
 def one(connection, statement):
@@ -39,7 +41,7 @@ def test_every_node_writes_and_all_read(litefs_cluster, table):
             connection.execute("INSERT INTO t VALUES (?, 'x')", [number])
         token = connection.token()
         for node, other in zip(litefs_cluster.nodes, connections, strict=True):
-            node.mount.wait(token, 5)
+            node.mount.wait(token, 5 * TIMEOUT_FACTOR)
             assert one(other, "SELECT count(*) FROM t") == number + 1
     assert {one(c, "PRAGMA journal_mode") for c in connections} == {"wal"}
     for connection in connections:
@@ -158,14 +160,14 @@ def insert_in_child(mount, name, number):
     connection.run_in_transaction(
         lambda c: c.execute("INSERT INTO t VALUES (?, 'child')", [number])
     )
-    connection.mount.client.barrier(5)
+    connection.mount.client.barrier(5 * TIMEOUT_FACTOR)
     connection.close()
 
 
 def test_forked_children_use_their_own_connections(litefs_cluster, table):
     """Children that inherit a connection and a client each use their own."""
     node = litefs_cluster.followers()[0]
-    node.mount.client.barrier(5)
+    node.mount.client.barrier(5 * TIMEOUT_FACTOR)
     connection = node.connect(table)
     connection.execute("INSERT INTO t VALUES (0, 'parent')")
     connection.commit()
@@ -179,7 +181,7 @@ def test_forked_children_use_their_own_connections(litefs_cluster, table):
     for child in children:
         child.join(60)
         assert child.exitcode == 0
-    node.mount.client.barrier(5)
+    node.mount.client.barrier(5 * TIMEOUT_FACTOR)
     assert one(connection, "SELECT count(*) FROM t") == 5
     connection.close()
 
@@ -214,7 +216,7 @@ def test_an_unknown_commit_outcome_is_reported(hasty, litefs_database):
         return [e for e in listed if e.transaction == caught.value.transactions[0]][0].outcome
 
     outcome = wait_for(lambda: settled() if settled() != "open" else None, 30, "a verdict")
-    leader.client.barrier(10)
+    leader.client.barrier(10 * TIMEOUT_FACTOR)
     assert one(connection, "SELECT count(*) FROM t") == (1 if outcome == "committed" else 0)
 
     # The outcome is also unknown if the daemon is gone.
@@ -236,7 +238,7 @@ def test_a_database_in_a_folder(litefs_cluster, tmp_path):
     with connect(folder / "one.db") as connection:
         connection.execute("CREATE TABLE t AS SELECT 7")
     assert connection.name == "customers/one.db"
-    reader.mount.wait(connection.token(), 5)
+    reader.mount.wait(connection.token(), 5 * TIMEOUT_FACTOR)
     connection.close()
     other = reader.connect("customers/one.db")
     assert one(other, "SELECT * FROM t") == 7

@@ -9,8 +9,9 @@ from contextlib import closing
 
 import pytest
 from litefs_py import NotPrimaryError
-from litefs_py.cluster import wait_for
 from litefs_py.testing import why_not
+
+from harness.processes import TIMEOUT_FACTOR, wait_for
 
 # Python 3.10 provides no SQLite error code, so a refused write looks like any other `disk I/O error`.
 CODES = sys.version_info >= (3, 11)
@@ -51,8 +52,9 @@ def test_the_mount_reports_each_nodes_role(cluster, litefs_cluster):
     for node in cluster.nodes:
         assert node.mount.has_one_writer()
         wait_for(lambda n=node: n.mount.is_primary() is (n is leader), 10, "roles")
+        followed = None if node is leader else leader.name
+        wait_for(lambda n=node, name=followed: n.mount.primary() == name, 10, "its primary")
         assert node.mount.is_replica() is (node is not leader)
-        assert node.mount.primary() == (None if node is leader else leader.name)
     for node in litefs_cluster.nodes:
         assert not node.mount.has_one_writer()
         assert node.mount.primary() is None
@@ -74,11 +76,11 @@ def test_a_replica_reads_and_refuses_at_the_statement(cluster, table):
             connection.rollback()
         with writer:
             writer.execute("INSERT INTO t VALUES (1)")
-        replica.mount.wait(writer.token(), 10)
+        replica.mount.wait(writer.token(), 10 * TIMEOUT_FACTOR)
         assert one(connection, "SELECT count(*) FROM t") == 1
         with writer:
             writer.execute("INSERT INTO t VALUES (2)")
-        replica.mount.barrier(10)
+        replica.mount.barrier(10 * TIMEOUT_FACTOR)
         assert one(connection, "SELECT count(*) FROM t") == 2
 
 
@@ -124,7 +126,7 @@ def test_a_connection_follows_the_primary(cluster, table):
             connections[before.name].execute("INSERT INTO t VALUES (1)")
         assert caught.value.primary == after.name
         connections[before.name].rollback()
-        before.mount.wait(connections[after.name].token(), 10)
+        before.mount.wait(connections[after.name].token(), 10 * TIMEOUT_FACTOR)
         assert one(connections[before.name], "SELECT count(*) FROM t") == written
     for connection in connections.values():
         connection.close()

@@ -5,7 +5,9 @@ import sys
 
 from litefs_py import find_program
 
-TEST = """
+from harness.processes import TIMEOUT_FACTOR
+
+TEST = f"""
 def test_three(litefs_cluster, litefs_database):
     leader, follower = litefs_cluster.leader(), litefs_cluster.followers()[0]
     with leader.connect(litefs_database) as connection:
@@ -14,7 +16,7 @@ def test_three(litefs_cluster, litefs_database):
     # sqlite3 looks for the table before it begins the transaction that shows what the others have.
     litefs_cluster.settle(litefs_database)
     litefs_cluster.kill(leader)
-    with follower.connect(litefs_database) as connection:
+    with follower.connect(litefs_database, busy_timeout={5 * TIMEOUT_FACTOR}) as connection:
         connection.execute("INSERT INTO t VALUES (1)")
     connection.close()
 
@@ -29,7 +31,9 @@ def test_healed(litefs_cluster):
 def test_fixtures(tmp_path, litefs_node):
     (tmp_path / "test_it.py").write_text(TEST)
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", str(tmp_path)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, cwd=tmp_path)
+    done = subprocess.run(
+        command, capture_output=True, text=True, timeout=120 * TIMEOUT_FACTOR, cwd=tmp_path
+    )
     assert "3 passed" in done.stdout, done.stdout + done.stderr
 
 

@@ -15,6 +15,8 @@ from litefs_py.adapters.mount import Mount
 from litefs_py.domain import errors
 from litefs_py.domain.sqlite_codes import Code, code_of
 
+from harness.processes import TIMEOUT_FACTOR
+
 STATUS = {
     "cluster": "c", "id": 1, "name": "n1", "version": "0.1.0", "uptime_seconds": 1, "role": "primary",
     "raft_role": "leader", "term": 3, "leader": "n1", "quorum": {"ok": True, "age_ms": 0},
@@ -85,7 +87,10 @@ WRITER = {"node": "n2", "pid": 1234, "program": "python3", "held_ms": 5300}
         ((404, {"error": "no"}), ""),
     ],
 )  # fmt: skip
-def test_the_locked_error_names_the_lock_holder(play, tmp_path, answer, said):
+def test_the_locked_error_names_the_lock_holder(play, tmp_path, monkeypatch, answer, said):
+    # The error names nobody if the node answers too late.
+    for limit in ("_DIAGNOSIS_TIMEOUT", "_WRITER_LOOKUP_TIMEOUT"):
+        monkeypatch.setattr(f"litefs_py.adapters.mount.{limit}", 5 * TIMEOUT_FACTOR)
     node = play(cluster=(200, STATUS), databases=answer)
     mount, error = Mount(tmp_path, node.url), sqlite3.OperationalError("database is locked")
     assert mount.explain(error, "app.db", mount.device(), time.time(), False) is None
