@@ -25,8 +25,14 @@ from harness.backups import (
     rows,
     status,
 )
+from harness.fixtures import SCALED_UNLINK_TIMEOUT
 
 COUNT = "SELECT count(*) FROM t"
+
+
+@pytest.fixture(scope="module")
+def settings():
+    return SCALED_UNLINK_TIMEOUT
 
 
 @pytest.fixture

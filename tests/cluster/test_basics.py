@@ -7,6 +7,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from harness import Client, run, shell, wait_for
+from harness.fixtures import SCALED_UNLINK_TIMEOUT
+
+
+@pytest.fixture(scope="module")
+def settings():
+    return SCALED_UNLINK_TIMEOUT
 
 
 def test_all_nodes_read_what_one_node_writes(cluster, db):

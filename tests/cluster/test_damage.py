@@ -7,6 +7,7 @@ import signal
 import pytest
 
 from harness import LOG_SCHEMA, run, shell, wait_for
+from harness.fixtures import SCALED_UNLINK_TIMEOUT
 
 FILL = "INSERT INTO t SELECT randomblob(3000) FROM pragma_function_list LIMIT 60"
 
@@ -14,7 +15,7 @@ FILL = "INSERT INTO t SELECT randomblob(3000) FROM pragma_function_list LIMIT 60
 @pytest.fixture(scope="module")
 def settings():
     """The log is purged early, so that it cannot restore what is lost."""
-    return {"log_purge_bytes: 64MiB": "log_purge_bytes: 2MiB"}
+    return SCALED_UNLINK_TIMEOUT | {"log_purge_bytes: 64MiB": "log_purge_bytes: 2MiB"}
 
 
 def slot(node, name):

@@ -13,6 +13,7 @@ import pytest
 
 from harness import SqlError, shell, wait_for
 from harness.api import UnixConnection
+from harness.fixtures import SCALED_UNLINK_TIMEOUT
 
 # If EXCLUSIVE is set before the first access, SQLite keeps the wal-index in its own memory. If it is set later,
 # SQLite uses the shared one.
@@ -23,6 +24,11 @@ KINDS = {
 
 WITH_JOURNAL = ["PRAGMA journal_mode = delete", "PRAGMA locking_mode = exclusive"]
 FILL = "INSERT INTO t SELECT randomblob(3000) FROM pragma_function_list LIMIT 30"
+
+
+@pytest.fixture(scope="module")
+def settings():
+    return SCALED_UNLINK_TIMEOUT
 
 
 @pytest.fixture(params=KINDS)
@@ -94,9 +100,9 @@ def test_the_daemon_reads_while_a_program_holds_the_lock(cluster, db, begin, tmp
     cluster.same(db)
 
 
-def test_a_node_catches_up_while_a_journal_writer_holds_the_lock(make_cluster, db):
+def test_a_node_catches_up_while_a_journal_writer_holds_the_lock(make_cluster, settings, db):
     """converges: the leader has to send the database while a local program holds it exclusively."""
-    cluster = make_cluster(settings={"log_purge_bytes: 64MiB": "log_purge_bytes: 1MiB"})
+    cluster = make_cluster(settings=settings | {"log_purge_bytes: 64MiB": "log_purge_bytes: 1MiB"})
     started(cluster, db)
     leader, away = cluster.leader(), cluster.followers()[0]
     cluster.kill(away, signal.SIGTERM)
@@ -359,8 +365,8 @@ def test_lock_holders_continue_after_a_failed_commit(cluster, db, tmp_path):
     node = cluster.followers()[0]
     where = ["--dir", cluster.folder, "--node", node.name]
 
-    def set_timeout(time):
-        cluster.command("config", "set", "write.commit_timeout", time, *where)
+    def set_timeout(kind, time):
+        cluster.command("config", "set", f"write.{kind}_timeout", time, *where)
 
     def writes(client):
         with suppress(SqlError):
@@ -375,7 +381,8 @@ def test_lock_holders_continue_after_a_failed_commit(cluster, db, tmp_path):
             # The failed transaction takes free pages, of which no journal has a copy.
             run_all(clients[-1], FILL, "DELETE FROM t WHERE rowid > 1", *begin)
             run_all(clients[-1], "BEGIN IMMEDIATE", "COMMIT")
-        set_timeout("3s")
+        set_timeout("unlink", "2s")
+        set_timeout("commit", "3s")
         # The leader goes last, so that nobody is elected who would keep the transactions in its log.
         for other in sorted(set(cluster.nodes) - {node}, key=lambda other: other.is_primary()):
             cluster.kill(other)
@@ -385,7 +392,8 @@ def test_lock_holders_continue_after_a_failed_commit(cluster, db, tmp_path):
             with pytest.raises(SqlError):
                 client.finish()
         cluster.heal()
-        set_timeout("null")
+        set_timeout("commit", "null")
+        set_timeout("unlink", "null")
         for client in clients:
             wait_for(lambda client=client: writes(client), 30, "the next transaction")
     for name in kinds:
