@@ -14,8 +14,8 @@ impl Database {
     /// it grants the lock again (Rule 2). Repairs a header that the writer left half-written (Rule
     /// 3). [`Database::reserve`] has reserved the disk space (Rule 7).
     pub fn publish_if_needed(&self) -> Result<(), StoreError> {
+        self.repair_header()?;
         let view = self.header_view()?;
-        wal_index::repair_header(&view).map_err(|e| self.index(e))?;
         let live = self.live_header(&view)?;
         let info = wal_index::checkpoint_info(&view).map_err(|e| self.index(e))?;
         if info.backfill > live.max_frame {
