@@ -41,7 +41,7 @@ pub use founding::{FirstStep, Found, file_of, first_step, known_members, remembe
 pub use group::NodeGroup;
 pub use leader_history::LeaderHistory;
 pub use leaders::Leaders;
-pub use membership::Membership;
+pub use membership::{LateFiles, Membership};
 pub use mesh::make_mesh;
 pub use peer_watch::watch_peers;
 pub use peers::Peers;

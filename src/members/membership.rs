@@ -30,6 +30,9 @@ use litefs_py_raft::{ProposeError, RaftError, RaftNode};
 /// How long another node, or this node's own log, may take to answer.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// With `mount.files`, the files once the node serves them.
+pub type LateFiles = Arc<OnceLock<Arc<Files>>>;
+
 pub struct Membership {
     pub(super) me: NodeId,
     /// The configuration that this node was started with.
@@ -41,8 +44,7 @@ pub struct Membership {
     pub(super) certificates: Arc<Certificates>,
     pub(super) databases: Arc<AllDatabases>,
     pub(super) blocks: Arc<Blocks>,
-    /// With `mount.files`, once the node serves them.
-    pub(super) files: Arc<OnceLock<Arc<Files>>>,
+    pub(super) files: LateFiles,
     /// Held while the members are changed on this leader: one change at a time.
     pub(super) busy: Mutex<()>,
     /// For each member whose change waits, the reason that the leader found last.
@@ -90,7 +92,7 @@ impl Membership {
     }
 
     /// The cell for the node's files. Once it is set, a change of the voters waits for their blocks.
-    pub fn files(&self) -> Arc<OnceLock<Arc<Files>>> {
+    pub fn files(&self) -> LateFiles {
         Arc::clone(&self.files)
     }
 

@@ -82,6 +82,6 @@ impl Transport for Mesh {
     }
 
     fn codec_error(node: NodeId, error: &dyn Error) -> CallError {
-        CallError::Unreadable { node, why: error.to_string() }
+        CallError::Malformed { node, why: error.to_string() }
     }
 }

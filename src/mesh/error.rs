@@ -88,8 +88,8 @@ pub enum CallError {
     UnknownMethod { node: NodeId, method: u8 },
     #[error("node {node} answered with an error: {message}")]
     Handler { node: NodeId, message: String },
-    #[error("the answer of node {node} cannot be read: {why}")]
-    Unreadable { node: NodeId, why: String },
+    #[error("a message to or from node {node} is malformed: {why}")]
+    Malformed { node: NodeId, why: String },
 }
 
 impl CallError {
@@ -105,7 +105,7 @@ impl CallError {
             | CallError::Timeout { .. }
             | CallError::UnknownMethod { .. }
             | CallError::Handler { .. }
-            | CallError::Unreadable { .. } => false,
+            | CallError::Malformed { .. } => false,
         }
     }
 }

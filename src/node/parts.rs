@@ -1,7 +1,7 @@
 //! The parts that every node runs, whichever engine it has, and how they stop.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -14,9 +14,8 @@ use litefs_py_base::history::Cause;
 use litefs_py_base::panics;
 use litefs_py_blocks::Blocks;
 use litefs_py_commit::{AllDatabases, Arbiter};
-use litefs_py_files::Files;
 use litefs_py_litefs::Litefs;
-use litefs_py_members::{Leaders, Membership, NodeGroup, Peers, Tasks};
+use litefs_py_members::{LateFiles, Leaders, Membership, NodeGroup, Peers, Tasks};
 use litefs_py_mesh::Listening;
 use litefs_py_mount::PausedMount;
 use litefs_py_raft::RaftNode;
@@ -29,9 +28,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long the background tasks may take to end. Each ends where it next waits.
 const TASKS_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// With `mount.files`, the files once the node serves them.
-pub type LateFiles = Arc<OnceLock<Arc<Files>>>;
 
 /// Each service takes the parts that it uses from here when it is built, and keeps only those.
 pub struct Parts {

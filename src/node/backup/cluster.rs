@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::peers::{ANSWER_TIMEOUT, ClaimsFile, PeerError, Request, ask};
 use super::reader::Reader;
-use crate::parts::{LateFiles, Parts};
+use crate::parts::Parts;
 use litefs_py_backup::{
     BackupError, BlockList, Claim, Claims, Cluster, Committed, Pause, Version, Watch,
     agreed_offset_ms,
@@ -27,7 +27,7 @@ use litefs_py_commit::AllDatabases;
 use litefs_py_commit::peers::Group;
 use litefs_py_files::{BlockRows, Files};
 use litefs_py_logic::cluster::DatabaseState;
-use litefs_py_members::{NodeGroup, Peers};
+use litefs_py_members::{LateFiles, NodeGroup, Peers};
 use litefs_py_raft::RaftNode;
 
 /// How long the rest of the voters is waited for, once a majority has answered.

@@ -12,10 +12,10 @@ use tokio::time::{sleep, timeout};
 use super::assessment::{assess, count_copies};
 use super::condition::{Condition, Conditions, NoCondition};
 use super::stop_check::check_stop;
-use crate::parts::{LateFiles, Parts};
+use crate::parts::Parts;
 use litefs_py_base::NodeId;
 use litefs_py_base::engine::{BlockStatus, Engine, Status, StopCheck};
-use litefs_py_members::{Peers, Tasks};
+use litefs_py_members::{LateFiles, Peers, Tasks};
 use litefs_py_mesh::{CallError, Endpoint, Json};
 use litefs_py_raft::RaftNode;
 
@@ -152,7 +152,7 @@ impl Survey {
         }
         match ConditionCall::call(&self.peers, node, &request, ANSWER_TIMEOUT).await {
             Ok(answer) => answer,
-            Err(CallError::Unreadable { why, .. }) => Err(failed(why)),
+            Err(CallError::Malformed { why, .. }) => Err(failed(why)),
             Err(CallError::UnknownMethod { .. }) => Err(NoCondition::EarlierVersion),
             Err(_) => Err(NoCondition::NoAnswer),
         }

@@ -13,14 +13,14 @@ use super::cluster_settings::ClusterSettings;
 use super::message::{Message, NoAnswer, Restart, Room, Standing};
 use super::room::{MemberRoom, RoomMeter, size_limit};
 use crate::fitness::Fitness;
-use crate::parts::{LateFiles, Parts};
+use crate::parts::Parts;
 use crate::runtime_config::RuntimeConfig;
 use litefs_py_base::config::{ChangeError, shared_digests};
 use litefs_py_base::engine::{ConfigDifference, Disk};
 use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_commit::{AllDatabases, Arbiter};
 use litefs_py_logic::cluster::{CRASH_RETURN_TIME, RETURN_TIME};
-use litefs_py_members::{Membership, Peers};
+use litefs_py_members::{LateFiles, Membership, Peers};
 
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(2);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
