@@ -64,7 +64,7 @@ def run_in(folder, program, *arguments, deadline=120.0, called=None, **environme
         errors="replace",
         start_new_session=True,
         preexec_fn=die_with_parent,
-        env={**os.environ, **environment},
+        env={**os.environ, "TIMEOUT_FACTOR": str(TIMEOUT_FACTOR), **environment},
     )
     try:
         output, _ = process.communicate(timeout=deadline * TIMEOUT_FACTOR)

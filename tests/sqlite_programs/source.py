@@ -40,6 +40,32 @@ SHORTER = ("aTest[i].xTest(aTest[i].nMs);", "aTest[i].xTest(aTest[i].nMs*atoi(ge
 MODE_CHANGE = '"PRAGMA journal_mode = %q", (i%2) ? "delete" : "wal"\n  );'
 MODE_MAY_BE_BUSY = (MODE_CHANGE, MODE_CHANGE + " clear_error(pErr, SQLITE_BUSY);")
 
+# Each patched file begins with this. SCALED multiplies a deadline like those of the harness.
+PRELUDE = '#include <stdlib.h>\n#define SCALED(ms) ((ms)*atof(getenv("TIMEOUT_FACTOR")))\n'
+
+# checkpoint_starvation_1 fails unless its WAL grows to 500 frames, which takes about 160 transactions with a checkpoint
+# each. This patch doubles its duration until they fit.
+STARVATION = "SQLITE_CHECKPOINT_PASSIVE, 0 };\n"
+UNTIL_GROWN = (STARVATION, STARVATION + "for(; ctx.nMaxFrame<500 && nMs<=SCALED(16000); nMs*=2)")
+
+# mptester's deadlines in milliseconds: for a lock, for new work, for `--wait`, and for the last tasks.
+SCALED_DEADLINES = [
+    (f"{before}{ms}", f"{before}SCALED({ms})")
+    for before, ms in [
+        ("#define DEFAULT_TIMEOUT ", 10000),
+        ("totalTime>", 30000),
+        ("atoi(azArg[1]) : ", 10000),
+        ("waitForClient(0, ", 2000),
+    ]
+]
+
+PATCHES = {
+    "test/threadtest3.c": [SHORTER],
+    "test/tt3_checkpoint.c": [UNTIL_GROWN],
+    "test/tt3_stress.c": [MODE_MAY_BE_BUSY],
+    "mptest/mptest.c": SCALED_DEADLINES,
+}
+
 
 class Missing(Exception):
     """This machine lacks a program. The text says which."""
@@ -200,13 +226,15 @@ def build(folder: Path, source: Path, sqlite: Path) -> None:
     # In `make verify` the compiler only gets the processor time that the tests leave, which may be none for a long time.
     run_compiler = partial(command, "cc", *FLAGS, f"-I{sqlite}", timeout_seconds=None)
     run_compiler("-c", sqlite / "sqlite3.c", "-o", library)
-    for name, (old, new) in {"threadtest3.c": SHORTER, "tt3_stress.c": MODE_MAY_BE_BUSY}.items():
-        text = (source / "test" / name).read_text()
-        if old not in text:
-            raise AssertionError(f"this {name} is not the one that is known here")
-        (folder / name).write_text("#include <stdlib.h>\n" + text.replace(old, new))
+    for name, patches in PATCHES.items():
+        text = (source / name).read_text()
+        for old, new in patches:
+            if old not in text:
+                raise AssertionError(f"{name} does not contain {old!r}")
+            text = text.replace(old, new)
+        (folder / Path(name).name).write_text(PRELUDE + text)
     programs = {
-        "mptester": [source / "mptest" / "mptest.c"],
+        "mptester": [folder / "mptest.c"],
         "speedtest1": [source / "test" / "speedtest1.c"],
         "kvtest": [source / "test" / "kvtest.c"],
         "threadtest3": [folder / "threadtest3.c", source / "src" / "test_multiplex.c"],

@@ -69,15 +69,15 @@ def mptester(program, folder, db, script, journal, **options):
         folder, program, db, script, "--journalmode", journal, "--repeat", repeat, deadline=300,
         **options,
     )  # fmt: skip
-    summary = done.line("Summary:")
-    assert done.code == 0 and " 0 errors " in summary, done.output[-5000:]
+    problems = re.findall(r".*:(?:ERROR|FATAL): .*", done.output)
+    assert done.code == 0 and " 0 errors " in done.line("Summary:"), problems or done.output[-5000:]
     # The summary waits only 110 ms for the tasks to add their counts (`main` in mptest.c). Each does that before it
     # leaves the table of clients.
     with Client(folder / db) as client:
         wait_for(lambda: not client.run("SELECT id FROM client"), 60, "the end of the tasks")
         ((errors, tests),) = client.run("SELECT nError, nTest FROM counters")
         client.close()
-    assert errors == 0 < tests, done.output[-5000:]
+    assert errors == 0 < tests, problems
     return tests
 
 

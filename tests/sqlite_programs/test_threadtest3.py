@@ -14,9 +14,6 @@ from harness.programs import native_library
 
 # The percentage of threadtest3's own durations, which are 1 to 60 seconds.
 PERCENT = 60 if SLOW else 5
-# These tests need a minimum of time to reach their subject, even on a busy machine. This one fails unless it makes about
-# 160 transactions, each with a checkpoint.
-AT_LEAST = {"checkpoint_starvation_1": 100}
 
 # The full duration of each test, in seconds.
 TESTS = {
@@ -52,8 +49,7 @@ def test_threadtest3_reports_no_errors(cluster_for, versions, measured, test, ve
 
     def run(folder):
         began = time.monotonic()
-        percent = max(PERCENT, AT_LEAST.get(test, 0))
-        done = run_in(folder, program, test, PERCENT=str(percent), LD_PRELOAD=library, deadline=300)
+        done = run_in(folder, program, test, PERCENT=str(PERCENT), LD_PRELOAD=library, deadline=300)
         return done, time.monotonic() - began
 
     plain, seconds = run(tmp_path)
