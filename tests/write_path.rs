@@ -400,8 +400,7 @@ fn a_wal_is_not_restarted_beneath_a_checkpoint() {
 /// bounded-answer: `F_SETLKW` waits until the lock is free, or as long as a COMMIT may take.
 #[test]
 fn a_blocking_lock_request_waits_for_the_lock() {
-    let settings = Settings { commit_timeout: Duration::from_secs(1), ..Settings::default() };
-    with_cluster(1, settings, |cluster| {
+    with_cluster(1, Settings::default(), |cluster| {
         assert_eq!(sqlite(&cluster.path(1, "app.db"), "create table t(a)"), Ok(String::new()));
         let database = cluster.database(1, "app.db");
         let lock = |owner, kind, wait| asks(&database, owner, byte(500), kind, wait);
@@ -411,6 +410,8 @@ fn a_blocking_lock_request_waits_for_the_lock() {
         assert!(waits.recv_timeout(Duration::from_millis(200)).is_err(), "it was answered");
         assert!(lock(1, LockKind::Unlock, false).recv().unwrap());
         assert!(waits.recv_timeout(Duration::from_secs(5)).unwrap());
+        let settings = Settings { commit_timeout: Duration::from_secs(1), ..Settings::default() };
+        cluster.nodes[0].databases.shared().settings.set(settings);
         assert!(!lock(1, LockKind::Exclusive, true).recv_timeout(Duration::from_secs(5)).unwrap());
     });
 }

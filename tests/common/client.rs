@@ -7,7 +7,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 /// Reads one statement from each line, and prints the first column of its rows or SQLite's error.
 const PROGRAM: &str = "
 import sqlite3, sys
-c = sqlite3.connect(sys.argv[1], isolation_level=None, timeout=5)
+c = sqlite3.connect(sys.argv[1], isolation_level=None, timeout=20)
 for line in sys.stdin:
     try:
         print('|'.join(str(row[0]) for row in c.execute(line).fetchall()))

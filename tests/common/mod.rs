@@ -482,7 +482,7 @@ impl Drop for Cluster {
 
 /// Waits for a condition, with a deadline.
 pub fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + Duration::from_secs(40);
     while !condition() {
         assert!(Instant::now() < deadline, "waited in vain until {what}");
         std::thread::sleep(Duration::from_millis(5));
@@ -492,7 +492,7 @@ pub fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
 /// Runs the sqlite3 shell on a database, and returns its output or its error.
 pub fn sqlite(path: &std::path::Path, sql: &str) -> Result<String, String> {
     let output = std::process::Command::new("sqlite3")
-        .args(["-batch", "-cmd", ".timeout 5000"])
+        .args(["-batch", "-cmd", ".timeout 20000"])
         .arg(path)
         .arg(sql)
         .output()

@@ -98,8 +98,9 @@ async fn a_new_node_gets_large_databases() {
     for name in ["a.db", "b.db", "c.db"] {
         world.write(leader, name, 3_000_000).await;
     }
-    world.node(leader).compact().await.unwrap();
+    // A slow write is proposed again, and such a duplicate may be applied after the first compaction.
     until("a purged log", || async {
+        world.node(leader).compact().await.unwrap();
         (world.node(leader).status().log_bytes < 4_000_000).then_some(())
     })
     .await;

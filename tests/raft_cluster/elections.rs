@@ -78,7 +78,7 @@ async fn leadership_is_handed_over_without_loss() {
     let to = NodeId(first.0 % 3 + 1);
     let term = world.node(first).status().term;
     world.node(first).transfer_leadership(to).await.unwrap();
-    assert_eq!(world.leader().await, to);
+    until("the handover", || async { (world.leader().await == to).then_some(()) }).await;
     assert_eq!(world.node(to).status().term, term + 1, "one election");
     world.write(to, "a.db", 100).await;
     world.converged(to).await;

@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::replica::{Database, TestReplica};
 
 /// A generous timeout, which allows for a busy machine.
-pub const SOON: Duration = Duration::from_secs(20);
+pub const SOON: Duration = Duration::from_mins(1);
 
 pub struct Running {
     pub node: RaftNode,

@@ -115,7 +115,7 @@ async fn a_stalled_frame_times_out() {
     let ca = Ca::create("test").expect("a CA");
     let mut node = Node::start(config(&ca, 2, vec![peer(1, "127.0.0.1:1")])).await;
     // The frame stalls first in its header, and then in its body.
-    for part in [&[0u8, 0][..], &[0, 0, 0, 100, 1, 2, 3]] {
+    for part in [&[0u8, 0][..], &[0, 0, 255, 255, 1, 2, 3]] {
         let (mut raw, _) = good(&ca, Purpose::Raft).hello(&node.address()).await.expect("let in");
         let (_, mut stream) = soon("the stream", node.raft.recv()).await.expect("a stream");
         stream.receiver.frame_timeout = Duration::from_millis(100);

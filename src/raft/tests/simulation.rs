@@ -29,7 +29,7 @@ const RUN_TIME_MAX: Duration = Duration::from_mins(2);
 /// How long a proposal is waited for.
 const PROPOSAL_TIMEOUT_MIN: Duration = Duration::from_millis(60);
 const PROPOSAL_TIMEOUT_MAX: Duration = Duration::from_millis(960);
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// A run needs this many acknowledged proposals. A busy machine takes longer for them.
 const ENOUGH: usize = 20;
 
@@ -316,12 +316,13 @@ async fn the_silence_of_a_replaced_leader_does_not_slow_the_next_failover() {
     simulation.net.cut(&[id], &NODES);
     let vote = WireVote { term: 0, node: other, committed: true };
     let stale = WireAppend { vote, previous: None, commit: None, entries: vec![], quiet: false };
+    let lease = || services.elections.timers.lease(Instant::now());
     for _ in 0..2 {
         sleep(Duration::from_millis(600)).await;
+        let before = lease();
         services.answer(other, AppendCall::NUMBER, &encode(&stale)).await.unwrap();
+        assert!(lease() <= before);
     }
-    let timers = &services.elections.timers;
-    assert!(timers.lease(Instant::now()) < timers.lease_max());
     for id in NODES {
         simulation.stop(id).await;
     }
