@@ -19,6 +19,9 @@ use std::sync::Arc;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
+use self::sparse::SparseBytes;
+
+mod sparse;
 #[cfg(test)]
 mod tests;
 
@@ -103,8 +106,8 @@ enum Change {
 #[derive(Debug, Clone, Default)]
 struct File {
     /// The bytes that a read returns.
-    live: Vec<u8>,
-    durable: Vec<u8>,
+    live: SparseBytes,
+    durable: SparseBytes,
     unsynced: Vec<Change>,
 }
 
@@ -167,24 +170,16 @@ impl Default for Disk {
     }
 }
 
-fn write(file: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
-    let end = offset + bytes.len();
-    if file.len() < end {
-        file.resize(end, 0);
-    }
-    file[offset..end].copy_from_slice(bytes);
-}
-
 impl Change {
-    fn apply(&self, file: &mut Vec<u8>) {
+    fn apply(&self, file: &mut SparseBytes) {
         match self {
-            Change::Write { offset, bytes } => write(file, *offset, bytes),
-            Change::Length(len) => file.resize(*len, 0),
+            Change::Write { offset, bytes } => file.write(*offset, bytes),
+            Change::Length(len) => file.set_len(*len),
         }
     }
 
     /// Applies a random part of the change, as a power loss would leave it.
-    fn apply_some(&self, file: &mut Vec<u8>, rng: &mut StdRng) {
+    fn apply_some(&self, file: &mut SparseBytes, rng: &mut StdRng) {
         let (offset, bytes) = match (rng.random_range(0..3), self) {
             (0, _) | (1, Change::Length(_)) => return self.apply(file),
             (1, Change::Write { offset, bytes }) => (*offset, bytes),
@@ -195,7 +190,7 @@ impl Change {
             let within = (offset + at) % SECTOR;
             let end = (at + SECTOR - within).min(bytes.len());
             if rng.random() {
-                write(file, offset + at, &bytes[at..end]);
+                file.write(offset + at, &bytes[at..end]);
             }
             at = end;
         }
@@ -222,11 +217,17 @@ impl File {
 }
 
 impl Disk {
-    /// The tree as it can be read: a file's bytes.
-    pub fn bytes(&self, file: Node) -> &[u8] {
+    pub fn read(&self, file: Node, offset: usize, len: usize) -> Vec<u8> {
         match &self.nodes[file] {
-            Inode::File(file) => &file.live,
-            Inode::Folder(_) => &[],
+            Inode::File(file) => file.live.read(offset, len),
+            Inode::Folder(_) => Vec::new(),
+        }
+    }
+
+    pub fn file_len(&self, file: Node) -> usize {
+        match &self.nodes[file] {
+            Inode::File(file) => file.live.len(),
+            Inode::Folder(_) => 0,
         }
     }
 
@@ -282,7 +283,7 @@ impl Disk {
     /// Bytes that a mapping brings: readable, and never durable.
     pub fn write_mapped(&mut self, node: Node, offset: usize, bytes: &[u8]) {
         if let Ok(file) = self.file(node) {
-            write(&mut file.live, offset, bytes);
+            file.live.write(offset, bytes);
         }
     }
 

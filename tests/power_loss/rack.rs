@@ -304,7 +304,7 @@ impl Files {
             if !disk.has(node) {
                 return Err(Errno::ENOENT);
             }
-            Ok(attributes(ino, disk.is_folder(node), disk.bytes(node).len()))
+            Ok(attributes(ino, disk.is_folder(node), disk.file_len(node)))
         })
     }
 
@@ -484,10 +484,7 @@ impl fuser::Filesystem for Files {
         let result = || {
             let (shelf, _, node) = self.find(ino)?;
             let offset = len(offset)?;
-            shelf.read(|disk| {
-                let rest = disk.bytes(node).get(offset..).unwrap_or_default();
-                Ok(rest[..rest.len().min(size as usize)].to_vec())
-            })
+            shelf.read(|disk| Ok(disk.read(node, offset, size as usize)))
         };
         answer!(reply, result(), |reply: ReplyData, bytes: Vec<u8>| reply.data(&bytes));
     }
@@ -567,7 +564,7 @@ impl fuser::Filesystem for Files {
         let result = || {
             let (shelf, _, file) = self.find(ino)?;
             let end = len(offset + length)?;
-            let now = shelf.read(|disk| Ok(disk.bytes(file).len()))?;
+            let now = shelf.read(|disk| Ok(disk.file_len(file)))?;
             match mode {
                 // These disks never run out of space.
                 libc::FALLOC_FL_KEEP_SIZE => Ok(()),

@@ -4,6 +4,12 @@ use proptest::prelude::*;
 
 use super::*;
 
+impl Disk {
+    fn bytes(&self, file: Node) -> Vec<u8> {
+        self.read(file, 0, usize::MAX)
+    }
+}
+
 fn make(disk: &mut Disk, folder: Node, name: &str, is_folder: bool) -> Node {
     disk.apply(&Op::Make { folder, name: name.into(), is_folder }).unwrap();
     disk.lookup(folder, name).unwrap()
@@ -136,6 +142,28 @@ fn ops() -> impl Strategy<Value = Vec<(u8, usize, usize, u8)>> {
 }
 
 proptest! {
+    #[test]
+    fn sparse_bytes_behave_like_a_vector(
+        changes in prop::collection::vec((any::<bool>(), 0..20_000usize, 1..9_000usize), 1..12),
+    ) {
+        let (mut sparse, mut plain) = (SparseBytes::default(), Vec::new());
+        for (byte, (is_write, offset, len)) in (1u8..).zip(changes) {
+            let before = (sparse.clone(), plain.clone());
+            if is_write {
+                sparse.write(offset, &vec![byte; len]);
+                plain.resize(plain.len().max(offset + len), 0);
+                plain[offset..offset + len].fill(byte);
+            } else {
+                sparse.set_len(offset);
+                plain.resize(offset, 0);
+            }
+            let part: Vec<u8> = plain.iter().copied().skip(len).take(offset).collect();
+            prop_assert!(sparse.read(len, offset) == part);
+            prop_assert!(sparse.read(0, usize::MAX) == plain);
+            prop_assert!(before.0.read(0, usize::MAX) == before.1, "a clone has changed");
+        }
+    }
+
     /// After syncs of everything nothing is lost, whatever happens; and a power loss leaves of each
     /// file nothing that was never written there.
     #[test]
