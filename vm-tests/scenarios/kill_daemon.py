@@ -12,7 +12,8 @@ for round in (1, 2):
         others = [node for node in (n1, n2, n3) if node is not killed]
         hit.append(killed)
         killed.succeed("systemctl kill --kill-whom=main --signal=KILL litefs-py")
-        leader(*others)
+        # With LiteFS, a daemon that returns before its lease has ended can become the primary again.
+        leader(*(others if EVERYWHERE else (n1, n2, n3)))
         for node in others:
             more(node)
         ready(killed)
