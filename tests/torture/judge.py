@@ -87,8 +87,10 @@ def refused(op, lives, is_exclusive):
         return False
     # The end of a rollback journal is answered after `unlink_timeout`. In exclusive use, SQLite ends it by a write.
     ends = ("IOERR_DELETE", "IOERR_TRUNCATE", *(["IOERR_WRITE"] if is_exclusive else []))
-    has_journal = any(name in op.error for name in ends)
-    limit = UNLINK_TIMEOUT if has_journal else COMMIT_TIMEOUT
+    # The shell prints no extended result code, so its I/O error may be one of these.
+    is_shell_error = "disk I/O error" in op.error and "IOERR" not in op.error
+    may_have_journal = is_shell_error or any(name in op.error for name in ends)
+    limit = UNLINK_TIMEOUT if may_have_journal else COMMIT_TIMEOUT
     if op.end - op.begin > limit * 1e9:
         return False
     said = any(name in op.error for name in ("IOERR", "disk I/O error", "FULL", "disk is full"))

@@ -8,6 +8,7 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parent))
 
+import judge  # noqa: E402
 from checker import lists, logs  # noqa: E402
 from checker.graph import components, shortest_cycle  # noqa: E402
 from checker.models import BankModel, CounterModel, OrdersModel, RegisterModel  # noqa: E402
@@ -351,3 +352,19 @@ def test_a_connection_that_outlived_its_mount_is_recognised():
     # Also when the next daemon is there soon after.
     restarted = Lives({"n1": [10, 50]}, {"n1": [40]})
     assert restarted.outlived(txn(1, 44, 46, ("r", 1, []), opened=(42, 43)), margin=10e-9)
+
+
+# Failed commits
+
+
+@pytest.mark.parametrize("error,seconds,is_refused", [
+    ("commit:SQLITE_IOERR_WRITE", 2.1, True),
+    ("commit:SQLITE_IOERR_WRITE", 15, False),
+    ("commit:SQLITE_IOERR_DELETE", 0.1, True),
+    ("commit:SQLITE_IOERR_DELETE", 2.1, False),
+    ("Runtime error near line 68: disk I/O error (10)", 0.1, True),
+    ("Runtime error near line 68: disk I/O error (10)", 2.1, False),
+])  # fmt: skip
+def test_a_commit_is_refused_only_before_its_timeout(error, seconds, is_refused):
+    op = Operation(1, "n1", {"n": 1}, begin=0, end=int(seconds * 1e9), error=error)
+    assert judge.refused(op, LIVES, is_exclusive=False) == is_refused
