@@ -5,7 +5,6 @@ LITEFS_PY_EARLIER=/path/to/an/earlier/litefs-py    `make torture PART=upgrade` b
 
 import json
 import os
-import subprocess
 import time
 from pathlib import Path
 
@@ -92,26 +91,15 @@ def test_a_rolling_upgrade_loses_nothing_and_fails_no_statement_elsewhere(nodes,
     assert len(contents) == 1
 
 
-def test_a_new_feature_waits_until_all_nodes_are_upgraded(nodes):
+def test_the_earlier_version_lists_a_token_of_the_new_one(nodes):
+    new, old, _ = nodes
     start_all(nodes, EARLIER)
-    nodes[0].end()
-    nodes[0].run(PROGRAM)
-
-    def create():
-        command = [PROGRAM, "token", "create", "--config", nodes[0].config]
-        return subprocess.run(command, capture_output=True, text=True, timeout=30)
-
-    refused = create()
-    assert refused.returncode != 0 and refused.stdout == "", refused
-    assert any(words in refused.stderr for words in ("upgrade all nodes first", "no method")), (
-        refused
-    )
-    nodes[1].sql("app.db", "CREATE TABLE t(x)")
-    for node in nodes[1:]:
-        node.end()
-        node.run(PROGRAM)
-    # The configuration is from the earlier version, and does not name the CA's key.
-    assert "mesh.tls.ca_key" in create().stderr
+    new.end()
+    new.run(PROGRAM)
+    token = run(PROGRAM, "token", "create", "--config", new.config).stdout
+    token_id = token.split(".")[-2]
+    old.barrier()
+    assert token_id in run(EARLIER, "token", "list", "--config", old.config).stdout
 
 
 def test_files_wait_until_all_nodes_are_upgraded(nodes):
