@@ -54,7 +54,7 @@ lint: ## formatting, clippy, dependencies, Python, shell and Nix; changes nothin
 	@tests/scripts/setup.sh system rust lints packages
 	@python3 tests/scripts/steps.py lint $(STEPS)
 
-test: ## the tests that need only Rust, a C compiler and Python; within 8 minutes
+test: ## the tests that need only Rust, a C compiler and Python; about 8 minutes
 	@tests/scripts/setup.sh test
 	@python3 tests/scripts/steps.py test $(STEPS)
 
