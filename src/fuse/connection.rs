@@ -111,12 +111,18 @@ impl Connection {
     /// Rule 75: the helper makes each call that may wait for the mount. If it cannot, serving goes first.
     pub(super) fn call(&self, call: &Call) -> io::Result<()> {
         let helped = self.helper.get().and_then(|helper| helper.call(call, &self.devices));
-        helped.unwrap_or_else(|| call.make(&self.devices))
+        helped.unwrap_or_else(|| call.make(&self.devices)).map_err(|error| self.explain(error))
     }
 
     /// Sends a notification that never waits for a request.
     pub(super) fn notify(&self, message: &[u8]) -> io::Result<()> {
-        self.first()?.notify(message)
+        self.first()?.notify(message).map_err(|error| self.explain(error))
+    }
+
+    /// After the end of a connection, newer kernels refuse a notification with EINVAL (`fuse_notify`, fs/fuse/dev.c).
+    fn explain(&self, error: io::Error) -> io::Error {
+        let is_late = error.raw_os_error() == Some(libc::EINVAL) && self.has_ended();
+        if is_late { io::Error::from_raw_os_error(libc::ENODEV) } else { error }
     }
 
     fn first(&self) -> io::Result<&Device> {
