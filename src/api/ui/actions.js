@@ -8,8 +8,8 @@ const select = (label, name, choices) =>
   element("label", {}, label, element("select", { name }, ...choices.map(([value, text]) => new Option(text, value))));
 
 // A deleted database can be restored, too, so any name may be typed.
-function databaseInput(label, required) {
-  const field = input(label, "database", { required });
+function databaseInput(label, required, value = "") {
+  const field = input(label, "database", { required, value });
   field.lastChild.setAttribute("list", "names");
   field.append(element("datalist", { id: "names" }, ...view.databases.map(({ name }) => new Option(name))));
   return field;
@@ -18,7 +18,6 @@ function databaseInput(label, required) {
 const shellWord = (word) => (/^[\w.:/=@-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
 
 const TIME_EXAMPLES = "10 minutes ago, or 2026-11-29 12:00 UTC";
-const ENTRIES_SHOWN = 200;
 
 // The page shows times in UTC, and the node would read a time without a date in its own zone.
 const withZone = (time) => (/^\d+:[\d:]+$/.test(time) ? `${time} UTC` : time);
@@ -34,6 +33,18 @@ function faultOf({ name, copies }) {
     faults.push("the copies differ");
   }
   return faults.length ? `${isolated(name)}: ${faults.join(", ")}` : null;
+}
+
+async function restoreAndWait(request, say) {
+  let restore = await askAsOperator("restore?timeout=2s", request);
+  while (restore && !restore.restored && !restore.failure) {
+    say(`${describeRestore(restore)} That continues if you close this.`);
+    await pause(1e3);
+    restore = await ask("restore");
+  }
+  if (!restore) throw new Error("The node has restarted meanwhile. Look at the database before you try again.");
+  if (restore.failure) throw new Error(describeRestore(restore));
+  return describeRestore(restore);
 }
 
 const ACTIONS = {
@@ -63,44 +74,19 @@ const ACTIONS = {
   restore: {
     title: "Restore a database, a file or a directory?",
     text: "Without a new name, it is replaced on all nodes, and a directory loses the files that were created in it later. " +
-      "It is backed up first, so you can undo the restore.",
-    fields: () => [
-      databaseInput("Path", true),
-      input("Time or position (empty: the newest state)", "state", { placeholder: TIME_EXAMPLES }),
+      "An application that runs there is stopped meanwhile. It is all backed up first, so you can undo the restore.",
+    fields: (path = "", time = "") => [
+      databaseInput("Path", true, path),
+      input("Time or position (empty: the newest state)", "state", { placeholder: TIME_EXAMPLES, value: time }),
       input("New name (empty: replace it)", "name"),
     ],
-    async run({ database, state, name }, say) {
+    run({ database, state, name }, say) {
       const moment = state.trim();
       const request = { database, new_name: name || null };
       // "2d" is two days.
       const isPosition = /^[0-9a-f]+(\/[0-9a-f]+)?$/i.test(moment) && !/^\d{1,3}d$/.test(moment);
       if (moment) request[isPosition ? "position" : "at"] = withZone(moment);
-      let restore = await askAsOperator("restore?timeout=2s", request);
-      while (restore && !restore.restored && !restore.failure) {
-        say(`${describeRestore(restore)} That continues if you close this.`);
-        await pause(1e3);
-        restore = await ask("restore");
-      }
-      if (!restore) throw new Error("The node has restarted meanwhile. Look at the database before you try again.");
-      if (restore.failure) throw new Error(describeRestore(restore));
-      return describeRestore(restore);
-    },
-  },
-
-  browse: {
-    title: "What was there?",
-    text: "This lists what the backup has of a path at some time. It changes nothing.",
-    fields: () => [
-      input("Path (empty: everything)", "path"),
-      input("Time (empty: the newest state)", "at", { placeholder: TIME_EXAMPLES }),
-    ],
-    repeats: true,
-    async run({ path, at }) {
-      const query = new URLSearchParams({ path: path || ".", at: withZone(at.trim()) || "now" });
-      const { time_ms, entries } = await askAsOperator(`backup/contents?${query}`);
-      const line = ({ path, kind, bytes }) => (kind === "folder" ? `${isolated(path)}/` : `${isolated(path)}  (${kind}, ${size(bytes)})`);
-      const more = entries.length > ENTRIES_SHOWN ? [`and ${entries.length - ENTRIES_SHOWN} more; name a directory`] : [];
-      return [`As of ${utc(time_ms)}:`, ...entries.slice(0, ENTRIES_SHOWN).map(line), ...more].join("\n");
+      return restoreAndWait(request, say);
     },
   },
 
@@ -168,9 +154,7 @@ function askQuestion(action, label) {
     fields.disabled = confirm.disabled = true;
     say("Working…");
     try {
-      if (!say(await action.run(answers, say), action.repeats ? "" : "good")) return;
-      if (action.repeats) fields.disabled = confirm.disabled = false;
-      else confirm.hidden = true;
+      if (say(await action.run(answers, say), "good")) confirm.hidden = true;
     } catch (error) {
       if (say(error.message, "bad")) fields.disabled = confirm.disabled = false;
     }

@@ -24,11 +24,13 @@ function takeTokenFromLink() {
 takeTokenFromLink();
 addEventListener("hashchange", takeTokenFromLink);
 
+const authorization = (token = sessionStorage.getItem(TOKEN_KEY)) => (token ? { authorization: `Bearer ${token}` } : {});
+
 // Paths are relative, so that the page works below a proxy's prefix. With a body it is a POST.
-async function ask(path, body, token = sessionStorage.getItem(TOKEN_KEY)) {
+async function ask(path, body, token) {
   const response = await fetch(path, {
     method: body ? "POST" : "GET",
-    headers: token ? { authorization: `Bearer ${token}` } : {},
+    headers: authorization(token),
     body: body && JSON.stringify(body),
     cache: "no-store",
     signal: AbortSignal.timeout(body || path.startsWith("backup/") ? CHANGE_TIMEOUT_MS : READ_TIMEOUT_MS),

@@ -4,12 +4,10 @@ const REFRESH_INTERVAL_MS = 1e3;
 // A frozen node does not refuse requests. The page says so after this time.
 const SILENCE_MAX_MS = 4e3;
 
-const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
-
 // Returns how long the node took for its databases.
 async function refresh() {
   const began = performance.now();
-  const [status, withTree] = await Promise.all([ask("cluster"), ask("databases?tree=true")]);
+  const [status, withTree, histogram] = await Promise.all([ask("cluster"), ask("databases?tree=true"), askHistogram()]);
   const tree = withTree.find(({ name }) => name === ".litefs-files");
   const databases = withTree.filter((database) => database !== tree);
   const listed = performance.now();
@@ -24,6 +22,7 @@ async function refresh() {
   const reach = (members) => members?.map((member) => [member.name, member.reachable]).join();
   const needsDoctor = reach(view?.status.members) !== reach(status.members);
   view = { status, databases, tree, nodes, history, restore, listed, answeredMs: Date.now() };
+  takeSample(databases.reduce((sum, { rate }) => sum + rate, 0), histogram);
   byId("cluster").className = "";
   showAll();
   if (needsDoctor) showDoctor();
@@ -70,3 +69,4 @@ byId("more").addEventListener("click", () => {
 });
 byId("doctor-again").addEventListener("click", showDoctor);
 follow();
+followEvents();

@@ -20,6 +20,11 @@ const SCRIPT: &str = concat!(
     include_str!("api.js"),
     include_str!("views.js"),
     include_str!("actions.js"),
+    include_str!("applications.js"),
+    include_str!("timeline.js"),
+    include_str!("log.js"),
+    include_str!("graphs.js"),
+    include_str!("backup.js"),
     include_str!("main.js"),
 );
 

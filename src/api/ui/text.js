@@ -1,6 +1,9 @@
 // Turns values into text, and text into elements. Nothing here parses HTML.
 
 const byId = (id) => document.getElementById(id);
+const part = (parent, name) => parent.querySelector(`[data-part=${name}]`);
+
+const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
 function element(tag, properties = {}, ...children) {
   const made = Object.assign(document.createElement(tag), properties);
@@ -38,6 +41,17 @@ function resize(parent, count, make) {
   while (parent.children.length > count) parent.lastElementChild.remove();
   while (parent.children.length < count) parent.append(make());
   return [...parent.children];
+}
+
+// Makes these the children of `parent`. Those that are in order already stay where they are, and so keep the focus.
+function arrange(parent, children) {
+  const wanted = new Set(children);
+  for (const child of [...parent.children]) if (!wanted.has(child)) child.remove();
+  let next = parent.firstElementChild;
+  for (const child of children) {
+    if (child === next) next = next.nextElementSibling;
+    else parent.insertBefore(child, next);
+  }
 }
 
 // A cell is a text, null for a dash, or [text, class].

@@ -85,16 +85,6 @@ function showMembers() {
   showTable("members", columns, rows);
 }
 
-function showApplications() {
-  const tones = { running: "good", waiting: "bad", failed: "bad" };
-  const rows = view.status.applications.map(({ name, state, node, standbys, options, failure }) => [
-    name, [state, tones[state] ?? "warn"], node, standbys.length ? standbys.join(", ") : ["none", "warn"],
-    options.directory, options.address, failure,
-  ]);
-  byId("applications-section").hidden = !rows.length;
-  showTable("applications", ["Name", "State", "Node", "Standbys", "Directory", "Address", "Last failure"], rows);
-}
-
 // Only the leader knows who waits, and only a writer's node knows the program.
 function withLocks(databases) {
   const all = new Map(databases.map((database) => [database.name, { ...database }]));
@@ -195,21 +185,28 @@ function showDiverged() {
   showTable("diverged", ["Node", "Id", "When", "Databases", "Size", "Why"], rows, "Nothing was set aside.");
 }
 
+// The checks that pass are folded away.
 async function showDoctor() {
   const tones = { wrong: "bad", warning: "warn", fine: "good" };
-  const columns = ["Check", "State", "Found", "What to do"];
   const rank = (check) => Object.keys(tones).indexOf(check.state);
+  let [checks, failure] = [[], null];
   try {
-    const checks = (await ask("doctor")).sort((a, b) => rank(a) - rank(b));
-    showTable("doctor", columns, checks.map((one) => [one.name, [one.state, tones[one.state]], one.found, one.advice]));
-    setText(byId("doctor-node"), `on ${view.status.name}, at ${utc(Date.now())}`);
+    checks = (await ask("doctor")).sort((a, b) => rank(a) - rank(b));
   } catch (error) {
-    showTable("doctor", columns, [], error.message);
+    failure = `The state of the machine is unknown: ${error.message}`;
   }
+  const [passed, others] = [true, false].map((isFine) => checks.filter(({ state }) => (state === "fine") === isFine));
+  const rows = others.map((one) => [one.name, [one.state, tones[one.state]], one.found, one.advice]);
+  showTable("doctor-findings", ["Check", "State", "Found", "What to do"], rows, failure);
+  showTable("doctor-passed", ["Check", "Found"], passed.map((one) => [one.name, one.found]));
+  byId("doctor-fold").hidden = !passed.length;
+  setText(byId("doctor-count"), `${passed.length} of ${counted(checks.length, "check")} passed`);
+  setText(byId("doctor-node"), `on ${view.status.name}, at ${utc(Date.now())}`);
 }
 
 function showAll() {
   byId("cluster").hidden = false;
   byId("log-out").hidden = !sessionStorage.getItem(TOKEN_KEY);
-  for (const show of [showVerdict, showMembers, showApplications, showDatabases, showFiles, showTargets, showHistory, showDiverged]) show();
+  const parts = [showVerdict, showApplications, showGraphs, showMembers, showDatabases, showFiles, showTargets, showHistory, showDiverged];
+  for (const show of parts) show();
 }

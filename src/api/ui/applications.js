@@ -1,0 +1,135 @@
+// Shows a card for each application. A card lasts as long as its application, and with it the focus and what is open.
+
+const APPLICATION_TONES = { running: "good", stopped: "quiet", waiting: "bad", failed: "bad" };
+
+const cards = new Map();
+
+const memberNamed = (name) => view.status.members.find((member) => member.name === name);
+const applicationNamed = (name) => view.status.applications.find((application) => application.name === name);
+
+// Null if the host or the port is unknown. Only a node with a guard on its machine knows the port.
+function linkOf({ name, node, options }) {
+  const known = [view.status, ...reports().map((report) => report.status)]
+    .sort((a, b) => (b.name === node) - (a.name === node))
+    .flatMap((status) => status.applications ?? []);
+  const port = known.find((one) => one.name === name && one.port)?.port;
+  const host = options.address ?? memberNamed(node)?.address.replace(/:\d+$/, "");
+  if (!port || !host) return null;
+  const bracketed = host.includes(":") && !host.startsWith("[") ? `[${host}]` : host;
+  try {
+    return new URL(`${port === 443 ? "https" : "http"}://${bracketed}:${port}/`).href;
+  } catch {
+    return null;
+  }
+}
+
+// The status is that of this node's log, which may be out of date.
+function stateOf({ state, node }) {
+  const isCurrent = view.status.leader && view.status.quorum.ok && (!node || memberNamed(node)?.reachable);
+  return isCurrent ? [state, APPLICATION_TONES[state] ?? "warn"] : [`unknown, was ${state}`, "warn"];
+}
+
+function problemsOf({ name, failure }) {
+  const own = view.status.safety.problems.filter(({ area, text }) => area === "applications" && text.split(/:? /, 1)[0] === name);
+  const problems = own.map(({ level, text }) => [text.replace(`${name}: `, ""), level === "failing" ? "bad" : "warn"]);
+  return failure ? [...problems, [`Last failure: ${failure}`, "warn"]] : problems;
+}
+
+// Resolves only if the application has reached the wanted state.
+async function steer(name, verb, body, wanted) {
+  const status = await askAsOperator(`applications/${name}/${verb}?timeout=60s`, body);
+  if (!status) throw new Error(`${name} was forgotten meanwhile.`);
+  const where = status.node ? ` on ${status.node}` : "";
+  const text = `${name} is ${status.state}${where}.`;
+  if (status.state === wanted && (!body.to || body.to === status.node)) return text;
+  throw new Error(status.failure ? `${text} Last failure: ${status.failure}` : text);
+}
+
+// Like ACTIONS, for one application. `obstacle` says why the button does nothing at present.
+const applicationActions = ({ name, state, standbys, version, options }) => ({
+  move: {
+    obstacle: state === "stopped" ? "It is stopped." : !standbys.length && "It has no standby.",
+    title: `Move ${name}?`,
+    text: "It stops, and starts on the other machine. Its clients lose their connections.",
+    fields: () => [select("To", "to", [["", "any standby"], ...standbys.map((node) => [node, node])])],
+    run: ({ to }) => steer(name, "move", to ? { to } : {}, "running"),
+  },
+  stop: {
+    obstacle: state === "stopped" && "It is stopped.",
+    title: `Stop ${name}?`,
+    text: "No machine runs it until you start it again.",
+    fields: () => [],
+    run: () => steer(name, "stop", {}, "stopped"),
+  },
+  start: {
+    obstacle: (state === "running" || state === "starting") && `It is ${state}.`,
+    title: `Start ${name}?`,
+    text: "The cluster chooses the machine.",
+    fields: () => version ? [select("Version", "version", [["", `${version} or later`], ["any", "any: I have restored older data"]])] : [],
+    run: (answers) => steer(name, "start", { reset_version: answers.version === "any" }, "running"),
+  },
+  restore: {
+    obstacle: !view.status.backups.length && "There is no backup.",
+    title: `Restore ${name}?`,
+    text: `Its directory ${isolated(options.directory)} goes back to that time, and loses what was written later. ` +
+      "If the application runs, it is stopped meanwhile. The present state is backed up first, so you can undo the restore.",
+    fields: () => [input("Time", "at", { required: true, pattern: ".*\\S.*", placeholder: TIME_EXAMPLES })],
+    run: ({ at }, say) => restoreAndWait({ database: options.directory, at: withZone(at.trim()) }, say),
+  },
+});
+
+function makeCard(name) {
+  const card = byId("application").content.firstElementChild.cloneNode(true);
+  card.setAttribute("aria-label", name);
+  setText(part(card, "name"), name);
+  for (const button of card.querySelectorAll("[data-verb]")) {
+    button.setAttribute("aria-label", `${button.textContent} ${name}`);
+    button.addEventListener("click", () => {
+      const action = applicationActions(applicationNamed(name))[button.dataset.verb];
+      if (!action.obstacle) askQuestion(action, button.textContent);
+    });
+  }
+  attachLog(name, part(card, "log"));
+  return card;
+}
+
+function showCard(card, application) {
+  const { name, node, standbys, version, options } = application;
+  const [state, tone] = stateOf(application);
+  setText(part(card, "state"), state, `badge ${tone}`);
+
+  const [link, href] = [part(card, "link"), linkOf(application)];
+  if (!href) link.removeAttribute("href");
+  else if (link.href !== href) link.href = href;
+  setText(link, href ?? options.address ?? "");
+
+  const isUp = (member) => memberNamed(member)?.reachable;
+  const named = (member) => (isUp(member) ? member : `${member} (unreachable)`);
+  setText(part(card, "machine"), node ? named(node) : "none", node && !isUp(node) ? "bad" : "");
+  setText(part(card, "standbys"), standbys.map(named).join(", ") || "none", standbys.some(isUp) ? "" : "warn");
+  setText(part(card, "directory"), isolated(options.directory));
+  setText(part(card, "version"), version ?? "");
+  part(card, "version").parentElement.hidden = !version;
+
+  const problems = problemsOf(application);
+  resize(part(card, "problems"), problems.length, () => element("li")).forEach((item, at) => setText(item, ...problems[at]));
+
+  // A button with the attribute `disabled` would lose the focus.
+  for (const [verb, { obstacle }] of Object.entries(applicationActions(application))) {
+    const button = card.querySelector(`[data-verb=${verb}]`);
+    button.setAttribute("aria-disabled", Boolean(obstacle));
+    button.title = obstacle || "";
+  }
+  showTimeline(name, part(card, "timeline"));
+}
+
+function showApplications() {
+  const { applications } = view.status;
+  byId("applications-section").hidden = !applications.length;
+  for (const name of cards.keys()) if (!applicationNamed(name)) cards.delete(name);
+  for (const application of applications) {
+    if (!cards.has(application.name)) cards.set(application.name, makeCard(application.name));
+    showCard(cards.get(application.name), application);
+  }
+  arrange(byId("applications"), applications.map(({ name }) => cards.get(name)));
+}

@@ -1,0 +1,106 @@
+// Browses the backup. The node lists a path with all that is below it, so going down needs no further request.
+
+const ENTRIES_PER_PAGE = 100;
+
+// The last answer, with the `root` that was asked for. It is null while there is none for the time in the field.
+let listing = null;
+let shownPath = "";
+let entriesShown = ENTRIES_PER_PAGE;
+// Only the answer to the newest request counts.
+let listingsAsked = 0;
+
+const parentOf = (path) => path.slice(0, Math.max(0, path.lastIndexOf("/")));
+const isWithin = (path, folder) => !folder || path === folder || path.startsWith(`${folder}/`);
+
+async function readBackup(path) {
+  const asked = ++listingsAsked;
+  [listing, shownPath, entriesShown] = [null, path, ENTRIES_PER_PAGE];
+  showBackup("Reading the backup…");
+  const query = new URLSearchParams({ path: path || ".", at: withZone(byId("backup-time").value.trim()) || "now" });
+  try {
+    const answer = await askAsOperator(`backup/contents?${query}`);
+    if (asked !== listingsAsked) return;
+    listing = { ...answer, root: path };
+    showBackup();
+  } catch (error) {
+    if (asked === listingsAsked) showBackup(error.message, "bad");
+  }
+}
+
+function openFolder(path) {
+  // The button that was pressed is about to go.
+  byId("backup-state").focus();
+  if (!listing || !isWithin(path, listing.root)) return readBackup(path);
+  [shownPath, entriesShown] = [path, ENTRIES_PER_PAGE];
+  showBackup();
+}
+
+const folderButton = (text, path) =>
+  element("button", { type: "button", className: "link", onclick: () => openFolder(path) }, element("bdi", {}, text));
+
+// It restores the state that is shown, even if the time was given as "1 hour ago".
+function restoreButton(path) {
+  const at = new Date(listing.time_ms).toISOString();
+  const onclick = () => askQuestion({ ...ACTIONS.restore, fields: () => ACTIONS.restore.fields(path, at) }, "Restore");
+  const button = element("button", { type: "button", onclick }, "Restore");
+  button.setAttribute("aria-label", `Restore ${path}`);
+  return button;
+}
+
+// What is directly in the shown directory, or the shown file itself. A directory has the size of all that is in it.
+function entriesOfShownPath() {
+  const found = new Map();
+  const start = shownPath ? shownPath.length + 1 : 0;
+  for (const entry of listing.entries) {
+    if (!isWithin(entry.path, shownPath) || (entry.kind === "folder" && [shownPath, "."].includes(entry.path))) continue;
+    const slash = entry.path.indexOf("/", start);
+    const path = slash < 0 ? entry.path : entry.path.slice(0, slash);
+    if (!found.has(path)) found.set(path, { ...(slash < 0 ? entry : { path, kind: "folder" }), bytes: 0 });
+    if (entry.kind !== "folder") found.get(path).bytes += entry.bytes;
+  }
+  return [...found.values()].sort((a, b) => (b.kind === "folder") - (a.kind === "folder"));
+}
+
+function entryRow({ path, kind, bytes, modified_ms }) {
+  const name = path.slice(path.lastIndexOf("/") + 1);
+  const facts = [kind === "folder" ? "directory" : kind, size(bytes), ...(modified_ms ? [utc(modified_ms)] : [])];
+  const title = kind === "folder" ? folderButton(`${name}/`, path) : element("bdi", {}, name);
+  return element("li", {}, element("div", {}, title, element("small", {}, facts.join(" · "))), restoreButton(path));
+}
+
+function showBackup(note, tone = "quiet") {
+  const crumbs = [];
+  for (let path = shownPath; path; path = parentOf(path)) crumbs.unshift("/", folderButton(path.split("/").at(-1), path));
+  byId("backup-crumbs").replaceChildren(folderButton("Everything", ""), ...crumbs);
+  byId("backup-path").value = shownPath;
+  const entries = listing ? entriesOfShownPath() : [];
+  byId("backup-entries").replaceChildren(...entries.slice(0, entriesShown).map(entryRow));
+  byId("backup-more").hidden = entries.length <= entriesShown;
+  setText(byId("backup-state"), note ?? `${counted(entries.length, "item")}, as of ${utc(listing.time_ms)}`, tone);
+}
+
+function readTypedPath() {
+  readBackup(byId("backup-path").value.split("/").filter((name) => name && name !== ".").join("/"));
+}
+
+byId("browse").addEventListener("click", () => {
+  byId("backup").showModal();
+  readBackup(shownPath);
+});
+byId("backup-form").addEventListener("submit", (event) => {
+  event.preventDefault();
+  readTypedPath();
+});
+for (const button of byId("backup-times").children) {
+  button.addEventListener("click", () => {
+    byId("backup-time").value = button.value;
+    readTypedPath();
+  });
+}
+byId("backup-more").addEventListener("click", () => {
+  const first = entriesShown;
+  entriesShown *= 4;
+  showBackup();
+  byId("backup-entries").children[first].querySelector("button").focus();
+});
+byId("backup-close").addEventListener("click", () => byId("backup").close());
