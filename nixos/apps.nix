@@ -1,18 +1,38 @@
-# `services.litefs-py.apps`: an existing service runs on one machine at a time, under a guard (docs/applications.md).
-{ config, lib, ... }:
+# `services.litefs-py.apps`: an existing service runs on one machine at a time, under a guard (docs/nix.md).
+#
+# The names of a service's companions come from `systemd.services`, so they cannot define anything there. They get
+# drop-ins from `systemd.packages` instead.
+{
+  config,
+  lib,
+  pkgs,
+  ...
+}:
 
 let
-  inherit (lib) mkForce mkOption types;
+  inherit (lib) mkOption optional types;
   cfg = config.services.litefs-py;
+  read = import ./units.nix { inherit config lib; };
 
   option =
     type: default: description:
     mkOption { inherit type default description; };
   optionalText = option (types.nullOr types.str) null;
   texts = option (types.listOf types.str) [ ];
+  number = option (types.nullOr types.ints.unsigned);
+
+  # Paperless has no service of its own name.
+  serviceOf =
+    name:
+    if name == "paperless" && config.services.paperless.enable or false then "paperless-web" else name;
 
   app =
-    { name, config, ... }:
+    {
+      name,
+      config,
+      options,
+      ...
+    }:
     let
       text =
         default: shown: description:
@@ -20,27 +40,38 @@ let
     in
     {
       options = {
-        service = text name "name" "The service to run, without `.service`.";
-        directory = text name "name" "Its directory, relative to the mount.";
-        stateDirectory = text "/var/lib/${config.service}" ''"/var/lib/''${service}"'' ''
-          Where the service expects its files. The directory on the mount is bound over it.
+        service = text (serviceOf name) "name" ''
+          The service to run, without `.service`. For `paperless`, the default is `paperless-web`.
         '';
-        user = text config.service "service" "The user that the service runs as.";
-        group = text config.user "user" "That user's group.";
-        uid = mkOption {
-          type = types.ints.unsigned;
-          description = "The user's number. It has to be the same on all machines, because the mount stores numbers.";
+        directory = text name "name" "Its directory, relative to the mount.";
+        stateDirectory = text (read.homeOf config.service) ''"/var/lib/''${service}"'' ''
+          Where the service expects its files. The directory on the mount is bound over it. If the service names another
+          directory as its own, that one is the default.
+        '';
+        isStated = option types.bool (options.stateDirectory.highestPrio < 1500) "" // {
+          internal = true;
         };
-        gid = option types.ints.unsigned config.uid "The group's number." // {
+        replicate = texts "Further directories to keep on the mount.";
+        local = texts "Directories that the service can write, and that stay on each machine.";
+        uid = number null ''
+          A fixed number for `user`, the same on all machines. Without one, the files get the service's user as their
+          owner whenever it starts on a machine where that user has another number.
+        '';
+        gid = number config.uid "The number of `group`, if `uid` is set." // {
           defaultText = lib.literalExpression "uid";
         };
+        user = text config.service "service" ''
+          The user that gets `uid`. A service that names no user then runs as this one.
+        '';
+        group = text config.user "user" "That user's group.";
         subdirectories = texts ''
-          Directories to make in it before each start, with parents listed first. The service's own tmpfiles rules only
-          reach the local disk.
+          Directories to make in `stateDirectory` before each start, with parents listed first. The service's own tmpfiles
+          rules are applied too.
         '';
         companions = texts ''
-          Other services that use the same files, such as that of a timer, without `.service`. They are skipped on a
-          machine that does not run the application.
+          Further services that use the same files, without `.service`. They run only on the machine that runs the
+          application. Services that have the application's name in theirs and the same user need not be listed, nor does
+          `redis-<name>`.
         '';
         listen = optionalText "Where each machine accepts clients, such as `:3000`.";
         to = optionalText "Where the service listens, such as `127.0.0.1:3001`.";
@@ -53,15 +84,48 @@ let
     };
 
   # With a path of the store, each upgrade of litefs-py would change these units, and so restart the application.
-  program = "/run/current-system/sw/bin/litefs-py";
-  dataOf = app: "${cfg.settings.mount.path}/${app.directory}";
-  # The guard keeps this file fresh while the machine has the grant (src/guard/unit.rs). Its own drop-in has the same
-  # condition, but that is not there before the first guard has started.
-  condition = app: [ "+${program} run-permit /run/litefs-py-permits/${app.service}.service" ];
+  system = "/run/current-system/sw";
+  program = "${system}/bin/litefs-py";
+  permits = "/run/litefs-py-permits";
 
-  commandOf =
+  # The options of each application, with what follows from its units. Earlier releases required `uid`, and replicated
+  # only `stateDirectory`. So with `uid`, nothing else is replicated unasked, and a mismatch is only a warning.
+  apps = lib.mapAttrs (
     name: app:
     let
+      taken = lib.concatMap (other: [ other.service ] ++ other.companions) (lib.attrValues cfg.apps);
+      relatives = lib.subtractLists (taken ++ cfg.applications) (read.relativesOf name app.service);
+      services = lib.unique ([ app.service ] ++ app.companions ++ relatives);
+      real = read.realPath services;
+      named = map real (lib.concatMap read.directoriesOf services);
+      home = real app.stateDirectory;
+      decided = [
+        home
+        cfg.settings.mount.path
+      ]
+      ++ map real (app.replicate ++ app.local);
+      state = read.outside decided (map real (lib.concatMap read.stateOf services));
+      replicate = map real app.replicate ++ lib.optionals (app.uid == null) state;
+    in
+    app
+    // {
+      inherit
+        name
+        services
+        home
+        replicate
+        ;
+      local = map real app.local;
+      isNamed = lib.any (read.overlaps home) named;
+      undecided = read.outside (decided ++ replicate) named;
+      triggers = lib.concatMap read.triggersOf services;
+    }
+  ) cfg.apps;
+
+  commandOf =
+    app:
+    let
+      started = lib.filter (read.startsWith app.services) (lib.tail app.services);
       flags = {
         inherit (app)
           listen
@@ -69,36 +133,44 @@ let
           address
           health
           prefer
+          replicate
+          local
           ;
         app-version = app.version;
-        data = dataOf app;
-        unit = "${app.service}.service";
+        data = "${cfg.settings.mount.path}/${app.directory}";
+        data-at = app.home;
+        unit = map (service: "${service}.service") ([ app.service ] ++ started) ++ app.triggers;
       };
-      given = lib.filterAttrs (_: value: value != null) flags;
+      given = flag: values: map (value: "--${flag}=${value}") (lib.remove null (lib.toList values));
     in
     [
       program
       "run"
-      name
+      app.name
     ]
-    ++ lib.mapAttrsToList (flag: value: "--${flag}=${value}") given
+    ++ lib.concatLists (lib.mapAttrsToList given flags)
     ++ app.extraArguments;
 
-  guard = name: app: {
-    description = "The guard of ${name}";
+  guard = app: {
+    description = "The guard of ${app.name}";
     requires = [ "litefs-py.target" ];
     after = [ "litefs-py.target" ];
     wantedBy = [ "litefs-py.target" ];
     environment.LITEFS_PY_CONFIG = cfg.configFile;
-    script = "exec ${lib.escapeShellArgs (commandOf name app)}";
-    # The guard has already done this, unless it was killed.
-    postStop = ''
-      systemctl stop --no-block ${lib.escapeShellArg app.service}.service
-      systemctl kill --signal=KILL ${lib.escapeShellArg app.service}.service 2>/dev/null || true
-    '';
+    # Earlier releases turned DynamicUser off, and left a directory where systemd needs its link (systemd.exec(5)).
+    script =
+      lib.optionalString (app.uid != null && app.home != app.stateDirectory) ''
+        old=${lib.escapeShellArg app.stateDirectory} new=${lib.escapeShellArg app.home}
+        if [ -d "$old" ] && [ ! -L "$old" ]; then
+          (umask 077 && mkdir -p "$new")
+          mv -T "$old" "$new" || true
+        fi
+      ''
+      + "exec ${lib.escapeShellArgs (commandOf app)}";
     unitConfig.StartLimitIntervalSec = 0;
     serviceConfig = {
       Type = "notify";
+      ExecStopPost = "-${program} cleanup ${app.name}";
       WatchdogSec = 10;
       KillMode = "mixed";
       Restart = "always";
@@ -106,87 +178,162 @@ let
     };
   };
 
-  prepare = name: app: {
-    description = "The directory of ${name}";
-    serviceConfig = {
-      Type = "oneshot";
-      ExecCondition = condition app;
-    };
-    script = ''
-      data=${lib.escapeShellArg (dataOf app)} state=${lib.escapeShellArg app.stateDirectory}
-      mkdir -p "$state"
-      if [ -z "$(ls -A "$data")" ] && [ -n "$(find -H "$state" -type f -print -quit)" ]; then
-        echo "$data is empty, but $state has files: run 'litefs-py app stop ${name}', copy them with" \
-          "'cp -a $state/. $data', and run 'litefs-py app start ${name}'" >&2
-        exit 1
-      fi
-      cd "$data"
-      for directory in . ${lib.escapeShellArgs app.subdirectories}; do
-        install -d -m 0750 -o ${toString app.uid} -g ${toString app.gid} -- "$directory"
-      done
+  # They take the place of the guard's own drop-ins (src/guard/systemd/unit.rs), which are not there at boot.
+  dropInsOf =
+    app:
+    let
+      permit = "${permits}/${app.service}.service";
+      write =
+        unit: lines:
+        pkgs.writeTextDir "lib/systemd/system/${unit}.d/litefs-py.conf" (lib.concatLines lines);
+      ofService =
+        service:
+        write "${service}.service" (
+          [
+            "[Unit]"
+            "After=litefs-py.service"
+            "[Service]"
+            "ExecCondition=+${program} run-permit ${permit}"
+            # If a switch left it stopped for long, the guard would start the old version again.
+            "X-StopIfChanged=false"
+          ]
+          ++ optional (read.hasOwnRoot service) "BindReadOnlyPaths=-${permits} ${program}"
+          # Earlier releases gave these to a service that does not name the directory itself.
+          ++ lib.optionals (app.uid != null && !app.isNamed) [
+            ''ReadWritePaths="-${app.home}"''
+            ''Environment="STATE_DIRECTORY=${app.home}"''
+          ]
+        );
+      ofTrigger =
+        unit:
+        write unit [
+          "[Unit]"
+          "ConditionPathExists=${permit}"
+        ];
+    in
+    map ofService app.services ++ map ofTrigger app.triggers;
+
+  # The guard applies these after it has bound the directory.
+  rulesOf =
+    app:
+    let
+      owner =
+        if app.uid == null then read.ownerOf app.service else "${toString app.uid} ${toString app.gid}";
+      paths =
+        optional (app.uid != null && !app.isNamed) app.home
+        ++ map (directory: "${app.home}/${directory}") app.subdirectories;
+    in
+    map (path: ''d "${path}" 0750 ${owner} -'') paths;
+
+  mismatchesOf =
+    app:
+    let
+      missing = lib.filter (service: !config.systemd.services ? ${service}) app.services;
+      user = read.userOf app.service;
+      list = lib.concatStringsSep ", ";
+    in
+    map (why: "services.litefs-py.apps.${app.name}: ${why}.") (
+      if missing != [ ] then
+        [ "there is no service ${list missing}; enable it, or correct `service` and `companions`" ]
+      else
+        optional (!app.isNamed && !app.isStated) (
+          "${app.service} does not say where it keeps its data; set `stateDirectory`"
+        )
+        ++ optional (!app.isNamed && read.stateOf app.service != [ ]) (
+          "${app.service} keeps its data in ${list (read.stateOf app.service)}; remove `stateDirectory`"
+        )
+        ++ optional (app.undecided != [ ]) (
+          "it can write to ${list app.undecided}; name each in `replicate` or in `local`"
+        )
+        ++ optional (lib.any (
+          path: read.outside ([ app.home ] ++ app.replicate) [ path ] == [ ]
+        ) app.local) ("a directory in `local` is inside a replicated one; move it elsewhere")
+        ++ optional (app.uid != null && user != app.user) (
+          "`uid` is for ${app.user}, but ${app.service} runs as ${user}; set `user`, or remove `uid`"
+        )
+        ++ optional (app.uid == null && app.subdirectories != [ ] && read.isDynamic app.service) (
+          "a dynamic user cannot own `subdirectories`; add them to the service's StateDirectory"
+        )
+    );
+
+  all = lib.attrValues apps;
+  mismatches = isChosen: lib.concatMap mismatchesOf (lib.filter isChosen all);
+  withUid =
+    make: lib.mkMerge (map make (lib.filter (app: app.uid != null) (lib.attrValues cfg.apps)));
+  listed = lib.concatMap (app: [ app.service ] ++ app.companions) (lib.attrValues cfg.apps);
+in
+{
+  options.services.litefs-py = {
+    apps = option (types.attrsOf (types.submodule app)) { } ''
+      Services that run on one machine at a time, and fail over by themselves (docs/nix.md).
+    '';
+    addedApps.enable = option types.bool false ''
+      Whether this machine runs the applications of `litefs-py app add`. They run as root, and root on any machine of the
+      cluster can add one.
     '';
   };
 
-  # What the service and its companions have in common.
-  confined = name: app: {
-    requires = [ "litefs-py-prepare-${name}.service" ];
-    after = [ "litefs-py-prepare-${name}.service" ];
-    environment.STATE_DIRECTORY = lib.mkDefault app.stateDirectory;
-    serviceConfig = {
-      ExecCondition = condition app;
-      BindPaths = [ "${dataOf app}:${app.stateDirectory}" ];
-      # Both would mount the local directory at the same place (systemd.exec(5)).
-      StateDirectory = mkForce "";
-      DynamicUser = mkForce false;
-      User = lib.mkDefault app.user;
-      Group = lib.mkDefault app.group;
-    };
-  };
-
-  servicesOf =
-    name: app:
+  config = lib.mkIf cfg.enable (
     lib.mkMerge [
-      (lib.genAttrs ([ app.service ] ++ app.companions) (_: confined name app))
       {
-        ${app.service}.wantedBy = mkForce [ ];
-        "litefs-py-app-${name}" = guard name app;
-        "litefs-py-prepare-${name}" = prepare name app;
-      }
-    ];
+        assertions = [
+          {
+            assertion =
+              (cfg.apps != { } || cfg.addedApps.enable)
+              -> (cfg.engine == "embedded" && cfg.settings.mount.files != false);
+            message = "services.litefs-py: an application needs the embedded engine and `settings.mount.files`.";
+          }
+          {
+            assertion = !lib.any (lib.hasSuffix ".service") listed;
+            message = "services.litefs-py.apps has names of services without `.service`.";
+          }
+          {
+            assertion = lib.intersectLists listed cfg.applications == [ ];
+            message = "services.litefs-py: a service in `apps` is started by its guard, so remove it from `applications`.";
+          }
+        ]
+        ++ map (message: {
+          assertion = false;
+          inherit message;
+        }) (mismatches (app: app.uid == null));
+        warnings = mismatches (app: app.uid != null);
 
-  forEachApp = make: lib.mkMerge (lib.mapAttrsToList make cfg.apps);
-  allServices = lib.concatMap (app: [ app.service ] ++ app.companions) (lib.attrValues cfg.apps);
-in
-{
-  options.services.litefs-py.apps = option (types.attrsOf (types.submodule app)) { } ''
-    Services that run on one machine at a time, and fail over by themselves (docs/applications.md).
-  '';
+        systemd.services = lib.mapAttrs' (
+          name: _: lib.nameValuePair "litefs-py-app-${name}" (guard apps.${name})
+        ) cfg.apps;
+        systemd.packages = lib.concatMap dropInsOf all;
+        systemd.tmpfiles.rules = lib.concatMap rulesOf all;
+      }
 
-  config = lib.mkIf (cfg.enable && cfg.apps != { }) {
-    assertions = [
       {
-        assertion = cfg.engine == "embedded" && cfg.settings.mount.files != false;
-        message = "services.litefs-py.apps needs the embedded engine and `settings.mount.files`.";
+        systemd.services = withUid (
+          app:
+          lib.genAttrs ([ app.service ] ++ app.companions) (_: {
+            serviceConfig.User = lib.mkDefault app.user;
+            serviceConfig.Group = lib.mkDefault app.group;
+          })
+        );
+        users.users = withUid (app: {
+          ${app.user} = {
+            uid = lib.mkForce app.uid;
+            group = lib.mkOverride 900 app.group;
+            isSystemUser = lib.mkDefault true;
+          };
+        });
+        users.groups = withUid (app: {
+          ${app.group}.gid = lib.mkForce app.gid;
+        });
       }
-      {
-        assertion = !lib.any (lib.hasSuffix ".service") allServices;
-        message = "services.litefs-py.apps has names of services without `.service`.";
-      }
-      {
-        assertion = lib.intersectLists allServices cfg.applications == [ ];
-        message = "services.litefs-py: a service in `apps` is started by its guard, so remove it from `applications`.";
-      }
-    ];
-    systemd.services = forEachApp servicesOf;
-    users.users = forEachApp (
-      _: app: {
-        ${app.user} = {
-          uid = mkForce app.uid;
-          group = lib.mkOverride 900 app.group;
-          isSystemUser = lib.mkDefault true;
+
+      (lib.mkIf cfg.addedApps.enable {
+        # The unit comes from the package. Its guards get the same PATH, which has tar, and Docker if that is enabled.
+        systemd.services.litefs-py-apps = {
+          wantedBy = [ "litefs-py.target" ];
+          path = [ system ];
+          environment.LITEFS_PY_CONFIG = cfg.configFile;
+          stopIfChanged = false;
         };
-      }
-    );
-    users.groups = forEachApp (_: app: { ${app.group}.gid = mkForce app.gid; });
-  };
+      })
+    ]
+  );
 }

@@ -22,6 +22,7 @@ rustPlatform.buildRustPackage (finalAttrs: {
       ../Cargo.lock
       ../src
       ../images/packaging/litefs-py.service
+      ../images/packaging/litefs-py-apps.service
       ../images/packaging/litefs-py-stop.service
       ../images/packaging/litefs-py.target
       ../images/packaging/exec.conf
@@ -38,9 +39,10 @@ rustPlatform.buildRustPackage (finalAttrs: {
   doCheck = false;
 
   postInstall = ''
-    install -Dm644 -t $out/lib/systemd/system images/packaging/litefs-py.service images/packaging/litefs-py-stop.service images/packaging/litefs-py.target
+    install -Dm644 -t $out/lib/systemd/system images/packaging/litefs-py.service images/packaging/litefs-py-apps.service images/packaging/litefs-py-stop.service images/packaging/litefs-py.target
     install -Dm644 -t $out/share/litefs-py images/packaging/exec.conf
     substituteInPlace $out/lib/systemd/system/litefs-py.service --replace-fail /usr/bin $out/bin
+    substituteInPlace $out/lib/systemd/system/litefs-py-apps.service --replace-fail /usr/bin $out/bin
   ''
   + lib.optionalString (stdenv.buildPlatform.canExecute stdenv.hostPlatform) ''
     $out/bin/litefs-py man man1

@@ -14,7 +14,6 @@
     enable = true;
     openFirewall = true;
     apps.vaultwarden = {
-      uid = 700;
       listen = ":8080";
       to = "127.0.0.1:8222";
       health = "http://127.0.0.1:8222/alive";

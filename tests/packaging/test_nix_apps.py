@@ -1,6 +1,6 @@
-"""`services.litefs-py.apps`, evaluated by the `lib` of nixpkgs. vm-tests/nixos/apps.py runs such units."""
+"""`services.litefs-py.apps`, evaluated by the `lib` of nixpkgs. vm-tests/nixos/apps.py runs such units, and
+test_nix_services.py has real services."""
 
-import os
 import shlex
 
 import pytest
@@ -13,13 +13,8 @@ from harness import run
 VAULTWARDEN = """{ lib, ... }: {
   options.services.vaultwarden = lib.mkOption { type = lib.types.anything; description = ""; };
   config = {
-    networking.hostName = "n1";
     services.vaultwarden.package.version = "1.34.3";
-    users.users.vaultwarden = { group = "vaultwarden"; isSystemUser = true; };
-    systemd.services.vaultwarden = {
-      wantedBy = [ "multi-user.target" ];
-      serviceConfig = { User = "vaultwarden"; DynamicUser = true; StateDirectory = "vaultwarden"; };
-    };
+    systemd.services.vaultwarden.serviceConfig = { User = "vaultwarden"; StateDirectory = "vaultwarden"; };
   };
 }"""
 
@@ -28,62 +23,143 @@ VAULTWARDEN = """{ lib, ... }: {
 def evaluate(tmp_path):
     nixpkgs = named_nixpkgs()
     need("nix-instantiate")
-    example = ROOT / "nixos/examples/vaultwarden.nix"
 
     def with_settings(settings, more=""):
-        module = f"{{ lib, ... }}: {{ imports = [ {example} ({VAULTWARDEN}) ]; "
-        module += f"services.litefs-py = {{ {settings} }}; {more} }}"
+        module = f'{{ networking.hostName = "n1"; services.litefs-py = {{ enable = true; {settings} }}; {more} }}'
         return nix_options.evaluate(nixpkgs, module, tmp_path)
 
     return with_settings
 
 
-def test_only_the_guard_starts_the_service(evaluate):
-    told = evaluate('apps.vaultwarden.companions = [ "backup" ];')
-    assert told["failed"] == []
-    assert (told["users"]["vaultwarden"]["uid"], told["groups"]["vaultwarden"]["gid"]) == (700, 700)
-    services = told["services"]
-    assert services["vaultwarden"]["wantedBy"] == []
-    for name in ("vaultwarden", "backup"):
-        service = services[name]["serviceConfig"]
-        assert service["BindPaths"] == ["/litefs/vaultwarden:/var/lib/vaultwarden"]
-        assert (service["DynamicUser"], service["StateDirectory"]) == (False, "")
-        assert service["ExecCondition"][0].endswith(
-            " run-permit /run/litefs-py-permits/vaultwarden.service"
-        )
-    words = set(shlex.split(services["litefs-py-app-vaultwarden"]["script"]))
-    assert {
-        "--unit=vaultwarden.service",
-        "--app-version=1.34.3",
-        "--address=192.168.1.50/24",
-    } <= words
+def web(settings):
+    return f"systemd.services.web.serviceConfig = {{ {settings} }};"
 
 
-def test_an_empty_directory_is_refused_while_there_is_local_state(evaluate, tmp_path):
-    state, data = tmp_path / "local state", tmp_path / "vaultwarden"
-    app = f'stateDirectory = "{state}"; subdirectories = [ "a b" ];'
-    told = evaluate(f'settings.mount.path = "{tmp_path}"; apps.vaultwarden = {{ {app} }};')
-    prepare = ["sh", "-ec", told["services"]["litefs-py-prepare-vaultwarden"]["script"]]
-    for directory in (state, data):
-        directory.mkdir()
-    (state / "db.sqlite3").touch()
-    done = run(*prepare, check=False)
-    assert done.returncode and "litefs-py app stop vaultwarden" in done.stderr
-    assert not os.listdir(data)
-    (data / "db.sqlite3").touch()
-    run(*prepare)
-    assert data.stat().st_uid == (data / "a b").stat().st_gid == 700
+def flags_of(script):
+    """The values of each option of the guard that this script starts."""
+    flags = {}
+    for word in shlex.split(script.splitlines()[-1]):
+        if word.startswith("--"):
+            flag, _, value = word[2:].partition("=")
+            flags.setdefault(flag, []).append(value)
+    return flags
+
+
+def guard(told, name="web"):
+    return flags_of(told["services"][f"litefs-py-app-{name}"]["script"])
+
+
+def drop_ins(told):
+    return {one["path"].split("/")[-2].removesuffix(".d"): one["text"] for one in told["dropIns"]}
+
+
+def test_the_example_puts_the_unchanged_service_under_a_guard(evaluate):
+    told = evaluate("", f"imports = [ {ROOT}/nixos/examples/vaultwarden.nix ({VAULTWARDEN}) ];")
+    assert (told["failed"], told["warnings"], told["users"]) == ([], [], {})
+    unchanged = {"User": "vaultwarden", "StateDirectory": "vaultwarden"}
+    assert told["services"]["vaultwarden"] == {"serviceConfig": unchanged}
+    condition = " run-permit /run/litefs-py-permits/vaultwarden.service\n"
+    assert condition in drop_ins(told)["vaultwarden.service"]
+    assert guard(told, "vaultwarden") == {
+        "address": ["192.168.1.50/24"],
+        "app-version": ["1.34.3"],
+        "data": ["/litefs/vaultwarden"],
+        "data-at": ["/var/lib/vaultwarden"],
+        "health": ["http://127.0.0.1:8222/alive"],
+        "listen": [":8080"],
+        "to": ["127.0.0.1:8222"],
+        "unit": ["vaultwarden.service"],
+    }
+    assert "litefs-py-apps" not in told["services"]
 
 
 @pytest.mark.parametrize(
-    ("settings", "said"),
+    ("service", "options", "home", "further"),
     [
-        ("settings.mount.files = false;", "needs the embedded engine"),
-        ('applications = [ "vaultwarden" ];', "remove it from `applications`"),
-        ('apps.vaultwarden.companions = [ "backup.service" ];', "without `.service`"),
+        ('StateDirectory = "a a/b c";', "", "/var/lib/a", ["/var/lib/c"]),
+        ('StateDirectory = [ "a" "web" ];', "", "/var/lib/web", ["/var/lib/a"]),
+        ('StateDirectory = "web/data";', "", "/var/lib/web", []),
+        ('StateDirectory = "a:link"; DynamicUser = "yes";', "", "/var/lib/private/a", []),
+        ('WorkingDirectory = "-/var/lib/a/"; ReadWritePaths = "/run/a";', "", "/var/lib/a", []),
+        ('WorkingDirectory = "/opt/program";', 'stateDirectory = "/srv/a";', "/srv/a", []),
+        (
+            """StateDirectory = "web"; ReadWritePaths = ''"/srv/a b" /srv/c /litefs/d'';""",
+            'replicate = [ "/srv/a b" ]; local = [ "/srv/c" ];',
+            "/var/lib/web",
+            ["/srv/a b"],
+        ),
     ],
 )
-def test_a_wrong_configuration_is_refused(evaluate, settings, said):
-    # The stand-in for `systemd.services` cannot merge lists.
-    (failed,) = evaluate(settings, "systemd.services.vaultwarden = lib.mkForce { };")["failed"]
-    assert said in failed
+def test_the_directories_are_derived(evaluate, service, options, home, further):
+    told = evaluate(f"apps.web = {{ {options} }};", web(service))
+    assert (told["failed"], told["warnings"]) == ([], [])
+    assert (guard(told)["data-at"], guard(told).get("replicate", [])) == ([home], further)
+
+
+def test_the_guard_starts_only_the_companions_that_start_by_themselves(evaluate):
+    others = """systemd.services = {
+      web = { serviceConfig = { User = "web"; StateDirectory = "web"; }; requires = [ "web-setup.service" ]; };
+      web-setup.serviceConfig.User = "web";
+      web-restore.serviceConfig.User = "web";
+      web-proxy = { serviceConfig.User = "proxy"; wantedBy = [ "multi-user.target" ]; };
+      worker.wantedBy = [ "multi-user.target" ];
+    };"""
+    told = evaluate('apps.web.companions = [ "worker" ];', others)
+    started = ["web.service", "worker.service", "web-setup.service"]
+    assert guard(told)["unit"] == started
+    assert set(drop_ins(told)) == {*started, "web-restore.service"}
+
+
+def test_a_configuration_of_an_earlier_release_keeps_its_user_and_its_layout(evaluate):
+    options = 'apps.web = { uid = 700; subdirectories = [ "a b" ]; };'
+    told = evaluate(options, web('ProtectSystem = "strict"; ReadWritePaths = "/srv/media";'))
+    assert told["failed"] == []
+    assert any("/srv/media" in warning for warning in told["warnings"])
+    assert (told["users"]["web"]["uid"], told["groups"]["web"]["gid"]) == (700, 700)
+    assert told["services"]["web"]["serviceConfig"]["User"] == "web"
+    assert (guard(told)["data"], guard(told)["data-at"]) == (["/litefs/web"], ["/var/lib/web"])
+    assert 'd "/var/lib/web/a b" 0750 700 700 -' in told["folders"]
+    for line in ('ReadWritePaths="-/var/lib/web"', 'Environment="STATE_DIRECTORY=/var/lib/web"'):
+        assert line in drop_ins(told)["web.service"]
+
+
+def test_the_directory_that_an_earlier_release_left_makes_way_for_a_dynamic_user(
+    evaluate, tmp_path
+):
+    told = evaluate("apps.web.uid = 700;", web('DynamicUser = true; StateDirectory = "web";'))
+    script = told["services"]["litefs-py-app-web"]["script"].rpartition("exec ")[0]
+    (tmp_path / "web").mkdir()
+    (tmp_path / "web/old").touch()
+    for _ in range(2):
+        run("sh", "-ec", script.replace("/var/lib", str(tmp_path)))
+        assert (tmp_path / "private/web/old").exists()
+        (tmp_path / "web").unlink(missing_ok=True)
+        (tmp_path / "web").symlink_to("private/web")
+    assert (tmp_path / "private").stat().st_mode & 0o777 == 0o700
+
+
+def test_a_fixed_number_for_another_user_is_reported(evaluate):
+    told = evaluate("apps.web.uid = 700;", web('User = "www"; StateDirectory = "web";'))
+    assert "runs as www" in told["warnings"][0]
+
+
+STATE = 'StateDirectory = "web";'
+
+
+@pytest.mark.parametrize(
+    ("settings", "service", "said"),
+    [
+        ("apps.web = { }; settings.mount.files = false;", STATE, "needs the embedded engine"),
+        ('addedApps.enable = true; engine = "litefs";', STATE, "needs the embedded engine"),
+        ('apps.web = { }; applications = [ "web" ];', STATE, "remove it from `applications`"),
+        ('apps.web.companions = [ "backup.service" ];', STATE, "without `.service`"),
+        ("apps.wbe = { };", STATE, "there is no service wbe"),
+        ("apps.web = { };", 'WorkingDirectory = "/opt/web";', "set `stateDirectory`"),
+        ("apps.web = { };", f'{STATE} BindPaths = [ "/srv/a:/a" ];', "can write to /srv/a;"),
+        ('apps.web.stateDirectory = "/srv/a";', STATE, "keeps its data in /var/lib/web"),
+        ('apps.web.local = [ "/var/lib/web/cache" ];', STATE, "inside a replicated one"),
+        ('apps.web.subdirectories = [ "a" ];', f"{STATE} DynamicUser = true;", "a dynamic user"),
+    ],
+)
+def test_a_wrong_configuration_is_refused(evaluate, settings, service, said):
+    assert said in evaluate(settings, web(service))["failed"][0]

@@ -183,6 +183,18 @@ def test_nixos_machines_have_the_same_tools_as_debian_machines():
     assert needed <= set(re.findall(r"pkgs\.(\w+)", text_of("nixos/vm-checks.nix")))
 
 
+def test_the_module_and_the_guard_agree_on_what_belongs_to_the_machine():
+    of_the_guard = list_after("const OF_THE_MACHINE: [&str; ", "src/guard/places.rs")
+    wanted = [word.strip('",') for word in of_the_guard]
+    assert list_after("ofTheMachine =", "nixos/units.nix") == wanted
+
+
+def test_the_drop_ins_of_the_module_replace_those_of_the_guard():
+    names = dict(re.findall(r'const (\w+): &str = "(.+)"', text_of("src/guard/systemd/unit.rs")))
+    assert f'permits = "{names["PERMITS"]}"' in text_of("nixos/apps.nix")
+    assert f'.d/{names["DROP_IN"]}"' in text_of("nixos/apps.nix")
+
+
 # The module. docs/nix-options.md is made from it, and docs/configuration.md from the program's types.
 
 

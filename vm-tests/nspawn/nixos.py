@@ -52,7 +52,12 @@ def set_up(root, name, modules):
         (root / "etc/litefs-py/config.yml").write_text(json.dumps(told["configuration"]))
     (root / "usr/lib/sysusers.d/nixos.conf").write_text(accounts(told))
     # /run is empty at each boot.
-    (root / "usr/lib/tmpfiles.d/nixos.conf").write_text("L /run/current-system/sw - - - - /usr\n")
+    rules = ["L /run/current-system/sw - - - - /usr", *told["folders"]]
+    (root / "usr/lib/tmpfiles.d/nixos.conf").write_text("\n".join(rules) + "\n")
+    for drop_in in told["dropIns"]:
+        path = root / UNITS / drop_in["path"].removeprefix("lib/systemd/system/")
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(drop_in["text"])
     for service, options in told["services"].items():
         write(root, service, options)
 
@@ -95,9 +100,10 @@ def text_of(root, service, options):
             script.write_text(f"#!/bin/bash -e\n{options[key]}")
             script.chmod(0o755)
             does[where] = f"/nix/store/{script.name}"
-    environment = [
-        shlex.quote(f"{name}={value}") for name, value in options.get("environment", {}).items()
-    ]
+    variables = dict(options.get("environment", {}))
+    if options.get("path"):
+        variables["PATH"] = ":".join(f"{part}/bin" for part in [*options["path"], "/usr"])
+    environment = [shlex.quote(f"{name}={value}") for name, value in variables.items()]
     if environment:
         does["Environment"] = " ".join(environment)
     sections = {"Unit": about, "Service": does}
