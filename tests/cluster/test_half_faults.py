@@ -221,6 +221,19 @@ def test_nothing_moves_when_all_disks_hang(site, name):
     assert site.answer("/count", host=holder.address)["pid"] == before["pid"]
 
 
+def test_the_leadership_stays_when_the_disks_of_a_quorum_hang(site, name):
+    """Rule 78: the election could not end, and no grant would be renewed meanwhile."""
+    holder, leader, third = site.nodes
+    before = site.run_application(name, holder, *LEASE)
+    site.lead(leader)
+    for machine in (leader, third):
+        site.disks[machine].hang()
+    # The leader is unfit after 3 s, and a lease that ran out after that would have ended by now.
+    wait_for(lambda: disk_of(holder, leader)["sync_ms"] > (LEASE_SECONDS + 5) * 1000, LONG)
+    site.repair_disks()
+    assert site.answer("/count", host=holder.address)["pid"] == before["pid"]
+
+
 def test_a_distant_node_can_lead_and_complete_a_quorum(site, name):
     holder, near, far = site.nodes
     before = site.run_application(name, holder, *LEASE)

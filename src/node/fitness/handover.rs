@@ -81,6 +81,13 @@ impl Handover {
     fn successor(&self) -> Option<NodeId> {
         let fitness = &self.fitness;
         let (raft, state) = (self.raft.status(), self.raft.state());
+        // An election waits for the disks of a quorum, while this leader renews grants without any disk.
+        let syncs_promptly = |node: &&NodeId| {
+            self.peers.is_up(**node) && fitness.disk_of(**node).is_none_or(|disk| !disk.is_slow())
+        };
+        if raft.voters.iter().filter(syncs_promptly).count() * 2 <= raft.voters.len() {
+            return None;
+        }
         let is_fit = |node: NodeId| fitness.disk_of(node).is_some_and(|disk| disk.fault.is_none());
         let voters = raft.peers.iter().filter(|(node, _)| raft.voters.contains(node));
         let fit = voters.filter(|(node, _)| self.peers.is_up(**node) && is_fit(**node));
