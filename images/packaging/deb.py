@@ -29,7 +29,7 @@ from common import (
 
 HERE = Path(__file__).resolve().parent
 SCRIPTS = ["postinst", "prerm", "postrm"]
-UNITS = ["litefs-py.service", "litefs-py-stop.service", "litefs-py.target"]
+UNITS = ["litefs-py.service", "litefs-py-apps.service", "litefs-py-stop.service", "litefs-py.target"]
 COMPLETIONS = {
     "bash": "usr/share/bash-completion/completions/litefs-py",
     "zsh": "usr/share/zsh/vendor-completions/_litefs-py",
@@ -95,6 +95,7 @@ def fill(root, full_version):
     install(program, root, "usr/bin/litefs-py", 0o755)
     for unit in UNITS:
         install(HERE / unit, root, f"usr/lib/systemd/system/{unit}")
+    install(HERE / "litefs-py.preset", root, "usr/lib/systemd/system-preset/80-litefs-py.preset")
     install(HERE / "litefs-py.sysusers", root, "usr/lib/sysusers.d/litefs-py.conf")
     install(HERE / "exec.conf", root, "usr/share/litefs-py/exec.conf")
     for path, source in CONFFILES.items():

@@ -17,13 +17,17 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::answer::error;
 use super::request::{PathParams, QueryParams, TimeoutQuery, read_body};
 use litefs_py_base::applications::{
-    ApplicationAction, ApplicationError, ApplicationStatus, CHUNKED_TUNNEL, GuardAnswer,
-    GuardReport,
+    ApplicationAction, ApplicationError, ApplicationLog, ApplicationStatus, CHUNKED_TUNNEL,
+    GuardAnswer, GuardReport, LogRequest,
 };
+use litefs_py_base::approvals::Approvals;
 use litefs_py_base::engine::{BoxedFuture, Engine};
 
 /// How long a request waits for a change of an application.
 const WATCH_TIME: Duration = Duration::from_secs(5);
+
+const LOG_LINES_DEFAULT: usize = 100;
+const LOG_LINES_MAX: usize = 1000;
 
 /// Any kind of connection.
 pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -77,6 +81,17 @@ pub trait Applications: Send + Sync {
     ) -> Outcome<'a, Vec<ApplicationStatus>>;
 
     fn report<'a>(&'a self, name: &'a str, report: GuardReport) -> Outcome<'a, GuardAnswer>;
+
+    /// The application's log on the machine of a member. By default, that is this machine.
+    fn log<'a>(
+        &'a self,
+        name: &'a str,
+        member: Option<&'a str>,
+        request: LogRequest,
+    ) -> Outcome<'a, ApplicationLog>;
+
+    /// The newest approvals that this node and the members in its reach have.
+    fn approvals(&self) -> Outcome<'_, Approvals>;
 
     /// Connects to the instance, on another machine.
     fn connect<'a>(&'a self, name: &'a str, request: TunnelRequest) -> Outcome<'a, Tunnel>;
@@ -225,6 +240,31 @@ pub(super) async fn report(
         read_body::<Option<GuardReport>>(body).await?.ok_or_else(|| bad("the body is missing"))?;
     report.check(&name).map_err(bad)?;
     Ok(Json(supported(service)?.report(&name, report).await?))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct LogQuery {
+    node: Option<String>,
+    after: Option<String>,
+    lines: Option<usize>,
+}
+
+pub(super) async fn log(
+    service: Service,
+    PathParams(name): PathParams<String>,
+    QueryParams(LogQuery { node, after, lines }): QueryParams<LogQuery>,
+) -> Answer<ApplicationLog> {
+    let lines = lines.unwrap_or(LOG_LINES_DEFAULT);
+    if !(1..=LOG_LINES_MAX).contains(&lines) {
+        let why = format!("lines has to be between 1 and {LOG_LINES_MAX}");
+        return Err(Rejection(StatusCode::BAD_REQUEST, why));
+    }
+    Ok(Json(supported(service)?.log(&name, node.as_deref(), LogRequest { after, lines }).await?))
+}
+
+pub(super) async fn approvals(service: Service) -> Answer<Approvals> {
+    Ok(Json(supported(service)?.approvals().await?))
 }
 
 #[derive(Deserialize)]

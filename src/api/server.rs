@@ -230,6 +230,8 @@ fn router(
         .route("/applications/{name}/move", post(applications::move_to))
         .route("/applications/{name}/stop", post(applications::stop))
         .route("/applications/{name}/start", post(applications::start))
+        .route("/applications/{name}/log", get(applications::log))
+        .route("/approvals", get(applications::approvals))
         .route("/applications/{name}/reports", post(applications::report))
         .route("/applications/{name}/connections", post(applications::connect))
         .route("/tokens", get(members::tokens).post(members::create_token))

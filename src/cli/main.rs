@@ -91,8 +91,10 @@ enum Command {
     Dev(dev::Args),
     /// Run an application on one machine at a time, and move it when that machine fails.
     Run(Box<run::Args>),
-    /// List, move, stop and start the applications, or drain a machine.
-    App(app::Args),
+    /// Add, update, move, stop and remove applications, read their logs, or drain a machine.
+    App(Box<app::Args>),
+    /// Kill the containers or units that an application's guard has left on this machine.
+    Cleanup(run::CleanupArgs),
     /// Show the status of this node and of the cluster.
     Status(status::Args),
     /// Watch the cluster in a full-screen view, with the busiest databases first. Press q to quit.
@@ -177,6 +179,7 @@ impl Cli {
             Command::Run(args) => run::run(&args),
             Command::RunWatchdog(args) => run::run_watchdog(&args),
             Command::RunPermit(args) => run::check_permit(&args),
+            Command::Cleanup(args) => run::clean_up(&args),
             Command::App(args) => app::run(&args),
             Command::Status(args) => status::run(&args),
             Command::Top(args) => top::run(&args),

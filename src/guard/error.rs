@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 
 #[derive(Debug, thiserror::Error)]
 pub enum GuardError {
@@ -27,15 +28,25 @@ pub enum GuardError {
     Address { address: IpAddr, source: io::Error },
     #[error("cannot use the unit {unit}: {why}")]
     Unit { unit: String, why: String },
+    #[error("--compose, --unit and --replicate need root")]
+    NotRoot,
+    /// The user has to change the command line or the application's files.
+    #[error("{0}")]
+    Input(String),
+    /// The application cannot start on this machine now, but that may change.
+    #[error("{0}")]
+    Obstacle(String),
     /// The node or the leader refuses this guard.
     #[error("{0}")]
     Refused(String),
+    #[error("cannot {what} {}: {source}", path.display())]
+    File { what: &'static str, path: PathBuf, source: io::Error },
     #[error("cannot {what}: {source}")]
     System { what: &'static str, source: io::Error },
 }
 
 impl GuardError {
-    pub(super) fn system(what: &'static str) -> impl Fn(io::Error) -> Self {
+    pub fn system(what: &'static str) -> impl Fn(io::Error) -> Self {
         move |source| Self::System { what, source }
     }
 }

@@ -33,6 +33,17 @@ pub struct Health {
     pub failures_max: u32,
 }
 
+/// What systemd or Docker says about an instance. Each text says why it is not up.
+#[derive(Debug, Clone)]
+pub enum Condition {
+    Up,
+    /// Somebody is restarting it, so it gets the time of a start.
+    Restarting(String),
+    Down(String),
+    /// They do not answer, but the instance may well be running.
+    Unknown(String),
+}
+
 /// A URL or a command may hold a secret anywhere, so no message shows any part of them.
 #[derive(Clone)]
 pub enum Probe {

@@ -1,5 +1,6 @@
 //! Reports to the node twice a second and after each change, and so gets and renews the grant.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use super::error::GuardError;
 use super::forwarder::Forwarder;
 use super::node::Node;
 use litefs_py_base::applications::{
-    ApplicationError, ApplicationState, GuardAnswer, GuardReport, InstanceReport,
+    ApplicationError, ApplicationState, GuardAnswer, GuardReport, InstanceReport, TEXT_BYTES_MAX,
 };
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
@@ -33,18 +34,51 @@ pub struct Heartbeat {
     /// Each change is sent at once.
     pub report: watch::Sender<GuardReport>,
     pub renewal: watch::Sender<Option<Renewal>>,
+    /// A port of the application that still answered after its instance was killed.
+    pub survivor: watch::Sender<Option<SocketAddr>>,
     /// The application has changed in the log.
     changed: Notify,
+}
+
+/// Makes a text fit into a report.
+pub fn one_line(text: &str) -> String {
+    let mut line = text.replace(char::is_control, " ");
+    line.truncate(line.floor_char_boundary(TEXT_BYTES_MAX));
+    line
 }
 
 impl Heartbeat {
     pub fn new(node: Arc<dyn Node>, lease: Duration, first: GuardReport) -> Self {
         let (report, renewal) = (watch::Sender::new(first), watch::Sender::new(None));
-        Self { node, lease, report, renewal, changed: Notify::new() }
+        Self {
+            node,
+            lease,
+            report,
+            renewal,
+            survivor: watch::Sender::new(None),
+            changed: Notify::new(),
+        }
     }
 
     pub fn set_instance(&self, instance: InstanceReport) {
         self.report.send_modify(|report| report.instance = instance);
+    }
+
+    /// While there is an obstacle, the guard stays out of the application's list of guards.
+    pub fn set_obstacle(&self, obstacle: Option<String>) {
+        let obstacle = obstacle.map(|why| one_line(&why));
+        self.report.send_if_modified(|report| {
+            if report.obstacle == obstacle {
+                return false;
+            }
+            if let Some(why) = &obstacle {
+                tracing::warn!("this machine is no standby: {why}");
+            } else {
+                tracing::info!("this machine can run the application");
+            }
+            (report.is_leaving, report.obstacle) = (obstacle.is_some(), obstacle);
+            true
+        });
     }
 
     /// Waits for a renewal for which `is_wanted` returns true.

@@ -1,6 +1,6 @@
 //! One run of the application on this machine, as the guard controls it through its [watchdog](super::watchdog).
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
@@ -8,18 +8,17 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use rustix::fs::{Access, access, statfs};
+use rustix::fs::statfs;
 use rustix::process::Signal;
 use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
 
-use super::error::GuardError;
+use super::definition::Adoption;
+use super::payload::{Kind, Payload};
 use super::processes::{MARKER_VARIABLE, kill_descendants, kill_marked};
-use super::settings::{Payload, Settings};
+use super::settings::Settings;
+use super::tool::NOT_INHERITED;
 use super::watchdog::{OWN_PROGRAM, SIGNAL_MAX, TERMINATE};
-
-/// What systemd tells the guard is not meant for the instance (`sd_notify(3)`).
-const NOT_INHERITED: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC"];
 
 pub struct Instance {
     /// This stream is only read. Orders are written to its clone, which needs no runtime and never blocks.
@@ -47,60 +46,46 @@ pub fn is_mounted(path: &Path) -> bool {
     statfs(path).is_ok_and(|found| i128::from(found.f_type) == i128::from(libc::FUSE_SUPER_MAGIC))
 }
 
-/// Looks for a program as `execvp(3)` does.
-fn is_installed(program: &OsStr) -> bool {
-    let is_executable = |path: &Path| path.is_file() && access(path, Access::EXEC_OK).is_ok();
-    if program.as_encoded_bytes().contains(&b'/') {
-        return is_executable(program.as_ref());
+/// Ends what the last guard of an application has left outside its own processes. Blocks.
+pub fn clean_up(application: &str) -> io::Result<()> {
+    if let Some(payload) = Payload::installed(application)? {
+        payload.kill();
+        payload.unbind();
     }
-    let search = std::env::var_os("PATH").unwrap_or_else(|| "/bin:/usr/bin".into());
-    std::env::split_paths(&search).any(|directory| is_executable(&directory.join(program)))
-}
-
-/// Fails if the instance could never start. Blocks.
-pub fn check(payload: &Payload) -> Result<(), GuardError> {
-    match payload {
-        Payload::Unit(unit) => unit.check(),
-        Payload::Command(command) => match command.first() {
-            Some(program) if is_installed(program) => Ok(()),
-            program => Err(GuardError::NoCommand(
-                program.map(|name| name.to_string_lossy().into_owned()).unwrap_or_default(),
-            )),
-        },
-    }
+    Ok(())
 }
 
 /// Rule 56: ends whatever an earlier guard on this machine has left running. Blocks.
-pub fn kill_leftovers(settings: &Settings) -> Result<(), GuardError> {
+pub fn kill_leftovers(settings: &Settings) {
     kill_marked(&marker(settings));
-    if let Payload::Unit(unit) = &settings.payload {
-        unit.install_drop_in()?;
-        unit.kill();
-    }
-    Ok(())
+    // If the file cannot be read, the new payload is still killed after its installation.
+    let _ = clean_up(&settings.name);
 }
 
 /// Returns when no process of the instance is left. Blocks.
 pub fn kill(payload: &Payload) {
     kill_descendants();
-    if let Payload::Unit(unit) = payload {
-        unit.kill();
-    }
+    payload.kill();
+    payload.unbind();
 }
 
 /// Blocks.
-pub fn make_directory(settings: &Settings) -> io::Result<()> {
+pub fn make_directory(settings: &Settings, payload: &Payload) -> io::Result<()> {
     // Otherwise the instance would begin with an empty directory on the local disk.
     if !is_mounted(&settings.mount) {
         return Err(io::Error::other("the node's mount is gone"));
     }
-    std::fs::create_dir_all(settings.data())
+    if settings.is_defined {
+        Adoption::finish(&settings.data())?;
+    }
+    payload.prepare(&settings.data())
 }
 
 impl Instance {
     /// `open_files`: the limit that the guard had before it raised its own.
     pub fn start(
         settings: &Settings,
+        payload: &Payload,
         epoch: u64,
         deadline: Duration,
         open_files: Option<u64>,
@@ -112,9 +97,9 @@ impl Instance {
         let mut command = Command::new(OWN_PROGRAM);
         command.arg0("litefs-py").arg("run-watchdog");
         command.args(open_files.map(|limit| format!("--open-files={limit}")));
-        match &settings.payload {
-            Payload::Command(words) => command.arg("--").args(words),
-            Payload::Unit(unit) => command.arg(format!("--unit={}", unit.0)),
+        match &payload.kind {
+            Kind::Command(words) if payload.is_plain() => command.arg("--").args(words),
+            _ => command.arg(format!("--application={}", settings.name)),
         };
         for variable in NOT_INHERITED {
             command.env_remove(variable);

@@ -58,11 +58,14 @@ pub fn kill_descendants() {
     kill_all(|| with_descendants(&parents(), vec![me]).split_off(1));
 }
 
+pub fn descendants() -> Vec<u32> {
+    let me = getpid().as_raw_nonzero().get();
+    with_descendants(&parents(), vec![me]).into_iter().skip(1).map(i32::cast_unsigned).collect()
+}
+
 /// Sends SIGTERM to all processes of the instance, as systemd does by default (`systemd.kill(5)`).
 pub fn terminate_descendants() {
-    let me = getpid().as_raw_nonzero().get();
-    for pid in with_descendants(&parents(), vec![me]).into_iter().skip(1).filter_map(Pid::from_raw)
-    {
+    for pid in descendants().into_iter().filter_map(|pid| Pid::from_raw(pid.cast_signed())) {
         // It fails if the process has just ended.
         let _ = kill_process(pid, Signal::TERM);
     }

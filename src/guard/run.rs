@@ -1,6 +1,7 @@
 //! The main loop of a guard: it checks its settings, registers, serves one grant after the other, and leaves.
 
 use std::convert::Infallible;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,18 +17,23 @@ use super::address::FloatingAddress;
 use super::error::GuardError;
 use super::forwarder::{self, Forwarder};
 use super::health::first_in_use;
-use super::heartbeat::{Heartbeat, Renewal};
+use super::heartbeat::{Heartbeat, Renewal, one_line};
+use super::inspector::Inspector;
 use super::instance;
 use super::node::Node;
+use super::payload::Payload;
 use super::settings::Settings;
 use super::signals::{Meaning, Signals};
 use super::supervisor::Supervisor;
-use litefs_py_base::applications::{GuardReport, InstanceReport, TEXT_BYTES_MAX};
+use litefs_py_base::applications::{GuardReport, InstanceReport};
 
 /// How long a guard that exits waits for the leader to hear of it. Otherwise its grant expires.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 const LINK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The pause before a guard looks again at an application that cannot start on its machine.
+const RESOLVE_RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// How many signals can wait to be passed on.
 const SIGNALS_MAX: usize = 16;
@@ -48,7 +54,12 @@ pub async fn run(
     node: Arc<dyn Node>,
     on_start: impl FnOnce(),
 ) -> Result<(), GuardError> {
-    instance::check(&settings.payload)?;
+    let resolved = match resolve(&settings, &*node).await {
+        Err(error) if !settings.is_defined && !matches!(error, GuardError::Obstacle(_)) => {
+            return Err(error);
+        }
+        resolved => resolved,
+    };
     let signals = Signals::new().map_err(GuardError::system("handle signals"))?;
     let open_files = raise_open_files();
     let listeners = settings.listen.iter().copied().map(forwarder::listen);
@@ -69,19 +80,27 @@ pub async fn run(
         version: settings.version.clone(),
         to: settings.to.first().map(ToString::to_string),
         further_to: settings.to.iter().skip(1).map(ToString::to_string).collect(),
+        port: None,
         instance: InstanceReport::Unknown,
         is_leaving: false,
         is_cut_off: false,
+        obstacle: None,
+        gaps: Vec::new(),
     };
     let guard = Guard {
         heartbeat: Heartbeat::new(Arc::clone(&node), settings.lease(), first),
-        forwarder: Forwarder::new(node, settings.to.clone(), settings.options.proxy_protocol),
+        forwarder: Forwarder::new(
+            Arc::clone(&node),
+            settings.to.clone(),
+            settings.options.proxy_protocol,
+        ),
         address,
         is_stopping: watch::Sender::new(false),
         signals: broadcast::Sender::new(SIGNALS_MAX),
         open_files,
         settings: Arc::new(settings),
     };
+    guard.heartbeat.set_obstacle(resolved.as_ref().err().map(ToString::to_string));
     for (port, listener) in listeners.into_iter().enumerate() {
         tokio::spawn(Arc::clone(&guard.forwarder).serve(listener, port));
     }
@@ -89,12 +108,33 @@ pub async fn run(
     let outcome = tokio::select! {
         never = guard.obey(signals) => match never {},
         never = guard.watch_link() => match never {},
-        outcome = guard.serve(on_start) => outcome,
+        outcome = guard.serve(&*node, resolved.ok(), on_start) => outcome,
         error = guard.heartbeat.beat() => Err(error),
         error = guard.heartbeat.follow(&guard.settings.node, &guard.forwarder) => Err(error),
     };
     // If an instance is left, its watchdog kills it as this process exits, and its address expires.
     outcome
+}
+
+async fn has_run(settings: &Settings, node: &dyn Node) -> bool {
+    node.watch(0).await.is_ok_and(|status| status.grants > 0 && status.options == settings.options)
+}
+
+/// Also fails if the application would lose data that it has on this machine. `app add` has copied that of a defined one.
+async fn resolve(settings: &Settings, node: &dyn Node) -> Result<Payload, GuardError> {
+    let payload = Payload::resolve(settings).await?;
+    if settings.is_defined {
+        return Ok(payload);
+    }
+    if let Some(project) = payload.project()
+        && project.runs_unguarded().await?
+        && !has_run(settings, node).await
+    {
+        let why = "the project is running; litefs-py app add takes it over with its data";
+        return Err(GuardError::Input(why.to_owned()));
+    }
+    payload.places.iter().try_for_each(|place| place.check_copied(&settings.data()))?;
+    Ok(payload)
 }
 
 /// Fails if something else has the port or the address. Once the application has run, that may be its own instance.
@@ -103,11 +143,7 @@ async fn check_unused(
     node: &dyn Node,
     address: Option<&FloatingAddress>,
 ) -> Result<(), GuardError> {
-    let has_run = async || {
-        node.watch(0)
-            .await
-            .is_ok_and(|status| status.grants > 0 && status.options == settings.options)
-    };
+    let has_run = async || has_run(settings, node).await;
     if has_run().await {
         return Ok(());
     }
@@ -120,6 +156,17 @@ async fn check_unused(
     match first_in_use(&settings.to).await {
         Some(to) if !has_run().await => Err(GuardError::TargetInUse(to)),
         _ => Ok(()),
+    }
+}
+
+/// Fails if a guard could not have the floating address, or if another machine has it.
+pub async fn check_address(settings: &Settings) -> Result<(), GuardError> {
+    let Some(spec) = settings.address else { return Ok(()) };
+    let address = FloatingAddress::new(spec, settings.interface.as_deref())?;
+    if address.answers_elsewhere().await? {
+        Err(GuardError::AddressInUse(address.ip()))
+    } else {
+        Ok(())
     }
 }
 
@@ -179,37 +226,55 @@ impl Guard {
         }
     }
 
-    async fn serve(&self, on_start: impl FnOnce()) -> Result<(), GuardError> {
+    /// Runs `work` on the guard's settings, on a thread that may block.
+    async fn blocking<T: Send + 'static>(
+        &self,
+        what: &'static str,
+        work: impl FnOnce(&Settings) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, GuardError> {
+        let settings = Arc::clone(&self.settings);
+        let done = spawn_blocking(move || work(&settings)).await;
+        done.unwrap_or_else(|error| Err(error.into())).map_err(GuardError::system(what))
+    }
+
+    /// Waits until the application can start on this machine. `None`: the guard has to exit.
+    async fn until_resolved(&self, node: &dyn Node) -> Option<Payload> {
+        let mut is_stopping = self.is_stopping.subscribe();
+        loop {
+            let stopped = is_stopping.wait_for(|is_stopping| *is_stopping);
+            timeout(RESOLVE_RETRY_DELAY, stopped).await.err()?;
+            match resolve(&self.settings, node).await {
+                Ok(payload) => return Some(payload),
+                Err(error) => self.heartbeat.set_obstacle(Some(error.to_string())),
+            }
+        }
+    }
+
+    async fn serve(
+        &self,
+        node: &dyn Node,
+        mut payload: Option<Payload>,
+        on_start: impl FnOnce(),
+    ) -> Result<(), GuardError> {
         // Once the first report is accepted, this is the only guard of the application on this machine.
         let Some(registered) = self.until(|_| true).await else { return Ok(()) };
-        let settings = Arc::clone(&self.settings);
-        let cleaned = spawn_blocking(move || instance::kill_leftovers(&settings)).await;
-        cleaned
-            .map_err(|error| GuardError::system("kill the previous instance")(error.into()))??;
+        self.blocking("kill the previous instance", |settings| {
+            instance::kill_leftovers(settings);
+            Ok(())
+        })
+        .await?;
         self.address.iter().try_for_each(FloatingAddress::remove)?;
-        on_start();
-        let (mut last_epoch, mut failure) = (registered.answer.index, None);
-        loop {
-            self.heartbeat
-                .set_instance(InstanceReport::Idle { last_epoch, failure: failure.take() });
-            let granted = self.until(|renewal| renewal.answer.epoch > Some(last_epoch)).await;
-            let Some(epoch) = granted.and_then(|renewal| renewal.answer.epoch) else { break };
-            let supervisor = Supervisor {
-                settings: Arc::clone(&self.settings),
-                heartbeat: &self.heartbeat,
-                forwarder: &self.forwarder,
-                address: self.address.as_ref(),
-                is_stopping: &self.is_stopping,
-                signals: &self.signals,
-                open_files: self.open_files,
-                epoch,
-            };
-            failure = supervisor.run().await;
-            if let Some(why) = &mut failure {
-                why.truncate(why.floor_char_boundary(TEXT_BYTES_MAX));
-            }
-            last_epoch = epoch;
+        if payload.is_none() {
+            payload = self.until_resolved(node).await;
         }
+        let Some(payload) = payload.map(Arc::new) else { return Ok(()) };
+        self.install(&payload).await?;
+        self.heartbeat.report.send_modify(|report| report.port = payload.port(&self.settings));
+        on_start();
+        let last_epoch = tokio::select! {
+            last_epoch = self.serve_grants(&payload, registered.answer.index) => last_epoch,
+            never = Inspector::new(&self.settings, &payload, &self.heartbeat).run() => match never {},
+        };
         if timeout(LEAVE_TIMEOUT, self.leave(last_epoch)).await.is_err() {
             tracing::warn!(
                 "cannot tell the leader that this guard exits; a grant that it holds will expire"
@@ -218,9 +283,62 @@ impl Guard {
         Ok(())
     }
 
+    async fn install(&self, payload: &Arc<Payload>) -> Result<(), GuardError> {
+        let installed = Arc::clone(payload);
+        self.blocking("guard the application", move |settings| {
+            installed.install(settings)?;
+            installed.kill();
+            installed.unbind();
+            Ok(())
+        })
+        .await?;
+        if let Some((_, layout)) = payload.plan.as_deref() {
+            for path in &layout.local {
+                tracing::info!("{} stays on each machine", path.display());
+            }
+            for note in &layout.notes {
+                tracing::warn!("{note}");
+            }
+        }
+        if let Some(project) = payload.project()
+            && let Err(error) = project.retire_unguarded(true).await
+        {
+            tracing::warn!("cannot stop the project's earlier containers: {error}");
+        }
+        Ok(())
+    }
+
+    /// Returns the last epoch, when the guard has to exit.
+    async fn serve_grants(&self, payload: &Arc<Payload>, mut last_epoch: u64) -> u64 {
+        let mut failure = None;
+        loop {
+            self.heartbeat
+                .set_instance(InstanceReport::Idle { last_epoch, failure: failure.take() });
+            let granted = self.until(|renewal| renewal.answer.epoch > Some(last_epoch)).await;
+            let Some(epoch) = granted.and_then(|renewal| renewal.answer.epoch) else {
+                return last_epoch;
+            };
+            let supervisor = Supervisor {
+                settings: Arc::clone(&self.settings),
+                payload: Arc::clone(payload),
+                heartbeat: &self.heartbeat,
+                forwarder: &self.forwarder,
+                address: self.address.as_ref(),
+                is_stopping: &self.is_stopping,
+                signals: &self.signals,
+                open_files: self.open_files,
+                epoch,
+            };
+            failure = supervisor.run().await.map(|why| one_line(&why));
+            last_epoch = epoch;
+        }
+    }
+
     /// Releases the grant, including one that has arrived just now.
     async fn leave(&self, mut last_epoch: u64) {
-        self.heartbeat.report.send_modify(|report| report.is_leaving = true);
+        self.heartbeat
+            .report
+            .send_modify(|report| (report.is_leaving, report.obstacle) = (true, None));
         loop {
             let is_new = |renewal: &Renewal| {
                 renewal.report.is_leaving

@@ -7,14 +7,24 @@ use std::time::Duration;
 
 use super::address::AddressSpec;
 use super::health::Health;
-use super::unit::Unit;
+use super::places::Choices;
+use super::systemd::Units;
 use litefs_py_base::applications::ApplicationOptions;
 
 #[derive(Debug, Clone)]
-pub enum Payload {
+pub enum Workload {
     /// A program with its arguments. It has to stay in the foreground.
     Command(Vec<OsString>),
-    Unit(Unit),
+    Units {
+        units: Units,
+        /// The directories that the units name are replicated.
+        is_derived: bool,
+    },
+    Compose {
+        files: Vec<PathBuf>,
+        /// The user's own file, if `files` are a copy of the project.
+        original_file: Option<PathBuf>,
+    },
 }
 
 #[derive(Debug, Clone)]
@@ -26,7 +36,10 @@ pub struct Settings {
     pub mount: PathBuf,
     pub options: ApplicationOptions,
     pub version: Option<String>,
-    pub payload: Payload,
+    pub workload: Workload,
+    pub choices: Choices,
+    /// The application has a definition, so nobody starts this guard by hand and reads its errors.
+    pub is_defined: bool,
     /// Each of these leads to the address at the same position of `to`.
     pub listen: Vec<SocketAddr>,
     pub to: Vec<SocketAddr>,
@@ -40,6 +53,11 @@ pub struct Settings {
 impl Settings {
     pub fn data(&self) -> PathBuf {
         self.mount.join(&self.options.directory)
+    }
+
+    /// The application's directory, if each machine chooses its own images. A definition pins them.
+    pub(super) fn data_of_own_images(&self) -> Option<PathBuf> {
+        (!self.is_defined).then(|| self.data())
     }
 
     pub fn lease(&self) -> Duration {

@@ -11,11 +11,13 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::address::FloatingAddress;
 use super::clock::{CHECK_INTERVAL, since_boot};
+use super::compose::Project;
 use super::error::GuardError;
 use super::forwarder::Forwarder;
-use super::health::{Check, first_in_use};
+use super::health::{Check, Condition, Probe, first_in_use};
 use super::heartbeat::{Heartbeat, Renewal};
 use super::instance::{self, Instance};
+use super::payload::Payload;
 use super::restarts::Restarts;
 use super::settings::Settings;
 use litefs_py_base::applications::InstanceReport;
@@ -44,6 +46,7 @@ enum End {
 
 pub struct Supervisor<'a> {
     pub settings: Arc<Settings>,
+    pub payload: Arc<Payload>,
     pub heartbeat: &'a Heartbeat,
     pub forwarder: &'a Forwarder,
     pub address: Option<&'a FloatingAddress>,
@@ -122,16 +125,29 @@ impl Supervisor<'_> {
 
     /// Runs the instance until it exits. Returns how, and for how long it had been ready.
     async fn run_instance(&self) -> Result<(String, Option<Duration>), End> {
-        let settings = Arc::clone(&self.settings);
-        let made = self
-            .while_granted(None, spawn_blocking(move || instance::make_directory(&settings)))
-            .await?;
+        let (settings, payload) = (Arc::clone(&self.settings), Arc::clone(&self.payload));
+        let mut images = None;
+        if let Some(project) = self.payload.project() {
+            let checked = self.while_granted(None, project.check(settings.data_of_own_images()));
+            images = Some(checked.await?.map_err(|error| End::Failed(error.to_string()))?);
+        }
+        let making = spawn_blocking(move || {
+            instance::make_directory(&settings, &payload)?;
+            let record = images.zip(settings.data_of_own_images());
+            record.iter().try_for_each(|(images, data)| Project::record(images, data))
+        });
+        let made = self.while_granted(None, making).await?;
         let failed = |what: &str, error: std::io::Error| End::Failed(format!("{what}: {error}"));
         made.unwrap_or_else(|error| Err(error.into()))
             .map_err(|error| failed("its directory cannot be created", error))?;
         tracing::info!(epoch = self.epoch, "starting the application");
-        let instance =
-            Instance::start(&self.settings, self.epoch, self.deadline(), self.open_files);
+        let instance = Instance::start(
+            &self.settings,
+            &self.payload,
+            self.epoch,
+            self.deadline(),
+            self.open_files,
+        );
         let instance = instance.map_err(|error| failed("it cannot be started", error))?;
         let mut ready_since = None;
         let watched = async {
@@ -158,31 +174,65 @@ impl Supervisor<'_> {
         Err(end)
     }
 
-    /// Returns why the instance is unhealthy.
-    async fn watch_health(&self, ready_since: &mut Option<Instant>) -> String {
-        let Settings { health, to, options, start_timeout, .. } = &*self.settings;
+    /// Asks systemd or Docker about the instance, and then runs the health check.
+    async fn check_health(&self, is_starting: bool) -> Condition {
+        let Settings { health, to, options, .. } = &*self.settings;
+        let is_probed = !matches!(health.probe, Probe::Port);
+        match self.payload.condition(is_starting, is_probed).await {
+            Condition::Up => {}
+            Condition::Unknown(_) if !is_starting => {}
+            other => return other,
+        }
         let environment = &instance::environment(&self.settings, self.epoch);
         let check = Check { health, to, proxy_protocol: options.proxy_protocol, environment };
-        let started = Instant::now();
-        while let Err(error) = check.run().await {
-            if started.elapsed() > *start_timeout {
-                return format!("it was not ready within {start_timeout:?} ({error})");
+        check
+            .run()
+            .await
+            .map_or_else(|error| Condition::Down(error.to_string()), |()| Condition::Up)
+    }
+
+    /// Returns why the instance is unhealthy.
+    async fn watch_health(&self, ready_since: &mut Option<Instant>) -> String {
+        loop {
+            if let Err(why) = self.until_ready().await {
+                return why;
+            }
+            ready_since.get_or_insert_with(Instant::now);
+            self.set_ready(true);
+            tracing::info!(epoch = self.epoch, "the application is ready");
+            if let Err(why) = self.until_restart().await {
+                return why;
+            }
+            self.set_ready(false);
+        }
+    }
+
+    async fn until_ready(&self) -> Result<(), String> {
+        let (started, start_timeout) = (Instant::now(), self.settings.start_timeout);
+        while let Condition::Restarting(why) | Condition::Down(why) | Condition::Unknown(why) =
+            self.check_health(true).await
+        {
+            if started.elapsed() > start_timeout {
+                return Err(format!("it was not ready within {start_timeout:?} ({why})"));
             }
             sleep((started.elapsed() / 20).clamp(START_CHECK_INTERVAL, START_CHECK_INTERVAL_MAX))
                 .await;
         }
-        *ready_since = Some(Instant::now());
-        self.set_ready(true);
-        tracing::info!(epoch = self.epoch, "the application is ready");
-        let mut failures = 0;
+        Ok(())
+    }
+
+    /// Returns when somebody restarts the instance, and fails when it is unhealthy.
+    async fn until_restart(&self) -> Result<(), String> {
+        let (health, mut failures) = (&self.settings.health, 0);
         loop {
             sleep(health.interval).await;
-            match check.run().await {
-                Ok(()) => failures = 0,
-                Err(error) if failures + 1 >= health.failures_max => {
-                    return format!("its health check fails ({error})");
+            match self.check_health(false).await {
+                Condition::Up | Condition::Unknown(_) => failures = 0,
+                Condition::Restarting(_) => return Ok(()),
+                Condition::Down(error) if failures + 1 >= health.failures_max => {
+                    return Err(format!("its health check fails ({error})"));
                 }
-                Err(error) => {
+                Condition::Down(error) => {
                     failures += 1;
                     tracing::warn!(%error, failures, "a health check has failed");
                 }
@@ -202,7 +252,7 @@ impl Supervisor<'_> {
         self.set_ready(false);
         sleep(DRAIN_TIME).await;
         instance.terminate();
-        let deadline = Instant::now() + self.settings.stop_timeout;
+        let deadline = Instant::now() + self.payload.stop_timeout(&self.settings);
         while Instant::now() < deadline && !self.is_lost() {
             instance.run_until(self.deadline());
             if timeout(CHECK_INTERVAL, instance.exited()).await.is_ok() {
@@ -217,7 +267,7 @@ impl Supervisor<'_> {
 
     async fn kill(&self) {
         self.forwarder.route.send_modify(|route| route.local = None);
-        let payload = self.settings.payload.clone();
+        let payload = Arc::clone(&self.payload);
         let mut killed = spawn_blocking(move || instance::kill(&payload));
         if timeout(KILL_TIMEOUT, &mut killed).await.is_err() {
             tracing::warn!(
@@ -228,6 +278,10 @@ impl Supervisor<'_> {
             self.heartbeat.set_instance(InstanceReport::Unknown);
             self.remove_address();
             let _ = killed.await;
+        }
+        // Docker's proxy closes its port only some time after the container's end.
+        if self.payload.project().is_none() {
+            self.heartbeat.survivor.send_replace(first_in_use(&self.settings.to).await);
         }
     }
 

@@ -6,10 +6,11 @@
 //! that says how.
 
 use std::ffi::OsString;
-use std::io;
+use std::io::{self, BufRead, Write};
 use std::os::fd::AsFd;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
+use std::pin::pin;
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 
@@ -18,13 +19,18 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::clock::{CHECK_INTERVAL, since_boot};
-use super::processes::{kill_descendants, terminate_descendants};
-use super::settings::Payload;
+use super::compose::Project;
+use super::health::Condition;
+use super::instance;
+use super::payload::{Kind, Payload};
+use super::processes::terminate_descendants;
 use super::signals::Signals;
-use super::unit::Unit;
+use super::systemd::Units;
+use super::tool;
+use litefs_py_base::clock::unix_ms;
 
 /// Asks the instance to stop by itself.
 pub const TERMINATE: u64 = 0;
@@ -38,6 +44,12 @@ pub const OWN_PROGRAM: &str = "/proc/self/exe";
 /// How often systemd is asked about a service that has no main process to watch.
 const UNIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The pause before the output of containers is followed again, for example after a restart of Docker.
+const LOG_RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// How long a planned stop waits for the last lines of the containers.
+const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(1);
+
 pub async fn run(payload: &Payload) -> io::Result<()> {
     set_child_subreaper(Some(getpid()))?;
     // systemd and terminals signal all processes at once. The guard then stops the instance gracefully.
@@ -46,27 +58,24 @@ pub async fn run(payload: &Payload) -> io::Result<()> {
     guard.set_nonblocking(true)?;
     let mut guard = UnixStream::from_std(guard)?;
     let deadline = Duration::from_millis(guard.read_u64().await?);
-    let unit = match payload {
-        Payload::Unit(unit) => Some(unit),
-        Payload::Command(_) => None,
-    };
-    unit.iter().try_for_each(|unit| unit.permit(deadline))?;
+    let units = payload.units();
+    units.iter().try_for_each(|units| units.permit(deadline))?;
     let (pass_on, orders) = mpsc::unbounded_channel();
     let instance = async {
-        match payload {
-            Payload::Command(command) => run_command(command, orders).await,
-            Payload::Unit(unit) => run_unit(unit, orders).await,
+        match &payload.kind {
+            Kind::Command(command) => run_command(command, orders).await,
+            Kind::Units(units) => run_units(units, orders).await,
+            Kind::Compose(project) => run_project(project, orders).await,
         }
     };
     let how = tokio::select! {
         how = instance => how.unwrap_or_else(|error| error.to_string()),
-        () = obey(&mut guard, deadline, unit, &pass_on) => "its grant expired".to_owned(),
+        () = obey(&mut guard, deadline, units, &pass_on) => "its grant expired".to_owned(),
     };
     // The guard may be gone.
     let _ = guard.write_all(how.as_bytes()).await;
     let _ = guard.shutdown().await;
-    kill_descendants();
-    unit.into_iter().for_each(Unit::kill);
+    instance::kill(payload);
     Ok(())
 }
 
@@ -74,7 +83,7 @@ pub async fn run(payload: &Payload) -> io::Result<()> {
 async fn obey(
     guard: &mut UnixStream,
     mut deadline: Duration,
-    unit: Option<&Unit>,
+    units: Option<&Units>,
     pass_on: &mpsc::UnboundedSender<u64>,
 ) {
     let mut received = Vec::new();
@@ -92,7 +101,7 @@ async fn obey(
             } else {
                 deadline = Duration::from_millis(order);
                 // Without a new permit the service keeps running, and only its restarts fail.
-                let _ = unit.map(|unit| unit.permit(deadline));
+                let _ = units.map(|units| units.permit(deadline));
             }
         }
     }
@@ -145,50 +154,119 @@ async fn run_command(
     }
 }
 
-async fn on_unit<T: Send + 'static>(
-    unit: &Unit,
-    work: fn(&Unit) -> io::Result<T>,
+async fn on_units<T: Send + 'static>(
+    units: &Units,
+    work: fn(&Units) -> io::Result<T>,
 ) -> io::Result<T> {
-    let unit = unit.clone();
-    tokio::task::spawn_blocking(move || work(&unit)).await?
+    let units = units.clone();
+    tokio::task::spawn_blocking(move || work(&units)).await?
 }
 
-async fn run_unit(unit: &Unit, mut orders: mpsc::UnboundedReceiver<u64>) -> io::Result<String> {
+async fn run_units(units: &Units, mut orders: mpsc::UnboundedReceiver<u64>) -> io::Result<String> {
     let until_terminated = async {
         while let Some(order) = orders.recv().await.filter(|order| *order != TERMINATE) {
-            if let Ok(state) = on_unit(unit, Unit::state).await {
-                send_signal(state.main_pid, order);
+            if let Ok(state) = on_units(units, Units::main_state).await {
+                send_signal(state.pid, order);
             }
         }
     };
     tokio::select! {
-        ended = until_unit_fails(unit) => return ended,
+        ended = until_crash(units) => return ended,
         () = until_terminated => {}
     }
-    on_unit(unit, Unit::begin_to_stop).await?;
-    while !matches!(on_unit(unit, Unit::state).await?.active.as_str(), "inactive" | "failed") {
-        sleep(CHECK_INTERVAL / 4).await;
-    }
+    on_units(units, |units| units.systemctl(&["stop"])).await?;
     Ok("it was stopped".to_owned())
 }
 
-async fn until_unit_fails(unit: &Unit) -> io::Result<String> {
-    on_unit(unit, Unit::start).await?;
+/// A stop or a restart that somebody has asked systemd for is no crash. The health check notices if it lasts.
+async fn until_crash(units: &Units) -> io::Result<String> {
+    on_units(units, Units::start).await?;
+    let (mut restarts, mut is_first) = (u32::MAX, true);
     loop {
         // systemd does not answer while it re-executes itself.
-        let Ok(state) = on_unit(unit, Unit::state).await else {
+        let Ok(state) = on_units(units, Units::main_state).await else {
             sleep(UNIT_POLL_INTERVAL).await;
             continue;
         };
-        if !matches!(state.active.as_str(), "active" | "reloading" | "refreshing") {
-            return Ok(format!("{} is {}", unit.0, state.active));
+        if state.has_crashed || state.restarts > restarts {
+            return Ok(format!("{} has crashed", units.main.0));
         }
-        let (process, asked) = (format!("/proc/{}", state.main_pid), Instant::now());
+        if let (true, Condition::Down(why)) = (std::mem::take(&mut is_first), &state.condition) {
+            return Ok(why.clone());
+        }
+        restarts = state.restarts;
+        let (process, asked) = (format!("/proc/{}", state.pid), Instant::now());
+        let has_no_process = state.pid == 0 && matches!(state.condition, Condition::Up);
         sleep(CHECK_INTERVAL).await;
         while Path::new(&process).exists()
-            || (state.main_pid == 0 && asked.elapsed() < UNIT_POLL_INTERVAL)
+            || (has_no_process && asked.elapsed() < UNIT_POLL_INTERVAL)
         {
             sleep(CHECK_INTERVAL).await;
+        }
+    }
+}
+
+/// Passes on the output of `docker compose logs`. Compose 2.26 begins each line with a control sequence, for which
+/// journalctl would hide the line.
+async fn show(mut command: Command) -> io::Result<ExitStatus> {
+    let (reader, writer) = io::pipe()?;
+    command.stdout(writer).stderr(Stdio::null());
+    // It has a thread, because a stuck journal must not delay the kill.
+    std::thread::Builder::new().spawn(|| {
+        io::BufReader::new(reader).split(b'\n').try_for_each(|line| {
+            let line = line?;
+            io::stdout()
+                .write_all(&[line.strip_prefix(b"\x1b[2K").unwrap_or(&line), b"\n"].concat())
+        })
+    })?;
+    tokio::process::Command::from(command).kill_on_drop(true).status().await
+}
+
+/// Docker restarts a container that crashes, and the health check notices if that does not help.
+async fn run_project(
+    project: &Project,
+    mut orders: mpsc::UnboundedReceiver<u64>,
+) -> io::Result<String> {
+    let compose = |words: &[&str]| {
+        let mut command = project.compose();
+        command.args(words);
+        command
+    };
+    let show_output = async |since_ms: u64, follow: &[&str]| {
+        let since = format!("--since={}.{:03}", since_ms / 1000, since_ms % 1000);
+        // The output is a help, and the application runs without it.
+        let _ = show(compose(&[&["logs", &since], follow].concat())).await;
+    };
+    let mut since_ms = unix_ms();
+    let mut terminated =
+        pin!(async { while orders.recv().await.is_some_and(|order| order != TERMINATE) {} });
+    let stop =
+        async || tool::output_async(compose(&["stop"])).await.map(|_| "it was stopped".into());
+    // Not on another thread, where it could end after the kill.
+    project.open()?;
+    let up = compose(&["up", "--detach", "--pull=never", "--no-build", "--remove-orphans"]);
+    let started = tokio::select! {
+        started = tool::output_async(up) => Some(started),
+        () = &mut terminated => None,
+    };
+    let Some(started) = started else { return stop().await };
+    if started.is_err() {
+        show_output(since_ms, &[]).await;
+        return started;
+    }
+    loop {
+        // This ends when all containers have stopped, or when Docker does.
+        let mut output = pin!(show_output(since_ms, &["--follow"]));
+        tokio::select! {
+            () = &mut output => since_ms = unix_ms(),
+            () = &mut terminated => {
+                let stopped = stop().await;
+                let _ = timeout(LAST_LINES_TIMEOUT, output).await;
+                return stopped;
+            }
+        }
+        if timeout(LOG_RETRY_DELAY, &mut terminated).await.is_ok() {
+            return stop().await;
         }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
-use super::applications::ApplicationsCall;
+use super::applications::{ApplicationsCall, ApprovalsCall, LogCall};
 use super::backup::BackupCall;
 use super::console::ReportCall;
 use super::events::{CursorsCall, EventsCall};
@@ -26,7 +26,7 @@ use litefs_py_mesh::{
 use litefs_py_raft::RaftHandlers;
 
 /// The numbers of the calls that [`answer`] answers.
-const METHODS: [u8; 9] = [
+const METHODS: [u8; 11] = [
     CheckCall::NUMBER,
     PageCall::NUMBER,
     <BackupCall>::NUMBER,
@@ -36,6 +36,8 @@ const METHODS: [u8; 9] = [
     StandingCall::NUMBER,
     ApplicationsCall::NUMBER,
     ConditionCall::NUMBER,
+    ApprovalsCall::NUMBER,
+    LogCall::NUMBER,
 ];
 
 struct Calls {
@@ -114,6 +116,12 @@ async fn answer(
             let request = ApplicationsCall::read_request(request)?;
             ApplicationsCall::write_answer(&services.applications.answer(&request).await)
         }
+        ApprovalsCall::NUMBER => {
+            let theirs = ApprovalsCall::read_request(request)?;
+            let machines = &services.applications.machines;
+            ApprovalsCall::write_answer(&machines.merge_approvals(theirs).await)
+        }
+        LogCall::NUMBER => LogCall::write_answer(&LogCall::read_request(request)?.answer().await),
         ConditionCall::NUMBER => {
             let request = ConditionCall::read_request(request)?;
             ConditionCall::write_answer(&services.survey.answer(request).await)
@@ -171,6 +179,10 @@ mod tests {
         StandingCall::assert_wire(86, standing, standing);
         ApplicationsCall::assert_wire(87, br#""IsSupported""#, br#"{"Ok":{"Done":{"index":9}}}"#);
         ConditionCall::assert_wire(88, br#"{"barrier":true}"#, br#"{"Err":"NoAnswer"}"#);
+        let approvals = br#"{"web":{"revision":2,"definition":"ab"}}"#;
+        ApprovalsCall::assert_wire(89, approvals, br#"{"Ok":{}}"#);
+        let log = br#"{"Ok":{"lines":[{"time_ms":1,"text":"up"}],"cursor":"c","is_kept":true}}"#;
+        LogCall::assert_wire(91, br#"{"name":"web","request":{"after":null,"lines":5}}"#, log);
     }
 
     const REPORT: &str = concat!(

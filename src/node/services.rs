@@ -36,14 +36,15 @@ impl Services {
     ) -> Self {
         let events = EventSource::new(parts, recorder);
         let fitness = Fitness::start(parts, parts.folder.part("identity"));
+        let applications = ApplicationService::start(parts, &fitness);
         Self {
-            applications: ApplicationService::start(parts, &fitness),
             backups: Backups::new(parts),
             webhooks: Webhooks::new(parts, &events, parts.folder.part("webhook-cursors")),
             events,
             reports: Reports::new(parts.peers.clone()),
             scrubber: Scrubber::new(parts),
-            survey: Survey::new(parts),
+            survey: Survey::new(parts, &applications),
+            applications,
             standings: Standings::new(parts, &runtime_config, &fitness, fd_store::is_available()),
             fitness,
             runtime_config,

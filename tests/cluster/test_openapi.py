@@ -156,6 +156,9 @@ def applications(node, cluster):
         wait_for_state(node.node, "web", "running", standbys=["n2"])
         assert node.ask("GET", path, **web) == 200
         options = {**node.answer["options"], "directory": "other"}
+        assert node.ask("GET", path + "/log?node=n2", **web) == 200
+        assert node.ask("GET", path + "/log?lines=0", **web) == 400
+        assert node.ask("GET", path + "/log", by_socket=False, **web) == 403
         assert node.ask("POST", path + "/connections?epoch=1", **web) == 400
         assert node.ask("POST", path + "/move?timeout=20s", {"to": "n2"}, **web) == 200
         assert node.ask("POST", path + "/move", {"to": "n3"}, **web) == 412

@@ -6,7 +6,8 @@ use super::operation::{Operation, Paths, path_parameters, timeout};
 use crate::access::Access;
 use crate::answer::ErrorBody;
 use crate::applications::{MoveBody, StartBody};
-use litefs_py_base::applications::{ApplicationStatus, GuardAnswer, GuardReport};
+use litefs_py_base::applications::{ApplicationLog, ApplicationStatus, GuardAnswer, GuardReport};
+use litefs_py_base::approvals::Approvals;
 
 /// Adds an operation that can be refused, or name something unknown.
 fn add(paths: &mut Paths, mut operation: Operation) {
@@ -52,7 +53,27 @@ pub fn describe(paths: &mut Paths) {
     };
     add(paths, operation);
     actions(paths);
+    log(paths);
     for_guards(paths);
+}
+
+fn log(paths: &mut Paths) {
+    let text = |name: &str, description: &str| json!({"name": name, "in": "query", "required": false, "description": description, "schema": {"type": "string"}});
+    let operation = Operation {
+        path: "/applications/{name}/log",
+        method: "get",
+        id: "application_log".to_owned(),
+        summary: "The log of an application and its guard on one machine",
+        access: Access::Change,
+        parameters: vec![
+            text("node", "The node on that machine. By default, it is the one that answers."),
+            text("after", "The cursor of an earlier answer. Without it, the last lines are sent."),
+            number("lines", "At most this many lines, from 1 to 1000. The default is 100.", false),
+        ],
+        body: None,
+        answers: vec![(200, "The lines.", Some(paths.schema::<ApplicationLog>()))],
+    };
+    add(paths, operation);
 }
 
 fn actions(paths: &mut Paths) {
@@ -119,6 +140,20 @@ fn actions(paths: &mut Paths) {
 }
 
 fn for_guards(paths: &mut Paths) {
+    let (approvals, error) = (paths.schema::<Approvals>(), paths.schema::<ErrorBody<'static>>());
+    paths.add(Operation {
+        path: "/approvals",
+        method: "get",
+        id: "approvals".to_owned(),
+        summary: "For litefs-py app: the definitions that root has approved, by application",
+        access: Access::Change,
+        parameters: Vec::new(),
+        body: None,
+        answers: vec![
+            (200, "The approvals.", Some(approvals)),
+            (412, "The node cannot run applications.", Some(error)),
+        ],
+    });
     let (report, answer) = (paths.schema::<GuardReport>(), paths.schema::<GuardAnswer>());
     let operation = Operation {
         path: "/applications/{name}/reports",

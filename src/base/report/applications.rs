@@ -12,6 +12,15 @@ const LEASE_MS_MAX: u64 = 600_000;
 /// The longest version, or description of a failure.
 pub const TEXT_BYTES_MAX: usize = 256;
 
+/// How many gaps in its protection a guard reports for one application.
+pub const GAPS_MAX: usize = 4;
+
+/// Each guard that runs as root has a directory here, under its application's name. Only root can write there.
+pub const GUARDS_DIRECTORY: &str = "/run/litefs-py-guards";
+
+/// This file in a guard's directory names the units whose journal is the application's log, one on each line.
+pub const LOG_UNITS_FILE: &str = "log-units";
+
 /// The protocol of a tunnel that carries resets too, in the header `Upgrade`.
 pub const CHUNKED_TUNNEL: &str = "litefs-py-chunks";
 
@@ -48,7 +57,7 @@ impl ApplicationOptions {
 }
 
 /// A name appears in URLs, metrics and the names of systemd units.
-fn is_valid_name(name: &str) -> bool {
+pub fn is_valid_name(name: &str) -> bool {
     name.len() <= NAME_BYTES_MAX
         && name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
@@ -140,6 +149,10 @@ pub struct ApplicationStatus {
     /// The reason for the last failure. It is cleared when the application has run for a minute.
     pub failure: Option<String>,
     pub options: ApplicationOptions,
+    /// The TCP port for clients, at the floating address or on the machine with the grant. Only a node whose own machine
+    /// has a guard knows it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
     /// The index of the last log entry that changed the application.
     pub index: u64,
 }
@@ -174,12 +187,21 @@ pub struct GuardReport {
     /// The same for its further ports.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub further_to: Vec<String>,
+    /// The TCP port at which clients reach the application from other machines.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
     pub instance: InstanceReport,
     /// The guard is about to exit.
     pub is_leaving: bool,
     /// Clients could not reach the floating address on this machine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_cut_off: bool,
+    /// Why the application cannot start on this machine. The guard keeps running, but it is no standby.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub obstacle: Option<String>,
+    /// What a failover would lose, or what the guard does not control.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub gaps: Vec<String>,
 }
 
 impl GuardReport {
@@ -188,6 +210,12 @@ impl GuardReport {
         if matches!(&self.instance, InstanceReport::Idle { failure: Some(why), .. } if why.len() > TEXT_BYTES_MAX)
         {
             return Err("a failure has at most 256 bytes");
+        }
+        let mut texts = self.gaps.iter().chain(&self.obstacle);
+        if self.gaps.len() > GAPS_MAX
+            || texts.any(|text| text.len() > TEXT_BYTES_MAX || text.contains(char::is_control))
+        {
+            return Err("there are at most 4 gaps; a gap or an obstacle is one line of 256 bytes");
         }
         check_guard(name, &self.options, self.version.as_deref())
     }
@@ -204,6 +232,32 @@ pub struct GuardAnswer {
     pub obstacle: Option<String>,
     /// The index of the last log entry that changed the application. No epoch so far is higher.
     pub index: u64,
+}
+
+/// A part of an application's log on one machine.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ApplicationLog {
+    /// The oldest line comes first.
+    pub lines: Vec<LogLine>,
+    /// Give this as `after` to get the lines that follow.
+    pub cursor: Option<String>,
+    /// Whether the journal of that machine has the application's log. It does if the guard is a systemd service.
+    pub is_kept: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct LogLine {
+    /// Unix time, by the clock of that machine.
+    pub time_ms: i64,
+    pub text: String,
+}
+
+/// Which lines of a log are wanted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogRequest {
+    /// Without a cursor, the answer has the last lines.
+    pub after: Option<String>,
+    pub lines: usize,
 }
 
 /// What an operator can ask for.

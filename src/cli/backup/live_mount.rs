@@ -10,6 +10,8 @@ use super::now::back_up;
 use super::source::SourceArgs;
 use crate::client::CHANGE_TIMEOUT;
 use crate::dev::mounts::at_or_below;
+use crate::output::utc;
+use crate::target::Target;
 use crate::{Exit, Failure, block_on};
 use litefs_py_backup::Moment;
 use litefs_py_base::clock::signed_unix_ms;
@@ -90,6 +92,12 @@ impl<'a> LiveMount<'a> {
             "its databases could not be read at one moment; stop their writers",
         ))
     }
+}
+
+/// Backs up a directory of the mount, and returns the value of `--at` that restores it as it is now.
+pub fn back_up_now(node: &Target, directory: &str) -> Result<String, Failure> {
+    let source = SourceArgs::of(node.clone());
+    Ok(utc(LiveMount::open(&source)?.wait_for_moment(directory.as_ref())?))
 }
 
 impl Undo for LiveMount<'_> {

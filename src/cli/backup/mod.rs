@@ -11,3 +11,5 @@ mod progress;
 pub mod restore;
 pub mod source;
 mod time;
+
+pub use live_mount::back_up_now;

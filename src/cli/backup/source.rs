@@ -12,7 +12,7 @@ use litefs_py_base::engine::Status;
 use litefs_py_restore::Source;
 
 /// The secrets for reading a target.
-#[derive(Debug, Clone, clap::Args)]
+#[derive(Debug, Clone, Default, clap::Args)]
 pub struct Secrets {
     /// A file with S3 credentials. By default, they come from the environment.
     #[arg(long, value_name = "FILE")]
@@ -44,6 +44,11 @@ pub struct SourceArgs {
 }
 
 impl SourceArgs {
+    /// The backup in the configuration of this node.
+    pub fn of(node: Target) -> Self {
+        Self { url: None, secrets: Secrets::default(), node }
+    }
+
     pub fn open(&self) -> Result<Source, Failure> {
         let mut urls = self.urls()?;
         if urls.len() > 1 {

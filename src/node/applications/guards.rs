@@ -23,6 +23,9 @@ use litefs_py_members::{Membership, NodeGroup, Tasks};
 /// A second guard of the same application is refused unless the first one has been silent for this long.
 const SILENCE_OF_DEAD_GUARD: Duration = Duration::from_millis(1500);
 
+/// The warnings of a guard that has been silent for longer are out of date.
+const WARNING_AGE_MAX: Duration = Duration::from_secs(10);
+
 /// How long one report waits for this node to catch up. The next one waits again.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -127,6 +130,24 @@ impl Guards {
         last.to.iter().chain(&last.further_to).nth(port).cloned()
     }
 
+    pub fn port_of(&self, name: &str) -> Option<u16> {
+        self.by_name.lock().get(name)?.last.port
+    }
+
+    /// Each sentence begins with the name of its application and a colon.
+    pub fn warnings(&self) -> Vec<String> {
+        let (guards, node, mut found) = (self.by_name.lock(), &self.name, Vec::new());
+        for (name, LocalGuard { heard, last, .. }) in &*guards {
+            if heard.elapsed() < WARNING_AGE_MAX {
+                let gap = |why| format!("{name}: it is not protected on {node}: {why}");
+                let obstacle = |why| format!("{name}: {node} is no standby: {why}");
+                found.extend(last.gaps.iter().map(gap).chain(last.obstacle.iter().map(obstacle)));
+            }
+        }
+        found.sort();
+        found
+    }
+
     pub async fn report(&self, name: &str, from_guard: GuardReport) -> Result<GuardAnswer> {
         let turn = self.admit(name, &from_guard).await?;
         let turn = Arc::new(turn.lock_owned().await);
@@ -135,7 +156,8 @@ impl Guards {
         if let Ok(GuardAnswer { epoch: Some(epoch), is_ending: true, .. }) = answer {
             self.ending_epochs.lock().insert(name.to_owned(), epoch);
         }
-        let has_left = from_guard.is_leaving && answer.as_ref().is_ok_and(|it| it.epoch.is_none());
+        let is_exiting = from_guard.is_leaving && from_guard.obstacle.is_none();
+        let has_left = is_exiting && answer.as_ref().is_ok_and(|it| it.epoch.is_none());
         if has_left || matches!(answer, Err(ApplicationError::Refused(_))) {
             self.by_name.lock().remove(name);
         }

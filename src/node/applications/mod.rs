@@ -2,15 +2,19 @@
 //!
 //! A guard reports to the node on its machine ([`guards`]), which passes the report to the leader ([`leader`]).
 //! Operators' requests take the same way ([`service`]). [`tunnels`] carry the connections of clients to the machine
-//! that runs the application, and [`leadership`] moves Raft's leader there.
+//! that runs the application, and [`leadership`] moves Raft's leader there. [`machines`] asks the members for
+//! approvals and logs.
 
 mod guards;
+mod journal;
 mod leader;
 mod leadership;
+mod machines;
 mod messages;
 mod service;
 mod status;
 mod tunnels;
 
+pub use machines::{ApprovalsCall, LogCall};
 pub use messages::ApplicationsCall;
 pub use service::ApplicationService;

@@ -9,6 +9,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::guards::Guards;
 use super::leader::Leader;
 use super::leadership::follow_writes;
+use super::machines::{Machines, NamedLogRequest};
 use super::messages::{Answer, Request, unavailable};
 use super::{status, tunnels};
 use crate::fitness::Fitness;
@@ -16,9 +17,10 @@ use crate::parts::Parts;
 use litefs_py_api::{self as api, Tunnel, TunnelRequest};
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::{
-    ApplicationAction, ApplicationError, ApplicationState, ApplicationStatus, GuardAnswer,
-    GuardReport,
+    ApplicationAction, ApplicationError, ApplicationLog, ApplicationState, ApplicationStatus,
+    GuardAnswer, GuardReport, LogRequest,
 };
+use litefs_py_base::approvals::Approvals;
 use litefs_py_base::engine::BoxedFuture;
 use litefs_py_commit::AllDatabases;
 use litefs_py_files::Files;
@@ -33,6 +35,7 @@ pub struct ApplicationService {
     peers: Peers,
     membership: Arc<Membership>,
     databases: Arc<AllDatabases>,
+    pub machines: Machines,
     /// It is set when the mount is up.
     guards: OnceLock<Guards>,
 }
@@ -57,6 +60,10 @@ impl ApplicationService {
             peers: parts.peers.clone(),
             membership: Arc::clone(&parts.membership),
             databases: Arc::clone(&parts.databases),
+            machines: Machines {
+                peers: parts.peers.clone(),
+                data_dir: parts.config.data_dir.clone(),
+            },
             guards: OnceLock::new(),
         })
     }
@@ -76,7 +83,9 @@ impl ApplicationService {
 
     pub fn list(&self) -> Vec<ApplicationStatus> {
         let (all, known) = (self.leader.applications(), self.peers.known());
-        all.all().map(|(name, one)| status::describe(&all, (name, one), &known)).collect()
+        all.all()
+            .map(|(name, one)| status::describe(&all, (name, one), &known, self.port_of(name)))
+            .collect()
     }
 
     pub fn drained(&self) -> Vec<String> {
@@ -87,9 +96,18 @@ impl ApplicationService {
             .collect()
     }
 
+    /// What the guards on this machine warn of, as sentences.
+    pub fn warnings(&self) -> Vec<String> {
+        self.guards.get().map(Guards::warnings).unwrap_or_default()
+    }
+
     /// Answers another node.
     pub async fn answer(&self, request: &Request) -> Result<Answer> {
         self.leader.answer(request).await
+    }
+
+    fn port_of(&self, name: &str) -> Option<u16> {
+        self.guards.get()?.port_of(name)
     }
 
     fn guards(&self) -> Result<&Guards> {
@@ -99,7 +117,7 @@ impl ApplicationService {
     fn describe(&self, all: &Applications, name: &str) -> Result<ApplicationStatus> {
         let application =
             all.get(name).ok_or_else(|| ApplicationError::Unknown(name.to_owned()))?;
-        Ok(status::describe(all, (name, application), &self.peers.known()))
+        Ok(status::describe(all, (name, application), &self.peers.known(), self.port_of(name)))
     }
 
     /// Returns when this node has applied what the leader did.
@@ -209,6 +227,22 @@ impl api::Applications for ApplicationService {
         report: GuardReport,
     ) -> BoxedFuture<'a, Result<GuardAnswer>> {
         Box::pin(async move { self.guards()?.report(name, report).await })
+    }
+
+    fn log<'a>(
+        &'a self,
+        name: &'a str,
+        member: Option<&'a str>,
+        request: LogRequest,
+    ) -> BoxedFuture<'a, Result<ApplicationLog>> {
+        Box::pin(async move {
+            let node = member.map_or(Ok(self.peers.me()), |member| self.leader.member(member))?;
+            self.machines.log(node, NamedLogRequest { name: name.to_owned(), request }).await
+        })
+    }
+
+    fn approvals(&self) -> BoxedFuture<'_, Result<Approvals>> {
+        Box::pin(self.machines.exchange_approvals())
     }
 
     fn connect<'a>(

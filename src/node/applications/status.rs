@@ -9,6 +9,7 @@ pub fn describe(
     all: &Applications,
     (name, application): (&str, &Application),
     members: &Known,
+    port: Option<u16>,
 ) -> ApplicationStatus {
     let name_of = |node: &NodeId| members.name_of(*node);
     let failure = application.last_failure.as_ref();
@@ -23,6 +24,7 @@ pub fn describe(
         version: application.version.clone(),
         failure: failure.map(|(node, why)| format!("on {}, {why}", name_of(node))),
         options: application.options.clone(),
+        port,
         index: application.index,
     }
 }

@@ -16,6 +16,8 @@ type Finding = (SafetyLevel, String);
 
 pub fn assess(status: &Status, conditions: &Conditions) -> Safety {
     let applications = status.applications.iter().filter_map(|one| application(one, conditions));
+    let warnings = conditions.0.values().flatten().flat_map(|one| &one.warnings);
+    let applications = applications.chain(warnings.map(|text| (AtRisk, text.clone())));
     let mut problems = Vec::new();
     for (area, findings) in [
         (SafetyArea::Quorum, quorum(status, conditions)),

@@ -15,6 +15,9 @@ pub struct Condition {
     pub blocks: BlockStatus,
     /// The number of files whose newest content it has failed to publish.
     pub unpublished_files: usize,
+    /// What the guards on its machine warn of, as sentences.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 impl Condition {

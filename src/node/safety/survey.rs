@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout};
 use super::assessment::{assess, count_copies};
 use super::condition::{Condition, Conditions, NoCondition};
 use super::stop_check::check_stop;
+use crate::applications::ApplicationService;
 use crate::parts::Parts;
 use litefs_py_base::NodeId;
 use litefs_py_base::engine::{BlockStatus, Engine, Status, StopCheck};
@@ -38,6 +39,7 @@ pub struct Survey {
     peers: Peers,
     raft: Arc<RaftNode>,
     files: LateFiles,
+    applications: Arc<ApplicationService>,
     tasks: Tasks,
     /// The other nodes can ask before there is an engine.
     engine: OnceLock<Weak<dyn Engine>>,
@@ -52,11 +54,12 @@ fn failed(error: impl std::fmt::Display) -> NoCondition {
 }
 
 impl Survey {
-    pub fn new(parts: &Parts) -> Arc<Self> {
+    pub fn new(parts: &Parts, applications: &Arc<ApplicationService>) -> Arc<Self> {
         Arc::new(Self {
             peers: parts.peers.clone(),
             raft: Arc::clone(&parts.raft),
             files: Arc::clone(&parts.files),
+            applications: Arc::clone(applications),
             tasks: parts.tasks.clone(),
             engine: OnceLock::new(),
             last: Mutex::new((Conditions::default(), Instant::now())),
@@ -169,6 +172,7 @@ impl Survey {
             if request.barrier { engine.barrier(BARRIER_TIMEOUT).await.err() } else { None };
         let turn = Arc::clone(&self.measuring).lock_owned().await;
         let (raft, files) = (Arc::clone(&self.raft), Arc::clone(&self.files));
+        let warnings = self.applications.warnings();
         let measure = move || {
             let (_turn, status) = (turn, engine.status());
             let is_joining = !raft.may_vote();
@@ -181,7 +185,12 @@ impl Survey {
                 Some(files) => files.count_blocks().map_err(failed)?,
                 None => BlockStatus::default(),
             };
-            Ok(Condition { not_ready, blocks, unpublished_files: status.unpublished_files.len() })
+            Ok(Condition {
+                not_ready,
+                blocks,
+                unpublished_files: status.unpublished_files.len(),
+                warnings,
+            })
         };
         tokio::task::spawn_blocking(measure).await.map_err(failed)?
     }

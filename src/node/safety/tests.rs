@@ -87,6 +87,7 @@ fn each_fault_makes_the_cluster_unsafe() {
         worst(|c| c.status.applications[0].state = ApplicationState::Failed),
         (Failing, Applications)
     );
+    assert_eq!(worst(|c| c.member("n3").warnings.push("gap".into())), (AtRisk, Applications));
     assert_eq!(worst(|c| c.status.backups.clear()), (AtRisk, Backup));
     assert_eq!(worst(|c| c.status.backups[0].behind_ms = 61_000), (AtRisk, Backup));
     assert_eq!(worst(|c| c.status.backups[0].failure = Some("403".into())), (AtRisk, Backup));

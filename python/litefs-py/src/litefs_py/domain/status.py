@@ -199,6 +199,7 @@ class Application:
     failure: str | None
     options: ApplicationOptions
     index: int
+    port: int | None = None
 
 
 @dataclass(frozen=True)

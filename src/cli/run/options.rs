@@ -1,37 +1,40 @@
-//! `litefs-py run`: the guard of an application, and the two hidden commands that it starts.
+//! The options of a guard, which `litefs-py run` and `litefs-py app add` share.
 
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::path::{Component, Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::Method;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use serde::de::DeserializeOwned;
-
-use super::client::{Answer, Client, READ_TIMEOUT};
-use super::target::Target;
-use super::{Exit, Failure, arguments, block_on, logging};
-use litefs_py_base::applications::{
-    ApplicationError, ApplicationOptions, ApplicationStatus, CHUNKED_TUNNEL, GuardAnswer,
-    GuardReport, check_guard,
-};
+use crate::{Exit, Failure, arguments};
+use litefs_py_base::applications::{ApplicationOptions, check_guard, is_valid_name};
 use litefs_py_base::config::Config;
-use litefs_py_base::engine::BoxedFuture;
 use litefs_py_guard::{
-    self as guard, AddressSpec, GuardError, Health, HealthUrl, Node, Payload, Probe, Settings, Unit,
+    self as guard, AddressSpec, Choices, Health, HealthUrl, Probe, Settings, Unit, Units, Workload,
+    normalize,
 };
-use litefs_py_mesh::relay::Side;
 
 #[derive(Debug, clap::Args)]
-#[command(group = clap::ArgGroup::new("payload").required(true))]
-pub struct Args {
-    /// The name of the application.
-    name: String,
+pub struct Options {
     /// The application's directory on the mount. Only the machine that runs the application can write there.
+    /// By default, it has the application's name.
     #[arg(long, value_name = "DIRECTORY")]
-    data: PathBuf,
+    data: Option<PathBuf>,
+    /// Run this Docker Compose project instead of a command. Repeat it for further Compose files.
+    #[arg(long, value_name = "FILE", group = "payload")]
+    compose: Vec<PathBuf>,
+    /// Run this systemd service instead of a command. Repeat it for the services, timers and sockets that belong to it.
+    /// Without --data, the directories that the units name are replicated.
+    #[arg(long, value_name = "NAME.service", group = "payload", value_parser = Unit::named)]
+    unit: Vec<Unit>,
+    /// Keep this directory or Compose volume on the mount, and show it where the application expects it.
+    #[arg(long, value_name = "PATH")]
+    replicate: Vec<PathBuf>,
+    /// Show the application's whole directory at this path, for a service or a command.
+    #[arg(long, value_name = "PATH", requires = "data", conflicts_with = "compose")]
+    data_at: Option<PathBuf>,
+    /// Leave this path or Compose volume on each machine. A failover does not take it along.
+    #[arg(long, value_name = "PATH")]
+    local: Vec<PathBuf>,
     /// Accept clients here, such as :3000, and forward them to wherever the application runs. For several ports, repeat
     /// --listen and --to, in the same order on all machines.
     #[arg(long, value_name = "ADDRESS", requires = "to", value_parser = listen_address)]
@@ -83,29 +86,6 @@ pub struct Args {
     /// How long the application may take to exit after SIGTERM, before it is killed.
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = arguments::duration)]
     stop_timeout: Duration,
-    /// Run this systemd service instead of a command.
-    #[arg(long, value_name = "NAME.service", group = "payload", value_parser = unit_name)]
-    unit: Option<String>,
-    #[command(flatten)]
-    target: Target,
-    /// The command and its arguments. It has to stay in the foreground.
-    #[arg(last = true, group = "payload")]
-    command: Vec<OsString>,
-}
-
-#[derive(Debug, clap::Args)]
-pub struct WatchdogArgs {
-    #[arg(long)]
-    open_files: Option<u64>,
-    #[arg(long)]
-    unit: Option<String>,
-    #[arg(last = true)]
-    command: Vec<OsString>,
-}
-
-#[derive(Debug, clap::Args)]
-pub struct PermitArgs {
-    permit: PathBuf,
 }
 
 /// `PORT`, `:PORT` or `HOST:PORT`.
@@ -126,20 +106,6 @@ fn listen_address(text: &str) -> Result<SocketAddr, &'static str> {
 
 fn target_address(text: &str) -> Result<SocketAddr, &'static str> {
     socket_address(text, Ipv4Addr::LOCALHOST.into())
-}
-
-/// The characters are those of `systemd.unit(5)`.
-fn unit_name(text: &str) -> Result<String, &'static str> {
-    let stem = text.strip_suffix(".service").unwrap_or(text);
-    let is_valid = !stem.is_empty()
-        && stem.bytes().all(|byte| byte.is_ascii_alphanumeric() || b":-_.\\@".contains(&byte));
-    is_valid
-        .then(|| format!("{stem}.service"))
-        .ok_or("write the name of a service, such as gitea.service")
-}
-
-fn payload(unit: Option<&String>, command: &[OsString]) -> Payload {
-    unit.cloned().map(Unit).map_or_else(|| Payload::Command(command.to_vec()), Payload::Unit)
 }
 
 /// Resolves symbolic links as far as the path exists.
@@ -175,9 +141,37 @@ fn locate(data: &Path, config: &Config) -> Result<(PathBuf, String), Failure> {
     Ok((mount.clone(), directory.to_owned()))
 }
 
-impl Args {
-    fn settings(&self, config: &Config) -> Result<Settings, Failure> {
-        let (mount, directory) = locate(&self.data, config)?;
+impl Options {
+    /// With --compose, a word without a slash is the name of a volume.
+    pub fn absolute(choice: &Path, has_volumes: bool) -> PathBuf {
+        let is_name = !choice.to_string_lossy().contains('/')
+            && !choice.starts_with(".")
+            && !choice.starts_with("..");
+        if has_volumes && is_name { choice.to_owned() } else { normalize(choice) }
+    }
+
+    fn workload(&self, command: &[OsString]) -> Result<Workload, &'static str> {
+        if !self.compose.is_empty() {
+            let files = self.compose.iter().map(|file| normalize(file)).collect();
+            return Ok(Workload::Compose { files, original_file: None });
+        }
+        if self.unit.is_empty() {
+            return Ok(Workload::Command(command.to_vec()));
+        }
+        let units = Units::new(self.unit.clone()).ok_or("the first --unit has to be a service")?;
+        Ok(Workload::Units { units, is_derived: self.data.is_none() })
+    }
+
+    pub fn settings(
+        &self,
+        name: &str,
+        command: &[OsString],
+        config: &Config,
+    ) -> Result<Settings, Failure> {
+        let usage = |why: &str| Failure::new(Exit::Usage, format!("cannot run {name:?}: {why}"));
+        // The name is checked below, and has its own message.
+        let named = config.mount.path.join(if is_valid_name(name) { name } else { "unnamed" });
+        let (mount, directory) = locate(self.data.as_ref().unwrap_or(&named), config)?;
         let options = ApplicationOptions {
             directory,
             address: self.address.map(|address| address.ip.to_string()),
@@ -186,9 +180,7 @@ impl Args {
             proxy_protocol: self.proxy_protocol,
             keep_running: self.keep_running,
         };
-        let usage =
-            |why: &str| Failure::new(Exit::Usage, format!("cannot run {:?}: {why}", self.name));
-        check_guard(&self.name, &options, self.app_version.as_deref()).map_err(usage)?;
+        check_guard(name, &options, self.app_version.as_deref()).map_err(usage)?;
         if !self.listen.is_empty() && self.listen.len() != self.to.len() {
             return Err(usage("give one --to for each --listen"));
         }
@@ -207,14 +199,23 @@ impl Args {
                 "--listen and --to are the same port; let the application listen on another one",
             ));
         }
+        let absolute = |all: &[PathBuf]| {
+            all.iter().map(|one| Self::absolute(one, !self.compose.is_empty())).collect()
+        };
         Ok(Settings {
-            name: self.name.clone(),
+            name: name.to_owned(),
             cluster: config.cluster.clone(),
             node: config.node.name.clone(),
             mount,
             options,
             version: self.app_version.clone(),
-            payload: payload(self.unit.as_ref(), &self.command),
+            workload: self.workload(command).map_err(usage)?,
+            choices: Choices {
+                replicate: absolute(&self.replicate),
+                local: absolute(&self.local),
+                whole: self.data_at.as_deref().map(normalize),
+            },
+            is_defined: false,
             listen: self.listen.clone(),
             to: self.to.clone(),
             address: self.address,
@@ -229,108 +230,4 @@ impl Args {
             stop_timeout: self.stop_timeout,
         })
     }
-}
-
-/// The node's API, for one application.
-struct ApiNode {
-    client: Client,
-    path: String,
-}
-
-impl ApiNode {
-    fn read<T: DeserializeOwned>(
-        &self,
-        answer: Result<Answer, Failure>,
-    ) -> Result<T, ApplicationError> {
-        let answer = answer.map_err(|failure| ApplicationError::Unavailable(failure.message))?;
-        answer.read(&self.client.address).map_err(|failure| match failure.exit {
-            Exit::TryAgain | Exit::Software => ApplicationError::Unavailable(answer.message()),
-            Exit::NoInput => ApplicationError::Refused(
-                "this node runs a version of litefs-py that has no applications; upgrade all members first".into(),
-            ),
-            _ => ApplicationError::Refused(answer.message()),
-        })
-    }
-}
-
-impl Node for ApiNode {
-    fn report<'a>(
-        &'a self,
-        report: &'a GuardReport,
-    ) -> BoxedFuture<'a, Result<GuardAnswer, ApplicationError>> {
-        Box::pin(async move {
-            let (path, body) =
-                (format!("{}/reports", self.path), serde_json::to_string(report).ok());
-            self.read(self.client.ask(Method::POST, &path, body, READ_TIMEOUT).await)
-        })
-    }
-
-    fn watch(&self, after: u64) -> BoxedFuture<'_, Result<ApplicationStatus, ApplicationError>> {
-        Box::pin(async move {
-            let path = format!("{}?after={after}", self.path);
-            self.read(self.client.ask(Method::GET, &path, None, READ_TIMEOUT).await)
-        })
-    }
-
-    fn connect(&self, epoch: u64, port: usize) -> BoxedFuture<'_, Result<Side, ApplicationError>> {
-        Box::pin(async move {
-            // A node of version 0.2 refuses this parameter.
-            let port = if port == 0 { String::new() } else { format!("&port={port}") };
-            let path = format!("{}/connections?epoch={epoch}{port}", self.path);
-            let upgraded = self.client.upgrade(&path, CHUNKED_TUNNEL).await;
-            let (tunnel, has_chunks) =
-                upgraded.map_err(|failure| ApplicationError::Unavailable(failure.message))?;
-            Ok(Side::tunnel(tunnel, has_chunks))
-        })
-    }
-}
-
-fn failure(error: &GuardError) -> Failure {
-    let exit = match error {
-        GuardError::NoCommand(_) => Exit::NoInput,
-        GuardError::Listen { .. } | GuardError::TargetInUse(_) | GuardError::AddressInUse(_) => {
-            Exit::CannotCreate
-        }
-        GuardError::Address { .. } => Exit::NoPermission,
-        GuardError::NoInterface(_) | GuardError::Unit { .. } | GuardError::Refused(_) => {
-            Exit::Config
-        }
-        GuardError::System { .. } => Exit::OsError,
-    };
-    Failure::new(exit, error.to_string())
-}
-
-pub fn run(args: &Args) -> Result<(), Failure> {
-    let config = args.target.running_config()?;
-    let settings = args.settings(&config)?;
-    logging::init(&config.log)?;
-    let (name, node) = (&args.name, &config.node.name);
-    block_on(async {
-        let api =
-            ApiNode { client: args.target.client().await?, path: format!("/applications/{name}") };
-        let on_start = || tracing::info!("{node} is ready to run {name}");
-        guard::run(settings, Arc::new(api), on_start).await.map_err(|error| failure(&error))
-    })
-}
-
-pub fn run_watchdog(args: &WatchdogArgs) -> Result<(), Failure> {
-    // If this fails, the application only has a higher limit than it was meant to have.
-    let _ = setrlimit(
-        Resource::Nofile,
-        Rlimit { current: args.open_files, ..getrlimit(Resource::Nofile) },
-    );
-    block_on(async {
-        let watched = guard::run_watchdog(&payload(args.unit.as_ref(), &args.command)).await;
-        watched.map_err(|error| {
-            Failure::new(Exit::OsError, format!("cannot watch the application: {error}"))
-        })
-    })
-}
-
-/// systemd skips the start of a service whose `ExecCondition` exits with a code from 1 to 254 (`systemd.service(5)`).
-pub fn check_permit(args: &PermitArgs) -> Result<(), Failure> {
-    let why = "this service belongs to litefs-py run, and this machine does not have its grant; use litefs-py app";
-    guard::is_permitted(&args.permit)
-        .then_some(())
-        .ok_or_else(|| Failure::new(Exit::NoPermission, why))
 }

@@ -1,4 +1,14 @@
-//! `litefs-py app`: lists and controls the applications that `litefs-py run` has registered.
+//! `litefs-py app`: lists and controls the applications. The subcommands that deal with definitions have their own files.
+
+mod add;
+mod cluster;
+mod given;
+mod logs;
+mod plan;
+mod remove;
+mod serve;
+mod trial;
+mod update;
 
 use hyper::Method;
 use serde_json::{Value, json as to_json};
@@ -48,6 +58,27 @@ struct Member {
 
 #[derive(Debug, clap::Subcommand)]
 enum Action {
+    /// Take over an application of this machine with its data, and run it with standbys on the other machines.
+    Add(add::Args),
+    /// Change the options, the Compose project or the images of an added application on all machines.
+    Update(update::Args),
+    /// Remove an added application from all machines, or turn it back into a plain installation.
+    Remove(remove::Args),
+    /// Print the log of an application and its guards, from all machines.
+    Logs(logs::Args),
+    /// Move an application to each standby in turn and back, and report how long each move took.
+    Test(Named),
+    /// Run the guards of the added applications on this machine. This is what litefs-py-apps.service does.
+    Serve(serve::Args),
+    /// Runs the guard of an added application.
+    #[command(hide = true)]
+    Guard(serve::GuardArgs),
+    #[command(flatten)]
+    Control(Control),
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Control {
     /// List the applications, and where they run.
     List(Common),
     /// Move an application to another machine, and wait until it runs there.
@@ -77,24 +108,37 @@ enum Action {
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
+    match &args.action {
+        Action::Add(args) => add::run(args),
+        Action::Update(args) => update::run(args),
+        Action::Remove(args) => remove::run(args),
+        Action::Logs(args) => logs::run(args),
+        Action::Test(named) => trial::run(named),
+        Action::Serve(args) => serve::run(args),
+        Action::Guard(args) => serve::run_guard(args),
+        Action::Control(action) => run_control(action),
+    }
+}
+
+fn run_control(action: &Control) -> Result<(), Failure> {
     print(&block_on(async {
-        match &args.action {
-            Action::List(common) => list(common, &common.target.client().await?).await,
-            Action::Move { named, to } => {
+        match action {
+            Control::List(common) => list(common, &common.target.client().await?).await,
+            Control::Move { named, to } => {
                 let status = control(named, "move", &to_json!({ "to": to })).await?;
                 let is_elsewhere = to.is_some() && status.node != *to;
                 report(named, &status, status.state == ApplicationState::Running && !is_elsewhere)
             }
-            Action::Stop(named) => {
+            Control::Stop(named) => {
                 let status = control(named, "stop", &Value::Null).await?;
                 report(named, &status, status.state == ApplicationState::Stopped)
             }
-            Action::Start { named, reset_version } => {
+            Control::Start { named, reset_version } => {
                 let status =
                     control(named, "start", &to_json!({ "reset_version": reset_version })).await?;
                 report(named, &status, status.state == ApplicationState::Running)
             }
-            Action::Forget(Named { name, common }) => {
+            Control::Forget(Named { name, common }) => {
                 let _: Value = common
                     .target
                     .client()
@@ -107,8 +151,8 @@ pub fn run(args: &Args) -> Result<(), Failure> {
                     Ok(format!("{name} is forgotten; its files stay\n"))
                 }
             }
-            Action::Drain(member) => drain(member, Method::POST).await,
-            Action::Undrain(member) => drain(member, Method::DELETE).await,
+            Control::Drain(member) => drain(member, Method::POST).await,
+            Control::Undrain(member) => drain(member, Method::DELETE).await,
         }
     })?)
 }
@@ -118,7 +162,8 @@ async fn list(common: &Common, client: &Client) -> Result<String, Failure> {
     if common.json {
         return json(&status.applications);
     }
-    let text = views::applications(&status);
+    let mut text = views::applications(&status);
+    text.extend(cluster::warnings(&status, None).map(|warning| format!("{warning}\n")));
     Ok(if text.is_empty() {
         "there are no applications; litefs-py run starts one\n".to_owned()
     } else {

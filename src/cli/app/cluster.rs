@@ -1,0 +1,219 @@
+//! What the commands about definitions ask of the node on this machine.
+
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use super::WAIT;
+use crate::output::{print, show_progress};
+use crate::target::Target;
+use crate::{Exit, Failure, block_on, file_failure, views};
+use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
+use litefs_py_base::approvals::{self, Approval, Approvals};
+use litefs_py_base::config::Config;
+use litefs_py_base::engine::{SafetyArea, Status};
+use litefs_py_guard::definition::{SERVICE, Store};
+use litefs_py_guard::{Settings, systemctl};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Besides the application's own start, the machine has to install the definition.
+const INSTALL_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// How long a command waits for the other machines' guards, and then for their images. Pulls go on after that.
+const GUARD_TIMEOUT: Duration = Duration::from_secs(8);
+const IMAGE_TIMEOUT: Duration = Duration::from_mins(1);
+
+pub struct Cluster<'a> {
+    pub target: &'a Target,
+    pub config: Config,
+    pub name: &'a str,
+}
+
+/// What the guards warn of, for one application or for all.
+pub fn warnings<'a>(status: &'a Status, name: Option<&'a str>) -> impl Iterator<Item = &'a String> {
+    let problems = status.safety.problems.iter().filter(|it| it.area == SafetyArea::Applications);
+    problems.map(|problem| &problem.text).filter(move |text| {
+        let first = text.split(' ').next().and_then(|word| word.strip_suffix(':'));
+        first.is_some_and(|first| name.is_none_or(|name| name == first))
+    })
+}
+
+impl<'a> Cluster<'a> {
+    /// Rule 80: a definition needs root on a member.
+    pub fn open(target: &'a Target, name: &'a str) -> Result<Self, Failure> {
+        if !rustix::process::geteuid().is_root() || target.file().is_none() {
+            let why = "only root on the machine of a node can do this, because the application runs as root on all machines";
+            return Err(Failure::new(Exit::NoPermission, why));
+        }
+        Ok(Self { target, config: target.running_config()?, name })
+    }
+
+    pub fn store(&self) -> Store {
+        Store::new(&self.config.mount.path, self.name)
+    }
+
+    pub fn status(&self) -> Result<Status, Failure> {
+        block_on(async { self.target.client().await?.get("/cluster").await })
+    }
+
+    pub fn barrier(&self) -> Result<(), Failure> {
+        block_on(async { self.target.client().await?.post::<Value>("/barrier", None).await })
+            .map(drop)
+    }
+
+    pub fn application(&self) -> Result<Option<ApplicationStatus>, Failure> {
+        Ok(self.status()?.applications.into_iter().find(|one| one.name == self.name))
+    }
+
+    /// Makes the node exchange its approvals with the others. It fails without a quorum.
+    pub fn approval(&self) -> Result<Option<Approval>, Failure> {
+        let mut all: Approvals =
+            block_on(async { self.target.client().await?.get("/approvals").await })?;
+        Ok(all.remove(self.name))
+    }
+
+    /// Rule 80: root writes the approval into the node's data directory, and the node passes it on.
+    pub fn approve(
+        &self,
+        last: Option<&Approval>,
+        definition: Option<&str>,
+    ) -> Result<Approval, Failure> {
+        let revision = last.map_or(1, |last| last.revision + 1);
+        let approval = Approval { revision, definition: definition.map(str::to_owned) };
+        let data_dir = &self.config.data_dir;
+        approvals::merge(data_dir, [(self.name.to_owned(), approval.clone())])
+            .map_err(|error| file_failure("write to", data_dir, &error))?;
+        if self.approval()?.as_ref() == Some(&approval) {
+            return Ok(approval);
+        }
+        let why =
+            format!("{} was changed on another machine at the same time; try again", self.name);
+        Err(Failure::new(Exit::TryAgain, why))
+    }
+
+    fn control(&self, verb: &str, wait: &str) -> Result<ApplicationStatus, Failure> {
+        let path = format!("/applications/{}/{verb}?{wait}", self.name);
+        block_on(async { self.target.client().await?.post(&path, None).await })
+    }
+
+    pub fn begin_to_start(&self) -> Result<(), Failure> {
+        self.control("start", "timeout=5s").map(drop)
+    }
+
+    /// Returns when this node shows all that the application has written.
+    pub fn stop(&self) -> Result<(), Failure> {
+        if self.control("stop", WAIT)?.state != ApplicationState::Stopped {
+            return Err(Failure::new(
+                Exit::TryAgain,
+                format!("{} has not stopped in time", self.name),
+            ));
+        }
+        self.barrier()
+    }
+
+    pub fn is_served_here() -> bool {
+        systemctl(&["is-active", "--quiet", SERVICE]).is_ok()
+    }
+
+    /// Fails if this machine could not run definitions.
+    pub fn check_service(&self) -> Result<(), Failure> {
+        let why = if !self.config.data_dir.join("identity").exists() {
+            format!(
+                "the node's directory {} is not on this machine",
+                self.config.data_dir.display()
+            )
+        } else if systemctl(&["cat", SERVICE]).is_err() {
+            format!("this machine has no {SERVICE}; install the package, or use litefs-py run")
+        } else {
+            return Ok(());
+        };
+        Err(Failure::new(Exit::Config, why))
+    }
+
+    pub fn serve_here() -> Result<(), Failure> {
+        if Self::is_served_here() {
+            return Ok(());
+        }
+        let enabled = systemctl(&["enable", "--now", SERVICE]).map(drop);
+        enabled.map_err(|error| {
+            Failure::new(Exit::OsError, format!("cannot enable {SERVICE}: {error}"))
+        })
+    }
+
+    /// Returns the last status, whether or not it is the wanted one.
+    pub fn wait(
+        &self,
+        what: &str,
+        timeout: Duration,
+        is_wanted: impl Fn(&Status, Option<&ApplicationStatus>) -> bool,
+    ) -> Result<Status, Failure> {
+        let began = Instant::now();
+        loop {
+            let status = self.status()?;
+            let application = status.applications.iter().find(|one| one.name == self.name);
+            if is_wanted(&status, application) || began.elapsed() >= timeout {
+                show_progress("");
+                return Ok(status);
+            }
+            show_progress(&format!("waiting for {what}: {} s", began.elapsed().as_secs()));
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Waits until this revision runs, and then for its standbys. Prints the result.
+    pub fn report_start(&self, settings: &Settings, approval: &Approval) -> Result<(), Failure> {
+        let (name, version) = (self.name, approval.revision.to_string());
+        let is_new = |one: &ApplicationStatus| one.version.as_ref() == Some(&version);
+        let is_running =
+            |one: &ApplicationStatus| is_new(one) && one.state == ApplicationState::Running;
+        let has_ended =
+            |one: &ApplicationStatus| is_running(one) || (is_new(one) && one.failure.is_some());
+        let timeout = settings.start_timeout + INSTALL_TIMEOUT;
+        let status = self.wait("the start", timeout, |_, one| one.is_some_and(has_ended))?;
+        let application = status.applications.iter().find(|one| one.name == name);
+        if !application.is_some_and(is_running) {
+            let why = application
+                .and_then(views::trouble)
+                .or(warnings(&status, Some(name)).next().cloned());
+            let why = why.unwrap_or_else(|| format!("journalctl --unit {SERVICE} may say why"));
+            return Err(Failure::new(
+                Exit::Unavailable,
+                format!(
+                    "{name} is not running: {why}; see litefs-py app logs {name}, and correct it with litefs-py app update {name}"
+                ),
+            ));
+        }
+        let lacking = |status: &Status, one: Option<&ApplicationStatus>| -> Vec<String> {
+            let has = |member: &String| {
+                one.is_some_and(|one| {
+                    one.node.as_ref() == Some(member) || one.standbys.contains(member)
+                })
+            };
+            status.members.iter().map(|it| it.name.clone()).filter(|it| !has(it)).collect()
+        };
+        self.wait("the standbys", GUARD_TIMEOUT, |all, one| lacking(all, one).is_empty())?;
+        let is_pulling =
+            |all: &Status| warnings(all, Some(name)).any(|it| it.contains("lacks the image"));
+        let status = self.wait("the standbys' images", IMAGE_TIMEOUT, |all, one| {
+            lacking(all, one).is_empty() || !is_pulling(all)
+        })?;
+        let Some(application) = status.applications.iter().find(|one| one.name == name) else {
+            return Ok(());
+        };
+        let place = application.node.as_deref().unwrap_or("no machine");
+        let standbys = match &application.standbys[..] {
+            [] => "no standby yet".to_owned(),
+            names => format!("standbys on {}", names.join(", ")),
+        };
+        let mut lines =
+            vec![format!("{name} is {} on {place}, with {standbys}", application.state.word())];
+        lines.extend(warnings(&status, Some(name)).cloned());
+        for member in lacking(&status, Some(application)) {
+            if !lines.iter().any(|line| line.starts_with(&format!("{name}: {member} is no"))) {
+                lines.push(format!("{name}: {member} is no standby; to make it one, run there: systemctl enable --now {SERVICE}"));
+            }
+        }
+        print(&(lines.join("\n") + "\n"))
+    }
+}

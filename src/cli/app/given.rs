@@ -1,0 +1,113 @@
+//! The options of a guard as the user has typed them, so that a definition can store them.
+
+use std::ffi::OsString;
+use std::path::Path;
+
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, Command, FromArgMatches};
+
+use crate::run::Options as GuardOptions;
+use crate::{Exit, Failure};
+use litefs_py_base::config::Config;
+use litefs_py_guard::definition::Options;
+use litefs_py_guard::{Settings, normalize};
+
+#[derive(Debug, Clone)]
+pub struct Given(pub Options);
+
+fn parser() -> Command {
+    GuardOptions::augment_args(Command::new("run").no_binary_name(true))
+}
+
+impl Args for Given {
+    fn augment_args(command: Command) -> Command {
+        GuardOptions::augment_args(command)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        GuardOptions::augment_args_for_update(command)
+    }
+}
+
+impl FromArgMatches for Given {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let mut options = Options::new();
+        for argument in parser().get_arguments() {
+            let id = argument.get_id().as_str();
+            if matches.value_source(id) == Some(ValueSource::CommandLine) {
+                let raw = matches.get_raw(id).filter(|_| argument.get_action().takes_values());
+                let values = raw.into_iter().flatten().map(|it| it.to_str().map(str::to_owned));
+                let not_text = || clap::Error::new(clap::error::ErrorKind::InvalidUtf8);
+                let values = values.collect::<Option<_>>().ok_or_else(not_text)?;
+                options.insert(argument.get_long().unwrap_or(id).to_owned(), values);
+            }
+        }
+        Ok(Self(options))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        Self::from_arg_matches(matches).map(|given| self.0.extend(given.0))
+    }
+}
+
+/// Makes the paths independent of the working directory.
+pub fn make_absolute(options: &mut Options) {
+    let has_volumes = options.contains_key("compose");
+    for (name, values) in options {
+        for value in values {
+            *value = match name.as_str() {
+                "data" | "compose" => normalize(Path::new(value)),
+                "replicate" | "local" => GuardOptions::absolute(Path::new(value), has_volumes),
+                _ => continue,
+            }
+            .display()
+            .to_string();
+        }
+    }
+}
+
+pub fn words(options: &Options) -> Vec<String> {
+    let words = |(name, values): (&String, &Vec<String>)| match &values[..] {
+        [] => vec![format!("--{name}")],
+        values => values.iter().map(|value| format!("--{name}={value}")).collect(),
+    };
+    options.iter().flat_map(words).collect()
+}
+
+/// The settings of a guard with these options.
+pub fn settings(
+    name: &str,
+    options: &Options,
+    command: &[String],
+    config: &Config,
+) -> Result<Settings, Failure> {
+    let parsed = parser().try_get_matches_from(words(options));
+    let parsed = parsed.and_then(|matches| GuardOptions::from_arg_matches(&matches));
+    let parsed = parsed.map_err(|error| {
+        let text = error.to_string();
+        let why: Vec<_> = text.lines().take_while(|line| !line.is_empty()).map(str::trim).collect();
+        Failure::new(
+            Exit::Usage,
+            format!("cannot run {name}: {}", why.join(" ").trim_start_matches("error: ")),
+        )
+    })?;
+    let command: Vec<_> = command.iter().map(OsString::from).collect();
+    Ok(Settings { is_defined: true, ..parsed.settings(name, &command, config)? })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_was_typed_is_stored() {
+        let typed = ["--keep-running", "--local=media", "--local=/a/../b", "--compose=/p/c.yml"];
+        let matches = parser().try_get_matches_from(typed).unwrap();
+        let Given(mut options) = Given::from_arg_matches(&matches).unwrap();
+        make_absolute(&mut options);
+        assert_eq!(
+            words(&options),
+            ["--compose=/p/c.yml", "--keep-running", "--local=media", "--local=/b"]
+        );
+    }
+}

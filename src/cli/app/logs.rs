@@ -1,0 +1,123 @@
+//! `litefs-py app logs`: merges the logs that the machines have of an application.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::client::Client;
+use crate::output::{tell, utc, write_out};
+use crate::run::application_name;
+use crate::target::Target;
+use crate::{Exit, Failure, block_on};
+use litefs_py_base::applications::{ApplicationLog, LogLine};
+use litefs_py_base::engine::Status;
+use litefs_py_mesh::http::percent_encode;
+
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
+const LINES_MAX: u16 = 1000;
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// The name of the application.
+    #[arg(value_parser = application_name)]
+    name: String,
+    /// Keep printing new lines, also after a failover.
+    #[arg(long, short)]
+    follow: bool,
+    /// How many of the last lines to print.
+    #[arg(long, short = 'n', value_name = "COUNT", default_value = "100", value_parser = clap::value_parser!(u16).range(1..=i64::from(LINES_MAX)))]
+    lines: u16,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Default)]
+struct Machine {
+    cursor: Option<String>,
+    is_kept: bool,
+    is_failing: bool,
+}
+
+/// The lines that are new on any machine, in the order of their times.
+async fn read(
+    client: &Client,
+    args: &Args,
+    machines: &mut BTreeMap<String, Machine>,
+) -> Result<Vec<(String, LogLine)>, Failure> {
+    let mut all = Vec::new();
+    for (node, machine) in machines {
+        let mut path = format!("/applications/{}/log?node={}", args.name, percent_encode(node));
+        path += &machine.cursor.as_ref().map_or(format!("&lines={}", args.lines), |cursor| {
+            format!("&lines={LINES_MAX}&after={}", percent_encode(cursor))
+        });
+        match client.get::<ApplicationLog>(&path).await {
+            Ok(log) => {
+                *machine = Machine {
+                    cursor: log.cursor.or(machine.cursor.take()),
+                    is_kept: log.is_kept,
+                    is_failing: false,
+                };
+                all.extend(log.lines.into_iter().map(|line| (node.clone(), line)));
+            }
+            Err(failure) if matches!(failure.exit, Exit::NoPermission | Exit::NoInput) => {
+                return Err(failure);
+            }
+            Err(failure) if !std::mem::replace(&mut machine.is_failing, true) => {
+                tell(&format!("warning: the lines of {node} are missing: {}", failure.message));
+            }
+            Err(_) => {}
+        }
+    }
+    all.sort_by_key(|(_, line)| line.time_ms);
+    Ok(all)
+}
+
+/// Removes the colours of a line, and whatever else a terminal would interpret.
+fn plain(text: &str) -> String {
+    let mut parts = text.split("\x1b[");
+    let first = parts.next().unwrap_or_default();
+    let rest = parts
+        .map(|part| part.split_once(|it: char| it.is_ascii_alphabetic()).map_or("", |it| it.1));
+    let text: String = std::iter::once(first).chain(rest).collect();
+    text.replace(|one: char| one.is_control() && one != '\t', " ")
+}
+
+pub fn run(args: &Args) -> Result<(), Failure> {
+    block_on(async {
+        let (client, name) = (args.target.client().await?, &args.name);
+        let status: Status = client.get("/cluster").await?;
+        let mut machines =
+            status.members.iter().map(|it| (it.name.clone(), Machine::default())).collect();
+        let mut lines = read(&client, args, &mut machines).await?;
+        if !machines.values().any(|machine| machine.is_kept) {
+            let why = if status.applications.iter().any(|one| one.name == *name) {
+                format!(
+                    "no journal has the log of {name}, because none of its guards is a systemd service"
+                )
+            } else {
+                format!("there is no application {name:?}; litefs-py app list shows them")
+            };
+            return Err(Failure::new(Exit::NoInput, why));
+        }
+        lines.drain(..lines.len().saturating_sub(args.lines.into()));
+        loop {
+            let show = |(node, line): &(String, LogLine)| {
+                format!("{} {node} {}\n", utc(line.time_ms), plain(&line.text))
+            };
+            if !write_out(&lines.iter().map(show).collect::<String>())? || !args.follow {
+                return Ok(());
+            }
+            if lines.len() < usize::from(LINES_MAX) {
+                tokio::time::sleep(FOLLOW_INTERVAL).await;
+            }
+            lines = read(&client, args, &mut machines).await?;
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_line_cannot_steer_the_terminal() {
+        assert_eq!(super::plain("\x1b[1;31mred\x1b[0m\tand\x1b]0;x\x07\r"), "red\tand ]0;x  ");
+    }
+}

@@ -1,0 +1,114 @@
+//! `litefs-py app remove`: removes the definition of an application from all machines.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::cluster::Cluster;
+use super::update::defined;
+use super::{plan, serve};
+use crate::output::{print, show_progress, tell};
+use crate::run::application_name;
+use crate::target::Target;
+use crate::{Exit, Failure, block_on};
+use litefs_py_guard::definition::{Handback, Installation, SERVICE};
+use litefs_py_guard::normalize;
+
+/// How long the machines may take to stop their guards.
+const LEAVE_TIMEOUT: Duration = Duration::from_mins(1);
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// The name of the application.
+    #[arg(value_parser = application_name)]
+    name: String,
+    /// Copy the application with its data into this empty directory, so that it runs on this machine without litefs-py.
+    #[arg(long, value_name = "DIRECTORY")]
+    copy_to: Option<PathBuf>,
+    /// Do not ask.
+    #[arg(long, short)]
+    yes: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+pub fn run(args: &Args) -> Result<(), Failure> {
+    let (cluster, name) = (Cluster::open(&args.target, &args.name)?, &args.name);
+    let is_repeated = cluster.approval()?.is_some_and(|it| it.definition.is_none());
+    if is_repeated && cluster.store().newest().is_some() {
+        return forget(&cluster);
+    }
+    let (approval, _) = defined(&cluster)?;
+    let (mut steps, mut handback) =
+        (format!("{name} will be stopped, and removed from all machines.\n"), None);
+    if let Some(directory) = &args.copy_to {
+        if Installation::new(name).approval().as_ref() != Some(&approval) {
+            let why = format!(
+                "--copy-to needs a machine that can run {name}; enable {SERVICE} here, or use another"
+            );
+            return Err(Failure::new(Exit::Unavailable, why));
+        }
+        let (definition, settings) = serve::installed(name, &cluster.config, &approval)?;
+        let planned =
+            block_on(async { Ok(Handback::plan(settings, normalize(directory)).await?) })?;
+        let replaced = planned.replaced().into_iter().map(|(_, original, old)| {
+            format!(
+                "{} will get the present data, and its old files will move to {}.\n",
+                original.display(),
+                old.display()
+            )
+        });
+        steps = std::iter::once(format!(
+            "{steps}Its data will be copied to {}.\n",
+            directory.display()
+        ))
+        .chain(replaced)
+        .collect();
+        handback = Some((planned, definition));
+    }
+    plan::confirm(&(steps + "Its directory on the mount stays.\n"), args.yes)?;
+    if cluster.application()?.is_some() {
+        tell(&format!("stopping {name}; if this is interrupted, repeat the command"));
+        cluster.stop()?;
+    }
+    let copy = |(handback, definition): &(Handback, _)| {
+        handback.copy(definition, &cluster.store(), &plan::show_copy)
+    };
+    let command = handback.as_ref().map(copy).transpose();
+    show_progress("");
+    let command = command.inspect_err(|_| {
+        tell(&format!("{name} stays stopped; litefs-py app start {name} starts it"));
+    })?;
+    cluster.approve(Some(&approval), None)?;
+    handback.iter().try_for_each(|(handback, _)| handback.finish())?;
+    forget(&cluster)?;
+    command
+        .flatten()
+        .map_or(Ok(()), |command| print(&format!("To start it on this machine:\n  {command}\n")))
+}
+
+/// Waits until the machines have removed the application, and removes the rest.
+fn forget(cluster: &Cluster<'_>) -> Result<(), Failure> {
+    let name = cluster.name;
+    let is_gone_here =
+        || Installation::new(name).definition().is_err() || !Cluster::is_served_here();
+    cluster.wait("the guards to stop", LEAVE_TIMEOUT, |_, one| {
+        one.is_none_or(|it| it.guards.is_empty()) && is_gone_here()
+    })?;
+    if !is_gone_here() {
+        let why = format!(
+            "this machine has not removed {name} yet; journalctl --unit {SERVICE} says why"
+        );
+        return Err(Failure::new(Exit::TryAgain, why));
+    }
+    let directory =
+        cluster.application()?.map(|it| cluster.config.mount.path.join(it.options.directory));
+    if directory.is_some() {
+        let path = format!("/applications/{name}");
+        block_on(async { cluster.target.client().await?.delete::<Value>(&path).await })?;
+    }
+    cluster.store().remove()?;
+    let files = directory.map(|it| format!("; its files stay in {}", it.display()));
+    print(&format!("{name} is removed{}\n", files.unwrap_or_default()))
+}

@@ -1,0 +1,155 @@
+//! `litefs-py app serve`: keeps this machine's installations equal to the approved definitions, and starts their guards.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use super::cluster::Cluster;
+use super::given;
+use crate::run::{self, application_name};
+use crate::target::Target;
+use crate::{Exit, Failure, block_on, logging};
+use litefs_py_base::applications::is_valid_name;
+use litefs_py_base::approvals::{self, Approval, Approvals};
+use litefs_py_base::config::Config;
+use litefs_py_guard::definition::{Definition, Installation, SERVICE};
+use litefs_py_guard::{Settings, Workload};
+
+/// The node's own file is read this often. The node that gets an approval passes it on at once.
+const READ_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The exchange brings the approvals that this node has missed.
+const EXCHANGE_INTERVAL: Duration = Duration::from_secs(10);
+
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+const RETRY_DELAY_MAX: Duration = Duration::from_mins(1);
+
+/// A new application starts on the machine where it was added, unless that takes longer than this.
+const HEAD_START: Duration = Duration::from_mins(1);
+
+#[derive(Debug, clap::Args)]
+#[group(skip)]
+pub struct Args {
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct GuardArgs {
+    #[arg(value_parser = application_name)]
+    name: String,
+    #[command(flatten)]
+    target: Target,
+}
+
+struct Machine {
+    target: Target,
+    /// The path of this program when it started. An upgrade puts the new one there.
+    program: PathBuf,
+}
+
+pub fn run(Args { target }: &Args) -> Result<(), Failure> {
+    let config = Cluster::open(target, "")?.config;
+    logging::init(&config.log)?;
+    let program = std::env::current_exe().map_err(|error| {
+        Failure::new(Exit::OsError, format!("cannot find this program: {error}"))
+    })?;
+    let machine = Arc::new(Machine { target: target.clone(), program });
+    // Each application has a thread, so that a slow pull delays no other one.
+    let mut workers: BTreeMap<String, (Approval, mpsc::Sender<Approval>)> = BTreeMap::new();
+    let (mut exchanged, mut trouble) = (None::<Instant>, None);
+    loop {
+        let all: Result<Approvals, String> =
+            if exchanged.is_some_and(|at| at.elapsed() < EXCHANGE_INTERVAL) {
+                approvals::read(&config.data_dir).map_err(|error| error.to_string())
+            } else {
+                let all = block_on(async { target.client().await?.get("/approvals").await });
+                exchanged = all.is_ok().then(Instant::now);
+                all.map_err(|failure| failure.message)
+            };
+        if let Some(why) = all.as_ref().err().filter(|why| trouble.as_ref() != Some(*why)) {
+            tracing::warn!("cannot read the approvals: {why}");
+        }
+        trouble = all.as_ref().err().cloned();
+        for (name, approval) in all.into_iter().flatten().filter(|(name, _)| is_valid_name(name)) {
+            if let Some((last, worker)) = workers.get_mut(&name) {
+                if std::mem::replace(last, approval.clone()) != approval {
+                    // The thread ends only with this process.
+                    let _ = worker.send(approval);
+                }
+                continue;
+            }
+            let ((worker, approvals), machine) = (mpsc::channel(), Arc::clone(&machine));
+            workers.insert(name.clone(), (approval.clone(), worker));
+            std::thread::spawn(move || machine.follow(&name, approval, &approvals));
+        }
+        std::thread::sleep(READ_INTERVAL);
+    }
+}
+
+impl Machine {
+    fn follow(&self, name: &str, mut approval: Approval, later: &mpsc::Receiver<Approval>) {
+        let mut delay = RETRY_DELAY;
+        loop {
+            let wait = self.apply(name, &approval).map_or_else(
+                |failure| {
+                    tracing::warn!("cannot install {name}, trying again: {}", failure.message);
+                    delay
+                },
+                |()| Duration::MAX,
+            );
+            (approval, delay) = match later.recv_timeout(wait) {
+                Ok(next) => (later.try_iter().last().unwrap_or(next), RETRY_DELAY),
+                Err(RecvTimeoutError::Timeout) => (approval, RETRY_DELAY_MAX.min(delay * 2)),
+                Err(RecvTimeoutError::Disconnected) => return,
+            };
+        }
+    }
+
+    fn apply(&self, name: &str, approval: &Approval) -> Result<(), Failure> {
+        let (cluster, installation) = (Cluster::open(&self.target, name)?, Installation::new(name));
+        installation.update(approval, &cluster.store())?;
+        if approval.definition.is_none() {
+            return Ok(());
+        }
+        if installation.definition()?.node != cluster.config.node.name {
+            cluster.wait("the first start", HEAD_START, |_, one| {
+                one.is_some_and(|it| it.grants > 0)
+            })?;
+        }
+        installation.start_guard(&self.program, &self.target.config)?;
+        installation.fetch_images(&cluster.store())?;
+        tracing::info!("revision {} of {name} is installed", approval.revision);
+        Ok(())
+    }
+}
+
+/// The definition that this machine has installed, and the settings of its guard.
+pub fn installed(
+    name: &str,
+    config: &Config,
+    approval: &Approval,
+) -> Result<(Definition, Settings), Failure> {
+    let definition = Installation::new(name).definition()?;
+    let mut settings = given::settings(name, &definition.options, &definition.command, config)?;
+    // A machine that has missed an update does not take over.
+    settings.version = Some(approval.revision.to_string());
+    if let Workload::Compose { original_file, .. } = &mut settings.workload {
+        *original_file = definition.project.as_ref().and_then(|it| it.files.first().cloned());
+    }
+    Ok((definition, settings))
+}
+
+pub fn run_guard(GuardArgs { name, target }: &GuardArgs) -> Result<(), Failure> {
+    let config = target.running_config()?;
+    let approval = Installation::new(name).approval().ok_or_else(|| {
+        Failure::new(Exit::NoInput, format!("{name} is not installed here; {SERVICE} does that"))
+    })?;
+    let (_, settings) = installed(name, &config, &approval)?;
+    let (data_dir, name) = (config.data_dir.clone(), name.clone());
+    let is_outdated =
+        move || approvals::read(&data_dir).is_ok_and(|all| all.get(&name) > Some(&approval));
+    run::run_guard(settings, target, &config, is_outdated)
+}

@@ -1,0 +1,82 @@
+//! `litefs-py app test`: proves that each standby can run an application.
+
+use std::time::{Duration, Instant};
+
+use serde::Serialize;
+use serde_json::json as to_json;
+
+use super::{Named, control};
+use crate::client::Client;
+use crate::output::{json, print};
+use crate::{Exit, Failure, block_on, views};
+use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
+use litefs_py_mesh::http::percent_encode;
+
+/// A guard gives up a start long before this, unless it has an unusual --start-timeout.
+const MOVE_TIMEOUT: Duration = Duration::from_mins(30);
+
+#[derive(Serialize)]
+struct Trial {
+    node: String,
+    /// From the request until the application was ready there, which includes its stop on the last machine.
+    duration_ms: u128,
+    failure: Option<String>,
+}
+
+async fn try_move(client: &Client, named: &Named, node: &str) -> Result<(), Failure> {
+    let (began, mut status) =
+        (Instant::now(), control(named, "move", &to_json!({ "to": node })).await?);
+    while matches!(status.state, ApplicationState::Starting | ApplicationState::Stopping)
+        && began.elapsed() < MOVE_TIMEOUT
+    {
+        let path = format!("/applications/{}?after={}", percent_encode(&named.name), status.index);
+        status = client.get(&path).await?;
+    }
+    if status.state == ApplicationState::Running && status.node.as_deref() == Some(node) {
+        return Ok(());
+    }
+    let why = views::trouble(&status).unwrap_or_else(|| format!("it is {}", status.state.word()));
+    Err(Failure::new(Exit::Unavailable, why))
+}
+
+pub fn run(named: &Named) -> Result<(), Failure> {
+    block_on(async {
+        let (client, name) = (named.common.target.client().await?, &named.name);
+        let status: ApplicationStatus =
+            client.get(&format!("/applications/{}", percent_encode(name))).await?;
+        let unavailable = |why: String| Failure::new(Exit::Unavailable, why);
+        let home = status.node.filter(|_| status.state == ApplicationState::Running);
+        let home = home.ok_or_else(|| {
+            unavailable(format!("{name} is {}, so it cannot be tested", status.state.word()))
+        })?;
+        if status.standbys.is_empty() {
+            return Err(unavailable(format!(
+                "{name} has no standby; litefs-py app list says more"
+            )));
+        }
+        let mut trials = Vec::new();
+        for node in status.standbys.into_iter().chain([home]) {
+            let began = Instant::now();
+            let failure = try_move(&client, named, &node).await.err().map(|it| it.message);
+            if !named.common.json {
+                print(&match &failure {
+                    None => {
+                        format!("{node}: running after {:.1} s\n", began.elapsed().as_secs_f64())
+                    }
+                    Some(why) => format!("{node}: failed: {why}\n"),
+                })?;
+            }
+            trials.push(Trial { node, duration_ms: began.elapsed().as_millis(), failure });
+        }
+        if named.common.json {
+            print(&json(&trials)?)?;
+        }
+        let failed: Vec<_> =
+            trials.iter().filter(|it| it.failure.is_some()).map(|it| &*it.node).collect();
+        if failed.is_empty() {
+            Ok(())
+        } else {
+            Err(unavailable(format!("{name} did not run on {}", failed.join(", "))))
+        }
+    })
+}

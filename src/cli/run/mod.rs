@@ -1,0 +1,153 @@
+//! `litefs-py run`: the guard of an application, and the commands that it and its services start.
+
+mod node;
+mod options;
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use hyper::{Method, StatusCode};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use super::client::READ_TIMEOUT;
+use super::target::Target;
+use super::{Exit, Failure, block_on, logging};
+use litefs_py_base::applications::is_valid_name;
+use litefs_py_base::config::Config;
+use litefs_py_guard::{self as guard, GuardError, Payload, Settings};
+use node::ApiNode;
+pub use options::Options;
+
+#[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("payload").required(true))]
+pub struct Args {
+    /// The name of the application.
+    name: String,
+    #[command(flatten)]
+    options: Options,
+    #[command(flatten)]
+    target: Target,
+    /// The command and its arguments. It has to stay in the foreground.
+    #[arg(last = true, group = "payload")]
+    command: Vec<OsString>,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct WatchdogArgs {
+    #[arg(long)]
+    open_files: Option<u64>,
+    /// Run what the guard of this application has installed, instead of a command.
+    #[arg(long)]
+    application: Option<String>,
+    #[arg(last = true)]
+    command: Vec<OsString>,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct PermitArgs {
+    permit: PathBuf,
+    /// The service needs no permit once the cluster has forgotten this application.
+    #[arg(long)]
+    until_forgotten: Option<String>,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct CleanupArgs {
+    /// The name of the application.
+    #[arg(value_parser = application_name)]
+    name: String,
+}
+
+pub fn application_name(text: &str) -> Result<String, &'static str> {
+    let why = "a name has up to 64 letters, digits, dots, dashes and underscores, and begins with a letter or a digit";
+    is_valid_name(text).then(|| text.to_owned()).ok_or(why)
+}
+
+impl From<GuardError> for Failure {
+    fn from(error: GuardError) -> Self {
+        let exit = match error {
+            GuardError::NoCommand(_) => Exit::NoInput,
+            GuardError::Listen { .. }
+            | GuardError::TargetInUse(_)
+            | GuardError::AddressInUse(_) => Exit::CannotCreate,
+            GuardError::Address { .. } => Exit::NoPermission,
+            GuardError::NoInterface(_)
+            | GuardError::Unit { .. }
+            | GuardError::NotRoot
+            | GuardError::Input(_)
+            | GuardError::Refused(_) => Exit::Config,
+            GuardError::Obstacle(_) => Exit::Unavailable,
+            GuardError::File { .. } => Exit::Io,
+            GuardError::System { .. } => Exit::OsError,
+        };
+        Self::new(exit, error.to_string())
+    }
+}
+
+pub fn run(args: &Args) -> Result<(), Failure> {
+    let config = args.target.running_config()?;
+    let settings = args.options.settings(&args.name, &args.command, &config)?;
+    run_guard(settings, &args.target, &config, || false)
+}
+
+/// Runs until a signal stops it.
+pub fn run_guard(
+    settings: Settings,
+    target: &Target,
+    config: &Config,
+    is_outdated: impl Fn() -> bool + Send + Sync + 'static,
+) -> Result<(), Failure> {
+    logging::init(&config.log)?;
+    let (name, node) = (settings.name.clone(), &config.node.name);
+    block_on(async {
+        let (path, is_outdated) = (format!("/applications/{name}"), Box::new(is_outdated));
+        let api = ApiNode { client: target.client().await?, path, is_outdated };
+        let on_start = || tracing::info!("{node} is ready to run {name}");
+        Ok(guard::run(settings, Arc::new(api), on_start).await?)
+    })
+}
+
+pub fn run_watchdog(args: &WatchdogArgs) -> Result<(), Failure> {
+    // If this fails, the application only has a higher limit than it was meant to have.
+    let _ = setrlimit(
+        Resource::Nofile,
+        Rlimit { current: args.open_files, ..getrlimit(Resource::Nofile) },
+    );
+    let watch = async || {
+        let payload = match &args.application {
+            Some(name) => Payload::installed(name)?.ok_or(std::io::ErrorKind::NotFound)?,
+            None => Payload::of_command(args.command.clone()),
+        };
+        guard::run_watchdog(&payload).await
+    };
+    block_on(async {
+        watch().await.map_err(|error| {
+            Failure::new(Exit::OsError, format!("cannot watch the application: {error}"))
+        })
+    })
+}
+
+/// systemd skips the start of a service whose `ExecCondition` exits with a code from 1 to 254 (`systemd.service(5)`).
+pub fn check_permit(args: &PermitArgs) -> Result<(), Failure> {
+    let is_forgotten = |name: &String| {
+        let asked = block_on(async {
+            let client = args.target.client().await?;
+            client.post::<serde_json::Value>("/barrier", None).await?;
+            client.ask(Method::GET, &format!("/applications/{name}"), None, READ_TIMEOUT).await
+        });
+        asked.is_ok_and(|answer| answer.code == StatusCode::NOT_FOUND)
+    };
+    let why = "this service belongs to litefs-py run, and this machine does not have its grant; use litefs-py app";
+    let may_start = guard::is_permitted(&args.permit)
+        || args.until_forgotten.as_ref().is_some_and(is_forgotten);
+    may_start.then_some(()).ok_or_else(|| Failure::new(Exit::NoPermission, why))
+}
+
+pub fn clean_up(CleanupArgs { name }: &CleanupArgs) -> Result<(), Failure> {
+    guard::clean_up(name).map_err(|error| {
+        Failure::new(Exit::OsError, format!("cannot clean up after {name}: {error}"))
+    })
+}

@@ -1,0 +1,70 @@
+//! The node's API, as a guard uses it.
+
+use hyper::Method;
+use serde::de::DeserializeOwned;
+
+use crate::client::{Answer, Client, READ_TIMEOUT};
+use crate::{Exit, Failure};
+use litefs_py_base::applications::{
+    ApplicationError, ApplicationStatus, CHUNKED_TUNNEL, GuardAnswer, GuardReport,
+};
+use litefs_py_base::engine::BoxedFuture;
+use litefs_py_guard::Node;
+use litefs_py_mesh::relay::Side;
+
+/// The node's API, for one application.
+pub struct ApiNode {
+    pub client: Client,
+    pub path: String,
+    /// Whether the guard's definition has been replaced. Such a guard must get no new grant.
+    pub is_outdated: Box<dyn Fn() -> bool + Send + Sync>,
+}
+
+impl ApiNode {
+    fn read<T: DeserializeOwned>(
+        &self,
+        answer: Result<Answer, Failure>,
+    ) -> Result<T, ApplicationError> {
+        let answer = answer.map_err(|failure| ApplicationError::Unavailable(failure.message))?;
+        answer.read(&self.client.address).map_err(|failure| match failure.exit {
+            Exit::TryAgain | Exit::Software => ApplicationError::Unavailable(answer.message()),
+            Exit::NoInput => ApplicationError::Refused(
+                "this node runs a version of litefs-py that has no applications; upgrade all members first".into(),
+            ),
+            _ => ApplicationError::Refused(answer.message()),
+        })
+    }
+}
+
+impl Node for ApiNode {
+    fn report<'a>(
+        &'a self,
+        report: &'a GuardReport,
+    ) -> BoxedFuture<'a, Result<GuardAnswer, ApplicationError>> {
+        Box::pin(async move {
+            let is_leaving = report.is_leaving || (self.is_outdated)();
+            let body = serde_json::to_string(&GuardReport { is_leaving, ..report.clone() }).ok();
+            let path = format!("{}/reports", self.path);
+            self.read(self.client.ask(Method::POST, &path, body, READ_TIMEOUT).await)
+        })
+    }
+
+    fn watch(&self, after: u64) -> BoxedFuture<'_, Result<ApplicationStatus, ApplicationError>> {
+        Box::pin(async move {
+            let path = format!("{}?after={after}", self.path);
+            self.read(self.client.ask(Method::GET, &path, None, READ_TIMEOUT).await)
+        })
+    }
+
+    fn connect(&self, epoch: u64, port: usize) -> BoxedFuture<'_, Result<Side, ApplicationError>> {
+        Box::pin(async move {
+            // A node of version 0.2 refuses this parameter.
+            let port = if port == 0 { String::new() } else { format!("&port={port}") };
+            let path = format!("{}/connections?epoch={epoch}{port}", self.path);
+            let upgraded = self.client.upgrade(&path, CHUNKED_TUNNEL).await;
+            let (tunnel, has_chunks) =
+                upgraded.map_err(|failure| ApplicationError::Unavailable(failure.message))?;
+            Ok(Side::tunnel(tunnel, has_chunks))
+        })
+    }
+}

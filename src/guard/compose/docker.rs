@@ -1,0 +1,105 @@
+//! Asks the Docker engine on this machine over its HTTP API. Each call returns within a few seconds.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use http_body_util::Full;
+use hyper::body::Bytes;
+use hyper::header::{CONTENT_TYPE, HOST};
+use hyper::{Method, Request, StatusCode};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::net::UnixStream;
+
+use crate::error::GuardError;
+use crate::tool;
+use litefs_py_mesh::http;
+
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Docker {
+    socket: PathBuf,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Info {
+    cgroup_driver: String,
+    cgroup_version: Option<String>,
+    security_options: Option<Vec<String>>,
+}
+
+fn unsupported(why: &str) -> GuardError {
+    GuardError::Input(format!(
+        "--compose needs a Docker engine that runs as root on this machine, with cgroup v2; {why}"
+    ))
+}
+
+impl Docker {
+    /// Finds the engine that the command `docker` uses.
+    pub async fn find() -> Result<Self, GuardError> {
+        let mut command = tool::command("docker");
+        command.args(["context", "inspect", "--format={{.Endpoints.docker.Host}}"]);
+        let host =
+            tool::output_async(command).await.map_err(|why| unsupported(&why.to_string()))?;
+        let socket =
+            host.strip_prefix("unix://").ok_or_else(|| unsupported("this one is remote"))?;
+        Ok(Self { socket: socket.into() })
+    }
+
+    /// Whether the engine's cgroup driver is systemd. Fails if a guard cannot kill the engine's containers.
+    pub async fn has_systemd_driver(&self) -> Result<bool, GuardError> {
+        let info: Info = self.get("/info").await?.ok_or_else(|| unsupported("this is not one"))?;
+        if info.security_options.iter().flatten().any(|one| one.contains("name=rootless")) {
+            return Err(unsupported("this one is rootless"));
+        }
+        if info.cgroup_version.as_deref() != Some("2") {
+            return Err(unsupported("boot with systemd.unified_cgroup_hierarchy=1"));
+        }
+        Ok(info.cgroup_driver == "systemd")
+    }
+
+    /// Returns `None` if the engine has no such object.
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, GuardError> {
+        let body = self.ask(Method::GET, path, &Value::Null).await?;
+        body.map(|body| serde_json::from_slice(&body)).transpose().map_err(|error| {
+            GuardError::Obstacle(format!("cannot read an answer of Docker: {error}"))
+        })
+    }
+
+    pub async fn post(&self, path: &str, body: &Value) -> Result<(), GuardError> {
+        self.ask(Method::POST, path, body).await.map(drop)
+    }
+
+    async fn ask(
+        &self,
+        method: Method,
+        path: &str,
+        body: &Value,
+    ) -> Result<Option<Bytes>, GuardError> {
+        let exchange = async {
+            let body = if body.is_null() { String::new() } else { body.to_string() };
+            let request = Request::builder().method(method).uri(path).header(HOST, "docker");
+            let request = request.header(CONTENT_TYPE, "application/json");
+            let mut sender = http::handshake(UnixStream::connect(&self.socket).await?).await?;
+            let response = sender.send_request(request.body(Full::new(Bytes::from(body)))?).await?;
+            Ok::<_, Box<dyn std::error::Error + Send + Sync>>((
+                response.status(),
+                http::read_body(response.into_body()).await?,
+            ))
+        };
+        let why = match tokio::time::timeout(ANSWER_TIMEOUT, exchange).await {
+            Ok(Ok((StatusCode::NOT_FOUND, _))) => return Ok(None),
+            Ok(Ok((status, body))) if status.as_u16() < 400 => return Ok(Some(body)),
+            Ok(Ok((_, body))) => {
+                let said = serde_json::from_slice::<Value>(&body).unwrap_or_default();
+                format!("Docker refuses: {}", said["message"].as_str().unwrap_or("no reason"))
+            }
+            Ok(Err(error)) => format!("cannot reach Docker at {}: {error}", self.socket.display()),
+            Err(_) => format!("Docker does not answer within {ANSWER_TIMEOUT:?}"),
+        };
+        Err(GuardError::Obstacle(why))
+    }
+}

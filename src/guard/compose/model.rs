@@ -1,0 +1,199 @@
+//! A project as `docker compose config` prints it: with all files merged, variables replaced and paths made absolute.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::error::GuardError;
+use crate::places::normalize;
+use crate::tool;
+use litefs_py_base::applications::GUARDS_DIRECTORY;
+use litefs_py_base::text;
+
+/// Compose finds a file of one of these names by itself, and then adds the first of [`OVERRIDE_NAMES`] that exists
+/// (compose-go, `cli/options.go`).
+const DEFAULT_NAMES: [&str; 4] =
+    ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+const OVERRIDE_NAMES: [&str; 4] = [
+    "compose.override.yml",
+    "compose.override.yaml",
+    "docker-compose.override.yml",
+    "docker-compose.override.yaml",
+];
+
+const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone)]
+pub struct Model {
+    /// The first one is in the project's directory.
+    pub files: Vec<PathBuf>,
+    /// In its texts, each dollar sign is doubled, as in a Compose file.
+    pub json: Value,
+    /// Compose has replaced them by empty texts.
+    pub unset_variables: BTreeSet<String>,
+}
+
+pub fn escape(path: &Path) -> String {
+    path.to_string_lossy().replace('$', "$$")
+}
+
+/// The path in a text of the model. It is empty if the value is no text.
+pub fn unescape(value: &Value) -> PathBuf {
+    value.as_str().unwrap_or_default().replace("$$", "$").into()
+}
+
+pub fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+/// The command `docker compose` for these files.
+pub fn compose(files: &[PathBuf]) -> Command {
+    let mut command = tool::command("docker");
+    command.args(["compose", "--ansi=never"]);
+    for file in files {
+        command.arg("--file").arg(file);
+    }
+    command
+}
+
+fn has_default_name(file: &Path) -> bool {
+    DEFAULT_NAMES.iter().any(|name| file.ends_with(name))
+}
+
+/// Whether this is a link to the file that a guard has generated.
+fn is_generated(file: &Path) -> bool {
+    fs::read_link(file).is_ok_and(|target| target.starts_with(GUARDS_DIRECTORY))
+}
+
+/// The user's own override file, which Compose would load together with this file.
+fn own_override(file: &Path) -> Option<PathBuf> {
+    let mut all = OVERRIDE_NAMES.iter().map(|name| file.with_file_name(name));
+    all.find(|one| has_default_name(file) && one.is_file() && !is_generated(one))
+}
+
+/// The value of `COMPOSE_FILE` in the `.env` beside a file.
+fn listed_files(file: &Path) -> Option<Vec<PathBuf>> {
+    let variables = text::decode(&fs::read(file.with_file_name(".env")).ok()?).ok()?;
+    let mut lines = variables.lines().map(|line| line.trim().trim_start_matches("export "));
+    let list = lines.rfind(|line| line.starts_with("COMPOSE_FILE="))?.split_once('=')?.1;
+    let list = list.split(" #").next()?.trim().trim_matches(['"', '\'']);
+    Some(list.split(':').map(|name| normalize(&file.with_file_name("").join(name))).collect())
+}
+
+/// The file that makes the user's own `docker compose` commands use the guard's override. Returns `None` if Compose
+/// would not load it, or if the user has such a file.
+pub fn override_link(file: &Path) -> Option<PathBuf> {
+    let is_free = has_default_name(file) && file.is_file() && own_override(file).is_none();
+    is_free.then(|| file.with_file_name(OVERRIDE_NAMES[1]))
+}
+
+/// Compose warns: `The \"NAME\" variable is not set. Defaulting to a blank string.`
+fn unset_variables(warnings: &str) -> BTreeSet<String> {
+    let name = |line: &str| {
+        let before = line.split_once(" variable is not set")?.0;
+        Some(before.rsplit(' ').next()?.trim_matches(['"', '\\']).to_owned())
+    };
+    warnings.lines().filter_map(name).collect()
+}
+
+/// A duration as Go prints it, such as `1m30s`.
+fn go_duration(text: &str) -> Option<Duration> {
+    let mut seconds = 0.0;
+    let units = text.split(|one: char| !one.is_alphabetic()).filter(|unit| !unit.is_empty());
+    for (number, unit) in text.split(char::is_alphabetic).filter(|it| !it.is_empty()).zip(units) {
+        let factor = [("h", 3600.0), ("m", 60.0), ("s", 1.0)].into_iter().find(|it| it.0 == unit);
+        seconds += number.parse::<f64>().ok()? * factor.map_or(0.0, |it| it.1);
+    }
+    Duration::try_from_secs_f64(seconds).ok()
+}
+
+impl Model {
+    /// The files that `--compose` stands for. A directory stands for the file that Compose would find there.
+    pub fn files(given: &[PathBuf]) -> Result<Vec<PathBuf>, GuardError> {
+        let find = |path: &PathBuf| {
+            let inside = DEFAULT_NAMES.iter().map(|name| path.join(name));
+            std::iter::once(path.clone()).chain(inside).find(|one| one.is_file()).ok_or_else(|| {
+                GuardError::Input(format!("--compose {}: there is no such file", path.display()))
+            })
+        };
+        let mut files = given.iter().map(find).collect::<Result<Vec<_>, _>>()?;
+        if let [only] = &files[..] {
+            match listed_files(only).filter(|listed| listed.first() == Some(only)) {
+                Some(listed) => files = listed,
+                None => files.extend(own_override(only)),
+            }
+        }
+        Ok(files)
+    }
+
+    pub async fn read(given: &[PathBuf]) -> Result<Self, GuardError> {
+        let files = Self::files(given)?;
+        let first = files.first().cloned().unwrap_or_default();
+        let invalid = |why: &dyn std::fmt::Display| {
+            GuardError::Input(format!("Compose cannot read {}: {why}", first.display()))
+        };
+        let mut version = compose(&[]);
+        version.arg("version");
+        tool::output_async(version).await.map_err(|_| {
+            GuardError::Input(
+                "--compose needs Docker with the plugin Compose, version 2 or later".into(),
+            )
+        })?;
+        let mut command = compose(&files);
+        command.args(["config", "--format=json"]);
+        let mut command = tokio::process::Command::from(command);
+        let output = command.kill_on_drop(true).output().await;
+        let said = output.iter().map(|it| String::from_utf8_lossy(&it.stderr)).collect::<String>();
+        let printed = tool::judge(command.as_std(), output).map_err(|error| invalid(&error))?;
+        let json = serde_json::from_str(&printed).map_err(|error| invalid(&error))?;
+        let model = Self { files, json, unset_variables: unset_variables(&said) };
+        if model.services().next().is_none() {
+            return Err(invalid(&"it has no services"));
+        }
+        Ok(model)
+    }
+
+    pub fn name(&self) -> &str {
+        self.json["name"].as_str().unwrap_or_default()
+    }
+
+    pub fn directory(&self) -> &Path {
+        self.files.first().and_then(|file| file.parent()).unwrap_or(Path::new("/"))
+    }
+
+    pub fn services(&self) -> impl Iterator<Item = (&String, &Value)> {
+        self.json["services"].as_object().into_iter().flatten()
+    }
+
+    /// The name of a service's image. Compose names an image that it builds after the project and the service.
+    pub fn image(&self, service: &str) -> String {
+        let named = self.json["services"][service]["image"].as_str();
+        named.map_or_else(|| format!("{}-{service}", self.name()), str::to_owned)
+    }
+
+    /// How many containers a service has.
+    pub fn replicas(&self, service: &str) -> u64 {
+        let service = &self.json["services"][service];
+        service["deploy"]["replicas"].as_u64().or(service["scale"].as_u64()).unwrap_or(1)
+    }
+
+    /// The published TCP port that most likely has a web page: none of the system ports other than 80 and 443.
+    pub fn port(&self) -> Option<u16> {
+        let ports = self.services().flat_map(|(_, service)| items(&service["ports"]));
+        let ports = ports.filter(|one| one["protocol"] != "udp" && one["host_ip"] != "127.0.0.1");
+        let ports =
+            ports.filter_map(|one| Some((one["published"].as_str()?, one["target"].as_u64()?)));
+        let rank = |target: u64| (target < 1024 && ![80, 443].contains(&target), target != 80);
+        ports.min_by_key(|(_, target)| rank(*target))?.0.parse().ok()
+    }
+
+    /// How long `docker compose stop` takes at most. It stops services that depend on each other one at a time.
+    pub fn stop_timeout(&self) -> Duration {
+        let periods = self.services().map(|(_, one)| one["stop_grace_period"].as_str());
+        periods.map(|text| text.and_then(go_duration).unwrap_or(DEFAULT_GRACE_PERIOD)).sum()
+    }
+}

@@ -1,0 +1,198 @@
+//! Turns a defined application back into a plain installation on this machine. It has to be stopped.
+
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use super::capture::ProjectCopy;
+use super::copying::{Progress, copy_directory};
+use super::{Definition, Installation, Store, failed, remove_tree};
+use crate::compose::{
+    Layout, Model, PROJECT_DIRECTORY, bind_source, compose, escape, items, override_link, push,
+};
+use crate::error::GuardError;
+use crate::payload::Payload;
+use crate::places::Place;
+use crate::settings::Settings;
+use crate::tool;
+
+/// While the copy is incomplete, the directory has this file, and a repetition may empty it.
+const MARKER: &str = "litefs-py-app-remove-is-incomplete";
+
+/// The volumes of a project go to this directory in it.
+const VOLUMES_DIRECTORY: &str = "replicated";
+
+/// The files that a machine had before the application was added get this suffix.
+const OLD_SUFFIX: &str = ".before-litefs-py";
+
+pub struct Handback {
+    settings: Settings,
+    payload: Payload,
+    directory: PathBuf,
+}
+
+/// One word for a shell.
+pub fn shell_word(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    let is_plain = text.chars().all(|one| one.is_ascii_alphanumeric() || "/._-".contains(one));
+    if is_plain { text.into_owned() } else { format!("'{}'", text.replace('\'', "'\\''")) }
+}
+
+impl Handback {
+    /// Changes nothing. `settings` are those of the application's guard on this machine.
+    pub async fn plan(settings: Settings, directory: PathBuf) -> Result<Self, GuardError> {
+        let is_empty = match fs::read_dir(&directory) {
+            Ok(mut entries) => entries.next().is_none(),
+            Err(error) => error.kind() == std::io::ErrorKind::NotFound,
+        };
+        let payload = Payload::resolve(&settings).await?;
+        let mut replaced = payload.places.iter().filter_map(|place| place.original.as_ref());
+        let why = if directory.starts_with(&settings.mount) {
+            "it is on the mount"
+        } else if replaced.any(|original| directory.starts_with(original)) {
+            "it is in a directory of the application"
+        } else if !is_empty && !directory.join(MARKER).exists() {
+            "it is not an empty directory"
+        } else {
+            return Ok(Self { settings, payload, directory });
+        };
+        Err(GuardError::Input(format!("--copy-to {}: {why}; choose another", directory.display())))
+    }
+
+    /// The directories of the machine that get the present data, each with the new name of the old one.
+    pub fn replaced(&self) -> Vec<(&Place, &PathBuf, PathBuf)> {
+        let places = self.payload.places.iter().filter(|_| self.payload.project().is_none());
+        let old = |path: &Path| PathBuf::from(format!("{}{OLD_SUFFIX}", path.display()));
+        places.filter_map(|it| it.original.as_ref().map(|path| (it, path, old(path)))).collect()
+    }
+
+    /// Returns the command that starts the plain installation, if there is one.
+    pub fn copy(
+        &self,
+        definition: &Definition,
+        store: &Store,
+        progress: Progress<'_>,
+    ) -> Result<Option<String>, GuardError> {
+        let directory = &self.directory;
+        let cannot_write = failed("write to", directory);
+        DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(&cannot_write)?;
+        fs::write(directory.join(MARKER), "").map_err(&cannot_write)?;
+        for entry in fs::read_dir(directory).map_err(&cannot_write)?.flatten() {
+            if entry.file_name() != MARKER && fs::remove_file(entry.path()).is_err() {
+                remove_tree(&entry.path())?;
+            }
+        }
+        let command = match (&definition.project, &self.payload.plan) {
+            (Some(project), Some(plan)) => Some(self.copy_project(project, plan, store, progress)?),
+            _ => self.copy_places(progress)?,
+        };
+        Ok(command)
+    }
+
+    /// The copy is complete, and the application will not run on the mount again.
+    pub fn finish(&self) -> Result<(), GuardError> {
+        fs::remove_file(self.directory.join(MARKER)).map_err(failed("write to", &self.directory))
+    }
+
+    fn copy_places(&self, progress: Progress<'_>) -> Result<Option<String>, GuardError> {
+        copy_directory(&self.settings.data(), &self.directory, &self.settings.name, progress)?;
+        for (place, original, old) in self.replaced() {
+            let copy = self.directory.join(&place.directory);
+            if old.exists() {
+                remove_tree(original)?;
+            } else if original.exists() {
+                fs::rename(original, &old).map_err(failed("rename", original))?;
+            }
+            if copy.exists() {
+                copy_directory(&copy, original, &place.label, progress)?;
+                let given = self
+                    .payload
+                    .units()
+                    .iter()
+                    .try_for_each(|units| units.give(original, original));
+                given.map_err(failed("change the owner of", original))?;
+            }
+        }
+        let names = |units: &crate::Units| {
+            units.all().map(|it| it.0.as_str()).collect::<Vec<_>>().join(" ")
+        };
+        Ok(self.payload.units().map(|units| format!("systemctl enable --now {}", names(units))))
+    }
+
+    fn copy_project(
+        &self,
+        project: &ProjectCopy,
+        (model, layout): &(Model, Layout),
+        store: &Store,
+        progress: Progress<'_>,
+    ) -> Result<String, GuardError> {
+        let directory = &self.directory;
+        project.unpack(store, directory)?;
+        let elsewhere = |place: &Place| {
+            let is_own = place.directory.starts_with(PROJECT_DIRECTORY);
+            (!is_own).then(|| directory.join(VOLUMES_DIRECTORY).join(&place.directory))
+        };
+        for place in &self.payload.places {
+            let within =
+                place.directory.strip_prefix(PROJECT_DIRECTORY).unwrap_or(&place.directory);
+            let target = elsewhere(place).unwrap_or_else(|| directory.join(within));
+            let source = self.settings.data().join(&place.directory);
+            fs::create_dir_all(&target).map_err(failed("create", &target))?;
+            if source.exists() {
+                copy_directory(&source, &target, &place.directory.to_string_lossy(), progress)?;
+            }
+        }
+        for image in &project.images {
+            // The data belongs to these versions. It fails for a name that has a digest, which needs no tag.
+            let _ =
+                tool::output(tool::command("docker").args(["tag", &image.reference, &image.name]));
+        }
+        let mut volumes = layout.override_file(elsewhere);
+        volumes["name"] = project.name().into();
+        let first_home = project.files.first().and_then(|file| file.parent()).unwrap_or(directory);
+        for (name, service) in model.services() {
+            let is_local =
+                |entry: &&_| bind_source(entry).is_some_and(|it| it.starts_with(first_home));
+            for entry in items(&service["volumes"]).filter(is_local) {
+                push(&mut volumes["services"][name]["volumes"], entry.clone());
+            }
+        }
+        self.write_compose_files(project, first_home, &volumes)
+    }
+
+    fn write_compose_files(
+        &self,
+        project: &ProjectCopy,
+        first_home: &Path,
+        volumes: &serde_json::Value,
+    ) -> Result<String, GuardError> {
+        let directory = &self.directory;
+        let write =
+            |path: &Path, text: String| fs::write(path, text).map_err(failed("write", path));
+        let moved = |file: &PathBuf| directory.join(file.strip_prefix(first_home).unwrap_or(file));
+        let mut files: Vec<_> = project.files.iter().map(moved).collect();
+        let mut automatic = if let [only] = &files[..] { override_link(only) } else { None };
+        if tool::output(compose(&files).args(["config", "--quiet"])).is_err() {
+            // The user's files need others that the definition does not have.
+            let installed = Installation::new(&self.settings.name).project_directory();
+            let text =
+                format!("{:#}", project.model).replace(&escape(&installed), &escape(directory));
+            (files, automatic) = (vec![directory.join("compose.resolved.yaml")], None);
+            write(&files[0], text)?;
+        }
+        let own = automatic.clone().unwrap_or_else(|| directory.join("compose.replicated.yaml"));
+        // The copy of a project that is replicated as a whole has the guard's link here.
+        let _ = fs::remove_file(&own);
+        write(&own, format!("{volumes:#}\n"))?;
+        files.push(own);
+        let named = files.iter().filter(|_| automatic.is_none());
+        let options = named.map(|file| {
+            format!(" --file {}", shell_word(file.strip_prefix(directory).unwrap_or(file)))
+        });
+        Ok(format!(
+            "cd {} && docker compose{} up --detach",
+            shell_word(directory),
+            options.collect::<Vec<_>>().concat()
+        ))
+    }
+}

@@ -1,0 +1,175 @@
+//! The definitions of one application on the mount, with their archives. Each file is named after its hash.
+//!
+//! Rule 80: the mount is not trusted. A file is used only after its copy has matched the hash that an approval names.
+
+use std::collections::BTreeSet;
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Read, Seek, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use sha2::{Digest, Sha256};
+
+use super::{Definition, failed, remove_tree};
+use crate::error::GuardError;
+use litefs_py_base::{hex, unhex};
+
+const DIRECTORY: &str = ".litefs-py-apps";
+const PARTIAL: &str = "partial";
+
+/// An id is this much of a SHA-256, so that it can be typed.
+const ID_BYTES: usize = 16;
+const DEFINITION_BYTES_MAX: u64 = 16 << 20;
+const BUFFER_BYTES: usize = 1 << 20;
+
+pub struct Store {
+    directory: PathBuf,
+}
+
+/// Copies a stream, and returns its id.
+fn copy(from: &mut impl Read, to: &mut impl Write) -> io::Result<String> {
+    let (mut hash, mut buffer) = (Sha256::new(), vec![0; BUFFER_BYTES]);
+    loop {
+        let len = from.read(&mut buffer)?;
+        if len == 0 {
+            return Ok(hex(&hash.finalize()[..ID_BYTES]));
+        }
+        hash.update(&buffer[..len]);
+        to.write_all(&buffer[..len])?;
+    }
+}
+
+fn create_private(path: &Path) -> io::Result<File> {
+    // An interrupted run may have left it.
+    let _ = fs::remove_file(path);
+    File::options().read(true).write(true).create_new(true).mode(0o600).open(path)
+}
+
+impl Store {
+    pub fn new(mount: &Path, application: &str) -> Self {
+        Self { directory: mount.join(DIRECTORY).join(application) }
+    }
+
+    /// Returns the id.
+    pub(super) fn put(&self, content: &mut impl Read) -> Result<String, GuardError> {
+        let put = |content| {
+            DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
+            for directory in self.directory.ancestors().take(2) {
+                let found = directory.symlink_metadata()?;
+                if found.uid() != rustix::process::geteuid().as_raw() || found.mode() & 0o077 != 0 {
+                    let why =
+                        format!("other users have access to {}; remove it", directory.display());
+                    return Err(io::Error::other(why));
+                }
+            }
+            let partial = self.directory.join(PARTIAL);
+            let mut file = create_private(&partial)?;
+            let id = copy(content, &mut file)?;
+            file.sync_all()?;
+            fs::rename(partial, self.directory.join(&id)).map(|()| id)
+        };
+        put(content).map_err(failed("write to", &self.directory))
+    }
+
+    fn get(&self, id: &str, bytes_max: u64, to: &mut impl Write) -> Result<(), GuardError> {
+        if unhex::<ID_BYTES>(id).is_none() {
+            return Err(GuardError::Input(format!("{id:?} is not the id of a definition")));
+        }
+        let path = self.directory.join(id);
+        let found = File::open(&path).and_then(|file| copy(&mut file.take(bytes_max), to));
+        let changed =
+            || io::Error::other("its content has been changed; restore it from the backup");
+        let verified = found.and_then(|found| (found == id).then_some(()).ok_or_else(changed));
+        verified.map_err(failed("read", &path))
+    }
+
+    /// Returns a verified copy that has no name. It is made in the local directory `beside`.
+    pub(super) fn open(&self, id: &str, beside: &Path) -> Result<File, GuardError> {
+        let path = beside.join(format!(".{PARTIAL}-{id}"));
+        let mut file = create_private(&path).map_err(failed("create", &path))?;
+        fs::remove_file(&path).map_err(failed("remove", &path))?;
+        self.get(id, u64::MAX, &mut file)?;
+        file.rewind().map_err(failed("read", &path))?;
+        Ok(file)
+    }
+
+    pub fn write(&self, definition: &Definition) -> Result<String, GuardError> {
+        let bytes = serde_json::to_vec(definition);
+        self.put(&mut &bytes.map_err(|it| failed("write to", &self.directory)(it.into()))?[..])
+    }
+
+    pub fn read(&self, id: &str) -> Result<Definition, GuardError> {
+        let mut bytes = Vec::new();
+        self.get(id, DEFINITION_BYTES_MAX, &mut bytes)?;
+        Definition::decode(&bytes).map_err(failed("read", &self.directory.join(id)))
+    }
+
+    fn files(&self) -> Vec<(SystemTime, String)> {
+        let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
+        let describe = |entry: fs::DirEntry| {
+            Some((entry.metadata().ok()?.modified().ok()?, entry.file_name().into_string().ok()?))
+        };
+        entries.filter_map(describe).collect()
+    }
+
+    /// The id of the definition that was written last.
+    pub fn newest(&self) -> Option<String> {
+        self.files().into_iter().filter(|(_, id)| self.read(id).is_ok()).max().map(|(_, id)| id)
+    }
+
+    /// Removes all but these definitions and their archives.
+    pub fn keep_only(&self, ids: &[&str]) -> Result<(), GuardError> {
+        let mut kept: BTreeSet<String> = ids.iter().map(|id| (*id).to_owned()).collect();
+        for project in ids.iter().filter_map(|id| self.read(id).ok()?.project) {
+            kept.extend(project.images.into_iter().filter_map(|image| image.archive));
+            kept.insert(project.archive);
+        }
+        for (_, id) in self.files().into_iter().filter(|(_, id)| !kept.contains(id)) {
+            let path = self.directory.join(id);
+            fs::remove_file(&path).map_err(failed("remove", &path))?;
+        }
+        Ok(())
+    }
+
+    pub fn remove(&self) -> Result<(), GuardError> {
+        remove_tree(&self.directory)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+    use crate::definition::Options;
+
+    fn definition(program: &str) -> Definition {
+        Definition::new("n1", Options::new(), vec![program.to_owned()])
+    }
+
+    /// Rule 80.
+    #[test]
+    fn a_definition_that_was_changed_on_the_mount_is_refused() {
+        let mount = tempfile::tempdir().unwrap();
+        let store = Store::new(mount.path(), "web");
+        let [id, other] =
+            ["web", "other"].map(|program| store.write(&definition(program)).unwrap());
+        assert_eq!(store.read(&id).unwrap(), definition("web"));
+        fs::rename(store.directory.join(other), store.directory.join(&id)).unwrap();
+        assert!(store.read(&id).unwrap_err().to_string().contains("has been changed"));
+        assert!(store.open(&id, mount.path()).is_err());
+        assert!(matches!(store.read("../../etc/passwd"), Err(GuardError::Input(_))));
+    }
+
+    #[test]
+    fn nothing_is_stored_where_others_could_read_it() {
+        let mount = tempfile::tempdir().unwrap();
+        let store = Store::new(mount.path(), "web");
+        let id = store.write(&definition("web")).unwrap();
+        assert_eq!(store.directory.join(id).metadata().unwrap().mode() & 0o777, 0o600);
+        fs::set_permissions(mount.path().join(DIRECTORY), fs::Permissions::from_mode(0o755))
+            .unwrap();
+        assert!(store.write(&definition("other")).is_err());
+    }
+}

@@ -1,0 +1,76 @@
+//! Finds the gaps in an application's protection: data that a failover would leave behind. All calls block.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::Read;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, CWD, Statx, StatxFlags, statx};
+
+/// The first bytes of each database (<https://www.sqlite.org/fileformat.html>, 1.3).
+const SQLITE_MAGIC: &[u8; 16] = b"SQLite format 3\0";
+
+pub fn is_database(path: &Path) -> bool {
+    let mut head = [0; SQLITE_MAGIC.len()];
+    path.is_file()
+        && File::open(path).and_then(|mut file| file.read_exact(&mut head)).is_ok()
+        && head == *SQLITE_MAGIC
+}
+
+/// The files that a process has open for writing, each as its link in `/proc` and as the path that the process sees.
+pub fn written_files(pid: u32) -> impl Iterator<Item = (PathBuf, PathBuf)> {
+    let links = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    links.filter_map(|link| {
+        let path = fs::read_link(link.path()).ok().filter(|path| path.is_absolute())?;
+        // The mode of the link tells how the file was opened (`proc_pid_fd(5)`).
+        let is_written = link.metadata().ok()?.permissions().mode() & 0o200 != 0;
+        is_written.then(|| (link.path(), path))
+    })
+}
+
+/// The databases that these processes have open for writing outside the mount, except those below `accepted`. It asks
+/// the mount nothing, because that may be stuck.
+pub fn databases_outside(pids: &[u32], mount: &Path, accepted: &[PathBuf]) -> BTreeSet<PathBuf> {
+    let cached = |path: &Path| statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::NLINK).ok();
+    let device = |file: &Statx| (file.stx_dev_major, file.stx_dev_minor);
+    let Some(mount) = cached(mount) else { return BTreeSet::new() };
+    let is_outside = |(link, path): &(PathBuf, PathBuf)| {
+        !accepted.iter().any(|directory| path.starts_with(directory))
+            // SQLite removes a temporary database as soon as it has opened it.
+            && cached(link).is_some_and(|file| device(&file) != device(&mount) && file.stx_nlink > 0)
+            && is_database(link)
+    };
+    let written = pids.iter().flat_map(|pid| written_files(*pid));
+    written.filter(is_outside).map(|(_, path)| path).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+
+    #[test]
+    fn only_a_written_database_outside_the_mount_is_a_gap() {
+        let directory = tempfile::tempdir().unwrap();
+        let create = |name: &str, content: &[u8]| {
+            let mut file = File::create(directory.path().join(name)).unwrap();
+            file.write_all(content).map(|()| file).unwrap()
+        };
+        let _open = ["app.db", "cache.db", "gone.db"].map(|name| create(name, SQLITE_MAGIC));
+        let _log = create("app.log", b"this is no database");
+        drop(create("read.db", SQLITE_MAGIC));
+        let _read = File::open(directory.path().join("read.db")).unwrap();
+        fs::remove_file(directory.path().join("gone.db")).unwrap();
+        let (me, accepted) = ([std::process::id()], [directory.path().join("cache.db")]);
+        let mut found = databases_outside(&me, "/proc".as_ref(), &accepted);
+        found.retain(|path| path.starts_with(&directory));
+        assert_eq!(found, BTreeSet::from([directory.path().join("app.db")]));
+        assert!(
+            !databases_outside(&me, directory.path(), &[])
+                .iter()
+                .any(|it| it.starts_with(&directory))
+        );
+    }
+}

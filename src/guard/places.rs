@@ -1,0 +1,211 @@
+//! The directories of an application that move to the mount, and the user's choices about them.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::{MetadataExt, chown};
+use std::path::{Component, Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::error::GuardError;
+
+/// The places of the machine's own paths are below this directory.
+pub const HOST_DIRECTORY: &str = "host";
+
+/// What is below these belongs to one machine, so it needs no choice.
+const OF_THE_MACHINE: [&str; 11] = [
+    "/dev",
+    "/proc",
+    "/sys",
+    "/run",
+    "/var/run",
+    "/tmp",
+    "/var/tmp",
+    "/var/log",
+    "/var/cache",
+    "/etc/localtime",
+    "/etc/timezone",
+];
+
+/// Neither these nor what is above them can be replaced by a directory on the mount.
+const OF_THE_SYSTEM: [&str; 9] =
+    ["/dev", "/proc", "/sys", "/run", "/etc", "/usr/bin", "/usr/lib", "/var/lib", "/home"];
+
+/// A directory that the application expects somewhere else, and that is kept on the mount.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Place {
+    /// What the user calls it.
+    pub label: String,
+    /// Where it is, relative to the application's directory.
+    pub directory: PathBuf,
+    /// Where this machine has it without litefs-py, if anywhere.
+    pub original: Option<PathBuf>,
+}
+
+impl Place {
+    /// The place of an absolute path of the machine.
+    pub fn of_host(path: &Path) -> Self {
+        let directory = Path::new(HOST_DIRECTORY).join(path.strip_prefix("/").unwrap_or(path));
+        Self { label: path.display().to_string(), directory, original: Some(path.to_owned()) }
+    }
+
+    /// Fails if the application would start without the files that it has on this machine.
+    pub fn check_copied(&self, data: &Path) -> Result<(), GuardError> {
+        let is_behind = self.original.as_deref().is_some_and(|path| has_files(path, &[]));
+        let is_whole = self.directory == Path::new("");
+        let is_copied =
+            if is_whole { has_files(data, &[]) } else { data.join(&self.directory).exists() };
+        if is_behind && !is_copied {
+            return Err(GuardError::Input(format!(
+                "{} has files that are not on the mount; litefs-py app add copies them, or copy them to {} yourself",
+                self.label,
+                data.join(&self.directory).display()
+            )));
+        }
+        Ok(())
+    }
+
+    /// Creates the directory on the mount if it is missing, with the owner and the mode of the original.
+    pub fn create(&self, data: &Path) -> io::Result<()> {
+        let path = data.join(&self.directory);
+        if !path.exists() {
+            fs::create_dir_all(&path)?;
+            if let Some(original) = self.original.as_ref().and_then(|path| path.metadata().ok()) {
+                chown(&path, Some(original.uid()), Some(original.gid()))?;
+                fs::set_permissions(&path, original.permissions())?;
+            }
+        }
+        // Whoever can change the application's files could otherwise give it any directory of the machine.
+        if path.canonicalize()? != path {
+            return Err(io::Error::other(format!("{} is behind a symbolic link", path.display())));
+        }
+        Ok(())
+    }
+}
+
+/// Keeps the places that are not inside another one.
+pub fn outermost(mut places: Vec<Place>) -> Vec<Place> {
+    places.sort_by(|a, b| a.directory.cmp(&b.directory));
+    places.dedup_by(|inner, outer| inner.directory.starts_with(&outer.directory));
+    places
+}
+
+/// Whether there is a regular file below this directory, apart from the `ignored` paths. Unknown counts as yes.
+pub fn has_files(directory: &Path, ignored: &[PathBuf]) -> bool {
+    let is_file = |entry: fs::DirEntry| match entry.file_type() {
+        Ok(kind) if kind.is_dir() => has_files(&entry.path(), ignored),
+        Ok(kind) if !kind.is_file() => false,
+        _ => !ignored.contains(&entry.path()),
+    };
+    match fs::read_dir(directory) {
+        Ok(mut entries) => entries.any(|entry| entry.map_or(true, is_file)),
+        Err(error) => error.kind() != io::ErrorKind::NotFound,
+    }
+}
+
+pub fn belongs_to_the_machine(path: &Path) -> bool {
+    OF_THE_MACHINE.iter().any(|directory| path.starts_with(directory))
+}
+
+/// Makes a path absolute, and removes `.` and `..` as Compose does, without looking at the disk.
+pub fn normalize(path: &Path) -> PathBuf {
+    let mut plain = PathBuf::new();
+    for part in std::path::absolute(path).unwrap_or_else(|_| path.to_owned()).components() {
+        if part == Component::ParentDir {
+            plain.pop();
+        } else {
+            plain.push(part);
+        }
+    }
+    plain
+}
+
+/// The values of `--replicate` and `--local`. Each is an absolute path, or the name of a volume.
+#[derive(Debug, Clone, Default)]
+pub struct Choices {
+    pub replicate: Vec<PathBuf>,
+    pub local: Vec<PathBuf>,
+    /// The value of `--data-at`.
+    pub whole: Option<PathBuf>,
+}
+
+impl Choices {
+    pub fn is_local(&self, path: &Path) -> bool {
+        self.local.iter().any(|local| path.starts_with(local))
+    }
+
+    pub fn is_replicated(&self, path: &Path) -> bool {
+        self.replicate.iter().any(|replicated| path.starts_with(replicated))
+    }
+
+    /// Fails if these directories of the machine cannot be replicated.
+    pub fn check(&self, replicated: &[&Path], mount: &Path) -> Result<(), GuardError> {
+        for path in replicated {
+            let is_system = OF_THE_SYSTEM.iter().any(|system| Path::new(system).starts_with(path));
+            let why = if let Some(local) = self.local.iter().find(|one| one.starts_with(path)) {
+                format!("it contains {}, which is --local; move that elsewhere", local.display())
+            } else if path.starts_with(mount) || mount.starts_with(path) {
+                format!("it overlaps with the mount, {}", mount.display())
+            } else if is_system {
+                "it belongs to the system; name the application's own directory".to_owned()
+            } else if path.metadata().is_ok_and(|found| !found.is_dir()) {
+                "it is not a directory; put the file into one".to_owned()
+            } else {
+                continue;
+            };
+            return Err(GuardError::Input(format!("cannot replicate {}: {why}", path.display())));
+        }
+        Ok(())
+    }
+}
+
+/// The refusal of writable paths about which the user has not decided.
+pub fn undecided(writer: &str, paths: &[String]) -> Result<(), GuardError> {
+    let Some(first) = paths.first() else { return Ok(()) };
+    Err(GuardError::Input(format!(
+        "{writer} can write to {}; for each, give --replicate to move it to the mount, or --local to leave it on each machine, as in --replicate {first}",
+        paths.join(", ")
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_place_inside_another_is_part_of_it() {
+        let places =
+            ["/srv/a/b", "/srv/a.b", "/srv/a", "/srv/a"].map(|one| Place::of_host(one.as_ref()));
+        let labels: Vec<_> = outermost(places.into()).into_iter().map(|one| one.label).collect();
+        assert_eq!(labels, ["/srv/a", "/srv/a.b"]);
+    }
+
+    #[test]
+    fn files_that_were_not_copied_keep_the_application_from_starting() {
+        let (local, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let place = Place::of_host(local.path());
+        fs::create_dir(local.path().join("empty")).unwrap();
+        place.check_copied(data.path()).unwrap();
+        fs::write(local.path().join("empty/file"), "").unwrap();
+        assert!(place.check_copied(data.path()).is_err());
+        place.create(data.path()).unwrap();
+        place.check_copied(data.path()).unwrap();
+    }
+
+    #[test]
+    fn a_place_behind_a_link_is_refused() {
+        let data = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("/", data.path().join("host")).unwrap();
+        assert!(Place::of_host("/usr".as_ref()).create(data.path()).is_err());
+    }
+
+    #[test]
+    fn only_a_directory_of_the_application_can_be_replicated() {
+        let choices = Choices { local: vec!["/srv/b/media".into()], ..Choices::default() };
+        let check = |path: &str| choices.check(&[path.as_ref()], "/mnt/litefs".as_ref());
+        check("/var/lib/nothing-of-this-name").unwrap();
+        for path in ["/", "/var", "/etc", "/mnt", "/mnt/litefs/a", "/srv/b", "/etc/passwd"] {
+            assert!(check(path).is_err(), "{path}");
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! Derives from its units where an application keeps its data (`systemd.exec(5)`).
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use super::unit::Properties;
+use super::units::{Units, numbers_of};
+use crate::binds::PRIVATE_STATE;
+use crate::error::GuardError;
+use crate::places::{Choices, Place, belongs_to_the_machine, normalize, undecided};
+use crate::tool;
+
+const PROPERTIES: &str =
+    "StateDirectory,DynamicUser,User,WorkingDirectory,ReadWritePaths,BindPaths";
+
+/// Splits a list as `systemctl show` prints it. It quotes a word that has spaces.
+fn words(list: &str) -> Vec<String> {
+    let (mut all, mut is_quoted, mut rest) = (vec![String::new()], false, list.chars());
+    while let Some(next) = rest.next() {
+        match next {
+            '"' => is_quoted = !is_quoted,
+            ' ' if !is_quoted => all.push(String::new()),
+            other => all.last_mut().into_iter().for_each(|word| {
+                word.extend(if other == '\\' { rest.next() } else { Some(other) });
+            }),
+        }
+    }
+    all.retain(|word| !word.is_empty());
+    all
+}
+
+/// The first path of an entry such as `-/srv/a:/a:rbind`.
+fn path_in(entry: &str) -> &Path {
+    entry.trim_start_matches(['-', '+', '!']).split(':').next().unwrap_or_default().as_ref()
+}
+
+pub(super) fn state_directories(shown: &Properties) -> Vec<PathBuf> {
+    let base = if shown.get("DynamicUser") == "yes" { PRIVATE_STATE } else { "/var/lib" };
+    words(shown.get("StateDirectory"))
+        .iter()
+        .map(|one| Path::new(base).join(path_in(one)))
+        .collect()
+}
+
+pub(super) fn working_directory(shown: &Properties) -> &Path {
+    path_in(shown.get("WorkingDirectory"))
+}
+
+/// The directories that hold a service's state, and the others that it may write.
+fn directories(shown: &Properties, is_its_own: impl Fn(&Path) -> bool) -> [Vec<PathBuf>; 2] {
+    let (named, mut state) = (words(shown.get("StateDirectory")), state_directories(shown));
+    // With a dynamic user, this is a link to the private directory.
+    let is_state = |path: &Path| {
+        named.iter().any(|one| path.starts_with(Path::new("/var/lib").join(path_in(one))))
+    };
+    let working = working_directory(shown);
+    let is_home = working.parent() == Some(Path::new("/home"));
+    let is_data = !is_state(working) && !is_home && !belongs_to_the_machine(working);
+    if working.is_absolute() && is_data && is_its_own(working) {
+        state.push(normalize(working));
+    }
+    let writable = [words(shown.get("ReadWritePaths")), words(shown.get("BindPaths"))].concat();
+    let writable = writable.iter().map(|one| normalize(path_in(one)));
+    [state, writable.filter(|path| !is_state(path) && !belongs_to_the_machine(path)).collect()]
+}
+
+/// Creates what packages expect below a directory (`tmpfiles.d(5)`). At boot, their rules reach only the local disk.
+pub fn create_tmpfiles(directory: &Path) {
+    let mut command = tool::command("systemd-tmpfiles");
+    if let Err(error) = tool::output(command.args(["--create", "--prefix"]).arg(directory)) {
+        tracing::warn!("cannot apply the tmpfiles rules for {}: {error}", directory.display());
+    }
+}
+
+/// The places that the units name. Fails if they may write somewhere else, about which the user has not decided.
+pub fn derive_places(
+    units: &Units,
+    choices: &Choices,
+    mount: &Path,
+) -> Result<Vec<Place>, GuardError> {
+    let (mut state, mut writable) = (Vec::new(), Vec::new());
+    for unit in units.all().filter(|unit| unit.is_service()) {
+        let shown = unit.show(PROPERTIES).map_err(|error| unit.failure(error.to_string()))?;
+        let uid = numbers_of(shown.get("User")).map_or(0, |(uid, _)| uid);
+        let is_its_own = |path: &Path| uid != 0 && path.metadata().is_ok_and(|it| it.uid() == uid);
+        let [its_state, its_writable] = directories(&shown, is_its_own);
+        state.extend(its_state);
+        writable.extend(its_writable);
+    }
+    let is_open = |path: &PathBuf| !choices.is_local(path) && !path.starts_with(mount);
+    state.retain(is_open);
+    let is_covered = |path: &Path| state.iter().any(|it| path.starts_with(it));
+    writable.retain(|path| is_open(path) && !is_covered(path) && !choices.is_replicated(path));
+    let mut paths: Vec<_> = writable.iter().map(|path| path.display().to_string()).collect();
+    paths.sort();
+    paths.dedup();
+    undecided(&units.main.0, &paths)?;
+    if state.is_empty() && choices.replicate.is_empty() {
+        let why = "it does not say where it keeps its data; name that directory with --replicate";
+        return Err(units.main.failure(why.to_owned()));
+    }
+    Ok(state.iter().map(|path| Place::of_host(path)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn derived(shown: &[(&str, &str)]) -> [Vec<PathBuf>; 2] {
+        let shown = shown.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+        directories(&Properties(shown.collect()), |path| !path.starts_with("/usr"))
+    }
+
+    fn paths<const N: usize>(all: [&str; N]) -> Vec<PathBuf> {
+        all.map(PathBuf::from).into()
+    }
+
+    #[test]
+    fn a_dynamic_user_has_its_state_in_the_private_directory() {
+        let shown = [
+            ("DynamicUser", "yes"),
+            ("StateDirectory", "kuma kuma/logs:link"),
+            ("WorkingDirectory", "/var/lib/kuma"),
+            ("ReadWritePaths", "/var/lib/kuma/data -/run/kuma"),
+        ];
+        let state = paths(["/var/lib/private/kuma", "/var/lib/private/kuma/logs"]);
+        assert_eq!(derived(&shown), [state, Vec::new()]);
+    }
+
+    #[test]
+    fn the_working_directory_is_state_only_if_it_belongs_to_the_service() {
+        assert_eq!(derived(&[("WorkingDirectory", "!/srv/grafana")])[0], paths(["/srv/grafana"]));
+        for other in ["/usr/share/grafana", "/home/ada", "~", "", "/tmp"] {
+            assert_eq!(derived(&[("WorkingDirectory", other)])[0], paths([]), "{other}");
+        }
+    }
+
+    #[test]
+    fn other_writable_paths_are_listed() {
+        let shown = [("ReadWritePaths", r#""/srv/my media" /a\"b"#), ("BindPaths", "/b:/c:rbind")];
+        assert_eq!(derived(&shown)[1], paths(["/srv/my media", "/a\"b", "/b"]));
+    }
+}

@@ -1,0 +1,13 @@
+//! Runs systemd units as the instance. All calls block.
+//!
+//! A drop-in makes each start of a [`unit`] depend on a *permit*, a file that says until when the grant holds. So
+//! neither `Restart=always` nor `systemctl start` starts it on a machine without the grant. [`directories`] finds out
+//! where the [`units`] of an application keep their data.
+
+mod directories;
+mod unit;
+mod units;
+
+pub use directories::{create_tmpfiles, derive_places};
+pub use unit::{Unit, is_permitted, quoted, systemctl, word};
+pub use units::Units;

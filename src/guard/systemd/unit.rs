@@ -1,0 +1,211 @@
+//! One unit, and the drop-in that keeps it from starting without the grant.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::fs::{Access, access};
+use serde::{Deserialize, Serialize};
+
+use crate::clock::since_boot;
+use crate::error::GuardError;
+use crate::tool;
+
+/// The first two are emptied at a reboot.
+const PERMITS: &str = "/run/litefs-py-permits";
+const DROP_INS: &str = "/run/systemd/system";
+const LASTING_DROP_INS: &str = "/etc/systemd/system";
+const DROP_IN: &str = "litefs-py.conf";
+
+/// Some properties of a unit (`org.freedesktop.systemd1(5)`).
+pub struct Properties(pub(super) BTreeMap<String, String>);
+
+impl Properties {
+    /// It is empty if the unit has no such property.
+    pub fn get(&self, name: &str) -> &str {
+        self.0.get(name).map_or("", String::as_str)
+    }
+}
+
+/// The name of a unit, with its suffix.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unit(pub String);
+
+/// Whether a permit exists, and its time has not passed.
+pub fn is_permitted(permit: &Path) -> bool {
+    let until_ms = fs::read_to_string(permit).ok().and_then(|text| text.parse().ok());
+    until_ms.is_some_and(|ms| since_boot() < Duration::from_millis(ms))
+}
+
+/// One word of a setting in a unit file (`systemd.syntax(7)`, `systemd.unit(5)`).
+pub fn word(path: &Path) -> String {
+    let text = path.to_string_lossy().replace('\\', "\\\\").replace('"', "\\\"");
+    format!("\"{}\"", text.replace('%', "%%"))
+}
+
+/// One word of a command line in a unit file (`systemd.service(5)`).
+pub fn quoted(path: &Path) -> String {
+    word(path).replace('$', "$$")
+}
+
+pub fn systemctl(arguments: &[&str]) -> io::Result<String> {
+    tool::output(tool::command("systemctl").arg("--no-ask-password").args(arguments))
+}
+
+impl Unit {
+    /// A name without a known suffix is that of a service. The characters are those of `systemd.unit(5)`.
+    pub fn named(text: &str) -> Result<Self, &'static str> {
+        let kinds = ["service", "socket", "timer", "path", "target"];
+        let split = text.rsplit_once('.').filter(|(_, kind)| kinds.contains(kind));
+        let (stem, kind) = split.unwrap_or((text, "service"));
+        let is_valid = !stem.is_empty()
+            && stem.bytes().all(|byte| byte.is_ascii_alphanumeric() || b":-_.\\@".contains(&byte));
+        is_valid
+            .then(|| Self(format!("{stem}.{kind}")))
+            .ok_or("write the name of a service, such as gitea.service")
+    }
+
+    fn permit_path(&self) -> PathBuf {
+        Path::new(PERMITS).join(&self.0)
+    }
+
+    fn drop_in(&self, directory: &str) -> PathBuf {
+        Path::new(directory).join(format!("{}.d", self.0)).join(DROP_IN)
+    }
+
+    pub fn is_service(&self) -> bool {
+        self.0.rsplit('.').next() == Some("service")
+    }
+
+    /// `names` are separated by commas.
+    pub fn show(&self, names: &str) -> io::Result<Properties> {
+        let shown = systemctl(&["show", "--property", names, "--", &self.0])?;
+        let pairs = shown.lines().filter_map(|line| line.split_once('='));
+        Ok(Properties(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()))
+    }
+
+    pub(super) fn failure(&self, why: String) -> GuardError {
+        GuardError::Unit { unit: self.0.clone(), why }
+    }
+
+    /// Fails if the unit does not exist. Unless it gets a lasting drop-in, it must not start at boot, before any guard.
+    pub fn check(&self, is_lasting: bool) -> Result<(), GuardError> {
+        let unreachable = |error| self.failure(format!("{error}; --unit needs a running systemd"));
+        if self.show("LoadState").map_err(unreachable)?.get("LoadState") != "loaded" {
+            return Err(self.failure("it is missing or masked; install it on this machine".into()));
+        }
+        if is_lasting && access(LASTING_DROP_INS, Access::WRITE_OK).is_err() {
+            let why =
+                format!("{LASTING_DROP_INS} is read-only; on NixOS, use services.litefs-py.apps");
+            return Err(self.failure(why));
+        }
+        match self.starter(&mut Vec::new()).map_err(unreachable)? {
+            // The module for NixOS installs a lasting drop-in by itself.
+            Some(starter) if !is_lasting && !self.drop_in(LASTING_DROP_INS).exists() => {
+                Err(self.failure(format!("it starts at boot; run systemctl disable {}", starter.0)))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The unit that has to be disabled so that this one does not start at boot: itself, or a target that wants it.
+    pub fn starter(&self, seen: &mut Vec<String>) -> io::Result<Option<Self>> {
+        let shown = self.show("WantedBy,RequiredBy")?;
+        let wanting = shown.get("WantedBy").split(' ').chain(shown.get("RequiredBy").split(' '));
+        for target in wanting.filter(|name| name.rsplit('.').next() == Some("target")) {
+            let of_boot = [
+                "multi-user",
+                "graphical",
+                "default",
+                "basic",
+                "timers",
+                "sockets",
+                "paths",
+                "litefs-py",
+            ];
+            if of_boot.iter().any(|name| target == format!("{name}.target")) {
+                return Ok(Some(self.clone()));
+            }
+            if !seen.iter().any(|name| name == target) {
+                seen.push(target.to_owned());
+                if let Some(starter) = Self(target.to_owned()).starter(seen)? {
+                    return Ok(Some(starter));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// It takes effect at the next reload of systemd. A lasting drop-in survives a reboot.
+    pub fn install_drop_in(&self, application: &str, is_lasting: bool) -> io::Result<()> {
+        let (program, permit) = (std::env::current_exe()?, self.permit_path());
+        // systemd checks no condition of [Unit] before an automatic restart. The plus sign lifts the service's
+        // sandbox, except for its root directory.
+        let mut text = if self.is_service() {
+            let (program, permit) = (quoted(&program), quoted(&permit));
+            // Whoever installs a lasting drop-in also removes it.
+            let expiry = if is_lasting {
+                String::new()
+            } else {
+                format!(" --until-forgotten={application}")
+            };
+            format!(
+                "[Unit]\nAfter=litefs-py.service\n\n[Service]\nExecCondition=+{program} run-permit {permit}{expiry}\n"
+            )
+        } else {
+            format!("[Unit]\nConditionPathExists={}\n", permit.to_string_lossy().replace('%', "%%"))
+        };
+        if !self.show("RootDirectory,RootImage")?.0.values().all(String::is_empty) {
+            text = format!("{text}BindReadOnlyPaths=-{PERMITS} {}\n", word(&program));
+        }
+        let path = self.drop_in(if is_lasting { LASTING_DROP_INS } else { DROP_INS });
+        fs::create_dir_all(PERMITS)?;
+        path.parent().iter().try_for_each(fs::create_dir_all)?;
+        fs::write(path, text)
+    }
+
+    pub fn remove_drop_in(&self) {
+        for path in [DROP_INS, LASTING_DROP_INS].map(|directory| self.drop_in(directory)) {
+            // At least one is missing, and the directory may have the user's own drop-ins.
+            let _ = fs::remove_file(&path);
+            let _ = path.parent().map(fs::remove_dir);
+        }
+    }
+
+    /// Lets the unit start until this time of [`since_boot`].
+    pub fn permit(&self, until: Duration) -> io::Result<()> {
+        let new = Path::new(PERMITS).join(format!("{}.new", self.0));
+        fs::write(&new, until.as_millis().to_string())?;
+        fs::rename(new, self.permit_path())
+    }
+
+    pub fn remove_permit(&self) {
+        // It may be missing.
+        let _ = fs::remove_file(self.permit_path());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_stays_one_word_in_a_unit_file() {
+        assert_eq!(quoted(Path::new(r#"/a b/100%/$x/"\"#)), r#""/a b/100%%/$$x/\"\\""#);
+    }
+
+    #[test]
+    fn a_permit_ends_at_its_time() {
+        let directory = tempfile::tempdir().unwrap();
+        let permit = directory.path().join("web.service");
+        assert!(!is_permitted(&permit));
+        for (until, expected) in
+            [(since_boot() + Duration::from_hours(1), true), (since_boot(), false)]
+        {
+            fs::write(&permit, until.as_millis().to_string()).unwrap();
+            assert_eq!(is_permitted(&permit), expected);
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! Runs other programs, such as `docker` and `systemctl`, and reports their failures in one line.
+
+use std::io;
+use std::process::{Command, Output, Stdio};
+
+/// What systemd tells the guard is not meant for its children (`sd_notify(3)`).
+pub const NOT_INHERITED: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC"];
+
+pub fn command(program: &str) -> Command {
+    let mut command = Command::new(program);
+    for variable in NOT_INHERITED {
+        command.env_remove(variable);
+    }
+    command.stdin(Stdio::null());
+    command
+}
+
+/// Returns the standard output. Blocks.
+pub fn output(command: &mut Command) -> io::Result<String> {
+    let output = command.output();
+    judge(command, output)
+}
+
+/// Like [`output`]. The program is killed if the future is dropped.
+pub async fn output_async(command: Command) -> io::Result<String> {
+    let mut command = tokio::process::Command::from(command);
+    let output = command.kill_on_drop(true).output().await;
+    judge(command.as_std(), output)
+}
+
+/// The error of a failed program is the last thing that it has said, because warnings and progress come first.
+pub fn judge(command: &Command, output: io::Result<Output>) -> io::Result<String> {
+    let program = command.get_program().display();
+    let output = output
+        .map_err(|error| io::Error::new(error.kind(), format!("cannot run {program}: {error}")))?;
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
+    }
+    let said = String::from_utf8_lossy(&output.stderr);
+    let is_advice = |line: &str| line.starts_with("See ") || line.starts_with("Run '");
+    let last = said.lines().map(str::trim).rfind(|line| !line.is_empty() && !is_advice(line));
+    let ended = || format!("{program} ended with {}", output.status);
+    Err(io::Error::other(last.map_or_else(ended, str::to_owned)))
+}

@@ -1,0 +1,113 @@
+//! Reads an application's log from this machine's journal.
+
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use serde::Deserialize;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::Command;
+use tokio::time::timeout;
+
+use super::messages::unavailable;
+use litefs_py_base::applications::{
+    ApplicationError, ApplicationLog, GUARDS_DIRECTORY, LOG_UNITS_FILE, LogLine, LogRequest,
+    is_valid_name,
+};
+
+pub const READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A longer line is cut, and an answer ends when its lines have this size together.
+const LINE_BYTES_MAX: usize = 8 << 10;
+const ANSWER_BYTES_MAX: usize = 128 << 10;
+
+/// One entry in the JSON format of journalctl(1).
+#[derive(Deserialize)]
+struct Entry {
+    #[serde(rename = "__CURSOR")]
+    cursor: String,
+    #[serde(rename = "__REALTIME_TIMESTAMP")]
+    time_us: String,
+    #[serde(rename = "MESSAGE")]
+    message: Option<Message>,
+}
+
+/// A message with control characters, or one that is not UTF-8, is an array of bytes.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Message {
+    Text(String),
+    Bytes(Vec<u8>),
+}
+
+impl Entry {
+    fn line(&self) -> LogLine {
+        let mut text = match &self.message {
+            Some(Message::Text(text)) => text.clone(),
+            Some(Message::Bytes(bytes)) => String::from_utf8_lossy(bytes).into_owned(),
+            None => String::new(),
+        };
+        text.truncate(text.floor_char_boundary(LINE_BYTES_MAX));
+        LogLine { time_ms: self.time_us.parse().unwrap_or(0_i64) / 1000, text }
+    }
+}
+
+/// The units come from a file that only root can write, so a client of the API cannot choose whose journal it reads.
+pub async fn read(name: &str, request: &LogRequest) -> Result<ApplicationLog, ApplicationError> {
+    if !is_valid_name(name) {
+        return Err(ApplicationError::Unknown(name.to_owned()));
+    }
+    let list = Path::new(GUARDS_DIRECTORY).join(name).join(LOG_UNITS_FILE);
+    let units = tokio::fs::read_to_string(list).await.unwrap_or_default();
+    if units.is_empty() {
+        return Ok(ApplicationLog::default());
+    }
+    let mut command = Command::new("journalctl");
+    command.args(["--output=json", "--output-fields=MESSAGE", "--all"]);
+    command.args(units.lines().map(|unit| format!("--unit={unit}")));
+    command.arg(match &request.after {
+        Some(cursor) => format!("--after-cursor={cursor}"),
+        None => format!("--lines={}", request.lines),
+    });
+    let failed =
+        |why: &dyn std::fmt::Display| unavailable(&format!("cannot run journalctl: {why}"));
+    let log = timeout(READ_TIMEOUT, collect(command, request)).await;
+    log.map_err(|error| failed(&error))?.map_err(|error| failed(&error))
+}
+
+async fn collect(mut command: Command, request: &LogRequest) -> std::io::Result<ApplicationLog> {
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+    let mut child = command.env_remove("NOTIFY_SOCKET").kill_on_drop(true).spawn()?;
+    let output = child.stdout.take().ok_or(std::io::ErrorKind::BrokenPipe)?;
+    let mut log =
+        ApplicationLog { lines: Vec::new(), cursor: request.after.clone(), is_kept: true };
+    let (mut entries, mut bytes) = (BufReader::new(output).lines(), 0);
+    while let Some(entry) = entries.next_line().await? {
+        let Ok(entry) = serde_json::from_str::<Entry>(&entry) else { continue };
+        let line = entry.line();
+        bytes += line.text.len();
+        log.lines.push(line);
+        log.cursor = Some(entry.cursor);
+        if log.lines.len() >= request.lines || bytes >= ANSWER_BYTES_MAX {
+            return Ok(log);
+        }
+    }
+    let status = child.wait().await?;
+    if status.success() { Ok(log) } else { Err(std::io::Error::other(status.to_string())) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_is_text_or_bytes_or_missing() {
+        for (message, text) in [(r#""up""#, "up"), ("[27,255,104]", "\x1b\u{fffd}h"), ("null", "")]
+        {
+            let entry =
+                format!(r#"{{"__CURSOR":"c","__REALTIME_TIMESTAMP":"2500","MESSAGE":{message}}}"#);
+            let line = serde_json::from_str::<Entry>(&entry).unwrap().line();
+            assert_eq!(line, LogLine { time_ms: 2, text: text.to_owned() });
+        }
+    }
+}
