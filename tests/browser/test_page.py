@@ -1,15 +1,18 @@
 """What an operator sees and does on the page."""
 
+import json
 import re
 import shlex
 import signal
 import sys
+from contextlib import ExitStack, contextmanager
+from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 
-from harness import PROGRAM, Machine, run, taken_down, wait_for
+from harness import LOG_SCHEMA, PROGRAM, Machine, run, taken_down, wait_for
 from harness.backups import ROWS, TABLE, Target, back_up, backing_up, moment
-from harness.guards import running
+from harness.guards import LONG_LEASE, Guard, running, status_of, wait_for_state
 
 expect = pytest.importorskip("playwright.sync_api", reason="no Playwright").expect
 
@@ -42,9 +45,10 @@ def ask(page, button, **fields):
     """Opens the confirmation dialog of a button, and confirms it."""
     if page.locator("#question").is_visible():
         page.locator("#cancel").click()
-    page.locator("nav").get_by_role("button", name=button, exact=True).click()
+    page.get_by_role("button", name=button, exact=True).click()
     for name, value in fields.items():
-        page.locator(f"#fields [name={name}]").fill(value)
+        field = page.locator(f"#fields [name={name}]")
+        (field.select_option if name == "to" else field.fill)(value)
     page.locator("#confirm").click()
     return page.locator("#outcome")
 
@@ -60,7 +64,11 @@ def test_the_page_shows_the_cluster_and_its_changes(cluster, db, visit):
         role = "leader" if member is leader else "voter"
         facts = rf"{role}ready.*\d+ m?s{version}.*iB of .*iB\d+ d left\d+ d left"
         expect(row(page, "members", member.name)).to_have_text(re.compile(facts))
-    expect(row(page, "doctor", "fuse")).to_contain_text("/dev/fuse can be used")
+    passed = row(page, "doctor", "fuse")
+    expect(passed).to_contain_text("/dev/fuse can be used")
+    expect(passed).to_be_hidden()
+    page.get_by_text(re.compile(r"\d+ of \d+ checks passed")).click()
+    expect(passed).to_be_visible()
     with writer.client(db) as client:
         client.run("BEGIN IMMEDIATE")
         expect(row(page, "databases", db)).to_contain_text(f"{writer.name}: ")
@@ -73,15 +81,200 @@ def test_the_page_shows_the_cluster_and_its_changes(cluster, db, visit):
     expect(row(page, "diverged", aside.name)).to_contain_text(writer.name)
 
 
-def test_the_page_shows_where_an_application_runs(cluster, visit):
-    page, node = visit(cluster.leader()), cluster.followers()[0]
-    with running(node, "web") as guard:
-        expect(row(page, "applications", "running")).to_have_text(
-            re.compile(f"webrunning{node.name}none")
+def test_graphs_show_commits_and_their_latency(cluster, db, visit):
+    node, other = cluster.nodes[:2]
+    cluster.create(db, *LOG_SCHEMA, on=other)
+    page = visit(node)
+    commits, latency = (page.locator(f"#{name} strong") for name in ("commits", "latency"))
+    with cluster.writing(db, other):
+        expect(commits).to_have_text(re.compile(r"^[1-9][\d,.]*/s"))
+        expect(latency).to_have_text(f"no commits on {node.name}")
+    with cluster.writing(db, node):
+        expect(latency).to_have_text(re.compile(r"^(?!0 )[\d,.]+ ms"))
+    for graph in page.locator("#graphs path").all():
+        assert graph.evaluate("path => path.getBBox().height") > 90
+
+
+def test_checks_that_fail_or_are_unknown_are_not_folded_away(cluster, visit):
+    page = visit(cluster.leader())
+    expect(page.locator("#doctor-count")).to_contain_text("passed")
+    checks = [
+        {"name": "fuse", "state": "fine", "found": "usable"},
+        {"name": "clock", "state": "wrong", "found": "<b>late", "advice": "set it"},
+    ]
+    page.route("**/doctor", lambda route: route.fulfill(json=checks))
+    page.locator("#doctor-again").click()
+    expect(page.locator("#doctor-count")).to_have_text("1 of 2 checks passed")
+    expect(page.get_by_text("<b>late")).to_be_visible()
+    page.route("**/doctor", lambda route: route.abort())
+    page.locator("#doctor-again").click()
+    expect(page.get_by_text("The state of the machine is unknown")).to_be_visible()
+    expect(page.locator("#doctor-count")).to_be_hidden()
+
+
+@contextmanager
+def guarded(name, *nodes):
+    """Runs counter.py on the first node, with the others as its standbys. Yields the guards."""
+    with ExitStack() as stack:
+        stack.callback(nodes[0].by_socket, f"/applications/{name}", "DELETE")
+        guards = [Guard(node, name, *LONG_LEASE) for node in nodes]
+        for guard in guards:
+            stack.callback(guard.stop)
+            guard.start()
+            wait_for_state(nodes[0], name, "running", node=nodes[0].name)
+        yield guards
+
+
+def part(card, name):
+    return card.locator(f"[data-part={name}]")
+
+
+def test_an_application_is_moved_stopped_started_and_restored(cluster, visit, tmp_path):
+    node, first, second = cluster.nodes
+    with guarded("shop", first, second) as guards:
+        page = visit(node, viewport={"width": 360, "height": 740})
+        card, outcome = page.get_by_role("article", name="shop"), page.locator("#outcome")
+        expect(part(card, "machine")).to_have_text(first.name)
+        expect(part(card, "standbys")).to_have_text(second.name)
+        expect(card.get_by_role("link")).to_have_attribute(
+            "href", f"http://127.0.0.1:{guards[0].port}/"
         )
+        for button in ("Start shop", "Restore shop"):
+            expect(card.get_by_role("button", name=button)).to_be_disabled()
+        card.get_by_text("Timeline").click()
+
+        ask(page, "Move shop", to=second.name)
+        log_in(page)
+        expect(outcome).to_have_text(f"shop is running on {second.name}.")
+        assert guards[0].get()["node"] == second.name
+        page.keyboard.press("Escape")
+        expect(part(card, "machine")).to_have_text(second.name)
+        expect(card.get_by_role("button", name="Move shop")).to_be_focused()
+
+        guards[1].stop()
+        changes = [
+            f"failed over from {second.name} to {first.name}",
+            f"went down on {second.name}",
+            f"moved from {first.name} to {second.name}",
+            f"started on {first.name}",
+        ]
+        expect(part(card, "entries").locator("span")).to_have_text(changes)
+        expect(part(card, "problems")).to_contain_text("shop has no standby")
+        assert page.locator("html").evaluate("html => html.scrollWidth") <= 360
+        page.reload()
+        expect(part(card, "entries").locator("span")).to_have_text(changes)
+        expect(part(card, "entries").locator("small").first).to_contain_text("between")
+
+        expect(ask(page, "Stop shop")).to_have_text("shop is stopped.")
+        assert status_of(first, "shop")["state"] == "stopped"
+        expect(ask(page, "Start shop")).to_have_text(f"shop is running on {first.name}.")
+
+        with backing_up(cluster.nodes, Target.in_folder(tmp_path / "backup")):
+            assert guards[0].get("/count")["count"] == 1
+            back_up(node)
+            before = moment()
+            assert guards[0].get("/count")["count"] == 2
+            expect(ask(page, "Restore shop", at=before)).to_contain_text("take that back")
+        assert guards[0].get("/count")["count"] == 2
+    expect(page.locator("#applications-section")).to_be_hidden()
+
+
+def test_a_card_has_the_link_and_the_problems_of_its_application(cluster, visit):
+    """The test changes the node's answers, because its machine has no floating address."""
+    node, changed = cluster.leader(), {}
+    texts = ["web: it is not protected on n1: <i>x", "web2: n2 is no standby: it is old"]
+
+    def answer(route):
+        status = node.ask("/cluster")[1]
+        for application in status["applications"]:
+            application["port"] = changed["port"]
+            application["options"]["address"] = changed["address"]
+        status["quorum"]["ok"] = changed["has_quorum"]
+        status["safety"]["problems"] = [
+            {"area": "applications", "level": "at_risk", "text": text} for text in texts
+        ]
+        route.fulfill(json=status)
+
+    with running(node, "web") as guard:
+        page = visit(node)
+        card = page.get_by_role("article", name="web")
+        expect(part(card, "state")).to_have_text("running")
+        expect(card.get_by_role("link")).to_have_count(0)
+        changed.update(address="fd77::50", port=443, has_quorum=False)
+        page.route("**/cluster", answer)
+        expect(card.get_by_role("link")).to_have_attribute("href", "https://[fd77::50]/")
+        expect(part(card, "problems")).to_have_text("it is not protected on n1: <i>x")
+        expect(part(card, "state")).to_have_text("unknown, was running")
+        page.unroute_all(behavior="wait")
         guard.stop()
         expect(page.locator("#problems")).to_contain_text("web is not running on any machine")
-    expect(page.locator("#applications-section")).to_be_hidden()
+        expect(part(card, "problems")).to_contain_text("web is not running on any machine")
+
+
+def test_a_timeline_begins_where_the_backlog_does(cluster, visit):
+    """The test plays a node that has dropped its oldest events, which takes 100,000 commits."""
+    node = cluster.leader()
+    place = {"application": "wiki", "state": "starting", "node": "n2", "epoch": 1}
+
+    def answer(route):
+        after = int(dict(parse_qsl(urlsplit(route.request.url).query))["after"])
+        if after < 190_000:
+            event = {"id": 200_000, "type": "state", "missed": True, "applications": []}
+        else:
+            event = {"id": 190_001, "type": "application", **place}
+        route.fulfill(body=f"id: {event['id']}\ndata: {json.dumps(event)}\n\n")
+
+    page = visit(node)
+    indexes = {"applied_index": 200_000, "committed_index": 200_000}
+    page.route("**/events?*", answer)
+    page.route("**/cluster", lambda route: route.fulfill(json=node.ask("/cluster")[1] | indexes))
+    with running(node, "wiki"):
+        card = page.get_by_role("article", name="wiki")
+        card.get_by_text("Timeline").click()
+        expect(part(card, "entries")).to_contain_text("started on n2 before")
+        expect(part(card, "gap")).to_be_visible()
+        page.unroute_all(behavior="wait")
+
+
+def test_the_log_merges_the_journals_and_stays_where_it_is_read(cluster, visit):
+    """The test plays the journals, because its guard is no systemd service."""
+    journals = {
+        "n1": [(second, f"line {second}") for second in range(0, 100, 2)],
+        "n2": [(1, "\x1b[1;31m<img src=x>\x1b[0m red")],
+    }
+
+    def answer(route):
+        query = dict(parse_qsl(urlsplit(route.request.url).query))
+        if (journal := journals.get(query["node"])) is None:
+            return route.fulfill(status=503, json={"error": "no journalctl"})
+        new = journal[int(query.get("after", 0)) :]
+        lines = [{"time_ms": second * 1000, "text": text} for second, text in new]
+        return route.fulfill(json={"lines": lines, "cursor": str(len(journal)), "is_kept": True})
+
+    node, asked = cluster.leader(), []
+    with running(node, "blog"):
+        page = visit(node)
+        page.on("request", lambda request: "/log?" in request.url and asked.append(request))
+        card = page.get_by_role("article", name="blog")
+        expect(part(card, "newest")).to_contain_text("started on")
+        assert asked == []
+        card.get_by_text("Log", exact=True).click()
+        card.get_by_role("button", name="Log in").click()
+        log_in(page)
+        expect(part(card, "notes")).to_contain_text(f"{node.name} keeps no log")
+
+        page.route("**/log?*", answer)
+        log, lines = card.get_by_role("log"), card.get_by_role("log").locator("bdi")
+        expect(part(card, "notes")).to_have_text("n3: no journalctl")
+        expect(lines).to_have_count(51)
+        assert lines.all_text_contents()[:3] == ["line 0", "<img src=x> red", "line 2"]
+        assert log.evaluate("log => log.scrollTop") > 0
+        lines.first.select_text()
+        log.evaluate("log => log.scrollTop = 0")
+        journals["n2"].append((97, "late"))
+        expect(lines.nth(-2)).to_have_text("late")
+        assert lines.count() == 52
+        assert log.evaluate("log => [log.scrollTop, String(getSelection())]") == [0, "line 0"]
 
 
 def test_the_open_page_shows_nodes_that_die(cluster, visit):
@@ -173,7 +366,8 @@ def test_buttons_back_up_restore_undo_and_check(cluster, visit, tmp_path):
 def test_on_a_new_cluster_a_login_restores_a_folder_from_a_phone(make_cluster, visit, tmp_path):
     cluster = make_cluster()
     node = cluster.leader()
-    run("sh", "-c", 'mkdir "$1/shop" && echo first > "$1/shop/a.txt"', "sh", node.mount)
+    make = 'mkdir -p "$1/shop/<b> é" && echo first | tee "$1/shop/a.txt" > "$1/shop/<b> é/b.txt"'
+    run("sh", "-c", make, "sh", node.mount)
     page = visit(node, viewport={"width": 360, "height": 740})
     expect(page.locator("#problems")).to_contain_text("there is no backup")
     expect(page.locator("#verdict")).to_contain_text(re.compile("At risk|Failing"))
@@ -186,11 +380,26 @@ def test_on_a_new_cluster_a_login_restores_a_folder_from_a_phone(make_cluster, v
         assert "token" not in page.url
         expect(page.locator("#backups [data-column='Restorable from']")).to_contain_text("UTC")
         before = moment()
-        run("rm", node.mount / "shop/a.txt")
-        expect(ask(page, "Browse the backup", at=before)).to_contain_text("shop/a.txt")
-        expect(ask(page, "Restore", database="shop", state=before)).to_contain_text(
-            "take that back"
-        )
+        run("rm", node.mount / "shop/a.txt", node.mount / "shop/<b> é/b.txt")
+        back_up(node)
+        page.locator("#cancel").click()
+        page.get_by_role("button", name="Browse the backup").click()
+        browser = page.get_by_role("dialog", name="The backup")
+        names = browser.get_by_role("listitem").locator("bdi")
+        browser.get_by_role("button", name="shop/").click()
+        expect(names).to_have_text(["<b> é/"])
+        browser.get_by_role("button", name="1 day ago").click()
+        expect(browser.get_by_role("status")).to_have_class("bad")
+        browser.get_by_label("Time", exact=True).fill(before)
+        page.keyboard.press("Enter")
+        expect(names).to_have_text(["<b> é/", "a.txt"])
+        browser.get_by_role("button", name="<b> é/").click()
+        expect(ask(page, "Restore shop/<b> é/b.txt")).to_contain_text("was restored")
+        assert run("cat", node.mount / "shop/<b> é/b.txt").stdout == "first\n"
+        assert run("ls", node.mount / "shop").stdout == "<b> é\n"
+        page.locator("#cancel").click()
+        browser.get_by_role("button", name="Everything").click()
+        expect(ask(page, "Restore shop")).to_contain_text("take that back")
     assert run("cat", node.mount / "shop/a.txt").stdout == "first\n"
 
 
