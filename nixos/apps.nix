@@ -163,7 +163,8 @@ let
         old=${lib.escapeShellArg app.stateDirectory} new=${lib.escapeShellArg app.home}
         if [ -d "$old" ] && [ ! -L "$old" ]; then
           (umask 077 && mkdir -p "$new")
-          mv -T "$old" "$new" || true
+          cp -aT "$old" "$new"
+          rm -r "$old"
         fi
       ''
       + "exec ${lib.escapeShellArgs (commandOf app)}";

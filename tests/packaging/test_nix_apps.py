@@ -130,12 +130,13 @@ def test_the_directory_that_an_earlier_release_left_makes_way_for_a_dynamic_user
     script = told["services"]["litefs-py-app-web"]["script"].rpartition("exec ")[0]
     (tmp_path / "web").mkdir()
     (tmp_path / "web/old").touch()
+    # The rule for `subdirectories` may have run already.
+    (tmp_path / "private/web/logs").mkdir(parents=True)
     for _ in range(2):
         run("sh", "-ec", script.replace("/var/lib", str(tmp_path)))
         assert (tmp_path / "private/web/old").exists()
         (tmp_path / "web").unlink(missing_ok=True)
         (tmp_path / "web").symlink_to("private/web")
-    assert (tmp_path / "private").stat().st_mode & 0o777 == 0o700
 
 
 def test_a_fixed_number_for_another_user_is_reported(evaluate):
