@@ -301,7 +301,9 @@ with subtest("their companions have moved with them"):
     until_recorded(n3, on_mount("forgejo", "/var/lib/forgejo"), "of-n1 of-n1 of-n1", "secret")
     n3.wait_for_file(on_mount("gitea", "/var/lib/gitea/dump/n2"), timeout=30)
     n1.fail("systemctl is-active gitea-dump.timer")
-    n1.fail("findmnt --types fuse.litefs-py,fuse --noheadings | grep -E '/var/lib|/srv'")
+    for _, (directory, *_) in SHAPES.values():
+        n1.fail(f"findmnt {directory}")
+        n2.succeed(f"findmnt {directory}")
 
 with subtest("a restart with a slow migration succeeds"):
     grants = application(n3, "vaultwarden")["grants"]
@@ -335,18 +337,6 @@ with subtest("a reboot of the standby starts nothing"):
         for directory in directories:
             until_recorded(n1, directory, "n1")
 
-for name in ("forgejo", "home-assistant", "uptime-kuma"):
-    with subtest(f"{name} is handed back as a plain service, with its present data"):
-        (unit, *_), (directory,) = SHAPES[name]
-        start = said(n1, f"litefs-py app remove {name} --copy-to /root/{name} --yes")
-        n1.succeed(f"{start.splitlines()[-1]} 2>&1")
-        t.assertEqual(sandbox(n1, unit), plain[unit])
-        until_recorded(n1, directory, "n1 n1 n2 n1")
-        n1.fail(f"findmnt {directory}", f"systemctl cat {unit} | grep litefs-py")
-        n1.succeed(f"systemctl list-dependencies --all --plain multi-user.target | grep {unit}")
-        n2.fail(f"systemctl list-dependencies --all --plain multi-user.target | grep {unit}")
-        n2.fail(f"systemctl is-active {unit}")
-
 with subtest("a service starts again when its guard is gone and the cluster has forgotten it"):
     unit = "[Service]\nStateDirectory=solo\nExecStart=stand-in /var/lib/solo"
     put_unit(n3, "solo.service", unit)
@@ -358,3 +348,15 @@ with subtest("a service starts again when its guard is gone and the cluster has 
     n3.fail("systemctl is-active solo")
     n3.succeed("litefs-py app forget solo", "systemctl start solo")
     until_started(n3, "solo")
+
+for name in ("forgejo", "uptime-kuma", "home-assistant"):
+    with subtest(f"{name} is handed back as a plain service, with its present data"):
+        (unit, *_), (directory,) = SHAPES[name]
+        start = said(n1, f"litefs-py app remove {name} --copy-to /root/{name} --yes")
+        n1.succeed(f"{start.splitlines()[-1]} 2>&1")
+        t.assertEqual(sandbox(n1, unit), plain[unit])
+        until_recorded(n1, directory, "n1 n1 n2 n1")
+        n1.fail(f"findmnt {directory}", f"systemctl cat {unit} | grep litefs-py")
+        n1.succeed(f"systemctl list-dependencies --all --plain multi-user.target | grep {unit}")
+        n2.fail(f"systemctl list-dependencies --all --plain multi-user.target | grep {unit}")
+        n2.fail(f"systemctl is-active {unit}")
