@@ -4,6 +4,7 @@ Use this in a process that has its own namespaces (isolation.py). They end with 
 """
 
 import json
+import re
 import signal
 import subprocess
 import threading
@@ -123,7 +124,7 @@ class SupervisedCluster(Cluster):
             "mount": {
                 "path": str(node.mount),
                 "passthrough": self.settings["passthrough"],
-                **({"files": True} if self.settings.get("files") else {}),
+                **({"files": self.settings["files"]} if "files" in self.settings else {}),
                 # The folders of a run are removed when it is over.
                 "immutable": "off",
             },
@@ -144,6 +145,9 @@ class SupervisedCluster(Cluster):
         self.supervisor.start()
 
     def spawn(self, node):
+        if node.program != self.program:
+            # A downgrade removes the settings that the older version may not know (docs/upgrades.md).
+            node.config.write_text(re.sub(r' *"?files"?: false,?\n', "", node.config.read_text()))
         # The kernel ends the daemon with the namespaces. A signal at the end of the starting thread would come too
         # early.
         node.store = node.store or DescriptorStore(node.folder)
@@ -151,7 +155,7 @@ class SupervisedCluster(Cluster):
         inside = [*self.network.inside(node.name), *keeping]
         node.spawn(node.program, inside, preexec_fn=None, **options)
         node.killed_at = float("inf")
-        self.events.add("start", node=node.name)
+        self.events.add("start", node=node.name, program=str(node.program))
 
     def supervise(self):
         ended = {}
@@ -235,6 +239,14 @@ class SupervisedCluster(Cluster):
     def wait_dead(self, node):
         """Waits for the end of a node after `kill` with `hold`."""
         node.process.wait(30)
+
+    def end_kept_mount(self, node):
+        """Ends the mount that the fd store keeps for the next daemon of a dead node, if there is one."""
+        with self.lock:
+            node.store.listen()
+            if node.store.kept:
+                isolation.end_mount(node.mount)
+                node.store.forget()
 
     def has_ended(self, node, seconds):
         """Returns whether the node ends within this many seconds, and stays down."""

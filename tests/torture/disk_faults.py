@@ -24,6 +24,9 @@ STILL_TABLES = (
 # Corrupt pages must be found and repaired within this many seconds. A scrub runs every two seconds.
 MENDED = 30 * TIMEOUT_FACTOR
 PAGE, CHANGED = 4096, 8
+# What a node logs after a repair. Versions 0.1.0 and 0.2.0 have other words for it.
+REPAIRED = ("a damaged page was repaired",)
+REPAIRED_EARLIER = (*REPAIRED, "a rotten page was mended", "a corrupt page was repaired")
 
 
 @fault("disk-full", 1)
@@ -150,9 +153,10 @@ def rot_while_running(world, rng):
         other = next(each for each in world.daemons.nodes if each is not node)
         world.daemons.kill(other)
     wait_mended(world, rot)
-    named = "pages are not what was written", "a damaged page was repaired"
+    repaired = REPAIRED if node.program == world.daemons.program else REPAIRED_EARLIER
     log = node.log()
-    if rot.spots and not all(words in log for words in named):
+    is_told = "pages are not what was written" in log and any(words in log for words in repaired)
+    if rot.spots and not is_told:
         raise Failed(f"{node} does not say that pages {rot.pages()} of {STILL} were rotten")
 
 

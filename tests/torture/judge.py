@@ -11,6 +11,7 @@ import final
 from checker import lists, logs
 from checker.models import MODELS
 from checker.operations import Anomaly, Lives, read_history
+from version_faults import unclosed_lives
 
 # The errors that a client may get during faults. Any other error is reported.
 EXPECTED = (
@@ -113,7 +114,7 @@ def load(folder, name, tally, lives):
 def judge(folder, daemons, databases, events):
     """(tally, {database: anomalies})."""
     tally, found = Tally(), {}
-    lives = Lives(events.times("start"), events.times("down"))
+    lives = Lives(events.times("start"), events.times("down"), unclosed_lives(events))
     node = daemons.nodes[0]
     for name in databases:
         operations, workload = load(Path(folder), name, tally, lives)

@@ -8,6 +8,7 @@ the histories of the rounds in which something was wrong. The exit code is 1 if 
 """
 
 import argparse
+import contextlib
 import os
 import random
 import shutil
@@ -31,7 +32,7 @@ from disk_faults import STILL, STILL_TABLES
 from events import Events
 from faults import FAULTS
 from report import Report, fault_windows, table
-from version_faults import EARLIER, knows_files, knows_members, left_out
+from version_faults import EARLIER, can_leave_wal, knows_files, knows_members, left_out, limits
 from workloads import WORKLOADS
 
 from harness import ROOT, isolation, run
@@ -44,6 +45,8 @@ from harness.supervised import SupervisedCluster
 CONVERGENCE = 30 * TIMEOUT_FACTOR
 # A program on one node may choose: each node has its own.
 JOURNAL_MODES = ["wal", "wal", "delete", "truncate"]
+# Seconds for which a node may refuse to leave WAL mode, because it reads the database itself.
+LEAVING_WAL = 2 * TIMEOUT_FACTOR
 
 
 def settings(seed, nodes):
@@ -143,6 +146,8 @@ class Run:
         if self.has_files:
             run("mkdir", self.daemons.nodes[0].mount / folder.name)
             clients += file_judge.plan(self.daemons.nodes, folder, not EARLIER)
+        else:
+            self.check_flat_mounts(folder.name)
         uploads = f"{folder.name}/{file_worker.UPLOADS}"
         restores_folder = self.has_files and self.settings["backup"]
         if restores_folder:
@@ -229,6 +234,12 @@ class Run:
         if len(self.report.problems) == before and not self.options.keep:
             shutil.rmtree(folder)
 
+    def check_flat_mounts(self, name):
+        for node in self.daemons.nodes:
+            with contextlib.suppress(OSError):
+                (node.mount / name).mkdir()
+                self.problem("not flat", f"the mount of {node.name} takes a directory")
+
     def look_at_files(self, folder):
         nodes = self.daemons.nodes
         counts, anomalies = file_judge.judge(folder, nodes, self.events, not EARLIER, CONVERGENCE)
@@ -272,8 +283,21 @@ class Run:
         """Some databases have a rollback journal on one of the nodes."""
         for name in names:
             node, mode = chance.choice(self.daemons.nodes), chance.choice(JOURNAL_MODES)
-            if mode != "wal":
+            if mode != "wal" and can_leave_wal(node.program):
+                self.set_journal_mode(node, name, mode)
+
+    def set_journal_mode(self, node, name, mode):
+        """SQLite does not use the busy timeout here, so the statement is repeated (docs/databases.md)."""
+        end = time.monotonic() + LEAVING_WAL
+        while True:
+            try:
                 final.shell(node, name, f"PRAGMA journal_mode = {mode};")
+                return
+            except final.Unreadable as error:
+                if "database is locked" not in str(error) or time.monotonic() > end:
+                    raise
+                self.say(f"journal_mode is repeated: {error}")
+            time.sleep(0.2)
 
     def look_aside(self):
         """Nothing may be set aside (nothing-discarded). The faults that damage files or remove members have already
@@ -331,6 +355,7 @@ def parse():
     options.left_out = {name: why for name, why in impossible.items() if name in picked + first}
     options.first = [name for name in first if name not in impossible]
     options.faults = [name for name in picked if name not in [*without, *options.left_out]]
+    options.left_out |= limits()
     if options.seed is None:
         options.seed = random.SystemRandom().randrange(10**6)
     return options
@@ -347,8 +372,8 @@ def main():
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
     print(f"seed {options.seed}, {options.nodes} nodes, {options.seconds:.0f} s, in {folder}")
-    for fault, why in options.left_out.items():
-        print(f"left out: {fault}: {why}")
+    for what, why in options.left_out.items():
+        print(f"left out: {what}: {why}")
     isolation.enter()
     # An earlier version would go on trusting locks that the others have ended.
     if not EARLIER:

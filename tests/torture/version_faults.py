@@ -3,10 +3,12 @@
 LITEFS_PY_EARLIER=/path/to/an/earlier/litefs-py    tests/scripts/earlier.py builds it from history
 """
 
+import functools
 import os
 import signal
 import subprocess
 import time
+from collections import Counter
 from pathlib import Path
 
 from faults import FAULTS, fault, some_node
@@ -24,11 +26,51 @@ def left_out():
     return {name: why for name, each in FAULTS.items() if each.newer}
 
 
+def limits():
+    """What this run leaves out besides faults, and why (docs/upgrades.md)."""
+    found = {}
+    if EARLIER and not can_leave_wal(Path(EARLIER)):
+        found["leaving WAL mode on a node while it runs the earlier version"] = "it refuses that"
+    if EARLIER and not can_inherit_mount(Path(EARLIER)):
+        found["keeping the mount during a downgrade"] = "the earlier version cannot take it over"
+    if EARLIER and is_first_build(EARLIER):
+        found['"back in time" for reads from a dead mount of the earlier version'] = (
+            "it does not close its wal-indexes"
+        )
+    return found
+
+
+@functools.cache
+def can_inherit_mount(program):
+    asked = subprocess.run([program, "unmount", "--help"], capture_output=True, timeout=30)
+    return b"--unless-restarted" in asked.stdout
+
+
+def is_first_build(program):
+    """Only the first build of 0.1.0 has no `init --flat`."""
+    return bool(EARLIER) and Path(program) == Path(EARLIER) and not knows_files()
+
+
+def can_leave_wal(program):
+    return not is_first_build(program)
+
+
+def unclosed_lives(events):
+    """The lives of the first build, as (node, number). Readers may see old pages after its mount has ended."""
+    numbers, found = Counter(), []
+    for start in events.of("start"):
+        numbers[start["node"]] += 1
+        if is_first_build(start.get("program", "")):
+            found.append((start["node"], numbers[start["node"]]))
+    return found
+
+
 def knows_members():
     asked = subprocess.run([EARLIER, "member", "--help"], capture_output=True, timeout=30)
     return asked.returncode == 0
 
 
+@functools.cache
 def knows_files():
     asked = subprocess.run([EARLIER, "init", "--help"], capture_output=True, timeout=30)
     return b"--flat" in asked.stdout
@@ -47,6 +89,9 @@ def other_version(world, rng):
             continue
         world.daemons.kill(each, hold=True, how=how)
         world.daemons.wait_dead(each)
+        if not can_inherit_mount(program):
+            # Its own unit does this, by `litefs-py unmount`. It would wait for the kept mount for ever.
+            world.daemons.end_kept_mount(each)
         each.program = program
         world.daemons.release(each)
         world.daemons.gets_ready(20)
