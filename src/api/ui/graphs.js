@@ -2,7 +2,7 @@
 
 const GRAPH_SPAN_MS = 120e3;
 // Samples that are further apart say nothing about the time between them.
-const SAMPLE_GAP_MAX_MS = 15e3;
+const SAMPLE_GAP_MAX_MS = 30e3;
 
 // { atMs, commits, latency }, where a value is null if it is unknown.
 let samples = [];
