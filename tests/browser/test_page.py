@@ -220,8 +220,10 @@ def test_a_timeline_begins_where_the_backlog_does(cluster, visit):
         after = int(dict(parse_qsl(urlsplit(route.request.url).query))["after"])
         if after < 190_000:
             event = {"id": 200_000, "type": "state", "missed": True, "applications": []}
+        elif after < 195_000:
+            event = {"id": 195_000, "type": "application", **place}
         else:
-            event = {"id": 190_001, "type": "application", **place}
+            event = {"id": 200_000, "type": "leader", "term": 1}
         route.fulfill(body=f"id: {event['id']}\ndata: {json.dumps(event)}\n\n")
 
     page = visit(node)
