@@ -82,7 +82,8 @@ pub async fn run(
         further_to: settings.to.iter().skip(1).map(ToString::to_string).collect(),
         port: None,
         instance: InstanceReport::Unknown,
-        is_leaving: false,
+        // It would otherwise be listed as a standby while it still waits for systemd or Docker.
+        is_leaving: !resolved.as_ref().is_ok_and(Payload::is_plain),
         is_cut_off: false,
         obstacle: None,
         gaps: Vec::new(),
@@ -269,7 +270,10 @@ impl Guard {
         }
         let Some(payload) = payload.map(Arc::new) else { return Ok(()) };
         self.install(&payload).await?;
-        self.heartbeat.report.send_modify(|report| report.port = payload.port(&self.settings));
+        self.heartbeat.report.send_modify(|report| {
+            report.port = payload.port(&self.settings);
+            report.is_leaving = report.obstacle.is_some();
+        });
         on_start();
         let last_epoch = tokio::select! {
             last_epoch = self.serve_grants(&payload, registered.answer.index) => last_epoch,

@@ -100,7 +100,10 @@ pub fn confirm_stored(cluster: &Cluster<'_>, args: &Args, id: &str) -> Result<Se
     let definition = cluster.store().read(id)?;
     let settings =
         given::settings(cluster.name, &definition.options, &definition.command, &cluster.config)?;
-    plan::confirm(&plan::of_definition(id, &definition), args.yes)?;
+    // It has the application's secrets, so it is printed only for somebody to read.
+    if !args.yes {
+        plan::confirm(&plan::of_definition(id, &definition), false)?;
+    }
     Ok(settings)
 }
 

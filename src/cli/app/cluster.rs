@@ -12,7 +12,7 @@ use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::approvals::{self, Approval, Approvals};
 use litefs_py_base::config::Config;
 use litefs_py_base::engine::{SafetyArea, Status};
-use litefs_py_guard::definition::{SERVICE, Store};
+use litefs_py_guard::definition::{Installation, SERVICE, Store};
 use litefs_py_guard::{Settings, systemctl};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -161,6 +161,20 @@ impl<'a> Cluster<'a> {
         }
     }
 
+    /// Waits until this machine stands by with this revision, so that a start that follows finds a guard.
+    pub fn wait_for_guard(&self, approval: &Approval) -> Result<(), Failure> {
+        let is_installed = || Installation::new(self.name).approval().as_ref() == Some(approval);
+        // The status has to be newer than the installation, which has stopped the old guard.
+        self.wait("the installation", INSTALL_TIMEOUT, |_, _| {
+            is_installed() || !Self::is_served_here()
+        })?;
+        let stands_by = |one: &ApplicationStatus| one.guards.contains(&self.config.node.name);
+        self.wait("the guard", INSTALL_TIMEOUT, |_, one| {
+            one.is_none_or(stands_by) || !is_installed()
+        })
+        .map(drop)
+    }
+
     /// Waits until this revision runs, and then for its standbys. Prints the result.
     pub fn report_start(&self, settings: &Settings, approval: &Approval) -> Result<(), Failure> {
         let (name, version) = (self.name, approval.revision.to_string());
@@ -210,8 +224,13 @@ impl<'a> Cluster<'a> {
             vec![format!("{name} is {} on {place}, with {standbys}", application.state.word())];
         lines.extend(warnings(&status, Some(name)).cloned());
         for member in lacking(&status, Some(application)) {
+            let advice = if status.members.iter().any(|one| one.name == member && one.reachable) {
+                format!("to make it one, run there: systemctl enable --now {SERVICE}")
+            } else {
+                "it cannot be reached, and gets the definition when it is back".to_owned()
+            };
             if !lines.iter().any(|line| line.starts_with(&format!("{name}: {member} is no"))) {
-                lines.push(format!("{name}: {member} is no standby; to make it one, run there: systemctl enable --now {SERVICE}"));
+                lines.push(format!("{name}: {member} is no standby; {advice}"));
             }
         }
         print(&(lines.join("\n") + "\n"))

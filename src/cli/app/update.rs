@@ -136,6 +136,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     started.transpose()?;
     store.keep_only(&[&id, &last_id])?;
     if was_stopped {
+        cluster.wait_for_guard(&approval)?;
         return print(&format!(
             "{name} is stopped, and stays so; litefs-py app start {name} starts it\n"
         ));

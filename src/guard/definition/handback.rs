@@ -14,6 +14,7 @@ use crate::error::GuardError;
 use crate::payload::Payload;
 use crate::places::Place;
 use crate::settings::Settings;
+use crate::systemd::Units;
 use crate::tool;
 
 /// While the copy is incomplete, the directory has this file, and a repetition may empty it.
@@ -113,10 +114,8 @@ impl Handback {
                 given.map_err(failed("change the owner of", original))?;
             }
         }
-        let names = |units: &crate::Units| {
-            units.all().map(|it| it.0.as_str()).collect::<Vec<_>>().join(" ")
-        };
-        Ok(self.payload.units().map(|units| format!("systemctl enable --now {}", names(units))))
+        let command = self.payload.units().map(Units::enabling_command).transpose();
+        command.map_err(GuardError::system("ask systemd"))
     }
 
     fn copy_project(

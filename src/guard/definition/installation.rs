@@ -10,7 +10,7 @@ use super::{Definition, Store, failed, remove_tree};
 use crate::compose::Project;
 use crate::error::GuardError;
 use crate::payload::guard_directory;
-use crate::systemd::{Unit, Units, quoted, systemctl, word};
+use crate::systemd::{Unit, Units, quoted, systemctl, word, write_unit_file};
 use crate::tool;
 use litefs_py_base::approvals::Approval;
 use litefs_py_base::durable;
@@ -168,8 +168,8 @@ impl Installation {
              WatchdogSec=10\nKillMode=mixed\nRestart=always\nRestartSec=1\nTimeoutStopSec=10min\n"
         );
         let start = || {
-            fs::write(Path::new(UNITS).join(self.unit()), text)?;
-            systemctl(&["daemon-reload"])?;
+            write_unit_file(&Path::new(UNITS).join(self.unit()), &text)?;
+            Unit(self.unit()).reload_if_changed()?;
             systemctl(&["start", "--no-block", "--", &self.unit()]).map(drop)
         };
         start().map_err(GuardError::system("start the guard"))

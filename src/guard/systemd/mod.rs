@@ -9,5 +9,5 @@ mod unit;
 mod units;
 
 pub use directories::{create_tmpfiles, derive_places};
-pub use unit::{Unit, is_permitted, quoted, systemctl, word};
+pub use unit::{Unit, is_permitted, quoted, systemctl, word, write_unit_file};
 pub use units::Units;

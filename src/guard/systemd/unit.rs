@@ -50,6 +50,24 @@ pub fn quoted(path: &Path) -> String {
     word(path).replace('$', "$$")
 }
 
+/// The path of this program. After an upgrade, the kernel marks it as deleted (`proc_pid_exe(5)`).
+fn own_program() -> io::Result<PathBuf> {
+    let path = std::env::current_exe()?;
+    Ok(path
+        .to_str()
+        .and_then(|it| it.strip_suffix(" (deleted)"))
+        .map_or(path.clone(), PathBuf::from))
+}
+
+/// Leaves an equal file alone, so that systemd needs no reload for it.
+pub fn write_unit_file(path: &Path, text: &str) -> io::Result<()> {
+    if fs::read_to_string(path).is_ok_and(|known| known == text) {
+        Ok(())
+    } else {
+        fs::write(path, text)
+    }
+}
+
 pub fn systemctl(arguments: &[&str]) -> io::Result<String> {
     tool::output(tool::command("systemctl").arg("--no-ask-password").args(arguments))
 }
@@ -140,7 +158,7 @@ impl Unit {
 
     /// It takes effect at the next reload of systemd. A lasting drop-in survives a reboot.
     pub fn install_drop_in(&self, application: &str, is_lasting: bool) -> io::Result<()> {
-        let (program, permit) = (std::env::current_exe()?, self.permit_path());
+        let (program, permit) = (own_program()?, self.permit_path());
         // systemd checks no condition of [Unit] before an automatic restart. The plus sign lifts the service's
         // sandbox, except for its root directory.
         let mut text = if self.is_service() {
@@ -163,7 +181,16 @@ impl Unit {
         let path = self.drop_in(if is_lasting { LASTING_DROP_INS } else { DROP_INS });
         fs::create_dir_all(PERMITS)?;
         path.parent().iter().try_for_each(fs::create_dir_all)?;
-        fs::write(path, text)
+        write_unit_file(&path, &text)
+    }
+
+    /// A reload takes seconds on a slow machine, and each application would ask for one at boot.
+    pub fn reload_if_changed(&self) -> io::Result<()> {
+        let shown = self.show("NeedDaemonReload,LoadState")?;
+        if shown.get("NeedDaemonReload") == "no" && shown.get("LoadState") == "loaded" {
+            return Ok(());
+        }
+        systemctl(&["daemon-reload"]).map(drop)
     }
 
     pub fn remove_drop_in(&self) {

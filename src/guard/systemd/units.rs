@@ -1,5 +1,6 @@
 //! The units of one application, which start and stop together.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
@@ -58,7 +59,7 @@ impl Units {
 
     pub fn install(&self, application: &str, is_lasting: bool) -> io::Result<()> {
         self.all().try_for_each(|unit| unit.install_drop_in(application, is_lasting))?;
-        systemctl(&["daemon-reload"]).map(drop)
+        self.all().try_for_each(Unit::reload_if_changed)
     }
 
     /// Removes the drop-ins. It first disables the units, which would otherwise start at boot with old data.
@@ -80,18 +81,32 @@ impl Units {
         self.all().try_for_each(|unit| unit.permit(until))
     }
 
-    /// Returns when the units have started, or one has failed to. A unit that has a timer or a socket among them is
-    /// left to that.
-    pub fn start(&self) -> io::Result<()> {
-        let mut command = vec!["start", "--", self.main.0.as_str()];
+    /// All units, except those that are left to a timer or a socket among them.
+    fn started(&self) -> io::Result<Vec<&str>> {
+        let mut names = vec![self.main.0.as_str()];
         for unit in &self.others {
             let shown = unit.show("TriggeredBy")?;
             let is_listed = |name: &str| self.others.iter().any(|other| other.0 == name);
             if !shown.get("TriggeredBy").split(' ').any(is_listed) {
-                command.push(&unit.0);
+                names.push(&unit.0);
             }
         }
-        systemctl(&command).map(drop)
+        Ok(names)
+    }
+
+    /// Returns when the units have started, or one has failed to.
+    pub fn start(&self) -> io::Result<()> {
+        systemctl(&[&["start", "--"], &self.started()?[..]].concat()).map(drop)
+    }
+
+    /// The command that undoes the disabling of [`Self::uninstall`], and starts the units.
+    pub fn enabling_command(&self) -> io::Result<String> {
+        let mut names: BTreeSet<_> = self.started()?.into_iter().map(str::to_owned).collect();
+        for unit in self.all() {
+            names.extend(unit.starter(&mut Vec::new())?.map(|starter| starter.0));
+        }
+        let words: Vec<_> = names.iter().map(|name| name.replace('\\', "\\\\")).collect();
+        Ok(format!("systemctl enable --now {}", words.join(" ")))
     }
 
     pub fn main_state(&self) -> io::Result<MainState> {
