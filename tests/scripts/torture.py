@@ -156,6 +156,13 @@ def qemu(scenario: str, *image_options: str) -> Step:
     return step
 
 
+def added(*scenarios: str) -> Step:
+    """Runs scenarios of vm-tests/applications, one of which needs Gitea."""
+    step = machines(*scenarios)
+    step.commands.insert(0, ["tests/scripts/setup.sh", "applications"])
+    return step
+
+
 def site() -> Step:
     """Runs a Django site that is installed from the wheels, on several machines."""
     step = machines("django_site")
@@ -198,6 +205,11 @@ PARTS: dict[str, Callable[[], Step]] = {
     "machines-debian13": lambda: machines("--debian", "13"),
     "upgrade-package": upgrade_package,
     "machines-litefs": lambda: machines("--engine", "litefs"),
+    "added-compose": lambda: added(
+        "compose_failover", "compose_trials", "compose_shapes", "compose_gitea"
+    ),
+    "added-commands": lambda: machines("app_commands", "node_in_compose"),
+    "added-services": lambda: machines("service_shapes"),
     "qemu": lambda: qemu("appliance"),
     "old-kernel": lambda: qemu("old_kernel", "--debian", "12"),
     "site": site,

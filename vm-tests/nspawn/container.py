@@ -10,6 +10,7 @@ from .place import CGROUPS, remove_tree
 
 # The size of the disk for everything that a machine writes, including its databases.
 DISK = "384m"
+DISK_WITH_DOCKER = "4g"
 
 
 class Container:
@@ -23,9 +24,12 @@ class Container:
         self.group = CGROUPS / group / name
         self.group.mkdir(parents=True)
         self.folder.mkdir(parents=True)
-        subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK}", "none", folder], check=True)
+        layers = [Path(layer) for layer in lower.split(":")]
+        self.has_docker = any((layer / "usr/sbin/dockerd").exists() for layer in layers)
+        size = f"size={DISK_WITH_DOCKER if self.has_docker else DISK}"
+        subprocess.run(["mount", "-t", "tmpfs", "-o", size, "none", folder], check=True)
         self.root, self.data = self.folder / "root", self.folder / "data"
-        for made in ("upper", "work", "root", "data"):
+        for made in ("upper", "work", "root", "data", "docker"):
             (self.folder / made).mkdir()
         # The container gets its own device node, because its systemd changes the mode.
         self.fuse = self.folder / "fuse"
@@ -41,18 +45,27 @@ class Container:
         self.process, self.init = None, None
 
     def start(self):
+        options, environment = [], {"SYSTEMD_NSPAWN_UNIFIED_HIERARCHY": "1"}
+        if self.has_docker:
+            # Docker's overlays cannot be on the machine's overlay, and its engine changes the network's settings.
+            options = [f"--bind={self.folder / 'docker'}:/var/lib/docker"]
+            options.append("--system-call-filter=@keyring bpf")
+            # All machines of the scenario have this directory, as they would a NAS.
+            (self.folder.parent / "share").mkdir(exist_ok=True)
+            options.append(f"--bind={self.folder.parent / 'share'}:/share")
+            environment["SYSTEMD_NSPAWN_API_VFS_WRITABLE"] = "network"
         self.process = subprocess.Popen(
             [
                 "systemd-nspawn", "--quiet", "--boot", "--register=no", "--keep-unit",
                 f"--machine={self.name}", f"--directory={self.root}",
                 f"--network-namespace-path=/run/netns/{self.name}", "--capability=CAP_NET_ADMIN",
                 f"--bind={self.fuse}:/dev/fuse", f"--bind={self.data}:/var/lib/litefs-py",
-                "--console=pipe", "--link-journal=no", "--resolv-conf=off", "--timezone=off",
+                "--console=pipe", "--link-journal=no", "--resolv-conf=off", "--timezone=off", *options,
             ],
             stdin=subprocess.DEVNULL,
             stdout=self.log,
             stderr=self.log,
-            env={"PATH": os.environ["PATH"], "SYSTEMD_NSPAWN_UNIFIED_HIERARCHY": "1"},
+            env={"PATH": os.environ["PATH"], **environment},
             preexec_fn=self.join(self.group),
         )  # fmt: skip
         self.init = None

@@ -13,6 +13,11 @@ KEPT = ROOT / "target" / "vm-tests"
 # The suite of each release. Debian 12 has systemd 252, and Debian 13 has 257.
 SUITES = {"12": "bookworm", "13": "trixie"}
 DEFAULT = "12"
+# This stands for a release too: Debian 13 with a Docker engine, and with what the containers of the scenarios run.
+DOCKER = "docker"
+FOR_DOCKER = [
+    "docker.io", "docker-cli", "docker-compose", "iptables", "docker-registry", "s6", "redis-server", "git",
+]  # fmt: skip
 # Beyond the smallest Debian: systemd, what the package depends on, and what scenarios and their load use.
 INCLUDED = [
     "systemd", "systemd-sysv", "dbus", "iproute2", "nftables", "python3-minimal", "python3", "sqlite3",
@@ -25,6 +30,7 @@ MASKED = [
     "apt-daily.timer", "apt-daily-upgrade.timer", "dpkg-db-backup.timer", "e2scrub_all.timer",
     "fstrim.timer", "systemd-firstboot.service", "e2scrub_reap.service", "systemd-update-utmp.service",
     "systemd-update-utmp-runlevel.service", "systemd-networkd-wait-online.service",
+    "docker-registry.service", "redis-server.service",
 ]  # fmt: skip
 
 
@@ -41,8 +47,15 @@ def maker():
     return next((name for name in ("mmdebstrap", "debootstrap") if shutil.which(name)), None)
 
 
+def contents(release):
+    """Returns the suite and the packages."""
+    if release == DOCKER:
+        return SUITES["13"], INCLUDED + FOR_DOCKER
+    return SUITES[release], INCLUDED + DEBIAN_ONLY
+
+
 def base_folder(release):
-    wanted = f"{SUITES[release]} {INCLUDED} {DEBIAN_ONLY} {MASKED}"
+    wanted = f"{contents(release)} {MASKED}"
     return KEPT / f"debian-{hashlib.sha256(wanted.encode()).hexdigest()[:12]}"
 
 
@@ -58,8 +71,9 @@ def base(release):
         new = folder.with_suffix(".new")
         shutil.rmtree(new, ignore_errors=True)
         with open(KEPT / "debian.log", "w") as log:
-            options = ["--variant=minbase", f"--include={','.join(INCLUDED + DEBIAN_ONLY)}"]
-            command = [maker(), *options, SUITES[release], new]
+            suite, packages = contents(release)
+            options = ["--variant=minbase", f"--include={','.join(packages)}"]
+            command = [maker(), *options, suite, new]
             done = subprocess.run(command, stdout=log, stderr=log)
         if done.returncode:
             shutil.rmtree(new, ignore_errors=True)
@@ -83,8 +97,8 @@ def settle(folder):
     default.symlink_to("/lib/systemd/system/multi-user.target")
 
 
-def layer_of(package, folder, lower, litefs=None, site=None):
-    """Installs the package upon `lower`, and LiteFS and a folder of Python packages where they are given; what that
+def layer_of(package, folder, lower, programs=(), site=None):
+    """Installs the package upon `lower`, and other programs and a folder of Python packages if they are given; what that
     changed is in the folder that is answered. In /root of the machines: the package, and an earlier one."""
     upper, work, merged = (folder / name for name in ("upper", "work", "merged"))
     for made in (upper, work, merged):
@@ -94,9 +108,9 @@ def layer_of(package, folder, lower, litefs=None, site=None):
     try:
         shutil.copyfile(package, merged / "root" / "litefs-py.deb")
         shutil.copyfile(earlier_than(package, folder), merged / "root" / "litefs-py-earlier.deb")
-        if litefs:
-            shutil.copyfile(litefs, merged / "usr/bin/litefs")
-            (merged / "usr/bin/litefs").chmod(0o755)
+        for name, program in programs:
+            shutil.copyfile(program, merged / "usr/bin" / name)
+            (merged / "usr/bin" / name).chmod(0o755)
         if site:
             project = ROOT / "python" / "examples" / "django"
             shutil.copytree(site, merged / "opt/site")
