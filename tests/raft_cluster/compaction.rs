@@ -1,6 +1,6 @@
 //! Log compaction, restarts from the state file, and snapshots.
 
-use litefs_py_base::NodeId;
+use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_raft::Compaction;
 
 use crate::world::{World, until};
@@ -88,14 +88,14 @@ async fn a_node_too_far_behind_gets_a_snapshot() {
     assert_eq!(world.running[&behind].replica.inner.lock().unwrap().snapshots, 0);
 }
 
-/// A snapshot of databases larger than a frame.
+/// A snapshot of databases larger than a frame. Rule 73: the tree is read last, so it has the files of all their rows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_node_gets_large_databases() {
     let mut world = World::new(1, 2);
     world.compaction = Compaction { keep: 1, most: 1, ..SMALL };
     world.start(NodeId(1)).await;
     let leader = world.leader().await;
-    for name in ["a.db", "b.db", "c.db"] {
+    for name in ["a.db", DatabaseName::TREE, "c.db"] {
         world.write(leader, name, 3_000_000).await;
     }
     // A slow write is proposed again, and such a duplicate may be applied after the first compaction.
@@ -108,4 +108,6 @@ async fn a_new_node_gets_large_databases() {
     world.node(leader).add_learner(NodeId(2), world.member(NodeId(2))).await.unwrap();
     world.converged(leader).await;
     assert_eq!(world.running[&NodeId(2)].replica.inner.lock().unwrap().snapshots, 1);
+    let sent = world.running[&leader].replica.inner.lock().unwrap().sent.clone();
+    assert_eq!(sent.iter().position(DatabaseName::is_tree), Some(2), "{sent:?}");
 }

@@ -24,6 +24,8 @@ pub struct Inner {
     /// Every entry that was delivered since the start.
     pub applied: Vec<Applied>,
     pub snapshots: usize,
+    /// The databases that were read for snapshots, in that order.
+    pub sent: Vec<DatabaseName>,
 }
 
 pub struct TestReplica {
@@ -94,7 +96,8 @@ impl Replica for TestReplica {
         incarnation: Incarnation,
         at_least: u64,
     ) -> io::Result<SnapshotDatabase> {
-        let inner = self.inner.lock().unwrap();
+        let mut inner = self.inner.lock().unwrap();
+        inner.sent.push(name.clone());
         let found = inner.databases.get(name);
         // It shows all that it was told, whatever of it changed this database.
         let told = inner.applied.last().map_or(inner.durable_to.index, |last| last.entry.index);

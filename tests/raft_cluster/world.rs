@@ -214,7 +214,7 @@ impl World {
     /// The next transaction of a database, as the leader knows it.
     pub fn commit(&mut self, leader: NodeId, name: &str, payload: Payload) -> Command {
         self.sequence += 1;
-        let database = DatabaseName::new(name).unwrap();
+        let database = DatabaseName::of_path(name).unwrap();
         let state = self.node(leader).state();
         let present = state.database(&database);
         let base = present.map_or(Position::EMPTY, |present| present.position);
