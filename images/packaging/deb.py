@@ -29,7 +29,12 @@ from common import (
 
 HERE = Path(__file__).resolve().parent
 SCRIPTS = ["postinst", "prerm", "postrm"]
-UNITS = ["litefs-py.service", "litefs-py-apps.service", "litefs-py-stop.service", "litefs-py.target"]
+UNITS = [
+    "litefs-py.service",
+    "litefs-py-apps.service",
+    "litefs-py-stop.service",
+    "litefs-py.target",
+]
 COMPLETIONS = {
     "bash": "usr/share/bash-completion/completions/litefs-py",
     "zsh": "usr/share/zsh/vendor-completions/_litefs-py",

@@ -14,6 +14,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::address::FloatingAddress;
+use super::definition::Adoption;
 use super::error::GuardError;
 use super::forwarder::{self, Forwarder};
 use super::health::first_in_use;
@@ -133,6 +134,9 @@ async fn resolve(settings: &Settings, node: &dyn Node) -> Result<Payload, GuardE
     {
         let why = "the project is running; litefs-py app add takes it over with its data";
         return Err(GuardError::Input(why.to_owned()));
+    }
+    if !payload.places.is_empty() {
+        Adoption::check_complete(&settings.data())?;
     }
     payload.places.iter().try_for_each(|place| place.check_copied(&settings.data()))?;
     Ok(payload)

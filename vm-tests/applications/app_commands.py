@@ -73,6 +73,11 @@ with subtest("bad input gets one line, and changes nothing"):
     n1.succeed("cd /root/bad; docker compose --project-name other up --detach 2>&1")
     refused(n1, "litefs-py app add bad --compose /root/bad --yes", "COMPOSE_PROJECT_NAME=other")
     n1.succeed("docker rm --force other-web-1")
+    volumes = "volumes: ['/usr:/usr:ro', '${DATA:-./data}:/data']"
+    put(n1, "/root/bad/compose.yaml", service % f"command: sleep 1000, {volumes}")
+    n1.succeed("cd /root/bad; DATA=./other docker compose up --detach 2>&1")
+    refused(n1, "litefs-py app add bad --compose /root/bad --yes", "with other data than")
+    n1.succeed("docker rm --force bad-web-1")
     t.assertEqual(n1.succeed("ls -A /litefs | grep -v -e app.db -e .lag -e .primary || true"), "")
     n1.fail("systemctl is-enabled litefs-py-apps")
 
@@ -89,6 +94,8 @@ with subtest("an interrupted copy is repeated"):
         "until ls /litefs/shop/partial-copy/many/x* >/dev/null 2>&1; do sleep 0.01; done; kill -- -$!"
     )
     t.assertEqual(application(n1, "shop"), {})
+    refused(n1, "litefs-py run shop --replicate /srv/media -- sleep 60", "unfinished copy")
+    refused(n2, "litefs-py app add shop --replicate /srv/media --yes -- sleep 60", "add on n1")
     serve(n2)
     told = said(n1, f"{IN_HOME} script -qec '{ADD} --local /srv/media' /dev/null")
     t.assertRegex(told, r"\[#+\.*\] .* of ")
@@ -149,6 +156,7 @@ with subtest("a definition comes back from the backup, and runs only when root a
     said(n1, "litefs-py app remove shop --yes")
     said(n2, f"litefs-py restore .litefs-py-apps --in-place --at '{moment}'")
     refused(n2, "litefs-py app add shop", "--definition")
+    refused(n1, f"env --chdir '{HOME}' {ADD} --local /srv/media", "may be newer")
     t.assertEqual(application(n1, "shop"), {})
     t.assertIn(REGISTRY, n2.fail(f"litefs-py app add shop --definition {approved} 2>&1"))
     said(n2, f"litefs-py app add shop --definition {approved} --yes", timeout=240)

@@ -9,7 +9,7 @@ services:
     restart: always
     env_file: web.env
     ports: ["8080:8080", "8053:8053/udp"]
-    volumes: ["/usr:/usr:ro", "./uploads:/uploads", "./motd:/etc/motd:ro"]
+    volumes: ["/usr:/usr:ro", "/root/shop/uploads:/uploads", "./motd:/etc/motd:ro"]
     depends_on: [cache]
   cache:
     image: plain:1
@@ -103,3 +103,4 @@ with subtest("it is handed back on a machine that never had the project"):
     t.assertEqual(count(n3, "n2:8080"), (6, "n2", "192.168.1.3", "secret$1"))
     t.assertEqual(redis(n2, "get key"), "value")
     n2.succeed("grep -q photo /root/back/uploads/photo")
+    n2.succeed("docker exec shop-web-1 cat /uploads/photo /etc/motd | grep photowelcome")

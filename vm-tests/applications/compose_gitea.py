@@ -42,9 +42,7 @@ LOGIN = "--user ada:a-long-password"
 
 def ask(client, host, path, body=None):
     data = f"--json {shlex.quote(json.dumps(body))}" if body else ""
-    return json.loads(
-        client.succeed(f"curl -sf -m 60 {LOGIN} {data} http://{host}:3000/api/v1{path}")
-    )
+    return json.loads(client.succeed(f"curl -sf {LOGIN} {data} http://{host}:3000/api/v1{path}"))
 
 
 def until_healthy(client, host):
@@ -103,8 +101,10 @@ with subtest("its machine loses its power"):
     n1.crash()
     n1.log(f"it answers again after {seconds_of(lambda: until_healthy(n3, ADDRESS)):.1f} s")
     t.assertEqual(repositories(n3, ADDRESS), ["before", "replicated"])
-    add_repository(n3, ADDRESS, "without-n1")
-    t.assertIn("192.168.1.3", n3.succeed("litefs-py app logs forge 2>&1 | grep 'POST /api'"))
+    client = n2 if until_running(n3, "forge", standbys=1) is n3 else n3
+    add_repository(client, ADDRESS, "without-n1")
+    logged = f"litefs-py app logs forge 2>&1 | grep 'POST /api.* for {address(client)}:'"
+    n3.wait_until_succeeds(logged, timeout=30)
     n1.start()
     until_running(n3, "forge", standbys=2)
     t.assertNotIn("not protected", n3.succeed("litefs-py app list"))

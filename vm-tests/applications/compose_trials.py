@@ -191,4 +191,5 @@ with subtest("after a power cut, the machine starts no container"):
     n1.wait_for_unit("docker.service")
     n1.succeed("journalctl --boot --unit docker | grep 'failed to start container'")
     n1.fail(COUNTER_PROCESS)
+    cannot_start(n1, f"{IN_PROJECT} up --detach")
     n1.succeed("systemctl stop litefs-py", 'test -z "$(ls -A /litefs)"', timeout=90)

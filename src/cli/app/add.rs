@@ -140,7 +140,11 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         return Err(Failure::new(Exit::CannotCreate, why));
     }
     let (settings, id) = match &args.definition {
-        Some(id) => (confirm_stored(&cluster, args, id)?, id.clone()),
+        Some(id) => {
+            let settings = confirm_stored(&cluster, args, id)?;
+            Adoption::check_complete(&settings.data())?;
+            (settings, id.clone())
+        }
         None if args.has_workload() => adopt(&cluster, args, definition)?,
         None => {
             let stored = cluster
@@ -168,7 +172,7 @@ fn adopt(
     let (name, settings) = (cluster.name, settings_here(cluster, &definition)?);
     let adoption = block_on(async {
         check_address(&settings).await?;
-        Ok(Adoption::plan(settings.clone(), true, args.copy_images).await?)
+        Ok(Adoption::plan(settings.clone(), None, args.copy_images).await?)
     })?;
     let steps = format!(
         "{name} will be stopped for the copy, and will then run on one machine at a time. Its original files stay.\n"
@@ -176,18 +180,20 @@ fn adopt(
     plan::confirm(&(plan::of_adoption(&adoption) + &steps), args.yes)?;
     Cluster::serve_here()?;
     show_progress("storing the definition");
-    let id = adoption.store(&cluster.store(), definition).inspect_err(|_| show_progress(""))?;
+    let definition =
+        adoption.complete(&cluster.store(), definition).inspect_err(|_| show_progress(""))?;
     show_progress("");
     tell(&format!("stopping {name}; if this is interrupted, repeat the command"));
     let copied = adoption.stop_original().and_then(|()| adoption.copy(true, &plan::show_copy));
     show_progress("");
-    if let Err(error) = copied {
-        match adoption.resume_original() {
+    // A definition is on the mount only together with all its data.
+    let id =
+        copied.and_then(|()| cluster.store().write(&definition)).inspect_err(|_| match adoption
+            .resume_original()
+        {
             Ok(true) => tell(&format!("{name} runs again as it did before")),
             Ok(false) => {}
             Err(other) => tell(&other.to_string()),
-        }
-        return Err(error.into());
-    }
+        })?;
     Ok((settings, id))
 }

@@ -30,6 +30,15 @@ pub fn of_adoption(adoption: &Adoption) -> String {
         None => format!("{name} (each machine pulls this version)"),
     });
     let mut notes = adoption.notes().to_vec();
+    notes.extend(
+        adoption.dropped.iter().map(|it| format!("{} will no longer be used", it.display())),
+    );
+    notes.extend((adoption.capture.is_some() && !adoption.places.is_empty()).then(|| {
+        format!(
+            "the containers will use the copies in {}, and no longer the originals",
+            data.display()
+        )
+    }));
     notes.extend(adoption.is_command().then(|| {
         format!("the command runs as root in /, and finds {} in LITEFS_PY_APP_DATA", data.display())
     }));

@@ -37,6 +37,12 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let (cluster, name) = (Cluster::open(&args.target, &args.name)?, &args.name);
     let is_repeated = cluster.approval()?.is_some_and(|it| it.definition.is_none());
     if is_repeated && cluster.store().newest().is_some() {
+        if args.copy_to.is_some() {
+            let why = format!(
+                "the removal of {name} has begun, so nothing can be copied now; repeat it without --copy-to, which leaves its directory on the mount"
+            );
+            return Err(Failure::new(Exit::Unavailable, why));
+        }
         return forget(&cluster);
     }
     let (approval, _) = defined(&cluster)?;
@@ -80,12 +86,12 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let command = command.inspect_err(|_| {
         tell(&format!("{name} stays stopped; litefs-py app start {name} starts it"));
     })?;
-    cluster.approve(Some(&approval), None)?;
-    handback.iter().try_for_each(|(handback, _)| handback.finish())?;
-    forget(&cluster)?;
-    command
-        .flatten()
-        .map_or(Ok(()), |command| print(&format!("To start it on this machine:\n  {command}\n")))
+    let removed = cluster.approve(Some(&approval), None).and_then(|_| forget(&cluster));
+    if let Some(command) = command.flatten() {
+        let when = if removed.is_ok() { "" } else { ", once it is removed" };
+        print(&format!("To start it on this machine{when}:\n  {command}\n"))?;
+    }
+    removed
 }
 
 /// Waits until the machines have removed the application, and removes the rest.

@@ -26,6 +26,9 @@ const EXCHANGE_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const RETRY_DELAY_MAX: Duration = Duration::from_mins(1);
 
+/// `docker image prune --all` removes the images of a standby.
+const IMAGE_CHECK_INTERVAL: Duration = Duration::from_mins(2);
+
 /// A new application starts on the machine where it was added, unless that takes longer than this.
 const HEAD_START: Duration = Duration::from_mins(1);
 
@@ -91,38 +94,46 @@ pub fn run(Args { target }: &Args) -> Result<(), Failure> {
 
 impl Machine {
     fn follow(&self, name: &str, mut approval: Approval, later: &mpsc::Receiver<Approval>) {
-        let mut delay = RETRY_DELAY;
+        let (mut delay, mut is_installed) = (RETRY_DELAY, false);
         loop {
-            let wait = self.apply(name, &approval).map_or_else(
-                |failure| {
-                    tracing::warn!("cannot install {name}, trying again: {}", failure.message);
-                    delay
-                },
-                |()| Duration::MAX,
-            );
-            (approval, delay) = match later.recv_timeout(wait) {
-                Ok(next) => (later.try_iter().last().unwrap_or(next), RETRY_DELAY),
-                Err(RecvTimeoutError::Timeout) => (approval, RETRY_DELAY_MAX.min(delay * 2)),
+            let outcome = self.apply(name, &approval, &mut is_installed);
+            if let Err(failure) = &outcome {
+                tracing::warn!("cannot install {name}, trying again: {}", failure.message);
+            }
+            match later.recv_timeout(if outcome.is_ok() { IMAGE_CHECK_INTERVAL } else { delay }) {
+                Ok(next) => {
+                    approval = later.try_iter().last().unwrap_or(next);
+                    (delay, is_installed) = (RETRY_DELAY, false);
+                }
+                Err(RecvTimeoutError::Timeout) => delay = RETRY_DELAY_MAX.min(delay * 2),
                 Err(RecvTimeoutError::Disconnected) => return,
-            };
+            }
         }
     }
 
-    fn apply(&self, name: &str, approval: &Approval) -> Result<(), Failure> {
+    /// Starts the guard once, so that an administrator can stop it, and fetches missing images each time.
+    fn apply(
+        &self,
+        name: &str,
+        approval: &Approval,
+        is_installed: &mut bool,
+    ) -> Result<(), Failure> {
         let (cluster, installation) = (Cluster::open(&self.target, name)?, Installation::new(name));
         installation.update(approval, &cluster.store())?;
         if approval.definition.is_none() {
             return Ok(());
         }
-        if installation.definition()?.node != cluster.config.node.name {
-            cluster.wait("the first start", HEAD_START, |_, one| {
-                one.is_some_and(|it| it.grants > 0)
-            })?;
+        if !*is_installed {
+            if installation.definition()?.node != cluster.config.node.name {
+                cluster.wait("the first start", HEAD_START, |_, one| {
+                    one.is_some_and(|it| it.grants > 0)
+                })?;
+            }
+            installation.start_guard(&self.program, &self.target.config)?;
+            tracing::info!("revision {} of {name} is installed", approval.revision);
+            *is_installed = true;
         }
-        installation.start_guard(&self.program, &self.target.config)?;
-        installation.fetch_images(&cluster.store())?;
-        tracing::info!("revision {} of {name} is installed", approval.revision);
-        Ok(())
+        Ok(installation.fetch_images(&cluster.store())?)
     }
 }
 

@@ -49,8 +49,25 @@ fn changed(args: &Args, last: &Definition, node: &str) -> Result<Definition, Fai
         };
         options.remove(name.trim_start_matches('-')).ok_or_else(unknown)?;
     }
-    options.extend(args.common.given.0.clone());
+    let (earlier, mut named) = (options.clone(), args.common.given.0.clone());
+    options.extend(named.clone());
     given::make_absolute(&mut options);
+    for (name, values) in &mut named {
+        values.clone_from(&options[name]);
+    }
+    // An earlier choice about a path stays, unless there is a new one about the same path.
+    let is_named = |path: &String| {
+        ["replicate", "local"].iter().filter_map(|it| named.get(*it)).any(|all| all.contains(path))
+    };
+    for name in ["replicate", "local"] {
+        let kept = earlier.get(name).into_iter().flatten().filter(|path| !is_named(path));
+        let all: Vec<_> = kept.chain(named.get(name).into_iter().flatten()).cloned().collect();
+        if all.is_empty() {
+            options.remove(name);
+        } else {
+            options.insert(name.to_owned(), all);
+        }
+    }
     Ok(Definition::new(node, options, command))
 }
 
@@ -102,7 +119,7 @@ fn plan(
         if settings.options.address != old.options.address {
             check_address(&settings).await?;
         }
-        Ok(Adoption::plan(settings.clone(), false, args.common.copy_images).await?)
+        Ok(Adoption::plan(settings.clone(), Some(last), args.common.copy_images).await?)
     })?;
     Ok((adoption, definition))
 }
@@ -122,7 +139,8 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         );
         plan::confirm(&(plan::of_adoption(&adoption) + &steps), args.common.yes)?;
         Cluster::serve_here()?;
-        (adoption.settings().clone(), adoption.store(&store, definition)?, Some(adoption))
+        let id = store.write(&adoption.complete(&store, definition)?)?;
+        (adoption.settings().clone(), id, Some(adoption))
     };
     if id == last_id {
         return print(&format!("{name} has this definition already\n"));
@@ -178,4 +196,23 @@ fn replace(
     show_progress("");
     copied?;
     cluster.approve(Some(last), Some(id))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Args as _, FromArgMatches};
+
+    use super::*;
+
+    #[test]
+    fn a_new_path_is_added_to_the_earlier_ones() {
+        let typed = ["update", "web", "--replicate=/c", "--local=/b", "--unset=prefer"];
+        let matches = Args::augment_args(clap::Command::new("update")).get_matches_from(typed);
+        let options =
+            [("replicate", vec!["/a".into(), "/b".into()]), ("prefer", vec!["n1".into()])];
+        let last =
+            Definition::new("n1", options.map(|(name, all)| (name.into(), all)).into(), vec![]);
+        let new = changed(&Args::from_arg_matches(&matches).unwrap(), &last, "n1").unwrap();
+        assert_eq!(given::words(&new.given), ["--local=/b", "--replicate=/a", "--replicate=/c"]);
+    }
 }

@@ -70,10 +70,11 @@ impl Container {
         self.status.starts_with("Exited (0)")
     }
 
-    /// The name of the volume that it has at this path.
-    pub fn volume_at(&self, target: &Path) -> Option<&str> {
+    /// The name of the volume that it has at this path, or the source of the bind.
+    pub fn source_at(&self, target: &Path) -> Option<&str> {
         let is_it = |one: &&Value| one["Destination"].as_str().map(Path::new) == Some(target);
-        items(&self.mounts).find(is_it)?["Name"].as_str()
+        let mount = items(&self.mounts).find(is_it)?;
+        mount[if mount["Type"] == "bind" { "Source" } else { "Name" }].as_str()
     }
 
     /// Its published TCP ports, at its own addresses. A connection to the machine's port would prove nothing, because

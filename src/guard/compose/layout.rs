@@ -33,7 +33,7 @@ pub enum Origin {
 pub struct Moved {
     pub service: String,
     /// The entry in the service's `volumes`.
-    entry: Value,
+    pub(super) entry: Value,
     pub place: Place,
     pub origin: Origin,
 }
@@ -111,11 +111,10 @@ impl Layout {
 
     /// A Compose file that takes the moved volumes from these paths. Compose merges the volumes of a service by their
     /// targets.
-    pub fn override_file(&self, path_of: impl Fn(&Place) -> Option<PathBuf>) -> Value {
+    pub fn override_file(&self, path_of: impl Fn(&Place) -> PathBuf) -> Value {
         let mut file = json!({"services": {}, "volumes": {}});
         for Moved { service, entry, place, origin } in &self.moved {
-            let Some(path) = path_of(place) else { continue };
-            let (mut entry, path) = (entry.clone(), escape(&path));
+            let (mut entry, path) = (entry.clone(), escape(&path_of(place)));
             if let Origin::Directory(_) = origin {
                 entry["source"] = path.into();
                 // Without the mount, the start has to fail. The mount has no labels of SELinux.
@@ -212,6 +211,11 @@ impl Planner<'_> {
             let is_directory = fs::metadata(&source).map_or(true, |found| found.is_dir());
             if within.is_none() && is_directory && !belongs_to_the_machine(&source) {
                 self.undecided.insert(source.display().to_string());
+            } else if within.is_some() {
+                self.layout.notes.push(format!(
+                    "{} is a single file, so what {service} writes to it is not replicated; bind its directory if that matters",
+                    source.display()
+                ));
             }
         }
         self.leave(entry, source);

@@ -11,7 +11,6 @@ use serde_json::Value;
 use crate::error::GuardError;
 use crate::places::normalize;
 use crate::tool;
-use litefs_py_base::applications::GUARDS_DIRECTORY;
 use litefs_py_base::text;
 
 /// Compose finds a file of one of these names by itself, and then adds the first of [`OVERRIDE_NAMES`] that exists
@@ -24,6 +23,9 @@ const OVERRIDE_NAMES: [&str; 4] = [
     "docker-compose.override.yml",
     "docker-compose.override.yaml",
 ];
+
+/// The guards' own override files. They survive a reboot, so that `docker compose up` fails until there is a grant.
+pub const OVERRIDES: &str = "/var/lib/litefs-py-compose";
 
 const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
@@ -66,7 +68,7 @@ fn has_default_name(file: &Path) -> bool {
 
 /// Whether this is a link to the file that a guard has generated.
 fn is_generated(file: &Path) -> bool {
-    fs::read_link(file).is_ok_and(|target| target.starts_with(GUARDS_DIRECTORY))
+    fs::read_link(file).is_ok_and(|target| target.starts_with(OVERRIDES))
 }
 
 /// The user's own override file, which Compose would load together with this file.

@@ -1,9 +1,9 @@
 //! A project under a guard: its containers start only with the permit, and all of them are in one control group.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::fs::{self, DirBuilder};
 use std::io;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -14,13 +14,13 @@ use serde_json::{Value, json};
 use super::containers::{self, Container, GUARDED_LABEL};
 use super::docker::Docker;
 use super::images::{self, Images};
-use super::layout::{Layout, Origin, push};
-use super::model::{Model, compose, escape, override_link};
+use super::layout::{Layout, Moved, Origin, push};
+use super::model::{Model, OVERRIDES, compose, escape, override_link, unescape};
 use crate::cgroup::{self, Cgroup};
 use crate::error::GuardError;
 use crate::health::{Condition, first_in_use};
 use crate::payload::guard_directory;
-use crate::places::belongs_to_the_machine;
+use crate::places::{belongs_to_the_machine, normalize};
 use crate::settings::Settings;
 use crate::tool;
 
@@ -77,8 +77,7 @@ impl Project {
             lasting: lasting.map(|(name, _)| name.clone()).collect(),
             required: Vec::new(),
             stop_timeout: model.stop_timeout(),
-            override_file: layout
-                .override_file(|place| Some(settings.data().join(&place.directory))),
+            override_file: layout.override_file(|place| settings.data().join(&place.directory)),
         };
         let is_foreign = |path: &&PathBuf| {
             path.is_absolute()
@@ -114,7 +113,7 @@ impl Project {
                 Origin::Volume(name) => Some(name.as_str()),
                 Origin::Anonymous { service, target } => {
                     let mut its = unguarded.iter().filter(|one| one.serves(service));
-                    its.find_map(|one| one.volume_at(target))
+                    its.find_map(|one| one.source_at(target)).filter(|it| !it.starts_with('/'))
                 }
             };
             let Some(volume) = volume else { continue };
@@ -150,7 +149,7 @@ impl Project {
     }
 
     fn override_path(&self) -> PathBuf {
-        self.guard_directory.join("compose.override.yaml")
+        Path::new(OVERRIDES).join(format!("{}.yaml", self.name))
     }
 
     /// The command `docker compose` for the guarded project.
@@ -163,6 +162,7 @@ impl Project {
     /// Blocks.
     pub fn install(&self) -> io::Result<()> {
         self.cgroup.create()?;
+        DirBuilder::new().recursive(true).mode(0o755).create(OVERRIDES)?;
         // Users of the group `docker` read it too. It has only paths.
         fs::write(self.override_path(), serde_json::to_vec_pretty(&self.override_file)?)?;
         fs::set_permissions(self.override_path(), fs::Permissions::from_mode(0o644))?;
@@ -176,8 +176,9 @@ impl Project {
 
     /// Removes what the guards of a project have left. The volumes on the mount keep their files. Blocks.
     pub fn uninstall(name: &str, user_file: &Path) -> io::Result<()> {
-        // It may be missing.
+        // They may be missing.
         let _ = override_link(user_file).map(fs::remove_file);
+        let _ = fs::remove_file(Path::new(OVERRIDES).join(format!("{name}.yaml")));
         let docker = |words: &[&str]| tool::output(tool::command("docker").args(words));
         let project = format!("--filter=label=com.docker.compose.project={name}");
         let guarded = format!("--filter=label={GUARDED_LABEL}");
@@ -251,10 +252,22 @@ impl Project {
     }
 
     /// Fails if the running containers were started with options that make them another project than this one.
-    pub async fn check_as_started(&self) -> Result<(), GuardError> {
+    pub async fn check_as_started(&self, layout: &Layout) -> Result<(), GuardError> {
         let directory = self.directories().next().unwrap_or(Path::new("/")).to_string_lossy();
         let all = containers::list(&self.docker, "project.working_dir", &directory).await?;
-        for one in all.iter().filter(|one| one.is_running() && one.serves(one.service())) {
+        // Stopped containers count only if they may be all that is left of the project.
+        let has_own = all.iter().any(|one| one.label("project") == self.name);
+        let counts = |one: &&Container| one.is_running() || !has_own;
+        for one in all.iter().filter(counts).filter(|one| one.serves(one.service())) {
+            let is_elsewhere = |moved: &&Moved| {
+                let source = one.source_at(&unescape(&moved.entry["target"]));
+                moved.service == one.service()
+                    && source.is_some_and(|source| match &moved.origin {
+                        Origin::Directory(path) => normalize(source.as_ref()) != *path,
+                        Origin::Volume(name) => source != name,
+                        Origin::Anonymous { .. } => false,
+                    })
+            };
             let (name, service) = (one.label("project"), one.service());
             let mut files = one.label("project.config_files").split(',').map(Path::new);
             let why = if name != self.name {
@@ -266,6 +279,11 @@ impl Project {
             } else if !self.images.contains_key(service) {
                 format!(
                     "with the service {service}; remove that container, or put its profile into COMPOSE_PROFILES in .env"
+                )
+            } else if let Some(moved) = layout.moved.iter().find(is_elsewhere) {
+                format!(
+                    "with other data than {}; put its variables into .env, and run docker compose up",
+                    moved.place.label
                 )
             } else {
                 continue;

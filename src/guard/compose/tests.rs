@@ -61,7 +61,7 @@ fn the_override_keeps_options_and_dollar_signs() {
     inner["read_only"] = true.into();
     let volumes = json!([bind("/project/a$$b", "/data"), inner, volume("cache", "/declared")]);
     let layout = plan(&model(json!({"volumes": volumes}), json!({"cache": {}})), &[], &[]).unwrap();
-    let file = layout.override_file(|place| Some(Path::new("/litefs/x").join(&place.directory)));
+    let file = layout.override_file(|place| Path::new("/litefs/x").join(&place.directory));
     let entries = &file["services"]["web"]["volumes"];
     assert_eq!(entries[0]["source"], "/litefs/x/project/a$$b");
     assert_eq!(entries[0]["bind"], json!({"create_host_path": false}));

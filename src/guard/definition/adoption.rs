@@ -17,6 +17,7 @@ use crate::payload::{Kind, Payload};
 use crate::places::Place;
 use crate::settings::{Settings, Workload};
 use crate::tool;
+use litefs_py_base::durable;
 use litefs_py_base::procfs::{pids, program_of};
 use litefs_py_base::report::size;
 
@@ -41,25 +42,34 @@ pub struct Adoption {
     settings: Settings,
     payload: Payload,
     pub places: Vec<(Place, Content)>,
+    /// The places of the last definition that the new one lacks.
+    pub dropped: Vec<PathBuf>,
     pub capture: Option<Capture>,
     was_running: bool,
 }
 
 impl Adoption {
-    /// Changes nothing. A place that is already on the mount is not copied, which `is_new` forbids.
+    /// Changes nothing. The places of the `last` definition are on the mount already, and any other must not be.
     pub async fn plan(
         settings: Settings,
-        is_new: bool,
+        last: Option<&Definition>,
         copies_images: bool,
     ) -> Result<Self, GuardError> {
         let (payload, data) = (Payload::resolve(&settings).await?, settings.data());
-        let (mut places, is_repeated) = (Vec::new(), data.join(MARKER).exists());
+        let (known, is_new) = (last.map_or(&[][..], |last| &last.places), last.is_none());
+        let begun_on = fs::read_to_string(data.join(MARKER)).ok().filter(|_| is_new);
+        if begun_on.as_ref().is_some_and(|node| *node != settings.node) {
+            Self::check_complete(&data)?;
+        }
+        let mut places = Vec::new();
         for place in &payload.places {
-            let is_there = !is_repeated && data.join(&place.directory).exists();
-            if is_there && is_new {
+            let is_there = known.iter().any(|known| place.directory.starts_with(known));
+            let path = data.join(&place.directory);
+            if !is_there && begun_on.is_none() && path.exists() {
                 return Err(GuardError::Input(format!(
-                    "{} already has data of this application; remove it, or choose another --data",
-                    data.display()
+                    "{} exists, and may be newer than {}; rename it if you want this machine's files",
+                    path.display(),
+                    place.label
                 )));
             }
             let content = match place.original.as_ref().filter(|path| path.exists()) {
@@ -72,7 +82,7 @@ impl Adoption {
         let (mut capture, mut was_running) = (None, false);
         if let (Some(project), Some(plan)) = (payload.project(), &payload.plan) {
             if is_new {
-                project.check_as_started().await?;
+                project.check_as_started(&plan.1).await?;
             }
             was_running = project.runs_unguarded().await?;
             capture =
@@ -82,7 +92,11 @@ impl Adoption {
         } else if let Some(to) = first_in_use(&settings.to).await.filter(|_| is_new) {
             return Err(GuardError::TargetInUse(to));
         }
-        let adoption = Self { settings, payload, places, capture, was_running };
+        let is_kept =
+            |known: &&PathBuf| payload.places.iter().any(|it| known.starts_with(&it.directory));
+        let dropped =
+            known.iter().filter(|known| !is_kept(known)).map(|it| data.join(it)).collect();
+        let adoption = Self { settings, payload, places, dropped, capture, was_running };
         adoption.check_room()?;
         Ok(adoption)
     }
@@ -120,8 +134,13 @@ impl Adoption {
         self.payload.plan.as_deref().map_or(&[], |(_, layout)| &layout.notes)
     }
 
-    /// Writes the definition to the mount, and returns its id. That has no effect until it is approved.
-    pub fn store(&self, store: &Store, mut definition: Definition) -> Result<String, GuardError> {
+    /// Writes the archives of a definition to the mount, and completes it.
+    pub fn complete(
+        &self,
+        store: &Store,
+        mut definition: Definition,
+    ) -> Result<Definition, GuardError> {
+        definition.places = self.places.iter().map(|(place, _)| place.directory.clone()).collect();
         let text = |path: &PathBuf| path.display().to_string();
         definition.options.insert("data".to_owned(), vec![text(&self.settings.data())]);
         if let Some(capture) = &self.capture {
@@ -130,7 +149,7 @@ impl Adoption {
             let originals = self.places.iter().filter_map(|(place, _)| place.original.as_ref());
             definition.options.insert("replicate".to_owned(), originals.map(text).collect());
         }
-        store.write(&definition)
+        Ok(definition)
     }
 
     /// `verb` is `start` or `stop`.
@@ -183,7 +202,8 @@ impl Adoption {
         self.check_unwritten()?;
         self.payload.create_directory(&data).map_err(failed("create", &data))?;
         if is_new && !self.places.is_empty() {
-            fs::write(data.join(MARKER), "").map_err(failed("write to", &data))?;
+            durable::write(&data.join(MARKER), self.settings.node.as_bytes())
+                .map_err(failed("write to", &data))?;
         }
         for (place, original) in self.copies() {
             // An update has no marker, so a place gets its name only when it is complete.
@@ -197,6 +217,17 @@ impl Adoption {
                 .map_err(failed("create", &target))?;
         }
         Ok(())
+    }
+
+    /// Fails if this directory has a copy that no approval has followed. The original may have run since.
+    pub fn check_complete(data: &Path) -> Result<(), GuardError> {
+        fs::read_to_string(data.join(MARKER)).map_or(Ok(()), |node| {
+            Err(GuardError::Input(format!(
+                "{} has an unfinished copy; repeat litefs-py app add on {}, or remove that directory",
+                data.display(),
+                node.escape_debug()
+            )))
+        })
     }
 
     /// Removes the marker, before the first start of the application on the mount.

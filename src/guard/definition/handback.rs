@@ -4,6 +4,8 @@ use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use serde_json::Value;
+
 use super::capture::ProjectCopy;
 use super::copying::{Progress, copy_directory};
 use super::{Definition, Installation, Store, failed, remove_tree};
@@ -39,6 +41,23 @@ pub fn shell_word(path: &Path) -> String {
     if is_plain { text.into_owned() } else { format!("'{}'", text.replace('\'', "'\\''")) }
 }
 
+/// Removes the binds from an override that the model has anyway, so that the user's own file stays in charge of them.
+fn keep_differences(file: &mut Value, model: &Value) {
+    for (name, service) in file["services"].as_object_mut().into_iter().flatten() {
+        let is_same = |entry: &Value| {
+            let mut own = items(&model["services"][name]["volumes"]);
+            own.any(|it| {
+                it["target"] == entry["target"]
+                    && bind_source(it).is_some()
+                    && bind_source(it) == bind_source(entry)
+            })
+        };
+        if let Some(entries) = service["volumes"].as_array_mut() {
+            entries.retain(|entry| !is_same(entry));
+        }
+    }
+}
+
 impl Handback {
     /// Changes nothing. `settings` are those of the application's guard on this machine.
     pub async fn plan(settings: Settings, directory: PathBuf) -> Result<Self, GuardError> {
@@ -63,7 +82,12 @@ impl Handback {
     /// The directories of the machine that get the present data, each with the new name of the old one.
     pub fn replaced(&self) -> Vec<(&Place, &PathBuf, PathBuf)> {
         let places = self.payload.places.iter().filter(|_| self.payload.project().is_none());
-        let old = |path: &Path| PathBuf::from(format!("{}{OLD_SUFFIX}", path.display()));
+        let old = |path: &Path| {
+            let first = format!("{}{OLD_SUFFIX}", path.display());
+            let later = (2..u32::MAX).map(|number| format!("{first}.{number}"));
+            let mut names = std::iter::once(first.clone()).chain(later).map(PathBuf::from);
+            names.find(|name| name.symlink_metadata().is_err()).unwrap_or_default()
+        };
         places.filter_map(|it| it.original.as_ref().map(|path| (it, path, old(path)))).collect()
     }
 
@@ -87,21 +111,15 @@ impl Handback {
             (Some(project), Some(plan)) => Some(self.copy_project(project, plan, store, progress)?),
             _ => self.copy_places(progress)?,
         };
+        fs::remove_file(directory.join(MARKER)).map_err(cannot_write)?;
         Ok(command)
-    }
-
-    /// The copy is complete, and the application will not run on the mount again.
-    pub fn finish(&self) -> Result<(), GuardError> {
-        fs::remove_file(self.directory.join(MARKER)).map_err(failed("write to", &self.directory))
     }
 
     fn copy_places(&self, progress: Progress<'_>) -> Result<Option<String>, GuardError> {
         copy_directory(&self.settings.data(), &self.directory, &self.settings.name, progress)?;
         for (place, original, old) in self.replaced() {
             let copy = self.directory.join(&place.directory);
-            if old.exists() {
-                remove_tree(original)?;
-            } else if original.exists() {
+            if original.exists() {
                 fs::rename(original, &old).map_err(failed("rename", original))?;
             }
             if copy.exists() {
@@ -127,14 +145,12 @@ impl Handback {
     ) -> Result<String, GuardError> {
         let directory = &self.directory;
         project.unpack(store, directory)?;
-        let elsewhere = |place: &Place| {
-            let is_own = place.directory.starts_with(PROJECT_DIRECTORY);
-            (!is_own).then(|| directory.join(VOLUMES_DIRECTORY).join(&place.directory))
+        let target_of = |place: &Place| match place.directory.strip_prefix(PROJECT_DIRECTORY) {
+            Ok(within) => directory.join(within).components().collect(),
+            Err(_) => directory.join(VOLUMES_DIRECTORY).join(&place.directory),
         };
         for place in &self.payload.places {
-            let within =
-                place.directory.strip_prefix(PROJECT_DIRECTORY).unwrap_or(&place.directory);
-            let target = elsewhere(place).unwrap_or_else(|| directory.join(within));
+            let target: PathBuf = target_of(place);
             let source = self.settings.data().join(&place.directory);
             fs::create_dir_all(&target).map_err(failed("create", &target))?;
             if source.exists() {
@@ -146,36 +162,44 @@ impl Handback {
             let _ =
                 tool::output(tool::command("docker").args(["tag", &image.reference, &image.name]));
         }
-        let mut volumes = layout.override_file(elsewhere);
+        // The user's file may name any path absolutely, or relative to the directory where it was.
+        let mut volumes = layout.override_file(target_of);
         volumes["name"] = project.name().into();
-        let first_home = project.files.first().and_then(|file| file.parent()).unwrap_or(directory);
+        let installed = Installation::new(&self.settings.name).project_directory();
         for (name, service) in model.services() {
-            let is_local =
-                |entry: &&_| bind_source(entry).is_some_and(|it| it.starts_with(first_home));
-            for entry in items(&service["volumes"]).filter(is_local) {
-                push(&mut volumes["services"][name]["volumes"], entry.clone());
+            for entry in items(&service["volumes"]) {
+                let Some(source) = bind_source(entry).filter(|it| layout.local.contains(it)) else {
+                    continue;
+                };
+                let source =
+                    source.strip_prefix(&installed).map_or(source.clone(), |it| directory.join(it));
+                let mut entry = entry.clone();
+                entry["source"] = escape(&source).into();
+                push(&mut volumes["services"][name]["volumes"], entry);
             }
         }
-        self.write_compose_files(project, first_home, &volumes)
+        self.write_compose_files(project, &installed, volumes)
     }
 
     fn write_compose_files(
         &self,
         project: &ProjectCopy,
-        first_home: &Path,
-        volumes: &serde_json::Value,
+        installed: &Path,
+        mut volumes: Value,
     ) -> Result<String, GuardError> {
         let directory = &self.directory;
         let write =
             |path: &Path, text: String| fs::write(path, text).map_err(failed("write", path));
+        let first_home = project.files.first().and_then(|file| file.parent()).unwrap_or(directory);
         let moved = |file: &PathBuf| directory.join(file.strip_prefix(first_home).unwrap_or(file));
         let mut files: Vec<_> = project.files.iter().map(moved).collect();
         let mut automatic = if let [only] = &files[..] { override_link(only) } else { None };
-        if tool::output(compose(&files).args(["config", "--quiet"])).is_err() {
+        if let Ok(printed) = tool::output(compose(&files).args(["config", "--format=json"])) {
+            keep_differences(&mut volumes, &serde_json::from_str(&printed).unwrap_or_default());
+        } else {
             // The user's files need others that the definition does not have.
-            let installed = Installation::new(&self.settings.name).project_directory();
             let text =
-                format!("{:#}", project.model).replace(&escape(&installed), &escape(directory));
+                format!("{:#}", project.model).replace(&escape(installed), &escape(directory));
             (files, automatic) = (vec![directory.join("compose.resolved.yaml")], None);
             write(&files[0], text)?;
         }

@@ -169,7 +169,7 @@ impl Installation {
         );
         let start = || {
             write_unit_file(&Path::new(UNITS).join(self.unit()), &text)?;
-            Unit(self.unit()).reload_if_changed()?;
+            Unit(self.unit()).load(&self.unit())?;
             systemctl(&["start", "--no-block", "--", &self.unit()]).map(drop)
         };
         start().map_err(GuardError::system("start the guard"))

@@ -14,7 +14,7 @@ mod store;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
@@ -42,13 +42,15 @@ pub struct Definition {
     /// The options of the guards. All that was derived on one machine is spelled out in them.
     pub options: Options,
     pub command: Vec<String>,
+    /// The replicated directories, relative to the application's directory.
+    pub places: Vec<PathBuf>,
     pub project: Option<ProjectCopy>,
 }
 
 impl Definition {
     pub fn new(node: &str, given: Options, command: Vec<String>) -> Self {
         let (node, options) = (node.to_owned(), given.clone());
-        Self { format: FORMAT, node, given, options, command, project: None }
+        Self { format: FORMAT, node, given, options, command, places: Vec::new(), project: None }
     }
 
     fn decode(bytes: &[u8]) -> io::Result<Self> {
@@ -85,7 +87,7 @@ mod tests {
     fn the_format_of_version_1_is_unchanged() {
         let stored = concat!(
             r#"{"format":1,"node":"n1","given":{"keep-running":[]},"options":{"data":["/litefs/a"]},"command":[],"#,
-            r#""project":{"files":["/a/compose.yaml"],"archive":"00","model":{"name":"a"},"#,
+            r#""places":["volumes/a"],"project":{"files":["/a/compose.yaml"],"archive":"00","model":{"name":"a"},"#,
             r#""images":[{"name":"a:1","reference":"a@sha256:0","archive":null}]}}"#
         );
         let definition = Definition::decode(stored.as_bytes()).unwrap();

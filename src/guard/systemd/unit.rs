@@ -17,7 +17,22 @@ use crate::tool;
 const PERMITS: &str = "/run/litefs-py-permits";
 const DROP_INS: &str = "/run/systemd/system";
 const LASTING_DROP_INS: &str = "/etc/systemd/system";
-const DROP_IN: &str = "litefs-py.conf";
+pub const DROP_IN: &str = "litefs-py.conf";
+
+/// A unit that one of these wants is the one to disable (`systemd.special(7)`).
+const BOOT_TARGETS: [&str; 11] = [
+    "sysinit.target",
+    "basic.target",
+    "multi-user.target",
+    "graphical.target",
+    "default.target",
+    "network.target",
+    "network-online.target",
+    "timers.target",
+    "sockets.target",
+    "paths.target",
+    "litefs-py.target",
+];
 
 /// Some properties of a unit (`org.freedesktop.systemd1(5)`).
 pub struct Properties(pub(super) BTreeMap<String, String>);
@@ -130,30 +145,35 @@ impl Unit {
 
     /// The unit that has to be disabled so that this one does not start at boot: itself, or a target that wants it.
     pub fn starter(&self, seen: &mut Vec<String>) -> io::Result<Option<Self>> {
-        let shown = self.show("WantedBy,RequiredBy")?;
-        let wanting = shown.get("WantedBy").split(' ').chain(shown.get("RequiredBy").split(' '));
-        for target in wanting.filter(|name| name.rsplit('.').next() == Some("target")) {
-            let of_boot = [
-                "multi-user",
-                "graphical",
-                "default",
-                "basic",
-                "timers",
-                "sockets",
-                "paths",
-                "litefs-py",
-            ];
-            if of_boot.iter().any(|name| target == format!("{name}.target")) {
+        for target in self.wanting()?.into_iter().filter(Self::is_target) {
+            // A service pulls in a target such as network-online.target.
+            if BOOT_TARGETS.contains(&target.0.as_str())
+                || !target.wanting()?.iter().all(Self::is_target)
+            {
                 return Ok(Some(self.clone()));
             }
-            if !seen.iter().any(|name| name == target) {
-                seen.push(target.to_owned());
-                if let Some(starter) = Self(target.to_owned()).starter(seen)? {
+            if !seen.contains(&target.0) {
+                seen.push(target.0.clone());
+                if let Some(starter) = target.starter(seen)? {
                     return Ok(Some(starter));
                 }
             }
         }
         Ok(None)
+    }
+
+    fn is_target(&self) -> bool {
+        self.0.rsplit('.').next() == Some("target")
+    }
+
+    fn wanting(&self) -> io::Result<Vec<Self>> {
+        let shown = self.show("WantedBy,RequiredBy")?;
+        Ok(shown
+            .0
+            .values()
+            .flat_map(|all| all.split_whitespace())
+            .map(|it| Self(it.to_owned()))
+            .collect())
     }
 
     /// It takes effect at the next reload of systemd. A lasting drop-in survives a reboot.
@@ -184,10 +204,14 @@ impl Unit {
         write_unit_file(&path, &text)
     }
 
-    /// A reload takes seconds on a slow machine, and each application would ask for one at boot.
-    pub fn reload_if_changed(&self) -> io::Result<()> {
-        let shown = self.show("NeedDaemonReload,LoadState")?;
-        if shown.get("NeedDaemonReload") == "no" && shown.get("LoadState") == "loaded" {
+    /// Reloads systemd unless it has the present version of a file of this unit. A reload takes seconds on a slow
+    /// machine, and each application would ask for one at boot. `NeedDaemonReload` misses a new drop-in.
+    pub fn load(&self, file_name: &str) -> io::Result<()> {
+        let shown = self.show("NeedDaemonReload,FragmentPath,DropInPaths")?;
+        let mut files = shown.get("DropInPaths").split(' ').chain([shown.get("FragmentPath")]);
+        if shown.get("NeedDaemonReload") == "no"
+            && files.any(|it| Path::new(it).ends_with(file_name))
+        {
             return Ok(());
         }
         systemctl(&["daemon-reload"]).map(drop)

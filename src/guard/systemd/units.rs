@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::directories::{state_directories, working_directory};
-use super::unit::{Properties, Unit, systemctl};
+use super::unit::{DROP_IN, Properties, Unit, systemctl};
 use crate::cgroup;
 use crate::health::Condition;
 use crate::places::HOST_DIRECTORY;
@@ -59,7 +59,7 @@ impl Units {
 
     pub fn install(&self, application: &str, is_lasting: bool) -> io::Result<()> {
         self.all().try_for_each(|unit| unit.install_drop_in(application, is_lasting))?;
-        self.all().try_for_each(Unit::reload_if_changed)
+        self.all().try_for_each(|unit| unit.load(DROP_IN))
     }
 
     /// Removes the drop-ins. It first disables the units, which would otherwise start at boot with old data.
