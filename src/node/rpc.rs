@@ -164,7 +164,7 @@ mod tests {
             [&METHODS[..], &Membership::METHODS, &[WriteCall::NUMBER, <LitefsCall>::NUMBER]]
                 .concat();
         all.sort_unstable();
-        assert_eq!(all, (64..=74).chain(80..=88).chain([90]).collect::<Vec<u8>>());
+        assert_eq!(all, (64..=74).chain(80..=91).collect::<Vec<u8>>());
     }
 
     #[test]

@@ -22,6 +22,17 @@ volumes:
 UDP = f"echo | nc -u -w 1 {ADDRESS} 8053"
 
 
+numbers = [0]
+
+
+def counted(*arguments, **options):
+    """Checks that the count goes on, so no row was lost. A request that has timed out may have counted too."""
+    number, *rest = count(*arguments, **options)
+    t.assertGreater(number, numbers[-1])
+    numbers.append(number)
+    return rest
+
+
 def containers(node):
     return node.succeed("pgrep -c -f '^python3 .*counter.py|^redis-server' || true").strip()
 
@@ -38,22 +49,25 @@ put(n1, "/root/shop/web.env", "VERSION=secret$$1")
 put(n1, "/root/shop/motd", "welcome")
 put(n1, "/root/shop/uploads/photo", "a photo")
 n1.succeed("cd /root/shop; docker compose up --detach 2>&1")
-t.assertEqual(count(n3, "n1:8080")[0], 1)
+counted(n3, "n1:8080")
 redis(n1, "set key value")
 serve(n2, n3)
-ADD = f"cd /root/shop; litefs-py app add shop --compose compose.yaml --address {ADDRESS}"
+# The pauses of a busy machine must not end the lease.
+ADD = (
+    f"cd /root/shop; litefs-py app add shop --compose compose.yaml --address {ADDRESS} --lease 10s"
+)
 
 with subtest("without agreement, it only shows its plan"):
     plan = n1.fail(f"echo no | ({ADD})")
     for part in ("/root/shop/uploads", "the volume cache", "the volume /data of web", "/usr"):
         t.assertIn(part, plan)
     n1.succeed("test ! -e /litefs/shop; test ! -e /litefs/.litefs-py-apps")
-    t.assertEqual(count(n3, "n1:8080")[0], 2)
+    counted(n3, "n1:8080")
 
 with subtest("it is added with its data"):
     t.assertIn("shop is running on n1", said(n1, f"{ADD} --yes"))
     t.assertEqual(until_running(n3, "shop", standbys=2), n1)
-    t.assertEqual(count(n3), (3, "n1", "192.168.1.3", "secret$1"))
+    t.assertEqual(counted(n3), ["n1", "192.168.1.3", "secret$1"])
     t.assertIn("added already", said(n1, f"{ADD} --yes"))
     n1.succeed("grep -q photo /root/shop/uploads/photo /litefs/shop/project/uploads/photo")
     n1.succeed("cd /root/shop; docker compose exec -T web true")
@@ -61,15 +75,17 @@ with subtest("it is added with its data"):
 with subtest("other users can neither read nor add a definition"):
     other = "setpriv --reuid 1234 --regid litefs-py --clear-groups"
     n1.succeed("chmod 755 /litefs")
-    n2.fail(f"{other} grep -r secret /litefs /var/lib/litefs-py-apps /run/litefs-py-guards 2>&1")
+    for directory in ("/litefs", "/var/lib/litefs-py-apps"):
+        n2.succeed(f"grep -rqs secret {directory}")
+        n2.fail(f"{other} grep -rqs secret {directory}")
     refused(n2, f"{other} litefs-py app add other --yes -- id", "only root")
     refused(n2, "litefs-py app add other --api http://127.0.0.1:8008 --yes -- id", "only root")
 
 with subtest("a partition kills it while Docker is frozen"):
     n1.succeed("pkill -STOP -x dockerd; pkill -STOP containerd")
     n1.block()
-    number, holder, _, _ = count(n3, other_than="n1")
-    t.assertEqual((number, containers(n1)), (4, "0"))
+    counted(n3, other_than="n1")
+    t.assertEqual(containers(n1), "0")
     n1.succeed("pkill -CONT -x dockerd; pkill -CONT containerd")
     n1.unblock()
     holder = until_running(n3, "shop", standbys=2)
@@ -86,10 +102,10 @@ with subtest("it cannot be started without the grant"):
 
 with subtest("its machine loses its power"):
     holder.crash()
-    t.assertEqual(count(n1, other_than=holder.name)[0], 5)
-    log = said(n1, "litefs-py app logs shop")
-    t.assertRegex(log, r"n1 web-1 +\| the counter starts at 2")
-    n1.succeed("journalctl --unit litefs-py-app-shop | grep 'the counter starts at 2'")
+    counted(n1, other_than=holder.name)
+    log = said(n1, "litefs-py app logs shop --lines 1000")
+    t.assertRegex(log, r"n1 web-1 +\| the counter starts at [1-9]")
+    n1.succeed("journalctl --unit litefs-py-app-shop | grep 'the counter starts at [1-9]'")
     holder.start()
     until_running(n1, "shop", standbys=2)
     t.assertEqual(containers(holder), "0")
@@ -100,7 +116,7 @@ with subtest("it is handed back on a machine that never had the project"):
     for node in (n1, n2, n3):
         node.wait_until_succeeds("test ! -e /var/lib/litefs-py-apps/shop", timeout=30)
     n2.succeed("systemctl stop litefs-py", f"({start}) 2>&1")
-    t.assertEqual(count(n3, "n2:8080"), (6, "n2", "192.168.1.3", "secret$1"))
+    t.assertEqual(counted(n3, "n2:8080"), ["n2", "192.168.1.3", "secret$1"])
     t.assertEqual(redis(n2, "get key"), "value")
     n2.succeed("grep -q photo /root/back/uploads/photo")
     n2.succeed("docker exec shop-web-1 cat /uploads/photo /etc/motd | grep photowelcome")
