@@ -13,10 +13,12 @@ from pathlib import Path
 from harness.applications import Rover, Writer
 from harness.processes import (
     LONG,
+    count_threads,
     mounts_below,
     processes_of,
     unmount_below,
     wait_for,
+    wait_until,
 )
 
 
@@ -61,6 +63,8 @@ class Cluster:
         os.kill(node.pid, how)
         node.killed, node.paused = True, False
         wait_for(lambda: not node.is_alive(), 30, f"the end of {node}")
+        # The last thread releases the data directory. One that waits for a hung disk never ends.
+        wait_until(lambda: count_threads(node.pid) <= 1, 5)
 
     def pause(self, node):
         os.kill(node.pid, signal.SIGSTOP)

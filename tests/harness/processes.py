@@ -102,6 +102,14 @@ def is_alive(pid):
         return False
 
 
+def count_threads(pid):
+    """The main thread is a zombie as soon as it has ended, while the others may still be ending."""
+    try:
+        return len(os.listdir(f"/proc/{pid}/task"))
+    except (FileNotFoundError, ProcessLookupError):
+        return 0
+
+
 def children(pid):
     lists = Path(f"/proc/{pid}/task").glob("*/children")
     return [int(child) for path in lists for child in path.read_text().split()]
