@@ -105,7 +105,8 @@ def is_alive(pid):
 def count_threads(pid):
     """The main thread is a zombie as soon as it has ended, while the others may still be ending."""
     try:
-        return len(os.listdir(f"/proc/{pid}/task"))
+        # A listing of /proc/PID/task can end early while threads exit. This is `num_threads` of proc_pid_stat(5).
+        return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[17])
     except (FileNotFoundError, ProcessLookupError):
         return 0
 
