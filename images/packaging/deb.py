@@ -32,7 +32,10 @@ SCRIPTS = ["postinst", "prerm", "postrm"]
 UNITS = [
     "litefs-py.service",
     "litefs-py-apps.service",
+    "litefs-py-seed.path",
+    "litefs-py-seed.service",
     "litefs-py-stop.service",
+    "litefs-py-upgrade.service",
     "litefs-py.target",
 ]
 COMPLETIONS = {
