@@ -2,13 +2,17 @@
 `nixos-install` that records its arguments. Only Nix can test what NixOS does with the disk."""
 
 import os
+import shutil
 import subprocess
+from contextlib import contextmanager
 
 import pytest
 from conftest import ROOT, need
 
 INSTALL = ROOT / "images" / "install"
 KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIExample operator\n"
+SEED = "the seed\n"
+SECURE_BOOT = "firmware/efi/efivars/SecureBoot-8be4df61-93ca-11d2-aa0d-00e098032b8c"
 INSTALLED = """#!/bin/sh
 echo "$@" > "$TOLD"
 findmnt -rno TARGET,LABEL --target "$2" >> "$TOLD"
@@ -42,22 +46,58 @@ def partitions(disk):
     return {" ".join(one.stdout.split()): path for one, path in zip(found, paths, strict=True)}
 
 
-@pytest.fixture
-def disk(tmp_path):
-    """A sparse disk of 1 GiB."""
+@contextmanager
+def loop_device(file, size):
     need("losetup", "sfdisk", "mkfs.vfat", "mkfs.ext4", "wipefs", root=True)
-    file = tmp_path / "disk"
     file.touch()
-    os.truncate(file, 1 << 30)
+    os.truncate(file, size)
     made = subprocess.run(
         ["losetup", "--find", "--show", "--partscan", file], capture_output=True, text=True
     )
     if made.returncode:
         pytest.skip(f"no loop device: {made.stderr.strip()}")
     name = made.stdout.strip()
-    yield name
-    subprocess.run(["partx", "--delete", name], stderr=subprocess.DEVNULL)
-    subprocess.run(["losetup", "--detach", name], check=True)
+    try:
+        yield name
+    finally:
+        subprocess.run(["partx", "--delete", name], stderr=subprocess.DEVNULL)
+        subprocess.run(["losetup", "--detach", name], check=True)
+        file.unlink()
+
+
+@contextmanager
+def installed(disk, tmp_path):
+    """The root file system that the installer has made."""
+    at = tmp_path / "mounted"
+    at.mkdir()
+    subprocess.run(["mount", partitions(disk)["nixos ext4"], at], check=True)
+    try:
+        yield at
+    finally:
+        subprocess.run(["umount", at], check=True)
+
+
+def is_blank(disk):
+    return subprocess.run(["blkid", "-p", disk], capture_output=True).returncode == 2
+
+
+@pytest.fixture
+def disk(tmp_path):
+    """The smallest disk that the installer accepts. It is sparse."""
+    with loop_device(tmp_path / "disk", 6 << 30) as name:
+        yield name
+
+
+@pytest.fixture
+def medium(tmp_path):
+    """A medium with a seed, where the installer looks for one."""
+    files = tmp_path / "files"
+    files.mkdir()
+    (files / "litefs-py.seed").write_text(SEED)
+    with loop_device(tmp_path / "stick", 8 << 20) as name:
+        subprocess.run(["mkfs.ext4", "-q", "-L", "CIDATA", "-d", files, name], check=True)
+        (tmp_path / "CIDATA").symlink_to(name)
+        yield name
 
 
 @pytest.fixture
@@ -69,11 +109,18 @@ def install(tmp_path):
         (programs / name).write_text(text)
         (programs / name).chmod(0o755)
     (tmp_path / "key").write_text(KEY)
+    (tmp_path / SECURE_BOOT).parent.mkdir(parents=True)
+    (tmp_path / SECURE_BOOT).write_bytes(b"\6\0\0\0\0")
+    (tmp_path / "firmware/efi/fw_platform_size").write_text("64\n")
+    (tmp_path / "scratch").mkdir()
     environment = {
         **os.environ,
         "PATH": f"{programs}:{os.environ['PATH']}:/usr/sbin:/sbin",
         "SYSTEM": "/nix/store/appliance",
         "TOLD": str(tmp_path / "told"),
+        "LITEFS_PY_INSTALL_FIRMWARE": str(tmp_path / "firmware"),
+        "LITEFS_PY_INSTALL_MEDIUM": str(tmp_path / "CIDATA"),
+        "TMPDIR": str(tmp_path / "scratch"),
     }
 
     def run(*arguments, typed=""):
@@ -87,7 +134,8 @@ def install(tmp_path):
             cwd=tmp_path,
         )
 
-    return run
+    yield run
+    assert list((tmp_path / "scratch").iterdir()) == [], "a mount or a secret is left"
 
 
 def test_a_disk_becomes_a_node(install, disk, tmp_path):
@@ -100,16 +148,79 @@ def test_a_disk_becomes_a_node(install, disk, tmp_path):
     assert root.endswith(" nixos") and boot.endswith("/boot ESP")
     made = partitions(disk)
     assert list(made) == ["ESP vfat" if reads_vfat() else "ESP ext4", "nixos ext4"]
-    at = tmp_path / "mounted"
-    at.mkdir()
-    root = made["nixos ext4"]
-    subprocess.run(["mount", root, at], check=True)
-    try:
+    with installed(disk, tmp_path) as at:
         keys, first = at / "root/.ssh/authorized_keys", at / "etc/litefs-py/first-boot"
         assert (keys.read_text(), first.read_text()) == (KEY, "CLUSTER=app\n")
         assert [path.stat().st_mode & 0o777 for path in (keys, first)] == [0o600, 0o600]
-    finally:
-        subprocess.run(["umount", at], check=True)
+        assert not (at / "etc/litefs-py/seed").exists()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "files"),
+    [
+        ([], {"seed": SEED}),
+        (["--seed", "other"], {"seed": "another " + SEED}),
+        (["--first-boot", "other", "--key", "key"], {"first-boot": "another " + SEED}),
+    ],
+)
+def test_the_medium_gives_the_seed_unless_an_argument_names_a_file(
+    install, disk, medium, tmp_path, arguments, files
+):
+    (tmp_path / "other").write_text("another " + SEED)
+    done = install(disk, *arguments, "--yes")
+    assert done.returncode == 0, done.stderr
+    with installed(disk, tmp_path) as at:
+        found = list((at / "etc/litefs-py").iterdir())
+        assert {path.name: path.read_text() for path in found} == files
+        assert found[0].stat().st_mode & 0o777 == 0o600
+
+
+def test_a_medium_without_a_seed_does_not_replace_the_key(install, disk, medium):
+    subprocess.run(["mkfs.ext4", "-qF", "-L", "CIDATA", medium], check=True)
+    done = install(disk, "--yes")
+    assert done.returncode == 1 and "nobody could log in" in done.stderr
+    assert is_blank(disk)
+
+
+@pytest.mark.parametrize("is_partition", [False, True])
+def test_a_seed_is_never_erased(install, disk, is_partition):
+    holder = disk
+    if is_partition:
+        subprocess.run(["sfdisk", "-q", disk], input=b"size=8MiB\n", check=True)
+        subprocess.run(["partx", "--update", disk], check=True)
+        holder = f"{disk}p1"
+    subprocess.run(["mkfs.vfat", "-I", "-n", "CIDATA", holder], check=True, capture_output=True)
+    done = install(disk, "--key", "key", "--yes")
+    assert done.returncode == 1 and f"{holder} has the label CIDATA" in done.stderr
+    assert b"CIDATA" in subprocess.run(["blkid", "-p", holder], capture_output=True).stdout
+
+
+@pytest.mark.parametrize(
+    ("path", "content", "said"),
+    [
+        ("firmware/efi", None, "has booted by BIOS"),
+        ("firmware/efi/fw_platform_size", b"32\n", "32-bit UEFI"),
+        (SECURE_BOOT, b"\6\0\0\0\1", "Secure Boot is on"),
+    ],
+)
+def test_the_firmware_is_checked_before_the_disk_is_erased(
+    install, disk, tmp_path, path, content, said
+):
+    if content:
+        (tmp_path / path).write_bytes(content)
+    else:
+        shutil.rmtree(tmp_path / path)
+    done = install(disk, "--key", "key", "--yes")
+    assert done.returncode == 1 and said in done.stderr
+    assert is_blank(disk)
+    assert "will be lost" in install(disk, "--key", "key", "--any-firmware").stdout
+
+
+def test_a_small_disk_is_refused(install, tmp_path):
+    with loop_device(tmp_path / "small", 1 << 30) as disk:
+        done = install(disk, "--key", "key", "--yes")
+        assert done.returncode == 1 and "has 1024 MiB" in done.stderr
+        assert is_blank(disk)
 
 
 def test_the_installer_asks_before_it_erases_a_disk(install, disk):
@@ -141,6 +252,7 @@ def test_a_disk_in_use_is_left_alone(install, disk, tmp_path):
         (["/dev/none"], "is no block device"),
         (["--key"], "wants a file"),
         (["--key", "none"], "cannot be read"),
+        (["--seed", "."], "cannot be read as a file"),
         (["--force"], "there is no --force"),
     ],
 )
