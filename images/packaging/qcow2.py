@@ -20,7 +20,7 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from common import BUILT, ROOT, architecture, made_whole, named, newest, time_of_the_source
+from common import BUILT, LEVEL, ROOT, architecture, made_whole, named, newest, time_of_the_source
 
 FILES = ROOT / "images" / "debian"
 # NixOS machines have these programs too (images/appliance.nix).
@@ -30,13 +30,30 @@ KEPT = ROOT / "target" / "qcow2"
 SUITES = {"12": "bookworm", "13": "trixie"}
 SHIPPED = "13"
 INCLUDED = [
-    "systemd", "systemd-sysv", "systemd-resolved", "systemd-timesyncd", "dbus", "udev", "kmod", "initramfs-tools",
-    "linux-image-cloud-amd64", "cloud-init", "cloud-guest-utils", "fdisk", "e2fsprogs", "openssh-server", "sudo",
-    "nftables", "iproute2", "ca-certificates", "curl", "sqlite3", "less", "nano",
+    "systemd", "systemd-sysv", "systemd-resolved", "systemd-timesyncd", "dbus", "udev", "kmod", "initramfs-tools", "zstd",
+    "cloud-init", "cloud-guest-utils", "fdisk", "e2fsprogs", "openssh-server", "sudo", "nftables", "iproute2",
+    "iputils-ping", "netbase", "tzdata", "ca-certificates", "curl", "sqlite3", "less", "nano",
 ]  # fmt: skip
+# The cloud kernel has no drivers for USB or for physical network cards. The firmware is that of wired cards.
+HARDWARE = [
+    "linux-image-amd64", "firmware-realtek", "firmware-bnx2", "firmware-bnx2x", "firmware-intel-misc",
+    "firmware-misc-nonfree", "intel-microcode", "amd64-microcode",
+]  # fmt: skip
+DOCKER = ["docker.io", "docker-cli", "docker-compose", "docker-buildx", "apparmor", "xz-utils"]
+# The image of Debian 12 only runs in QEMU, for the sake of its kernel. Its package systemd includes systemd-repart.
+PACKAGES = {
+    "12": [*INCLUDED, "linux-image-cloud-amd64"],
+    "13": [*INCLUDED, "systemd-repart", *HARDWARE, *DOCKER],
+}
+# The image is made from these sources, and keeps them for `apt upgrade`.
+SOURCES = [
+    "deb http://deb.debian.org/debian {suite} main non-free-firmware",
+    "deb http://deb.debian.org/debian {suite}-updates main non-free-firmware",
+    "deb http://deb.debian.org/debian-security {suite}-security main non-free-firmware",
+]
 ENABLED = [
     "systemd-networkd.service", "systemd-resolved.service", "nftables.service", "litefs-py-first-boot.service",
-    "litefs-py-console.timer",
+    "litefs-py-console.timer", "litefs-py-apps.service",
 ]  # fmt: skip
 # These files identify a machine, so the image lacks them. Each is created at the first boot.
 IDENTITY = [
@@ -56,8 +73,9 @@ LABEL = "litefs-py"
 
 SECTOR = 512
 MIB = 1 << 20
-# The first partition is GRUB's for BIOS, the second is for UEFI, and the last grows with the disk.
-BIOS, ESP, FILE_SYSTEM, SIZE = 1 * MIB, 2 * MIB, 18 * MIB, 2048 * MIB
+# The first partition is GRUB's for BIOS, the second is for UEFI, and the last grows with the disk. The whole fits a
+# medium that is sold as 8 GB.
+BIOS, ESP, FILE_SYSTEM, SIZE = 1 * MIB, 2 * MIB, 18 * MIB, 7168 * MIB
 MODULES = [
     "part_gpt",
     "ext2",
@@ -93,9 +111,11 @@ def quiet(*command, **options):
     return done.stdout
 
 
-def debian(suite):
+def debian(release):
     """Creates a Debian with everything except the package."""
-    kind = hashlib.sha256(f"{suite} {INCLUDED}".encode()).hexdigest()[:12]
+    suite, packages = SUITES[release], PACKAGES[release]
+    sources = [line.format(suite=suite) for line in SOURCES]
+    kind = hashlib.sha256(f"{sources} {packages}".encode()).hexdigest()[:12]
     folder = KEPT / f"{suite}-{kind}"
     if not folder.exists():
         KEPT.mkdir(parents=True, exist_ok=True)
@@ -103,16 +123,16 @@ def debian(suite):
         new = folder.with_suffix(".new")
         shutil.rmtree(new, ignore_errors=True)
         quiet(
-            "mmdebstrap", "--variant=minbase", "--components=main", f"--include={','.join(INCLUDED)}",
-            "--aptopt=APT::Install-Recommends false", suite, new,
+            "mmdebstrap", "--variant=minbase", f"--include={','.join(packages)}",
+            "--aptopt=APT::Install-Recommends false", suite, new, *sources,
         )  # fmt: skip
         new.rename(folder)
     return folder
 
 
-def fill(tree, package, suite):
+def fill(tree, package, release):
     """Adds the package and our files, and removes everything that identifies one machine."""
-    run("cp", "-a", f"{debian(suite)}/.", tree)
+    run("cp", "-a", f"{debian(release)}/.", tree)
     inside = tree / "root" / package.name
     shutil.copyfile(package, inside)
     environment = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "DEBIAN_FRONTEND": "noninteractive"}
@@ -139,8 +159,9 @@ def fill(tree, package, suite):
     for pattern in IDENTITY + UNUSED:
         for path in tree.glob(pattern):
             shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink()
-    # systemd fills it in at the first boot, and recognises the first boot by it.
-    (tree / "etc/machine-id").write_text("uninitialized\n")
+    # systemd fills an empty file in. Unlike a missing one, it does not make systemd ask questions on the console, or apply
+    # the presets, which enable nearly every unit (machine-id(5), "First Boot Semantics").
+    (tree / "etc/machine-id").write_text("")
 
 
 def grub(platform, name, folder, *modules):
@@ -197,17 +218,16 @@ def put(source, disk, at):
 
 
 def make_disk(tree, folder, seconds):
-    disk, root = folder / "disk", folder / "root"
-    for image, size in ((disk, SIZE), (root, SIZE - MIB - FILE_SYSTEM)):
-        image.touch()
-        os.truncate(image, size)
+    disk = folder / "disk"
+    disk.touch()
+    os.truncate(disk, SIZE)
     # What GRUB 2.06 cannot read is left out.
     quiet(
-        "mkfs.ext4", "-q", "-L", LABEL, "-m", "1", "-O", "^metadata_csum_seed,^orphan_file", "-d", tree, root,
+        "mkfs.ext4", "-q", "-L", LABEL, "-m", "1", "-O", "^metadata_csum_seed,^orphan_file", "-d", tree,
+        "-E", f"offset={FILE_SYSTEM}", disk, f"{(SIZE - MIB - FILE_SYSTEM) // MIB}M",
         env={**os.environ, "SOURCE_DATE_EPOCH": str(seconds)},
     )  # fmt: skip
     partitions(disk)
-    put(root, disk, FILE_SYSTEM)
     put(esp(folder), disk, ESP)
     record, core = bios(folder)
     with open(disk, "r+b") as file:
@@ -229,9 +249,11 @@ def make(package, release=SHIPPED):
         folder = Path(name)
         tree = folder / "tree"
         tree.mkdir()
-        fill(tree, package, SUITES[release])
+        fill(tree, package, release)
         disk = make_disk(tree, folder, time_of_the_source())
-        quiet("qemu-img", "convert", "-c", "-O", "qcow2", disk, part)
+        # QEMU has only one level of compression.
+        compress = ["-c"] if LEVEL > 1 else []
+        quiet("qemu-img", "convert", *compress, "-O", "qcow2", disk, part)
     return image
 
 

@@ -45,7 +45,7 @@ with subtest("it has become a machine of its own, and as large as its disk"):
     t.assertEqual(n3.succeed("hostname").strip(), "n3")
     n3.succeed("grep -Eqx '[0-9a-f]{32}' /etc/machine-id", "ls /etc/ssh/ssh_host_ed25519_key")
     t.assertEqual(
-        int(n3.succeed("df --output=size -BM / | tail -n 1").strip(" \n\tM")) > 3500, True
+        int(n3.succeed("df --output=size -BM / | tail -n 1").strip(" \n\tM")) > 9000, True
     )
     n3.wait_until_succeeds("cloud-init status | grep -E 'done|error'", timeout=900)
     t.assertEqual(n3.succeed("systemctl --failed --no-legend").strip(), "")

@@ -1,5 +1,7 @@
 """One machine of QEMU: the same to a scenario as a container (nspawn/container.py). eth0 is the way in, by SSH;
-eth1 the network between the machines. Cloud-init finds who it is on a second disk (NoCloud)."""
+eth1 the network between the machines. Cloud-init finds who it is on a second disk (NoCloud).
+
+After `build`, it resembles a physical machine instead. It has one card, and gets nothing but the seed that is inserted."""
 
 import os
 import shlex
@@ -11,15 +13,25 @@ from nspawn import network
 from nspawn.container import Container
 from nspawn.place import CGROUPS, remove_tree
 
-# The image has 2 GiB: it grows at the first boot.
-DISK = "4G"
-MEMORY = "1024"
+# The image has 7 GiB: it grows at the first boot.
+DISK = "10G"
+MEMORY = "2048"
 # Emulation works everywhere, while nested KVM often only seems to.
 ACCELERATOR = "kvm" if os.environ.get("LITEFS_PY_TEST_KVM") == "1" else "tcg"
 # Debian's ovmf. Without it a machine starts by its BIOS.
 UEFI = "/usr/share/ovmf/OVMF.fd"
 # The time allowed for the SSH connection of a command, in addition to the command itself.
 WAY_IN = 30
+# QEMU's devices for each kind of system disk.
+DISKS = {
+    "virtio": "virtio-blk-pci",
+    "sata": "ide-hd,bus=ide.0",
+    "nvme": "nvme,serial=1",
+    "usb": "usb-storage",
+}
+SEED_DRIVES = {"cd": "ide-cd,bus=ide.1", "usb": "usb-storage,removable=on"}
+# The address from which SSH reaches a guest with only one card.
+OWN_ADDRESS = "192.168.1.254/24"
 
 
 def missing(image):
@@ -64,11 +76,39 @@ class Guest:
         # The content of /etc/litefs-py/first-boot. With None, the file does not exist.
         self.first_boot = None
         self.firmware = []
+        # The kind of the system disk and the model of the card, after `build`.
+        self.hardware = None
+        # The file and the kind of drive, after `insert`.
+        self.seed = None
+        self.host = "127.0.0.1"
         self.process, self.init = None, None
 
     def by_uefi(self):
         """Boots by UEFI from the next start on."""
         self.firmware = ["-bios", UEFI]
+
+    def build(self, disk: str, card: str, key: Path) -> None:
+        """Gives it this hardware from the next start on. `key` is the private SSH key that goes with its seed."""
+        self.hardware, self.key = (disk, card), key
+        self.host, self.port = self.cable.address, 22
+        network.ip("address", "replace", OWN_ADDRESS, "dev", network.BRIDGE)
+
+    def insert(self, seed: Path, drive: str) -> None:
+        """Inserts a seed. Only a USB stick can be plugged into a running guest."""
+        self.seed = (seed, drive)
+        if self.is_up():
+            backend, device = self.seed_drive()
+            self.monitor(f"drive_add 0 {backend}")
+            self.monitor(f"device_add {device}")
+
+    def remove_seed(self) -> None:
+        """It has no seed from the next start on."""
+        self.seed = None
+
+    def seed_drive(self) -> tuple[str, str]:
+        file, drive = self.seed
+        backend = f"file={file},if=none,id=seed,format=raw,readonly=on"
+        return backend, f"{SEED_DRIVES[drive]},drive=seed"
 
     def user_data(self):
         key = self.key.with_suffix(".pub").read_text().strip()
@@ -108,9 +148,30 @@ ethernets:
             quiet("mcopy", "-i", seed, self.folder / name, f"::{name}")
         return seed
 
-    def start(self):
-        seed = self.write_seed()
+    def cloud_devices(self) -> list[str]:
         way_in = f"user,id=in,restrict=on,hostfwd=tcp:127.0.0.1:{self.port}-:22"
+        return [
+            "-device", f"{DISKS['virtio']},drive=system,bootindex=0",
+            "-drive", f"file={self.write_seed()},if=virtio,format=raw,readonly=on",
+            "-netdev", way_in, "-device", f"virtio-net-pci,netdev=in,mac={self.mac(0)}",
+            "-device", f"virtio-net-pci,netdev=cable,mac={self.mac(1)}",
+            "-device", "virtio-rng-pci",
+        ]  # fmt: skip
+
+    def physical_devices(self) -> list[str]:
+        disk, card = self.hardware
+        devices = [
+            "-device", "qemu-xhci",
+            "-device", f"{DISKS[disk]},drive=system,bootindex=0",
+            "-device", f"{card},netdev=cable,mac={self.mac(1)},romfile=",
+        ]  # fmt: skip
+        if self.seed:
+            backend, device = self.seed_drive()
+            devices += ["-drive", backend, "-device", device]
+        return devices
+
+    def start(self):
+        devices = self.physical_devices() if self.hardware else self.cloud_devices()
         cable = f"tap,id=cable,ifname={self.cable.outer},script=no,downscript=no"
         self.process = subprocess.Popen(
             [
@@ -118,11 +179,7 @@ ethernets:
                 "-accel", ACCELERATOR, "-cpu", "max", "-m", MEMORY, *self.firmware,
                 "-display", "none", "-monitor", f"unix:{self.folder / 'monitor'},server,nowait",
                 "-chardev", f"file,id=console,path={self.log.name},append=on", "-serial", "chardev:console",
-                "-drive", f"file={self.disk},if=virtio,format=qcow2",
-                "-drive", f"file={seed},if=virtio,format=raw,readonly=on",
-                "-netdev", way_in, "-device", f"virtio-net-pci,netdev=in,mac={self.mac(0)}",
-                "-netdev", cable, "-device", f"virtio-net-pci,netdev=cable,mac={self.mac(1)}",
-                "-device", "virtio-rng-pci",
+                "-drive", f"file={self.disk},if=none,id=system,format=qcow2", "-netdev", cable, *devices,
             ],
             stdin=subprocess.DEVNULL,
             stdout=self.log,
@@ -146,7 +203,7 @@ ethernets:
             [
                 "ssh", "-F", "none", "-i", str(self.key), "-p", str(self.port), "-o", "BatchMode=yes",
                 "-o", "StrictHostKeyChecking=no", "-o", "UserKnownHostsFile=/dev/null", "-o", "LogLevel=ERROR",
-                "-o", f"ConnectTimeout={WAY_IN}", "root@127.0.0.1", f"bash -c {shlex.quote(command)}",
+                "-o", f"ConnectTimeout={WAY_IN}", f"root@{self.host}", f"bash -c {shlex.quote(command)}",
             ],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
