@@ -1,16 +1,19 @@
-"""Puts the `litefs-py` program into the wheel, and the Rust sources into the sdist.
+"""Puts the programs `litefs-py` and LiteFS into the wheel, and the Rust sources into the sdist.
 
     LITEFS_PY_BINARY=/path/to/litefs-py uv build --wheel     a program that was built elsewhere
-    LITEFS_PY_LITEFS=/path/to/litefs                         LiteFS's too, kept off PATH
     LITEFS_PY_BINARY=none                                    without: clients, settings and adapters only
     LITEFS_PY_PROFILE=release                                cargo's profile, in place of `dist`
+    LITEFS_PY_LITEFS=/path/to/litefs                         a LiteFS that was built elsewhere, or `none`
+    LITEFS_PY_LITEFS_LICENSES=/path                          the file or directory with its licences
 
 Without the first cargo builds it, of the sources around (in the repository) or within (in the sdist). Editable
-installs have none: there LITEFS_PY, or PATH, says where it is. See docs/decisions/wheel-by-hatch-hook.md.
+installs have none: there LITEFS_PY, or PATH, says where it is. Go builds LiteFS (build_litefs.py), and without Go
+the wheel lacks it. See docs/decisions/wheel-by-hatch-hook.md.
 """
 
 from __future__ import annotations
 
+import importlib.util
 import os
 import platform
 import re
@@ -22,6 +25,13 @@ from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
+# hatchling does not put this directory on the import path.
+_spec = importlib.util.spec_from_file_location(
+    "build_litefs", Path(__file__).with_name("build_litefs.py")
+)
+build_litefs = importlib.util.module_from_spec(_spec)
+_spec.loader.exec_module(build_litefs)
+
 SOURCES = (
     "src",
     "Cargo.toml",
@@ -32,8 +42,8 @@ SOURCES = (
 )
 # Cargo reads every member of the workspace, also those that the program does not use.
 OTHER_MEMBERS = ("tests/fuzz", "tests/model", "tests/record")
-# The architectures by their ELF machine numbers.
-MACHINES = {62: "x86_64", 183: "aarch64"}
+# Below the prefix of the installation. The program looks there, and a `litefs` in bin/ could replace the user's own.
+LITEFS = "lib/litefs-py/litefs"
 
 
 class CustomBuildHook(BuildHookInterface):
@@ -62,9 +72,14 @@ class CustomBuildHook(BuildHookInterface):
         program = Path(named) if named else self._built()
         build_data["shared_scripts"][str(program)] = "litefs-py"
         build_data["pure_python"] = False
-        build_data["tag"] = f"py3-none-{tag(program)}"
-        if litefs := os.environ.get("LITEFS_PY_LITEFS"):
-            build_data["force_include"][litefs] = "litefs_py/bin/litefs"
+        programs = [program]
+        if litefs := build_litefs.bundled(machine_of(program)):
+            programs.append(litefs.program)
+            build_data["shared_data"][str(litefs.program)] = LITEFS
+            if litefs.licenses:
+                name = "LiteFS-licenses" if litefs.licenses.is_dir() else build_litefs.LICENSES
+                build_data["extra_metadata"][str(litefs.licenses)] = name
+        build_data["tag"] = f"py3-none-{tag(*programs)}"
 
     def _built(self) -> Path:
         root = Path(self.root)
@@ -90,17 +105,21 @@ class CustomBuildHook(BuildHookInterface):
         return target / ("debug" if profile == "dev" else profile) / "litefs-py"
 
 
-def tag(program: Path) -> str:
-    """Returns the platform tag. A static program runs on any Linux, and a dynamic one needs a matching glibc."""
-    head = program.read_bytes()
-    if head[:4] != b"\x7fELF":
-        raise RuntimeError(f"{program} is no program for Linux")
-    machine = MACHINES.get(int.from_bytes(head[18:20], "little"))
+def machine_of(program: Path) -> str:
+    """Returns the architecture of a program."""
+    machine = build_litefs.machine_of(program)
     if machine is None:
-        raise RuntimeError(f"{program} is for a machine that there are no wheels for")
-    if not is_dynamic(head):
+        raise RuntimeError(f"{program} is no program for Linux on x86_64 or aarch64")
+    return machine
+
+
+def tag(*programs: Path) -> str:
+    """Returns the platform tag. A static program runs on any Linux, and a dynamic one needs a matching glibc."""
+    machine = machine_of(programs[0])
+    dynamic = b"".join(filter(is_dynamic, (program.read_bytes() for program in programs)))
+    if not dynamic:
         return f"manylinux_2_17_{machine}.manylinux2014_{machine}.musllinux_1_1_{machine}"
-    versions = [(int(a), int(b)) for a, b in re.findall(rb"GLIBC_(\d+)\.(\d+)", head)]
+    versions = [(int(a), int(b)) for a, b in re.findall(rb"GLIBC_(\d+)\.(\d+)", dynamic)]
     return "manylinux_{}_{}_{}".format(*max(versions), machine) if versions else f"linux_{machine}"
 
 

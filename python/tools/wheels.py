@@ -2,7 +2,8 @@
 
 The program in litefs-py's is static where that can be built (musl), and its wheel then runs on every Linux of that
 machine; else it is an ordinary one, and the wheel says which glibc it wants. For another machine there is only the
-static one: by Zig as the C compiler and linker, from PyPI (`tests/scripts/setup.sh aarch64`).
+static one: by Zig as the C compiler and linker, from PyPI (`tests/scripts/setup.sh aarch64`). The wheel also has
+LiteFS, if Go can build it (litefs-py/build_litefs.py).
 
     .venv/bin/python tools/wheels.py [--arch aarch64] [--profile dist] [--program FILE] [--into FOLDER]
 """

@@ -14,7 +14,7 @@
 #     nextest  cargo-nextest in target/tools
 #     web     nginx and Chromium, for the page and the examples of python/
 #     go      Go and its LTX module, for the test that exchanges LTX files with it
-#     litefs  LiteFS in target/tools, built by Go, for the tests of that engine
+#     litefs  LiteFS in target/tools, built by Go, for the packages and the tests of that engine
 #     s3      MinIO in target/tools/minio, for the tests of the backup; needs micromamba
 #     static  the target of static programs, and a C compiler for it
 #     aarch64  the same for that machine, by Zig of PyPI in target/tools/zig
@@ -44,7 +44,6 @@ ZIGBUILD=0.24.1
 PJDFSTEST=0.2.2
 FSX=0.3.2
 GITEA=1.25.5
-LITEFS=0.5.14
 
 say() { printf 'setup: %s\n' "$*"; }
 fail() {
@@ -237,12 +236,13 @@ setup_go() {
     fi
 }
 
+# The tests run the same LiteFS as the packages contain.
 setup_litefs() {
-    [[ -x target/tools/bin/litefs && $(cat target/tools/.litefs 2>/dev/null) == "$LITEFS" ]] && return
+    local built
     command -v go >/dev/null || optional golang-go
-    say "building LiteFS $LITEFS into target/tools"
-    if CGO_ENABLED=0 GOBIN=$PWD/target/tools/bin go install "github.com/superfly/litefs/cmd/litefs@v$LITEFS"; then
-        echo "$LITEFS" >target/tools/.litefs
+    if built=$(python3 python/litefs-py/build_litefs.py); then
+        mkdir -p target/tools/bin
+        [[ $built -ef target/tools/bin/litefs ]] || ln -f "$built" target/tools/bin/litefs
     else
         say "missing: LiteFS. Install Go 1.21 or later, or put litefs on PATH."
     fi
@@ -313,7 +313,7 @@ setup_aarch64() {
     if ! python3 -m venv target/tools/zig ||
         ! target/tools/zig/bin/python -m pip install --quiet --disable-pip-version-check \
             "ziglang==$ZIG" "cargo-zigbuild==$ZIGBUILD"; then
-        say "no Zig: no wheel for aarch64"
+        say "no Zig: no program for aarch64"
     fi
 }
 

@@ -29,7 +29,8 @@ def main():
             "-d",
             WHEELS,
         ]
-        environment = {**os.environ, "LITEFS_PY_BINARY": program}
+        # The machines have LiteFS from the Debian package.
+        environment = {**os.environ, "LITEFS_PY_BINARY": program, "LITEFS_PY_LITEFS": "none"}
         subprocess.run(build, cwd=ROOT / "python" / package, check=True, env=environment)
     install = [
         ROOT / ".venv/bin/python",

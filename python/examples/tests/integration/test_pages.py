@@ -219,7 +219,8 @@ def checkout(tmp_path_factory):
     folder = tmp_path_factory.mktemp("checkout")
     tool = REPOSITORY / "python/tools/wheels.py"
     command = [sys.executable, tool, "--program", "/bin/true", "--into", folder / "python/dist"]
-    subprocess.run(command, check=True, capture_output=True)
+    environment = {**os.environ, "LITEFS_PY_LITEFS": "none"}
+    subprocess.run(command, check=True, capture_output=True, env=environment)
     for package in (REPOSITORY / "python").glob("litefs-*"):
         (folder / "python" / package.name).symlink_to(package)
     (folder / "bin").mkdir()
@@ -233,6 +234,7 @@ def installed(checkout, command, into):
         **os.environ,
         "PATH": f"{Path(sys.executable).parent}:{checkout}/bin:{os.environ['PATH']}",
         "REPOSITORY": f"file://{REPOSITORY}",
+        "LITEFS_PY_LITEFS": "none",
         "PIP_TARGET": str(into),
         "PIP_NO_DEPS": "1",
         # The build has what it needs in this environment.

@@ -42,7 +42,12 @@ def test_the_sdist_has_the_rust_sources(unpacked):
         pytest.skip("no git here to tell what belongs to it")
     for name in filter(None, listed.stdout.split("\0")):
         assert (unpacked / "rust" / name).read_bytes() == (REPOSITORY / name).read_bytes(), name
-    for name in ("hatch_build.py", "src/litefs_py/__init__.py", "rust/rust-toolchain.toml"):
+    for name in (
+        "hatch_build.py",
+        "build_litefs.py",
+        "src/litefs_py/__init__.py",
+        "rust/rust-toolchain.toml",
+    ):
         assert (unpacked / name).exists()
 
 

@@ -2,15 +2,19 @@
 
 import os
 import shutil
+import sqlite3
 import subprocess
 import sys
 import venv
 import zipfile
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
 from litefs_py import find_program
 from litefs_py.testing import why_not
+
+from harness import wait_for
 
 PACKAGE = Path(__file__).parents[2]
 MANY = "py3-none-manylinux_2_17_{0}.manylinux2014_{0}.musllinux_1_1_{0}.whl"
@@ -79,6 +83,7 @@ def test_the_wheel(wheel, program, fresh, tmp_path):
     names = zipfile.ZipFile(wheel).namelist()
     assert any(name.endswith(".data/scripts/litefs-py") for name in names)
     assert "litefs_py/py.typed" in names
+    assert any(name.endswith("/LiteFS-licenses.txt") for name in names)
     assert wheel.name.endswith(MANY.format(HERE)) is not wants_libraries(program)
     assert "linux_" in wheel.name
     installed = fresh / "bin/litefs-py"
@@ -95,6 +100,29 @@ def test_the_wheel(wheel, program, fresh, tmp_path):
         timeout=180,
     )
     assert done.stdout.strip() == "3", done.stdout + done.stderr
+    runs_litefs(fresh, tmp_path)
+
+
+def runs_litefs(fresh, folder):
+    """The installed program finds the wheel's LiteFS by itself."""
+    tools, mount = folder / "tools", folder / "dev/n1/mount"
+    tools.mkdir()
+    (tools / "fusermount3").symlink_to(shutil.which("fusermount3"))
+    command = [fresh / "bin/litefs-py", "dev", "--dir", folder / "dev", "--engine", "litefs"]
+    with subprocess.Popen([*command, "--nodes", "1"], env={"PATH": str(tools)}) as dev:
+        try:
+            wait_for(lambda: dev.poll() is not None or takes_a_write(mount), 60, "LiteFS")
+            assert dev.poll() is None
+            assert os.access(fresh / "lib/litefs-py/litefs", os.X_OK)
+        finally:
+            dev.terminate()
+
+
+def takes_a_write(mount):
+    with suppress(sqlite3.Error), closing(sqlite3.connect(mount / "app.db")) as connection:
+        connection.execute("CREATE TABLE IF NOT EXISTS t(a)")
+        return (mount / "app.db-pos").exists()
+    return False
 
 
 def wants_libraries(program):

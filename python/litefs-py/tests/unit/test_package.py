@@ -52,16 +52,18 @@ def test_without_a_program_it_says_what_to_do(monkeypatch, tmp_path):
         main()
 
 
-def test_litefs_is_found_in_the_wheel_or_on_path(monkeypatch, tmp_path):
+def test_litefs_is_found_in_the_wheel_on_path_or_in_the_package(monkeypatch, tmp_path):
     monkeypatch.delenv("LITEFS_PY_TEST_LITEFS", raising=False)
     monkeypatch.setenv("PATH", str(tmp_path / "path"))
-    monkeypatch.setattr(binary, "__file__", str(tmp_path / "litefs_py/adapters/binary.py"))
+    monkeypatch.setattr(binary, "_folders", lambda: [tmp_path / "venv/bin"])
+    (tmp_path / "path").mkdir()
+    (tmp_path / "path/litefs-py").touch(0o755)
     with pytest.raises(BinaryNotFound, match="there is no LiteFS"):
         binary.find_litefs()
-    for folder in ("path", "litefs_py/bin"):
+    for folder in ("lib/litefs-py", "path", "venv/lib/litefs-py"):
         program = tmp_path / folder / "litefs"
-        program.parent.mkdir(parents=True)
+        program.parent.mkdir(parents=True, exist_ok=True)
         program.write_text("#!/bin/sh\n")
         program.chmod(0o755)
-        # The LiteFS in the wheel takes precedence.
+        # Each place takes precedence over those before it.
         assert binary.find_litefs() == program

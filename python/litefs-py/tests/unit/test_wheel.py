@@ -1,8 +1,9 @@
-"""The platform tag of the wheel for a given program."""
+"""The platform tag of the wheel for a given program, and the LiteFS that the wheel gets."""
 
 import importlib.util
 import struct
 import sys
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -44,6 +45,66 @@ def test_a_file_that_is_not_a_program_is_refused(tmp_path, program):
     (tmp_path / "p").write_bytes(program)
     with pytest.raises(RuntimeError):
         hook.tag(tmp_path / "p")
+
+
+def test_a_dynamic_litefs_narrows_the_tag(tmp_path):
+    (tmp_path / "p").write_bytes(elf(62, [1], b"GLIBC_2.40\0"))
+    (tmp_path / "litefs").write_bytes(elf(62, [3], b"GLIBC_2.34\0"))
+    assert hook.tag(tmp_path / "p", tmp_path / "litefs") == "manylinux_2_34_x86_64"
+
+
+@pytest.fixture
+def build(tmp_path, monkeypatch):
+    """Builds a wheel on a machine without Go, and returns its files. The arguments are variables of the environment."""
+    from hatchling.builders.wheel import WheelBuilder
+
+    # A copy has no LiteFS from an earlier build.
+    package = tmp_path / "python/litefs-py"
+    (package / "src/litefs_py").mkdir(parents=True)
+    for name in ("pyproject.toml", "README.md", "LICENSE", "hatch_build.py", "build_litefs.py"):
+        (package / name).write_bytes((Path(__file__).parents[2] / name).read_bytes())
+    (tmp_path / "program").write_bytes(elf(183, [1]))
+    monkeypatch.setenv("LITEFS_PY_BINARY", str(tmp_path / "program"))
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.delenv("LITEFS_PY_LITEFS", raising=False)
+    monkeypatch.delenv("LITEFS_PY_LITEFS_LICENSES", raising=False)
+
+    def built(**variables):
+        for name, value in variables.items():
+            monkeypatch.setenv(name, str(value))
+        (wheel,) = WheelBuilder(str(package)).build(versions=["standard"])
+        with zipfile.ZipFile(wheel) as archive:
+            return {name.partition("/")[2]: archive.read(name) for name in archive.namelist()}
+
+    return built
+
+
+def test_without_go_the_wheel_is_built_and_says_what_it_lacks(build, capsys):
+    files = build()
+    assert "scripts/litefs-py" in files
+    assert "data/lib/litefs-py/litefs" not in files
+    said = capsys.readouterr().err
+    assert "LiteFS is left out" in said
+    assert "there is no Go" in said
+
+
+@pytest.mark.parametrize(
+    ("named", "within"),
+    [("texts/LICENSE", "LiteFS-licenses.txt"), ("texts", "LiteFS-licenses/LICENSE")],
+)
+def test_the_wheel_takes_a_ready_litefs_and_its_licences(build, tmp_path, named, within):
+    (tmp_path / "litefs").write_bytes(elf(183, [1], b"LiteFS"))
+    (tmp_path / "texts").mkdir()
+    (tmp_path / "texts/LICENSE").write_text("Apache")
+    files = build(LITEFS_PY_LITEFS=tmp_path / "litefs", LITEFS_PY_LITEFS_LICENSES=tmp_path / named)
+    assert files["data/lib/litefs-py/litefs"].endswith(b"LiteFS")
+    assert files[f"extra_metadata/{within}"] == b"Apache"
+
+
+def test_a_litefs_for_another_architecture_is_refused(build, tmp_path):
+    (tmp_path / "litefs").write_bytes(elf(62, [1]))
+    with pytest.raises(SystemExit, match="no program for aarch64"):
+        build(LITEFS_PY_LITEFS=tmp_path / "litefs")
 
 
 def test_this_interpreter_is_detected_as_dynamic():

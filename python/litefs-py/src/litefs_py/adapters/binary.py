@@ -16,6 +16,8 @@ NAME = "litefs-py"
 VARIABLE = "LITEFS_PY"
 # This variable names the LiteFS program, for tests of that engine.
 LITEFS_VARIABLE = "LITEFS_PY_TEST_LITEFS"
+# Where the wheel and the Debian package put LiteFS, below the prefix that has the program in bin/.
+BUNDLED_LITEFS = "lib/litefs-py/litefs"
 
 
 def find_program() -> Path:
@@ -41,7 +43,7 @@ def find_program() -> Path:
 
 
 def find_litefs() -> Path:
-    """Returns the LiteFS program that the variable names, or else the one in the wheel or on PATH."""
+    """Returns the LiteFS program that the variable names, or else the wheel's, the one on PATH or the package's."""
     named = os.environ.get(LITEFS_VARIABLE)
     if named:
         if not _is_program(Path(named)):
@@ -49,11 +51,15 @@ def find_litefs() -> Path:
                 f"{LITEFS_VARIABLE} names {named}, which is not an executable file"
             )
         return Path(named)
-    within = Path(__file__).resolve().parents[1] / "bin" / "litefs"
-    found = str(within) if _is_program(within) else shutil.which("litefs")
+    places = [folder.parent / BUNDLED_LITEFS for folder in _folders()]
+    if on_path := shutil.which("litefs"):
+        places.append(Path(on_path))
+    if program := shutil.which(NAME):
+        places.append(Path(program).resolve().parent.parent / BUNDLED_LITEFS)
+    found = next(filter(_is_program, places), None)
     if found is None:
         raise BinaryNotFound(f"there is no LiteFS: set {LITEFS_VARIABLE}, or put litefs on PATH")
-    return Path(found)
+    return found
 
 
 def _folders() -> list[Path]:

@@ -102,7 +102,7 @@ class Cluster:
     ) -> None:
         """`settings` overrides each node's configuration, for example `{"write": {"commit_timeout": "1s"}}`.
 
-        `engine="litefs"` uses the LiteFS that `LITEFS_PY_TEST_LITEFS` names, or the one on PATH.
+        `engine="litefs"` uses the LiteFS that `LITEFS_PY_TEST_LITEFS` names, or the wheel's, or the one on PATH.
         """
         self.folder, self.engine = Path(folder).resolve(), engine
         self.count, self.settings, self.timeout = nodes, settings, timeout
