@@ -1,11 +1,14 @@
-"""The inputs of every package: the static program, its version, and one timestamp for all files."""
+"""The inputs of every package: the static program, LiteFS, the version, and one timestamp for all files."""
 
+import importlib.util
 import os
 import re
+import shutil
 import subprocess
 import tomllib
 from contextlib import contextmanager
 from pathlib import Path
+from types import ModuleType
 
 ROOT = Path(__file__).resolve().parents[2]
 # The output directory. Tests use another one for their packages, which have a quickly built program.
@@ -16,22 +19,67 @@ LEVEL = int(os.environ.get("LITEFS_PY_PACKED", "9"))
 
 # Maps Rust's name of an architecture to that of Debian and the OCI.
 ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
+HOST = os.uname().machine
+# The architecture that the packages are for.
+MACHINE = os.environ.get("LITEFS_PY_ARCH") or HOST
+
+
+def script(path: str) -> ModuleType:
+    """Imports a script of the repository, without making its neighbours importable."""
+    spec = importlib.util.spec_from_file_location(Path(path).stem, ROOT / path)
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+build_litefs = script("python/litefs-py/build_litefs.py")
 
 
 def architecture():
-    return ARCHITECTURES[os.uname().machine]
+    if MACHINE not in ARCHITECTURES:
+        raise SystemExit(f"there are packages for {' and '.join(ARCHITECTURES)}, not for {MACHINE}")
+    return ARCHITECTURES[MACHINE]
+
+
+def emulator(machine: str) -> list[str]:
+    """Returns the words to put before a program for an architecture, so that it runs here."""
+    if machine == HOST:
+        return []
+    found = shutil.which(f"qemu-{machine}-static") or shutil.which(f"qemu-{machine}")
+    if found is None:
+        raise SystemExit(f"there is no qemu-{machine}-static: install Debian's qemu-user-static")
+    return [found]
 
 
 def static_program():
     """Returns the program that `make static` builds, or the one that LITEFS_PY_STATIC names."""
-    built = ROOT / "target" / f"{os.uname().machine}-unknown-linux-musl" / "dist" / "litefs-py"
+    built = ROOT / "target" / f"{MACHINE}-unknown-linux-musl" / "dist" / "litefs-py"
     program = Path(os.environ.get("LITEFS_PY_STATIC", built))
+    check_static(program, MACHINE)
+    return program
+
+
+def check_static(program: Path, machine: str) -> None:
     if not program.is_file():
         raise SystemExit(f"there is no {program}: make static")
+    if build_litefs.machine_of(program) != machine:
+        raise SystemExit(f"{program} is no program for {machine}")
     needed = dynamic_libraries(program)
     if needed:
         raise SystemExit(f"{program} is not static: it needs {', '.join(needed)}")
-    return program
+
+
+def litefs_files(place: str) -> dict[str, tuple[bytes, int]]:
+    """Returns the content and the mode of LiteFS at that path, and of its licences. Without Go there are no files."""
+    litefs = build_litefs.bundled(MACHINE)
+    if litefs is None:
+        return {}
+    check_static(litefs.program, MACHINE)
+    files = {place: (litefs.program.read_bytes(), 0o755)}
+    if litefs.licenses:
+        text = build_litefs.license_text(litefs.licenses)
+        files[f"usr/share/doc/litefs-py/{build_litefs.LICENSES}"] = (text, 0o644)
+    return files
 
 
 def dynamic_libraries(program):

@@ -3,8 +3,9 @@
 
     images/packaging/deb.py [--version 0.3.0] [--revision 1]     wants dpkg-deb, readelf
     LITEFS_PY_STATIC=/path images/packaging/deb.py               of another program than `make static` builds
+    LITEFS_PY_ARCH=aarch64 images/packaging/deb.py               for another architecture; wants qemu-user
 
-Standard library only.
+It contains LiteFS, unless python/litefs-py/build_litefs.py cannot build it. Standard library only.
 """
 
 import argparse
@@ -18,8 +19,11 @@ from pathlib import Path
 from common import (
     BUILT,
     LEVEL,
+    MACHINE,
     ROOT,
     architecture,
+    emulator,
+    litefs_files,
     made_whole,
     named,
     static_program,
@@ -45,6 +49,8 @@ COMPLETIONS = {
 }
 # The administrator may edit these files, and an upgrade keeps the edits.
 CONFFILES = {"etc/default/litefs-py": HERE / "deb" / "default"}
+# The lowest level is for tests, and gzip is several times as fast as xz there.
+COMPRESSION = ["-Zxz" if LEVEL > 1 else "-Zgzip", f"-z{LEVEL}"]
 
 
 def install(source, root, path, mode=0o644):
@@ -60,16 +66,25 @@ def compressed(data, root, path):
     target.write_bytes(gzip.compress(data, mtime=0))
 
 
-def write_manual(program, root):
+def write_litefs(root: Path) -> None:
+    """It stays off PATH, so that it does not get in the way of another LiteFS."""
+    for path, (data, mode) in litefs_files("usr/lib/litefs-py/litefs").items():
+        target = root / path
+        target.parent.mkdir(parents=True, exist_ok=True)
+        target.write_bytes(data)
+        target.chmod(mode)
+
+
+def write_manual(command, root):
     with tempfile.TemporaryDirectory() as folder:
-        subprocess.run([program, "man", folder], check=True, stdout=subprocess.DEVNULL)
+        subprocess.run([*command, "man", folder], check=True, stdout=subprocess.DEVNULL)
         for page in sorted(Path(folder).iterdir()):
             compressed(page.read_bytes(), root, f"usr/share/man/man1/{page.name}.gz")
 
 
-def write_completions(program, root):
+def write_completions(command, root):
     for shell, path in COMPLETIONS.items():
-        text = subprocess.run([program, "completions", shell], check=True, capture_output=True)
+        text = subprocess.run([*command, "completions", shell], check=True, capture_output=True)
         target = root / path
         target.parent.mkdir(parents=True, exist_ok=True)
         target.write_bytes(text.stdout)
@@ -108,10 +123,13 @@ def fill(root, full_version):
     install(HERE / "exec.conf", root, "usr/share/litefs-py/exec.conf")
     for path, source in CONFFILES.items():
         install(source, root, path)
-    library = [program, "native", "--to", root / "usr/lib/litefs-py/native.so"]
+    # Only the program itself has the native library for its architecture.
+    command = [*emulator(MACHINE), program]
+    library = [*command, "native", "--to", root / "usr/lib/litefs-py/native.so"]
     subprocess.run(library, check=True, stdout=subprocess.DEVNULL, umask=0o022)
-    write_manual(program, root)
-    write_completions(program, root)
+    write_manual(command, root)
+    write_completions(command, root)
+    write_litefs(root)
     write_documents(root, full_version)
     write_control(root, full_version)
 
@@ -134,7 +152,7 @@ def make(upstream, revision):
         fill(root, full_version)
         settle(root, seconds)
         subprocess.run(
-            ["dpkg-deb", "--root-owner-group", "-Zxz", f"-z{LEVEL}", "--build", root, part],
+            ["dpkg-deb", "--root-owner-group", *COMPRESSION, "--build", root, part],
             check=True,
             stdout=subprocess.DEVNULL,
             env={**os.environ, "SOURCE_DATE_EPOCH": str(seconds)},

@@ -4,7 +4,8 @@
 An OCI image layout in a tar (github.com/opencontainers/image-spec, image-layout.md), for `podman load` and
 `skopeo copy oci-archive:…`; with the manifest.json beside it that `docker load` reads, as `docker save` writes both.
 One layer, with the program, the folders that it uses, and the CA certificates for HTTPS: Mozilla's, or the PEM file that
-LITEFS_PY_CA_BUNDLE names. No container daemon and no Nix; standard library only.
+LITEFS_PY_CA_BUNDLE names. With Go, it also has LiteFS and a fusermount3 for it. LITEFS_PY_ARCH names another architecture.
+No container daemon and no Nix; standard library only.
 """
 
 import gzip
@@ -12,14 +13,19 @@ import hashlib
 import io
 import json
 import os
+import sys
 import tarfile
+import tempfile
 from datetime import UTC, datetime
 from pathlib import Path
 
 from common import (
     BUILT,
     LEVEL,
+    MACHINE,
     architecture,
+    build_litefs,
+    litefs_files,
     made_whole,
     named,
     static_program,
@@ -59,15 +65,37 @@ def certificates():
     return bundle
 
 
-def layer(program, seconds):
-    """The root file system, as a tar."""
+def fusermount(machine: str) -> bytes:
+    """Builds the program through which LiteFS mounts."""
+    with tempfile.TemporaryDirectory() as folder:
+        program = Path(folder) / "fusermount3"
+        build_litefs.go_build(machine, Path(__file__).with_name("fusermount"), ".", program)
+        return program.read_bytes()
+
+
+def engine_files() -> dict[str, tuple[bytes, int]]:
+    """Returns the content and the mode of each file that `engine: litefs` needs."""
+    files = litefs_files("usr/bin/litefs")
+    if files:
+        try:
+            files["usr/bin/fusermount3"] = (fusermount(MACHINE), 0o755)
+        except build_litefs.BuildError as error:
+            warning = f"warning: fusermount3 is left out, so LiteFS cannot mount: {error}"
+            print(warning, file=sys.stderr)
+    return files
+
+
+def layer(program, seconds, engine=()):
+    """The root file system, as a tar. `engine` has the files of LiteFS."""
+    files = {name: (text.encode(), 0o644) for name, text in DESCRIBED["files"].items()}
+    files[DESCRIBED["certificates"]] = (certificates(), 0o644)
+    files[DESCRIBED["program"]] = (program.read_bytes(), 0o755)
+    files.update(engine)
+    parents = {str(parent): "755" for name in files for parent in Path(name).parents[:-1]}
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w", format=tarfile.USTAR_FORMAT) as tar:
-        for name, mode in DESCRIBED["folders"].items():
+        for name, mode in sorted((parents | DESCRIBED["folders"]).items()):
             tar.addfile(entry(name, tarfile.DIRTYPE, int(mode, 8), seconds))
-        files = {name: (text.encode(), 0o644) for name, text in DESCRIBED["files"].items()}
-        files[DESCRIBED["certificates"]] = (certificates(), 0o644)
-        files[DESCRIBED["program"]] = (program.read_bytes(), 0o755)
         for name, (data, mode) in files.items():
             info = entry(name, tarfile.REGTYPE, mode, seconds, len(data))
             tar.addfile(info, io.BytesIO(data))
@@ -127,7 +155,7 @@ def blob(described):
 def make():
     seconds = time_of_the_source()
     created = datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-    files = layer(static_program(), seconds)
+    files = layer(static_program(), seconds, engine_files())
     diff_id = f"sha256:{hashlib.sha256(files).hexdigest()}"
     layout = Layout()
     manifest = {

@@ -1,6 +1,7 @@
 """The Debian package has the right content, and is reproducible. vm-tests/debian/package_life.py tests it on a
 machine."""
 
+import os
 import subprocess
 import sys
 
@@ -16,10 +17,14 @@ FILES = {
     "/usr/bin/litefs-py": "-rwxr-xr-x",
     "/usr/lib/systemd/system/litefs-py.service": "-rw-r--r--",
     "/usr/lib/systemd/system/litefs-py-apps.service": "-rw-r--r--",
+    "/usr/lib/systemd/system/litefs-py-seed.path": "-rw-r--r--",
+    "/usr/lib/systemd/system/litefs-py-seed.service": "-rw-r--r--",
     "/usr/lib/systemd/system/litefs-py-stop.service": "-rw-r--r--",
+    "/usr/lib/systemd/system/litefs-py-upgrade.service": "-rw-r--r--",
     "/usr/lib/systemd/system/litefs-py.target": "-rw-r--r--",
     "/usr/lib/systemd/system-preset/80-litefs-py.preset": "-rw-r--r--",
     "/usr/lib/sysusers.d/litefs-py.conf": "-rw-r--r--",
+    "/usr/lib/litefs-py/litefs": "-rwxr-xr-x",
     "/usr/lib/litefs-py/native.so": "-rw-r--r--",
     "/usr/share/litefs-py/exec.conf": "-rw-r--r--",
     "/usr/share/bash-completion/completions/litefs-py": "-rw-r--r--",
@@ -54,7 +59,13 @@ def test_the_package_has_the_expected_files(package, measured):
     assert {owner for _, owner in found.values()} == {"root/root"}
     for page in ("litefs-py.1.gz", "litefs-py-node.1.gz", "litefs-py-unmount.1.gz"):
         assert f"/usr/share/man/man1/{page}" in found
-    for page in ("copyright", "changelog.gz", "README.md", "docs/operations.md"):
+    for page in (
+        "copyright",
+        "changelog.gz",
+        "LiteFS-licenses.txt",
+        "README.md",
+        "docs/operations.md",
+    ):
         assert f"/usr/share/doc/litefs-py/{page}" in found
     measured(f"Debian package: {package.stat().st_size / 1e6:.1f} MB")
 
@@ -72,6 +83,8 @@ def test_the_package_has_the_expected_control_fields(package):
     # The program is static, so it needs nothing that changes between Debian releases. Backups and webhooks over
     # HTTPS need the certificates.
     assert depends == "ca-certificates, passwd"
+    # LiteFS mounts through fusermount3.
+    assert "fuse3" in run("dpkg-deb", "--field", package, "Recommends").stdout
     told = run("dpkg-deb", "--info", package, "conffiles")
     assert told.stdout == "/etc/default/litefs-py\n"
 
@@ -90,6 +103,15 @@ def test_the_package_has_the_units_from_the_repository(package, tmp_path):
 def test_the_same_source_makes_the_same_package(package):
     before = package.read_bytes()
     assert make().read_bytes() == before
+
+
+def test_a_program_for_another_architecture_is_refused(static_program):
+    import common
+
+    (other,) = set(common.ARCHITECTURES) - {common.HOST}
+    environment = {**os.environ, "LITEFS_PY_STATIC": str(static_program), "LITEFS_PY_ARCH": other}
+    done = run(*MAKE, check=False, env=environment)
+    assert done.returncode == 1 and f"is no program for {other}" in done.stderr
 
 
 def test_a_dynamically_linked_program_is_refused(tmp_path):

@@ -161,6 +161,7 @@ class ByUnshare(Ran):
                 f"mount -t proc proc {self.root}/proc",
                 f"mount -t tmpfs tmpfs {self.root}/dev",
                 f"mknod -m 666 {self.root}/dev/fuse c 10 229",
+                f"mknod -m 666 {self.root}/dev/null c 1 3",
                 f'exec chroot {self.root} "$@"',
             ]
         )
@@ -219,6 +220,28 @@ def test_a_container_serves_stops_and_starts_again(ran):
         # crun gives it no CAP_LINUX_IMMUTABLE, so a read-only file system stays there.
         assert "fuse" not in run("findmnt", "-no", "FSTYPE", ran.mount, check=False).stdout
         assert run("mkdir", ran.mount / "stray", check=False).returncode
+
+
+def test_a_container_runs_litefs(ran):
+    """It mounts through the image's own fusermount3, also after the container was killed."""
+    config = set_up(ran).etc / "config.yml"
+    config.write_text(config.read_text() + "engine: litefs\n")
+
+    def writes():
+        """The health check passes before LiteFS has mounted and has become the primary."""
+        if not (ran.healthy() and os.path.exists(ran.mount / ".lag")):
+            return False
+        statements = "create table if not exists t(a); insert into t values (1)"
+        return run("sqlite3", ran.mount / "app.db", statements, check=False).returncode == 0
+
+    for number, how in enumerate((signal.SIGKILL, signal.SIGTERM), 1):
+        ran.start()
+        wait_for(writes, 30, "a write through LiteFS")
+        assert run("findmnt", "-no", "SOURCE", ran.mount).stdout.split()[-1] == "litefs"
+        assert sql(ran, "select count(*) from t") == str(number)
+        code = ran.ends(how)
+    assert code == 0, ran.log()
+    assert "fuse" not in run("findmnt", "-no", "FSTYPE", ran.mount, check=False).stdout
 
 
 def test_a_container_without_a_configuration_says_what_to_do(ran):

@@ -1,0 +1,3 @@
+module fusermount3
+
+go 1.21
