@@ -2,7 +2,7 @@
 # `make help` lists them.
 
 .DEFAULT_GOAL := help
-.PHONY: help build dist wheels static deb oci qcow2 fmt lint test verify torture bench demo setup
+.PHONY: help build dist wheels static deb oci qcow2 release fmt lint test verify torture bench demo setup
 
 # The part of `make torture` (tests/scripts/torture.py lists them); empty: all that have not passed yet.
 # The parts of `make bench` (tests/bench/bench.py lists them), and its options: PART='writes reads --quick'.
@@ -27,7 +27,7 @@ dist: ## the program as it is shipped: target/dist/litefs-py; some minutes
 	cargo build --locked --profile dist
 
 wheels: ## wheels of the Python packages and the sdist, into python/dist; ARCH=aarch64: for that machine
-	@tests/scripts/setup.sh rust uv static $(filter aarch64,$(ARCH))
+	@tests/scripts/setup.sh rust uv litefs static $(filter aarch64,$(ARCH))
 	cd python && .venv/bin/python tools/wheels.py $(if $(ARCH),--arch $(ARCH))
 
 static: ## the shipped program without any library: target/MACHINE-unknown-linux-musl/dist/litefs-py
@@ -35,14 +35,20 @@ static: ## the shipped program without any library: target/MACHINE-unknown-linux
 	cargo build --locked --profile dist --target $$(uname -m)-unknown-linux-musl
 
 deb: static ## the Debian package: target/packages/litefs-py_VERSION_ARCH.deb
+	@tests/scripts/setup.sh litefs
 	python3 images/packaging/deb.py
 
 oci: static ## the container image: target/packages/litefs-py_VERSION_ARCH.oci.tar
+	@tests/scripts/setup.sh litefs
 	python3 images/packaging/oci.py
 
 qcow2: deb ## the disk of a machine, for BIOS and UEFI: target/packages/litefs-py_VERSION_ARCH.qcow2
 	@tests/scripts/setup.sh images
 	python3 images/packaging/qcow2.py
+
+release: ## all that a user would download, for x86-64 and aarch64, into target/download; as root; about 45 minutes
+	@tests/scripts/setup.sh rust uv litefs packages images aarch64
+	python3 images/packaging/release.py
 
 fmt: ## formats all code
 	@tests/scripts/setup.sh rust lints python uv

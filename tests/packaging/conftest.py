@@ -21,6 +21,9 @@ sys.path[:0] = [
 # tests/scripts/setup.sh puts promtool there.
 os.environ["PATH"] += f":{ROOT / 'target' / 'tools' / 'bin'}"
 
+# It needs the result of `make release`, so it runs only when it is named.
+collect_ignore = ["test_release.py"]
+
 # The scenarios that NixOS runs.
 SCENARIOS = sorted(
     path for part in ("scenarios", "nixos") for path in (ROOT / "vm-tests" / part).glob("*.py")
