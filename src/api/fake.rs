@@ -265,7 +265,7 @@ impl Engine for FakeEngine {
 
 impl Console for FakeEngine {
     fn can_stop(&self, _: String, _: bool) -> BoxedFuture<'_, Option<StopCheck>> {
-        let check = StopCheck { can_stop: true, reasons: Vec::new(), needs_more_members: false };
+        let check = StopCheck { can_stop: true, ..StopCheck::default() };
         Box::pin(std::future::ready(Some(check)))
     }
 

@@ -22,6 +22,7 @@ mod position;
 pub mod procfs;
 pub mod report;
 pub mod text;
+pub mod upgrade;
 
 pub use backoff::Backoff;
 pub use clock::{Clock, SystemClock};

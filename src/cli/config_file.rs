@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::{Exit, Failure};
-use litefs_py_base::config::{Config, parse};
+use litefs_py_base::config::{Config, ConfigError, parse};
 use litefs_py_base::text;
 
 /// Where the configuration is by default.
@@ -15,11 +15,14 @@ const FILE_BYTES_MAX: u64 = 2 << 20;
 /// Reads and checks a configuration file.
 pub fn load_config(path: &Path) -> Result<Config, Failure> {
     let text = read_file(path).map_err(|failure| Failure { exit: Exit::Config, ..failure })?;
-    parse(&text).map_err(|error| {
-        let lines: Vec<String> =
-            error.0.iter().map(|problem| format!("{}: {problem}", path.display())).collect();
-        Failure::new(Exit::Config, lines.join("\n"))
-    })
+    parse(&text).map_err(|error| config_failure(path, &error))
+}
+
+/// One line for each problem of this file.
+pub fn config_failure(path: &Path, error: &ConfigError) -> Failure {
+    let lines: Vec<String> =
+        error.0.iter().map(|problem| format!("{}: {problem}", path.display())).collect();
+    Failure::new(Exit::Config, lines.join("\n"))
 }
 
 /// The text of a file, in whichever encoding its editor saved it.

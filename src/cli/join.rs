@@ -43,6 +43,9 @@ pub struct Place {
     /// old configuration is saved as FILE.old, and the old certificates and keys in a directory beside the new ones.
     #[arg(long)]
     replace: bool,
+    /// The settings that a new configuration begins with, if they are not the defaults.
+    #[arg(skip)]
+    settings: Option<Box<Config>>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -72,10 +75,26 @@ pub struct JoinArgs {
 
 /// Sets up a cluster of one node, which others can join.
 pub fn init(args: &InitArgs) -> Result<(), Failure> {
-    let place = &args.place;
-    let mut config = place.begin(&args.cluster, 1, vec![place.member(1)])?;
+    let ca_key = found(&args.place, &args.cluster, !args.flat, &args.backup)?;
+    print(&format!(
+        "{} is written. Start the node (systemctl start litefs-py, or litefs-py node), then let others \
+         in with litefs-py token create.\nThe CA's key is in {}: once the node has run, move it to a \
+         safe place and remove the setting mesh.tls.ca_key.\n",
+        args.place.config.display(),
+        ca_key.display(),
+    ))
+}
+
+/// Returns the path of the CA's key.
+pub fn found(
+    place: &Place,
+    cluster: &str,
+    has_files: bool,
+    backup: &RestoreArgs,
+) -> Result<PathBuf, Failure> {
+    let mut config = place.begin(cluster, 1, vec![place.member(1)])?;
     config.bootstrap = true;
-    config.mount.files = Some(!args.flat);
+    config.mount.files = Some(has_files);
     let data_dir = &config.data_dir;
     let failed = |error: DataFolderError| {
         let exit =
@@ -94,11 +113,11 @@ pub fn init(args: &InitArgs) -> Result<(), Failure> {
     }
     let tls = config.mesh.tls.clone();
     let ca_key = tls.ca.with_file_name("ca.key");
-    let ca = Ca::create(&args.cluster).map_err(|error| certificate(&error))?;
+    let ca = Ca::create(cluster).map_err(|error| certificate(&error))?;
     let (key_pem, request) = request_certificate().map_err(|error| certificate(&error))?;
     let (chain_pem, _) =
         ca.sign(&place.name, &request, tls.validity).map_err(|error| certificate(&error))?;
-    let restored = args.backup.download(&config)?;
+    let restored = backup.download(&config)?;
     // This comes last, because from here on only the disk can fail.
     let kept = DataFolder::vacate(data_dir).map_err(failed)?;
     if let Some(kept) = kept {
@@ -124,22 +143,27 @@ pub fn init(args: &InitArgs) -> Result<(), Failure> {
         ],
         Some(ca_key.clone()),
     )?;
+    Ok(ca_key)
+}
+
+pub fn join(JoinArgs { token, servers, place }: &JoinArgs) -> Result<(), Failure> {
+    let admission = enter(place, &read_token(token)?, servers)?;
     print(&format!(
-        "{} is written. Start the node (systemctl start litefs-py, or litefs-py node), then let others \
-         in with litefs-py token create.\nThe CA's key is in {}: once the node has run, move it to a \
-         safe place and remove the setting mesh.tls.ca_key.\n",
+        "{} joins {} as number {}; {} is written. Start it: systemctl start litefs-py, or litefs-py \
+         node.\n",
+        place.name,
+        admission.cluster,
+        admission.node,
         place.config.display(),
-        ca_key.display(),
     ))
 }
 
-pub fn join(args: &JoinArgs) -> Result<(), Failure> {
-    let place = &args.place;
-    let token = read_token(&args.token)?;
+/// Asks the servers to admit this machine, and sets it up.
+pub fn enter(place: &Place, token: &JoinToken, servers: &[String]) -> Result<Admission, Failure> {
     // Mistakes on this machine are found before the token is used.
     place.begin("checked", 1, vec![place.member(1)])?;
     let here = |address: &str| Reach::of(address) == Reach::ThisMachine;
-    if here(&place.address) && !args.servers.iter().any(|server| here(server)) {
+    if here(&place.address) && !servers.iter().any(|server| here(server)) {
         let why = format!(
             "--address: {} is reached from this machine alone; give the address that the other nodes connect to",
             place.address
@@ -155,7 +179,7 @@ pub fn join(args: &JoinArgs) -> Result<(), Failure> {
         request_pem,
         unix_ms: unix_ms(),
     };
-    let (admission, has_files) = block_on(ask_all(&args.servers, &token, &request))?;
+    let (admission, has_files) = block_on(ask_all(servers, token, &request))?;
     let members = admission.members.iter().map(|member| Member {
         id: member.id.0,
         name: member.name.clone(),
@@ -182,17 +206,10 @@ pub fn join(args: &JoinArgs) -> Result<(), Failure> {
             off / 1000
         ));
     }
-    print(&format!(
-        "{} joins {} as number {}; {} is written. Start it: systemctl start litefs-py, or litefs-py \
-         node.\n",
-        place.name,
-        admission.cluster,
-        admission.node,
-        place.config.display(),
-    ))
+    Ok(admission)
 }
 
-fn read_token(text: &str) -> Result<JoinToken, Failure> {
+pub fn read_token(text: &str) -> Result<JoinToken, Failure> {
     let read = if text == "-" {
         typed_token(std::io::stdin().lock(), std::io::stdin().is_terminal())
             .map_err(|error| Failure::new(Exit::Io, format!("cannot read the token: {error}")))?
@@ -259,6 +276,11 @@ async fn ask_all(
 }
 
 impl Place {
+    pub fn with_settings(name: String, address: String, config: PathBuf, settings: Config) -> Self {
+        let settings = Some(Box::new(settings));
+        Self { name, address, config, data_dir: None, mount: None, replace: false, settings }
+    }
+
     fn member(&self, id: u64) -> Member {
         Member { id, name: self.name.clone(), address: self.address.clone() }
     }
@@ -273,15 +295,23 @@ impl Place {
             return Err(Failure::new(Exit::Usage, why));
         }
         let mut config = Config::new(cluster, id, members);
+        let based_on = |Config { cluster, node, members, .. }, other| Config {
+            cluster,
+            node,
+            members,
+            bootstrap: false,
+            ..other
+        };
         if self.config.exists() {
             if !self.replace {
                 return Err(Failure::new(Exit::CannotCreate, self.would_leave()));
             }
-            let old = load_config(&self.config)?;
-            let (cluster, node, members) = (config.cluster, config.node, config.members);
-            config = Config { cluster, node, members, bootstrap: false, ..old };
+            config = based_on(config, load_config(&self.config)?);
             listen_as(&mut config, &self.address);
         } else {
+            if let Some(settings) = &self.settings {
+                config = based_on(config, Config::clone(settings));
+            }
             if let Some((_, port)) = self.address.rsplit_once(':')
                 && let Ok(port) = port.parse()
             {

@@ -39,6 +39,7 @@ mod recover;
 mod run;
 mod runtime;
 mod screen;
+mod seed;
 mod status;
 mod supervision;
 mod switchover;
@@ -47,6 +48,7 @@ mod token;
 mod top;
 mod unmount;
 mod unpack;
+mod upgrade;
 mod views;
 mod watch;
 
@@ -79,6 +81,12 @@ enum Command {
     Init(join::InitArgs),
     /// Set up a node that joins an existing cluster with a token.
     Join(join::JoinArgs),
+    /// Make one seed from which blank machines form a cluster and start its applications.
+    Seed(seed::Args),
+    /// Set up this machine from a seed, and let the other machines in. This is what litefs-py-seed.service does.
+    ApplySeed(seed::ApplyArgs),
+    /// Upgrade this machine's system when it is its turn, so that the cluster loses one machine at a time.
+    Upgrade(upgrade::Args),
     /// Create, list and revoke the tokens that let nodes join.
     Token(token::Args),
     /// List, add, remove, promote and demote members, or change their addresses.
@@ -168,6 +176,9 @@ impl Cli {
             }
             Command::Init(args) => join::init(&args),
             Command::Join(args) => join::join(&args),
+            Command::Seed(args) => seed::run(&args),
+            Command::ApplySeed(args) => seed::apply(&args),
+            Command::Upgrade(args) => upgrade::run(&args),
             Command::Token(args) => token::run(&args),
             Command::Member(args) => member::run(&args),
             Command::Recover(args) => recover::run(&args),

@@ -30,6 +30,11 @@ pub struct Target {
 }
 
 impl Target {
+    /// The node that has this configuration file.
+    pub fn of(config: &Path) -> Self {
+        Self { config: config.to_owned(), api: None, token_file: None, dir: None, node: None }
+    }
+
     pub async fn client(&self) -> Result<Client, Failure> {
         let token = match &self.token_file {
             Some(file) => Some(read_token(file)?),

@@ -36,7 +36,7 @@ mod settings;
 mod signals;
 mod supervisor;
 mod systemd;
-mod tool;
+pub mod tool;
 mod watchdog;
 
 pub use address::AddressSpec;

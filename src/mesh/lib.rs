@@ -44,6 +44,7 @@ mod outgoing;
 mod purpose;
 pub mod relay;
 mod shared;
+mod shared_identity;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -73,5 +74,6 @@ pub use members::Peer;
 pub use node::{Mesh, MeshConfig};
 pub use outgoing::{agent_for, certificate_advice};
 pub use purpose::Purpose;
+pub use shared_identity::{SharedIdentity, SharedTls};
 pub use tls::is_signed_by;
 pub use unverified::unverified_tls;

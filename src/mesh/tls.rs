@@ -118,6 +118,11 @@ impl Tls {
         if joins { self.joins.clone() } else { self.server.clone() }
     }
 
+    /// The settings for incoming connections that always have to show a certificate.
+    pub fn mutual_server(&self) -> Arc<ServerConfig> {
+        self.server.clone()
+    }
+
     pub fn client(&self, purpose: Purpose) -> Arc<ClientConfig> {
         match purpose {
             Purpose::Rpc => self.rpc.clone(),

@@ -170,6 +170,8 @@ def cargo_test(target: str) -> list[str]:
     """The command of cargo that selects the test program."""
     if target == "model":
         which = ["--profile=model", "--package=litefs-py-model", "--test=holds"]
+    elif target == "src/cli":
+        which = ["--package=litefs-py", "--bins"]
     elif target.startswith("src/"):
         which = [f"--package=litefs-py-{Path(target).name}", "--lib"]
     else:

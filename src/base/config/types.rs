@@ -278,7 +278,8 @@ pub struct WriteSettings {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct LitefsSettings {
-    /// The path of LiteFS 0.5. By default, the node looks for `litefs` beside this program, and then on PATH.
+    /// The path of LiteFS 0.5. By default, the node looks for `litefs` beside this program, then on PATH, and
+    /// then uses the one of the Debian package.
     pub binary: Option<PathBuf>,
     /// LiteFS's data directory, which may be that of an earlier installation. The default is `litefs` in `data_dir`.
     pub data_dir: Option<PathBuf>,

@@ -1,5 +1,7 @@
 //! Whether the cluster is safe, and whether it can do without a member.
 
+use std::collections::BTreeMap;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -58,11 +60,39 @@ pub struct SafetyProblem {
 }
 
 /// Whether a member's machine may go now.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct StopCheck {
     pub can_stop: bool,
     /// Why it may not.
     pub reasons: Vec<String>,
     /// The cluster has too few members to do without this one, so waiting does not help.
     pub needs_more_members: bool,
+    /// The members whose machines `litefs-py upgrade` is working on.
+    #[serde(default)]
+    pub upgrades: BTreeMap<String, UpgradeStage>,
+    /// The members that have not reported their condition.
+    #[serde(default)]
+    pub unknown: Vec<String>,
+}
+
+/// How far the upgrade of a machine is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum UpgradeStage {
+    /// The machine has asked for its turn, and has changed nothing yet.
+    Asking,
+    Running,
+    Rebooting,
+    Failed,
+}
+
+impl UpgradeStage {
+    pub fn describe(self, member: &str) -> String {
+        match self {
+            Self::Asking | Self::Running | Self::Rebooting => format!("{member} is being upgraded"),
+            Self::Failed => format!(
+                "the upgrade of {member} has failed; repeat litefs-py upgrade there, or end it with --finish"
+            ),
+        }
+    }
 }

@@ -44,6 +44,15 @@ impl Args {
     }
 }
 
+pub fn check_command(command: &[String]) -> Result<(), &'static str> {
+    let is_relative = command.first().is_some_and(|it| it.contains('/') && !it.starts_with('/'));
+    if is_relative {
+        Err("give the full path of the command, because it runs in /")
+    } else {
+        Ok(())
+    }
+}
+
 /// The settings with which this machine reads the application. Fails if the other guards could not use them.
 pub fn settings_here(cluster: &Cluster<'_>, definition: &Definition) -> Result<Settings, Failure> {
     let refuse =
@@ -63,8 +72,8 @@ pub fn settings_here(cluster: &Cluster<'_>, definition: &Definition) -> Result<S
     if settings.choices.whole.is_some() {
         return refuse("--data-at is only for litefs-py run; give --replicate".into());
     }
-    if definition.command.first().is_some_and(|it| it.contains('/') && !it.starts_with('/')) {
-        return refuse("give the full path of the command, because it runs in /".into());
+    if let Err(why) = check_command(&definition.command) {
+        return refuse(why.into());
     }
     let (status, own) = (cluster.status()?, &settings.options);
     if let Some(node) =

@@ -74,6 +74,18 @@ pub fn words(options: &Options) -> Vec<String> {
     options.iter().flat_map(words).collect()
 }
 
+pub fn parse(name: &str, options: &Options) -> Result<GuardOptions, Failure> {
+    let parsed = parser().try_get_matches_from(words(options));
+    parsed.and_then(|matches| GuardOptions::from_arg_matches(&matches)).map_err(|error| {
+        let text = error.to_string();
+        let why: Vec<_> = text.lines().take_while(|line| !line.is_empty()).map(str::trim).collect();
+        Failure::new(
+            Exit::Usage,
+            format!("cannot run {name}: {}", why.join(" ").trim_start_matches("error: ")),
+        )
+    })
+}
+
 /// The settings of a guard with these options.
 pub fn settings(
     name: &str,
@@ -81,23 +93,22 @@ pub fn settings(
     command: &[String],
     config: &Config,
 ) -> Result<Settings, Failure> {
-    let parsed = parser().try_get_matches_from(words(options));
-    let parsed = parsed.and_then(|matches| GuardOptions::from_arg_matches(&matches));
-    let parsed = parsed.map_err(|error| {
-        let text = error.to_string();
-        let why: Vec<_> = text.lines().take_while(|line| !line.is_empty()).map(str::trim).collect();
-        Failure::new(
-            Exit::Usage,
-            format!("cannot run {name}: {}", why.join(" ").trim_start_matches("error: ")),
-        )
-    })?;
     let command: Vec<_> = command.iter().map(OsString::from).collect();
-    Ok(Settings { is_defined: true, ..parsed.settings(name, &command, config)? })
+    Ok(Settings { is_defined: true, ..parse(name, options)?.settings(name, &command, config)? })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_seed_takes_every_option_of_a_definition() {
+        let parser = parser();
+        let names = parser.get_arguments().filter_map(|it| Some(it.get_long()?.replace('-', "_")));
+        let lacking: Vec<_> =
+            names.filter(|it| !litefs_py_seed::APPLICATION_KEYS.contains(&it.as_str())).collect();
+        assert_eq!(lacking, ["data_at", "app_version"], "only litefs-py run has these two");
+    }
 
     #[test]
     fn only_what_was_typed_is_stored() {

@@ -6,6 +6,7 @@ mod given;
 mod logs;
 mod plan;
 mod remove;
+pub mod seeded;
 mod serve;
 mod trial;
 mod update;

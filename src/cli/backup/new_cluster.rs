@@ -16,7 +16,7 @@ use litefs_py_blocks::BlockStore;
 use litefs_py_node::{BLOCKS, DataFolder, FirstDatabase, found_with};
 use litefs_py_restore::{NewCluster, as_of};
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Default, clap::Args)]
 pub struct RestoreArgs {
     /// Start the cluster with all databases and files of this backup, such as `file:///mnt/backup`. The backup is not
     /// changed.

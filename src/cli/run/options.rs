@@ -168,10 +168,36 @@ impl Options {
         command: &[OsString],
         config: &Config,
     ) -> Result<Settings, Failure> {
+        self.settings_at(name, command, config, locate(&self.data(name, config), config)?)
+    }
+
+    /// Finds the mistakes that do not depend on a machine.
+    pub fn check(&self, name: &str, config: &Config) -> Result<(), Failure> {
+        let (data, mount) = (self.data(name, config), &config.mount.path);
+        let directory = data.strip_prefix(mount).map_err(|_| {
+            Failure::new(
+                Exit::Usage,
+                format!("--data has to be below the mount, {}", mount.display()),
+            )
+        })?;
+        self.settings_at(name, &[], config, (mount.clone(), directory.display().to_string()))
+            .map(drop)
+    }
+
+    fn data(&self, name: &str, config: &Config) -> PathBuf {
+        // The name is checked later, and has its own message.
+        let named = || config.mount.path.join(if is_valid_name(name) { name } else { "unnamed" });
+        self.data.clone().unwrap_or_else(named)
+    }
+
+    fn settings_at(
+        &self,
+        name: &str,
+        command: &[OsString],
+        config: &Config,
+        (mount, directory): (PathBuf, String),
+    ) -> Result<Settings, Failure> {
         let usage = |why: &str| Failure::new(Exit::Usage, format!("cannot run {name:?}: {why}"));
-        // The name is checked below, and has its own message.
-        let named = config.mount.path.join(if is_valid_name(name) { name } else { "unnamed" });
-        let (mount, directory) = locate(self.data.as_ref().unwrap_or(&named), config)?;
         let options = ApplicationOptions {
             directory,
             address: self.address.map(|address| address.ip.to_string()),

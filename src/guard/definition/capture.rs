@@ -76,6 +76,15 @@ pub fn pull_images(given: &[PathBuf]) -> Result<(), GuardError> {
     pulled.map(drop).map_err(GuardError::system("pull the images"))
 }
 
+/// Pulls the images of the user's project that this machine lacks, and builds the others.
+pub fn provide_images(given: &[PathBuf]) -> Result<(), GuardError> {
+    let files = Model::files(given)?;
+    for step in [&["pull", "--ignore-buildable", "--policy=missing"][..], &["build"]] {
+        tool::output(compose(&files).args(step)).map_err(GuardError::system("get the images"))?;
+    }
+    Ok(())
+}
+
 /// Stores the output of a program.
 fn store_output(store: &Store, mut command: Command) -> Result<String, GuardError> {
     let failed = GuardError::system("pack the project");

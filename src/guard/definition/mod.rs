@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 pub use adoption::{Adoption, Content};
-pub use capture::{Capture, ProjectCopy, pull_images};
+pub use capture::{Capture, ProjectCopy, provide_images, pull_images};
 pub use copying::Progress;
 pub use handback::{Handback, shell_word};
 pub use installation::{Installation, SERVICE};

@@ -16,16 +16,19 @@ pub enum ProgramError {
     Version { program: String, found: String },
 }
 
-/// Finds the program: the configured path, or `litefs` beside this program or on PATH.
+/// Where the Debian package has LiteFS, relative to this program's directory.
+const PACKAGED: &str = "../lib/litefs-py/litefs";
+
+/// Finds the program: the configured path, or `litefs` beside this program, on PATH or in the package.
 pub fn find(set: Option<&Path>) -> Result<PathBuf, ProgramError> {
     if let Some(path) = set {
         let missing = || ProgramError::Missing(path.display().to_string());
         return path.is_file().then(|| path.to_owned()).ok_or_else(missing);
     }
-    let beside = std::env::current_exe().ok().map(|me| me.with_file_name("litefs"));
+    let relative = |path| std::env::current_exe().ok().map(|me| me.with_file_name(path));
     let path = std::env::var_os("PATH").unwrap_or_default();
     let on_path = std::env::split_paths(&path).map(|folder| folder.join("litefs"));
-    let mut places = beside.into_iter().chain(on_path);
+    let mut places = relative("litefs").into_iter().chain(on_path).chain(relative(PACKAGED));
     places.find(|place| place.is_file()).ok_or_else(|| ProgramError::Missing("litefs".into()))
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use litefs_py_base::engine::BlockStatus;
+use litefs_py_base::engine::{BlockStatus, UpgradeStage};
 use litefs_py_base::report::size;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -18,6 +18,9 @@ pub struct Condition {
     /// What the guards on its machine warn of, as sentences.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// Its machine has claimed the turn to be upgraded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upgrade: Option<UpgradeStage>,
 }
 
 impl Condition {
@@ -64,6 +67,12 @@ impl Conditions {
             Ok(condition) => Ok(condition),
             Err(why) => Err(format!("{name}: {why}")),
         }
+    }
+
+    pub fn upgrades(&self) -> BTreeMap<String, UpgradeStage> {
+        let stages =
+            self.0.iter().map(|(name, one)| Some((name.clone(), one.as_ref().ok()?.upgrade?)));
+        stages.flatten().collect()
     }
 
     /// The largest size that any member reports.

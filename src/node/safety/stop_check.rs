@@ -40,8 +40,13 @@ pub fn check_stop(status: &Status, conditions: &Conditions, name: &str, wipe: bo
     reasons.extend(stranded.map(|ApplicationStatus { name: application, .. }| {
         format!("no other machine could run {application}; start its guard on one, or run litefs-py app stop {application}")
     }));
+    let upgrades = conditions.upgrades();
+    let others = upgrades.iter().filter(|(other, _)| *other != name);
+    reasons.extend(others.map(|(other, stage)| stage.describe(other)));
+    let members = status.members.iter().map(|member| member.name.clone());
+    let unknown = members.filter(|member| conditions.of(member).is_err()).collect();
     let needs_more_members = voters.contains(&name) && status.members.len() < 3;
-    StopCheck { can_stop: reasons.is_empty(), reasons, needs_more_members }
+    StopCheck { can_stop: reasons.is_empty(), reasons, needs_more_members, upgrades, unknown }
 }
 
 /// Describes what the voters lack, unless `copies` of them have every block that is not lost.

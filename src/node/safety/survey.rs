@@ -1,5 +1,6 @@
 //! Measures this node's condition, and asks the other members for theirs.
 
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -16,6 +17,7 @@ use crate::applications::ApplicationService;
 use crate::parts::Parts;
 use litefs_py_base::NodeId;
 use litefs_py_base::engine::{BlockStatus, Engine, Status, StopCheck};
+use litefs_py_base::upgrade::Turn;
 use litefs_py_members::{LateFiles, Peers, Tasks};
 use litefs_py_mesh::{CallError, Endpoint, Json};
 use litefs_py_raft::RaftNode;
@@ -41,6 +43,7 @@ pub struct Survey {
     files: LateFiles,
     applications: Arc<ApplicationService>,
     tasks: Tasks,
+    data_dir: PathBuf,
     /// The other nodes can ask before there is an engine.
     engine: OnceLock<Weak<dyn Engine>>,
     /// The last survey, and when it began.
@@ -61,6 +64,7 @@ impl Survey {
             files: Arc::clone(&parts.files),
             applications: Arc::clone(applications),
             tasks: parts.tasks.clone(),
+            data_dir: parts.config.data_dir.clone(),
             engine: OnceLock::new(),
             last: Mutex::new((Conditions::default(), Instant::now())),
             measuring: Arc::default(),
@@ -128,9 +132,7 @@ impl Survey {
             is_joint.then(|| "the voters are changing".to_owned())
         });
         Some(match doubt {
-            Some(why) => {
-                StopCheck { can_stop: false, reasons: vec![why], needs_more_members: false }
-            }
+            Some(why) => StopCheck { reasons: vec![why], ..StopCheck::default() },
             None => check_stop(&status, &conditions, &member?.name, wipe),
         })
     }
@@ -172,7 +174,7 @@ impl Survey {
             if request.barrier { engine.barrier(BARRIER_TIMEOUT).await.err() } else { None };
         let turn = Arc::clone(&self.measuring).lock_owned().await;
         let (raft, files) = (Arc::clone(&self.raft), Arc::clone(&self.files));
-        let warnings = self.applications.warnings();
+        let (warnings, data_dir) = (self.applications.warnings(), self.data_dir.clone());
         let measure = move || {
             let (_turn, status) = (turn, engine.status());
             let is_joining = !raft.may_vote();
@@ -190,6 +192,7 @@ impl Survey {
                 blocks,
                 unpublished_files: status.unpublished_files.len(),
                 warnings,
+                upgrade: Turn::read(&data_dir).map_err(failed)?.map(|turn| turn.stage),
             })
         };
         tokio::task::spawn_blocking(measure).await.map_err(failed)?

@@ -6,7 +6,7 @@ use super::stop_check::check_stop;
 use litefs_py_base::applications::ApplicationState;
 use litefs_py_base::engine::SafetyArea::{Applications, Backup, Files, Quorum};
 use litefs_py_base::engine::SafetyLevel::{AtRisk, Failing, Safe, Unknown};
-use litefs_py_base::engine::{BlockStatus, DiskCondition, MemberRole, Status};
+use litefs_py_base::engine::{BlockStatus, DiskCondition, MemberRole, Status, UpgradeStage};
 
 struct Cluster {
     status: Status,
@@ -148,4 +148,16 @@ fn of_two_members_only_a_learner_may_stop() {
     assert_eq!(cluster.can_stop("n2"), [false, false]);
     cluster.status.members[1].role = MemberRole::Learner;
     assert_eq!([cluster.can_stop("n1"), cluster.can_stop("n2")], [[false, false], [true, true]]);
+}
+
+/// Rule 82: a machine that is being upgraded may go at any moment, and so may one that says nothing.
+#[test]
+fn a_stop_check_reports_upgrades_and_silent_members() {
+    let mut cluster = Cluster::of(5);
+    cluster.member("n3").upgrade = Some(UpgradeStage::Running);
+    assert_eq!(cluster.can_stop("n3"), [true, true]);
+    assert_eq!(cluster.can_stop("n4"), [false, false]);
+    cluster.silence("n3", NoCondition::Unreachable);
+    let check = check_stop(&cluster.status, &cluster.conditions, "n4", false);
+    assert_eq!((check.can_stop, check.unknown), (true, vec!["n3".to_owned()]));
 }

@@ -91,7 +91,7 @@ class Litefs(Section):
 
     binary: str | None = Field(
         default=None,
-        description="The path of LiteFS 0.5. By default, the node looks for `litefs` beside this program, and then on PATH.",
+        description="The path of LiteFS 0.5. By default, the node looks for `litefs` beside this program, then on PATH, and then uses the one of the Debian package.",
     )
     compress: bool = Field(
         default=True, description="Whether LiteFS compresses its transaction files."

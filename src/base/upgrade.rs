@@ -1,0 +1,43 @@
+//! Rule 82: the file by which a machine claims its turn to be upgraded. `litefs-py upgrade` writes it into the node's
+//! data directory, and the node reports it to the other members.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use crate::durable;
+use crate::engine::UpgradeStage;
+
+const FILE: &str = "upgrade.json";
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Turn {
+    pub stage: UpgradeStage,
+    /// The applications that had a guard on this machine. The upgrade is over only when they have one again.
+    pub applications: Vec<String>,
+    /// An operator had drained the machine before, so it stays drained.
+    pub was_drained: bool,
+}
+
+impl Turn {
+    pub fn read(data_dir: &Path) -> io::Result<Option<Self>> {
+        match fs::read(data_dir.join(FILE)) {
+            Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    pub fn write(&self, data_dir: &Path) -> io::Result<()> {
+        durable::write_with_mode(data_dir, FILE, 0o644, &serde_json::to_vec(self)?)
+    }
+
+    pub fn remove(data_dir: &Path) -> io::Result<()> {
+        match fs::remove_file(data_dir.join(FILE)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => durable::sync_folder(data_dir),
+        }
+    }
+}

@@ -1,0 +1,270 @@
+//! `litefs-py apply-seed`: repeats the next step of this machine's set-up until none is left. Nobody watches it, so it
+//! reports each obstacle as its status, and goes on trying.
+
+use std::fs::File;
+use std::io::Read;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use sd_notify::NotifyState;
+
+use super::host::OwnMachine;
+use crate::app::seeded;
+use crate::backup::new_cluster::RestoreArgs;
+use crate::config_file::load_config;
+use crate::join::{self, Place};
+use crate::output::tell;
+use crate::target::Target;
+use crate::{CONFIG_PATH, Exit, Failure, block_on, file_failure};
+use litefs_py_base::engine::{MemberRole, Status};
+use litefs_py_base::text;
+use litefs_py_guard::{systemctl, tool};
+use litefs_py_seed::exchange::{self, Host, State, Step};
+use litefs_py_seed::{Machine, Seed, machine};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A registry limits how often an image may be asked for, and a cluster how many tokens it has.
+const RETRY_DELAY: Duration = Duration::from_secs(15);
+const SEED_BYTES_MAX: u64 = 32 << 20;
+
+#[derive(Debug, clap::Args)]
+#[group(skip)]
+pub struct Args {
+    /// The file litefs-py.seed of `litefs-py seed`. It is read again when it changes.
+    file: PathBuf,
+    /// This machine's name in the seed. By default, it is found by its MAC address or its IP address.
+    #[arg(long, env = "LITEFS_PY_SEED_NAME")]
+    name: Option<String>,
+    /// Also give a blank machine the seed's SSH keys, its host name and, if it has `mac`, its address.
+    #[arg(long, env = "LITEFS_PY_WHOLE_MACHINE")]
+    whole_machine: bool,
+    /// The configuration file to write.
+    #[arg(long, value_name = "FILE", default_value = CONFIG_PATH, env = "LITEFS_PY_CONFIG")]
+    config: PathBuf,
+}
+
+/// The last status that was reported.
+#[derive(Default)]
+struct Progress(String);
+
+impl Progress {
+    fn report(&mut self, status: &str) {
+        let status = status.replace('\n', "; ");
+        if status != self.0 {
+            tell(&status);
+            // Without systemd, the line above is enough.
+            let _ = sd_notify::notify(&[NotifyState::Status(&status)]);
+            self.0 = status;
+        }
+    }
+}
+
+/// What changes when the file is written or replaced. `None`: it does not exist.
+fn version_of(file: &Path) -> Option<(u64, u64, i64, i64)> {
+    file.metadata().ok().map(|it| (it.ino(), it.len(), it.ctime(), it.ctime_nsec()))
+}
+
+fn read(path: &Path) -> Result<Seed, Failure> {
+    let (unreadable, mut bytes) = (|error| file_failure("read", path, &error), Vec::new());
+    let file = File::open(path).map_err(unreadable)?;
+    if file.metadata().map_err(unreadable)?.mode() & 0o007 != 0 {
+        let why =
+            format!("others can read {}, which lets a machine join: chmod 600 it", path.display());
+        return Err(Failure::new(Exit::NoPermission, why));
+    }
+    file.take(SEED_BYTES_MAX).read_to_end(&mut bytes).map_err(unreadable)?;
+    let seed = text::decode(&bytes).map_err(|it| it.to_string());
+    let seed = seed.and_then(|text| Seed::decode(&text).map_err(|it| it.to_string()));
+    seed.map_err(|why| Failure::new(Exit::Data, format!("{}: {why}", path.display())))
+}
+
+pub fn run(args: &Args) -> Result<(), Failure> {
+    args.file.metadata().map_err(|error| file_failure("read", &args.file, &error))?;
+    let mut progress = Progress::default();
+    while let Some(version) = version_of(&args.file) {
+        let is_current = || version_of(&args.file) == Some(version);
+        let followed = read(&args.file).and_then(|seed| {
+            if seed.has_expired() && args.config.exists() {
+                progress.report("done: the seed has expired");
+                return Ok(false);
+            }
+            follow(args, seed, &mut progress, is_current).map(|()| true)
+        });
+        match followed {
+            Ok(true) => {}
+            Ok(false) => break,
+            Err(failure) => {
+                progress.report(&failure.message);
+                std::thread::sleep(2 * POLL_INTERVAL);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns when the seed has expired or changed.
+fn follow(
+    args: &Args,
+    seed: Seed,
+    progress: &mut Progress,
+    is_current: impl Fn() -> bool,
+) -> Result<(), Failure> {
+    let sets_up_machine = args.whole_machine && !args.config.exists();
+    if sets_up_machine {
+        // This comes first, so that the user can log in whatever else is wrong.
+        machine::authorize_keys(&seed, Path::new("/"))?;
+    }
+    let machine = own_entry(args, &seed)?;
+    if sets_up_machine {
+        // The clock may be set only once the network works.
+        set_up_machine(&seed, &machine)?;
+    }
+    if seed.has_expired() {
+        let why = format!(
+            "the seed expired at {}; make a new one, or correct this machine's clock",
+            seed.expiry()
+        );
+        return Err(Failure::new(Exit::Data, why));
+    }
+    let (settings, tls, target) = (seed.settings()?, seed.tls()?, Target::of(&args.config));
+    let own = Arc::new(OwnMachine {
+        seed,
+        settings,
+        tls,
+        machine,
+        target,
+        is_entering: AtomicBool::new(false),
+    });
+    let (_listening, mut is_done) = (own.listen()?, false);
+    while is_current() && !own.seed.has_expired() {
+        let outcome = if is_done { Ok(None) } else { advance(&own, progress) };
+        is_done = outcome == Ok(None);
+        let (status, pause) = match outcome {
+            Ok(None) => (
+                format!("done: machines with this seed can join until {}", own.seed.expiry()),
+                POLL_INTERVAL,
+            ),
+            Ok(Some(waiting)) => (waiting, POLL_INTERVAL),
+            Err(failure) => (failure.message, RETRY_DELAY),
+        };
+        progress.report(&status);
+        std::thread::sleep(pause);
+    }
+    Ok(())
+}
+
+fn own_entry(args: &Args, seed: &Seed) -> Result<Machine, Failure> {
+    let configured = args.config.exists().then(|| load_config(&args.config)).transpose()?;
+    let Some(name) = configured.map(|it| it.node.name).or_else(|| args.name.clone()) else {
+        return Ok(machine::identify(seed)?.clone());
+    };
+    let entry = seed.machines.iter().find(|one| one.name == name).cloned();
+    entry.ok_or_else(|| {
+        Failure::new(
+            Exit::Data,
+            format!("the seed has no machine {name:?}; list all members in it"),
+        )
+    })
+}
+
+fn set_up_machine(seed: &Seed, machine: &Machine) -> Result<(), Failure> {
+    let failed = |what: &str, error: &dyn std::fmt::Display| {
+        Failure::new(Exit::OsError, format!("cannot {what}: {error}"))
+    };
+    if machine::configure(seed, machine, Path::new("/"))? {
+        tool::output(tool::command("networkctl").arg("reload"))
+            .map_err(|it| failed("set the address", &it))?;
+    }
+    rustix::system::sethostname(machine.name.as_bytes())
+        .map_err(|it| failed("set the host name", &it))
+}
+
+/// Takes the next step. Returns what the machine waits for, or `None` if nothing is left.
+fn advance(own: &OwnMachine, progress: &mut Progress) -> Result<Option<String>, Failure> {
+    if own.state().map_err(|why| Failure::new(Exit::Config, why))? == State::Blank {
+        return enter(own).map(Some);
+    }
+    let status = block_on(async { own.target.client().await?.get::<Status>("/cluster").await });
+    let has_joined = |status: &Status| {
+        let votes =
+            status.members.iter().any(|it| it.id == status.id && it.role != MemberRole::Learner);
+        status.not_ready.is_empty() && votes
+    };
+    if !status.as_ref().is_ok_and(has_joined) {
+        return Ok(Some("waiting until the node is ready and votes".to_owned()));
+    }
+    let missing = seeded::missing(&own.seed, &own.target)?;
+    let Some((first, _)) = missing.first() else { return Ok(None) };
+    let earlier = own.seed.machines.iter().take_while(|other| **other != own.machine);
+    let states = block_on(async { Ok(exchange::ask_for_states(&own.tls, earlier).await) })?;
+    if let Some((adder, _)) = states.iter().find(|(_, state)| *state == Ok(State::Member)) {
+        return Ok(Some(format!("waiting for {} to add {first}", adder.name)));
+    }
+    let mut outcome = Ok(None);
+    for (name, application) in missing {
+        progress.report(&format!("adding {name}"));
+        if let Err(Failure { exit, message }) = seeded::add(name, application, &own.target) {
+            outcome = Err(Failure::new(exit, format!("cannot add {name}: {message}")));
+        }
+    }
+    outcome
+}
+
+/// Founds or joins the cluster if that is possible now. Returns the status.
+fn enter(own: &OwnMachine) -> Result<String, Failure> {
+    let OwnMachine { seed, settings, tls, machine, .. } = own;
+    let others = seed.machines.iter().filter(|other| *other != machine);
+    let states = block_on(async { Ok(exchange::ask_for_states(tls, others).await) })?;
+    let step = exchange::next_step(machine, &seed.machines[0], &states);
+    if let Step::Wait(why) = step {
+        return Ok(why);
+    }
+    seed.write_secrets()?;
+    let place = Place::with_settings(
+        machine.name.clone(),
+        machine.mesh_address(),
+        own.target.config.clone(),
+        settings.clone(),
+    );
+    own.is_entering.store(true, Ordering::SeqCst);
+    let entered = if let Step::Join(members) = step {
+        join_through(own, &members, &place)
+    } else {
+        let has_files = settings.mount.files.unwrap_or(true);
+        join::found(&place, &seed.cluster, has_files, &RestoreArgs::default()).map(|_| None)
+    };
+    own.is_entering.store(false, Ordering::SeqCst);
+    if let Some(why) = entered? {
+        return Ok(why);
+    }
+    systemctl(&["start", "--no-block", "litefs-py.service"])
+        .map_err(|error| Failure::new(Exit::OsError, format!("cannot start the node: {error}")))?;
+    Ok(format!("{} has entered the cluster {}", machine.name, seed.cluster))
+}
+
+/// Returns why no member lets this machine in yet, if that is so.
+fn join_through(
+    own: &OwnMachine,
+    members: &[&Machine],
+    place: &Place,
+) -> Result<Option<String>, Failure> {
+    let mut refusal = None;
+    for member in members {
+        match block_on(async {
+            Ok(exchange::ask_for_invitation(&own.tls, member, own.name()).await)
+        })? {
+            Ok(token) => {
+                return join::enter(place, &join::read_token(&token)?, &[member.mesh_address()])
+                    .map(|_| None);
+            }
+            Err(why) => {
+                refusal =
+                    refusal.or(Some(format!("waiting to join through {}: {why}", member.name)));
+            }
+        }
+    }
+    Ok(refusal)
+}

@@ -1,0 +1,147 @@
+//! Answers the other machines of a seed, on a thread of its own.
+
+use std::net::{IpAddr, Ipv6Addr, TcpListener};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+
+use serde_json::json;
+use tokio::sync::oneshot;
+
+use crate::config_file::load_config;
+use crate::output::tell;
+use crate::target::Target;
+use crate::{Exit, Failure, block_on};
+use litefs_py_base::config::Config;
+use litefs_py_base::engine::MemberStatus;
+use litefs_py_base::members::{MemberChange, Told};
+use litefs_py_mesh::SharedTls;
+use litefs_py_node::DataFolder;
+use litefs_py_seed::exchange::{self, Host, State};
+use litefs_py_seed::{Machine, Seed};
+
+const TOKEN_VALIDITY: &str = "2m";
+
+/// This machine, as one of a seed.
+pub struct OwnMachine {
+    pub seed: Seed,
+    pub settings: Config,
+    pub tls: SharedTls,
+    pub machine: Machine,
+    pub target: Target,
+    /// Rule 83: it is set before a member is asked for a token.
+    pub is_entering: AtomicBool,
+}
+
+impl OwnMachine {
+    async fn token_for(&self, machine: &Machine) -> Result<String, Failure> {
+        let (client, name) = (self.target.client().await?, &machine.name);
+        let later = |why: String| Err(Failure::new(Exit::TryAgain, why));
+        let members: Vec<MemberStatus> = client.get("/members").await?;
+        // The machine says that it is blank, so a member with its name was lost in a reinstallation.
+        match members.iter().find(|member| member.name == *name) {
+            Some(old) if old.reachable => {
+                return later(format!("a member {name} is running at {}", old.address));
+            }
+            Some(MemberStatus { waiting: Some(change), .. })
+                if change.change == MemberChange::Removal =>
+            {
+                return later(change.describe(name));
+            }
+            Some(_) => {
+                tell(&format!("{name} has been reinstalled; removing the member that it was"));
+                if let Told::Accepted { what } = client.delete(&format!("/members/{name}")).await? {
+                    return later(what);
+                }
+            }
+            None => {}
+        }
+        match client.post("/tokens", Some(&json!({"ttl": TOKEN_VALIDITY}))).await? {
+            Told::Token { token, .. } => Ok(token),
+            _ => Err(Failure::new(Exit::Software, "the node has not answered with a token")),
+        }
+    }
+
+    /// Answers until the result is dropped.
+    pub fn listen(self: &Arc<Self>) -> Result<Listening, Failure> {
+        let mut address = self.settings.mesh.listen;
+        address.set_port(self.machine.exchange_port());
+        if address.ip().is_unspecified() && self.machine.host.contains(':') {
+            address.set_ip(IpAddr::V6(Ipv6Addr::UNSPECIFIED));
+        }
+        let failed = move |error| {
+            Failure::new(Exit::OsError, format!("cannot listen on {address}: {error}"))
+        };
+        let listener = TcpListener::bind(address).map_err(failed)?;
+        listener.set_nonblocking(true).map_err(failed)?;
+        let (own, (stop, stopped)) = (Arc::clone(self), oneshot::channel());
+        let thread = std::thread::spawn(move || {
+            let served = block_on(async {
+                let listener = tokio::net::TcpListener::from_std(listener).map_err(failed)?;
+                tokio::select! {
+                    () = exchange::serve(listener, &own.tls, &*own) => Ok(()),
+                    _ = stopped => Ok(()),
+                }
+            });
+            if let Err(failure) = served {
+                tell(&failure.message);
+            }
+        });
+        Ok(Listening(Some((stop, thread))))
+    }
+}
+
+impl Host for OwnMachine {
+    fn name(&self) -> &str {
+        &self.machine.name
+    }
+
+    fn state(&self) -> Result<State, String> {
+        if self.is_entering.load(Ordering::SeqCst) {
+            return Ok(State::Entering);
+        }
+        let (config, data_dir) = (&self.target.config, &self.settings.data_dir);
+        if config.try_exists().unwrap_or(true) {
+            let cluster = load_config(config).map_err(|it| it.message)?.cluster;
+            let other = || {
+                format!(
+                    "{} is a node of the cluster {cluster}, which the seed is not for",
+                    self.name()
+                )
+            };
+            return (cluster == self.seed.cluster).then_some(State::Member).ok_or_else(other);
+        }
+        match DataFolder::whose(data_dir).map_err(|it| it.to_string())? {
+            None => Ok(State::Blank),
+            Some(_) => Err(format!(
+                "{} has a node's data but no configuration; restore {}, or empty {}",
+                self.name(),
+                config.display(),
+                data_dir.display()
+            )),
+        }
+    }
+
+    async fn invite(&self, name: &str) -> Result<String, String> {
+        let machine =
+            self.seed.machines.iter().find(|one| one.name == name && one.name != self.name());
+        let machine = machine.ok_or_else(|| format!("the seed has no other machine {name:?}"))?;
+        if self.state()? != State::Member || self.seed.has_expired() {
+            return Err(format!("{} cannot let machines in", self.name()));
+        }
+        self.token_for(machine).await.map_err(|failure| failure.message)
+    }
+}
+
+pub struct Listening(Option<(oneshot::Sender<()>, JoinHandle<()>)>);
+
+impl Drop for Listening {
+    /// Returns when the port is free.
+    fn drop(&mut self) {
+        if let Some((stop, thread)) = self.0.take() {
+            drop(stop);
+            // A panic of the thread has been printed.
+            let _ = thread.join();
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! `litefs-py seed` makes a seed, and `litefs-py apply-seed` sets up a machine from it.
+
+mod apply;
+mod host;
+
+use std::path::PathBuf;
+
+use crate::app::seeded;
+use crate::config_file::{config_failure, read_file};
+use crate::output::{print, tell};
+use crate::{Exit, Failure};
+use litefs_py_seed::media::{self, IMAGE_FILE, SEED_FILE, SEED_PATH, USER_DATA_FILE};
+use litefs_py_seed::{SeedError, description};
+
+pub use apply::{Args as ApplyArgs, run as apply};
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// The description of the cluster: its machines, SSH keys, backup and applications.
+    file: PathBuf,
+    /// The directory to write to. An earlier seed in it is replaced.
+    #[arg(long, short, value_name = "DIR", default_value = "seed")]
+    output: PathBuf,
+}
+
+impl From<SeedError> for Failure {
+    fn from(error: SeedError) -> Self {
+        let exit = if matches!(error, SeedError::File { .. }) { Exit::Io } else { Exit::Data };
+        Self::new(exit, error.to_string())
+    }
+}
+
+pub fn run(Args { file, output }: &Args) -> Result<(), Failure> {
+    let seed = description::read(&read_file(file)?, file, output, &seeded::check)
+        .map_err(|error| config_failure(file, &error))?;
+    media::write(&seed, output)?;
+    if seed.machines.len() < 3 {
+        tell("warning: with two machines, writes stop when either of them fails");
+    }
+    if seed.ssh_keys.is_empty() {
+        tell("warning: without ssh_keys, nobody can log in to a machine that boots an image");
+    }
+    let path = |name| output.join(name).display().to_string();
+    print(&format!(
+        "The seed of {} is valid until {}. Keep it secret, and give every machine one of these:\n\
+         {}: for a USB stick or a CD drive\n\
+         {}: for cloud-init\n\
+         {}: as {SEED_PATH} with the Debian package, or as seedFile on NixOS\n",
+        seed.cluster,
+        seed.expiry(),
+        path(IMAGE_FILE),
+        path(USER_DATA_FILE),
+        path(SEED_FILE),
+    ))
+}

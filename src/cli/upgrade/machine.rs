@@ -1,0 +1,289 @@
+//! The steps of one machine's upgrade.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use hyper::Method;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::turns::{Move, next_move};
+use crate::output::{print, tell};
+use crate::target::Target;
+use crate::{Exit, Failure, block_on, file_failure};
+use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
+use litefs_py_base::config::show_duration;
+use litefs_py_base::engine::{Status, StopCheck, UpgradeStage};
+use litefs_py_base::upgrade::Turn;
+use litefs_py_guard::systemctl;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const SERVICE: &str = "litefs-py-upgrade.service";
+
+pub struct Machine {
+    pub name: String,
+    pub data_dir: PathBuf,
+    pub target: Target,
+    pub timeout: Duration,
+}
+
+/// Reports what a loop waits for, and ends it in time.
+struct Patience {
+    timeout: Duration,
+    began: Instant,
+    shown: String,
+}
+
+impl Patience {
+    fn wait(&mut self, why: String) -> Result<(), Failure> {
+        if self.began.elapsed() >= self.timeout {
+            return Err(Failure::new(
+                Exit::TryAgain,
+                format!("gave up after {}: {why}", show_duration(self.timeout)),
+            ));
+        }
+        if why != self.shown {
+            tell(&format!("waiting: {why}"));
+            self.shown = why;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+        Ok(())
+    }
+}
+
+/// Turns a failure that may pass into a reason to wait.
+fn passing<T>(result: Result<T, Failure>) -> Result<Result<T, String>, Failure> {
+    match result {
+        Err(Failure { exit: Exit::Unavailable | Exit::TryAgain, message }) => Ok(Err(message)),
+        result => result.map(Ok),
+    }
+}
+
+impl Machine {
+    fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
+        block_on(async { self.target.client().await?.get(path).await })
+    }
+
+    fn check_stop(&self) -> Result<StopCheck, Failure> {
+        self.get(&format!("/members/{}/can-stop", self.name))
+    }
+
+    fn set_drained(&self, is_drained: bool) -> Result<(), Failure> {
+        let method = if is_drained { Method::POST } else { Method::DELETE };
+        let path = format!("/members/{}/drain?timeout=60s", self.name);
+        block_on(async { self.target.client().await?.change::<Value>(method, &path, None).await })
+            .map(drop)
+    }
+
+    pub fn turn_failure(&self, error: &std::io::Error) -> Failure {
+        file_failure("record the upgrade in", &self.data_dir, error)
+    }
+
+    fn record(&self, turn: &Turn, stage: UpgradeStage) -> Result<(), Failure> {
+        Turn { stage, ..turn.clone() }
+            .write(&self.data_dir)
+            .map_err(|error| self.turn_failure(&error))
+    }
+
+    pub fn release(&self) -> Result<(), Failure> {
+        Turn::remove(&self.data_dir).map_err(|error| self.turn_failure(&error))
+    }
+
+    fn patience(&self) -> Patience {
+        Patience { timeout: self.timeout, began: Instant::now(), shown: String::new() }
+    }
+
+    /// Waits until `obstacle` finds none.
+    fn wait_for(
+        &self,
+        obstacle: impl Fn() -> Result<Option<String>, Failure>,
+    ) -> Result<(), Failure> {
+        let mut patience = self.patience();
+        while let Some(why) = passing(obstacle())?.unwrap_or_else(Some) {
+            patience.wait(why)?;
+        }
+        Ok(())
+    }
+
+    /// A failure of `work` keeps the turn, and stops the other machines.
+    pub fn holding(
+        &self,
+        turn: &Turn,
+        work: impl FnOnce() -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        work().or_else(|Failure { exit, message }| {
+            self.record(turn, UpgradeStage::Failed)?;
+            Err(Failure::new(
+                exit,
+                format!("{message}\n{}", UpgradeStage::Failed.describe(&self.name)),
+            ))
+        })
+    }
+
+    pub fn upgrade(
+        &self,
+        held: Option<Turn>,
+        mut command: Command,
+        reboots: bool,
+    ) -> Result<(), Failure> {
+        if reboots && systemctl(&["is-enabled", "--quiet", SERVICE]).is_err() {
+            let why = format!(
+                "nothing would finish the upgrade after the reboot: systemctl enable {SERVICE}"
+            );
+            return Err(Failure::new(Exit::Config, why));
+        }
+        // An earlier attempt may have broken the node. Nothing relies on it then, and the command may repair it.
+        let is_down = held.is_some() && !self.get::<Status>("/cluster").is_ok_and(|it| it.serving);
+        let turn = match held {
+            Some(turn) => turn,
+            None => self.wait_for_turn().or_else(|failure| self.release().and(Err(failure)))?,
+        };
+        let can_stop = || {
+            self.wait_for(|| {
+                let check = self.check_stop()?;
+                Ok((!check.can_stop).then(|| check.reasons.join("; ")))
+            })
+        };
+        self.holding(&turn, || {
+            self.record(&turn, UpgradeStage::Running)?;
+            if !is_down {
+                can_stop()?;
+                self.drain(&turn)?;
+            }
+            tell(&format!("upgrading {}", self.name));
+            let program = command.get_program().display().to_string();
+            let ended = command.status().map_err(|error| {
+                Failure::new(Exit::OsError, format!("cannot run {program}: {error}"))
+            })?;
+            if !ended.success() {
+                return Err(Failure::new(
+                    Exit::Unavailable,
+                    format!("the command has ended with {ended}"),
+                ));
+            }
+            if !reboots {
+                return self.finish(&turn);
+            }
+            // Another machine may have failed while the command ran.
+            if self.get::<Status>("/cluster").is_ok() {
+                can_stop()?;
+            }
+            self.record(&turn, UpgradeStage::Rebooting)?;
+            tell(&format!("rebooting; {SERVICE} finishes the upgrade"));
+            let rebooted = systemctl(&["reboot"]).map(drop);
+            rebooted.map_err(|error| Failure::new(Exit::OsError, format!("cannot reboot: {error}")))
+        })
+    }
+
+    fn wait_for_turn(&self) -> Result<Turn, Failure> {
+        let (mut patience, mut claim, mut holders) = (self.patience(), None, BTreeMap::new());
+        loop {
+            let next = passing(self.check_stop())?.map(|mut check| {
+                let next = next_move(&self.name, &check);
+                check.upgrades.retain(|_, stage| *stage != UpgradeStage::Asking);
+                if check.upgrades.keys().any(|holder| !holders.contains_key(holder)) {
+                    // Each machine before this one has the whole time.
+                    (holders, patience.began) = (check.upgrades, Instant::now());
+                }
+                next
+            });
+            match (next.unwrap_or_else(|why| Move::Wait { keeps_claim: false, why }), claim.take())
+            {
+                (Move::Go, Some(turn)) => return Ok(turn),
+                (Move::Claim, Some(_)) => {
+                    let why = "the running node is older than this command; restart it first";
+                    return Err(Failure::new(Exit::Unavailable, why));
+                }
+                (Move::Go | Move::Claim, None) => {
+                    let status: Status = self.get("/cluster")?;
+                    let guarded =
+                        status.applications.into_iter().filter(|it| it.guards.contains(&self.name));
+                    let (stage, was_drained) =
+                        (UpgradeStage::Asking, status.drained.contains(&self.name));
+                    let turn = Turn {
+                        stage,
+                        applications: guarded.map(|it| it.name).collect(),
+                        was_drained,
+                    };
+                    self.record(&turn, stage)?;
+                    claim = Some(turn);
+                }
+                (Move::Wait { keeps_claim, why }, made) => {
+                    if keeps_claim {
+                        claim = made;
+                    } else if made.is_some() {
+                        self.release()?;
+                    }
+                    patience.wait(why)?;
+                }
+                (Move::GiveUp(why), _) => {
+                    return Err(Failure::new(
+                        Exit::Unavailable,
+                        format!("{} is not upgraded: {why}", self.name),
+                    ));
+                }
+            }
+        }
+    }
+
+    /// Returns when this machine's applications run elsewhere. If one cannot, it may come back here.
+    fn drain(&self, turn: &Turn) -> Result<(), Failure> {
+        // Without files there are no applications, and a node that stops hands over the leadership by itself.
+        if !self.target.running_config()?.has_files() {
+            return Ok(());
+        }
+        let applications = || self.get::<Vec<ApplicationStatus>>("/applications");
+        let own = applications()?.into_iter().filter(|it| it.state == ApplicationState::Running);
+        let own: Vec<_> =
+            own.filter(|it| it.node.as_ref() == Some(&self.name)).map(|it| it.name).collect();
+        tell(&format!("draining {}", self.name));
+        let drained = self.wait_for(|| {
+            let mut obstacle = passing(self.set_drained(true))?.err();
+            for ApplicationStatus { name, state, .. } in
+                applications()?.iter().filter(|it| own.contains(&it.name))
+            {
+                match state {
+                    ApplicationState::Running | ApplicationState::Stopped => {}
+                    ApplicationState::Failed => {
+                        return Err(Failure::new(
+                            Exit::Software,
+                            format!("{name} fails on the other machines"),
+                        ));
+                    }
+                    state => obstacle = Some(format!("{name} is {}", state.word())),
+                }
+            }
+            Ok(obstacle)
+        });
+        if drained.is_err() && !turn.was_drained {
+            self.set_drained(false)?;
+        }
+        drained
+    }
+
+    /// Waits until the machine serves as it did before, and passes the turn on.
+    pub fn finish(&self, turn: &Turn) -> Result<(), Failure> {
+        self.wait_for(|| {
+            let status: Status = self.get("/cluster")?;
+            if let Some(why) = status.stuck.as_ref().or(status.not_ready.first()) {
+                return Ok(Some(format!("the node is not ready: {why}")));
+            }
+            let mut own =
+                status.applications.iter().filter(|it| turn.applications.contains(&it.name));
+            if let Some(application) = own.find(|it| !it.guards.contains(&self.name)) {
+                return Ok(Some(format!(
+                    "{} cannot run here yet; litefs-py app list says why",
+                    application.name
+                )));
+            }
+            if status.drained.contains(&self.name) && !turn.was_drained {
+                self.set_drained(false)?;
+            }
+            Ok(None)
+        })?;
+        self.release()?;
+        print(&format!("{} is upgraded, and serves again\n", self.name))
+    }
+}

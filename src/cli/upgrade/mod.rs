@@ -1,0 +1,106 @@
+//! `litefs-py upgrade`: upgrades this machine's system while the other machines serve.
+
+mod machine;
+mod turns;
+
+use std::ffi::OsString;
+use std::fs::{File, TryLockError};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use crate::config_file::load_config;
+use crate::output::print;
+use crate::target::Target;
+use crate::{CONFIG_PATH, Exit, Failure, arguments, file_failure};
+use litefs_py_base::engine::UpgradeStage;
+use litefs_py_base::upgrade::Turn;
+use machine::Machine;
+
+/// It keeps the configuration files that the administrator has changed.
+const APT: &str = "export DEBIAN_FRONTEND=noninteractive; apt-get update --error-on=any && apt-get dist-upgrade --yes \
+                   -o DPkg::Lock::Timeout=600 -o Dpkg::Options::=--force-confdef -o Dpkg::Options::=--force-confold";
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Reboot after the command. The next machine begins when this one serves again.
+    #[arg(long)]
+    reboot: bool,
+    /// Give up when one step takes longer, such as the upgrade of another machine. The command itself has no limit.
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = arguments::duration)]
+    timeout: Duration,
+    /// Run no command, but end an upgrade of this machine that has failed or was interrupted.
+    #[arg(long, conflicts_with_all = ["reboot", "command"])]
+    finish: bool,
+    /// Continues an upgrade after its reboot.
+    #[arg(long, hide = true)]
+    after_reboot: bool,
+    /// The configuration file of this machine's node.
+    #[arg(long, value_name = "FILE", default_value = CONFIG_PATH, env = "LITEFS_PY_CONFIG")]
+    config: PathBuf,
+    /// The command that upgrades the system. By default, it is apt-get's update and dist-upgrade, and on NixOS
+    /// `nixos-rebuild switch --upgrade`.
+    #[arg(last = true)]
+    command: Vec<OsString>,
+}
+
+fn command(given: &[OsString]) -> Result<Command, Failure> {
+    let words: Vec<OsString> = if !given.is_empty() {
+        given.to_vec()
+    } else if Path::new("/etc/NIXOS").exists() {
+        ["nixos-rebuild", "switch", "--upgrade"].map(Into::into).into()
+    } else if Path::new("/usr/bin/apt-get").exists() {
+        ["sh", "-c", APT].map(Into::into).into()
+    } else {
+        return Err(Failure::new(
+            Exit::Usage,
+            "give the command that upgrades this system, after --",
+        ));
+    };
+    let mut command = Command::new(&words[0]);
+    command.args(&words[1..]);
+    Ok(command)
+}
+
+pub fn run(args: &Args) -> Result<(), Failure> {
+    let config = load_config(&args.config)?;
+    let path = config.data_dir.join("upgrade.lock");
+    let lock = match File::create(&path) {
+        // The node has never run.
+        Err(_) if args.after_reboot && !config.data_dir.exists() => return Ok(()),
+        lock => lock.map_err(|error| file_failure("create", &path, &error))?,
+    };
+    match lock.try_lock() {
+        Ok(()) => {}
+        // The upgrade itself may start the service.
+        Err(TryLockError::WouldBlock) if args.after_reboot => return Ok(()),
+        Err(TryLockError::WouldBlock) => {
+            return Err(Failure::new(
+                Exit::TryAgain,
+                "litefs-py upgrade is already running on this machine",
+            ));
+        }
+        Err(TryLockError::Error(error)) => return Err(file_failure("lock", &path, &error)),
+    }
+    let machine = Machine {
+        name: config.node.name,
+        data_dir: config.data_dir,
+        target: Target::of(&args.config),
+        timeout: args.timeout,
+    };
+    let held = Turn::read(&machine.data_dir).map_err(|error| machine.turn_failure(&error))?;
+    if held.as_ref().is_some_and(|turn| turn.stage == UpgradeStage::Asking) {
+        machine.release()?;
+    }
+    match held.filter(|turn| turn.stage != UpgradeStage::Asking) {
+        None if args.finish || args.after_reboot => {
+            print("this machine has no unfinished upgrade\n")
+        }
+        Some(turn) if args.after_reboot && turn.stage != UpgradeStage::Rebooting => machine
+            .holding(&turn, || Err(Failure::new(Exit::Unavailable, "the upgrade was interrupted"))),
+        Some(turn) if args.finish || args.after_reboot => {
+            machine.holding(&turn, || machine.finish(&turn))
+        }
+        held => machine.upgrade(held, command(&args.command)?, args.reboot),
+    }
+}

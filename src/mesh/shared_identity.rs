@@ -1,0 +1,72 @@
+//! Mutual TLS between machines that are no nodes yet, and that all have the same certificate.
+
+use std::io;
+use std::time::Duration;
+
+use rustls::pki_types::ServerName;
+use serde::{Deserialize, Serialize};
+use tokio::net::TcpStream;
+use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
+
+use crate::framing::frame::Connection;
+use crate::identity::ca::{Ca, CaError, Identity, request_certificate};
+use crate::identity::names;
+use crate::tls::{self, Tls};
+use crate::{MeshError, Purpose};
+
+/// The name of the CA and of the certificate.
+const NAME: &str = "seed";
+const FRAME_BYTES_MAX: usize = 64 << 10;
+
+/// A certificate with its key, in PEM. The key of its CA is not kept, so nobody can renew it.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct SharedIdentity {
+    ca: String,
+    certificate: String,
+    key: String,
+}
+
+impl SharedIdentity {
+    pub fn create(validity: Duration) -> Result<Self, CaError> {
+        let (ca, (key, request)) = (Ca::create(NAME)?, request_certificate()?);
+        let (certificate, _) = ca.sign(NAME, &request, validity)?;
+        Ok(Self { ca: ca.certificate_pem().to_owned(), certificate, key })
+    }
+
+    pub fn tls(&self) -> Result<SharedTls, MeshError> {
+        let name = names::node(NAME, NAME)?;
+        let identity = Identity { chain_pem: self.certificate.clone(), key_pem: self.key.clone() };
+        Ok(SharedTls { tls: Tls::new(&identity, &self.ca, &name)?, name: tls::server_name(name)? })
+    }
+}
+
+/// Both sides have to show the [`SharedIdentity`]. The caller limits the time.
+#[derive(Debug, Clone)]
+pub struct SharedTls {
+    tls: Tls,
+    name: ServerName<'static>,
+}
+
+impl SharedTls {
+    pub async fn connect(&self, address: &str) -> io::Result<Connection> {
+        let connector = TlsConnector::from(self.tls.client(Purpose::Rpc));
+        let stream = connector.connect(self.name.clone(), TcpStream::connect(address).await?).await;
+        Ok(Connection::new(TlsStream::Client(stream.map_err(explained)?), FRAME_BYTES_MAX))
+    }
+
+    pub async fn accept(&self, stream: TcpStream) -> io::Result<Connection> {
+        let stream = TlsAcceptor::from(self.tls.mutual_server()).accept(stream).await?;
+        Ok(Connection::new(TlsStream::Server(stream), FRAME_BYTES_MAX))
+    }
+}
+
+fn explained(error: io::Error) -> io::Error {
+    let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
+    match (tls::wrong_clock(&error), inner) {
+        (Some(why), _) => io::Error::other(why),
+        (None, Some(rustls::Error::InvalidCertificate(_))) => {
+            io::Error::other("it has another seed")
+        }
+        _ => error,
+    }
+}

@@ -1,0 +1,272 @@
+//! Reads the file in which the user describes a cluster, and makes a seed of it. Each mistake is reported with its line.
+
+mod settings;
+mod values;
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde_saphyr::Spanned;
+
+use crate::application::{Application, Described, place_of};
+use crate::project::{Content, PROJECTS_BYTES_MAX};
+use crate::seed::{FORMAT, Machine, SECRETS_DIRECTORY, Seed};
+use litefs_py_backup::Target;
+use litefs_py_base::applications::is_valid_name;
+use litefs_py_base::clock::unix_seconds;
+use litefs_py_base::config::{
+    self, BackupTarget, Config, ConfigError, EngineKind, Problem, check_member,
+};
+use litefs_py_mesh::SharedIdentity;
+use settings::{Settings, placeholder};
+use values::{check_gateway, host, mac_address, ssh_key, validity};
+
+const VALIDITY_DEFAULT: Duration = Duration::from_hours(7 * 24);
+
+/// Checks an application's options, which only the command line knows. The error names them as `--option`.
+pub type CheckApplication<'a> = &'a dyn Fn(&str, &Application, &Config) -> Result<(), String>;
+
+type Place = (u64, u64);
+type List<T> = Option<Vec<Spanned<T>>>;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Description {
+    cluster: Spanned<String>,
+    expires: Option<Spanned<String>>,
+    machines: Spanned<Vec<DescribedMachine>>,
+    gateway: Option<Spanned<IpAddr>>,
+    dns: List<IpAddr>,
+    ssh_keys: List<String>,
+    backup: Option<Spanned<BackupTarget>>,
+    applications: Option<BTreeMap<String, Spanned<Described>>>,
+    settings: Option<Spanned<Settings>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct DescribedMachine {
+    name: Spanned<String>,
+    address: Spanned<String>,
+    mac: Option<Spanned<String>>,
+}
+
+/// `path` is the description's own file, and `output` the directory that the seed will be written to. Neither becomes a
+/// part of a project.
+pub fn read(
+    text: &str,
+    path: &Path,
+    output: &Path,
+    check: CheckApplication<'_>,
+) -> Result<Seed, ConfigError> {
+    let description: Description = config::parse_yaml(text)?;
+    let mut reader = Reader {
+        base: Path::new(".").join(path).with_file_name(""),
+        excluded: [path, output].iter().filter_map(|it| it.canonicalize().ok()).collect(),
+        problems: Vec::new(),
+    };
+    let seed = reader.seed(description, check);
+    reader.problems.sort_by_key(|problem| problem.at);
+    seed.filter(|_| reader.problems.is_empty()).ok_or(ConfigError(reader.problems))
+}
+
+struct Reader {
+    /// What the description's paths are relative to.
+    base: PathBuf,
+    excluded: Vec<PathBuf>,
+    problems: Vec<Problem>,
+}
+
+impl Reader {
+    fn report(&mut self, at: Option<Place>, why: impl Display) {
+        self.problems.push(Problem { at, message: why.to_string() });
+    }
+
+    fn check<T>(&mut self, at: Place, result: Result<T, impl Display>) -> Option<T> {
+        result.map_err(|why| self.report(Some(at), why)).ok()
+    }
+
+    fn seed(&mut self, described: Description, check: CheckApplication<'_>) -> Option<Seed> {
+        let cluster = described.cluster.value.clone();
+        self.check(place_of(&described.cluster), check_member(&cluster, "host:1"));
+        let validity =
+            described.expires.and_then(|it| self.check(place_of(&it), validity(&it.value)));
+        let validity = validity.unwrap_or(VALIDITY_DEFAULT);
+        let mut config = self.settings(described.settings);
+        let secrets = described.backup.map(|backup| self.backup(backup, &mut config));
+        let machines = self.machines(&described.machines, config.mesh.listen.port());
+        if let Some(gateway) = &described.gateway {
+            self.check(place_of(gateway), check_gateway(gateway.value, &machines));
+        }
+        let ssh_keys = described.ssh_keys.iter().flatten();
+        let ssh_keys =
+            ssh_keys.filter_map(|key| self.check(place_of(key), ssh_key(&key.value))).collect();
+        let applications = self.applications(
+            described.applications.unwrap_or_default(),
+            &machines,
+            &config,
+            check,
+        );
+        let settings = config::show_changed(&config).map_err(|why| self.report(None, why)).ok();
+        let expires_seconds = unix_seconds() + validity.as_secs();
+        let identity = SharedIdentity::create(validity).map_err(|why| self.report(None, why)).ok();
+        Some(Seed {
+            format: FORMAT,
+            cluster,
+            expires_seconds,
+            identity: identity?,
+            machines,
+            gateway: described.gateway.map(|it| it.value),
+            dns: described.dns.into_iter().flatten().map(|it| it.value).collect(),
+            ssh_keys,
+            settings: settings?,
+            secrets: secrets.unwrap_or_default(),
+            applications,
+        })
+    }
+
+    fn settings(&mut self, given: Option<Spanned<Settings>>) -> Config {
+        if let Some(given) = given {
+            match given.value.0.check() {
+                Ok(()) => return given.value.0,
+                Err(ConfigError(all)) => {
+                    let at = Some(place_of(&given));
+                    self.problems.extend(all.into_iter().map(|one| Problem { at, ..one }));
+                }
+            }
+        }
+        placeholder()
+    }
+
+    /// Adds the target to the configuration, and returns the files that it names there.
+    fn backup(
+        &mut self,
+        given: Spanned<BackupTarget>,
+        config: &mut Config,
+    ) -> BTreeMap<String, Content> {
+        let (at, mut target, mut secrets) = (place_of(&given), given.value, BTreeMap::new());
+        for path in [&mut target.credentials, &mut target.key_file].into_iter().flatten() {
+            *path = self.base.join(&path).components().collect();
+            self.excluded.extend(path.canonicalize());
+        }
+        let mut with_target = config.clone();
+        with_target.backup.targets.push(target.clone());
+        for path in with_target
+            .backup
+            .targets
+            .iter_mut()
+            .flat_map(|it| [&mut it.credentials, &mut it.key_file])
+        {
+            *path = None;
+        }
+        let usable = with_target.check().map_err(|error| error.to_string()).and_then(|()| {
+            if target.url.starts_with("s3://") && target.credentials.is_none() {
+                return Err(
+                    "a bucket needs credentials: name a file in the format of ~/.aws/credentials"
+                        .into(),
+                );
+            }
+            Target::open(&target).map_err(|error| error.to_string())
+        });
+        if self.check(at, usable).is_none() {
+            return secrets;
+        }
+        for (name, path) in
+            [("backup-credentials", &mut target.credentials), ("backup-key", &mut target.key_file)]
+        {
+            let Some(path) = path else { continue };
+            let bytes = std::fs::read(&path).map_err(crate::error::failed("read", path));
+            secrets.extend(self.check(at, bytes).map(|bytes| (name.to_owned(), Content(bytes))));
+            *path = Path::new(SECRETS_DIRECTORY).join(name);
+        }
+        config.backup.targets.push(target);
+        secrets
+    }
+
+    fn machines(&mut self, all: &Spanned<Vec<DescribedMachine>>, port: u16) -> Vec<Machine> {
+        if all.value.len() < 2 {
+            // Rule 83 needs another machine to ask.
+            self.report(
+                Some(place_of(all)),
+                "list at least two machines, and three to survive the loss of one",
+            );
+        }
+        let mut machines: Vec<Machine> = Vec::new();
+        for DescribedMachine { name, address, mac } in &all.value {
+            self.check(place_of(name), check_member(&name.value, "host:1"));
+            let (host, prefix) =
+                self.check(place_of(address), host(&address.value)).unwrap_or_default();
+            let card =
+                mac.as_ref().and_then(|mac| self.check(place_of(mac), mac_address(&mac.value)));
+            if card.is_some() && prefix.is_none() && !host.is_empty() {
+                let why = "with mac, give an IP address and the length of its prefix, such as 192.168.1.11/24";
+                self.report(Some(place_of(address)), why);
+            }
+            for other in &machines {
+                let repeats = [
+                    (other.name == name.value).then_some(name),
+                    (other.host == host && !host.is_empty()).then_some(address),
+                    mac.as_ref().filter(|_| card.is_some() && other.mac == card),
+                ];
+                for value in repeats.into_iter().flatten() {
+                    self.report(
+                        Some(place_of(value)),
+                        format!("{:?} belongs to an earlier machine", value.value),
+                    );
+                }
+            }
+            machines.push(Machine { name: name.value.clone(), host, port, prefix, mac: card });
+        }
+        machines
+    }
+
+    fn applications(
+        &mut self,
+        all: BTreeMap<String, Spanned<Described>>,
+        machines: &[Machine],
+        config: &Config,
+        check: CheckApplication<'_>,
+    ) -> BTreeMap<String, Application> {
+        let (mut applications, mut room_bytes) = (BTreeMap::new(), PROJECTS_BYTES_MAX);
+        let mut taken: Vec<_> =
+            machines.iter().map(|one| (one.host.clone(), one.name.clone())).collect();
+        for (name, described) in all {
+            let (whole, Described { mut application, places }) =
+                (place_of(&described), described.value);
+            let at = |key: &str| places.get(key).copied().unwrap_or(whole);
+            if config.engine != EngineKind::Embedded || config.mount.files == Some(false) {
+                self.report(Some(whole), "applications need the embedded engine and mount.files");
+            }
+            if let Err(why) = check(&name, &application, config) {
+                let names = |key: &&String| {
+                    why.split([' ', '\'', '=', ',', ':']).any(|it| it == format!("--{key}"))
+                };
+                let key = places.keys().find(names).filter(|_| is_valid_name(&name));
+                self.report(Some(key.map_or(whole, |key| at(key))), &why);
+            }
+            let value = |key: &str| application.options.get(key).and_then(|values| values.first());
+            if let Some(node) =
+                value("prefer").filter(|it| !machines.iter().any(|one| one.name == **it))
+            {
+                self.report(Some(at("prefer")), format!("there is no machine {node:?}"));
+            }
+            if let Some((floating, _)) = value("address").and_then(|it| host(it).ok()) {
+                if let Some((_, owner)) = taken.iter().find(|(host, _)| *host == floating) {
+                    self.report(
+                        Some(at("address")),
+                        format!("{owner} has this address; choose a free one"),
+                    );
+                }
+                taken.push((floating, name.clone()));
+            }
+            let project = application.read_project(&self.base, &self.excluded, &mut room_bytes);
+            self.check(at("compose"), project);
+            applications.insert(name, application);
+        }
+        applications
+    }
+}

@@ -1,0 +1,78 @@
+//! The section `settings` of a description.
+
+use std::fmt;
+
+use serde::de::value::MapAccessDeserializer;
+use serde::de::{self, DeserializeSeed, IntoDeserializer, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+use serde_json::{Value, json};
+
+use litefs_py_base::config::{Config, Member};
+
+/// A configuration with every default, whose identity each machine replaces.
+pub fn placeholder() -> Config {
+    Config::new("seed", 1, vec![Member { id: 1, name: "seed".into(), address: "seed:1".into() }])
+}
+
+/// A configuration without the keys of a node's identity. It is read in place, so that its mistakes have their lines.
+pub struct Settings(pub Config);
+
+impl<'de> Deserialize<'de> for Settings {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(SettingsVisitor)
+    }
+}
+
+struct SettingsVisitor;
+
+impl<'de> Visitor<'de> for SettingsVisitor {
+    type Value = Settings;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("settings as in config.yml")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, given: A) -> Result<Settings, A::Error> {
+        let Config { cluster, node, members, .. } = placeholder();
+        let identity = vec![json!(cluster), json!(node), json!(members), json!(false)];
+        Config::deserialize(MapAccessDeserializer::new(WithIdentity { identity, given }))
+            .map(Settings)
+    }
+}
+
+const IDENTITY_KEYS: [&str; 4] = ["cluster", "node", "members", "bootstrap"];
+
+/// Yields the values of [`IDENTITY_KEYS`] from the last to the first, and then what the user has given.
+struct WithIdentity<A> {
+    identity: Vec<Value>,
+    given: A,
+}
+
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for WithIdentity<A> {
+    type Error = A::Error;
+
+    fn next_key_seed<K: DeserializeSeed<'de>>(
+        &mut self,
+        key: K,
+    ) -> Result<Option<K::Value>, A::Error> {
+        let name = match self.identity.len().checked_sub(1) {
+            Some(last) => Some(IDENTITY_KEYS[last].to_owned()),
+            None => self.given.next_key::<String>()?,
+        };
+        if let Some(name) =
+            name.as_deref().filter(|it| self.identity.is_empty() && IDENTITY_KEYS.contains(it))
+        {
+            // Unlike a custom error, this one gets the line of the key.
+            let key = de::Unexpected::Other(&format!("{name} is set for each machine, and stands"));
+            return Err(de::Error::invalid_value(key, &"a setting for all nodes"));
+        }
+        name.map(|name| key.deserialize(name.into_deserializer())).transpose()
+    }
+
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, value: V) -> Result<V::Value, A::Error> {
+        match self.identity.pop() {
+            Some(known) => value.deserialize(known).map_err(de::Error::custom),
+            None => self.given.next_value_seed(value),
+        }
+    }
+}

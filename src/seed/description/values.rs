@@ -1,0 +1,114 @@
+//! Checks the single values of a description. Each error says what to write instead.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+
+use crate::seed::Machine;
+use litefs_py_base::config::{self, Reach, parse_duration};
+
+const VALIDITY_MAX: Duration = Duration::from_hours(366 * 24);
+
+pub fn validity(text: &str) -> Result<Duration, String> {
+    let validity = parse_duration(text).map_err(|error| error.to_string())?;
+    let fits = (Duration::from_secs(1)..=VALIDITY_MAX).contains(&validity);
+    if fits {
+        Ok(validity)
+    } else {
+        Err("a seed expires after at least 1s and at most 366d".into())
+    }
+}
+
+/// The host, and the length of its prefix.
+pub fn host(text: &str) -> Result<(String, Option<u8>), String> {
+    let (host, prefix) =
+        text.split_once('/').map_or((text, None), |(host, bits)| (host, Some(bits)));
+    let wrong = || {
+        format!(
+            "{text:?} is not an address: write 192.168.1.11, 192.168.1.11/24 or a DNS name, without a port"
+        )
+    };
+    let (host, prefix) = if let Ok(ip) = host.trim_matches(['[', ']']).parse::<IpAddr>() {
+        let bits = |bits: &str| {
+            bits.parse().ok().filter(|it| (1..=address_bits(ip).1).contains(it)).ok_or_else(wrong)
+        };
+        (ip.to_string(), prefix.map(bits).transpose()?)
+    } else if prefix.is_none()
+        && host.contains(char::is_alphabetic)
+        && config::check_address(&format!("{host}:1")).is_ok()
+    {
+        (host.to_ascii_lowercase(), None)
+    } else {
+        return Err(wrong());
+    };
+    if Reach::of(&format!("{host}:1")) == Reach::Others {
+        Ok((host, prefix))
+    } else {
+        Err(format!(
+            "the other machines cannot reach {host}; give the address that they connect to"
+        ))
+    }
+}
+
+/// The address as a number, and its width.
+fn address_bits(ip: IpAddr) -> (u128, u8) {
+    match ip {
+        IpAddr::V4(ip) => (ip.to_bits().into(), 32),
+        IpAddr::V6(ip) => (ip.to_bits(), 128),
+    }
+}
+
+pub fn check_gateway(gateway: IpAddr, machines: &[Machine]) -> Result<(), String> {
+    let is_link_local = matches!(gateway, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    let is_elsewhere = |machine: &&Machine| {
+        let (Ok(ip), Some(prefix), Some(_)) = (machine.host.parse(), machine.prefix, &machine.mac)
+        else {
+            return false;
+        };
+        let ((own, width), (other, other_width)) = (address_bits(ip), address_bits(gateway));
+        !is_link_local && (width != other_width || (own ^ other) >> (width - prefix) != 0)
+    };
+    let outside = machines.iter().find(is_elsewhere);
+    outside.map_or(Ok(()), |machine| {
+        Err(format!("{gateway} is not in the network of {}", machine.name))
+    })
+}
+
+/// Also takes the form that Windows prints, with hyphens.
+pub fn mac_address(text: &str) -> Result<String, String> {
+    let parts: Vec<_> = text.split([':', '-']).collect();
+    let is_byte = |part: &&str| part.len() == 2 && part.bytes().all(|it| it.is_ascii_hexdigit());
+    if parts.len() == 6 && parts.iter().all(is_byte) {
+        return Ok(parts.join(":").to_ascii_lowercase());
+    }
+    Err(format!("{text:?} is not a MAC address, such as 52:54:00:12:34:56"))
+}
+
+/// A line of `authorized_keys`. The key begins with its own type, and consists of fields with lengths (RFC 4253, 6.6).
+pub fn ssh_key(text: &str) -> Result<String, &'static str> {
+    let is_key = |kind: &str, encoded: &str| {
+        let bytes = STANDARD.decode(encoded).ok()?;
+        let (mut rest, mut fields) = (&bytes[..], Vec::new());
+        while !rest.is_empty() {
+            let (length, after) = rest.split_first_chunk()?;
+            let (field, after) = after.split_at_checked(u32::from_be_bytes(*length) as usize)?;
+            fields.push(field);
+            rest = after;
+        }
+        Some(fields.len() > 1 && fields[0] == kind.as_bytes())
+    };
+    let (line, words) = (text.trim(), text.split_whitespace().collect::<Vec<_>>());
+    if line.contains("PRIVATE KEY") {
+        Err("this is a private key; give the line of the .pub file beside it")
+    } else if !line.contains(['\n', '\r'])
+        && words.windows(2).any(|it| is_key(it[0], it[1]) == Some(true))
+    {
+        Ok(line.to_owned())
+    } else {
+        Err(
+            "this is not a whole public key; paste the line of a file such as ~/.ssh/id_ed25519.pub",
+        )
+    }
+}

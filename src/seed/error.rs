@@ -1,0 +1,30 @@
+//! Why a seed cannot be made or used.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+#[derive(Debug, thiserror::Error)]
+pub enum SeedError {
+    #[error("cannot {what} {}: {source}", path.display())]
+    File { what: &'static str, path: PathBuf, source: io::Error },
+    #[error(
+        "this is not a whole seed ({0}); use the file litefs-py.seed that litefs-py seed has written"
+    )]
+    Damaged(String),
+    #[error(
+        "a later version of litefs-py has made this seed; make it with the version of this machine"
+    )]
+    LaterVersion,
+    /// The user has to change the description, a file that it names, or the machine.
+    #[error("{0}")]
+    Input(String),
+}
+
+pub fn failed(what: &'static str, path: &Path) -> impl Fn(io::Error) -> SeedError {
+    let path = path.to_owned();
+    move |source| SeedError::File { what, path: path.clone(), source }
+}
+
+pub fn damaged(why: impl std::fmt::Display) -> SeedError {
+    SeedError::Damaged(why.to_string())
+}

@@ -1,0 +1,26 @@
+//! The seed: one secret file from which blank machines form a cluster (docs/decisions/one-seed-for-all-machines.md).
+//!
+//! The user's [`description`] of the cluster becomes a [`Seed`], which has the files of each Compose [`project`]. The
+//! [`media`] carry it to the machines. There, each one finds and sets up its own [`machine`], and learns through the
+//! [`exchange`] whether to found the cluster or to join it.
+//!
+//! What it promises:
+//! - **one-history**: a machine founds the cluster only if all the others have just said that they are blank (Rule 83).
+//! - **authenticated-access**: only machines with the same seed take part, and only until it expires.
+#![forbid(unsafe_code)]
+
+mod application;
+pub mod description;
+mod error;
+pub mod exchange;
+mod iso;
+pub mod machine;
+pub mod media;
+mod project;
+mod seed;
+#[cfg(test)]
+mod tests;
+
+pub use application::{APPLICATION_KEYS, Application};
+pub use error::SeedError;
+pub use seed::{Machine, Seed};

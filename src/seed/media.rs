@@ -1,0 +1,64 @@
+//! The files that carry a seed to the machines.
+
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::json;
+
+use crate::error::{SeedError, failed};
+use crate::iso;
+use crate::seed::Seed;
+use litefs_py_base::durable;
+
+pub const SEED_FILE: &str = "litefs-py.seed";
+pub const USER_DATA_FILE: &str = "user-data";
+pub const IMAGE_FILE: &str = "seed.iso";
+
+/// Where litefs-py-seed.service expects the seed.
+pub const SEED_PATH: &str = "/etc/litefs-py/seed";
+
+/// cloud-init's source `NoCloud` reads a file system with this label.
+const LABEL: &str = "CIDATA";
+
+fn user_data(seed: &Seed, encoded: &str) -> String {
+    // A string of JSON is also one of YAML.
+    let keys: String =
+        seed.ssh_keys.iter().map(|key| ["\n  - ", &json!(key).to_string()].concat()).collect();
+    let keys = if keys.is_empty() { keys } else { format!("ssh_authorized_keys:{keys}\n") };
+    format!(
+        "#cloud-config\n\
+         preserve_hostname: true\n\
+         disable_root: false\n\
+         ssh_deletekeys: false\n\
+         {keys}\
+         write_files:\n  - path: {SEED_PATH}\n    permissions: \"0600\"\n    encoding: b64\n    content: {}\n",
+        STANDARD.encode(encoded)
+    )
+}
+
+/// Writes all three files, which only their owner can read.
+pub fn write(seed: &Seed, directory: &Path) -> Result<(), SeedError> {
+    let encoded = seed.encode()?;
+    let user_data = user_data(seed, &encoded);
+    // With a new id, cloud-init also writes the seed of a machine that has booted before.
+    let meta_data = format!("instance-id: litefs-py-{}-{}\n", seed.cluster, seed.expires_seconds);
+    let (encoded, user_data) = (encoded.as_bytes(), user_data.as_bytes());
+    let image = iso::image(
+        LABEL,
+        &[(SEED_FILE, encoded), ("meta-data", meta_data.as_bytes()), (USER_DATA_FILE, user_data)],
+    );
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(directory)
+        .map_err(failed("create", directory))?;
+    [(SEED_FILE, encoded), (USER_DATA_FILE, user_data), (IMAGE_FILE, &image)].iter().try_for_each(
+        |(name, bytes)| {
+            durable::write_with_mode(directory, name, 0o600, bytes)
+                .map_err(failed("write", &directory.join(name)))
+        },
+    )
+}

@@ -1,0 +1,119 @@
+//! Carries the directory of a Compose project in a seed.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, Permissions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
+use std::path::{Path, PathBuf};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+
+use crate::error::{SeedError, failed};
+use litefs_py_base::report::size;
+
+/// The limit for all projects together. cloud-init holds several copies of its user data in memory.
+pub const PROJECTS_BYTES_MAX: u64 = 8 << 20;
+
+/// What each file and directory counts toward that limit, besides its content.
+const ENTRY_BYTES: u64 = 256;
+
+/// The bytes of a file, which are stored in Base64.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Content(pub Vec<u8>);
+
+impl Serialize for Content {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&STANDARD.encode(&self.0))
+    }
+}
+
+impl<'de> Deserialize<'de> for Content {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        STANDARD.decode(String::deserialize(deserializer)?).map(Self).map_err(de::Error::custom)
+    }
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Entry {
+    mode: u32,
+    /// The ids of the user and the group are kept, because a container may have to write there.
+    owner: (u32, u32),
+    /// A directory has none.
+    content: Option<Content>,
+}
+
+/// By the paths within the project. A directory sorts before what it contains.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Project(BTreeMap<PathBuf, Entry>);
+
+impl Project {
+    /// Follows symbolic links. It leaves out `.git` and the `excluded` paths, which have to be canonical, and takes
+    /// its size from `room_bytes`.
+    pub fn read(
+        root: &Path,
+        excluded: &[PathBuf],
+        room_bytes: &mut u64,
+    ) -> Result<Self, SeedError> {
+        let (mut entries, mut waiting) = (BTreeMap::new(), vec![PathBuf::from(".")]);
+        while let Some(within) = waiting.pop() {
+            let path: PathBuf = root.join(&within).components().collect();
+            let unreadable = failed("read", &path);
+            if within.ends_with(".git")
+                || excluded.contains(&path.canonicalize().map_err(&unreadable)?)
+            {
+                continue;
+            }
+            let metadata = path.metadata().map_err(&unreadable)?;
+            let bytes = ENTRY_BYTES + if metadata.is_file() { metadata.len() } else { 0 };
+            *room_bytes = room_bytes.checked_sub(bytes).ok_or_else(|| {
+                SeedError::Input(format!(
+                    "with {}, the projects have more than {}; leave the data out, or use litefs-py app add later",
+                    path.display(),
+                    size(PROJECTS_BYTES_MAX)
+                ))
+            })?;
+            let refuse = |why| Err(SeedError::Input(format!("{} {why}", path.display())));
+            let content = if within.to_str().is_none() {
+                return refuse("has a name that is not UTF-8; rename it");
+            } else if metadata.is_dir() {
+                for entry in fs::read_dir(&path).map_err(&unreadable)? {
+                    waiting.push(within.join(entry.map_err(&unreadable)?.file_name()));
+                }
+                None
+            } else if metadata.is_file() {
+                Some(Content(fs::read(&path).map_err(&unreadable)?))
+            } else {
+                return refuse("is neither a file nor a directory; move it out of the project");
+            };
+            let (mode, owner) = (metadata.mode() & 0o777, (metadata.uid(), metadata.gid()));
+            entries.insert(within, Entry { mode, owner, content });
+        }
+        Ok(Self(entries))
+    }
+
+    pub fn contains(&self, within: &Path) -> bool {
+        self.0.contains_key(&Path::new(".").join(within))
+    }
+
+    /// Replaces the directory `root`. Only its owner can enter a parent that this creates.
+    pub fn write(&self, root: &Path) -> Result<(), SeedError> {
+        match fs::remove_dir_all(root) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                Err(failed("remove", root)(error))
+            }
+            _ => Ok(()),
+        }?;
+        self.0.iter().try_for_each(|(within, Entry { mode, owner, content })| {
+            let path: PathBuf = root.join(within).components().collect();
+            match content {
+                Some(Content(bytes)) => fs::write(&path, bytes),
+                None => DirBuilder::new().recursive(true).mode(0o700).create(&path),
+            }
+            .and_then(|()| chown(&path, Some(owner.0), Some(owner.1)))
+            .and_then(|()| fs::set_permissions(&path, Permissions::from_mode(*mode)))
+            .map_err(failed("write", &path))
+        })
+    }
+}

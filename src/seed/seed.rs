@@ -1,0 +1,118 @@
+//! What a seed contains, and its format.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::net::IpAddr;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use crate::application::Application;
+use crate::error::{SeedError, damaged, failed};
+use crate::project::Content;
+use litefs_py_base::clock::unix_seconds;
+use litefs_py_base::config::{self, Config};
+use litefs_py_base::{date, durable};
+use litefs_py_mesh::{SharedIdentity, SharedTls};
+
+pub const FORMAT: u32 = 1;
+
+/// Where the files that the backup's settings name are put.
+pub const SECRETS_DIRECTORY: &str = "/etc/litefs-py";
+
+/// It has secrets, so it does not implement `Debug`.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Seed {
+    pub(crate) format: u32,
+    pub cluster: String,
+    /// Seconds since 1970.
+    pub expires_seconds: u64,
+    pub(crate) identity: SharedIdentity,
+    /// The first one founds the cluster.
+    pub machines: Vec<Machine>,
+    pub(crate) gateway: Option<IpAddr>,
+    pub(crate) dns: Vec<IpAddr>,
+    pub ssh_keys: Vec<String>,
+    /// The text of a configuration with the settings of all nodes. Its members are placeholders.
+    pub(crate) settings: String,
+    /// By their names in [`SECRETS_DIRECTORY`].
+    pub(crate) secrets: BTreeMap<String, Content>,
+    pub applications: BTreeMap<String, Application>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Machine {
+    pub name: String,
+    /// An IP address or a DNS name.
+    pub host: String,
+    /// The port of its mesh.
+    pub port: u16,
+    /// The length of its network's prefix, in bits.
+    pub(crate) prefix: Option<u8>,
+    /// The machine that has this network card takes the address. It is in lower case, with colons.
+    pub(crate) mac: Option<String>,
+}
+
+impl Machine {
+    pub fn mesh_address(&self) -> String {
+        self.address(self.port)
+    }
+
+    pub fn exchange_address(&self) -> String {
+        self.address(self.exchange_port())
+    }
+
+    pub fn exchange_port(&self) -> u16 {
+        self.port.saturating_sub(1)
+    }
+
+    fn address(&self, port: u16) -> String {
+        let host = &self.host;
+        if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    }
+}
+
+impl Seed {
+    pub fn encode(&self) -> Result<String, SeedError> {
+        Ok(serde_json::to_string_pretty(self).map_err(damaged)? + "\n")
+    }
+
+    pub fn decode(text: &str) -> Result<Self, SeedError> {
+        let value: serde_json::Value = serde_json::from_str(text).map_err(damaged)?;
+        if value["format"].as_u64().is_some_and(|format| format > FORMAT.into()) {
+            return Err(SeedError::LaterVersion);
+        }
+        serde_json::from_value(value).map_err(damaged)
+    }
+
+    pub fn has_expired(&self) -> bool {
+        unix_seconds() >= self.expires_seconds
+    }
+
+    pub fn expiry(&self) -> String {
+        date::utc(i64::try_from(self.expires_seconds.saturating_mul(1000)).unwrap_or(i64::MAX))
+    }
+
+    pub fn tls(&self) -> Result<SharedTls, SeedError> {
+        self.identity.tls().map_err(damaged)
+    }
+
+    /// The configuration that each node begins with, except for its identity.
+    pub fn settings(&self) -> Result<Config, SeedError> {
+        config::parse(&self.settings).map_err(|error| {
+            SeedError::Input(format!(
+                "this version of litefs-py refuses the seed's settings: {error}"
+            ))
+        })
+    }
+
+    /// Writes the files that the settings name.
+    pub fn write_secrets(&self) -> Result<(), SeedError> {
+        let directory = Path::new(SECRETS_DIRECTORY);
+        self.secrets.iter().try_for_each(|(name, Content(bytes))| {
+            fs::create_dir_all(directory)
+                .and_then(|()| durable::write_with_mode(directory, name, 0o600, bytes))
+                .map_err(failed("write", &directory.join(name)))
+        })
+    }
+}

@@ -1,0 +1,264 @@
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::time::Duration;
+
+use tempfile::TempDir;
+
+use crate::exchange::{self, Host, State, Step};
+use crate::{Machine, Seed, SeedError, description, machine};
+use litefs_py_mesh::SharedIdentity;
+
+const KEY: &str =
+    "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAABAgMEBQYHCAkKCwwNDg8QERITFBUWFxgZGhscHR4f a \"test\"";
+
+const MACHINES: &str = "\
+cluster: home
+machines:
+  - {name: n1, address: 10.0.0.1}
+  - {name: n2, address: 10.0.0.2/24, mac: 52-54-00-AB-00-02}
+  - {name: n3, address: \"fd00::3\"}
+";
+
+fn read_in(directory: &Path, text: &str) -> Result<Seed, String> {
+    let path = directory.join("cluster.yml");
+    fs::write(&path, text).unwrap();
+    let check =
+        |_: &str, application: &crate::Application, _: &_| match application.options.get("lease") {
+            Some(_) => Err("--lease is wrong".to_owned()),
+            None => Ok(()),
+        };
+    description::read(text, &path, &directory.join("seed"), &check)
+        .map_err(|error| error.to_string())
+}
+
+fn with(more: &str) -> Result<Seed, String> {
+    read_in(TempDir::new().unwrap().path(), &format!("{MACHINES}{more}"))
+}
+
+#[test]
+fn each_mistake_has_its_line_and_its_cause() {
+    for (more, line, cause) in [
+        ("  - {name: n1, address: 10.0.0.4}", 6, "\"n1\" belongs to an earlier machine"),
+        ("  - {name: n4, address: 10.0.0.2}", 6, "belongs to an earlier machine"),
+        (
+            "  - {name: n4, address: 10.0.0.4/24, mac: \"52:54:00:ab:00:02\"}",
+            6,
+            "belongs to an earlier machine",
+        ),
+        ("  - {name: N4, address: 10.0.0.4}", 6, "lower-case letters"),
+        ("  - name: n4\n    address: 10.0.0.256", 7, "is not an address"),
+        ("  - {name: n4, address: \"10.0.0.4:4321\"}", 6, "without a port"),
+        ("  - {name: n4, address: 10.0.0.4/33}", 6, "is not an address"),
+        ("  - {name: n4, address: 127.0.0.1}", 6, "cannot reach"),
+        (
+            "  - {name: n4, address: 10.0.0.4, mac: \"52:54:00:ab:00:04\"}",
+            6,
+            "length of its prefix",
+        ),
+        ("  - {name: n4, address: 10.0.0.4/24, mac: 5254}", 6, "not a MAC address"),
+        ("  - {name: n4, adress: 10.0.0.4}", 6, "did you mean \"address\""),
+        ("gateway: 10.0.1.1", 6, "not in the network of n2"),
+        ("\nexpires: 2 moons", 7, "2 moons"),
+        ("expires: 400d", 6, "at most 366d"),
+        ("ssh_keys:\n  - ~/.ssh/id.pub", 7, "not a whole public key"),
+        (&format!("ssh_keys:\n  - {}", &KEY[..60]), 7, "not a whole public key"),
+        ("ssh_keys: [\"-----BEGIN OPENSSH PRIVATE KEY-----\"]", 6, "a private key"),
+        ("backup: {url: /mnt/backup}", 6, "not a valid target"),
+        ("backup: {url: \"s3://b/p\"}", 6, "needs credentials"),
+        ("backup: {url: \"s3://b/p\", credentials: cluster.yml}", 6, "aws_access_key_id"),
+        ("backup: {url: \"file:///b\", key_file: lost}", 6, "lost"),
+        ("settings:\n  log:\n    levl: info", 8, "did you mean \"level\""),
+        ("settings:\n  log: {}\n  mont: {}", 8, "did you mean \"mount\""),
+        ("settings:\n  log: {}\n  bootstrap: true", 8, "set for each machine"),
+        ("settings:\n  data_dir: data", 7, "data_dir"),
+        ("applications:\n  a:\n    command: [x]\n    helth: y", 9, "did you mean \"health\""),
+        ("applications:\n  a:\n    command: [x]\n    lease: 1s", 9, "--lease is wrong"),
+        ("applications:\n  a:\n    command: [x]\n    prefer: n9", 9, "no machine \"n9\""),
+        (
+            "applications:\n  a:\n    command: [x]\n    address: 10.0.0.1/24",
+            9,
+            "n1 has this address",
+        ),
+        ("applications:\n  a:\n    prefer: n1\n    compose: lost", 9, "no Compose file"),
+        ("applications:\n  a: {compose: cluster.yml}", 7, "has no services"),
+        ("applications: {a: {command: [x]}}\nsettings: {engine: litefs}", 6, "the embedded engine"),
+    ] {
+        let Err(why) = with(more) else { panic!("accepted: {more}") };
+        let is_right = why.starts_with(&format!("line {line},")) && why.contains(cause);
+        assert!(is_right && why.lines().count() == 1, "{more}\n{why}");
+    }
+    let alone = read_in(
+        TempDir::new().unwrap().path(),
+        "cluster: a\nmachines: [{name: a, address: a.lan}]",
+    );
+    assert!(alone.is_err_and(|why| why.contains("at least two machines")));
+}
+
+#[test]
+fn a_project_arrives_without_the_secrets_and_the_seed_beside_it() {
+    let (given, unpacked) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let path = |name: &str| given.path().join(name);
+    for directory in ["seed", ".git", "empty", "bin"] {
+        fs::create_dir(path(directory)).unwrap();
+    }
+    for (name, content) in [
+        ("compose.yaml", "services: {a: {ports: !reset []}}"),
+        (".env", "A=1"),
+        ("bin/run", "#!/bin/sh"),
+        ("seed/old", ""),
+        ("key", &"k".repeat(32)),
+    ] {
+        fs::write(path(name), content).unwrap();
+    }
+    fs::set_permissions(path("bin/run"), fs::Permissions::from_mode(0o751)).unwrap();
+    let text = format!(
+        "{MACHINES}backup: {{url: \"file:///b\", key_file: key}}\napplications:\n  \
+         a: {{compose: ., local: [./empty, cache], listen: 80, keep_running: true, proxy-protocol: false}}\n  \
+         b: {{command: [echo, 1.10, yes, 010]}}\n"
+    );
+    let seed = Seed::decode(&read_in(given.path(), &text).unwrap().encode().unwrap()).unwrap();
+    assert_eq!(seed.applications["b"].command, ["echo", "1.10", "yes", "010"]);
+    let target = &seed.settings().unwrap().backup.targets[0];
+    assert_eq!(target.key_file.as_deref(), Some(Path::new("/etc/litefs-py/backup-key")));
+    assert_eq!(seed.secrets["backup-key"].0, b"k".repeat(32));
+
+    let root = unpacked.path().join("a");
+    let options = seed.applications["a"].unpack(&root).unwrap();
+    assert_eq!(options.keys().collect::<Vec<_>>(), ["compose", "keep-running", "listen", "local"]);
+    assert_eq!(Path::new(&options["compose"][0]), root.join("compose.yaml"));
+    assert_eq!(
+        (Path::new(&options["local"][0]), &*options["local"][1]),
+        (&*root.join("empty"), "cache")
+    );
+    let mut names: Vec<_> =
+        fs::read_dir(&root).unwrap().map(|it| it.unwrap().file_name()).collect();
+    names.sort();
+    assert_eq!(names, [".env", "bin", "compose.yaml", "empty"]);
+    assert_eq!(root.join("bin/run").metadata().unwrap().permissions().mode() & 0o777, 0o751);
+
+    fs::File::create(path("data")).unwrap().set_len(1 << 40).unwrap();
+    assert!(
+        read_in(given.path(), &text)
+            .is_err_and(|why| why.contains("data, the projects have more than 8"))
+    );
+}
+
+/// Every release must read the seeds of all earlier ones. The fixture's key belongs to no cluster, and has expired.
+#[test]
+fn the_format_of_version_1_is_unchanged() {
+    let stored = include_str!("../../tests/fixtures/seed-v1/litefs-py.seed");
+    let seed = Seed::decode(stored).unwrap();
+    assert_eq!(seed.encode().unwrap(), stored);
+    assert!(seed.has_expired() && seed.tls().is_ok() && seed.settings().is_ok());
+    assert!(matches!(Seed::decode(&stored[..stored.len() / 2]), Err(SeedError::Damaged(_))));
+    assert!(matches!(Seed::decode(r#"{"format": 2}"#), Err(SeedError::LaterVersion)));
+}
+
+#[test]
+fn a_machine_is_known_by_its_card_before_its_address() {
+    let Seed { machines, .. } = with("").unwrap();
+    let choose = |mac: &str, own: &[&str]| {
+        let chosen = machine::choose(&machines, &[mac.to_owned()], |host| own.contains(&host));
+        chosen.map_or_else(|error| error.to_string(), |one| one.name.clone())
+    };
+    assert_eq!(choose("52:54:00:ab:00:02", &["10.0.0.1"]), "n2");
+    assert_eq!(choose("52:54:00:ab:00:09", &["fd00::3"]), "n3");
+    assert!(choose("52:54:00:ab:00:09", &["10.0.0.2"]).contains("(52:54:00:ab:00:09)"));
+    assert!(choose("", &["10.0.0.1", "fd00::3"]).contains("could be n1 or n3"));
+}
+
+#[test]
+fn a_blank_machine_gets_its_keys_its_name_and_its_network() {
+    let (seed, root) = (
+        with(&format!("gateway: 10.0.0.254\nssh_keys: ['{KEY}']")).unwrap(),
+        TempDir::new().unwrap(),
+    );
+    let read = |path: &str| fs::read_to_string(root.path().join(path)).unwrap();
+    fs::create_dir_all(root.path().join("root/.ssh")).unwrap();
+    fs::write(root.path().join("root/.ssh/authorized_keys"), "an earlier key").unwrap();
+    for _ in 0..2 {
+        machine::authorize_keys(&seed, root.path()).unwrap();
+    }
+    assert_eq!(read("root/.ssh/authorized_keys"), format!("an earlier key\n{KEY}\n"));
+    assert!(!machine::configure(&seed, &seed.machines[0], root.path()).unwrap());
+    assert!(machine::configure(&seed, &seed.machines[1], root.path()).unwrap());
+    assert_eq!(read("etc/hostname"), "n2\n");
+    let network = read("etc/systemd/network/05-litefs-py-seed.network");
+    for line in [
+        "MACAddress=52:54:00:ab:00:02",
+        "Address=10.0.0.2/24",
+        "Gateway=10.0.0.254",
+        "DNS=10.0.0.254",
+    ] {
+        assert!(network.lines().any(|it| it == line), "{line} in {network}");
+    }
+}
+
+/// Rule 83.
+#[test]
+fn only_the_first_machine_founds_and_only_if_all_others_are_blank() {
+    let Seed { machines, .. } = with("").unwrap();
+    let answers =
+        [Ok(State::Blank), Ok(State::Entering), Ok(State::Member), Err("silent".to_owned())];
+    for own in &machines {
+        for (a, b) in answers.iter().flat_map(|a| answers.iter().map(move |b| (a, b))) {
+            let others =
+                machines.iter().filter(|other| *other != own).zip([a.clone(), b.clone()]).collect();
+            let step = exchange::next_step(own, &machines[0], &others);
+            assert_eq!(step == Step::Found, own.name == "n1" && [a, b] == [&Ok(State::Blank); 2]);
+            assert_eq!(matches!(step, Step::Join(_)), [a, b].contains(&&Ok(State::Member)));
+        }
+    }
+}
+
+struct Member;
+
+impl Host for Member {
+    fn name(&self) -> &'static str {
+        "n1"
+    }
+
+    fn state(&self) -> Result<State, String> {
+        Ok(State::Member)
+    }
+
+    async fn invite(&self, name: &str) -> Result<String, String> {
+        Ok(format!("the token of {name}"))
+    }
+}
+
+/// authenticated-access.
+#[tokio::test]
+async fn only_a_machine_with_the_same_valid_seed_gets_an_answer() {
+    let create = |validity| SharedIdentity::create(validity).unwrap();
+    let (own, other, expired) =
+        (create(Duration::from_hours(1)), create(Duration::from_hours(1)), create(Duration::ZERO));
+    // It trusts the right CA, but shows the certificate of another seed.
+    let mut forged = serde_json::to_value(&other).unwrap();
+    let both = [&own, &other]
+        .map(|it| serde_json::to_value(it).unwrap()["ca"].as_str().unwrap().to_owned());
+    forged["ca"] = both.concat().into();
+    let forged: SharedIdentity = serde_json::from_value(forged).unwrap();
+    let ask = async |server: &SharedIdentity, client: &SharedIdentity, name: &str| {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (host, port) = ("127.0.0.1".to_owned(), listener.local_addr().unwrap().port() + 1);
+        let machine = Machine { name: name.to_owned(), host, port, prefix: None, mac: None };
+        let (server, client) = (server.tls().unwrap(), client.tls().unwrap());
+        let questions = async {
+            let state = exchange::ask_for_states(&client, [&machine].into_iter()).await.remove(0).1;
+            (state, exchange::ask_for_invitation(&client, &machine, "n2").await)
+        };
+        tokio::select! {
+            () = exchange::serve(listener, &server, &Member) => unreachable!(),
+            answers = questions => answers,
+        }
+    };
+    assert_eq!(ask(&own, &own, "n1").await, (Ok(State::Member), Ok("the token of n2".to_owned())));
+    assert_eq!(ask(&own, &own, "n3").await.0, Err("n1 has its address".to_owned()));
+    assert_eq!(ask(&own, &other, "n1").await.1, Err("it has another seed".to_owned()));
+    assert!(ask(&own, &forged, "n1").await.1.is_err());
+    // A certificate is still valid during its last second.
+    let expiry = async { while ask(&expired, &expired, "n1").await.1.is_ok() {} };
+    tokio::time::timeout(Duration::from_secs(30), expiry).await.unwrap();
+}
