@@ -16,27 +16,51 @@
         lib.genAttrs systems (
           system: make system (nixpkgs.legacyPackages.${system}.extend self.overlays.default)
         );
+
+      # The overlay and the modules make the same derivation, so the program is compiled once.
+      programOf =
+        pkgs:
+        pkgs.callPackage ./nixos/package.nix {
+          sourceCommit = self.shortRev or self.dirtyShortRev or null;
+        };
+      withProgram = module: {
+        imports = [
+          module
+          (
+            { pkgs, ... }:
+            {
+              key = "litefs-py-program-of-the-flake";
+              # This takes the place of the option's default, and yields to every other definition.
+              services.litefs-py.package = lib.mkOverride 1499 (pkgs.litefs-py or (programOf pkgs));
+            }
+          )
+        ];
+      };
     in
     {
-      overlays.default = import ./nixos/overlay.nix;
+      overlays.default =
+        final: prev: import ./nixos/overlay.nix final prev // { litefs-py = programOf final; };
 
-      nixosModules.default = ./nixos/module.nix;
-      # The modules of the images, for an operator's own flake that adds the SSH keys. `metal` has the disk layout and
-      # the boot loader, and `cloud` has cloud-init.
-      nixosModules.appliance = ./images/appliance.nix;
+      nixosModules.default = withProgram ./nixos/module.nix;
+      # The modules of the images, for an operator's own flake. `metal` has the drivers, the disk layout and the boot
+      # loader, and `cloud` has cloud-init.
+      nixosModules.appliance = withProgram ./images/appliance.nix;
       nixosModules.metal = ./images/metal.nix;
       nixosModules.cloud = ./images/cloud.nix;
 
       # `nix flake init -t` of this flake.
       templates.default = {
         path = ./nixos/examples/fleet;
-        description = "A fleet of three machines";
+        description = "Vaultwarden on three machines, behind TLS and with a backup";
       };
 
       packages = eachSystem (
         system: pkgs:
         let
           inherit (pkgs.python3Packages) litefs-py litefs-django litefs-fastapi;
+          portable = pkgs.python3Packages.overrideScope (
+            _: prev: { litefs-py = prev.litefs-py.override { isPortable = true; }; }
+          );
         in
         {
           inherit (pkgs) litefs-py;
@@ -50,9 +74,9 @@
           wheels = pkgs.symlinkJoin {
             name = "litefs-py-wheels-${litefs-py.version}";
             paths = [
-              litefs-py.dist
-              litefs-django.dist
-              litefs-fastapi.dist
+              portable.litefs-py.dist
+              portable.litefs-django.dist
+              portable.litefs-fastapi.dist
             ];
           };
           docs = pkgs.runCommand "litefs-py-docs-${litefs-py.version}" { } ''

@@ -1,5 +1,6 @@
-# A machine that is only a node. The image contains no secrets, and allows no password login. Its identity, keys and
-# configuration are created on the machine, from /etc/litefs-py/first-boot or by hand.
+# A machine that is a node, and runs the cluster's applications. The image contains no secrets, and allows no password
+# login. Its identity, keys and configuration are created on the machine: from a seed, from /etc/litefs-py/first-boot, or
+# by hand.
 {
   config,
   lib,
@@ -7,7 +8,8 @@
   ...
 }:
 let
-  litefs-py = config.services.litefs-py.package;
+  cfg = config.services.litefs-py;
+  litefs-py = cfg.package;
   # What the programs in images/machine call.
   tools = [
     litefs-py
@@ -17,21 +19,58 @@ let
     pkgs.iproute2
     pkgs.util-linux
   ];
-  inherit (config.services.litefs-py) configFile;
+  inherit (cfg) configFile;
+  # Where cloud-init, the installer and images/machine/read-seed put it.
+  seed = "/etc/litefs-py/seed";
+  readsMedia = cfg.seedFile == seed;
   program = name: "${pkgs.runtimeShell} ${./machine + "/${name}"}";
 in
 {
   imports = [
     ./access.nix
+    ./firewall.nix
     ../nixos/module.nix
   ];
 
   networking.hostName = lib.mkDefault "";
-  networking.firewall.enable = true;
+  # Each wired card uses DHCP, unless the seed or cloud-init gives it an address.
+  networking.useNetworkd = lib.mkDefault true;
+  # Without a DHCP server, the first boot has no network until the seed has configured it.
+  systemd.network.wait-online = {
+    anyInterface = lib.mkDefault true;
+    timeout = lib.mkDefault 30;
+  };
 
   services.litefs-py = {
     enable = true;
     openFirewall = true;
+    seedFile = lib.mkIf (cfg.join == null && !cfg.declarative) (lib.mkDefault seed);
+  };
+  # Its package has Compose and Buildx.
+  virtualisation.docker.enable = lib.mkDefault true;
+  environment.systemPackages = lib.optional (cfg.litefsPackage != null) cfg.litefsPackage ++ [
+    pkgs.sqlite
+  ];
+
+  systemd.services.litefs-py-seed = lib.mkIf (cfg.seedFile != null) {
+    environment.LITEFS_PY_WHOLE_MACHINE = "true";
+  };
+
+  # A blank machine takes the seed from a CD or a USB stick, whenever that appears. It needs no cloud-init for that.
+  services.udev.extraRules = lib.mkIf readsMedia (
+    builtins.readFile ./debian/etc/udev/rules.d/90-litefs-py-seed.rules
+  );
+  systemd.services.litefs-py-read-seed = lib.mkIf readsMedia {
+    description = "Copy the seed from a USB stick or a CD";
+    unitConfig.ConditionPathExists = "!${configFile}";
+    # cloud-init may be about to write the same file.
+    after = [ "cloud-config.service" ];
+    path = tools;
+    serviceConfig = {
+      Type = "oneshot";
+      ExecStart = program "read-seed";
+      PrivateMounts = true;
+    };
   };
 
   systemd.services.litefs-py-first-boot = {
@@ -83,15 +122,17 @@ in
   users.allowNoPasswordLogin = true;
   services.openssh = {
     enable = true;
+    # The seed, cloud-init and the installer write /root/.ssh/authorized_keys.
+    authorizedKeysInHomedir = lib.mkDefault true;
     settings.PermitRootLogin = "prohibit-password";
   };
 
   image.modules = {
-    qemu-efi = ./cloud.nix;
-    raw-efi = {
-      boot.growPartition = true;
-      hardware.enableRedistributableFirmware = true;
-    };
+    qemu-efi.imports = [
+      ./cloud.nix
+      ./disk.nix
+    ];
+    raw-efi = ./disk.nix;
   };
 
   system.stateVersion = lib.mkDefault "26.05";

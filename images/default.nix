@@ -1,4 +1,5 @@
 # Images of machines: `nix build .#image-qemu-efi`, `image-raw-efi`, and `image-iso`, which installs one.
+# `system-cloud` and `system-metal` are their systems without a disk, to upgrade such machines.
 {
   self,
   lib,
@@ -20,14 +21,16 @@ let
   installer = machine [
     (import ./installer.nix { appliance = metal.config.system.build.toplevel; })
   ];
-  of = format: lib.nameValuePair "image-${format}" appliance.config.system.build.images.${format};
+  inherit (appliance.config.system.build) images;
+  # Like the images of nixpkgs, it has its configuration in `passthru`.
+  built =
+    { config, ... }:
+    what: lib.recursiveUpdate config.system.build.${what} { passthru = { inherit config; }; };
 in
-lib.listToAttrs (
-  map of [
-    "qemu-efi"
-    "raw-efi"
-  ]
-)
-// {
-  image-iso = installer.config.system.build.isoImage;
+{
+  image-qemu-efi = images.qemu-efi;
+  image-raw-efi = images.raw-efi;
+  image-iso = built installer "isoImage";
+  system-cloud = built images.qemu-efi.passthru "toplevel";
+  system-metal = built metal "toplevel";
 }

@@ -26,6 +26,7 @@ in
 {
   imports = [
     ./access.nix
+    ./drivers.nix
     (modulesPath + "/installer/cd-dvd/installation-cd-minimal.nix")
   ];
 

@@ -270,7 +270,7 @@ in
     '';
     addedApps.enable = option types.bool false ''
       Whether this machine runs the applications of `litefs-py app add`. They run as root, and root on any machine of the
-      cluster can add one.
+      cluster can add one. `seedFile` turns this on, unless the engine or the mount rules applications out.
     '';
   };
 

@@ -74,6 +74,7 @@ let
   fleet = import ./examples/fleet/machines.nix;
   modules = {
     declarative = import ./examples/declarative.nix;
+    tokens = (import ./examples/tokens.nix).n2;
     vaultwarden = import ./examples/vaultwarden.nix;
     litefs.services.litefs-py = {
       enable = true;
@@ -97,6 +98,10 @@ in
     # The versions come from nixpkgs and not from the lock file, so their warnings are not failures.
     python -m pytest -q -p no:cacheprovider -W default
   '';
+  vm-image = import ./image-check.nix {
+    inherit pkgs;
+    image = self.packages.${system}.image-qemu-efi;
+  };
   lint =
     over "lint"
       [

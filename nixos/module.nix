@@ -144,6 +144,11 @@ let
     given.mesh.listen or (if cfg.join != null then cfg.join.address else cfg.settings.mesh.listen);
   meshPort = builtins.match ".*:([0-9]+)" meshAddress;
   mountPoint = cfg.settings.mount.path;
+  hasSeed = cfg.seedFile != null;
+  # The machines of a seed find each other on the port below.
+  portsOf = port: lib.optional hasSeed (port - 1) ++ [ port ];
+  # The programs of the running system, such as Docker if it is enabled.
+  system = "/run/current-system/sw";
 
   # For programs that would look in /etc/litefs-py.
   elsewhere = lib.optionalAttrs (cfg.configFile != options.services.litefs-py.configFile.default) {
@@ -170,6 +175,7 @@ let
   # Files that hold secrets, by the option that names them.
   secrets =
     lib.optionalAttrs (cfg.join != null) { "join.tokenFile" = cfg.join.tokenFile; }
+    // lib.optionalAttrs hasSeed { inherit (cfg) seedFile; }
     // lib.optionalAttrs (cfg.environmentFile != null) { environmentFile = cfg.environmentFile; }
     // targetFiles "credentials"
     // targetFiles "key_file"
@@ -223,8 +229,8 @@ in
       type = types.bool;
       default = false;
       description = ''
-        Whether `/etc/litefs-py/config.yml` is made from `settings`. Otherwise `litefs-py init`, `litefs-py join` or `join`
-        below writes it, and the service starts once it is there.
+        Whether `/etc/litefs-py/config.yml` is made from `settings`. Otherwise `seedFile`, `join`, `litefs-py init` or
+        `litefs-py join` writes it, and the service starts once it is there.
       '';
     };
 
@@ -332,6 +338,16 @@ in
       };
     };
 
+    seedFile = mkOption {
+      type = types.nullOr types.path;
+      default = null;
+      example = "/run/secrets/litefs-py.seed";
+      description = ''
+        The file `litefs-py.seed` that `litefs-py seed` has made (docs/appliance.md). Machines with the same seed form their
+        cluster by themselves. Only root may read it, so it cannot be in the store. It may arrive after the switch.
+      '';
+    };
+
     join = mkOption {
       default = null;
       description = ''
@@ -365,7 +381,8 @@ in
       type = types.bool;
       default = false;
       description = ''
-        Whether to open the port of `settings.mesh.listen` or `join.address`. The API stays on loopback.
+        Whether to open the port of `settings.mesh.listen` or `join.address`, and with `seedFile` also the port below it.
+        The API stays on loopback.
       '';
     };
 
@@ -413,6 +430,10 @@ in
             message = "services.litefs-py: `join` writes the configuration, `declarative` makes it from `settings`: choose one.";
           }
           {
+            assertion = hasSeed -> (!cfg.declarative && cfg.join == null);
+            message = "services.litefs-py: `seedFile` writes the configuration, so remove `join` and `declarative`, or the seed.";
+          }
+          {
             assertion = withLitefs -> cfg.litefsPackage != null;
             message = "services.litefs-py: `engine = \"litefs\"` needs `litefsPackage`, and that is null.";
           }
@@ -451,7 +472,7 @@ in
       programs.fuse.enable = lib.mkDefault true;
       users.groups.litefs-py = { };
       networking.firewall.allowedTCPPorts = mkIf (cfg.openFirewall && meshPort != null) (
-        map lib.toInt meshPort
+        portsOf (lib.toInt (lib.head meshPort))
       );
 
       systemd.packages = [
@@ -463,9 +484,9 @@ in
           builtins.readFile ../images/packaging/exec.conf
         )
       );
-      # Where the daemon looks for LiteFS, and LiteFS for fusermount3.
+      # Where the daemon looks for LiteFS, and LiteFS for fusermount3. A seed may choose that engine too.
       systemd.services.litefs-py = {
-        path = lib.optionals (withLitefs && cfg.litefsPackage != null) [
+        path = lib.optionals ((withLitefs || hasSeed) && cfg.litefsPackage != null) [
           cfg.litefsPackage
           pkgs.fuse3
         ];
@@ -480,6 +501,11 @@ in
       };
       # NixOS gives a unit its PATH, with systemctl, only if the unit is named here.
       systemd.services.litefs-py-stop.restartIfChanged = false;
+      systemd.services.litefs-py-upgrade = {
+        wantedBy = [ "multi-user.target" ];
+        environment = lib.optionalAttrs (!cfg.declarative) elsewhere;
+        restartIfChanged = false;
+      };
     }
 
     (mkIf (!cfg.declarative) {
@@ -518,37 +544,63 @@ in
         after = [ "network-online.target" ];
         unitConfig.ConditionPathExists = "!${cfg.configFile}";
         environment = elsewhere;
-        serviceConfig = {
-          Type = "oneshot";
-          Restart = "on-failure";
-          RestartSec = 5;
-          LoadCredential = "token:${toString cfg.join.tokenFile}";
-          # The fallback while the file does not exist.
-          SetCredential = "token:missing";
-        };
-        # The secret may arrive later, so the unit retries.
+        serviceConfig.Type = "exec";
+        # The token and the other nodes may come later. The script retries by itself, because a switch fails if a unit
+        # waits for its restart.
         script = ''
-          file=${lib.escapeShellArg cfg.join.tokenFile}
-          token=$CREDENTIALS_DIRECTORY/token
-          if [ "$(cat "$token")" = missing ]; then
-            echo "there is no $file: services.litefs-py.join.tokenFile names the file of what" \
-              "'litefs-py token create' prints on another node" >&2
-            exit 1
-          fi
-          case $(stat -Lc %a "$file") in
-          *00) ;;
-          *)
-            echo "others than root can read $file, and who has it can join: chmod 600 it" >&2
-            exit 1
-            ;;
-          esac
-          ${program} join - --server ${lib.escapeShellArg (lib.concatStringsSep "," cfg.join.servers)} \
-            --name ${lib.escapeShellArg cfg.join.name} --address ${lib.escapeShellArg cfg.join.address} \
-            < "$token"
+          file=${lib.escapeShellArg (toString cfg.join.tokenFile)}
+          try_to_join() {
+            if [ ! -e "$file" ]; then
+              echo "there is no $file: services.litefs-py.join.tokenFile names the file of what" \
+                "'litefs-py token create' prints on another node" >&2
+              return 1
+            fi
+            case $(stat -Lc %a "$file") in
+            *00) ;;
+            *)
+              echo "others than root can read $file, and who has it can join: chmod 600 it" >&2
+              return 1
+              ;;
+            esac
+            ${program} join - --server ${lib.escapeShellArg (lib.concatStringsSep "," cfg.join.servers)} \
+              --name ${lib.escapeShellArg cfg.join.name} --address ${lib.escapeShellArg cfg.join.address} \
+              < "$file"
+          }
+          until [ -e ${lib.escapeShellArg cfg.configFile} ] || try_to_join; do
+            sleep 5
+          done
           systemctl start --no-block litefs-py.service
         '';
       };
     })
+
+    (mkIf hasSeed (
+      let
+        file = toString cfg.seedFile;
+        # An empty value removes what the package's unit has.
+        instead = value: [
+          ""
+          value
+        ];
+      in
+      {
+        # Without the file, the service is skipped and does not fail. The path unit starts it when the file arrives.
+        systemd.services.litefs-py-seed = {
+          wantedBy = [ "multi-user.target" ];
+          path = [ system ];
+          environment = elsewhere;
+          unitConfig.ConditionPathExists = instead file;
+          serviceConfig.ExecStart = instead "${program} apply-seed ${lib.escapeShellArg file}";
+        };
+        systemd.paths.litefs-py-seed = {
+          wantedBy = [ "paths.target" ];
+          pathConfig.PathChanged = instead file;
+        };
+        services.litefs-py.addedApps.enable = lib.mkDefault (
+          !withLitefs && cfg.settings.mount.files != false
+        );
+      }
+    ))
 
     (mkIf (cfg.native.services != [ ]) {
       warnings = lib.optional (!isNative) ''

@@ -6,6 +6,8 @@
   stdenv,
   testers,
   pkgs,
+  # For `--version`. The flake passes it.
+  sourceCommit ? null,
 }:
 
 let
@@ -18,12 +20,16 @@ rustPlatform.buildRustPackage (finalAttrs: {
   src = lib.fileset.toSource {
     root = ../.;
     fileset = lib.fileset.unions [
+      ../.cargo/config.toml
       ../Cargo.toml
       ../Cargo.lock
       ../src
       ../images/packaging/litefs-py.service
       ../images/packaging/litefs-py-apps.service
+      ../images/packaging/litefs-py-seed.path
+      ../images/packaging/litefs-py-seed.service
       ../images/packaging/litefs-py-stop.service
+      ../images/packaging/litefs-py-upgrade.service
       ../images/packaging/litefs-py.target
       ../images/packaging/exec.conf
       # Cargo.toml names some of them, and three members of the workspace are here.
@@ -32,6 +38,7 @@ rustPlatform.buildRustPackage (finalAttrs: {
   };
   cargoLock.lockFile = ../Cargo.lock;
   buildType = "dist";
+  env = lib.optionalAttrs (sourceCommit != null) { LITEFS_PY_COMMIT = sourceCommit; };
 
   nativeBuildInputs = [ installShellFiles ];
 
@@ -39,10 +46,9 @@ rustPlatform.buildRustPackage (finalAttrs: {
   doCheck = false;
 
   postInstall = ''
-    install -Dm644 -t $out/lib/systemd/system images/packaging/litefs-py.service images/packaging/litefs-py-apps.service images/packaging/litefs-py-stop.service images/packaging/litefs-py.target
+    install -Dm644 -t $out/lib/systemd/system images/packaging/litefs-py*
     install -Dm644 -t $out/share/litefs-py images/packaging/exec.conf
-    substituteInPlace $out/lib/systemd/system/litefs-py.service --replace-fail /usr/bin $out/bin
-    substituteInPlace $out/lib/systemd/system/litefs-py-apps.service --replace-fail /usr/bin $out/bin
+    substituteInPlace $out/lib/systemd/system/*.service --replace-quiet /usr/bin $out/bin
   ''
   + lib.optionalString (stdenv.buildPlatform.canExecute stdenv.hostPlatform) ''
     $out/bin/litefs-py man man1

@@ -1,7 +1,15 @@
-# The three Python packages, for `pythonPackagesExtensions`. The output `dist` of each has the wheel; that of
-# litefs-py carries the static program, for a dynamic one would point into the store.
+# The three Python packages, for `pythonPackagesExtensions`. The output `dist` of each has the wheel. litefs-py carries
+# the program that the machine has anyway. With `isPortable` it carries the static one, which also runs outside of Nix.
 final: _:
 let
+  inherit (final) pkgs;
+  litefs = pkgs.callPackage ./litefs.nix { };
+  programs = isPortable: {
+    LITEFS_PY_BINARY = "${(if isPortable then pkgs.pkgsStatic else pkgs).litefs-py}/bin/litefs-py";
+    LITEFS_PY_LITEFS = "${litefs}/litefs";
+    LITEFS_PY_LITEFS_LICENSES = "${litefs}/licenses";
+  };
+
   package =
     name: dependencies: environment:
     final.callPackage (
@@ -9,6 +17,7 @@ let
         lib,
         buildPythonPackage,
         hatchling,
+        isPortable ? false,
       }:
       let
         source = ../python + "/${name}";
@@ -22,7 +31,7 @@ let
           root = source;
           fileset = lib.fileset.difference source (lib.fileset.maybeMissing (source + "/tests"));
         };
-        env = environment;
+        env = environment isPortable;
         build-system = [ hatchling ];
         inherit dependencies;
         # nixos/checks.nix tests all three packages together.
@@ -41,8 +50,8 @@ in
     final.httpx
     final.pydantic
     final.pyyaml
-  ] { LITEFS_PY_BINARY = "${final.pkgs.pkgsStatic.litefs-py}/bin/litefs-py"; };
-  litefs-django = package "litefs-django" [ final.django final.litefs-py ] { };
+  ] programs;
+  litefs-django = package "litefs-django" [ final.django final.litefs-py ] (_: { });
   litefs-fastapi = package "litefs-fastapi" (
     [
       final.fastapi
@@ -50,5 +59,5 @@ in
       final.sqlalchemy
     ]
     ++ final.sqlalchemy.optional-dependencies.asyncio
-  ) { };
+  ) (_: { });
 }

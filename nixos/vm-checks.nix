@@ -44,14 +44,15 @@ let
     systemd.tmpfiles.rules = [ "L+ /opt/project - - - - ${../python/examples/django}" ];
     # The port of the scenario `application`.
     networking.firewall.allowedTCPPorts = [ 3000 ];
-    virtualisation.memorySize = 1024;
   };
 
   # The same program under another path, which looks like an upgrade to a unit.
   newer.specialisation.newer.configuration.services.litefs-py.package = lib.mkForce (
-    pkgs.litefs-py.overrideAttrs (package: {
-      postInstall = package.postInstall + "touch $out/share/newer\n";
-    })
+    pkgs.runCommand "litefs-py-newer" { meta.mainProgram = "litefs-py"; } ''
+      cp -r ${pkgs.litefs-py} $out
+      chmod -R u+w $out
+      substituteInPlace $out/lib/systemd/system/*.service --replace-quiet ${pkgs.litefs-py} $out
+    ''
   );
 
   # Machines are slow to evaluate, and take half a GB each, so scenarios with the same machines share the evaluation.
@@ -78,9 +79,9 @@ let
       )
     ) (lib.attrValues scenarios)
   );
-  wantsNewer = file: said "wants" file == [ "newer" ];
+  wantsNewer = file: lib.elem "newer" (said "wants" file);
   # A `NAME.nix` beside `NAME.py` has additional configuration for each of its machines.
-  wantsModules = file: said "wants" file == [ "modules" ];
+  wantsModules = file: lib.elem "modules" (said "wants" file);
   nameOf = file: lib.removeSuffix ".py" (baseNameOf file);
   modulesOf =
     file: lib.optionalAttrs (wantsModules file) (import (dirOf file + "/${nameOf file}.nix"));
@@ -92,14 +93,23 @@ let
       ++ lib.optional (wantsModules file) (nameOf file)
     );
 
+  scriptOf = engine: file: "ENGINE = \"${engine}\"\n" + prelude + builtins.readFile file;
+
   scenario =
     engine: name: file:
     machines.${kindOf file}.config.rawTestDerivation.overrideAttrs {
       name = "vm-test-run-litefs-py-${name}-${engine}";
-      SCENARIO = pkgs.writeText "${name}-${engine}.py" (
-        "ENGINE = \"${engine}\"\n" + prelude + builtins.readFile file
-      );
+      SCENARIO = pkgs.writeText "${name}-${engine}.py" (scriptOf engine file);
     };
+
+  # The build of a driver runs its type check and its linter on `testScript`. These drivers are built only for that.
+  linted = lib.mapAttrs (
+    name: file:
+    machines.${kindOf file}.driver.overrideAttrs {
+      name = "litefs-py-linted-${name}";
+      testScript = scriptOf "embedded" file;
+    }
+  ) scenarios;
 
   isFor =
     engine: file:
@@ -114,4 +124,8 @@ let
       lib.filterAttrs (_: isFor engine) scenarios
     );
 in
-checksOf "embedded" "vm-" // checksOf "litefs" "vm-litefs-"
+checksOf "embedded" "vm-"
+// checksOf "litefs" "vm-litefs-"
+// {
+  scenarios = pkgs.linkFarm "litefs-py-scenarios" linted;
+}

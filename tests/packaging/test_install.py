@@ -11,7 +11,7 @@ from conftest import ROOT, need
 
 INSTALL = ROOT / "images" / "install"
 KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIExample operator\n"
-SEED = "the seed\n"
+SEED = (ROOT / "tests/fixtures/seed-v1/litefs-py.seed").read_text()
 SECURE_BOOT = "firmware/efi/efivars/SecureBoot-8be4df61-93ca-11d2-aa0d-00e098032b8c"
 INSTALLED = """#!/bin/sh
 echo "$@" > "$TOLD"
@@ -159,14 +159,14 @@ def test_a_disk_becomes_a_node(install, disk, tmp_path):
     ("arguments", "files"),
     [
         ([], {"seed": SEED}),
-        (["--seed", "other"], {"seed": "another " + SEED}),
-        (["--first-boot", "other", "--key", "key"], {"first-boot": "another " + SEED}),
+        (["--seed", "other"], {"seed": SEED + "\n"}),
+        (["--first-boot", "other", "--key", "key"], {"first-boot": SEED + "\n"}),
     ],
 )
 def test_the_medium_gives_the_seed_unless_an_argument_names_a_file(
     install, disk, medium, tmp_path, arguments, files
 ):
-    (tmp_path / "other").write_text("another " + SEED)
+    (tmp_path / "other").write_text(SEED + "\n")
     done = install(disk, *arguments, "--yes")
     assert done.returncode == 0, done.stderr
     with installed(disk, tmp_path) as at:
@@ -214,6 +214,13 @@ def test_the_firmware_is_checked_before_the_disk_is_erased(
     assert done.returncode == 1 and said in done.stderr
     assert is_blank(disk)
     assert "will be lost" in install(disk, "--key", "key", "--any-firmware").stdout
+
+
+def test_another_file_is_not_taken_for_a_seed(install, disk, tmp_path):
+    (tmp_path / "user-data").write_text("#cloud-config\n" + SEED.replace("\n", ""))
+    done = install(disk, "--seed", "user-data", "--yes")
+    assert done.returncode == 1 and "user-data is not a seed" in done.stderr
+    assert is_blank(disk)
 
 
 def test_a_small_disk_is_refused(install, tmp_path):

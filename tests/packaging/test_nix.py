@@ -1,6 +1,7 @@
 """Each Nix file parses. If LITEFS_PY_TEST_NIXPKGS names a copy of nixpkgs (its `lib` is enough), the module is also
-evaluated for each example and for invalid options. docs/nix.md lists the checks that need Nix itself."""
+evaluated for each example and for invalid options. test_nix_flake.py evaluates the whole flake."""
 
+import base64
 import json
 import os
 import re
@@ -20,39 +21,10 @@ import nix_options  # noqa: E402
 
 FILES = sorted(p for part in ("nixos", "images") for p in (ROOT / part).rglob("*.nix"))
 FILES.append(ROOT / "flake.nix")
-FLEET = ROOT / "nixos" / "examples" / "fleet" / "machines.nix"
+TOKENS = ROOT / "nixos" / "examples" / "tokens.nix"
 DECLARATIVE = ROOT / "nixos" / "examples" / "declarative.nix"
 CHECKS = ROOT / "tests" / "packaging" / "nix" / "checks.nix"
 APPS = ROOT / "tests" / "packaging" / "nix" / "apps.nix"
-WHOLE = ROOT / "tests" / "packaging" / "nix" / "whole.nix"
-# The part of the output of `nixos-generate-config` that a system needs.
-HARDWARE = """{
-  fileSystems."/" = { device = "/dev/disk/by-label/nixos"; fsType = "ext4"; };
-  fileSystems."/boot" = { device = "/dev/disk/by-label/ESP"; fsType = "vfat"; };
-}
-"""
-OUTPUTS = [
-    "apps",
-    "checks",
-    "devShells",
-    "formatter",
-    "nixosModules",
-    "overlays",
-    "packages",
-    "templates",
-]
-PACKAGES = {
-    *("default", "litefs-py", "static", "container", "docs", "wheels"),
-    *("python-litefs-py", "python-litefs-django", "python-litefs-fastapi"),
-    *("image-qemu-efi", "image-raw-efi", "image-iso"),
-}
-BUILT_CHECKS = {
-    *("package", "clippy", "tests", "python-tests", "lint"),
-    *(
-        f"module-{name}"
-        for name in ("declarative", "vaultwarden", "litefs", "fleet-n1", "fleet-n2", "fleet-n3")
-    ),
-}
 
 
 JOIN = 'join = { tokenFile = "/run/t"; servers = [ "a:1" ]; address = "n1:5000"; };'
@@ -108,8 +80,8 @@ def test_each_scenario_names_its_machines_in_its_first_line():
 
 
 @pytest.mark.parametrize("node", ["n1", "n2", "n3"])
-def test_the_fleet_example_evaluates(evaluate, node):
-    told = evaluate(f"(import {FLEET}).{node}")
+def test_the_example_with_tokens_evaluates(evaluate, node):
+    told = evaluate(f"(import {TOKENS}).{node}")
     assert (told["failed"], told["ports"], told["configuration"]) == ([], [4321], None)
     services = told["services"]
     assert services["litefs-py"]["wantedBy"] == ["multi-user.target"]
@@ -122,35 +94,80 @@ def test_the_fleet_example_evaluates(evaluate, node):
         assert join["wantedBy"] == ["multi-user.target"] and "requiredBy" not in join
         assert join["script"].endswith("systemctl start --no-block litefs-py.service\n")
         assert "--server 10.0.0.1:4321" in join["script"] and f"--name {node}" in join["script"]
-        assert join["serviceConfig"]["LoadCredential"] == "token:/run/secrets/litefs-py-token"
+        assert "file=/run/secrets/litefs-py-token\n" in join["script"]
 
 
-@pytest.mark.parametrize(
-    ("mode", "said"),
-    [(None, "there is no"), (0o644, "chmod 600"), (0o600, "joined by SECRET, then started")],
-)
-def test_a_missing_or_readable_token_file_is_reported(evaluate, tmp_path, mode, said):
-    """The join unit reports a token file that is missing, or that others can read."""
-    token, program = tmp_path / "token", tmp_path / "program"
-    if mode:
-        token.write_text("SECRET\n")
-        token.chmod(mode)
-    program.write_text("#!/bin/sh\nread -r token\nprintf 'joined by %s, ' $token\n")
-    program.chmod(0o755)
-    # What systemd makes of LoadCredential and SetCredential.
-    (tmp_path / "credentials").mkdir()
-    (tmp_path / "credentials/token").write_text("SECRET\n" if mode else "missing")
-    options = f'{{ tokenFile = "{token}"; servers = [ "a:1" ]; address = "b:1"; }}'
-    told = evaluate(
-        f'{{ networking.hostName = "n1"; services.litefs-py = {{ enable = true; join = {options}; }}; }}'
+def test_joining_waits_for_its_token_and_for_the_cluster_without_failing(evaluate, tmp_path):
+    """A switch fails if a unit does. Each pause of the script removes one obstacle."""
+    programs = {
+        "litefs-py": 'read -r token; test -e up && echo "joined by $token"',
+        "systemctl": 'echo "$@"',
+        "sleep": """
+            if [ ! -e token ]; then (umask 022 && echo SECRET > token)
+            elif [ "$(stat -c %a token)" != 600 ]; then chmod 600 token
+            else touch up; fi""",
+    }
+    for name, text in programs.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    join = f'join = {{ tokenFile = "{tmp_path}/token"; servers = [ "a:1" ]; address = "b:1"; }};'
+    told = evaluate(module(f'{join} configFile = "{tmp_path}/config.yml";'))
+    unit = told["services"]["litefs-py-join"]
+    assert unit["serviceConfig"] == {"Type": "exec"}
+    done = subprocess.run(
+        ["sh", "-euc", unit["script"].replace("/nix/store/litefs-py/bin", str(tmp_path))],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        cwd=tmp_path,
+        env={"PATH": f"{tmp_path}:/usr/bin:/bin"},
     )
-    script = told["services"]["litefs-py-join"]["script"]
-    script = script.replace("/nix/store/litefs-py/bin/litefs-py", str(program))
-    script = script.replace("systemctl start --no-block litefs-py.service", "echo then started")
-    given = {**os.environ, "CREDENTIALS_DIRECTORY": str(tmp_path / "credentials")}
-    done = subprocess.run(["sh", "-euc", script], capture_output=True, text=True, env=given)
-    assert said in done.stdout + done.stderr
-    assert (done.returncode == 0) == (mode == 0o600)
+    missing, readable = done.stderr.splitlines()
+    assert "there is no" in missing and "chmod 600" in readable
+    assert done.stdout == "joined by SECRET\nstart --no-block litefs-py.service\n"
+
+
+def test_a_seed_takes_the_place_of_the_file_in_the_units_of_the_package(evaluate):
+    told = evaluate(module('openFirewall = true; seedFile = "/run/my seed";'))
+    assert (told["failed"], told["ports"]) == ([], [4320, 4321])
+    service, path = told["services"]["litefs-py-seed"], told["paths"]["litefs-py-seed"]
+    command = "/nix/store/litefs-py/bin/litefs-py apply-seed '/run/my seed'"
+    assert service["serviceConfig"] == {"ExecStart": ["", command]}
+    assert service["unitConfig"] == {"ConditionPathExists": ["", "/run/my seed"]}
+    assert path == {
+        "wantedBy": ["paths.target"],
+        "pathConfig": {"PathChanged": ["", "/run/my seed"]},
+    }
+    # The machine keeps its own name, network and keys.
+    assert service["environment"] == {}
+    assert told["services"]["litefs-py-apps"]["wantedBy"] == ["litefs-py.target"]
+    assert "/nix/store/litefs" in told["services"]["litefs-py"]["path"]
+
+
+def test_a_seed_follows_the_other_options(evaluate):
+    options = 'engine = "litefs"; settings.mesh.listen = "[::]:6000"; configFile = "/p/config.yml";'
+    told = evaluate(module(f'openFirewall = true; seedFile = "/run/s"; {options}'))
+    assert (told["failed"], told["ports"]) == ([], [5999, 6000])
+    assert "litefs-py-apps" not in told["services"]
+    for name in ("litefs-py-seed", "litefs-py-upgrade"):
+        assert told["services"][name]["environment"] == {"LITEFS_PY_CONFIG": "/p/config.yml"}
+
+
+def test_every_machine_finishes_an_upgrade_after_its_reboot(evaluate):
+    told = evaluate(module(""))
+    assert told["services"]["litefs-py-upgrade"]["wantedBy"] == ["multi-user.target"]
+    assert "litefs-py-seed" not in told["services"] and told["paths"] == {}
+
+
+def test_the_file_of_the_template_makes_a_seed(tmp_path):
+    shutil.copytree(ROOT / "nixos/examples/fleet", tmp_path / "fleet")
+    secrets = tmp_path / "secrets"
+    secrets.mkdir()
+    (secrets / "aws").write_text("[default]\naws_access_key_id = a\naws_secret_access_key = b\n")
+    (secrets / "backup.key").write_bytes(base64.encodebytes(os.urandom(32)))
+    run(PROGRAM, "seed", tmp_path / "fleet/cluster.yml", "--output", secrets / "seed")
+    seed = json.loads((secrets / "seed/litefs-py.seed").read_text())
+    assert [machine["name"] for machine in seed["machines"]] == ["n1", "n2", "n3"]
 
 
 def test_the_declarative_example_evaluates(evaluate, static_program, tmp_path):
@@ -168,6 +185,9 @@ WRONG = {
         '{ join = { tokenFile = "/nix/store/x-token"; servers = [ "a:1" ]; address = "b:1"; }; }',
         "join.tokenFile is in the Nix store",
     ),
+    "a seed in the store": ('{ seedFile = "/nix/store/x-seed"; }', "seedFile is in the Nix store"),
+    "a seed and a token": (f'{{ seedFile = "/run/s"; {JOIN} }}', "remove `join`"),
+    "a seed and a declared file": ('{ seedFile = "/run/s"; declarative = true; }', "remove `join`"),
     "a backup's key in the store": (
         '{ settings.backup.targets = [ { url = "a"; } { url = "b"; key_file = "/nix/store/x"; } ]; }',
         "settings.backup.targets.1.key_file is in the Nix store",
@@ -465,51 +485,3 @@ def whole_nixpkgs():
     if version < (2, 18):
         pytest.skip(f"a whole nixpkgs wants Nix 2.18; here is {told.strip()}")
     return nixpkgs
-
-
-@pytest.fixture
-def source(tmp_path):
-    """The files that a flake sees, which are those that git tracks."""
-    listed = subprocess.run(
-        ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        check=True,
-    )
-    for name in filter(None, listed.stdout.split("\0")):
-        if (ROOT / name).exists():
-            target = tmp_path / "source" / name
-            target.parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy2(ROOT / name, target)
-    return tmp_path / "source"
-
-
-@pytest.mark.parametrize("system", ["x86_64-linux", "aarch64-linux"])
-def test_every_output_evaluates_with_a_full_nixpkgs(source, tmp_path, system):
-    """This evaluates down to the derivations, which takes a minute or two for each system. docs/nix.md has the list."""
-    nixpkgs = whole_nixpkgs()
-    for name in ("n1", "n2", "n3"):
-        hardware = source / "nixos" / "examples" / "fleet" / f"hardware-{name}.nix"
-        hardware.write_text(HARDWARE)
-    (source / "nixos/examples/fleet/authorized_keys").write_text("ssh-ed25519 AAAA operator\n")
-    done = nix(
-        *("--option", "store", tmp_path / "store", "--readonly-mode"),
-        *("--eval", "--strict", "--json", "--arg", "nixpkgs", nixpkgs),
-        *("--arg", "source", source, "--argstr", "system", system, WHOLE),
-        timeout=900,
-    )
-    assert done.returncode == 0, done.stderr[-4000:]
-    told = json.loads(done.stdout)
-    assert told["outputs"] == OUTPUTS
-    assert set(told["fleet"]) == {"n1", "n2", "n3"}
-    assert told["modules"] == ["appliance", "cloud", "default", "metal"]
-    assert set(told["packages"]) == PACKAGES
-    vm = {name for name in told["checks"] if name.startswith("vm-")}
-    assert vm == set(scenarios())
-    assert set(told["checks"]) - vm == BUILT_CHECKS
-    page = (ROOT / "docs" / "nix.md").read_text()
-    missing = [name for name in PACKAGES | BUILT_CHECKS if name not in page]
-    assert missing == [], "docs/nix.md does not name them"
-    warnings = [line for line in done.stderr.splitlines() if "evaluation warning" in line]
-    assert warnings == []

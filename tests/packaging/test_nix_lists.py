@@ -94,7 +94,9 @@ def test_each_python_package_has_its_dependencies(member):
 
 def test_the_flake_has_each_python_package_and_its_wheel():
     assert set(re.findall(r"python-([\w-]+) = \1;", text_of("flake.nix"))) == set(MEMBERS)
-    assert set(list_after("paths =", "flake.nix")) == {f"{member}.dist" for member in MEMBERS}
+    assert set(list_after("paths =", "flake.nix")) == {
+        f"portable.{member}.dist" for member in MEMBERS
+    }
 
 
 # The program
@@ -110,7 +112,7 @@ def test_the_source_of_the_package_has_what_its_build_reads():
     assert [path for path in source if not (ROOT / path).exists()] == []
     read = re.findall(r'\b(?:path|build) = "(.+?)"', text_of("Cargo.toml"))
     read += tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["members"]
-    read += re.findall(r"(?<= )images/packaging/\S+", text_of("nixos/package.nix"))
+    read += re.findall(r"(?<= )images/packaging/[\w.-]+(?=\s)", text_of("nixos/package.nix"))
     for name in steps.git_files("src/*.rs"):
         # The package builds no tests.
         code = (ROOT / name).read_text().split("#[cfg(test)]\nmod tests {")[0]
@@ -122,12 +124,26 @@ def test_the_source_of_the_package_has_what_its_build_reads():
 
 def test_the_package_installs_what_the_debian_package_does():
     package = text_of("nixos/package.nix")
-    units = re.search(r"-t \$out/lib/systemd/system (.+)", package)[1].split()
+    pattern = re.search(r"-t \$out/lib/systemd/system (.+)", package)[1]
+    source = [word.removeprefix("../") for word in list_after("unions", "nixos/package.nix")]
+    units = [path for path in source if fnmatch(path, pattern)]
     assert sorted(units) == sorted(f"images/packaging/{unit}" for unit in deb.UNITS)
     assert re.search(r"for shell in (.+);", package)[1].split() == list(deb.COMPLETIONS)
+    assert "/*.service --replace-quiet /usr/bin " in package
     for unit in deb.UNITS:
-        is_patched = f"/{unit} --replace-fail /usr/bin " in package
-        assert is_patched == ("/usr/bin" in text_of(f"images/packaging/{unit}")), unit
+        assert unit.endswith(".service") or "/usr/bin" not in text_of(f"images/packaging/{unit}")
+
+
+def test_the_files_that_the_images_share_with_debian_exist():
+    rules = re.search(r"\./(debian/\S+)", text_of("images/appliance.nix"))[1]
+    wanted = re.search(r'SYSTEMD_WANTS}\+="(.+)\.service"', text_of(f"images/{rules}"))[1]
+    assert f"systemd.services.{wanted} =" in text_of("images/appliance.nix")
+    for drop_in in list_after("map dropIn", "images/firewall.nix"):
+        text = text_of(f"images/debian/etc/systemd/system/{drop_in}")
+        family, table, name = re.search(r"NFTSet=cgroup:(.+)", text)[1].split(":")
+        assert re.search(
+            rf"table {family} {table} {{\s+set {name} ", text_of("images/firewall.nix")
+        )
 
 
 def test_the_native_library_is_written_after_the_fixup():
@@ -152,6 +168,7 @@ def test_the_check_lints_the_scripts_that_make_lint_does():
 # findutils, grep and systemd.
 PACKAGE_OF = {
     "agetty": "util-linux", "awk": "gawk", "curl": "curl", "getent": "getent", "ip": "iproute2", "jq": "jq",
+    "blkid": "util-linux", "mount": "util-linux",
     "lsblk": "util-linux", "mkfs.ext4": "e2fsprogs", "mkfs.vfat": "dosfstools", "nft": "nftables",
     "nixos-install": "nixos-install", "partx": "util-linux", "sed": "gnused", "sfdisk": "util-linux",
     "sqlite3": "sqlite", "wipefs": "util-linux",

@@ -7,6 +7,7 @@ import shlex
 import shutil
 import sys
 import tempfile
+from itertools import starmap
 
 from .debian import ROOT
 
@@ -60,6 +61,11 @@ def set_up(root, name, modules):
         path.write_text(drop_in["text"])
     for service, options in told["services"].items():
         write(root, service, options)
+    for name, options in told["paths"].items():
+        # The package has enabled the unit.
+        drop_in = root / UNITS / f"{name}.path.d" / "overrides.conf"
+        drop_in.parent.mkdir(exist_ok=True)
+        drop_in.write_text("[Path]\n" + "".join(starmap(lines_of, options["pathConfig"].items())))
 
 
 def accounts(told: dict) -> str:

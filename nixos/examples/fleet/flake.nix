@@ -1,5 +1,5 @@
 {
-  description = "Three machines with litefs-py, and an application that uses it";
+  description = "Vaultwarden on three machines, behind TLS and with a backup";
 
   inputs.nixpkgs.url = "github:NixOS/nixpkgs/nixos-26.05";
   # A checkout of litefs-py.

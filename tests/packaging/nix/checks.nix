@@ -2,7 +2,7 @@
 #   nix-instantiate --eval --strict --json --arg nixpkgs PATH checks.nix
 { nixpkgs }:
 
-import ../../../nixos/vm-checks.nix {
+removeAttrs (import ../../../nixos/vm-checks.nix {
   lib = import (nixpkgs + "/lib");
   pkgs = {
     writeText = _: text: text;
@@ -13,4 +13,4 @@ import ../../../nixos/vm-checks.nix {
       };
     };
   };
-}
+}) [ "scenarios" ]

@@ -4,6 +4,11 @@
 
 import ../../../images/container.nix {
   cacert = "/nix/store/cacert";
+  # Only `contents` uses these.
+  callPackage = null;
+  fuse3 = null;
+  lib = null;
+  linkFarm = null;
   dockerTools.buildLayeredImage = image: removeAttrs image [ "contents" ];
   pkgsStatic.litefs-py = {
     inherit version;

@@ -96,6 +96,7 @@ let
           programs.fuse.enable = mkOption { type = types.bool; };
           networking.hostName = mkOption { type = types.str; };
           systemd.packages = list;
+          systemd.paths = anything;
           systemd.services = anything;
           systemd.tmpfiles.rules = list;
           system = anything;
@@ -126,6 +127,7 @@ in
   inherit (config) warnings;
   inherit (config.users) users groups;
   inherit (config.environment) sessionVariables;
+  inherit (config.systemd) paths;
   folders = config.systemd.tmpfiles.rules;
   dropIns = lib.filter (each: each ? text) config.systemd.packages;
   ports = config.networking.firewall.allowedTCPPorts;

@@ -1,5 +1,4 @@
-# The flake over a whole nixpkgs, without a network and without copying that into a store: of each output what would
-# be built, as the path of its derivation.
+# The flake over a whole nixpkgs, without a network: the derivation of each output, and some facts of its systems.
 #   nix-instantiate --eval --strict --json --arg nixpkgs PATH --arg source PATH --argstr system SYSTEM whole.nix
 {
   nixpkgs,
@@ -39,6 +38,13 @@ in
   fleet = builtins.mapAttrs (
     _: machine: builtins.unsafeDiscardStringContext machine.config.system.build.toplevel.drvPath
   ) fleet.nixosConfigurations;
+  systems = builtins.mapAttrs (_: import ./system.nix) {
+    qemu-efi = ours.packages.${system}.image-qemu-efi.passthru.config;
+    raw-efi = ours.packages.${system}.image-raw-efi.passthru.config;
+    iso = ours.packages.${system}.image-iso.passthru.config;
+    installed = ours.packages.${system}.system-metal.passthru.config;
+    template = fleet.nixosConfigurations.n1.config;
+  };
   packages = derivations ours.packages.${system};
   checks = derivations ours.checks.${system};
   devShells = derivations ours.devShells.${system};

@@ -1,0 +1,38 @@
+# What the tests check of a whole system, from its `config`.
+config:
+
+let
+  inherit (builtins) filter listToAttrs mapAttrs;
+  isDropIn = package: builtins.match ".*[.]d/.*[.]conf" (package.destination or "") != null;
+  dropIn = package: {
+    name = baseNameOf (dirOf package.destination);
+    value = package.text;
+  };
+  isOurs = name: builtins.match "litefs-py.*|docker.service" name != null;
+  others = filter (name: !isOurs name) (builtins.attrNames config.systemd.units);
+  inherit (config.boot) initrd;
+  inherit (config.networking) firewall nftables;
+in
+{
+  initrd = initrd.availableKernelModules ++ initrd.kernelModules;
+  hasFirmware = config.hardware.enableRedistributableFirmware;
+  generations = config.boot.loader.systemd-boot.configurationLimit;
+  units = mapAttrs (_: unit: unit.text) (removeAttrs config.systemd.units others);
+  scripts = mapAttrs (_: service: service.script) (
+    removeAttrs config.systemd.services (
+      filter (name: !isOurs name) (builtins.attrNames config.systemd.services)
+    )
+  );
+  dropIns = listToAttrs (map dropIn (filter isDropIn config.systemd.packages));
+  programs = map (package: package.pname or "") config.environment.systemPackages;
+  networks = mapAttrs (_: unit: unit.text) config.systemd.network.units;
+  udev = config.services.udev.extraRules;
+  cloudInit = config.services.cloud-init.enable;
+  keys = config.services.openssh.authorizedKeysFiles;
+  uids = mapAttrs (_: user: user.uid) config.users.users;
+  ports = firewall.allowedTCPPorts;
+  firewall = {
+    inherit (nftables) ruleset flushRuleset;
+    table = nftables.tables.nixos-fw.content or null;
+  };
+}
