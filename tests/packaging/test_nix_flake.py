@@ -81,14 +81,19 @@ def source(tmp_path_factory):
 def told(request, source, tmp_path_factory):
     """The result of whole.nix, with the root of the store that has its derivations."""
     store = tmp_path_factory.mktemp("store")
-    done = nix(
-        *("--option", "store", store, "--option", "fsync-metadata", "false", "--read-write-mode"),
-        *("--eval", "--strict", "--json", "--arg", "nixpkgs", whole_nixpkgs()),
-        *("--arg", "source", source, "--argstr", "system", request.param, WHOLE),
-        timeout=1800,
-    )
-    assert done.returncode == 0, done.stderr[-4000:]
-    return json.loads(done.stdout) | {"system": request.param, "store": store, "log": done.stderr}
+    result = {"system": request.param, "store": store, "log": ""}
+    # Two processes need less memory than one.
+    for part in ("checks", "others"):
+        done = nix(
+            *("--option", "store", store, "--option", "fsync-metadata", "false"),
+            *("--read-write-mode", "--eval", "--strict", "--json", "--attr", part),
+            *("--arg", "nixpkgs", whole_nixpkgs(), "--arg", "source", source),
+            *("--argstr", "system", request.param, WHOLE),
+            timeout=1800,
+        )
+        assert done.returncode == 0, done.stderr[-4000:]
+        result |= json.loads(done.stdout) | {"log": result["log"] + done.stderr}
+    return result
 
 
 def needed_by(told, derivations):
@@ -201,10 +206,12 @@ def test_the_kernel_takes_the_firewall_and_a_reload_keeps_its_set(told):
     need("nft", "unshare", root=True)
     firewall = told["systems"]["installed"]["firewall"]
     assert not firewall["flushRuleset"]
+    # This rule of NixOS needs a kind of set that some kernels lack.
+    table = re.sub(r".*@temp-ports.*", "", firewall["table"])
     rules = f"""
         table inet nixos-fw
         delete table inet nixos-fw
-        table inet nixos-fw {{ {firewall["table"]} }}
+        table inet nixos-fw {{ {table} }}
         {firewall["ruleset"]}"""
     script = 'for _ in 1 2; do echo "$RULES" | nft -f -; nft --handle list table inet filter; done'
     done = subprocess.run(

@@ -35,23 +35,27 @@ let
   };
 in
 {
-  fleet = builtins.mapAttrs (
-    _: machine: builtins.unsafeDiscardStringContext machine.config.system.build.toplevel.drvPath
-  ) fleet.nixosConfigurations;
-  systems = builtins.mapAttrs (_: import ./system.nix) {
-    qemu-efi = ours.packages.${system}.image-qemu-efi.passthru.config;
-    raw-efi = ours.packages.${system}.image-raw-efi.passthru.config;
-    iso = ours.packages.${system}.image-iso.passthru.config;
-    installed = ours.packages.${system}.system-metal.passthru.config;
-    template = fleet.nixosConfigurations.n1.config;
+  checks = {
+    checks = derivations ours.checks.${system};
   };
-  packages = derivations ours.packages.${system};
-  checks = derivations ours.checks.${system};
-  devShells = derivations ours.devShells.${system};
-  formatter = builtins.unsafeDiscardStringContext ours.formatter.${system}.drvPath;
-  apps = builtins.mapAttrs (
-    _: app: builtins.unsafeDiscardStringContext app.program
-  ) ours.apps.${system};
-  modules = builtins.attrNames ours.nixosModules;
-  outputs = builtins.attrNames (removeAttrs ours (builtins.attrNames known ++ [ "outPath" ]));
+  others = {
+    fleet = builtins.mapAttrs (
+      _: machine: builtins.unsafeDiscardStringContext machine.config.system.build.toplevel.drvPath
+    ) fleet.nixosConfigurations;
+    systems = builtins.mapAttrs (_: import ./system.nix) {
+      qemu-efi = ours.packages.${system}.image-qemu-efi.passthru.config;
+      raw-efi = ours.packages.${system}.image-raw-efi.passthru.config;
+      iso = ours.packages.${system}.image-iso.passthru.config;
+      installed = ours.packages.${system}.system-metal.passthru.config;
+      template = fleet.nixosConfigurations.n1.config;
+    };
+    packages = derivations ours.packages.${system};
+    devShells = derivations ours.devShells.${system};
+    formatter = builtins.unsafeDiscardStringContext ours.formatter.${system}.drvPath;
+    apps = builtins.mapAttrs (
+      _: app: builtins.unsafeDiscardStringContext app.program
+    ) ours.apps.${system};
+    modules = builtins.attrNames ours.nixosModules;
+    outputs = builtins.attrNames (removeAttrs ours (builtins.attrNames known ++ [ "outPath" ]));
+  };
 }
