@@ -81,8 +81,10 @@ def test_the_package_has_the_expected_control_fields(package):
     assert (name, version) == ("litefs-py", f"{common.version()}-1")
     assert architecture == common.architecture()
     # The program is static, so it needs nothing that changes between Debian releases. Backups and webhooks over
-    # HTTPS need the certificates, and LiteFS needs fusermount3.
-    assert depends == "ca-certificates, fuse3, passwd"
+    # HTTPS need the certificates.
+    assert depends == "ca-certificates, passwd"
+    # LiteFS mounts through fusermount3.
+    assert "fuse3" in run("dpkg-deb", "--field", package, "Recommends").stdout
     told = run("dpkg-deb", "--info", package, "conffiles")
     assert told.stdout == "/etc/default/litefs-py\n"
 
