@@ -40,12 +40,13 @@ pub mod tool;
 mod watchdog;
 
 pub use address::AddressSpec;
+pub use compose::Model;
 pub use error::GuardError;
 pub use health::{Health, HealthUrl, Probe};
 pub use instance::{clean_up, is_mounted};
 pub use node::Node;
 pub use payload::{Kind, Payload};
-pub use places::{Choices, Place, normalize};
+pub use places::{Choices, Place, belongs_to_the_machine, normalize};
 pub use run::{check_address, run};
 pub use settings::{Settings, Workload};
 pub use systemd::{Unit, Units, is_permitted, systemctl};

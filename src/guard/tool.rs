@@ -21,6 +21,10 @@ pub fn output(command: &mut Command) -> io::Result<String> {
     judge(command, output)
 }
 
+pub fn docker(words: &[&str]) -> io::Result<String> {
+    output(command("docker").args(words))
+}
+
 /// Like [`output`]. The program is killed if the future is dropped.
 pub async fn output_async(command: Command) -> io::Result<String> {
     let mut command = tokio::process::Command::from(command);

@@ -1,17 +1,19 @@
 //! An application of a seed, as the user describes it and as a machine adds it.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::path::{Path, PathBuf};
+use std::{fmt, fs};
 
-use serde::de::{self, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::de::{self, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_saphyr::Spanned;
 
+use crate::compose;
 use crate::error::{SeedError, failed};
 use crate::project::Project;
-use litefs_py_base::config::parse_yaml;
-use litefs_py_base::text;
+use crate::seed::Seed;
+use litefs_py_base::durable;
+use litefs_py_guard::Model;
 
 /// `command`, and the options of `litefs-py app add`.
 pub const APPLICATION_KEYS: &[&str] = &[
@@ -38,10 +40,6 @@ pub const APPLICATION_KEYS: &[&str] = &[
     "stop_timeout",
 ];
 
-/// The files that Compose looks for in a directory, in its order.
-const COMPOSE_NAMES: [&str; 4] =
-    ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
-
 type Options = BTreeMap<String, Vec<String>>;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -54,34 +52,49 @@ pub struct Application {
 }
 
 impl Application {
-    /// Takes in the directory of the first Compose file. The user has given the files relative to `base`.
+    /// Takes in the directory of the first Compose file. `locate` finds a path that the user has given.
     pub(crate) fn read_project(
         &mut self,
-        base: &Path,
+        locate: impl Fn(&Path) -> PathBuf,
         excluded: &[PathBuf],
         room_bytes: &mut u64,
     ) -> Result<(), SeedError> {
-        let Some(given) = self.options.get_mut("compose") else { return Ok(()) };
-        let files = given.iter().map(|one| find_compose_file(&base.join(one)));
-        let files = files.collect::<Result<Vec<_>, _>>()?;
-        let Some((first, root)) = files.first().and_then(|it| Some((it, it.parent()?))) else {
-            return Ok(());
-        };
-        check_compose_file(first)?;
+        let Some(given) = self.options.get("compose") else { return Ok(()) };
+        let given = given.iter().map(|one| find_compose_file(&locate(Path::new(one))));
+        let given = given.collect::<Result<Vec<_>, _>>()?;
+        let Some(root) = given.first().and_then(|first| first.parent()) else { return Ok(()) };
+        let choices =
+            ["replicate", "local"].iter().filter_map(|key| self.options.get(*key)).flatten();
+        // Compose also reads an override file.
+        let files = Model::files(&given).map_err(|error| SeedError::Input(error.to_string()))?;
+        compose::check(&files, root, &choices.collect::<Vec<_>>())?;
         self.project = Project::read(root, excluded, room_bytes)?;
-        for (value, file) in given.iter_mut().zip(&files) {
-            let within =
-                file.strip_prefix(root).ok().filter(|within| self.project.contains(within));
-            let outside =
-                || SeedError::Input(format!("{} has to be in {}", file.display(), root.display()));
-            *value = format!("./{}", within.ok_or_else(outside)?.display());
-        }
+        let within = |file: &PathBuf| match file.strip_prefix(root) {
+            Ok(within) if self.project.contains(within) => Ok(format!("./{}", within.display())),
+            _ => {
+                Err(SeedError::Input(format!("{} has to be in {}", file.display(), root.display())))
+            }
+        };
+        let given = given.iter().map(within).collect::<Result<_, _>>()?;
+        self.options.insert("compose".to_owned(), given);
         Ok(())
     }
 
-    /// Writes the project to `root`, and returns the options with the paths that it has there.
-    pub fn unpack(&self, root: &Path) -> Result<Options, SeedError> {
-        self.project.write(root)?;
+    /// The names at the top of the project.
+    pub fn project_names(&self) -> Vec<String> {
+        self.project.top_names()
+    }
+
+    /// Writes the project to `root`, and returns the options with the paths that it has there. It writes it only once
+    /// for each seed, so that the user can correct it in place.
+    pub fn unpack(&self, root: &Path, seed: &Seed) -> Result<Options, SeedError> {
+        let (stamp, version) =
+            (root.with_added_extension("seed-expiry"), seed.expires_seconds.to_string());
+        let is_there = root.exists() && fs::read_to_string(&stamp).is_ok_and(|it| it == version);
+        if self.options.contains_key("compose") && !is_there {
+            self.project.write(root)?;
+            durable::write(&stamp, version.as_bytes()).map_err(failed("write", &stamp))?;
+        }
         let mut options = self.options.clone();
         let paths = options
             .iter_mut()
@@ -96,26 +109,10 @@ impl Application {
 
 /// The directory of the result is canonical.
 fn find_compose_file(given: &Path) -> Result<PathBuf, SeedError> {
-    let inside = COMPOSE_NAMES.iter().map(|name| given.join(name));
-    let file = std::iter::once(given.to_owned()).chain(inside).find(|one| one.is_file());
+    let file = Model::files(&[given.to_owned()]).ok().and_then(|files| files.into_iter().next());
     let file =
         file.and_then(|file| Some(file.parent()?.canonicalize().ok()?.join(file.file_name()?)));
     file.ok_or_else(|| SeedError::Input(format!("there is no Compose file {}", given.display())))
-}
-
-#[derive(Deserialize)]
-struct ComposeFile {
-    services: Option<IgnoredAny>,
-    include: Option<IgnoredAny>,
-}
-
-/// Finds the mistakes that need no Docker.
-fn check_compose_file(file: &Path) -> Result<(), SeedError> {
-    let wrong = |why: &dyn fmt::Display| SeedError::Input(format!("{}: {why}", file.display()));
-    let bytes = std::fs::read(file).map_err(failed("read", file))?;
-    let text = text::decode(&bytes).map_err(|error| wrong(&error))?;
-    let ComposeFile { services, include } = parse_yaml(&text).map_err(|error| wrong(&error))?;
-    services.or(include).map(drop).ok_or_else(|| wrong(&"it has no services"))
 }
 
 /// An application in the description, with the line and column of each key's value.

@@ -10,6 +10,7 @@
 #![forbid(unsafe_code)]
 
 mod application;
+mod compose;
 pub mod description;
 mod error;
 pub mod exchange;

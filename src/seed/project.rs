@@ -11,6 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::error::{SeedError, failed};
+use crate::media::{IMAGE_FILE, SEED_FILE, USER_DATA_FILE};
 use litefs_py_base::report::size;
 
 /// The limit for all projects together. cloud-init holds several copies of its user data in memory.
@@ -49,7 +50,7 @@ struct Entry {
 pub struct Project(BTreeMap<PathBuf, Entry>);
 
 impl Project {
-    /// Follows symbolic links. It leaves out `.git` and the `excluded` paths, which have to be canonical, and takes
+    /// Follows symbolic links. It leaves out `.git`, earlier seeds and the `excluded` paths, which have to be canonical, and takes
     /// its size from `room_bytes`.
     pub fn read(
         root: &Path,
@@ -60,7 +61,10 @@ impl Project {
         while let Some(within) = waiting.pop() {
             let path: PathBuf = root.join(&within).components().collect();
             let unreadable = failed("read", &path);
+            let is_medium =
+                [SEED_FILE, USER_DATA_FILE, IMAGE_FILE].iter().any(|it| path.ends_with(it));
             if within.ends_with(".git")
+                || (is_medium && path.with_file_name(SEED_FILE).exists())
                 || excluded.contains(&path.canonicalize().map_err(&unreadable)?)
             {
                 continue;
@@ -97,6 +101,16 @@ impl Project {
         self.0.contains_key(&Path::new(".").join(within))
     }
 
+    /// The files, and the directories that have files.
+    pub fn top_names(&self) -> Vec<String> {
+        let files = self.0.iter().filter(|(_, entry)| entry.content.is_some());
+        let tops =
+            files.filter_map(|(within, _)| Some(within.iter().nth(1)?.display().to_string()));
+        let mut names: Vec<_> = tops.collect();
+        names.dedup();
+        names
+    }
+
     /// Replaces the directory `root`. Only its owner can enter a parent that this creates.
     pub fn write(&self, root: &Path) -> Result<(), SeedError> {
         match fs::remove_dir_all(root) {
@@ -108,7 +122,9 @@ impl Project {
         self.0.iter().try_for_each(|(within, Entry { mode, owner, content })| {
             let path: PathBuf = root.join(within).components().collect();
             match content {
-                Some(Content(bytes)) => fs::write(&path, bytes),
+                Some(Content(bytes)) => {
+                    fs::write(&path, bytes).and_then(|()| fs::File::open(&path)?.sync_all())
+                }
                 None => DirBuilder::new().recursive(true).mode(0o700).create(&path),
             }
             .and_then(|()| chown(&path, Some(owner.0), Some(owner.1)))

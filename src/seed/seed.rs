@@ -91,6 +91,7 @@ impl Seed {
 
     pub fn expiry(&self) -> String {
         date::utc(i64::try_from(self.expires_seconds.saturating_mul(1000)).unwrap_or(i64::MAX))
+            .replace(".000Z", " UTC")
     }
 
     pub fn tls(&self) -> Result<SharedTls, SeedError> {

@@ -28,8 +28,7 @@ fn read_in(directory: &Path, text: &str) -> Result<Seed, String> {
             Some(_) => Err("--lease is wrong".to_owned()),
             None => Ok(()),
         };
-    description::read(text, &path, &directory.join("seed"), &check)
-        .map_err(|error| error.to_string())
+    description::read(text, &path, &check).map_err(|error| error.to_string())
 }
 
 fn with(more: &str) -> Result<Seed, String> {
@@ -58,6 +57,15 @@ fn each_mistake_has_its_line_and_its_cause() {
         ),
         ("  - {name: n4, address: 10.0.0.4/24, mac: 5254}", 6, "not a MAC address"),
         ("  - {name: n4, adress: 10.0.0.4}", 6, "did you mean \"address\""),
+        ("  - {name: n4, address: 10.0.0.4/24}", 6, "add mac"),
+        ("  - {name: n4, address: 10.0.0.1l}", 6, "is not an address"),
+        ("settings:\n  mesh: {listen: \"10.0.0.1:4321\"}", 7, "0.0.0.0"),
+        (&format!("ssh_keys:\n  - my key {KEY}"), 7, "not a whole public key"),
+        (
+            "gateway: 10.0.0.9\napplications:\n  a: {command: [x], address: 10.0.0.9}",
+            8,
+            "the gateway has",
+        ),
         ("gateway: 10.0.1.1", 6, "not in the network of n2"),
         ("\nexpires: 2 moons", 7, "2 moons"),
         ("expires: 400d", 6, "at most 366d"),
@@ -103,17 +111,19 @@ fn a_project_arrives_without_the_secrets_and_the_seed_beside_it() {
         fs::create_dir(path(directory)).unwrap();
     }
     for (name, content) in [
-        ("compose.yaml", "services: {a: {ports: !reset []}}"),
+        ("compose.yaml", "services: {a: {image: a, ports: !reset []}}\n---\nvolumes: {cache: }"),
         (".env", "A=1"),
         ("bin/run", "#!/bin/sh"),
-        ("seed/old", ""),
+        ("seed/litefs-py.seed", ""),
+        ("seed/user-data", ""),
+        ("aws", "[other]\nsecret=1\n[default]\nsecret=2\n"),
         ("key", &"k".repeat(32)),
     ] {
         fs::write(path(name), content).unwrap();
     }
     fs::set_permissions(path("bin/run"), fs::Permissions::from_mode(0o751)).unwrap();
     let text = format!(
-        "{MACHINES}backup: {{url: \"file:///b\", key_file: key}}\napplications:\n  \
+        "{MACHINES}backup: {{url: \"file:///b\", key_file: key, credentials: aws}}\napplications:\n  \
          a: {{compose: ., local: [./empty, cache], listen: 80, keep_running: true, proxy-protocol: false}}\n  \
          b: {{command: [echo, 1.10, yes, 010]}}\n"
     );
@@ -122,9 +132,14 @@ fn a_project_arrives_without_the_secrets_and_the_seed_beside_it() {
     let target = &seed.settings().unwrap().backup.targets[0];
     assert_eq!(target.key_file.as_deref(), Some(Path::new("/etc/litefs-py/backup-key")));
     assert_eq!(seed.secrets["backup-key"].0, b"k".repeat(32));
+    assert_eq!(seed.secrets["backup-credentials"].0, b"[default]\nsecret=2\n");
+    assert_eq!(seed.applications["a"].project_names(), [".env", "bin", "compose.yaml"]);
 
     let root = unpacked.path().join("a");
-    let options = seed.applications["a"].unpack(&root).unwrap();
+    let options = seed.applications["a"].unpack(&root, &seed).unwrap();
+    fs::write(root.join(".env"), "corrected").unwrap();
+    seed.applications["a"].unpack(&root, &seed).unwrap();
+    assert_eq!(fs::read(root.join(".env")).unwrap(), b"corrected");
     assert_eq!(options.keys().collect::<Vec<_>>(), ["compose", "keep-running", "listen", "local"]);
     assert_eq!(Path::new(&options["compose"][0]), root.join("compose.yaml"));
     assert_eq!(
@@ -134,7 +149,8 @@ fn a_project_arrives_without_the_secrets_and_the_seed_beside_it() {
     let mut names: Vec<_> =
         fs::read_dir(&root).unwrap().map(|it| it.unwrap().file_name()).collect();
     names.sort();
-    assert_eq!(names, [".env", "bin", "compose.yaml", "empty"]);
+    assert_eq!(names, [".env", "bin", "compose.yaml", "empty", "seed"]);
+    assert_eq!(fs::read_dir(root.join("seed")).unwrap().count(), 0);
     assert_eq!(root.join("bin/run").metadata().unwrap().permissions().mode() & 0o777, 0o751);
 
     fs::File::create(path("data")).unwrap().set_len(1 << 40).unwrap();
@@ -142,6 +158,40 @@ fn a_project_arrives_without_the_secrets_and_the_seed_beside_it() {
         read_in(given.path(), &text)
             .is_err_and(|why| why.contains("data, the projects have more than 8"))
     );
+}
+
+#[test]
+fn a_project_that_no_machine_could_add_is_refused() {
+    let aliases = format!("image: &i a, x-many: [{}]", "*i, ".repeat(200));
+    for (service, options, cause) in [
+        ("imag: a", "", "neither image nor build"),
+        ("image: a, volumes: ['/srv/a:/data']", "", "can write to /srv/a"),
+        (
+            "image: a, volumes: [{type: bind, source: /srv/a, target: /data}]",
+            "",
+            "can write to /srv/a",
+        ),
+        ("image: a, volumes: ['far:/data']", "", "can write to far"),
+        ("image: a, volumes: ['../conf:/conf:ro']", "", "outside the project"),
+        ("image: a, env_file: lost.env", "", "env_file lost.env"),
+        ("image: a", "replicate: nosuch", "no volume nosuch"),
+        ("image: a, volumes: ['/srv/a/b:/data', 'far:/far']", "replicate: /srv/a, local: far", ""),
+        (
+            "build: ., volumes: ['/srv:/a:z,ro', '/var/run/d.sock:/s', '${D:-/d}:/d', './new:/n', /anonymous]",
+            "",
+            "",
+        ),
+        ("image: a, env_file: [{path: lost.env, required: false}]", "", ""),
+        (&aliases, "", ""),
+    ] {
+        let directory = TempDir::new().unwrap();
+        let file =
+            format!("services: {{web: {{{service}}}}}\nvolumes: {{far: {{external: true}}}}");
+        fs::write(directory.path().join("compose.yaml"), file).unwrap();
+        let text = format!("{MACHINES}applications:\n  a: {{compose: ., {options}}}");
+        let why = read_in(directory.path(), &text).err().unwrap_or_default();
+        assert!(why.contains(cause) && why.is_empty() == cause.is_empty(), "{service}: {why}");
+    }
 }
 
 /// Every release must read the seeds of all earlier ones. The fixture's key belongs to no cluster, and has expired.
@@ -171,7 +221,8 @@ fn a_machine_is_known_by_its_card_before_its_address() {
 #[test]
 fn a_blank_machine_gets_its_keys_its_name_and_its_network() {
     let (seed, root) = (
-        with(&format!("gateway: 10.0.0.254\nssh_keys: ['{KEY}']")).unwrap(),
+        with(&format!("gateway: 10.0.0.254\nssh_keys: ['{}']", KEY.replacen(' ', "\u{a0}", 1)))
+            .unwrap(),
         TempDir::new().unwrap(),
     );
     let read = |path: &str| fs::read_to_string(root.path().join(path)).unwrap();

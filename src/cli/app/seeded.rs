@@ -40,8 +40,13 @@ pub fn missing<'a>(
     Ok(seed.applications.iter().filter(|(name, _)| !known.contains_key(*name)).collect())
 }
 
-pub fn add(name: &str, application: &Application, target: &Target) -> Result<(), Failure> {
-    let options = application.unpack(&Path::new(PROJECTS).join(name))?;
+pub fn add(
+    name: &str,
+    application: &Application,
+    seed: &Seed,
+    target: &Target,
+) -> Result<(), Failure> {
+    let options = application.unpack(&Path::new(PROJECTS).join(name), seed)?;
     if let Some(files) = options.get("compose") {
         provide_images(&files.iter().map(PathBuf::from).collect::<Vec<_>>())?;
     }

@@ -23,6 +23,7 @@ use litefs_py_base::engine::{MemberRole, Status};
 use litefs_py_base::text;
 use litefs_py_guard::{systemctl, tool};
 use litefs_py_seed::exchange::{self, Host, State, Step};
+use litefs_py_seed::media::SEED_PATH;
 use litefs_py_seed::{Machine, Seed, machine};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -206,8 +207,15 @@ fn advance(own: &OwnMachine, progress: &mut Progress) -> Result<Option<String>, 
     let mut outcome = Ok(None);
     for (name, application) in missing {
         progress.report(&format!("adding {name}"));
-        if let Err(Failure { exit, message }) = seeded::add(name, application, &own.target) {
-            outcome = Err(Failure::new(exit, format!("cannot add {name}: {message}")));
+        if let Err(Failure { exit, message }) =
+            seeded::add(name, application, &own.seed, &own.target)
+        {
+            outcome = Err(Failure::new(
+                exit,
+                format!(
+                    "cannot add {name}: {message}; it is tried again, also with a new seed in {SEED_PATH}"
+                ),
+            ));
         }
     }
     outcome

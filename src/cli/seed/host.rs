@@ -38,7 +38,6 @@ impl OwnMachine {
         let (client, name) = (self.target.client().await?, &machine.name);
         let later = |why: String| Err(Failure::new(Exit::TryAgain, why));
         let members: Vec<MemberStatus> = client.get("/members").await?;
-        // The machine says that it is blank, so a member with its name was lost in a reinstallation.
         match members.iter().find(|member| member.name == *name) {
             Some(old) if old.reachable => {
                 return later(format!("a member {name} is running at {}", old.address));
@@ -48,7 +47,16 @@ impl OwnMachine {
             {
                 return later(change.describe(name));
             }
-            Some(_) => {
+            Some(old) => {
+                // A member may be out of reach for a moment. It is lost only if the machine at its address is a new one.
+                let there = exchange::ask_for_states(&self.tls, [machine].into_iter()).await;
+                let is_new = there.iter().all(|(_, state)| *state == Ok(State::Entering));
+                if old.address != machine.mesh_address() || !is_new {
+                    let address = &old.address;
+                    return later(format!(
+                        "the member {name} at {address} may still exist; if it is gone, run litefs-py member remove {name}"
+                    ));
+                }
                 tell(&format!("{name} has been reinstalled; removing the member that it was"));
                 if let Told::Accepted { what } = client.delete(&format!("/members/{name}")).await? {
                     return later(what);

@@ -31,7 +31,7 @@ impl From<SeedError> for Failure {
 }
 
 pub fn run(Args { file, output }: &Args) -> Result<(), Failure> {
-    let seed = description::read(&read_file(file)?, file, output, &seeded::check)
+    let seed = description::read(&read_file(file)?, file, &seeded::check)
         .map_err(|error| config_failure(file, &error))?;
     media::write(&seed, output)?;
     if seed.machines.len() < 3 {
@@ -39,6 +39,11 @@ pub fn run(Args { file, output }: &Args) -> Result<(), Failure> {
     }
     if seed.ssh_keys.is_empty() {
         tell("warning: without ssh_keys, nobody can log in to a machine that boots an image");
+    }
+    for (name, application) in &seed.applications {
+        if let names @ [_, ..] = &application.project_names()[..] {
+            print(&format!("The project of {name} has {}\n", names.join(", ")))?;
+        }
     }
     let path = |name| output.join(name).display().to_string();
     print(&format!(

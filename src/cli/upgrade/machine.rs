@@ -135,7 +135,11 @@ impl Machine {
             return Err(Failure::new(Exit::Config, why));
         }
         // An earlier attempt may have broken the node. Nothing relies on it then, and the command may repair it.
-        let is_down = held.is_some() && !self.get::<Status>("/cluster").is_ok_and(|it| it.serving);
+        let is_ready = || {
+            self.get::<Status>("/cluster")
+                .is_ok_and(|it| it.stuck.is_none() && it.not_ready.is_empty())
+        };
+        let is_down = held.is_some() && !is_ready();
         let turn = match held {
             Some(turn) => turn,
             None => self.wait_for_turn().or_else(|failure| self.release().and(Err(failure)))?,
@@ -164,10 +168,12 @@ impl Machine {
                 ));
             }
             if !reboots {
-                return self.finish(&turn);
+                return self.finish(&turn, "is upgraded");
             }
             // Another machine may have failed while the command ran.
-            if self.get::<Status>("/cluster").is_ok() {
+            if is_ready()
+                || (!is_down && self.get::<Status>("/cluster").is_ok_and(|it| it.stuck.is_none()))
+            {
                 can_stop()?;
             }
             self.record(&turn, UpgradeStage::Rebooting)?;
@@ -235,7 +241,9 @@ impl Machine {
             return Ok(());
         }
         let applications = || self.get::<Vec<ApplicationStatus>>("/applications");
-        let own = applications()?.into_iter().filter(|it| it.state == ApplicationState::Running);
+        let own = applications()?.into_iter().filter(|it| {
+            matches!(it.state, ApplicationState::Running | ApplicationState::Starting)
+        });
         let own: Vec<_> =
             own.filter(|it| it.node.as_ref() == Some(&self.name)).map(|it| it.name).collect();
         tell(&format!("draining {}", self.name));
@@ -258,13 +266,16 @@ impl Machine {
             Ok(obstacle)
         });
         if drained.is_err() && !turn.was_drained {
-            self.set_drained(false)?;
+            // The first failure is the one to report.
+            if let Err(failure) = self.wait_for(|| self.set_drained(false).map(|()| None)) {
+                tell(&format!("{} is still drained: {}", self.name, failure.message));
+            }
         }
         drained
     }
 
     /// Waits until the machine serves as it did before, and passes the turn on.
-    pub fn finish(&self, turn: &Turn) -> Result<(), Failure> {
+    pub fn finish(&self, turn: &Turn, outcome: &str) -> Result<(), Failure> {
         self.wait_for(|| {
             let status: Status = self.get("/cluster")?;
             if let Some(why) = status.stuck.as_ref().or(status.not_ready.first()) {
@@ -284,6 +295,6 @@ impl Machine {
             Ok(None)
         })?;
         self.release()?;
-        print(&format!("{} is upgraded, and serves again\n", self.name))
+        print(&format!("{} {outcome}, and serves again\n", self.name))
     }
 }

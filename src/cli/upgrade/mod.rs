@@ -17,9 +17,15 @@ use litefs_py_base::engine::UpgradeStage;
 use litefs_py_base::upgrade::Turn;
 use machine::Machine;
 
-/// It keeps the configuration files that the administrator has changed.
-const APT: &str = "export DEBIAN_FRONTEND=noninteractive; apt-get update --error-on=any && apt-get dist-upgrade --yes \
-                   -o DPkg::Lock::Timeout=600 -o Dpkg::Options::=--force-confdef -o Dpkg::Options::=--force-confold";
+/// It first completes an interrupted run of dpkg, and keeps the configuration files that the administrator has changed.
+/// `apt-get update` does not wait for the lock that apt's daily job may hold, so it is repeated.
+const APT: &str = "\
+    export DEBIAN_FRONTEND=noninteractive
+    if [ -n \"$(ls /var/lib/dpkg/updates)\" ]; then dpkg --force-confdef --force-confold --configure --pending; fi
+    update() { apt-get update -o APT::Update::Error-Mode=any; }
+    update || { sleep 10; update; } || { sleep 60; update; } || exit
+    apt-get dist-upgrade --yes -o DPkg::Lock::Timeout=600 \
+        -o Dpkg::Options::=--force-confdef -o Dpkg::Options::=--force-confold";
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -98,9 +104,14 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         }
         Some(turn) if args.after_reboot && turn.stage != UpgradeStage::Rebooting => machine
             .holding(&turn, || Err(Failure::new(Exit::Unavailable, "the upgrade was interrupted"))),
-        Some(turn) if args.finish || args.after_reboot => {
-            machine.holding(&turn, || machine.finish(&turn))
+        Some(turn) if args.after_reboot => {
+            machine.holding(&turn, || machine.finish(&turn, "is upgraded"))
         }
+        // The operator accepts the machine as it is, also without a guard that it had.
+        Some(turn) if args.finish => machine.holding(&turn, || {
+            machine
+                .finish(&Turn { applications: Vec::new(), ..turn.clone() }, "has given up its turn")
+        }),
         held => machine.upgrade(held, command(&args.command)?, args.reboot),
     }
 }

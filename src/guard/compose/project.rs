@@ -22,7 +22,7 @@ use crate::health::{Condition, first_in_use};
 use crate::payload::guard_directory;
 use crate::places::{belongs_to_the_machine, normalize};
 use crate::settings::Settings;
-use crate::tool;
+use crate::tool::docker;
 
 /// Docker's error names this file when it refuses a start.
 const PERMIT_FILE: &str = "only-litefs-py-starts-this-application";
@@ -179,7 +179,6 @@ impl Project {
         // They may be missing.
         let _ = override_link(user_file).map(fs::remove_file);
         let _ = fs::remove_file(Path::new(OVERRIDES).join(format!("{name}.yaml")));
-        let docker = |words: &[&str]| tool::output(tool::command("docker").args(words));
         let project = format!("--filter=label=com.docker.compose.project={name}");
         let guarded = format!("--filter=label={GUARDED_LABEL}");
         let containers = match docker(&["ps", "--all", "--quiet", &project, &guarded]) {

@@ -166,7 +166,7 @@ impl Capture {
             }
             let reference =
                 format!("localhost/litefs-py:{}", image.id.trim_start_matches("sha256:"));
-            let tagged = tool::output(tool::command("docker").args(["tag", &image.id, &reference]));
+            let tagged = tool::docker(&["tag", &image.id, &reference]);
             tagged.map_err(GuardError::system("pack the project"))?;
             let mut save = tool::command("docker");
             save.args(["save", &reference]);

@@ -159,8 +159,7 @@ impl Handback {
         }
         for image in &project.images {
             // The data belongs to these versions. It fails for a name that has a digest, which needs no tag.
-            let _ =
-                tool::output(tool::command("docker").args(["tag", &image.reference, &image.name]));
+            let _ = tool::docker(&["tag", &image.reference, &image.name]);
         }
         // The user's file may name any path absolutely, or relative to the directory where it was.
         let mut volumes = layout.override_file(target_of);

@@ -11,7 +11,7 @@ use crate::compose::Project;
 use crate::error::GuardError;
 use crate::payload::guard_directory;
 use crate::systemd::{Unit, Units, quoted, systemctl, word, write_unit_file};
-use crate::tool;
+use crate::tool::{self, docker};
 use litefs_py_base::approvals::Approval;
 use litefs_py_base::durable;
 
@@ -27,10 +27,6 @@ const APPROVAL_FILE: &str = "approval.json";
 pub struct Installation {
     name: String,
     directory: PathBuf,
-}
-
-fn docker(words: &[&str]) -> io::Result<String> {
-    tool::output(tool::command("docker").args(words))
 }
 
 fn units_of(definition: &Definition) -> Option<Units> {

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::Deserialize;
+use serde_json::Value;
 use serde_saphyr::Spanned;
 
 use crate::application::{Application, Described, place_of};
@@ -23,7 +24,7 @@ use litefs_py_base::config::{
 };
 use litefs_py_mesh::SharedIdentity;
 use settings::{Settings, placeholder};
-use values::{check_gateway, host, mac_address, ssh_key, validity};
+use values::{check_gateway, default_profile, host, mac_address, ssh_key, validity};
 
 const VALIDITY_DEFAULT: Duration = Duration::from_hours(7 * 24);
 
@@ -55,23 +56,38 @@ struct DescribedMachine {
     mac: Option<Spanned<String>>,
 }
 
-/// `path` is the description's own file, and `output` the directory that the seed will be written to. Neither becomes a
-/// part of a project.
-pub fn read(
-    text: &str,
-    path: &Path,
-    output: &Path,
-    check: CheckApplication<'_>,
-) -> Result<Seed, ConfigError> {
-    let description: Description = config::parse_yaml(text)?;
+/// `path` is the description's own file, which becomes no part of a project.
+pub fn read(text: &str, path: &Path, check: CheckApplication<'_>) -> Result<Seed, ConfigError> {
+    let description: Description =
+        config::parse_yaml(text).map_err(|error| with_example(text, error))?;
     let mut reader = Reader {
         base: Path::new(".").join(path).with_file_name(""),
-        excluded: [path, output].iter().filter_map(|it| it.canonicalize().ok()).collect(),
+        excluded: path.canonicalize().into_iter().collect(),
         problems: Vec::new(),
     };
     let seed = reader.seed(description, check);
     reader.problems.sort_by_key(|problem| problem.at);
     seed.filter(|_| reader.problems.is_empty()).ok_or(ConfigError(reader.problems))
+}
+
+/// The parser says only that it expects a list or a section, which does not show how to write the machines.
+fn with_example(text: &str, mut error: ConfigError) -> ConfigError {
+    let whole: Value = config::parse_yaml(text).unwrap_or_default();
+    let is_listed =
+        |all: &Value| all.as_array().is_some_and(|all| all.iter().all(Value::is_object));
+    if whole.get("machines").is_some_and(|all| !is_listed(all)) {
+        let message = "write each machine on a line like this: - {name: n1, address: 192.168.1.11}"
+            .to_owned();
+        error.0.push(Problem { at: None, message });
+    }
+    error
+}
+
+/// Where a path of the description is. `base` is the description's directory.
+fn locate(base: &Path, given: &Path) -> PathBuf {
+    let in_home =
+        given.strip_prefix("~").ok().and_then(|rest| Some(std::env::home_dir()?.join(rest)));
+    in_home.unwrap_or_else(|| base.join(given)).components().collect()
 }
 
 struct Reader {
@@ -99,15 +115,27 @@ impl Reader {
         let mut config = self.settings(described.settings);
         let secrets = described.backup.map(|backup| self.backup(backup, &mut config));
         let machines = self.machines(&described.machines, config.mesh.listen.port());
+        let mut taken: Vec<_> =
+            machines.iter().map(|one| (one.host.clone(), one.name.clone())).collect();
         if let Some(gateway) = &described.gateway {
             self.check(place_of(gateway), check_gateway(gateway.value, &machines));
+            taken.push((gateway.value.to_string(), "the gateway".to_owned()));
+        }
+        let network = described.gateway.iter().chain(described.dns.iter().flatten()).next();
+        if let Some(first) =
+            network.filter(|_| described.machines.value.iter().all(|it| it.mac.is_none()))
+        {
+            self.report(
+                Some(place_of(first)),
+                "gateway and dns are only for machines with mac; the others keep their network",
+            );
         }
         let ssh_keys = described.ssh_keys.iter().flatten();
         let ssh_keys =
             ssh_keys.filter_map(|key| self.check(place_of(key), ssh_key(&key.value))).collect();
         let applications = self.applications(
             described.applications.unwrap_or_default(),
-            &machines,
+            (&machines, taken),
             &config,
             check,
         );
@@ -132,7 +160,11 @@ impl Reader {
     fn settings(&mut self, given: Option<Spanned<Settings>>) -> Config {
         if let Some(given) = given {
             match given.value.0.check() {
-                Ok(()) => return given.value.0,
+                Ok(()) if given.value.0.mesh.listen.ip().is_unspecified() => return given.value.0,
+                Ok(()) => self.report(
+                    Some(place_of(&given)),
+                    "mesh.listen is for all machines, so its address has to be 0.0.0.0 or [::]",
+                ),
                 Err(ConfigError(all)) => {
                     let at = Some(place_of(&given));
                     self.problems.extend(all.into_iter().map(|one| Problem { at, ..one }));
@@ -150,25 +182,23 @@ impl Reader {
     ) -> BTreeMap<String, Content> {
         let (at, mut target, mut secrets) = (place_of(&given), given.value, BTreeMap::new());
         for path in [&mut target.credentials, &mut target.key_file].into_iter().flatten() {
-            *path = self.base.join(&path).components().collect();
+            *path = locate(&self.base, path);
             self.excluded.extend(path.canonicalize());
         }
         let mut with_target = config.clone();
-        with_target.backup.targets.push(target.clone());
-        for path in with_target
-            .backup
-            .targets
-            .iter_mut()
-            .flat_map(|it| [&mut it.credentials, &mut it.key_file])
-        {
-            *path = None;
-        }
+        with_target.backup.targets.push(BackupTarget::at(&target.url));
         let usable = with_target.check().map_err(|error| error.to_string()).and_then(|()| {
             if target.url.starts_with("s3://") && target.credentials.is_none() {
                 return Err(
                     "a bucket needs credentials: name a file in the format of ~/.aws/credentials"
                         .into(),
                 );
+            }
+            if let Some(path) = target.key_file.as_ref().filter(|path| !path.exists()) {
+                return Err(format!(
+                    "there is no {0}; create it with: head -c 32 /dev/urandom | base64 > {0}",
+                    path.display()
+                ));
             }
             Target::open(&target).map_err(|error| error.to_string())
         });
@@ -180,6 +210,8 @@ impl Reader {
         {
             let Some(path) = path else { continue };
             let bytes = std::fs::read(&path).map_err(crate::error::failed("read", path));
+            let bytes = bytes
+                .map(|bytes| if name == "backup-key" { bytes } else { default_profile(&bytes) });
             secrets.extend(self.check(at, bytes).map(|bytes| (name.to_owned(), Content(bytes))));
             *path = Path::new(SECRETS_DIRECTORY).join(name);
         }
@@ -205,6 +237,9 @@ impl Reader {
             if card.is_some() && prefix.is_none() && !host.is_empty() {
                 let why = "with mac, give an IP address and the length of its prefix, such as 192.168.1.11/24";
                 self.report(Some(place_of(address)), why);
+            } else if mac.is_none() && prefix.is_some() {
+                let why = "add mac if the seed has to set this address; otherwise write it without a prefix";
+                self.report(Some(place_of(address)), why);
             }
             for other in &machines {
                 let repeats = [
@@ -224,16 +259,15 @@ impl Reader {
         machines
     }
 
+    /// `taken` has the addresses that are in use, each with its owner.
     fn applications(
         &mut self,
         all: BTreeMap<String, Spanned<Described>>,
-        machines: &[Machine],
+        (machines, mut taken): (&[Machine], Vec<(String, String)>),
         config: &Config,
         check: CheckApplication<'_>,
     ) -> BTreeMap<String, Application> {
         let (mut applications, mut room_bytes) = (BTreeMap::new(), PROJECTS_BYTES_MAX);
-        let mut taken: Vec<_> =
-            machines.iter().map(|one| (one.host.clone(), one.name.clone())).collect();
         for (name, described) in all {
             let (whole, Described { mut application, places }) =
                 (place_of(&described), described.value);
@@ -263,7 +297,11 @@ impl Reader {
                 }
                 taken.push((floating, name.clone()));
             }
-            let project = application.read_project(&self.base, &self.excluded, &mut room_bytes);
+            let project = application.read_project(
+                |path| locate(&self.base, path),
+                &self.excluded,
+                &mut room_bytes,
+            );
             self.check(at("compose"), project);
             applications.insert(name, application);
         }

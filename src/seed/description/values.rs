@@ -8,6 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 
 use crate::seed::Machine;
 use litefs_py_base::config::{self, Reach, parse_duration};
+use litefs_py_base::text;
 
 const VALIDITY_MAX: Duration = Duration::from_hours(366 * 24);
 
@@ -36,7 +37,7 @@ pub fn host(text: &str) -> Result<(String, Option<u8>), String> {
         };
         (ip.to_string(), prefix.map(bits).transpose()?)
     } else if prefix.is_none()
-        && host.contains(char::is_alphabetic)
+        && host.rsplit('.').next().is_some_and(|top| top.starts_with(char::is_alphabetic))
         && config::check_address(&format!("{host}:1")).is_ok()
     {
         (host.to_ascii_lowercase(), None)
@@ -99,16 +100,31 @@ pub fn ssh_key(text: &str) -> Result<String, &'static str> {
         }
         Some(fields.len() > 1 && fields[0] == kind.as_bytes())
     };
-    let (line, words) = (text.trim(), text.split_whitespace().collect::<Vec<_>>());
-    if line.contains("PRIVATE KEY") {
+    // It replaces no-break spaces, which sshd does not know. One word of options may stand before the key.
+    let words: Vec<_> = text.split_whitespace().collect();
+    let start = words.windows(2).position(|it| is_key(it[0], it[1]) == Some(true));
+    let is_options = |word: &str| word.contains(['=', '-']) || word == "restrict";
+    if text.contains("PRIVATE KEY") {
         Err("this is a private key; give the line of the .pub file beside it")
-    } else if !line.contains(['\n', '\r'])
-        && words.windows(2).any(|it| is_key(it[0], it[1]) == Some(true))
+    } else if !text.trim().contains(['\n', '\r'])
+        && (start == Some(0) || (start == Some(1) && is_options(words[0])))
     {
-        Ok(line.to_owned())
+        Ok(words.join(" "))
     } else {
         Err(
             "this is not a whole public key; paste the line of a file such as ~/.ssh/id_ed25519.pub",
         )
     }
+}
+
+/// Leaves the other profiles out of a file like `~/.aws/credentials`.
+pub fn default_profile(file: &[u8]) -> Vec<u8> {
+    let (text, mut is_default) = (text::decode(file).unwrap_or_default(), true);
+    let kept = text.split_inclusive(['\r', '\n']).filter(|line| {
+        if let Some(name) = line.trim().strip_prefix('[') {
+            is_default = name.trim_end_matches(']').trim() == "default";
+        }
+        is_default
+    });
+    kept.collect::<String>().into_bytes()
 }
