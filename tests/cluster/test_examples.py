@@ -27,8 +27,9 @@ from harness.processes import TIMEOUT_FACTOR
 sys.path.append(str(ROOT / "tests" / "released"))
 from offer import commands  # noqa: E402
 
-# The pages about python/ and Nix have their own tests, and tests/drivers runs the real applications.
+# The pages about python/, Nix and the seed have their own tests, and tests/drivers runs the real applications.
 OTHERS = {
+    "docs/appliance.md",
     "docs/python.md",
     "docs/django.md",
     "docs/fastapi.md",
@@ -58,6 +59,7 @@ ELSEWHERE = {
     "litefs-py backup list shop": "wants a backup that is an hour old; test_restore_paths.py runs these commands",
     "litefs-py app add": "wants systemd and Docker; the step compose and make torture PART=added run it",
     "systemctl enable --now litefs-py-apps": "wants systemd; the step compose runs it",
+    "litefs-py upgrade": "wants systemd and apt; the step machines runs it, by upgrade_turns.py",
     "litefs-py run gitea": "make torture PART=applications runs Gitea under a guard",
     "docker compose run": "wants Docker; make torture PART=added runs it, by node_in_compose.py",
     "services.litefs-py.apps": "tests/packaging/test_nix_services.py evaluates it",

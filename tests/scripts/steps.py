@@ -275,7 +275,7 @@ def verify_steps() -> list[Step]:
     """The steps that are in neither `make test` nor `make torture`."""
     optimised = cargo_targets([*QUICK_TARGETS, *LONG_TARGETS, "simulation"])
     static, packages, machines = package_steps("demo", "--fast")
-    compose = replace(package_steps("demo", "compose_failover")[2], name="compose")
+    compose = replace(package_steps("demo", "compose_failover", "seed")[2], name="compose")
     sqlite = [[sys.executable, "tests/sqlite_programs/source.py"]]
     programs = pytest_step("programs", "tests/sqlite_programs", slots=2)
     demo = [ISOLATED, sys.executable, "tests/demo/demo.py", "--program", PROGRAM]
