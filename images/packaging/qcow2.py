@@ -32,7 +32,7 @@ SHIPPED = "13"
 INCLUDED = [
     "systemd", "systemd-sysv", "systemd-resolved", "systemd-timesyncd", "dbus", "udev", "kmod", "initramfs-tools", "zstd",
     "cloud-init", "cloud-guest-utils", "fdisk", "e2fsprogs", "openssh-server", "sudo", "nftables", "iproute2",
-    "iputils-ping", "netbase", "tzdata", "ca-certificates", "curl", "sqlite3", "less", "nano",
+    "iputils-ping", "netbase", "fuse3", "tzdata", "ca-certificates", "curl", "sqlite3", "less", "nano",
 ]  # fmt: skip
 # The cloud kernel has no drivers for USB or for physical network cards. The firmware is that of wired cards.
 HARDWARE = [

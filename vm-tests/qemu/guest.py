@@ -18,6 +18,8 @@ DISK = "10G"
 MEMORY = "2048"
 # Emulation works everywhere, while nested KVM often only seems to.
 ACCELERATOR = "kvm" if os.environ.get("LITEFS_PY_TEST_KVM") == "1" else "tcg"
+# Programs choose instructions of a newer processor that are slow to emulate.
+PROCESSOR = "max" if ACCELERATOR == "kvm" else "qemu64,+rdrand"
 # Debian's ovmf. Without it a machine starts by its BIOS.
 UEFI = "/usr/share/ovmf/OVMF.fd"
 # The time allowed for the SSH connection of a command, in addition to the command itself.
@@ -176,8 +178,8 @@ ethernets:
         self.process = subprocess.Popen(
             [
                 "qemu-system-x86_64", "-name", self.name, "-machine", "q35",
-                "-accel", ACCELERATOR, "-cpu", "max", "-m", MEMORY, *self.firmware,
-                "-display", "none", "-monitor", f"unix:{self.folder / 'monitor'},server,nowait",
+                "-accel", ACCELERATOR, "-cpu", PROCESSOR, "-m", MEMORY, *self.firmware,
+                "-vga", "none", "-display", "none", "-monitor", f"unix:{self.folder / 'monitor'},server,nowait",
                 "-chardev", f"file,id=console,path={self.log.name},append=on", "-serial", "chardev:console",
                 "-drive", f"file={self.disk},if=none,id=system,format=qcow2", "-netdev", cable, *devices,
             ],
