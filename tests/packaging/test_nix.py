@@ -159,13 +159,13 @@ def test_every_machine_finishes_an_upgrade_after_its_reboot(evaluate):
     assert "litefs-py-seed" not in told["services"] and told["paths"] == {}
 
 
-def test_the_file_of_the_template_makes_a_seed(tmp_path):
+def test_the_file_of_the_template_makes_a_seed(static_program, tmp_path):
     shutil.copytree(ROOT / "nixos/examples/fleet", tmp_path / "fleet")
     secrets = tmp_path / "secrets"
     secrets.mkdir()
     (secrets / "aws").write_text("[default]\naws_access_key_id = a\naws_secret_access_key = b\n")
     (secrets / "backup.key").write_bytes(base64.encodebytes(os.urandom(32)))
-    run(PROGRAM, "seed", tmp_path / "fleet/cluster.yml", "--output", secrets / "seed")
+    run(static_program, "seed", tmp_path / "fleet/cluster.yml", "--output", secrets / "seed")
     seed = json.loads((secrets / "seed/litefs-py.seed").read_text())
     assert [machine["name"] for machine in seed["machines"]] == ["n1", "n2", "n3"]
 

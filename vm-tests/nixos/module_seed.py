@@ -20,8 +20,7 @@ for node in machines:
 with subtest("no unit fails or waits for a restart while the seed is missing"):
     for node in machines:
         node.succeed("systemctl start litefs-py-seed litefs-py-upgrade")
-        states = node.succeed("systemctl list-units --all --no-legend 'litefs-py*'")
-        t.assertNotRegex(states, "failed|auto-restart")
+        node.fail("systemctl list-units --all 'litefs-py*' | grep -E 'failed|auto-restart'")
 
 with subtest("the seed arrives in a new directory behind a link, as secret managers deliver it"):
     n1.succeed(f"echo {shlex.quote(CLUSTER)} > /root/cluster.yml")
