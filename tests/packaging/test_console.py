@@ -62,6 +62,7 @@ def test_a_blank_machine_asks_for_a_seed_and_names_its_cards(console):
 
 
 def test_it_shows_what_the_seed_waits_for_or_why_it_failed(console):
+    assert "Seed: waiting for litefs-py-seed.service to start\n" in console(seed="")
     assert "Seed: waiting for n3\n" in console(SubState="running", StatusText="waiting for n3")
     assert "Seed: FAILED: the seed expired on Monday\n" in console(SubState="auto-restart")
 
