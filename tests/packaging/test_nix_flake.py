@@ -149,12 +149,12 @@ def test_what_leaves_nix_has_the_static_program_and_litefs(told, name):
     assert any("-litefs-py-litefs-" in path for path in needed_by(told, [told["packages"][name]]))
 
 
-def test_the_driver_checks_the_text_of_each_scenario(told):
+def test_the_driver_checks_the_text_of_each_scenario(told, source):
     needed = needed_by(told, [told["checks"]["scenarios"]])
     for scenario in SCENARIOS:
         (text,) = [needed[path] for path in needed if path.endswith(f"-linted-{scenario.stem}.drv")]
         script = re.search(r'\("testScript",("(?:[^"\\]|\\.)*")\)', text)[1]
-        assert json.loads(script).endswith(scenario.read_text())
+        assert json.loads(script).endswith((source / scenario.relative_to(ROOT)).read_text())
         assert "ruff check" in text and "ty check" in text
 
 
