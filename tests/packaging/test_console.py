@@ -47,7 +47,7 @@ def console(tmp_path):
             "LITEFS_PY_CONFIG": "status",
             "LITEFS_PY_CONSOLE_DIRECTORY": str(tmp_path),
         }
-        subprocess.run([CONSOLE], cwd=tmp_path, env=environment, check=True)
+        subprocess.run([CONSOLE], cwd=tmp_path, env=environment, check=True, start_new_session=True)
         text = (tmp_path / "litefs-py.issue").read_text()
         assert len(text.splitlines()) <= 19 and max(map(len, text.splitlines())) < 80, text
         return text
@@ -88,6 +88,11 @@ def test_what_is_unknown_is_not_shown_as_fine(console, status):
     console(status=STATUS)
     text = console(status=status)
     assert "unknown" in text.lower() and "running" not in text
+
+
+def test_a_run_that_systemd_ends_leaves_no_old_verdict(console):
+    console(status=STATUS)
+    assert "UNKNOWN" in console(systemctl="#!/bin/sh\nkill 0\n")
 
 
 def test_many_long_problems_still_fit_the_screen(console):
