@@ -77,6 +77,17 @@ with subtest("a command that fails stops the other machines, and its application
     said(first, "litefs-py upgrade --finish")
     t.assertEqual(drained(first), [])
 
+with subtest("a power cut during the command counts as a failure"):
+    begin_upgrade(n2, "-- sh -c 'touch /root/begun; sleep 600'")
+    n2.wait_for_file("/root/begun", timeout=60)
+    n2.crash()
+    n2.start()
+    n1.wait_until_succeeds(
+        "{ litefs-py member can-stop n1 2>&1 || true; } | grep 'upgrade of n2 has failed'",
+        timeout=60,
+    )
+    said(n2, "litefs-py upgrade -- true")
+
 with subtest("they reboot in turn, and stop for a machine that does not come back"):
     for node in nodes:
         begin_upgrade(node, "--reboot -- true")

@@ -81,7 +81,7 @@ impl Machine {
         file_failure("record the upgrade in", &self.data_dir, error)
     }
 
-    fn record(&self, turn: &Turn, stage: UpgradeStage) -> Result<(), Failure> {
+    pub fn record(&self, turn: &Turn, stage: UpgradeStage) -> Result<(), Failure> {
         Turn { stage, ..turn.clone() }
             .write(&self.data_dir)
             .map_err(|error| self.turn_failure(&error))

@@ -102,8 +102,11 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         None if args.finish || args.after_reboot => {
             print("this machine has no unfinished upgrade\n")
         }
-        Some(turn) if args.after_reboot && turn.stage != UpgradeStage::Rebooting => machine
-            .holding(&turn, || Err(Failure::new(Exit::Unavailable, "the upgrade was interrupted"))),
+        // The service succeeds, because a failed unit would also fail the next `nixos-rebuild switch`.
+        Some(turn) if args.after_reboot && turn.stage != UpgradeStage::Rebooting => {
+            machine.record(&turn, UpgradeStage::Failed)?;
+            print(&(UpgradeStage::Failed.describe(&machine.name) + "\n"))
+        }
         Some(turn) if args.after_reboot => {
             machine.holding(&turn, || machine.finish(&turn, "is upgraded"))
         }
