@@ -41,18 +41,20 @@ BLOCKS = [block for page in PAGES if page not in OTHERS for block in blocks(page
 
 # Blocks are identified by how they begin.
 SHOWN = [
-    *("Status: ", "INFO the connection", "event: position"),
+    *("Status: ", "litefs-py: cluster", "INFO the connection", "event: position"),
     *("application (anything", "data_dir/", "/mnt/backup/app/"),
 ]
 ELSEWHERE = {
     "make demo": "the step demo of `make verify` runs it, and CI runs `make test`",
     "cargo build-for-tests && .venv/bin/python tests/released/record.py": "it writes down a release",
-    "make deb": "the steps packages and machines make the package",
+    "make release": "make torture PART=release runs it",
+    "sha256sum --check": "make torture PART=release checks the sums",
+    "pip install ./litefs_py": "make torture PART=wheels installs the wheel",
+    "tar -C /usr/local": "make torture PART=release unpacks the archive",
     "apt install ./litefs-py": "the step machines installs the package, by vm-tests/debian/package_life.py",
-    "make qcow2": "make torture PART=qemu makes the image",
     "#cloud-config": "make torture PART=qemu boots the image with user data",
     "TOKEN=": "make torture PART=qemu joins by such a file",
-    "make oci": "the step packages makes the image",
+    "podman load": "wants podman; make torture PART=added loads the image with Docker",
     "litefs() {": "wants podman; the step packages runs the image by what is there",
     "[Unit]": "wants systemd",
     "install -D": "wants systemd; the step machines installs the file, by vm-tests/debian/package_life.py",

@@ -163,6 +163,14 @@ def added(*scenarios: str) -> Step:
     return step
 
 
+def release() -> Step:
+    """Makes and checks all downloads. The part `wheels` has built their programs, which takes most of the time."""
+    step = pytest("release", "tests/packaging/test_release.py")
+    step.commands[0] = ["make", "release"]
+    step.environment["LITEFS_PY"] = str(ROOT / "target" / STATIC / "dist" / "litefs-py")
+    return step
+
+
 def site() -> Step:
     """Runs a Django site that is installed from the wheels, on several machines."""
     step = machines("django_site")
@@ -199,6 +207,7 @@ PARTS: dict[str, Callable[[], Step]] = {
     "fuzz": lambda: script("fuzz", "tests/scripts/fuzz.py"),
     "soak": lambda: script("soak", "tests/torture/soak.py", "--seconds", "1800"),
     "wheels": wheels,
+    "release": release,
     "pythons": pythons,
     "packages": packages,
     "machines": machines,
@@ -211,6 +220,7 @@ PARTS: dict[str, Callable[[], Step]] = {
     "added-commands": lambda: machines("app_commands", "node_in_compose"),
     "added-services": lambda: machines("service_shapes"),
     "qemu": lambda: qemu("appliance"),
+    "seeded": lambda: qemu("seeded"),
     "old-kernel": lambda: qemu("old_kernel", "--debian", "12"),
     "site": site,
     "mutants-1": lambda: script("mutants-1", "tests/scripts/mutants.py", "--part", "1/2"),
