@@ -148,6 +148,7 @@ with subtest("the seed's key opens each machine, which is complete and has room"
         node.log("\n".join([node.succeed("systemd-analyze; lsblk -dno NAME,TRAN"), *screen]))
         t.assertLess(len(screen), 24)
         t.assertLess(max(map(len, screen)), 80)
+        node.succeed("systemctl stop litefs-py-console.timer")
     t.assertEqual(len({node.succeed("cat /etc/machine-id") for node in NODES}), 3)
     t.assertEqual(len({host_key(node) for node in NODES}), 3)
     n2.succeed("test -d /sys/firmware/efi")
@@ -162,6 +163,14 @@ with subtest("a restart of the firewall keeps the applications' ports open, and 
     laptop.fail(f"nc -z -w 5 {address(heir)} 9999")
 
 with subtest("a container reaches the network, and the published ports of its own machine"):
-    for target in ((address(lost), 22), (FLOATING, 80)):
-        program = f"import socket; socket.create_connection({target!r}, 30)"
-        notes()[0].succeed(f"docker exec notes-web-1 /usr/bin/python3 -c {shlex.quote(program)}")
+
+    def connects(_last):
+        # The application may move if its emulated machine pauses for too long.
+        host = notes()[0]
+        other = next(node for node in NODES if node is not host)
+        targets = [(address(other), 22), (FLOATING, 80)]
+        program = f"import socket; [socket.create_connection(each, 30) for each in {targets}]"
+        inside = f"docker exec notes-web-1 /usr/bin/python3 -c {shlex.quote(program)}"
+        return host.execute(inside)[0] == 0
+
+    retry(connects, PATIENCE)
