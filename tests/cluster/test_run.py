@@ -503,3 +503,22 @@ def test_bad_input_is_refused_in_one_line_and_starts_nothing(cluster, app, tmp_p
     assert "another guard" in refusal(name=app.name, on=running.node)
     assert not marker.exists() and not status_of(node, "other")
     assert running.started_epochs() == [running.get()["epoch"]]
+
+
+def test_a_grant_expires_although_heartbeats_are_more_than_a_second_apart(make_cluster):
+    slow = {
+        "heartbeat: 50ms": "heartbeat: 1300ms",
+        "election_timeout_min: 150ms": "election_timeout_min: 3s",
+        "election_timeout_max: 300ms": "election_timeout_max: 4s",
+    }
+    cluster = make_cluster(slow)
+    first, second = (Guard(node, "slow", "--lease", "8s") for node in cluster.nodes[:2])
+    try:
+        first.start()
+        wait_for_state(first.node, "slow", "running")
+        second.start()
+        first.kill(with_watchdog=True)
+        wait_for_state(second.node, "slow", "running", 30, node=second.node.name)
+    finally:
+        first.stop()
+        second.stop()

@@ -32,7 +32,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// A guard's report is retried only this long. The guard then sends a new one, from which a whole lease counts.
 const REPORT_RETRY_TIME: Duration = Duration::from_secs(1);
 
-/// A leader that has not heard a quorum for this long lets no grant expire.
+/// A leader that has not heard a quorum for this long lets no grant expire. With slow heartbeats, the limit is
+/// `raft.election_timeout_min`, because every pause between two of them would otherwise restart the leases.
 const QUORUM_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// Rule 58: a new leader counts from its election, but by at most this much before it can hear the guards.
@@ -51,6 +52,7 @@ pub struct Leader {
     databases: Arc<AllDatabases>,
     pub fitness: Arc<Fitness>,
     started: Instant,
+    quorum_age_max: Duration,
     /// The last term for which this node was elected, and when.
     elected: Mutex<Option<(u64, Duration)>>,
     /// The scheduler, with the term that it belongs to.
@@ -76,6 +78,7 @@ impl Leader {
             databases: Arc::clone(&parts.databases),
             fitness: Arc::clone(fitness),
             started: Instant::now(),
+            quorum_age_max: QUORUM_AGE_MAX.max(parts.config.raft.election_timeout_min),
             elected,
             scheduler,
         })
@@ -145,7 +148,7 @@ impl Leader {
         while let Ok(term) = leadership.wait_for(|now| now.me_leading).await.map(|now| now.term) {
             self.elected_at(term);
             self.until(|all| !all.is_empty()).await;
-            let has_quorum = self.group.quorum_age().is_some_and(|age| age < QUORUM_AGE_MAX);
+            let has_quorum = self.group.quorum_age().is_some_and(|age| age < self.quorum_age_max);
             let due = self.decide(|scheduler, now, all| {
                 if !has_quorum {
                     scheduler.restart_timers(now);

@@ -27,7 +27,7 @@ use litefs_py_members::{Leaders, Membership, Named, NodeGroup, Peers, Tasks};
 use litefs_py_raft::RaftNode;
 
 /// A node reports that it has no quorum if no majority has answered for this long: three election timeouts, by
-/// default.
+/// default. With slow heartbeats, it waits for `raft.election_timeout_min` instead.
 const QUORUM_AGE_MAX: Duration = Duration::from_millis(900);
 
 /// The parts of the status that need locks whose holders may be waiting for the disk.
@@ -45,6 +45,7 @@ pub struct EmbeddedEngine {
     id: NodeId,
     name: String,
     started: Instant,
+    quorum_age_max: Duration,
     peers: Peers,
     membership: Arc<Membership>,
     leaders: Arc<Leaders>,
@@ -77,6 +78,7 @@ impl EmbeddedEngine {
             id: NodeId(config.node.id),
             name: config.node.name.clone(),
             started: Instant::now(),
+            quorum_age_max: QUORUM_AGE_MAX.max(config.raft.election_timeout_min),
             databases: Arc::clone(&parts.databases),
             arbiter: Arc::clone(&parts.arbiter),
             raft: Arc::clone(&parts.raft),
@@ -155,7 +157,7 @@ impl EmbeddedEngine {
     fn quorum(&self) -> Quorum {
         let age = self.group.quorum_age();
         Quorum {
-            ok: age.is_some_and(|age| age < QUORUM_AGE_MAX),
+            ok: age.is_some_and(|age| age < self.quorum_age_max),
             age_ms: age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
         }
     }
