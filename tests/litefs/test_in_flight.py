@@ -24,7 +24,8 @@ def commit_in_flight(node, db, folder, who):
 
 def stop_beneath_an_application(cluster, db, log, nodes):
     """Kills the nodes at once while an application writes, so that a WAL remains."""
-    with cluster.roving(db, log) as rover:
+    # The pause keeps the WAL short of a reset, after which the daemon does not finish the first commit.
+    with cluster.roving(db, log, pause=0.02) as rover:
         rover.wrote(time.time())
         leader = cluster.leader()
         # LiteFS ends a moment after its daemon. The application must not close the database meanwhile, and remove its WAL.
