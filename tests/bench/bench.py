@@ -27,15 +27,18 @@ from counts import counts
 from distance import distance
 from five import five
 from folders import files, growth
+from guarded import guarded
 from half_faults import half_faults
 from large import joining, large, twenty
 from listeners import events
 from litefs import litefs
 from pauses import failover, restarts, switchover
 from peers import peers
+from real import real
 from resources import amplification, resources
 from small import bulk, fifty, lag, native, parallel, reads, spread, writes
 from table import markdown
+from wear import wear
 
 from harness import ROOT, Hung
 
@@ -48,8 +51,8 @@ PARTS = {
     part.__name__: part
     for part in (
         resources, writes, reads, native, bulk, parallel, spread, fifty, lag, events, counts,
-        switchover, failover, restarts, applications, half_faults, peers, distance, amplification,
-        backup, files, growth, five, large, joining, twenty, litefs,
+        switchover, failover, restarts, real, guarded, wear, applications, half_faults, peers, distance,
+        amplification, backup, files, growth, five, large, joining, twenty, litefs,
     )
 }  # fmt: skip
 

@@ -1,12 +1,15 @@
 """What the benchmark does with ordinary files, in a process of its own. It prints rates a second, as JSON.
 
 file_work.py steps FOLDER ARCHIVE MB    the steps that are compared with other file systems
+file_work.py small FOLDER ARCHIVE       only those with the small files of the archive
 file_work.py large FILE MB              writes and syncs a file
+file_work.py scattered FILE COUNT       overwrites random pages of 4 KiB, and syncs the file
 file_work.py many FOLDER COUNT          makes small files, a thousand to a folder
 """
 
 import json
 import os
+import random
 import subprocess
 import sys
 import tarfile
@@ -51,24 +54,51 @@ def shell(script: str) -> Callable[[], object]:
     return lambda: subprocess.run(["bash", "-euc", script], stdout=subprocess.DEVNULL, check=True)
 
 
-def steps(folder: str, archive: str, mb: str) -> dict[str, float]:
+def unpack_and_remove(archive: str) -> dict[str, float]:
     with tarfile.open(archive) as opened:
         entries = len(opened.getnames())
-    os.environ["ARCHIVE"] = os.path.abspath(archive)
+    os.environ["ARCHIVE"] = archive
+    return {
+        "tar": rate(entries, shell('tar xf "$ARCHIVE"')),
+        "list": rate(entries, shell("ls -lR sources")),
+        "grep": rate(entries, shell("grep -rc abc sources | cat")),
+        "remove": rate(entries, shell("rm -r sources")),
+    }
+
+
+def small(folder: str, archive: str) -> dict[str, float]:
+    archive = os.path.abspath(archive)
+    os.chdir(folder)
+    return unpack_and_remove(archive)
+
+
+def steps(folder: str, archive: str, mb: str) -> dict[str, float]:
+    archive = os.path.abspath(archive)
+    with tarfile.open(archive) as opened:
+        entries = len(opened.getnames())
     os.chdir(folder)
     os.sync()
     rates = large("large", mb)
     shell("cat large")()
     rates["read"] = rate(int(mb), shell("cat large"))
     rates["synced"] = rate(SYNCED_FILES, write_synced)
-    rates["tar"] = rate(entries, shell('tar xf "$ARCHIVE"'))
-    rates["list"] = rate(entries, shell("ls -lR sources"))
-    rates["grep"] = rate(entries, shell("grep -rc abc sources | cat"))
-    rates["remove"] = rate(entries, shell("rm -r sources"))
+    rates |= unpack_and_remove(archive)
     tars = f'seq {TARS} | xargs -P {TARS} -I N tar xf "$ARCHIVE" --one-top-level=tar-N'
     rates["tars"] = rate(TARS * entries, shell(tars))
     shell(f"ls -d large synced tar-* | xargs -P {TARS} -n 1 rm -r")()
     return rates
+
+
+def scattered(path: str, count: str) -> dict[str, float]:
+    chance, pages = random.Random(1), os.path.getsize(path) // 4096
+
+    def write() -> None:
+        with open(path, "r+b", 0) as file:
+            for page in chance.sample(range(pages), int(count)):
+                os.pwrite(file.fileno(), os.urandom(4096), page * 4096)
+            os.fsync(file)
+
+    return {"scattered": rate(int(count), write)}
 
 
 def many(folder: str, count: str) -> dict[str, float]:
@@ -82,5 +112,5 @@ def many(folder: str, count: str) -> dict[str, float]:
 
 
 if __name__ == "__main__":
-    command = {"steps": steps, "large": large, "many": many}[sys.argv[1]]
+    command = {one.__name__: one for one in (steps, small, large, scattered, many)}[sys.argv[1]]
     print(json.dumps(command(*sys.argv[2:])))

@@ -36,7 +36,9 @@ class FaultyDisk:
             file.truncate(mib << 20)
         # Without this, the kernel would write the inode tables in the background.
         eager = "lazy_itable_init=0,lazy_journal_init=1"
-        subprocess.run(["mkfs.ext4", "-q", "-b4096", "-N4096", "-E", eager, image], check=True)
+        subprocess.run(
+            ["mkfs.ext4", "-q", "-b4096", f"-N{8 * mib}", "-E", eager, image], check=True
+        )
         command = [sys.executable, "-IS", __file__, image, self.device]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         self.server = subprocess.Popen(command, text=True, bufsize=1, **pipes)
