@@ -22,6 +22,9 @@ const PINNED_BYTES_MAX: u64 = 1 << 30;
 /// The delay before closing is retried after an error, such as a full disk.
 const CLOSE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
+/// An idle tree keeps a WAL of up to this size, and reuses it.
+const IDLE_TREE_WAL_BYTES_MAX: u64 = 1 << 20;
+
 impl Database {
     pub(super) fn count_wal_read(&self) {
         if self.checkpointer.count_wal_read()
@@ -93,7 +96,7 @@ impl Database {
     fn close_if_idle(self: &Arc<Self>) {
         let mut state = self.state.lock();
         // If the database is in use, the end of that use schedules the next check.
-        if !state.is_idle() || self.store.has_closed_files() {
+        if !state.is_idle() || self.is_at_rest() {
             state.idle.disarm();
             return;
         }
@@ -106,8 +109,28 @@ impl Database {
         self.shared.runtime.spawn_blocking(move || database.close_idle());
     }
 
+    /// Whether nothing is left to do for an idle database. The tree keeps its files open, because the daemon reads it
+    /// every few seconds, and opening them writes to the disk.
+    fn is_at_rest(&self) -> bool {
+        if self.name.is_tree() {
+            self.store.backfill().is_ok_and(|(frames, backfilled)| frames == backfilled)
+        } else {
+            self.store.has_closed_files()
+        }
+    }
+
+    fn bring_to_rest(&self) -> Result<(), StoreError> {
+        if !self.name.is_tree() {
+            self.empty_wal().and_then(|()| self.close_files())
+        } else if self.store.sizes()?.wal > IDLE_TREE_WAL_BYTES_MAX {
+            self.empty_wal()
+        } else {
+            self.run_checkpoint(&self.checkpointer.lock())
+        }
+    }
+
     fn close_idle(self: &Arc<Self>) {
-        if let Err(error) = self.empty_wal().and_then(|()| self.close_files()) {
+        if let Err(error) = self.bring_to_rest() {
             checkpoint::log_failure(&self.storage, &error);
             if !matches!(error, StoreError::Busy { .. }) {
                 return self.after(CLOSE_RETRY_DELAY, Self::close_if_idle);
@@ -120,7 +143,7 @@ impl Database {
             }
             // The cluster's lock is released, because each grant makes the leader go through all locks that are held.
             self.step_in(state, Event::Idle, deferred);
-            if !self.store.has_closed_files() {
+            if !self.is_at_rest() {
                 self.note_use(state);
             }
         });

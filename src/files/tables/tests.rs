@@ -131,7 +131,7 @@ fn a_lease_that_was_renewed_meanwhile_is_not_ended() {
     };
     assert!(lock(&first));
     let [old, new] =
-        [(); 2].map(|()| first.renew_lease().and_then(|()| second.leases()).unwrap()[0].1);
+        [(); 2].map(|()| first.renew_lease(1).and_then(|()| second.leases()).unwrap()[0].1);
     assert!(!second.end_lease(1, old).unwrap() && !lock(&second));
     assert!(second.end_lease(1, new).unwrap() && lock(&second));
 }
