@@ -7,7 +7,7 @@ use super::error::Result;
 use super::publish::Cause;
 use super::queue::Kind;
 use super::state::{COMPANIONS, Files};
-use super::tables::{Entry, FileId, Permissions, ROOT, Tables, join};
+use super::tables::{Entry, FileId, Permissions, Tables, join};
 use litefs_py_base::DatabaseName;
 use litefs_py_commit::Except;
 
@@ -46,25 +46,22 @@ pub enum Renaming {
 
 impl Files {
     pub fn find(&self, parent: FileId, name: &[u8]) -> Result<Found> {
-        // The databases of the root directory do not depend on the tree.
-        let in_top = if parent == ROOT { self.find_database(name)? } else { None };
-        match in_top {
-            Some(found @ Found::Companion(_, POSITION)) => {
-                Ok(self.tree.read(|tables| self.find_in(tables, parent, name)).unwrap_or(found))
-            }
-            Some(found) => Ok(found),
-            None => self.tree.read(|tables| self.find_in(tables, parent, name)),
-        }
+        self.find_at(&join(&self.tree.path(parent)?, name), || self.tree.child(parent, name))
     }
 
     fn find_in(&self, tables: &Tables<'_>, parent: FileId, name: &[u8]) -> Result<Found> {
-        let child = || {
-            Ok::<_, FileError>(tables.child(parent, name)?.filter(|entry| !entry.is_tombstone()))
-        };
-        Ok(match self.find_database(&join(&tables.path(parent)?, name))? {
-            Some(found @ Found::Companion(_, POSITION)) => child()?.map_or(found, Found::Entry),
+        self.find_at(&join(&tables.path(parent)?, name), || tables.child(parent, name))
+    }
+
+    /// `entry` reads the entry of this path. The databases of the root directory are found without it.
+    fn find_at(&self, path: &[u8], entry: impl Fn() -> Result<Option<Entry>>) -> Result<Found> {
+        let entry = || entry().map(|entry| entry.filter(|entry| !entry.is_tombstone()));
+        Ok(match self.find_database(path)? {
+            Some(found @ Found::Companion(_, POSITION)) => {
+                entry().ok().flatten().map_or(found, Found::Entry)
+            }
             Some(found) => found,
-            None => child()?.map_or(Found::Nothing, Found::Entry),
+            None => entry()?.map_or(Found::Nothing, Found::Entry),
         })
     }
 
@@ -205,9 +202,7 @@ impl Files {
                     for open in self.instances(entry.id) {
                         self.publish(&open, Cause::Call(thread)).await?;
                     }
-                    databases.extend(
-                        self.databases_below(&self.tree.read(|tables| tables.path(entry.id))?)?,
-                    );
+                    databases.extend(self.databases_below(&self.tree.path(entry.id)?)?);
                 }
                 Found::Database(name) if is_moved => databases.push(name),
                 Found::Entry(_) | Found::Nothing | Found::Companion(_, POSITION) => {}

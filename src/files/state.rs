@@ -306,6 +306,13 @@ impl Files {
         }
     }
 
+    /// Like [`Self::catch_up`], for a program that is about to change this file.
+    pub async fn catch_up_with(&self, file: FileId) {
+        if !self.tree.path(file).is_ok_and(|path| self.tree.own_epoch(&path).is_some()) {
+            self.catch_up().await;
+        }
+    }
+
     pub fn set_size_limit(&self, limit: Option<SizeLimit>) {
         *self.tree.size_limit.lock() = limit;
     }

@@ -1,6 +1,5 @@
 //! Reads and changes the tree.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,8 +8,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::error::{FileError, Result};
-use super::tables::{Entry, FileId, Format, Tables, join, now_ns};
-use litefs_py_base::applications::is_within;
+use super::recent::Recent;
+use super::tables::{Format, Tables, now_ns};
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_blocks::{Block, Blocks, reserve_on};
 use litefs_py_commit::AllDatabases;
@@ -27,8 +26,6 @@ const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const IDLE_MAX: usize = 4;
 const STATEMENTS_MAX: usize = 128;
 
-const RECENT_MAX: usize = 256;
-
 pub struct Tree {
     pub databases: Arc<AllDatabases>,
     pub blocks: Arc<Blocks>,
@@ -41,8 +38,7 @@ pub struct Tree {
     /// A transaction has found format 2. The format never goes back.
     has_blocks: AtomicBool,
     idle: Mutex<Vec<OwnConnection>>,
-    /// Entries that were read at this position.
-    recent: Mutex<(Position, BTreeMap<FileId, Entry>)>,
+    pub(super) recent: Mutex<Recent>,
 }
 
 pub fn check_room(folder: &Path, bytes: u64) -> Result<()> {
@@ -116,76 +112,9 @@ impl Tree {
         }
     }
 
-    /// Rule 55: fails if `path` lies in the directory of an application that this node may not write. `moves`: the
-    /// change also affects everything below the path. The path is only looked up if there are any applications.
-    fn check_grants<P: AsRef<[u8]>>(
-        &self,
-        path: impl FnOnce() -> Result<P>,
-        moves: bool,
-    ) -> Result<()> {
-        let shared = self.databases.shared();
-        if shared.applications.borrow().is_empty() {
-            return Ok(());
-        }
-        let (path, applications) = (path()?, shared.applications.borrow());
-        let path = path.as_ref();
-        for (name, application) in applications.all() {
-            let directory = application.options.directory.as_bytes();
-            let is_touched = is_within(path, directory) || (moves && is_within(directory, path));
-            if is_touched && !application.may_write(shared.group.me()) {
-                let why = format!(
-                    "this directory belongs to the application {name}, which does not run here; write where it runs, or stop it"
-                );
-                return Err(FileError::refused(libc::EROFS, why));
-            }
-        }
-        Ok(())
-    }
-
-    pub fn check_grant(&self, path: &[u8]) -> Result<()> {
-        self.check_grants(|| Ok(path), false)
-    }
-
-    /// Like [`Self::check_grant`], for a change of an entry. One that has lost its name belongs to no application.
-    pub fn check_grant_of(&self, tables: &Tables<'_>, id: FileId) -> Result<()> {
-        self.check_grants(|| tables.named(id)?.map_or(Ok(Vec::new()), |_| tables.path(id)), false)
-    }
-
-    /// Like [`Self::check_grant`], for a name that is made, removed or renamed.
-    pub fn check_grant_of_name(
-        &self,
-        tables: &Tables<'_>,
-        parent: FileId,
-        name: &[u8],
-    ) -> Result<()> {
-        self.check_grants(|| Ok(join(&tables.path(parent)?, name)), true)
-    }
-
     /// Reads what this node shows.
     pub fn read<T>(&self, work: impl Fn(&Tables<'_>) -> Result<T>) -> Result<T> {
         off_worker(|| self.transaction(&work, |_| (), Format::One)).map(|(value, ())| value)
-    }
-
-    /// The kernel asks for the same few entries with each walk of a path, so they are kept until the tree changes.
-    pub fn entry(&self, id: FileId) -> Result<Option<Entry>> {
-        let position = self.position();
-        if let (seen, entries) = &*self.recent.lock()
-            && let Some(entry) = entries.get(&id).filter(|_| *seen == position)
-        {
-            return Ok(Some(entry.clone()));
-        }
-        let entry = self.read(|tables| tables.entry(id))?;
-        let (seen, entries) = &mut *self.recent.lock();
-        if std::mem::replace(seen, position) != position || entries.len() >= RECENT_MAX {
-            entries.clear();
-        }
-        entries.extend(entry.clone().map(|entry| (id, entry)));
-        Ok(entry)
-    }
-
-    /// An entry that still has a name.
-    pub fn named(&self, id: FileId) -> Result<Option<Entry>> {
-        Ok(self.entry(id)?.filter(|entry| !entry.is_removed()))
     }
 
     /// The deadline of a change that is requested now.

@@ -210,23 +210,26 @@ impl Tables<'_> {
         self.changed.borrow_mut().extend(subjects.iter().map(|subject| subject.key()));
     }
 
-    /// The directories that lead to the entry, followed by the entry itself. The root directory is left out.
-    fn lineage(&self, mut id: FileId) -> Result<Vec<Entry>> {
+    /// The ids and names of the directories that lead to the entry, followed by those of the entry itself. The root
+    /// directory is left out.
+    fn lineage(&self, mut id: FileId) -> Result<Vec<(FileId, Vec<u8>)>> {
         let mut lineage = Vec::new();
         while id != ROOT {
             if lineage.len() > PATH_BYTES_MAX {
                 return Err(Errno(libc::ENAMETOOLONG));
             }
-            let entry = self.named(id)?.ok_or(Errno(libc::ENOENT))?;
-            id = entry.parent;
-            lineage.push(entry);
+            let query = "SELECT parent, name FROM entries WHERE id = ?";
+            let row: Option<(FileId, _)> = self.rows(query, [id], |row| row.try_into())?.pop();
+            let named = row.filter(|(parent, _)| *parent != REMOVED);
+            let (parent, name) = named.ok_or(Errno(libc::ENOENT))?;
+            lineage.push((std::mem::replace(&mut id, parent), name));
         }
         lineage.reverse();
         Ok(lineage)
     }
 
     pub fn path(&self, id: FileId) -> Result<Vec<u8>> {
-        Ok(self.lineage(id)?.into_iter().map(|entry| entry.name).collect::<Vec<_>>().join(&b'/'))
+        Ok(self.lineage(id)?.into_iter().map(|(_, name)| name).collect::<Vec<_>>().join(&b'/'))
     }
 
     pub fn content(&self, id: FileId) -> Result<Vec<u8>> {
@@ -410,7 +413,7 @@ impl Tables<'_> {
     /// The name must be free. Rule 31: the checks are repeated here, because each kernel knows only its own view of the
     /// tree.
     pub fn rename(&self, entry: &Entry, parent: FileId, name: &[u8]) -> Result<()> {
-        if self.lineage(parent)?.iter().any(|folder| folder.id == entry.id) {
+        if self.lineage(parent)?.iter().any(|(id, _)| *id == entry.id) {
             return Err(Errno(libc::EINVAL));
         }
         self.check_free(parent, name)?;
@@ -420,8 +423,8 @@ impl Tables<'_> {
 
     /// Gives each of two entries the name of the other (`RENAME_EXCHANGE`).
     pub fn exchange(&self, one: &Entry, other: &Entry) -> Result<()> {
-        if self.lineage(one.parent)?.iter().any(|folder| folder.id == other.id)
-            || self.lineage(other.parent)?.iter().any(|folder| folder.id == one.id)
+        if self.lineage(one.parent)?.iter().any(|(id, _)| *id == other.id)
+            || self.lineage(other.parent)?.iter().any(|(id, _)| *id == one.id)
         {
             return Err(Errno(libc::EINVAL));
         }

@@ -77,7 +77,7 @@ impl Call<'_> {
         // Rule 43: a writer starts from the newest version. Appends and `O_TRUNC` do not depend on what the file holds.
         let needs_newest = flags.writes() && !flags.truncates() && !flags.appends();
         if needs_newest {
-            files.catch_up().await;
+            files.catch_up_with(instance.file).await;
         }
         // file-before-row: a node that catches up has missed the announcements that end cached names.
         let checks_name = flags.writes() || files.has_older_name_cached(instance.file);
@@ -137,7 +137,7 @@ impl Call<'_> {
             // This is truncate(2), so no close follows that would publish the change.
             (Some(size), None) => {
                 let handle = self.new_handle().0;
-                files.catch_up().await;
+                files.catch_up_with(instance.file).await;
                 files.open(instance, handle, true, Opener::default())?;
                 let truncate = async {
                     files.refresh(instance).await?;

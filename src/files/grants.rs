@@ -1,0 +1,74 @@
+//! Which node may write in the directory of an application.
+
+use super::error::{FileError, Result};
+use super::tables::{FileId, Tables, join};
+use super::tree::Tree;
+use litefs_py_base::applications::{ApplicationState, is_within};
+use litefs_py_logic::cluster::applications::{Application, Grant};
+
+impl Tree {
+    /// Rule 55: fails if `path` lies in the directory of an application that this node may not write. `moves`: the
+    /// change also affects everything below the path. The path is only looked up if there are any applications.
+    fn check_grants<P: AsRef<[u8]>>(
+        &self,
+        path: impl FnOnce() -> Result<P>,
+        moves: bool,
+    ) -> Result<()> {
+        let shared = self.databases.shared();
+        if shared.applications.borrow().is_empty() {
+            return Ok(());
+        }
+        let (path, applications) = (path()?, shared.applications.borrow());
+        let path = path.as_ref();
+        for (name, application) in applications.all() {
+            let directory = application.options.directory.as_bytes();
+            let is_touched = is_within(path, directory) || (moves && is_within(directory, path));
+            if is_touched && !application.may_write(shared.group.me()) {
+                let why = format!(
+                    "this directory belongs to the application {name}, which does not run here; write where it runs, or stop it"
+                );
+                return Err(FileError::refused(libc::EROFS, why));
+            }
+        }
+        Ok(())
+    }
+
+    pub fn check_grant(&self, path: &[u8]) -> Result<()> {
+        self.check_grants(|| Ok(path), false)
+    }
+
+    /// Like [`Self::check_grant`], for a change of an entry. One that has lost its name belongs to no application.
+    pub fn check_grant_of(&self, tables: &Tables<'_>, id: FileId) -> Result<()> {
+        self.check_grants(|| tables.named(id)?.map_or(Ok(Vec::new()), |_| tables.path(id)), false)
+    }
+
+    /// Like [`Self::check_grant`], for a name that is made, removed or renamed.
+    pub fn check_grant_of_name(
+        &self,
+        tables: &Tables<'_>,
+        parent: FileId,
+        name: &[u8],
+    ) -> Result<()> {
+        self.check_grants(|| Ok(join(&tables.path(parent)?, name)), true)
+    }
+
+    /// The grant of the directory in which this path lies, if its application satisfies `counts`.
+    fn grant_where(&self, path: &[u8], counts: fn(&Application) -> bool) -> Option<Grant> {
+        let applications = self.databases.shared().applications.borrow();
+        let mut all = applications.all().map(|(_, application)| application);
+        all.find(|one| is_within(path, one.options.directory.as_bytes()) && counts(one))?.grant
+    }
+
+    /// The grant of the directory in which this path lies, as far as this node has applied the log.
+    pub fn grant_of(&self, path: &[u8]) -> Option<Grant> {
+        self.grant_where(path, |_| true)
+    }
+
+    /// The epoch in which only this node writes at this path. An application runs only after its node has shown all
+    /// that others wrote (Rule 56), so this node has the newest version of each file there. If it has lost the grant
+    /// without knowing that, the log refuses what it writes (Rule 55).
+    pub fn own_epoch(&self, path: &[u8]) -> Option<u64> {
+        let grant = self.grant_where(path, |one| one.state() == ApplicationState::Running)?;
+        (grant.node == self.databases.shared().group.me()).then_some(grant.epoch)
+    }
+}
