@@ -15,6 +15,9 @@ use litefs_py_base::clock::since_boot;
 
 const NAME: &str = "locks";
 
+/// Rule 84: the time of the last renewal if the locks need no lease. No clock reaches it.
+pub const WITHOUT_LEASE: Duration = Duration::from_secs(1 << 40);
+
 /// Rule 37: a node's locks hold for this time after it began its last renewal that succeeded.
 #[derive(Clone, Copy)]
 pub struct Lease {
@@ -139,6 +142,11 @@ impl Holdings {
             self.save(folder);
         }
         lost
+    }
+
+    /// Whether programs have exactly these locks, and no lease has to be renewed for them.
+    pub fn is_without_lease_for(&self, lockers: &BTreeSet<Locker>) -> bool {
+        self.holders.keys().eq(lockers) && (lockers.is_empty() || self.renewed == WITHOUT_LEASE)
     }
 
     /// Whether other nodes may have ended this node's locks.

@@ -2,12 +2,16 @@
 //!
 //! Rule 37: a node that has locks renews its lease. It stops trusting them after the lease's time, and the other nodes
 //! free them when they have seen no renewal for longer than that. No node compares its clock with another's.
+//!
+//! Rule 84: locks in a directory whose grant the node has need no lease, because the next epoch frees them (Rule 55). So
+//! an idle application that holds a lock file causes no commits. If the grant ends without a new epoch, any node begins
+//! a lease for the former holder.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use super::error::{FileError, Result};
-use super::holdings::Holder;
+use super::holdings::{Holder, WITHOUT_LEASE};
 use super::open::Draft;
 use super::process::Lineage;
 use super::queue::Kind;
@@ -99,17 +103,34 @@ impl Files {
             let has_removed = files.reconcile(tables)?;
             let change = work(tables)?;
             let renews = is_due || has_removed || change.granted.is_some();
-            if renews {
-                tables.renew_lease()?;
+            let needs_lease = files.nodes_in_need_of_a_lease(tables)?.contains(&tables.node);
+            match (renews, needs_lease) {
+                (true, true) => tables.renew_lease(tables.node)?,
+                (true, false) => tables.drop_lease()?,
+                (false, _) => {}
             }
-            Ok((change, renews))
+            Ok((change, renews, needs_lease))
         });
-        let (LockChange { value, granted }, has_renewed) = change.await?;
+        let (LockChange { value, granted }, has_renewed, needs_lease) = change.await?;
         if has_renewed {
             *last_renewal = Some(began);
-            self.holdings.lock().renew(began_since_boot, granted, &self.tree.folder);
+            let renewed = if needs_lease { began_since_boot } else { WITHOUT_LEASE };
+            self.holdings.lock().renew(renewed, granted, &self.tree.folder);
         }
         Ok(value)
+    }
+
+    fn nodes_in_need_of_a_lease(&self, tables: &Tables<'_>) -> Result<BTreeSet<i64>> {
+        tables.nodes_in_need_of_a_lease(|path| Some(self.tree.grant_of(path)?.node.0.cast_signed()))
+    }
+
+    /// The nodes that need a lease, and have none.
+    fn nodes_without_a_lease(&self, tables: &Tables<'_>) -> Result<BTreeSet<i64>> {
+        let mut nodes = self.nodes_in_need_of_a_lease(tables)?;
+        for (node, _) in tables.leases()? {
+            nodes.remove(&node);
+        }
+        Ok(nodes)
     }
 
     pub(super) async fn renew_lease(&self) -> Result<()> {
@@ -117,10 +138,6 @@ impl Files {
     }
 
     /// Renews this node's lease, and ends those of silent nodes. `seen` says when this node first saw each renewal.
-    #[expect(
-        clippy::redundant_closure_for_method_calls,
-        reason = "the method is for one lifetime only"
-    )]
     pub(super) async fn maintain_leases(
         &self,
         seen: &mut BTreeMap<(i64, i64), Instant>,
@@ -132,10 +149,21 @@ impl Files {
         }
         // What these processes wrote is published by the writeback, and their locks stay until then.
         self.holdings.lock().release(|_, holder| holder.has_ended(), &self.tree.folder);
-        let leases = self.tree.read(|tables| tables.leases())?;
-        let has_locks = !self.holdings.lock().holders.is_empty();
-        if has_locks || leases.iter().any(|(node, _)| *node == self.tree.node()) {
+        let (leases, unleased, in_tree) = self.tree.read(|tables| {
+            let lockers: BTreeSet<_> = tables.lockers()?.into_iter().collect();
+            Ok((tables.leases()?, self.nodes_without_a_lease(tables)?, lockers))
+        })?;
+        let me = self.tree.node();
+        let is_as_in_tree = self.holdings.lock().is_without_lease_for(&in_tree);
+        if !is_as_in_tree || unleased.contains(&me) || leases.iter().any(|(node, _)| *node == me) {
             self.renew_lease().await?;
+        }
+        if unleased.iter().any(|node| *node != me) {
+            self.change(Kind::Locks, |files, tables| {
+                let nodes = files.nodes_without_a_lease(tables)?;
+                nodes.into_iter().try_for_each(|node| tables.renew_lease(node))
+            })
+            .await?;
         }
         seen.retain(|lease, _| leases.contains(lease));
         for (node, renewal) in leases {

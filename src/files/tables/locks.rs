@@ -1,5 +1,7 @@
 //! The locks of `flock` and `fcntl` on ordinary files, and the lease of each node that has one.
 
+use std::collections::BTreeSet;
+
 use rusqlite::params;
 use serde::{Deserialize, Serialize};
 
@@ -162,12 +164,32 @@ impl Tables<'_> {
         )
     }
 
-    /// Renews this node's lease, or ends it if the node has no lock.
-    pub fn renew_lease(&self) -> Result<()> {
-        if self.lockers()?.is_empty() {
-            return self.run("DELETE FROM leases WHERE node = ?", [self.node]).map(drop);
+    /// Gives a node a lease, or renews it.
+    pub fn renew_lease(&self, node: i64) -> Result<()> {
+        self.run("REPLACE INTO leases VALUES (?, ?)", [node, self.next_number()?]).map(drop)
+    }
+
+    /// Removes this node's lease, and leaves its locks as they are.
+    pub fn drop_lease(&self) -> Result<()> {
+        self.run("DELETE FROM leases WHERE node = ?", [self.node]).map(drop)
+    }
+
+    /// The nodes that have a lock outside the directories whose grant they have. `holder_of` gives the node that has the
+    /// grant at a path.
+    pub fn nodes_in_need_of_a_lease(
+        &self,
+        holder_of: impl Fn(&[u8]) -> Option<i64>,
+    ) -> Result<BTreeSet<i64>> {
+        let mut nodes = BTreeSet::new();
+        let query = "SELECT DISTINCT node, file FROM locks";
+        for (node, file) in self.rows(query, [], |row| <(i64, FileId)>::try_from(row))? {
+            if !nodes.contains(&node)
+                && (self.named(file)?.is_none() || holder_of(&self.path(file)?) != Some(node))
+            {
+                nodes.insert(node);
+            }
         }
-        self.run("REPLACE INTO leases VALUES (?, ?)", [self.node, self.next_number()?]).map(drop)
+        Ok(nodes)
     }
 
     /// Each node that has a lease, with the number of its last renewal.
