@@ -92,16 +92,21 @@ impl Difference {
             let (their_id, base_id) =
                 (id_in(theirs, index), self.base.as_ref().map(|base| id_in(base, index)));
             let is_covered = ranges.iter().any(|range| range.len() == PIECE_BYTES as usize);
-            let is_unchanged = base_id == Some(their_id);
+            // Rule 85: the last piece keeps its id when it grows.
+            let base_len = self.base_size.saturating_sub(index as u64 * PIECE_BYTES);
+            let may_have_grown = base_len < PIECE_BYTES && their_size > self.base_size;
+            let is_unchanged = base_id == Some(their_id) && (their_id == HOLE || !may_have_grown);
             let mut id = None;
             if !is_unchanged && (!is_covered || !merged.is_conflict) {
                 let (own, mut piece) =
                     (upload.piece(tables, index)?, padded(tables.piece(their_id)?));
                 // If the first version is unknown or has expired, all but zeros counts as their change.
-                let base = padded(match base_id.map(|id| tables.piece(id)) {
+                let mut base = match base_id.map(|id| tables.piece(id)) {
                     None | Some(Err(FileError::PieceGone)) => Vec::new(),
                     Some(piece) => piece?,
-                });
+                };
+                base.truncate(base_len.min(PIECE_BYTES) as usize);
+                let base = padded(base);
                 for at in ranges.into_iter().flatten() {
                     merged.is_conflict |= piece[at] != base[at] && piece[at] != own[at];
                     piece[at] = own[at];

@@ -267,7 +267,8 @@ impl Files {
                         attempt.open.draft.lock().read(&files.tree, end, APPEND_BYTES_MAX)?;
                     end += bytes.len() as u64;
                     attempt.give_attributes(&mut entry);
-                    tables.append(&mut entry, &bytes, own.stamp, end)?;
+                    let is_sole_writer = files.tree.own_epoch(&tables.path(own.id)?).is_some();
+                    tables.append(&mut entry, &bytes, (own.stamp, end), is_sole_writer)?;
                 }
                 let version = Version { entry, pieces: tables.pieces(own.id)? };
                 Ok(Some((end, Outcome::Published { version, is_merged, replaced: None })))

@@ -246,7 +246,10 @@ impl Draft {
     pub fn store_copies(&mut self, copies: &[(usize, &[u8])]) -> Result<()> {
         check_reserve(&self.folder, FREE_BYTES_MIN)?;
         for (index, bytes) in copies {
-            self.spool()?.write(*index as u64 * PIECE_BYTES, bytes)?;
+            // Rule 85: the last piece may have grown since the version of this draft.
+            let offset = *index as u64 * PIECE_BYTES;
+            let len = self.state.base_size.saturating_sub(offset).min(bytes.len() as u64);
+            self.spool()?.write(offset, &bytes[..len as usize])?;
         }
         // After a power loss an overdue draft is published, and must not have zeros in place of these bytes.
         if self.state.is_overdue && copies.iter().any(|(_, bytes)| !bytes.is_empty()) {

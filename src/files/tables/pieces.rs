@@ -7,7 +7,9 @@ use rusqlite::params;
 use sha2::{Digest, Sha256};
 
 use super::entries::{Entry, FileId, PATH_BYTES_MAX, Permissions, ROOT, join};
-use super::layout::{HOLE, PieceId, RANGE_PIECES, block_of, decode, encode, is_loose};
+use super::layout::{
+    HOLE, PieceId, RANGE_PIECES, block_of, decode, encode, is_loose, pieces_of_range,
+};
 use super::schema::{Format, Tables};
 use crate::error::{FileError, Result};
 use litefs_py_blocks::{BlockId, PIECE_BYTES};
@@ -94,10 +96,28 @@ impl Tables<'_> {
             )?;
             return Ok(id);
         }
+        self.insert_piece(Some(piece.sha256), &piece.bytes, expires_ns)
+    }
+
+    fn insert_piece(
+        &self,
+        sha256: Option<[u8; 32]>,
+        bytes: &[u8],
+        expires_ns: i64,
+    ) -> Result<PieceId> {
         let id = self.next_number()?;
-        self.run("INSERT INTO pieces VALUES (?, ?, 0, ?)", params![id, piece.sha256, expires_ns])?;
-        self.run("INSERT INTO piece_bytes VALUES (?, ?)", params![id, piece.bytes])?;
+        self.run("INSERT INTO pieces VALUES (?, ?, 0, ?)", params![id, sha256, expires_ns])?;
+        self.run("INSERT INTO piece_bytes VALUES (?, ?)", params![id, bytes])?;
         Ok(id)
+    }
+
+    /// Rule 85: whether appends may fill the zeros of this piece. It has no hash, by which another file could come to
+    /// share it, and no second use. Packing compares ids only, so its range must not be one that is packed.
+    fn may_grow(&self, pieces: &[PieceId], index: usize) -> Result<bool> {
+        let Some(id) = pieces.get(index) else { return Ok(false) };
+        let query = "SELECT sha256 IS NULL AND uses = 1 FROM pieces WHERE id = ?";
+        let range = pieces_of_range(index / RANGE_PIECES, pieces.len());
+        Ok(self.value(query, [id])? == Some(true) && !is_loose(&pieces[range]))
     }
 
     /// Gives the file a new version. Rule 33: fails if one of its pieces has expired.
@@ -162,21 +182,37 @@ impl Tables<'_> {
         Ok(size.map(i64::cast_unsigned))
     }
 
-    /// `draft_size`: where these bytes end in the draft with this stamp.
+    /// `draft_size` is where these bytes end in the draft with this stamp.
+    ///
+    /// With `is_sole_writer`, the file's last piece is padded with zeros, and later appends overwrite those. SQLite then
+    /// changes only the pages that differ (`btreeOverwriteCell`, btree.c). Readers of earlier versions stop at their own
+    /// size, so they see no change.
     pub fn append(
         &self,
         entry: &mut Entry,
         bytes: &[u8],
-        stamp: i64,
-        draft_size: u64,
+        (stamp, draft_size): (i64, u64),
+        is_sole_writer: bool,
     ) -> Result<()> {
-        let mut pieces = self.pieces(entry.id)?;
-        let begun = pieces.split_off(pieces.len().min((entry.size / PIECE_BYTES) as usize));
-        let mut tail = self.piece(begun.first().copied().unwrap_or(HOLE))?;
+        let (mut pieces, index) = (self.pieces(entry.id)?, (entry.size / PIECE_BYTES) as usize);
+        let last = pieces.get(index).copied().unwrap_or(HOLE);
+        let mut tail = self.piece(last)?;
+        let room = if is_sole_writer && self.may_grow(&pieces, index)? { tail.len() } else { 0 };
         tail.resize((entry.size % PIECE_BYTES) as usize, 0);
         tail.extend(bytes);
-        for piece in tail.chunks(PIECE_BYTES as usize) {
-            pieces.push(self.store(&Piece::new(piece.to_vec()))?);
+        if tail.len() <= room {
+            tail.resize(room, 0);
+            self.run("UPDATE piece_bytes SET bytes = ? WHERE id = ?", params![tail, last])?;
+        } else {
+            pieces.truncate(index);
+            for mut piece in tail.chunks(PIECE_BYTES as usize).map(<[u8]>::to_vec) {
+                pieces.push(if is_sole_writer && piece.len() < PIECE_BYTES as usize {
+                    piece.resize(piece.len().next_power_of_two(), 0);
+                    self.insert_piece(None, &piece, 0)?
+                } else {
+                    self.store(&Piece::new(piece))?
+                });
+            }
         }
         self.run(
             "REPLACE INTO appends VALUES (?, ?, ?, ?)",

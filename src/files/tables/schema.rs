@@ -33,7 +33,7 @@ CREATE TABLE entries (
 );
 INSERT INTO entries VALUES (1, -1, x'', 16877, 0, 0, 0, 0, 0, 1, 0, 0, x'');
 
--- A piece stands for 64 KiB of a file. Zeros follow its bytes.
+-- A piece stands for 64 KiB of a file. Zeros follow its bytes. One without a hash can grow (Rule 85).
 CREATE TABLE pieces (id INTEGER PRIMARY KEY, sha256 UNIQUE, uses, expires_ns);
 CREATE INDEX unused_pieces ON pieces (expires_ns) WHERE uses = 0;
 CREATE TABLE piece_bytes (id INTEGER PRIMARY KEY, bytes);

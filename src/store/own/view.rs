@@ -35,6 +35,21 @@ impl View {
         Some(page)
     }
 
+    /// Takes the written pages. SQLite raises the change counter in page 1 with each transaction, but nothing reads the
+    /// stored one, so that page is left out unless it has other changes.
+    pub fn take_written(&mut self) -> BTreeMap<u32, Vec<u8>> {
+        let mut written = std::mem::take(&mut self.written);
+        if let (Some(new), Some(old)) = (written.get(&1), self.read_base(1))
+            && [0..24, 28..92, 96..PAGE_SIZE as usize]
+                .into_iter()
+                .all(|at| new[at.clone()] == old[at])
+            && written.len() > 1
+        {
+            written.remove(&1);
+        }
+        written
+    }
+
     fn read_base(&mut self, pgno: u32) -> Option<Vec<u8>> {
         let mut page = vec![0; PAGE_SIZE as usize];
         let Some((database, point)) = self.base.as_ref().filter(|(_, point)| pgno <= point.pages)
