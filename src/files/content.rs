@@ -91,7 +91,7 @@ impl Files {
             all.entry(instance).or_insert_with(|| {
                 let is_cached =
                     self.cached_versions.lock().remove(&instance) == Some(entry.version);
-                let (folder, format) = (&self.tree.folder, self.tree.format());
+                let (folder, format) = (&self.draft_folder, self.tree.format());
                 let open = OpenFile::new(Draft::new(folder, format, instance, entry, pieces));
                 open.cache.lock().is_of_draft = is_cached;
                 Arc::new(open)

@@ -37,7 +37,7 @@ impl Files {
         let entry = self.change(Kind::NewName, draw).await?;
         let instance = Instance { file: entry.id, number: 0 };
         let mut draft =
-            Draft::new(&self.tree.folder, self.tree.format(), instance, entry, Vec::new());
+            Draft::new(&self.draft_folder, self.tree.format(), instance, entry, Vec::new());
         draft.state.is_nameless = true;
         draft.state.handles.insert(handle, true);
         draft.state.users.openers.insert(handle, opener);

@@ -16,7 +16,7 @@ use super::cached_entries::CachedEntries;
 use super::error::{FileError, Result};
 use super::holdings::{Holdings, Lease};
 use super::instance::Instance;
-use super::open::{Draft, OpenFile};
+use super::open::{Draft, DraftFolder, OpenFile};
 use super::pool::Pool;
 use super::queue::{CommitQueue, Kind};
 use super::tables::{EXPIRY, Entry, FileId, Permissions, PieceId, Subject, Tables};
@@ -104,6 +104,7 @@ pub struct Files {
     pub(super) lease: Lease,
     /// It is taken before any draft.
     pub(super) open: Mutex<BTreeMap<Instance, Arc<OpenFile>>>,
+    pub(super) draft_folder: Arc<DraftFolder>,
     /// It is taken after any draft.
     pub(super) holdings: Mutex<Holdings>,
     /// Held while the tree's locks are changed. It has the time at which the last renewal of the lease began.
@@ -148,7 +149,8 @@ impl Files {
     ) -> io::Result<Arc<Self>> {
         durable::make_folder(&folder)?;
         fs::set_permissions(&folder, fs::Permissions::from_mode(0o700))?;
-        let (mut drafts, mut holdings) = (Draft::load_all(&folder)?, Holdings::load(&folder));
+        let (draft_folder, mut drafts) = Draft::load_all(&folder, is_resumed)?;
+        let mut holdings = Holdings::load(&folder);
         if !is_resumed {
             for draft in &mut drafts {
                 draft.state.handles.clear();
@@ -171,6 +173,7 @@ impl Files {
             defaults,
             lease,
             open: Mutex::new(open.collect()),
+            draft_folder,
             holdings: Mutex::new(holdings),
             locking: tokio::sync::Mutex::default(),
             waiters: Waiters::default(),

@@ -2,13 +2,16 @@
 //!
 //! Each change is in the spool before it is answered. The kernel repeats what a killed daemon had not answered.
 
+use std::cmp::Reverse;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Instant;
 
 use super::edits::{joined, take_changes};
 use super::sent::Sent;
+use super::slots::{Record, Slots};
 use super::spool::{RANGES_MAX, Spool};
 use super::state::{Change, DraftState};
 use crate::error::{FileError, Result};
@@ -23,6 +26,12 @@ pub const LOCAL: PieceId = -1;
 /// Drafts leave this much of the disk to the log and the databases.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
+/// Where the drafts of a node are kept.
+pub struct DraftFolder {
+    path: PathBuf,
+    slots: Slots,
+}
+
 pub struct Draft {
     pub(crate) state: DraftState,
     pub(crate) pieces: Vec<PieceId>,
@@ -35,18 +44,20 @@ pub struct Draft {
     pub(crate) split_append: Option<(u32, Instant)>,
     /// The thread that wrote last, and the generation of the node's locks for which its guards were noted.
     pub(crate) guarded: Option<(u32, u64)>,
-    folder: PathBuf,
+    folder: Arc<DraftFolder>,
     instance: Instance,
     serial: u64,
     /// The tree's format when the draft began.
     format: Format,
-    /// `None`: the disk had no room for it. Programs can still read.
+    /// It has a slot until it is changed, and a spool from then on. If the disk has room for neither, programs can still
+    /// read.
+    slot: Option<u64>,
     spool: Option<Spool>,
 }
 
 impl Draft {
     pub fn new(
-        folder: &Path,
+        folder: &Arc<DraftFolder>,
         format: Format,
         instance: Instance,
         entry: Entry,
@@ -65,34 +76,51 @@ impl Draft {
             changed_at: None,
             split_append: None,
             guarded: None,
-            folder: folder.to_owned(),
+            folder: Arc::clone(folder),
             instance,
             serial: 0,
             format,
+            slot: None,
             spool: None,
         }
     }
 
-    /// Loads the drafts that the previous daemon left.
-    pub fn load_all(folder: &Path) -> io::Result<Vec<Self>> {
-        let mut drafts: Vec<Self> = Vec::new();
-        for (instance, serial, format) in Spool::list(folder)?.into_iter().rev() {
-            let spool = Spool::open(folder, (instance, serial, format), false)?;
-            match DraftState::decode(&spool.state()?) {
-                Some(state) if drafts.last().is_none_or(|later| later.instance != instance) => {
-                    let draft = Self::new(
-                        folder,
-                        format,
-                        instance,
-                        Entry::default(),
-                        spool.pieces(state.entry.size)?,
-                    );
-                    drafts.push(Self { state, base: None, serial, spool: Some(spool), ..draft });
-                }
-                _ => spool.remove(false),
+    /// Loads the drafts that the previous daemon left. `is_resumed` says that programs still use its mount.
+    pub fn load_all(path: &Path, is_resumed: bool) -> io::Result<(Arc<DraftFolder>, Vec<Self>)> {
+        let (slots, records) = Slots::load(path, is_resumed)?;
+        let folder = Arc::new(DraftFolder { path: path.to_owned(), slots });
+        let load = |(instance, serial, format), state, pieces| Self {
+            state,
+            base: None,
+            serial,
+            ..Self::new(&folder, format, instance, Entry::default(), pieces)
+        };
+        let mut drafts = Vec::new();
+        for name in Spool::list(path)? {
+            let spool = Spool::open(path, name, false)?;
+            if let Some(state) = DraftState::decode(&spool.state()?) {
+                let pieces = spool.pieces(state.entry.size)?;
+                drafts.push(Self { spool: Some(spool), ..load(name, state, pieces) });
+            } else {
+                spool.remove(false);
             }
         }
-        Ok(drafts)
+        for (slot, Record { file, number, serial, has_blocks, state, pieces }) in records {
+            let format = if has_blocks { Format::Two } else { Format::One };
+            let name = (Instance { file, number }, serial, format);
+            let draft = |state| Self { slot: Some(slot), ..load(name, state, pieces) };
+            drafts.extend(DraftState::decode(&state).map(draft));
+        }
+        // The previous daemon may have ended before it removed what a later spool or slot has replaced.
+        drafts.sort_by_key(|draft| (draft.instance, Reverse(draft.serial), draft.spool.is_none()));
+        drafts.dedup_by(|earlier, later| {
+            let is_replaced = earlier.instance == later.instance;
+            if is_replaced {
+                earlier.discard();
+            }
+            is_replaced
+        });
+        Ok((folder, drafts))
     }
 
     pub fn instance(&self) -> Instance {
@@ -108,7 +136,8 @@ impl Draft {
         (new.state.last_append, new.state.is_fenced) =
             (self.state.last_append, self.state.is_fenced);
         new.note();
-        let old = std::mem::replace(self, new);
+        let mut old = std::mem::replace(self, new);
+        old.clear_slot();
         old.spool.iter().for_each(|spool| spool.remove(old.state.is_overdue));
         old
     }
@@ -122,7 +151,11 @@ impl Draft {
             *own = *packed;
         }
         self.base = Some(packed);
-        self.spool.as_ref().map_or(Ok(()), |spool| spool.write_pieces(0, &self.pieces))
+        if let Some(spool) = &self.spool {
+            return spool.write_pieces(0, &self.pieces);
+        }
+        self.note();
+        Ok(())
     }
 
     /// Whether reading these bytes needs a block.
@@ -133,8 +166,15 @@ impl Draft {
     }
 
     pub fn discard(&mut self) {
+        self.clear_slot();
         if let Some(spool) = self.spool.take() {
             spool.remove(self.state.is_overdue);
+        }
+    }
+
+    fn clear_slot(&mut self) {
+        if let Some(slot) = self.slot.take() {
+            self.folder.slots.clear(slot);
         }
     }
 
@@ -142,8 +182,11 @@ impl Draft {
         let spool = if let Some(spool) = self.spool.take() {
             spool
         } else {
-            let spool = Spool::open(&self.folder, (self.instance, self.serial, self.format), true)?;
+            let name = (self.instance, self.serial, self.format);
+            let spool = Spool::open(&self.folder.path, name, true)?;
             spool.write_pieces(0, &self.pieces)?;
+            spool.write_state(&self.state.encode()?)?;
+            self.clear_slot();
             spool
         };
         Ok(self.spool.insert(spool))
@@ -151,6 +194,15 @@ impl Draft {
 
     fn save(&mut self) -> io::Result<()> {
         let state = self.state.encode()?;
+        if self.spool.is_none() && self.state.change == Change::None {
+            let Instance { file, number } = self.instance;
+            let (serial, has_blocks) = (self.serial, self.format >= Format::Two);
+            let (state, pieces) = (state.clone(), self.pieces.clone());
+            let record = Record { file, number, serial, has_blocks, state, pieces };
+            if self.folder.slots.write(&mut self.slot, &record)? {
+                return Ok(());
+            }
+        }
         self.spool()?.write_state(&state)
     }
 
@@ -244,7 +296,7 @@ impl Draft {
 
     /// Makes pieces local. Each comes with its index and its present content.
     pub fn store_copies(&mut self, copies: &[(usize, &[u8])]) -> Result<()> {
-        check_reserve(&self.folder, FREE_BYTES_MIN)?;
+        check_reserve(&self.folder.path, FREE_BYTES_MIN)?;
         for (index, bytes) in copies {
             // Rule 85: the last piece may have grown since the version of this draft.
             let offset = *index as u64 * PIECE_BYTES;

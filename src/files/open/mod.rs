@@ -3,6 +3,7 @@
 mod draft;
 mod edits;
 mod sent;
+mod slots;
 mod spool;
 mod state;
 
@@ -10,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::instance::Instance;
 
-pub use draft::{Draft, LOCAL};
+pub use draft::{Draft, DraftFolder, LOCAL};
 pub use sent::{Sending, Sent, SentBlock};
 pub use state::{Change, DraftState, Opener};
 

@@ -1,0 +1,75 @@
+//! One file in the data directory for all open files that no program has changed, so that the next daemon finds them.
+//!
+//! Each has a slot, which is overwritten in place. A [spool](super::spool) of its own would have to be created and
+//! removed for every `open`, which takes longer than all the rest and wears the disk. The slots matter only while the
+//! mount exists, so they are never synced.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::tables::{FileId, PieceId};
+
+const NAME: &str = "open-files";
+
+/// A slot lies within one page, so a killed daemon has written it completely or not at all.
+const SLOT_BYTES: usize = 1024;
+
+/// What a spool has in its name and its content.
+#[derive(Serialize, Deserialize)]
+pub struct Record {
+    pub file: FileId,
+    pub number: u16,
+    pub serial: u64,
+    pub has_blocks: bool,
+    pub state: Vec<u8>,
+    pub pieces: Vec<PieceId>,
+}
+
+pub struct Slots {
+    file: File,
+    /// The slots that can be reused, and the number of all slots.
+    free: Mutex<(Vec<u64>, u64)>,
+}
+
+impl Slots {
+    /// With `is_resumed`, it also returns the records of the previous daemon, each with its slot.
+    pub fn load(folder: &Path, is_resumed: bool) -> io::Result<(Self, Vec<(u64, Record)>)> {
+        let mut options = File::options();
+        options.read(true).write(true).create(true).truncate(!is_resumed);
+        let (mut file, mut bytes) = (options.open(folder.join(NAME))?, Vec::new());
+        file.read_to_end(&mut bytes)?;
+        let (mut records, mut free) = (Vec::new(), Vec::new());
+        for (slot, bytes) in (0..).zip(bytes.chunks(SLOT_BYTES)) {
+            match postcard::from_bytes(bytes) {
+                Ok(Some(record)) => records.push((slot, record)),
+                _ => free.push(slot),
+            }
+        }
+        let count = bytes.len().div_ceil(SLOT_BYTES) as u64;
+        Ok((Self { file, free: Mutex::new((free, count)) }, records))
+    }
+
+    /// Writes into the slot, and takes one if there is none. Returns false if the record is too large.
+    pub fn write(&self, slot: &mut Option<u64>, record: &Record) -> io::Result<bool> {
+        let mut buffer = [0; SLOT_BYTES];
+        let Ok(bytes) = postcard::to_slice(&Some(record), &mut buffer) else { return Ok(false) };
+        let slot = slot.get_or_insert_with(|| {
+            let (free, count) = &mut *self.free.lock();
+            free.pop().unwrap_or_else(|| std::mem::replace(count, *count + 1))
+        });
+        self.file.write_all_at(bytes, *slot * SLOT_BYTES as u64).map(|()| true)
+    }
+
+    pub fn clear(&self, slot: u64) {
+        // postcard encodes `None` as a zero.
+        if let Err(error) = self.file.write_all_at(&[0], slot * SLOT_BYTES as u64) {
+            tracing::debug!(%error, "the next daemon may take a closed file for open");
+        }
+        self.free.lock().0.push(slot);
+    }
+}
