@@ -29,6 +29,7 @@ mod links;
 mod locking;
 mod merge;
 mod names;
+mod new_names;
 mod open;
 mod packing;
 mod pool;

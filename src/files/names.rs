@@ -49,7 +49,12 @@ impl Files {
         self.find_at(&join(&self.tree.path(parent)?, name), || self.tree.child(parent, name))
     }
 
-    fn find_in(&self, tables: &Tables<'_>, parent: FileId, name: &[u8]) -> Result<Found> {
+    pub(super) fn find_in(
+        &self,
+        tables: &Tables<'_>,
+        parent: FileId,
+        name: &[u8],
+    ) -> Result<Found> {
         self.find_at(&join(&tables.path(parent)?, name), || tables.child(parent, name))
     }
 
@@ -95,7 +100,7 @@ impl Files {
     }
 
     /// The stamp by which a request finds again what it has done.
-    fn stamp_of(&self, request: RequestId) -> i64 {
+    pub(super) fn stamp_of(&self, request: RequestId) -> i64 {
         request.number.cast_signed() ^ self.tree.node().rotate_right(16)
     }
 

@@ -14,7 +14,7 @@ use super::open::{Change, DraftState, OpenFile, Sent};
 use super::process::is_killed;
 use super::queue::Kind;
 use super::state::Files;
-use super::tables::{Entry, HOLE, PIECE_BYTES, PieceId, Tables, now_ns};
+use super::tables::{Entry, FileId, HOLE, PIECE_BYTES, PieceId, Tables, now_ns};
 
 /// Appends of up to this size are published in one transaction, so no other node's append comes between them.
 const APPEND_BYTES_MAX: u64 = 2 << 20;
@@ -84,6 +84,11 @@ impl Attempt {
         self.is_overtaken_by(entry)
             && (self.is_late || now_ns - self.state.edits.last_ns > LATE_TRANSACTION_NS)
     }
+}
+
+/// Whether a program has removed the file. Rule 86: one whose new name was refused has never been in the tree.
+fn was_removed(tables: &Tables<'_>, file: FileId, has_new_name: bool) -> Result<bool> {
+    Ok(tables.entry(file)?.map_or(!has_new_name, |entry| entry.is_removed()))
 }
 
 impl Files {
@@ -189,7 +194,8 @@ impl Files {
     async fn send(&self, attempt: Arc<Attempt>) -> Result<Outcome> {
         let (open, state) = (&attempt.open, &attempt.state);
         let file = state.entry.id;
-        let is_gone = move |tables: &Tables<'_>| Ok(tables.named(file)?.is_none());
+        let has_new_name = state.has_new_name;
+        let is_gone = move |tables: &Tables<'_>| was_removed(tables, file, has_new_name);
         if !state.outlives_its_file()
             && self.tree.named(file)?.is_none()
             && self.queue.submit(Kind::Small, is_gone).await?
@@ -373,7 +379,10 @@ impl Files {
                 let is_same = entry.size == own.size && tables.pieces(own.id)? == pieces;
                 (state.handles.is_empty() && (is_same || own.size == 0), tables.path(own.id)?)
             }
-            None => (!state.outlives_its_file(), state.users.path.clone()),
+            None if was_removed(tables, own.id, state.has_new_name)? => {
+                (!state.outlives_its_file(), state.users.path.clone())
+            }
+            None => (state.handles.is_empty() && own.size == 0, state.users.path.clone()),
         };
         if is_needless {
             return Ok(Outcome::Nameless);

@@ -12,8 +12,8 @@ const RECENT_MAX: usize = 2048;
 
 #[derive(Default)]
 pub struct Recent {
-    /// The answers were read at this position or a later one.
-    as_of: Position,
+    /// The answers were read at this position and this generation of the new names, or later.
+    as_of: (Position, u64),
     entries: BTreeMap<FileId, Option<Entry>>,
     children: BTreeMap<(FileId, Vec<u8>), Option<Entry>>,
     paths: BTreeMap<FileId, Vec<u8>>,
@@ -26,7 +26,7 @@ impl Tree {
         key: K,
         read: impl Fn(&Tables<'_>) -> Result<V>,
     ) -> Result<V> {
-        let as_of = self.position();
+        let as_of = (self.position(), self.new_names.lock().generation);
         {
             let recent = &mut *self.recent.lock();
             if recent.as_of != as_of {

@@ -16,6 +16,7 @@ use super::cached_entries::CachedEntries;
 use super::error::{FileError, Result};
 use super::holdings::{Holdings, Lease};
 use super::instance::Instance;
+use super::new_names::NewNames;
 use super::open::{Draft, DraftFolder, OpenFile};
 use super::pool::Pool;
 use super::queue::{CommitQueue, Kind};
@@ -164,7 +165,8 @@ impl Files {
         let open =
             drafts.into_iter().map(|draft| (draft.instance(), Arc::new(OpenFile::new(draft))));
         let runtime = databases.shared().runtime.clone();
-        let tree = Arc::new(Tree::new(databases, blocks, folder, expiry));
+        let new_names = NewNames::load(&folder, is_resumed)?;
+        let tree = Arc::new(Tree::new(databases, blocks, folder, expiry, new_names));
         let queue = CommitQueue::start(Arc::clone(&tree))?;
         let files = Arc::new_cyclic(|me| Self {
             me: Weak::clone(me),

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::error::{FileError, Result};
+use super::new_names::{NewName, NewNames};
 use super::recent::Recent;
 use super::tables::{Format, Tables, now_ns};
 use litefs_py_base::{DatabaseName, Position};
@@ -38,6 +39,7 @@ pub struct Tree {
     /// A transaction has found format 2. The format never goes back.
     has_blocks: AtomicBool,
     idle: Mutex<Vec<OwnConnection>>,
+    pub(super) new_names: Mutex<NewNames>,
     pub(super) recent: Mutex<Recent>,
 }
 
@@ -77,6 +79,7 @@ impl Tree {
         blocks: Arc<Blocks>,
         folder: PathBuf,
         expiry: Duration,
+        new_names: NewNames,
     ) -> Self {
         Self {
             databases,
@@ -87,6 +90,7 @@ impl Tree {
             folder,
             size_limit: Mutex::default(),
             idle: Mutex::default(),
+            new_names: Mutex::new(new_names),
             recent: Mutex::default(),
         }
     }
@@ -114,7 +118,8 @@ impl Tree {
 
     /// Reads what this node shows.
     pub fn read<T>(&self, work: impl Fn(&Tables<'_>) -> Result<T>) -> Result<T> {
-        off_worker(|| self.transaction(&work, |_| (), Format::One)).map(|(value, ())| value)
+        let names = self.new_names.lock().list();
+        off_worker(|| self.transaction(&names, &work, |_| (), Format::One)).map(|(value, ())| value)
     }
 
     /// The deadline of a change that is requested now.
@@ -143,8 +148,12 @@ impl Tree {
             let is_new = self.position() == Position::EMPTY;
             let knows_blocks = is_new && self.databases.members_without_blocks()?.0.is_empty();
             let new_format = if knows_blocks { Format::Two } else { Format::One };
-            let (mut keys, written) = self.transaction(&work, take, new_format)?;
-            let Some(transaction) = written else { return Ok(()) };
+            let names = self.new_names.lock().list();
+            let (mut keys, written) = self.transaction(&names, &work, take, new_format)?;
+            let Some(transaction) = written else {
+                self.new_names.lock().settle(&names);
+                return Ok(());
+            };
             let Some(transaction) = transaction else { continue };
             if transaction.grows {
                 check_reserve(&self.folder, reserve_bytes)?;
@@ -158,6 +167,7 @@ impl Tree {
             keys.sort_unstable();
             keys.dedup();
             if self.databases.commit_own(&self.name, &transaction, keys, VERDICT_TIMEOUT)? {
+                self.new_names.lock().settle(&names);
                 return Ok(());
             }
         }
@@ -195,6 +205,7 @@ impl Tree {
     /// an empty one of `new_format`.
     fn transaction<T, W>(
         &self,
+        new_names: &[NewName],
         work: &dyn Fn(&Tables<'_>) -> Result<T>,
         take: fn(&mut OwnConnection) -> W,
         new_format: Format,
@@ -213,6 +224,7 @@ impl Tree {
                 if exists && tables.has_blocks() {
                     self.has_blocks.store(true, Ordering::Release);
                 }
+                self.insert_new_names(&mut tables, new_names)?;
                 let value = work(&tables)?;
                 tables.run("COMMIT", []).map(|_| value)
             });

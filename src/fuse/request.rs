@@ -140,6 +140,7 @@ pub enum Operation<'a> {
         wants_hole: bool,
     },
     Sync,
+    SyncFolder,
     /// The program that waits for the request of this number has got a signal.
     Interrupt(u64),
     /// A process closes the file. Others may have it open, too.
@@ -188,7 +189,9 @@ impl<'a> Operation<'a> {
             Self::SetXattr { .. } => ("setxattr", None),
             Self::Open { .. } | Self::CreateUnnamed { .. } => ("open", None),
             Self::Write { .. } | Self::Allocate { .. } | Self::SetAttributes(_) => ("write", None),
-            Self::Flush { .. } | Self::Release { .. } | Self::Sync => ("close or fsync", None),
+            Self::Flush { .. } | Self::Release { .. } | Self::Sync | Self::SyncFolder => {
+                ("close or fsync", None)
+            }
             Self::GetLock(_) | Self::SetLock(_) => ("lock", None),
             _ => ("read", None),
         }
@@ -309,6 +312,7 @@ fn operation<'a>(opcode: u32, node: INodeNo, fields: &mut Fields<'a>) -> Option<
         17 => Operation::FileSystem,
         18 => release(fields)?,
         20 => Operation::Sync,
+        30 => Operation::SyncFolder,
         21..=24 => xattr(opcode, fields)?,
         25 => {
             let handle = FileHandle(fields.u64()?);

@@ -71,6 +71,7 @@ impl Shared {
             | Operation::SetXattr { .. }
             | Operation::CreateUnnamed { .. }
             | Operation::Sync
+            | Operation::SyncFolder
             | Operation::Interrupt(_)
             | Operation::ReadLink
             | Operation::RemoveFolder { .. }

@@ -52,9 +52,12 @@ pub struct DraftState {
     /// A program has changed the permissions in `entry`, and they are published with the content. It follows those two.
     #[serde(skip)]
     pub has_new_permissions: bool,
-    /// An attempt to publish it has failed with ENOSPC. It comes last in the spool.
+    /// An attempt to publish it has failed with ENOSPC. It follows that one.
     #[serde(skip)]
     pub has_found_no_room: bool,
+    /// Rule 86: the file's name was not committed when the draft began. It comes last in the spool.
+    #[serde(skip)]
+    pub has_new_name: bool,
 }
 
 /// The part of the state that stays when the draft is rebased.
@@ -109,7 +112,7 @@ impl DraftState {
     }
 
     pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
-        let flags = [self.has_new_permissions, self.has_found_no_room];
+        let flags = [self.has_new_permissions, self.has_found_no_room, self.has_new_name];
         postcard::to_allocvec(&(self, &self.users, &self.edits, flags)).map_err(io::Error::other)
     }
 
@@ -118,8 +121,8 @@ impl DraftState {
         if let Ok((added, rest)) = postcard::take_from_bytes(rest) {
             (state.users, state.edits) = added;
             // Each flag is one byte, and earlier versions wrote fewer.
-            [state.has_new_permissions, state.has_found_no_room] =
-                [0, 1].map(|at| rest.get(at) == Some(&1));
+            [state.has_new_permissions, state.has_found_no_room, state.has_new_name] =
+                [0, 1, 2].map(|at| rest.get(at) == Some(&1));
             return Some(state);
         }
         // Version 0.1.0 kept no ranges, and published a draft as a whole.

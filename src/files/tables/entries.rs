@@ -274,15 +274,8 @@ impl Tables<'_> {
         permissions: Permissions,
         target: &[u8],
     ) -> Result<Entry> {
-        self.check_free(parent, name)?;
-        if self.run("UPDATE totals SET entries = entries + 1 WHERE entries < ?", [ENTRIES_MAX])?
-            == 0
-        {
-            let why = format!(
-                "the mount has {ENTRIES_MAX} files and directories, which is the limit; remove some"
-            );
-            return Err(FileError::refused(libc::ENOSPC, why));
-        }
+        self.check_insert(parent, name)?;
+        self.run("UPDATE totals SET entries = entries + 1", [])?;
         let kind = permissions.mode & libc::S_IFMT;
         let node = if matches!(kind, libc::S_IFSOCK | libc::S_IFIFO) { self.node } else { 0 };
         self.run(
@@ -334,6 +327,18 @@ impl Tables<'_> {
         }
         self.update(&mut file.clone())?;
         self.touch(file.parent)
+    }
+
+    /// Fails if a new entry cannot have this name, or if the tree is full.
+    pub fn check_insert(&self, parent: FileId, name: &[u8]) -> Result<()> {
+        self.check_free(parent, name)?;
+        if self.value("SELECT entries FROM totals", [])? >= Some(ENTRIES_MAX) {
+            let why = format!(
+                "the mount has {ENTRIES_MAX} files and directories, which is the limit; remove some"
+            );
+            return Err(FileError::refused(libc::ENOSPC, why));
+        }
+        Ok(())
     }
 
     fn check_free(&self, parent: FileId, name: &[u8]) -> Result<()> {

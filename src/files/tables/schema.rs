@@ -1,6 +1,7 @@
 //! The format of the tree.
 
 use std::cell::{Cell, RefCell};
+use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rusqlite::types::FromSql;
@@ -188,8 +189,13 @@ impl<'a> Tables<'a> {
     }
 
     pub fn next_number(&self) -> Result<i64> {
-        self.run("UPDATE totals SET last_number = last_number + 1", [])?;
-        self.last_number()
+        Ok(self.next_numbers(1)?.start)
+    }
+
+    pub fn next_numbers(&self, count: i64) -> Result<Range<i64>> {
+        self.run("UPDATE totals SET last_number = last_number + ?", [count])?;
+        let end = self.last_number()? + 1;
+        Ok(end - count..end)
     }
 
     /// Returns how many rows it changed.

@@ -35,6 +35,7 @@ impl Call<'_> {
                 return files.seek(instance, offset, wants_hole).await.map(Answer::Offset);
             }
             Operation::Sync => files.sync(instance, thread).await,
+            Operation::SyncFolder => files.commit_new_names().await,
             Operation::Flush { handle, owner } => {
                 let flushed = files.flush(instance, handle.0, thread).await;
                 flushed.and(self.unlock_owner(instance.file, owner).await)

@@ -122,13 +122,23 @@ impl Call<'_> {
         mode: u32,
         target: &OsStr,
     ) -> Result<(Instance, FileAttr)> {
+        let new = self.new_entry(folder, name, mode, target)?;
+        self.show(self.files.make(folder, name.as_bytes(), new).await?)
+    }
+
+    fn new_entry(
+        &self,
+        folder: FileId,
+        name: &OsStr,
+        mode: u32,
+        target: &OsStr,
+    ) -> Result<NewEntry> {
         check_name(folder, name)?;
         if FileType::of(mode).is_none() {
             return Err(FileError::refused(libc::EPERM, "the mount has no devices"));
         }
         let permissions = Permissions { mode, uid: self.request.uid, gid: self.request.gid };
-        let new = NewEntry { permissions, target: target.as_bytes().to_vec(), request: self.id() };
-        self.show(self.files.make(folder, name.as_bytes(), new).await?)
+        Ok(NewEntry { permissions, target: target.as_bytes().to_vec(), request: self.id() })
     }
 
     async fn create(
@@ -154,12 +164,20 @@ impl Call<'_> {
         {
             return Err(FileError::refused(libc::EPERM, BadName::SuperJournal.to_string()));
         }
+        let new = self.new_entry(folder, name, mode, "".as_ref())?;
+        let (place, user) = ((folder, name.as_bytes()), (self.new_handle().0, self.opener(flags)));
+        if flags.writes()
+            && let Some(instance) =
+                self.files.create_ahead(place, &new, user, self.request.thread).await?
+        {
+            return Ok(Answer::Created(self.attributes(instance)?, self.new_handle()));
+        }
         let (instance, attributes) = match self.make(folder, name, mode, "".as_ref()).await {
             // Another node has created the file first. On the retry, the kernel checks that file's permissions.
             Err(FileError::Errno(libc::EEXIST)) if !flags.is_exclusive() => self.retry_open(),
             made => made,
         }?;
-        match self.files.open(instance, self.new_handle().0, flags.writes(), self.opener(flags)) {
+        match self.files.open(instance, user.0, flags.writes(), user.1) {
             // SQLite on another node has already found the new file.
             Err(FileError::IsDatabase(_)) => self.retry_open(),
             opened => opened.map(|()| Answer::Created(attributes, self.new_handle())),
