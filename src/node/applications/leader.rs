@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::messages::{Answer, Request, keeps_changing, unavailable};
@@ -89,9 +90,13 @@ impl Leader {
         Arc::clone(&self.databases.shared().applications.borrow())
     }
 
+    pub fn watch_applications(&self) -> watch::Receiver<Arc<Applications>> {
+        self.databases.shared().applications.subscribe()
+    }
+
     /// Waits until this node's applications satisfy `is_so`, and returns them.
     pub async fn until(&self, is_so: impl Fn(&Applications) -> bool) -> Arc<Applications> {
-        let mut all = self.databases.shared().applications.subscribe();
+        let mut all = self.watch_applications();
         // The sender lives as long as this node.
         let reached = all.wait_for(|all| is_so(all)).await.map(|all| Arc::clone(&all));
         reached.unwrap_or_default()

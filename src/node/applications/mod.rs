@@ -12,6 +12,7 @@ mod leadership;
 mod machines;
 mod messages;
 mod service;
+mod spare_connections;
 mod status;
 mod tunnels;
 

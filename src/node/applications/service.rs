@@ -11,6 +11,7 @@ use super::leader::Leader;
 use super::leadership::follow_writes;
 use super::machines::{Machines, NamedLogRequest};
 use super::messages::{Answer, Request, unavailable};
+use super::spare_connections::SpareConnections;
 use super::{status, tunnels};
 use crate::fitness::Fitness;
 use crate::parts::Parts;
@@ -36,6 +37,7 @@ pub struct ApplicationService {
     membership: Arc<Membership>,
     databases: Arc<AllDatabases>,
     pub machines: Machines,
+    spares: Arc<SpareConnections>,
     /// It is set when the mount is up.
     guards: OnceLock<Guards>,
 }
@@ -55,8 +57,11 @@ impl ApplicationService {
         let leader = Leader::new(parts, fitness);
         parts.tasks.spawn(Arc::clone(&leader).run());
         parts.tasks.spawn(follow_writes(Arc::clone(&leader)));
+        let spares = Arc::<SpareConnections>::default();
+        parts.tasks.spawn(Arc::clone(&spares).run(Arc::clone(&leader)));
         Arc::new(Self {
             leader,
+            spares,
             peers: parts.peers.clone(),
             membership: Arc::clone(&parts.membership),
             databases: Arc::clone(&parts.databases),
@@ -250,7 +255,7 @@ impl api::Applications for ApplicationService {
         name: &'a str,
         request: TunnelRequest,
     ) -> BoxedFuture<'a, Result<Tunnel>> {
-        Box::pin(tunnels::open(&self.leader, name, request))
+        Box::pin(tunnels::open(&self.leader, &self.spares, name, request))
     }
 }
 

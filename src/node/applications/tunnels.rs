@@ -20,6 +20,7 @@ use tokio::time::{sleep, timeout};
 use super::guards::Guards;
 use super::leader::Leader;
 use super::messages::unavailable;
+use super::spare_connections::{SPARE_TIME, SpareConnections};
 use litefs_py_api::{Tunnel, TunnelRequest};
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::ApplicationError;
@@ -27,6 +28,9 @@ use litefs_py_mesh::relay::{Side, relay};
 use litefs_py_mesh::{Connection, Purpose};
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// If a spare connection gives no answer in this time, a new one is opened.
+const SPARE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// While the holder does not answer, one more node is asked for a detour at this interval.
 const DETOUR_DELAY: Duration = Duration::from_secs(1);
@@ -85,7 +89,12 @@ async fn ask(
 }
 
 /// Connects to the instance of an epoch, through a third node if the holder cannot be reached.
-pub async fn open(leader: &Leader, name: &str, request: TunnelRequest) -> Result<Tunnel> {
+pub async fn open(
+    leader: &Leader,
+    spares: &SpareConnections,
+    name: &str,
+    request: TunnelRequest,
+) -> Result<Tunnel> {
     let TunnelRequest { epoch, port, has_chunks } = request;
     let (holder, place) = (holder(leader, name, epoch)?, take_place()?);
     let attempt = |node: NodeId, turn: u32| {
@@ -94,6 +103,14 @@ pub async fn open(leader: &Leader, name: &str, request: TunnelRequest) -> Result
                 sleep(DETOUR_DELAY * turn).await;
             }
             let wishes = Wishes { port, has_chunks, is_detour: node != holder };
+            // A spare connection may have ended with the other daemon, and version 0.2 closes one after 5 s. No byte of
+            // the client is sent before the answer, so the request can be repeated.
+            if let Some(spare) = spares.take(node)
+                && let Ok(Ok(answer)) =
+                    timeout(SPARE_TIMEOUT, ask(spare, name, epoch, wishes)).await
+            {
+                return Ok(Ok(answer));
+            }
             let answer = ask(dial(leader, node).await?, name, epoch, wishes).await;
             // The holder's own refusal is final.
             if wishes.is_detour { answer.map(Ok) } else { Ok(answer) }
@@ -118,8 +135,8 @@ pub async fn open(leader: &Leader, name: &str, request: TunnelRequest) -> Result
 /// Serves a tunnel that another node has opened. Rule 60: it leads to the instance by one detour at most, never to
 /// another forwarder, and it ends with the epoch.
 pub async fn serve(leader: &Leader, guards: &Guards, mut connection: Connection) -> Option<()> {
+    let request = timeout(SPARE_TIME * 2, connection.receiver.recv()).await.ok()?.ok()??;
     let _place = take_place().ok()?;
-    let request = timeout(OPEN_TIMEOUT, connection.receiver.recv()).await.ok()?.ok()??;
     let ((name, epoch), rest): ((&str, u64), _) = postcard::take_from_bytes(&request).ok()?;
     let wishes =
         if rest.is_empty() { Wishes::default() } else { postcard::from_bytes(rest).ok()? };
