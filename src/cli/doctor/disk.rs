@@ -12,6 +12,8 @@ use litefs_py_base::report::doctor::Check;
 
 /// A sync that takes longer is slow: each COMMIT waits for the disks of two nodes.
 const SYNC_TIME_MAX: Duration = Duration::from_millis(10);
+/// What a small COMMIT takes besides its sync (docs/performance.md).
+const COMMIT_WORK_TIME: Duration = Duration::from_millis(1);
 const SYNC_COUNT: usize = 20;
 /// The smallest write of the Raft log.
 const WRITTEN: [u8; 4096] = [0x5a; 4096];
@@ -138,7 +140,12 @@ fn full(folder: &Path) -> Check {
 
 fn speed(sync: Duration) -> Check {
     let name = "disk speed";
-    let found = format!("a sync takes {:.2} ms", sync.as_secs_f64() * 1e3);
+    // A COMMIT waits for one sync, which the nodes make at the same time.
+    let commits = 1.0 / (sync + COMMIT_WORK_TIME).as_secs_f64();
+    let found = format!(
+        "a sync takes {:.2} ms, so one writer gets about {commits:.0} commits a second, or fewer over a slow network",
+        sync.as_secs_f64() * 1e3
+    );
     if sync > SYNC_TIME_MAX {
         let advice = "each COMMIT waits for the disks of a quorum: an SSD with power-loss \
                       protection syncs in well below a millisecond";
