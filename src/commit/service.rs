@@ -87,6 +87,9 @@ impl Service {
                 if let Some(until) = announcements.on_hearing.get().and_then(|tell| tell(&keys)) {
                     tokio::time::sleep_until(until.into()).await;
                 }
+                if let Some(left) = self.databases.shared().cache_time_left() {
+                    tokio::time::sleep(left).await;
+                }
                 Answer::Ok
             }
             Request::CommitTime { database } => Answer::CommitTime(

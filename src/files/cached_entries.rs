@@ -12,13 +12,10 @@ use parking_lot::Mutex;
 use super::instance::Instance;
 use super::tables::{Entry, FileId};
 use litefs_py_base::Position;
+use litefs_py_commit::KERNEL_DELAY;
 
 /// It is long enough for the walks of a few paths, and for `ls -l` to use a part of a listing.
 pub const CACHE_TIME: Duration = Duration::from_millis(50);
-
-/// The kernel counts in ticks of up to 10 ms, rounds up, and begins when it has processed the answer
-/// (`fuse_time_to_jiffies`).
-const KERNEL_DELAY: Duration = Duration::from_millis(25);
 
 /// With more records than this, those that have run out are dropped.
 const PRUNE_MIN: usize = 256;

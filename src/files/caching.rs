@@ -9,6 +9,7 @@ use super::instance::Instance;
 use super::state::{COMPANIONS, Files};
 use super::tables::{Entry, FileId, ROOT, Subject};
 use litefs_py_base::Position;
+use litefs_py_commit::SOLE_WRITER_CACHE_TIME;
 
 /// For how long the kernel may use an answer without asking again.
 #[derive(Debug, Clone, Copy, Default)]
@@ -25,7 +26,29 @@ pub enum Asked {
     Listing,
 }
 
+/// The daemon itself creates and removes the files beside a database.
+fn is_of_companion(name: &[u8]) -> bool {
+    COMPANIONS.iter().chain(&["-pos"]).any(|end| name.ends_with(end.as_bytes()))
+}
+
 impl Files {
+    /// For how long the kernel may remember that a directory lacks this name (Rule 87). `position` is that of the tree
+    /// before the name was looked up.
+    pub fn absence_time(
+        &self,
+        folder: FileId,
+        name: &[u8],
+        position: Position,
+    ) -> Option<Duration> {
+        (!is_of_companion(name) && self.is_cached_as_sole_writer(folder, position))
+            .then_some(SOLE_WRITER_CACHE_TIME)
+    }
+
+    /// The answer must not be from before the epoch began.
+    fn is_cached_as_sole_writer(&self, folder: FileId, position: Position) -> bool {
+        self.tree.is_sole_writer(folder) && self.position() == position
+    }
+
     /// The names of directories are cached, for the walks of paths. That of a file is only cached after a listing, for
     /// `ls -l`, because another node's change of the file has to wait until that has run out. `position`: that of the
     /// tree before the entry was read.
@@ -37,16 +60,19 @@ impl Files {
         asked: Asked,
     ) -> CacheTimes {
         let instances = self.instances(entry.id);
-        // An empty file may be a database, or become one without any change of the tree. The daemon itself removes the
-        // files beside a database.
+        // An empty file may be a database, or become one without any change of the tree.
         let may_change_unannounced = (entry.is_file() && entry.size == 0)
-            || COMPANIONS.iter().chain(&["-pos"]).any(|end| entry.name.ends_with(end.as_bytes()))
+            || is_of_companion(&entry.name)
             || instances.iter().any(|open| {
                 let state = &open.draft.lock().state;
                 state.has_writer() || state.is_unpublished()
             });
         if may_change_unannounced || entry.is_removed() || entry.id == ROOT {
             return CacheTimes::default();
+        }
+        // A file with several names can be changed through one in another directory.
+        if entry.hard_links == 0 && self.is_cached_as_sole_writer(entry.parent, position) {
+            return CacheTimes { name: SOLE_WRITER_CACHE_TIME, attributes: SOLE_WRITER_CACHE_TIME };
         }
         let has_name = match asked {
             Asked::Attributes => false,

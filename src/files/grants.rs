@@ -3,8 +3,8 @@
 use super::error::{FileError, Result};
 use super::tables::{FileId, Tables, join};
 use super::tree::Tree;
-use litefs_py_base::applications::{ApplicationState, is_within};
-use litefs_py_logic::cluster::applications::{Application, Grant};
+use litefs_py_base::applications::is_within;
+use litefs_py_logic::cluster::applications::Grant;
 
 impl Tree {
     /// Rule 55: fails if `path` lies in the directory of an application that this node may not write. `moves`: the
@@ -52,23 +52,21 @@ impl Tree {
         self.check_grants(|| Ok(join(&tables.path(parent)?, name)), true)
     }
 
-    /// The grant of the directory in which this path lies, if its application satisfies `counts`.
-    fn grant_where(&self, path: &[u8], counts: fn(&Application) -> bool) -> Option<Grant> {
-        let applications = self.databases.shared().applications.borrow();
-        let mut all = applications.all().map(|(_, application)| application);
-        all.find(|one| is_within(path, one.options.directory.as_bytes()) && counts(one))?.grant
-    }
-
     /// The grant of the directory in which this path lies, as far as this node has applied the log.
     pub fn grant_of(&self, path: &[u8]) -> Option<Grant> {
-        self.grant_where(path, |_| true)
+        let applications = self.databases.shared().applications.borrow();
+        let mut all = applications.all().map(|(_, application)| application);
+        all.find(|one| is_within(path, one.options.directory.as_bytes()))?.grant
     }
 
-    /// The epoch in which only this node writes at this path. An application runs only after its node has shown all
-    /// that others wrote (Rule 56), so this node has the newest version of each file there. If it has lost the grant
-    /// without knowing that, the log refuses what it writes (Rule 55).
+    /// The epoch in which this node is the sole writer at this path.
     pub fn own_epoch(&self, path: &[u8]) -> Option<u64> {
-        let grant = self.grant_where(path, |one| one.state() == ApplicationState::Running)?;
-        (grant.node == self.databases.shared().group.me()).then_some(grant.epoch)
+        self.databases.shared().own_epoch(path)
+    }
+
+    /// Whether this node is the sole writer of this file, or of the entries in this directory.
+    pub fn is_sole_writer(&self, id: FileId) -> bool {
+        !self.databases.shared().applications.borrow().is_empty()
+            && self.path(id).is_ok_and(|path| self.own_epoch(&path).is_some())
     }
 }

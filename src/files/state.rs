@@ -313,7 +313,7 @@ impl Files {
 
     /// Like [`Self::catch_up`], for a program that is about to change this file.
     pub async fn catch_up_with(&self, file: FileId) {
-        if !self.tree.path(file).is_ok_and(|path| self.tree.own_epoch(&path).is_some()) {
+        if !self.tree.is_sole_writer(file) {
             self.catch_up().await;
         }
     }

@@ -109,6 +109,13 @@ impl Reply {
         self.give(0, &entry(name_ttl, ttl, attributes, generation).0);
     }
 
+    /// Answers a lookup with ENOENT, which the kernel may remember for this time. That is an entry with the inode 0
+    /// (`fuse_lookup_name`, fs/fuse/dir.c).
+    pub fn absent(self, ttl: &Duration) {
+        let times = Body::new().u64(0).u64(0).u64(ttl.as_secs()).u64(0).u32(ttl.subsec_nanos());
+        self.give(0, &times.u32(0).bytes(&[0; ATTRIBUTES_BYTES]).0);
+    }
+
     /// Sends the value of an extended attribute, or the list of names. `len_max` is the size of the caller's buffer.
     pub fn xattr(self, bytes: &[u8], len_max: u32) {
         match len_max {
@@ -188,6 +195,9 @@ impl Drop for Reply {
 }
 
 /// `struct fuse_entry_out`.
+/// The size of `fuse_attr`.
+const ATTRIBUTES_BYTES: usize = 88;
+
 fn entry(
     name_ttl: &Duration,
     ttl: &Duration,

@@ -93,11 +93,18 @@ impl Database {
         true
     }
 
+    /// Rule 87: returns true if this is the tree, and the kernel may still have names that it is about to change.
+    /// Applying then continues when those have run out.
+    fn waits_for_kernel(self: &Arc<Self>) -> bool {
+        let left = if self.name.is_tree() { self.shared.cache_time_left() } else { None };
+        left.inspect(|left| self.after(*left, Self::apply_in_background)).is_some()
+    }
+
     fn next_to_apply(self: &Arc<Self>) -> Option<Queued> {
         let first_of = |state: &State| state.gate.queue.front().map(|next| next.entry.index);
         // The tree is asked without this database's mutex, which its readers need.
         let first = first_of(&self.state.lock());
-        if first.is_some_and(|index| self.waits_for_tree(index)) {
+        if first.is_some_and(|index| self.waits_for_tree(index) || self.waits_for_kernel()) {
             return None;
         }
         self.with_state(|state, deferred| {

@@ -58,6 +58,8 @@ pub struct Shared {
     pub applied: watch::Sender<EntryId>,
     /// The grants of applications. They are updated before any database shows a later entry of the log (Rule 55).
     pub applications: watch::Sender<Arc<Applications>>,
+    /// Rule 87: until then the kernel may have names from an epoch that has ended.
+    pub(crate) cached_until: parking_lot::Mutex<Option<std::time::Instant>>,
 }
 
 impl Shared {
@@ -89,6 +91,7 @@ impl Shared {
             read_only: AtomicBool::new(false),
             applied: watch::Sender::new(EntryId::default()),
             applications: watch::Sender::default(),
+            cached_until: parking_lot::Mutex::default(),
         })
     }
 

@@ -30,13 +30,13 @@ const THREADS_MAX: usize = 15;
 
 impl Replica for AllDatabases {
     fn begins(&self, state: &State) -> io::Result<()> {
-        self.shared().applications.send_replace(Arc::clone(state.applications()));
+        self.shared().set_applications(state.applications());
         self.replay_begins(state).map_err(io::Error::other)
     }
 
     fn applied(&self, applied: Applied) {
         if let Some(applications) = applied.applications {
-            self.shared().applications.send_replace(applications);
+            self.shared().set_applications(&applications);
         }
         self.entry(applied.entry, applied.command.as_ref(), applied.effect);
     }
@@ -109,7 +109,9 @@ impl Replica for AllDatabases {
         databases: &mut dyn Iterator<Item = io::Result<IncomingDatabase>>,
     ) -> io::Result<()> {
         count(&self.shared().counters.snapshots_received);
-        self.shared().applications.send_replace(Arc::clone(state.applications()));
+        self.shared().set_applications(state.applications());
+        // Rule 87.
+        self.shared().cache_time_left().into_iter().for_each(std::thread::sleep);
         self.decide_by(state);
         for incoming in databases {
             self.install(state, incoming?).map_err(io::Error::other)?;

@@ -71,6 +71,8 @@ pub enum Answer {
     /// The kernel may cache the attributes for this time.
     CachedAttributes(FileAttr, Duration),
     Entry(FileAttr, CacheTimes),
+    /// The name does not exist, and the kernel may remember that for this time.
+    Absent(Duration),
     /// The flag says whether the kernel may keep its cached pages.
     Opened(FileHandle, bool),
     /// The number is the size of the caller's buffer.

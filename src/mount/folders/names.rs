@@ -63,7 +63,10 @@ impl Call<'_> {
                 let (attributes, times) = self.show_cached(entry, position, Asked::Lookup)?;
                 Ok(Answer::Entry(attributes, times))
             }
-            Found::Nothing => errno(libc::ENOENT),
+            Found::Nothing => match self.files.absence_time(folder, name.as_bytes(), position) {
+                Some(time) => Ok(Answer::Absent(time)),
+                None => errno(libc::ENOENT),
+            },
         }
     }
 

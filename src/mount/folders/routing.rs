@@ -109,6 +109,7 @@ impl Folders {
             Answer::Entry(attributes, times) => {
                 reply.entry_for(&times.name, &times.attributes, &attributes, GENERATION);
             }
+            Answer::Absent(time) => reply.absent(&time),
             Answer::Xattr(bytes, len_max) => reply.xattr(&bytes, len_max),
             Answer::Opened(handle, keeps_cache) => reply.opened(&opened(handle, keeps_cache)),
             Answer::Created(attributes, handle) => {

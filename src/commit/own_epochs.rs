@@ -1,0 +1,53 @@
+//! The epochs in which this node is the sole writer of an application's directory.
+//!
+//! Rule 87: in such a directory the kernel may cache all names, and their absence, without any record of them. So when
+//! such an epoch ends, the tree shows no later change until those caches have run out. The other databases wait for the
+//! tree (Rule 73).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::database::Shared;
+use litefs_py_base::applications::{ApplicationState, is_within};
+use litefs_py_logic::cluster::applications::{Application, Applications};
+
+/// It is long enough for one request to a web application, and a writer on another node can still wait for its end.
+pub const SOLE_WRITER_CACHE_TIME: Duration = Duration::from_millis(100);
+
+/// The kernel counts in ticks of up to 10 ms, rounds up, and begins when it has processed the answer
+/// (`fuse_time_to_jiffies`).
+pub const KERNEL_DELAY: Duration = Duration::from_millis(25);
+
+impl Shared {
+    /// An application runs only after its node has shown all that others wrote (Rule 56).
+    fn epoch_here(&self, application: &Application) -> Option<u64> {
+        let grant = application.grant.filter(|grant| grant.node == self.group.me())?;
+        (application.state() == ApplicationState::Running).then_some(grant.epoch)
+    }
+
+    /// The epoch in which only this node writes at this path, so that it has the newest version of each file there. If
+    /// it has lost the grant without knowing that, the log refuses what it writes (Rule 55).
+    pub fn own_epoch(&self, path: &[u8]) -> Option<u64> {
+        let applications = self.applications.borrow();
+        let mut all = applications.all().map(|(_, application)| application);
+        self.epoch_here(all.find(|one| is_within(path, one.options.directory.as_bytes()))?)
+    }
+
+    /// Takes the applications of the log, before any database shows a later entry.
+    pub(crate) fn set_applications(&self, new: &Arc<Applications>) {
+        let epochs = |all: &Applications| -> BTreeSet<u64> {
+            all.all().filter_map(|(_, application)| self.epoch_here(application)).collect()
+        };
+        let old = self.applications.send_replace(Arc::clone(new));
+        if !epochs(&old).is_subset(&epochs(new)) {
+            *self.cached_until.lock() =
+                Some(Instant::now() + SOLE_WRITER_CACHE_TIME + KERNEL_DELAY);
+        }
+    }
+
+    /// For how much longer the kernel may have names from an epoch that has ended.
+    pub(crate) fn cache_time_left(&self) -> Option<Duration> {
+        self.cached_until.lock().and_then(|until| until.checked_duration_since(Instant::now()))
+    }
+}
