@@ -177,6 +177,23 @@ mod tests {
         (proptest::option::weighted(0.3, place()), place(), place().prop_map(|len| len + 1))
     }
 
+    /// Rule 85, newest-wins.
+    #[test]
+    fn a_piece_that_has_grown_counts_as_changed() {
+        let sql = Connection::open_in_memory().unwrap();
+        let tables = Tables::new(&sql, 1, 0);
+        tables.create(Format::Two).unwrap();
+        let grown = upload(b"old new").store(&tables).unwrap();
+        let merge = |own: &[u8], written: Range<u64>| {
+            let (base, written, size) = (Some(grown.clone()), vec![written], own.len() as u64);
+            let difference = Difference { base, written, cut: None, base_size: 3, size };
+            let merged = difference.merge(&tables, &upload(own), &grown, 7).unwrap();
+            (tables.piece(merged.pieces[0]).unwrap(), merged.is_conflict)
+        };
+        assert_eq!(merge(b"Old", 0..1), (b"Old new".to_vec(), false));
+        assert_eq!(merge(b"old!", 3..4), (b"old!new".to_vec(), true));
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
 

@@ -127,3 +127,9 @@ def samples(tmp_path_factory):
             write('text', 'This is no database. ' * 50)
             write('empty', '')""")
     return path
+
+
+@pytest.fixture
+def goes_on(cluster):  # noqa: F811
+    if "passthrough=true" not in cluster.nodes[0].log():
+        pytest.skip("without FUSE passthrough, a mount ends with its daemon")

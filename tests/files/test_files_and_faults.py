@@ -17,12 +17,6 @@ def unpublished(node):
     return node.by_socket("/cluster")[1]["unpublished_files"]
 
 
-@pytest.fixture
-def goes_on(cluster):
-    if "passthrough=true" not in cluster.nodes[0].log():
-        pytest.skip("without FUSE passthrough, a mount ends with its daemon")
-
-
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_open_files_survive_a_daemon_restart(cluster, goes_on, programs, settle, is_killed):
     a, b, _ = programs

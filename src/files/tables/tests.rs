@@ -181,3 +181,56 @@ fn a_file_stays_until_its_last_name_is_removed() {
         }
     }
 }
+
+/// Rule 84.
+#[test]
+fn only_locks_outside_a_nodes_own_grants_need_a_lease() {
+    let sql = tree();
+    let tables = on(&sql, 1, 0);
+    let guarded = tables.insert(ROOT, b"app", FOLDER, b"").unwrap();
+    let [inside, outside] =
+        [guarded.id, ROOT].map(|folder| tables.insert(folder, b"lock", FILE, b"").unwrap());
+    let lock = |node, file: &Entry| {
+        let locker = Locker { file: file.id, is_flock: true, owner: 9 };
+        on(&sql, node, 0)
+            .lock(locker, 1, ByteRange { start: 0, end: 9 }, LockKind::Shared)
+            .unwrap();
+    };
+    let in_need = |holder: Option<i64>| {
+        let holder_of = |path: &[u8]| holder.filter(|_| path.starts_with(b"app/"));
+        Vec::from_iter(tables.nodes_in_need_of_a_lease(holder_of).unwrap())
+    };
+    lock(1, &inside);
+    lock(2, &inside);
+    assert_eq!([Some(1), Some(2), None].map(in_need), [vec![2], vec![1], vec![1, 2]]);
+    lock(1, &outside);
+    assert_eq!(in_need(Some(1)), [1, 2]);
+    tables.remove(&inside, false).unwrap();
+    assert_eq!(in_need(Some(2)), [1, 2], "no epoch frees the lock of a removed file");
+}
+
+/// Rule 85.
+#[test]
+fn a_piece_grows_only_while_no_other_file_or_packer_can_have_it() {
+    let sql = tree();
+    let tables = on(&sql, 1, 0);
+    let [mut log, mut copy] =
+        [b"a", b"b"].map(|name| tables.insert(ROOT, name, FILE, b"").unwrap());
+    let mut content = Vec::new();
+    let mut grows = |log: &mut Entry, len: usize, is_sole_writer: bool| {
+        let (before, bytes) = (tables.pieces(log.id).unwrap(), vec![len as u8 | 1; len]);
+        tables.append(log, &bytes, (1, 0), is_sole_writer).unwrap();
+        content.extend(bytes);
+        let pieces = tables.pieces(log.id).unwrap();
+        let mut stored: Vec<u8> = pieces.iter().flat_map(|id| tables.piece(*id).unwrap()).collect();
+        assert!(stored.split_off(content.len()).iter().all(|byte| *byte == 0) && stored == content);
+        pieces == before
+    };
+    assert!(!grows(&mut log, 600, true) && grows(&mut log, 10, true));
+    assert!(!grows(&mut log, 500, true), "its zeros are used up");
+    assert!(!grows(&mut log, 10, false) && !grows(&mut log, 10, true) && grows(&mut log, 10, true));
+    tables.set_content(&mut copy, &tables.pieces(log.id).unwrap(), log.size).unwrap();
+    assert!(!grows(&mut log, 10, true), "another file has it");
+    assert!(!grows(&mut log, PIECE_BYTES as usize, true));
+    assert!(!grows(&mut log, 10, true), "its range is about to be packed");
+}

@@ -1,0 +1,186 @@
+"""In the directory of a running application, its node is the sole writer, and takes shortcuts (Rules 84 to 87)."""
+
+import os
+import signal
+import time
+from contextlib import ExitStack
+
+import pytest
+
+from harness import LONG, wait_for
+from harness.guards import LONG_LEASE, Guard, status_of, wait_for_state
+
+TREE = ".litefs-files"
+SHORT_LEASE = ["--lease", "3s"]
+
+
+def commits(node):
+    return int(node.position(TREE)[:16], 16)
+
+
+@pytest.fixture
+def guard_on(cluster, folder):
+    """Starts the guards of an idle application in the test's directory. The first one gets the grant."""
+
+    def start(node, *options):
+        command = ["sleep", "600"]
+        guard = Guard(node, folder, *(options or LONG_LEASE), ports=(None, None), command=command)
+        guards.callback(guard.stop)
+        guard.start()
+        wait_for_state(node, folder, "running")
+        return guard
+
+    with ExitStack() as guards:
+        yield start
+        cluster.heal()
+    cluster.leader().by_socket(f"/applications/{folder}", "DELETE")
+
+
+@pytest.fixture
+def fail_over(cluster, folder, guard_on, programs):
+    """Gives the first program's node the grant. The returned function pauses that node until the second one has it."""
+    a, b, _ = programs
+    guard_on(a.node, *SHORT_LEASE)
+    guard_on(b.node, *SHORT_LEASE)
+    wait_for(lambda: status_of(a.node, folder)["standbys"], LONG, "a standby")
+    wait_for_state(a.node, folder, "running", node=a.node.name)
+
+    def pause():
+        cluster.pause(a.node)
+        wait_for_state(b.node, folder, "running", node=b.node.name)
+
+    return pause
+
+
+def test_a_new_file_takes_one_commit(programs, guard_on, settle):
+    """Rule 86."""
+    a, b, _ = programs
+    guard_on(a.node)
+    a("write('first', '')")
+    before = commits(a.node)
+    a("""
+        for n in range(20):
+            with open(f'f{n}', 'x') as f:
+                f.write(str(n)); f.flush(); os.fchmod(f.fileno(), 0o600)
+                assert f'f{n}' in os.listdir() and read(f'f{n}') == str(n)""")
+    # The writeback may publish a file early, and expired rows are deleted now and then.
+    assert 20 <= commits(a.node) - before < 30
+    assert b("[read(f'f{n}') for n in range(20)]") == [str(n) for n in range(20)]
+    settle()
+    assert b("listing(times=True)") == a("listing(times=True)")
+
+
+def test_a_new_name_counts_at_once_and_reaches_the_others_without_a_close(programs, guard_on):
+    """Rule 86, written-back."""
+    a, b, _ = programs
+    guard_on(a.node)
+    a("os.mkdir('d'); kept = [open('d/new', 'x')]")
+    assert a.errno("open('d/new', 'x')") == "EEXIST" and a.errno("os.rmdir('d')") == "ENOTEMPTY"
+    a("kept.append(open('synced', 'x')); os.fsync(os.open('.', os.O_RDONLY))")
+    assert b("os.path.exists('synced')")
+    a("open('empty', 'x').close()")
+    assert b("os.path.exists('empty')")
+    a("gone = open('gone', 'x'); gone.write('x'); gone.flush(); os.remove('gone'); gone.close()")
+    a("kept += [open(f'd/{n}', 'x') for n in range(20)]")
+    wait_for(lambda: b("len(os.listdir('d'))") == 21, 5, "the names of the open files")
+    assert b("sorted(os.listdir())") == ["d", "empty", "synced"]
+
+
+def test_a_new_name_survives_a_killed_daemon(cluster, goes_on, programs, guard_on):
+    a, b, _ = programs
+    guard_on(a.node)
+    a("write('old', 'old'); old = open('old')")
+    a(f"new = open('new', 'xb', 0); new.write(b'first'); os.kill({a.node.pid}, {signal.SIGKILL})")
+    cluster.kill(a.node)
+    cluster.restart(a.node)
+    a("new.write(b' second'); new.close()")
+    assert b("read('new')") == "first second" and a("old.read()") == "old"
+
+
+def test_a_new_file_whose_epoch_has_ended_is_set_aside(cluster, programs, fail_over, set_aside):
+    """Rule 86, one-instance, nothing-discarded."""
+    a, b, _ = programs
+    a("write('first', '')")
+    a(f"new = open('new', 'xb', 0); new.write(b'late'); os.kill({a.node.pid}, {signal.SIGSTOP})")
+    fail_over()
+    assert b("os.listdir()") == ["first"]
+    b("write('new', 'next', 'x')")
+    cluster.resume(a.node)
+    wait_for(lambda: set_aside(b, "new") == ["late"], LONG, "its copy")
+    assert a.errno("new.close()") == "EIO"
+    a.node.barrier()
+    assert a("read('new')") == b("read('new')") == "next"
+
+
+def test_cached_names_end_before_the_next_epoch_is_shown(cluster, programs, fail_over):
+    """Rule 87, file-before-row. When the node wakes up, it still believes that it is the sole writer."""
+    a, b, _ = programs
+    a("write('old', 'x'); import http.client")
+    fail_over()
+    b("os.rename('old', 'new')")
+    a.begin(f"""
+        api = http.client.HTTPConnection('{a.node.api.split("//")[1]}')
+        os.path.exists('new'), os.path.exists('old')
+        api.request('POST', '/barrier?timeout=20s')
+        api.getresponse().status, os.path.exists('new'), os.path.exists('old')""")
+    cluster.resume(a.node)
+    assert a.finish() == {"value": [200, True, False]}
+
+
+def test_an_append_changes_few_pages_and_no_open_version(programs, guard_on, settle):
+    """Rule 85."""
+    a, b, _ = programs
+    guard_on(a.node)
+    a("lines = [os.urandom(20_000).hex()]; write('log', lines[0])")
+    append = "lines.append(os.urandom(50).hex()); write('log', lines[-1], 'a')"
+    a(append)
+    b("old = open('log')")
+    before = a.node.by_socket("/databases?tree=true")[1]
+    a(f"for _ in range(50): {append}")
+    settle()
+    after = a.node.by_socket("/databases?tree=true")[1]
+    growth = [next(one["size"] for one in all if one["name"] == TREE) for all in (before, after)]
+    assert growth[1] - growth[0] < 100_000, "a copy of the last piece takes 40 KB each time"
+    assert b("old.read()") == a("''.join(lines[:2])")
+    a(f"for _ in range(300): {append}")
+    a("os.truncate('log', os.path.getsize('log') + 9)")
+    assert b("read('log')") == a("''.join(lines)") + "\0" * 9
+
+
+def test_a_lock_and_a_reader_write_nothing_to_the_disk(cluster, programs, guard_on):
+    """Rule 84. The periodic jobs run every 2 s."""
+    a, b, _ = programs
+    guard_on(a.node)
+    a("write('f', 'x'); flock(lock := open('lock', 'w'), LOCK_EX); lock.flush()")
+
+    def times(*folders):
+        paths = [path for folder in folders for path in (folder, *folder.rglob("*"))]
+        return {path: os.stat(path).st_mtime_ns for path in paths}
+
+    def is_quiet():
+        try:
+            before = times(*(node.data for node in cluster.nodes))
+            time.sleep(2.5)
+            return times(*(node.data for node in cluster.nodes)) == before
+        except FileNotFoundError:
+            return False
+
+    wait_for(is_quiet, LONG, "data directories that do not change")
+    assert b.errno("flock(open('lock'), LOCK_EX | LOCK_NB)") == "EAGAIN"
+    changed_ns = (a.node.data / "files").stat().st_mtime_ns
+    assert a("read('f')") == "x"
+    assert (a.node.data / "files").stat().st_mtime_ns == changed_ns, "no file was created there"
+
+
+@pytest.mark.slow
+def test_a_lock_ends_with_its_node_if_no_epoch_follows(cluster, programs, guard_on):
+    """Rule 84, lock-protects: the other nodes begin a lease for the lost node, and end it."""
+    a, b, _ = programs
+    guard_on(a.node, *SHORT_LEASE)
+    a("flock(lock := open('lock', 'w'), LOCK_EX)")
+    cluster.pause(a.node)
+    began = time.monotonic()
+    b("flock(open('lock'), LOCK_EX)", deadline=60)
+    assert time.monotonic() - began > 20
+    cluster.resume(a.node)
+    wait_for(lambda: a.errno("os.write(lock.fileno(), b'x')"), LONG, "the loss of the lock")
