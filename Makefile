@@ -72,8 +72,8 @@ torture: ## what takes longer, in parts of at most 40 minutes; PART=nemesis-3 fo
 	@tests/scripts/setup.sh system rust python uv litefs s3 packages images aarch64
 	@python3 tests/scripts/torture.py $(PART)
 
-bench: static ## measures beside plain SQLite, into tests/bench/results; half an hour, 40 GB; PART='writes --quick'
-	@tests/scripts/setup.sh system rust litefs s3 keepalived gluster
+bench: static ## measures beside plain SQLite, into tests/bench/results; about an hour, 40 GB; PART='writes --quick'
+	@tests/scripts/setup.sh system rust litefs s3 real keepalived gluster
 	python3 tests/bench/bench.py $(PART)
 
 demo: ## three nodes, real data and a web application, with machines killed; needs /dev/fuse and sqlite3

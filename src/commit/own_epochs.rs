@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::database::Shared;
-use litefs_py_base::applications::{ApplicationState, is_within};
+use litefs_py_base::applications::ApplicationState;
 use litefs_py_logic::cluster::applications::{Application, Applications};
 
 /// It is long enough for one request to a web application, and a writer on another node can still wait for its end.
@@ -29,9 +29,7 @@ impl Shared {
     /// The epoch in which only this node writes at this path, so that it has the newest version of each file there. If
     /// it has lost the grant without knowing that, the log refuses what it writes (Rule 55).
     pub fn own_epoch(&self, path: &[u8]) -> Option<u64> {
-        let applications = self.applications.borrow();
-        let mut all = applications.all().map(|(_, application)| application);
-        self.epoch_here(all.find(|one| is_within(path, one.options.directory.as_bytes()))?)
+        self.epoch_here(self.applications.borrow().owner_of(path)?.1)
     }
 
     /// Takes the applications of the log, before any database shows a later entry.
@@ -41,12 +39,16 @@ impl Shared {
         };
         let old = self.applications.send_replace(Arc::clone(new));
         if !epochs(&old).is_subset(&epochs(new)) {
-            *self.cached_until.lock() =
-                Some(Instant::now() + SOLE_WRITER_CACHE_TIME + KERNEL_DELAY);
+            self.outlast_kernel_cache();
         }
     }
 
-    /// For how much longer the kernel may have names from an epoch that has ended.
+    /// Holds back the tree's next changes, because this node has just stopped being the sole writer of something.
+    pub fn outlast_kernel_cache(&self) {
+        *self.cached_until.lock() = Some(Instant::now() + SOLE_WRITER_CACHE_TIME + KERNEL_DELAY);
+    }
+
+    /// For how much longer the kernel may have names that other nodes can change now.
     pub(crate) fn cache_time_left(&self) -> Option<Duration> {
         self.cached_until.lock().and_then(|until| until.checked_duration_since(Instant::now()))
     }

@@ -9,7 +9,7 @@ use super::instance::Instance;
 use super::state::{COMPANIONS, Files};
 use super::tables::{Entry, FileId, ROOT, Subject};
 use litefs_py_base::Position;
-use litefs_py_commit::SOLE_WRITER_CACHE_TIME;
+use litefs_py_commit::{KERNEL_DELAY, SOLE_WRITER_CACHE_TIME};
 
 /// For how long the kernel may use an answer without asking again.
 #[derive(Debug, Clone, Copy, Default)]
@@ -42,6 +42,13 @@ impl Files {
     ) -> Option<Duration> {
         (!is_of_companion(name) && self.is_cached_as_sole_writer(folder, position))
             .then_some(SOLE_WRITER_CACHE_TIME)
+    }
+
+    /// The daemon itself has created this name. Returns when the kernel no longer takes it for missing.
+    pub async fn until_name_is_seen(&self, path: &[u8]) {
+        if self.tree.own_epoch(path).is_some() {
+            self.sleep(SOLE_WRITER_CACHE_TIME + KERNEL_DELAY).await;
+        }
     }
 
     /// The answer must not be from before the epoch began.

@@ -328,14 +328,15 @@ impl Files {
     }
 
     /// A process closes a handle. A shell does that once before it writes to `> file`, so a file that was only emptied
-    /// waits for the last close.
+    /// waits for the last close, unless its name is new.
     pub async fn flush(&self, instance: Instance, handle: u64, thread: u32) -> Result<()> {
         let open = self.open_file(instance)?;
-        let (writes, change) = {
+        let (writes, may_wait) = {
             let state = &open.draft.lock().state;
-            (state.handles.get(&handle) == Some(&true), state.change)
+            let may_wait = state.change == Change::Emptied && !state.has_new_name;
+            (state.handles.get(&handle) == Some(&true), may_wait)
         };
-        if !writes || change == Change::Emptied {
+        if !writes || may_wait {
             return Ok(());
         }
         self.publish(&open, Cause::Call(thread)).await.and(report_lost_writes(&open))

@@ -54,9 +54,7 @@ impl Tree {
 
     /// The grant of the directory in which this path lies, as far as this node has applied the log.
     pub fn grant_of(&self, path: &[u8]) -> Option<Grant> {
-        let applications = self.databases.shared().applications.borrow();
-        let mut all = applications.all().map(|(_, application)| application);
-        all.find(|one| is_within(path, one.options.directory.as_bytes()))?.grant
+        self.databases.shared().applications.borrow().owner_of(path)?.1.grant
     }
 
     /// The epoch in which this node is the sole writer at this path.

@@ -15,8 +15,8 @@ use litefs_py_base::clock::since_boot;
 
 const NAME: &str = "locks";
 
-/// Rule 84: the time of the last renewal if the locks need no lease. No clock reaches it.
-pub const WITHOUT_LEASE: Duration = Duration::from_secs(1 << 40);
+/// Rule 84: it stands for the time of the last renewal if the locks need no lease. No clock reaches it.
+const WITHOUT_LEASE: Duration = Duration::from_secs(1 << 40);
 
 /// Rule 37: a node's locks hold for this time after it began its last renewal that succeeded.
 #[derive(Clone, Copy)]
@@ -76,8 +76,11 @@ impl Holder {
 #[derive(Default, Serialize, Deserialize)]
 pub struct Holdings {
     pub holders: BTreeMap<Locker, Holder>,
-    /// The time of the last renewal, by [`Lease::clock`].
-    pub renewed: Duration,
+    /// The time of the last renewal, by [`Lease::clock`], or [`WITHOUT_LEASE`].
+    renewed: Duration,
+    /// When this node last found, with a quorum, that its locks need no lease. It changes too often to be saved.
+    #[serde(skip)]
+    pub confirmed: Duration,
     /// The holders whose locks have ended with the lease. They stay here until their programs release the locks.
     #[serde(skip)]
     pub lost: BTreeMap<Locker, Holder>,
@@ -110,14 +113,19 @@ impl Holdings {
         }
     }
 
-    /// A transaction that began at `began` has renewed the lease.
-    pub fn renew(&mut self, began: Duration, granted: Option<(Locker, Holder)>, folder: &Path) {
+    /// A transaction that began at `began` has renewed the lease, or has found that none is needed.
+    pub fn renew(
+        &mut self,
+        (began, needs_lease): (Duration, bool),
+        granted: Option<(Locker, Holder)>,
+        folder: &Path,
+    ) {
         if let Some((locker, holder)) = granted {
             self.lost.remove(&locker);
             self.holders.insert(locker, holder);
             self.generation += 1;
         }
-        self.renewed = began;
+        (self.renewed, self.confirmed) = (if needs_lease { began } else { WITHOUT_LEASE }, began);
         self.save(folder);
     }
 
@@ -151,7 +159,8 @@ impl Holdings {
 
     /// Whether other nodes may have ended this node's locks.
     pub fn is_expired(&self, lease: Lease) -> bool {
-        (lease.clock)() > self.renewed + lease.time
+        let trusted = if self.renewed == WITHOUT_LEASE { self.confirmed } else { self.renewed };
+        (lease.clock)() > trusted + lease.time
     }
 
     /// Whether a program has locked this file, and other nodes may have ended that.

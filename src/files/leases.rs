@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use super::error::{FileError, Result};
-use super::holdings::{Holder, WITHOUT_LEASE};
+use super::holdings::Holder;
 use super::open::Draft;
 use super::process::Lineage;
 use super::queue::Kind;
@@ -114,8 +114,7 @@ impl Files {
         let (LockChange { value, granted }, has_renewed, needs_lease) = change.await?;
         if has_renewed {
             *last_renewal = Some(began);
-            let renewed = if needs_lease { began_since_boot } else { WITHOUT_LEASE };
-            self.holdings.lock().renew(renewed, granted, &self.tree.folder);
+            self.holdings.lock().renew((began_since_boot, needs_lease), granted, &self.tree.folder);
         }
         Ok(value)
     }
@@ -142,6 +141,7 @@ impl Files {
         &self,
         seen: &mut BTreeMap<(i64, i64), Instant>,
     ) -> Result<()> {
+        let began = (self.lease.clock)();
         // Without a quorum nobody could renew.
         if !self.tree.databases.hears_majority() {
             seen.clear();
@@ -157,6 +157,8 @@ impl Files {
         let is_as_in_tree = self.holdings.lock().is_without_lease_for(&in_tree);
         if !is_as_in_tree || unleased.contains(&me) || leases.iter().any(|(node, _)| *node == me) {
             self.renew_lease().await?;
+        } else {
+            self.holdings.lock().confirmed = began;
         }
         if unleased.iter().any(|node| *node != me) {
             self.change(Kind::Locks, |files, tables| {

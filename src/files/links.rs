@@ -13,6 +13,14 @@ use super::state::Files;
 use super::tables::{Entry, FileId, Permissions, Tables};
 
 impl Files {
+    /// The file that the previous daemon has created and opened for this request.
+    pub(super) fn created_before(&self, request: RequestId, handle: u64) -> Option<Instance> {
+        let has_handle =
+            |open: &Arc<OpenFile>| open.draft.lock().state.handles.contains_key(&handle);
+        let open_files = request.is_resent.then(|| self.open_files())?;
+        open_files.into_iter().find(has_handle).map(|open| open.instance)
+    }
+
     /// Makes a file that only this node has, and opens it. The tree only gives it an id.
     pub async fn make_unnamed(
         &self,
@@ -21,12 +29,8 @@ impl Files {
         (handle, opener): (u64, Opener),
         request: RequestId,
     ) -> Result<Instance> {
-        let has_handle =
-            |open: &Arc<OpenFile>| open.draft.lock().state.handles.contains_key(&handle);
-        if request.is_resent
-            && let Some(open) = self.open_files().into_iter().find(has_handle)
-        {
-            return Ok(open.instance);
+        if let Some(instance) = self.created_before(request, handle) {
+            return Ok(instance);
         }
         let draw = move |files: &Self, tables: &Tables<'_>| {
             files.tree.check_grant(&tables.path(folder)?)?;

@@ -224,6 +224,9 @@ impl Files {
             }
         }
         self.turn_into_files(&databases, Except::Process(process), companions).await?;
+        // Rule 87: the kernel moves what it has cached along with the name.
+        let leaves_own_epoch = self.tree.is_sole_writer(from.0) != self.tree.is_sole_writer(to.0)
+            && (self.tree.is_sole_writer(from.0) || matches!(how, Renaming::Exchange(_)));
         let (from, to) = ((from.0, from.1.to_vec()), (to.0, to.1.to_vec()));
         let rename = move |files: &Self, tables: &Tables<'_>| {
             let entry =
@@ -252,7 +255,11 @@ impl Files {
                 _ => tables.rename(&entry, to.0, &to.1).map(|()| None),
             }
         };
-        if let Some(replaced) = self.change(Kind::Small, rename).await? {
+        let replaced = self.change(Kind::Small, rename).await?;
+        if leaves_own_epoch {
+            self.tree.databases.shared().outlast_kernel_cache();
+        }
+        if let Some(replaced) = replaced {
             self.forget_drafts(replaced);
         }
         Ok(())

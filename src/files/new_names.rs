@@ -68,15 +68,20 @@ pub struct NewNames {
     /// It rises with each change of `all`.
     pub generation: u64,
     reserved: Range<FileId>,
-    file: File,
+    /// `None`: an earlier version has made the mount. It has told the kernel not to pass on the syncs of directories
+    /// (`no_fsyncdir`, fs/fuse/dir.c), so each name is committed at once.
+    file: Option<File>,
 }
 
 impl NewNames {
     pub fn load(folder: &Path, is_resumed: bool) -> io::Result<Self> {
         let mut options = File::options();
-        options.read(true).write(true).create(true).truncate(!is_resumed);
-        let (mut file, mut bytes) = (options.open(folder.join(NAME))?, Vec::new());
-        file.read_to_end(&mut bytes)?;
+        options.read(true).write(true).create(!is_resumed).truncate(!is_resumed);
+        let (mut file, mut bytes) = match options.open(folder.join(NAME)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => (None, Vec::new()),
+            file => (Some(file?), Vec::new()),
+        };
+        file.as_mut().map(|file| file.read_to_end(&mut bytes)).transpose()?;
         let all = postcard::from_bytes(&bytes).unwrap_or_default();
         Ok(Self { all, generation: 0, reserved: 0..0, file })
     }
@@ -84,7 +89,8 @@ impl NewNames {
     /// Overwrites the file in place. The rest of a longer old list is never read.
     fn save(&mut self) -> io::Result<()> {
         self.generation += 1;
-        self.file.write_all_at(&postcard::to_allocvec(&self.all).map_err(io::Error::other)?, 0)
+        let file = self.file.as_ref().ok_or(io::ErrorKind::NotFound)?;
+        file.write_all_at(&postcard::to_allocvec(&self.all).map_err(io::Error::other)?, 0)
     }
 
     pub fn list(&self) -> Vec<NewName> {
@@ -93,7 +99,7 @@ impl NewNames {
 
     /// Returns the entry with its id. `None`: the name needs a commit of its own.
     fn add(&mut self, entry: Entry, epoch: u64) -> Option<Entry> {
-        if self.all.len() >= UNCOMMITTED_MAX {
+        if self.all.len() >= UNCOMMITTED_MAX || self.file.is_none() {
             return None;
         }
         let id = self.reserved.next()?;
@@ -140,6 +146,9 @@ impl Files {
         (handle, opener): (u64, Opener),
         thread: u32,
     ) -> Result<Option<Instance>> {
+        if let Some(instance) = self.created_before(new.request, handle) {
+            return self.commit_new_names().await.map(|()| Some(instance));
+        }
         let path = join(&self.tree.path(parent)?, name);
         let Some(epoch) = self.tree.own_epoch(&path) else { return Ok(None) };
         if new.request.is_resent || !self.tree.databases.hears_majority() {

@@ -134,6 +134,10 @@ impl Files {
         let is_late = state.is_overdue || is_abandoned || (is_old && cause == Cause::Writeback);
         let outcome =
             self.send(Arc::new(Attempt { open: Arc::clone(open), state, cause, is_late })).await;
+        if outcome.as_ref().is_err_and(|error| error.errno() == libc::ENOSPC) {
+            // A name needs less room, and with it the file can be removed on any node.
+            let _ = self.commit_new_names().await;
+        }
         let mut draft = open.draft.lock();
         match outcome {
             Ok(Outcome::Published { version: Version { entry, pieces }, is_merged, replaced }) => {
@@ -273,8 +277,8 @@ impl Files {
                         attempt.open.draft.lock().read(&files.tree, end, APPEND_BYTES_MAX)?;
                     end += bytes.len() as u64;
                     attempt.give_attributes(&mut entry);
-                    let is_sole_writer = files.tree.own_epoch(&tables.path(own.id)?).is_some();
-                    tables.append(&mut entry, &bytes, (own.stamp, end), is_sole_writer)?;
+                    let epoch = files.tree.own_epoch(&tables.path(own.id)?);
+                    tables.append(&mut entry, &bytes, (own.stamp, end), epoch)?;
                 }
                 let version = Version { entry, pieces: tables.pieces(own.id)? };
                 Ok(Some((end, Outcome::Published { version, is_merged, replaced: None })))
@@ -293,7 +297,9 @@ impl Files {
             let (cut, base_size, size) = (state.edits.cut, state.base_size, state.entry.size);
             Difference { base: draft.base.clone(), written: draft.written()?, cut, base_size, size }
         };
-        let (attempt, kind) = (Arc::clone(attempt), Kind::Content(upload.bytes()));
+        let is_only_a_name = state.has_new_name && state.entry.size == 0;
+        let kind = if is_only_a_name { Kind::NewName } else { Kind::Content(upload.bytes()) };
+        let attempt = Arc::clone(attempt);
         self.change(kind, move |files, tables| {
             files.make_version(tables, &attempt, &upload, &difference)
         })
@@ -376,7 +382,9 @@ impl Files {
         let (is_needless, path) = match tables.named(own.id)? {
             // After a power loss, a draft may come back that was published.
             Some(entry) => {
-                let is_same = entry.size == own.size && tables.pieces(own.id)? == pieces;
+                let was_appended = state.change == Change::Appended && entry.stamp == own.stamp;
+                let is_same =
+                    entry.size == own.size && (was_appended || tables.pieces(own.id)? == pieces);
                 (state.handles.is_empty() && (is_same || own.size == 0), tables.path(own.id)?)
             }
             None if was_removed(tables, own.id, state.has_new_name)? => {

@@ -152,6 +152,7 @@ impl Files {
         fs::set_permissions(&folder, fs::Permissions::from_mode(0o700))?;
         let (draft_folder, mut drafts) = Draft::load_all(&folder, is_resumed)?;
         let mut holdings = Holdings::load(&folder);
+        holdings.confirmed = (lease.clock)();
         if !is_resumed {
             for draft in &mut drafts {
                 draft.state.handles.clear();

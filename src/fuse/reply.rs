@@ -194,10 +194,10 @@ impl Drop for Reply {
     }
 }
 
-/// `struct fuse_entry_out`.
-/// The size of `fuse_attr`.
+/// The size of `struct fuse_attr`.
 const ATTRIBUTES_BYTES: usize = 88;
 
+/// `struct fuse_entry_out`.
 fn entry(
     name_ttl: &Duration,
     ttl: &Duration,

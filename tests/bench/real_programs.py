@@ -9,6 +9,7 @@ import json
 import os
 import re
 import secrets
+import shutil
 from collections.abc import Callable
 from http.client import HTTPConnection
 from pathlib import Path
@@ -27,9 +28,10 @@ Action = Callable[[], Callable[[], object]]
 
 
 def tool(path: str) -> Path:
-    if not (TOOLS / path).exists():
+    """Finds what setup.sh has installed, or else a program of that name on PATH."""
+    if not (found := shutil.which(TOOLS / path) or shutil.which(Path(path).name)):
         raise Skipped(f"there is no {TOOLS / path}; run tests/scripts/setup.sh real")
-    return TOOLS / path
+    return Path(found)
 
 
 class Client:

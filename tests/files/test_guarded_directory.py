@@ -80,10 +80,12 @@ def test_a_new_name_counts_at_once_and_reaches_the_others_without_a_close(progra
     assert b("os.path.exists('synced')")
     a("open('empty', 'x').close()")
     assert b("os.path.exists('empty')")
+    a("kept.append(open('emptied', 'x')); open('emptied', 'w').close()")
+    assert b("os.path.exists('emptied')")
     a("gone = open('gone', 'x'); gone.write('x'); gone.flush(); os.remove('gone'); gone.close()")
     a("kept += [open(f'd/{n}', 'x') for n in range(20)]")
     wait_for(lambda: b("len(os.listdir('d'))") == 21, 5, "the names of the open files")
-    assert b("sorted(os.listdir())") == ["d", "empty", "synced"]
+    assert b("sorted(os.listdir())") == ["d", "emptied", "empty", "synced"]
 
 
 def test_a_new_name_survives_a_killed_daemon(cluster, goes_on, programs, guard_on):
@@ -139,7 +141,9 @@ def test_an_append_changes_few_pages_and_no_open_version(programs, guard_on, set
     a(f"for _ in range(50): {append}")
     settle()
     after = a.node.by_socket("/databases?tree=true")[1]
-    growth = [next(one["size"] for one in all if one["name"] == TREE) for all in (before, after)]
+    growth = [
+        next(4096 * one["pages"] for one in all if one["name"] == TREE) for all in (before, after)
+    ]
     assert growth[1] - growth[0] < 100_000, "a copy of the last piece takes 40 KB each time"
     assert b("old.read()") == a("''.join(lines[:2])")
     a(f"for _ in range(300): {append}")
@@ -184,3 +188,14 @@ def test_a_lock_ends_with_its_node_if_no_epoch_follows(cluster, programs, guard_
     assert time.monotonic() - began > 20
     cluster.resume(a.node)
     wait_for(lambda: a.errno("os.write(lock.fileno(), b'x')"), LONG, "the loss of the lock")
+
+
+@pytest.mark.slow
+def test_a_lock_is_not_trusted_for_long_without_a_quorum(cluster, programs, guard_on):
+    """Rules 37 and 84."""
+    a, b, c = programs
+    guard_on(a.node)
+    a("flock(lock := open('lock', 'w'), LOCK_EX)")
+    cluster.pause(b.node)
+    cluster.pause(c.node)
+    wait_for(lambda: a.errno("os.ftruncate(lock.fileno(), 0)") == "EIO", LONG, "an error")

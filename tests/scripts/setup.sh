@@ -26,6 +26,7 @@
 #     keepalived  Debian's package, for the benchmark
 #     gluster  Debian's GlusterFS, for the benchmark
 #     applications  Gitea, ChromaDB and Prometheus in target/tools; Gitea needs micromamba
+#     real    Gitea, PocketBase and Wagtail in target/tools, for the benchmark
 #
 # Tools that are written in Rust come from conda-forge if the machine has micromamba. Otherwise they are compiled,
 # which takes some minutes. The parts from `web` to `images` only warn about what they cannot install; the tests that
@@ -44,6 +45,7 @@ ZIGBUILD=0.24.1
 PJDFSTEST=0.2.2
 FSX=0.3.2
 GITEA=1.25.5
+POCKETBASE=0.30.0
 
 say() { printf 'setup: %s\n' "$*"; }
 fail() {
@@ -403,13 +405,27 @@ setup_gluster() {
     PATH="$PATH:/usr/sbin" command -v glusterd >/dev/null || optional glusterfs-server
 }
 
-setup_applications() {
-    command -v go >/dev/null || optional golang-go
+install_gitea() {
     if command -v micromamba >/dev/null; then
         conda gitea "gitea=$GITEA"
     elif ! command -v gitea >/dev/null; then
         say "missing: Gitea. Install micromamba, or put gitea on PATH."
     fi
+}
+
+setup_real() {
+    command -v go >/dev/null || optional golang-go
+    install_gitea
+    venv target/tools/wagtail tests/bench/requirements.txt
+    [[ -x target/tools/pocketbase/base ]] && return
+    say "building PocketBase $POCKETBASE"
+    GOBIN=$PWD/target/tools/pocketbase go install "github.com/pocketbase/pocketbase/examples/base@v$POCKETBASE" ||
+        say "missing: PocketBase, which needs a recent Go."
+}
+
+setup_applications() {
+    command -v go >/dev/null || optional golang-go
+    install_gitea
     venv target/tools/chromadb tests/applications/requirements.txt
     PATH="$PATH:target/tools/bin" command -v prometheus >/dev/null || unpack_prometheus prometheus
 }
@@ -418,7 +434,7 @@ setup_applications() {
 for part in "$@"; do
     case $part in
     system | rust | python | uv | nextest | web | go | s3 | static | aarch64 | packages | images | deny | nix | \
-        litefs | posix | applications | keepalived | gluster | lints | test | verify | demo)
+        litefs | posix | applications | real | keepalived | gluster | lints | test | verify | demo)
         "setup_$part"
         ;;
     *) fail "there is no part '$part'; see the head of this file" ;;

@@ -113,7 +113,9 @@ impl Database {
     /// every few seconds, and opening them writes to the disk.
     fn is_at_rest(&self) -> bool {
         if self.name.is_tree() {
-            self.store.backfill().is_ok_and(|(frames, backfilled)| frames == backfilled)
+            self.store.sizes().is_ok_and(|sizes| {
+                sizes.frames == sizes.backfilled && sizes.wal <= IDLE_TREE_WAL_BYTES_MAX
+            })
         } else {
             self.store.has_closed_files()
         }

@@ -58,7 +58,7 @@ pub struct Shared {
     pub applied: watch::Sender<EntryId>,
     /// The grants of applications. They are updated before any database shows a later entry of the log (Rule 55).
     pub applications: watch::Sender<Arc<Applications>>,
-    /// Rule 87: until then the kernel may have names from an epoch that has ended.
+    /// Rule 87: until then the kernel may have names that other nodes can change now.
     pub(crate) cached_until: parking_lot::Mutex<Option<std::time::Instant>>,
 }
 

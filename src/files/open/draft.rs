@@ -111,8 +111,9 @@ impl Draft {
             let draft = |state| Self { slot: Some(slot), ..load(name, state, pieces) };
             drafts.extend(DraftState::decode(&state).map(draft));
         }
-        // The previous daemon may have ended before it removed what a later spool or slot has replaced.
-        drafts.sort_by_key(|draft| (draft.instance, Reverse(draft.serial), draft.spool.is_none()));
+        // The previous daemon may have ended before it removed what a later spool or slot has replaced. A spool always wins over a
+        // slot, because a draft can be published twice.
+        drafts.sort_by_key(|draft| (draft.instance, draft.spool.is_none(), Reverse(draft.serial)));
         drafts.dedup_by(|earlier, later| {
             let is_replaced = earlier.instance == later.instance;
             if is_replaced {
@@ -154,7 +155,9 @@ impl Draft {
         if let Some(spool) = &self.spool {
             return spool.write_pieces(0, &self.pieces);
         }
-        self.note();
+        if self.slot.is_some() {
+            self.note();
+        }
         Ok(())
     }
 

@@ -8,7 +8,7 @@ use sha2::{Digest, Sha256};
 
 use super::entries::{Entry, FileId, PATH_BYTES_MAX, Permissions, ROOT, join};
 use super::layout::{
-    HOLE, PieceId, RANGE_PIECES, block_of, decode, encode, is_loose, pieces_of_range,
+    HOLE, PieceId, RANGE_PIECES, block_of, decode, encode, is_loose, pieces_of_range, to_bytes,
 };
 use super::schema::{Format, Tables};
 use crate::error::{FileError, Result};
@@ -63,6 +63,11 @@ impl Format {
     }
 }
 
+/// What a piece that can grow has in place of a hash.
+fn growing_mark(id: PieceId, epoch: u64) -> Vec<u8> {
+    to_bytes(&[id, epoch.cast_signed()])
+}
+
 impl Tables<'_> {
     pub fn pieces(&self, file: FileId) -> Result<Vec<PieceId>> {
         Ok(decode(&self.content(file)?, (self.format().file_bytes_max() / PIECE_BYTES) as usize))
@@ -96,28 +101,30 @@ impl Tables<'_> {
             )?;
             return Ok(id);
         }
-        self.insert_piece(Some(piece.sha256), &piece.bytes, expires_ns)
+        self.insert_piece(self.next_number()?, &piece.sha256, &piece.bytes, expires_ns)
     }
 
     fn insert_piece(
         &self,
-        sha256: Option<[u8; 32]>,
+        id: PieceId,
+        sha256: &[u8],
         bytes: &[u8],
         expires_ns: i64,
     ) -> Result<PieceId> {
-        let id = self.next_number()?;
         self.run("INSERT INTO pieces VALUES (?, ?, 0, ?)", params![id, sha256, expires_ns])?;
         self.run("INSERT INTO piece_bytes VALUES (?, ?)", params![id, bytes])?;
         Ok(id)
     }
 
     /// Rule 85: whether appends may fill the zeros of this piece. It has no hash, by which another file could come to
-    /// share it, and no second use. Packing compares ids only, so its range must not be one that is packed.
-    fn may_grow(&self, pieces: &[PieceId], index: usize) -> Result<bool> {
-        let Some(id) = pieces.get(index) else { return Ok(false) };
-        let query = "SELECT sha256 IS NULL AND uses = 1 FROM pieces WHERE id = ?";
+    /// share it, and no second use. It is from this epoch, so no writer on another node has begun with it. Packing
+    /// compares ids only, so its range must not be one that is packed.
+    fn may_grow(&self, pieces: &[PieceId], index: usize, epoch: Option<u64>) -> Result<bool> {
+        let (Some(id), Some(epoch)) = (pieces.get(index), epoch) else { return Ok(false) };
+        let query = "SELECT sha256 = ? AND uses = 1 FROM pieces WHERE id = ?";
         let range = pieces_of_range(index / RANGE_PIECES, pieces.len());
-        Ok(self.value(query, [id])? == Some(true) && !is_loose(&pieces[range]))
+        let is_private = self.value(query, params![growing_mark(*id, epoch), id])? == Some(true);
+        Ok(is_private && !is_loose(&pieces[range]))
     }
 
     /// Gives the file a new version. Rule 33: fails if one of its pieces has expired.
@@ -184,7 +191,7 @@ impl Tables<'_> {
 
     /// `draft_size` is where these bytes end in the draft with this stamp.
     ///
-    /// With `is_sole_writer`, the file's last piece is padded with zeros, and later appends overwrite those. SQLite then
+    /// With the `epoch` of a sole writer, the file's last piece is padded with zeros, and later appends overwrite those. SQLite then
     /// changes only the pages that differ (`btreeOverwriteCell`, btree.c). Readers of earlier versions stop at their own
     /// size, so they see no change.
     pub fn append(
@@ -192,12 +199,12 @@ impl Tables<'_> {
         entry: &mut Entry,
         bytes: &[u8],
         (stamp, draft_size): (i64, u64),
-        is_sole_writer: bool,
+        epoch: Option<u64>,
     ) -> Result<()> {
         let (mut pieces, index) = (self.pieces(entry.id)?, (entry.size / PIECE_BYTES) as usize);
         let last = pieces.get(index).copied().unwrap_or(HOLE);
         let mut tail = self.piece(last)?;
-        let room = if is_sole_writer && self.may_grow(&pieces, index)? { tail.len() } else { 0 };
+        let room = if self.may_grow(&pieces, index, epoch)? { tail.len() } else { 0 };
         tail.resize((entry.size % PIECE_BYTES) as usize, 0);
         tail.extend(bytes);
         if tail.len() <= room {
@@ -206,12 +213,15 @@ impl Tables<'_> {
         } else {
             pieces.truncate(index);
             for mut piece in tail.chunks(PIECE_BYTES as usize).map(<[u8]>::to_vec) {
-                pieces.push(if is_sole_writer && piece.len() < PIECE_BYTES as usize {
-                    piece.resize(piece.len().next_power_of_two(), 0);
-                    self.insert_piece(None, &piece, 0)?
-                } else {
-                    self.store(&Piece::new(piece))?
-                });
+                pieces.push(
+                    if let Some(epoch) = epoch.filter(|_| piece.len() < PIECE_BYTES as usize) {
+                        piece.resize(piece.len().next_power_of_two(), 0);
+                        let id = self.next_number()?;
+                        self.insert_piece(id, &growing_mark(id, epoch), &piece, 0)?
+                    } else {
+                        self.store(&Piece::new(piece))?
+                    },
+                );
             }
         }
         self.run(

@@ -34,7 +34,8 @@ CREATE TABLE entries (
 );
 INSERT INTO entries VALUES (1, -1, x'', 16877, 0, 0, 0, 0, 0, 1, 0, 0, x'');
 
--- A piece stands for 64 KiB of a file. Zeros follow its bytes. One without a hash can grow (Rule 85).
+-- A piece stands for 64 KiB of a file. Zeros follow its bytes. One that can grow has its id and an epoch in place
+-- of the hash (Rule 85).
 CREATE TABLE pieces (id INTEGER PRIMARY KEY, sha256 UNIQUE, uses, expires_ns);
 CREATE INDEX unused_pieces ON pieces (expires_ns) WHERE uses = 0;
 CREATE TABLE piece_bytes (id INTEGER PRIMARY KEY, bytes);

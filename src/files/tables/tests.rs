@@ -217,20 +217,23 @@ fn a_piece_grows_only_while_no_other_file_or_packer_can_have_it() {
     let [mut log, mut copy] =
         [b"a", b"b"].map(|name| tables.insert(ROOT, name, FILE, b"").unwrap());
     let mut content = Vec::new();
-    let mut grows = |log: &mut Entry, len: usize, is_sole_writer: bool| {
+    let mut grows = |log: &mut Entry, len: usize, epoch: Option<u64>| {
         let (before, bytes) = (tables.pieces(log.id).unwrap(), vec![len as u8 | 1; len]);
-        tables.append(log, &bytes, (1, 0), is_sole_writer).unwrap();
+        tables.append(log, &bytes, (1, 0), epoch).unwrap();
         content.extend(bytes);
         let pieces = tables.pieces(log.id).unwrap();
         let mut stored: Vec<u8> = pieces.iter().flat_map(|id| tables.piece(*id).unwrap()).collect();
         assert!(stored.split_off(content.len()).iter().all(|byte| *byte == 0) && stored == content);
         pieces == before
     };
-    assert!(!grows(&mut log, 600, true) && grows(&mut log, 10, true));
-    assert!(!grows(&mut log, 500, true), "its zeros are used up");
-    assert!(!grows(&mut log, 10, false) && !grows(&mut log, 10, true) && grows(&mut log, 10, true));
+    assert!(!grows(&mut log, 600, Some(7)) && grows(&mut log, 10, Some(7)));
+    assert!(!grows(&mut log, 500, Some(7)), "its zeros are used up");
+    assert!(
+        !grows(&mut log, 10, None) && !grows(&mut log, 10, Some(7)) && grows(&mut log, 10, Some(7))
+    );
+    assert!(!grows(&mut log, 10, Some(8)) && !grows(&mut log, 10, Some(7)), "of another epoch");
     tables.set_content(&mut copy, &tables.pieces(log.id).unwrap(), log.size).unwrap();
-    assert!(!grows(&mut log, 10, true), "another file has it");
-    assert!(!grows(&mut log, PIECE_BYTES as usize, true));
-    assert!(!grows(&mut log, 10, true), "its range is about to be packed");
+    assert!(!grows(&mut log, 10, Some(7)), "another file has it");
+    assert!(!grows(&mut log, PIECE_BYTES as usize, Some(7)));
+    assert!(!grows(&mut log, 10, Some(7)), "its range is about to be packed");
 }

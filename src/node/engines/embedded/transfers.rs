@@ -42,7 +42,9 @@ impl Transfers for EmbeddedEngine {
                 self.files.clone().zip(imported.as_ref().map(|done| done.database.clone()))
             {
                 // If this fails, the leader makes the directories within seconds.
-                let _ = tokio::task::spawn_blocking(move || files.make_folder_of(&name)).await;
+                let (maker, made) = (Arc::clone(&files), name.clone());
+                let _ = tokio::task::spawn_blocking(move || maker.make_folder_of(&made)).await;
+                files.until_name_is_seen(name.as_str().as_bytes()).await;
             }
             Ok(imported)
         })
