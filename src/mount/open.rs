@@ -213,7 +213,7 @@ impl Shared {
         reply: Reply,
     ) {
         let write = flags.writes();
-        let made = match self.make(request, name, flags.is_exclusive()) {
+        let made = match self.make(request, name, flags) {
             Ok(made) => made,
             Err(error) => return reply.error(error),
         };
@@ -245,7 +245,13 @@ impl Shared {
         }
     }
 
-    fn make(&self, request: &Request<'_>, name: &OsStr, exclusive: bool) -> Result<Created, Errno> {
+    fn make(
+        &self,
+        request: &Request<'_>,
+        name: &OsStr,
+        flags: OpenFlags,
+    ) -> Result<Created, Errno> {
+        let exclusive = flags.is_exclusive();
         let (base, part) = match self.parse(name) {
             Ok(Name::File(base, part)) => (base, part),
             Ok(Name::Special(_)) => return Err(Errno::EACCES),
@@ -282,6 +288,12 @@ impl Shared {
                 return Err(Errno::ENOENT);
             }
         };
+        // Rule 3: the program would write into the daemon's wal-index, which exists in every journal mode.
+        if part == Part::Shm && !known.files.exists(kind) && !is_like_sqlite(flags) {
+            let why = "only SQLite writes the files beside a database that is open; close the database first";
+            self.refusals.log("create", &name, &why);
+            return Err(Errno::EPERM);
+        }
         if part == Part::Shm && !self.passthrough() {
             // CREATE holds the directory's lock, which the daemon's own open needs. On the retry, the kernel finds the
             // name and sends OPEN.
