@@ -220,7 +220,9 @@ def moves_and_crashes(site: Site, rounds: int) -> Figures:
 def request_ms(host: str, port: int, is_new: bool) -> float:
     """The median time of a request, over one connection or over a new one each."""
     connection, times = HTTPConnection(host, port, timeout=LONG), []
-    for _ in range(300):
+    for _ in range(50 if is_new else 300):
+        # People do not open connections without a pause, and the node replaces its spare connection in it.
+        time.sleep(0.05 * is_new)
         began = time.perf_counter()
         connection.request("GET", "/")
         connection.getresponse().read()

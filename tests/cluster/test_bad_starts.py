@@ -4,6 +4,7 @@ import fcntl
 import json
 import os
 import pty
+import re
 import select
 import socket
 import sqlite3
@@ -230,6 +231,11 @@ def test_doctor_reports_a_missing_setup_and_a_full_disk(config, tmp_path):
     (tmp_path / "config.yml").write_text(config)
     data = tmp_path / "data"
     data.mkdir()
+    speed = found(tmp_path / "config.yml", "disk speed")["found"]
+    sync_ms, commits = map(
+        float, re.search(r"([\d.]+) ms.* (\d+) commits a second", speed).groups()
+    )
+    assert commits == pytest.approx(1000 / (sync_ms + 1), abs=6), speed
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8m", "none", data], check=True)
     try:
         with open(data / "filler", "wb", buffering=0) as file, pytest.raises(OSError):

@@ -92,11 +92,37 @@ def test_a_new_name_survives_a_killed_daemon(cluster, goes_on, programs, guard_o
     a, b, _ = programs
     guard_on(a.node)
     a("write('old', 'old'); old = open('old')")
-    a(f"new = open('new', 'xb', 0); new.write(b'first'); os.kill({a.node.pid}, {signal.SIGKILL})")
+    a(f"new = open('new', 'xb', 0); new.write(b'first'); os.kill({a.node.pid}, {signal.SIGSTOP})")
     cluster.kill(a.node)
     cluster.restart(a.node)
     a("new.write(b' second'); new.close()")
     assert b("read('new')") == "first second" and a("old.read()") == "old"
+
+
+def test_each_call_is_done_once_while_the_daemon_is_killed(
+    cluster, goes_on, programs, guard_on, settle, tmp_path
+):
+    """no-lost-ack: the kernel resends the requests that create, append and close."""
+    a, b, _ = programs
+    guard_on(a.node)
+    a.begin(f"""
+        n = 0
+        while not os.path.exists('{tmp_path}/stop'):
+            write('new', str(n) * 999, 'x'); os.rename('new', str(n)); write('log', f'{{n}} ', 'a')
+            assert read(str(n)) == str(n) * 999; n += 1
+        n""")
+    for _ in range(8 if os.environ.get("LITEFS_PY_SLOW") else 3):
+        goal = commits(a.node) + 20
+        wait_for(lambda: commits(a.node) > goal, LONG, "work")
+        cluster.kill(a.node)
+        cluster.restart(a.node)
+    (tmp_path / "stop").touch()
+    names = list(map(str, range(a.finish()["value"])))
+    settle()
+    assert b("read('log')").split() == names and b("sorted(os.listdir())") == sorted(
+        [*names, "log"]
+    )
+    assert b(f"all(read(name) == name * 999 for name in {names})")
 
 
 def test_a_new_file_whose_epoch_has_ended_is_set_aside(cluster, programs, fail_over, set_aside):

@@ -16,11 +16,13 @@ These differences are intended, and the comparison allows them:
 import os
 import random
 import re
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 
 import pytest
 from file_calls import KEEP_SIZE, PUNCH_HOLE
 
+from harness.guards import running
 from harness.processes import TIMEOUT_FACTOR, wait_until
 
 DATABASES = ["a", "b", "c"]
@@ -70,7 +72,7 @@ def may_write(user, file):
 
 def generated_steps(chance, model):
     """Returns the next few steps. They depend only on the seed and on the state of the model."""
-    node, database = chance.randrange(2), chance.choice(DATABASES)
+    node, database = chance.randrange(2) * (not model.is_guarded), chance.choice(DATABASES)
     owner = model.files.get(database, {"owner": [ROOT]})["owner"][0]
     user = chance.choice([ROOT, owner, owner, *USERS])
 
@@ -171,9 +173,10 @@ class Model:
     # The mount shows the result of a step within so many seconds.
     DEADLINE = 15
 
-    def __init__(self, plain, mounts, settle, is_sticky):
+    def __init__(self, plain, mounts, settle, is_sticky, is_guarded):
         self.plain, self.mounts, self.settle, self.is_sticky = plain, mounts, settle, is_sticky
-        self.history = []
+        # In the directory of an application, the first node takes all steps.
+        self.is_guarded, self.history = is_guarded, []
         # What the plain folder had after the last step, and what the mount had.
         self.files, self.mounted = {}, {}
         # The steps that opened the connections that are still open, by the name of their database.
@@ -410,11 +413,13 @@ class Model:
 
 
 @pytest.fixture
-def model(cluster, program_on, program_in, settle, samples, tmp_path, seed):
+def model(cluster, program_on, program_in, settle, samples, tmp_path, seed, folder):
     nodes = [cluster.followers()[0], cluster.leader()]
     plain = Place(lambda: program_in(tmp_path), samples)
     mounts = [Place(lambda: program_on(node), samples) for node in nodes]
-    return Model(plain, mounts, settle, is_sticky=seed % 2 == 1)
+    is_guarded = seed > 0 and seed % 3 == 0
+    with running(nodes[0], folder) if is_guarded else nullcontext():
+        yield Model(plain, mounts, settle, seed % 2 == 1, is_guarded)
 
 
 def take_steps(model, seed, count):
@@ -426,14 +431,14 @@ def take_steps(model, seed, count):
     model.compare()
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(4))
 def test_sqlite_and_file_calls_behave_as_in_a_plain_directory(model, seed):
-    """database-is-a-file: odd seeds run in a sticky folder."""
+    """database-is-a-file: odd seeds run in a sticky folder, and every third one in that of an application."""
     take_steps(model, seed, 50)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(100, 130))
 def test_many_more_steps_behave_as_in_a_plain_directory(model, seed):
-    """database-is-a-file: odd seeds run in a sticky folder."""
+    """database-is-a-file: odd seeds run in a sticky folder, and every third one in that of an application."""
     take_steps(model, seed, 200)

@@ -6,6 +6,7 @@ import os
 import pwd
 import re
 import tempfile
+from contextlib import nullcontext
 from fnmatch import fnmatchcase
 from pathlib import Path
 
@@ -13,6 +14,7 @@ import pytest
 import yaml
 
 from harness import run
+from harness.guards import running
 
 EXCEPTIONS = yaml.safe_load(Path(__file__).with_name("pjdfstest_exceptions.yml").read_text())
 # `naptime` is the pause between two changes whose times have to differ, seconds.
@@ -32,14 +34,16 @@ entries = {users}
 USERS = ("nobody", "daemon")
 
 
-@pytest.fixture
-def public(cluster):
+@pytest.fixture(params=["shared", "guarded"])
+def public(cluster, request):
     """A folder that all users can reach. Its `mount` is a folder on a follower's mount, and its `other` is not."""
-    folder, inner = Path(tempfile.mkdtemp()), cluster.followers()[0].mount / "pjdfstest"
+    node, name = cluster.followers()[0], f"pjdfstest-{request.param}"
+    folder, inner = Path(tempfile.mkdtemp()), node.mount / name
     folder.chmod(0o755)
     run("mkdir", inner, folder / "mount", folder / "other")
     run("mount", "--bind", inner, folder / "mount")
-    yield folder
+    with running(node, name) if request.param == "guarded" else nullcontext():
+        yield folder
     run("umount", "--lazy", folder / "mount")
     run("rm", "-r", folder)
 
