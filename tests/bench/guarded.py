@@ -9,8 +9,9 @@ from common import Bench, with_table
 from folders import STEPS, file_work, make_archive
 from guarded_site import SLOW_SYNC_SECONDS, GuardedSite, in_site
 
-from harness import run
+from harness import LONG, run, wait_for
 
+TREE = ".litefs-files"
 SCATTERED_FILE_MB, SCATTERED_WRITES = 64, 400
 
 
@@ -45,6 +46,8 @@ def scattered_writes(bench: Bench, site: GuardedSite, path: Path) -> None:
     file_work("large", path, SCATTERED_FILE_MB)
 
     def used_bytes() -> int:
+        # The pieces are in the tree's WAL too, until the node is idle.
+        wait_for(lambda: site.holder.databases(tree=True)[TREE]["wal_bytes"] < 2e6, LONG)
         run("sync", "-f", site.holder.data)
         return shutil.disk_usage(site.holder.data).used
 
