@@ -140,19 +140,19 @@ def test_a_new_file_whose_epoch_has_ended_is_set_aside(cluster, programs, fail_o
     assert a("read('new')") == b("read('new')") == "next"
 
 
-def test_cached_names_end_before_the_next_epoch_is_shown(cluster, programs, fail_over):
+def test_cached_names_end_before_the_next_epoch_is_shown(cluster, folder, programs, fail_over):
     """Rule 87, file-before-row. When the node wakes up, it still believes that it is the sole writer."""
     a, b, _ = programs
-    a("write('old', 'x'); import http.client")
+    a("write('old', 'x')")
     fail_over()
-    b("os.rename('old', 'new')")
+    # The kernel never caches the absence of a name outside the directory.
+    b(f"os.rename('old', 'new'); write('../{folder}.done', '')")
     a.begin(f"""
-        api = http.client.HTTPConnection('{a.node.api.split("//")[1]}')
-        os.path.exists('new'), os.path.exists('old')
-        api.request('POST', '/barrier?timeout=20s')
-        api.getresponse().status, os.path.exists('new'), os.path.exists('old')""")
+        while not os.path.exists('../{folder}.done'):
+            os.path.exists('new'), os.path.exists('old')
+        os.path.exists('new'), os.path.exists('old')""")
     cluster.resume(a.node)
-    assert a.finish() == {"value": [200, True, False]}
+    assert a.finish() == {"value": [True, False]}
 
 
 def test_an_append_changes_few_pages_and_no_open_version(programs, guard_on, settle):

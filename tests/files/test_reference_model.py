@@ -18,6 +18,7 @@ import random
 import re
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
+from functools import partial
 
 import pytest
 from file_calls import KEEP_SIZE, PUNCH_HOLE
@@ -416,7 +417,7 @@ class Model:
 def model(cluster, program_on, program_in, settle, samples, tmp_path, seed, folder):
     nodes = [cluster.followers()[0], cluster.leader()]
     plain = Place(lambda: program_in(tmp_path), samples)
-    mounts = [Place(lambda: program_on(node), samples) for node in nodes]
+    mounts = [Place(partial(program_on, node), samples) for node in nodes]
     is_guarded = seed > 0 and seed % 3 == 0
     with running(nodes[0], folder) if is_guarded else nullcontext():
         yield Model(plain, mounts, settle, seed % 2 == 1, is_guarded)
