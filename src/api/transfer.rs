@@ -206,12 +206,14 @@ fn streamed(export: Export) -> Response {
     response
 }
 
-/// Reads the file on a thread of its own, until its end or until the client is gone.
+/// Reads the file on a thread of its own, until its end or until the client is gone. The last part is sent after the file
+/// is closed, so an export that the client has whole no longer keeps a checkpoint from running (Rule 21).
 fn read_all(mut file: Box<dyn Read + Send>, read: &mpsc::Sender<Part>) {
+    let mut last = None;
     loop {
         let mut run = Vec::with_capacity(PART_BYTES);
         let part = match Read::take(&mut *file, PART_BYTES as u64).read_to_end(&mut run) {
-            Ok(0) => return,
+            Ok(0) => break,
             Ok(_) => Ok(Bytes::from(run)),
             Err(error) => {
                 tracing::error!(%error, "an export cannot be read to its end");
@@ -219,9 +221,14 @@ fn read_all(mut file: Box<dyn Read + Send>, read: &mpsc::Sender<Part>) {
             }
         };
         let failed = part.is_err();
-        if read.blocking_send(part).is_err() || failed {
-            return;
+        if last.replace(part).is_some_and(|part| read.blocking_send(part).is_err()) || failed {
+            break;
         }
+    }
+    drop(file);
+    if let Some(part) = last {
+        // The client may be gone.
+        let _ = read.blocking_send(part);
     }
 }
 
@@ -256,4 +263,32 @@ fn refused(why: &TransferError) -> Response {
         TransferError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
     };
     error(code, &why.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Fails the test if it is closed after both of its parts were sent.
+    struct TwoParts(io::Take<io::Repeat>, mpsc::Sender<Part>);
+
+    impl Read for TwoParts {
+        fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+            self.0.read(buffer)
+        }
+    }
+
+    impl Drop for TwoParts {
+        fn drop(&mut self) {
+            assert_eq!(self.1.capacity(), 1);
+        }
+    }
+
+    #[test]
+    fn an_export_is_closed_before_its_last_part_is_sent() {
+        let (read, ready) = mpsc::channel(2);
+        let file = TwoParts(io::repeat(7).take(PART_BYTES as u64 + 1), read.clone());
+        read_all(Box::new(file), &read);
+        assert_eq!(ready.len(), 2);
+    }
 }
