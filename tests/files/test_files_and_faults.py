@@ -2,6 +2,7 @@
 
 import os
 import random
+import re
 import shutil
 import signal
 
@@ -87,11 +88,18 @@ def test_the_draft_of_a_failed_close_is_published_later(cluster, programs, folde
 
 def test_a_corrupt_page_of_the_tree_is_repaired(programs, settle):
     a, b, _ = programs
-    a("write('f', 'a rare text ' * 5000)")
-    settle()
     records = (b.node.data / "dbs").glob("*/record")
     (file,) = [one.with_name("database") for one in records if TREE.encode() in one.read_bytes()]
-    wait_for(lambda: b.node.databases(tree=True)[TREE]["wal_bytes"] == 0, 30, "a checkpoint")
+
+    def checkpoints():
+        return re.search(r"litefs_py_checkpoints_total (\d+)", b.node.ask("/metrics")[1])[1]
+
+    before = checkpoints()
+    a("write('f', 'a rare text ' * 5000)")
+    settle()
+    # Some of the 5,000 lie across two pages.
+    wait_for(lambda: file.read_bytes().count(b"a rare text") > 4980, 30, "the file's pages")
+    wait_for(lambda: checkpoints() != before, 30, "the end of the checkpoint")
     with open(file, "r+b", 0) as rotten:
         rotten.seek(rotten.read().rindex(b"a rare text"))
         rotten.write(b"A")

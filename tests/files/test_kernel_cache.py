@@ -39,7 +39,8 @@ def test_content_is_read_once_for_each_version(programs, settle):
         assert b("sorted(set(read('f')))") == [letter]
         before = bytes_read(b.node)
         assert b("sorted(set(read('f')))") == [letter]
-        assert bytes_read(b.node) - before < 2 << 20
+        # The scrub may read one block of 4 MiB meanwhile.
+        assert bytes_read(b.node) - before < 6 << 20
 
 
 @pytest.mark.parametrize("by", ["barrier", "lock"])
