@@ -111,7 +111,7 @@ def test_each_call_is_done_once_while_the_daemon_is_killed(
             write('new', str(n) * 999, 'x'); os.rename('new', str(n)); write('log', f'{{n}} ', 'a')
             assert read(str(n)) == str(n) * 999; n += 1
         n""")
-    for _ in range(8 if os.environ.get("LITEFS_PY_SLOW") else 3):
+    for _ in range(8):
         goal = commits(a.node) + 20
         wait_for(lambda: commits(a.node) > goal, LONG, "work")
         cluster.kill(a.node)
@@ -202,7 +202,6 @@ def test_a_lock_and_a_reader_write_nothing_to_the_disk(cluster, programs, guard_
     assert (a.node.data / "files").stat().st_mtime_ns == changed_ns, "no file was created there"
 
 
-@pytest.mark.slow
 def test_a_lock_ends_with_its_node_if_no_epoch_follows(cluster, programs, guard_on):
     """Rule 84, lock-protects: the other nodes begin a lease for the lost node, and end it."""
     a, b, _ = programs
@@ -216,7 +215,6 @@ def test_a_lock_ends_with_its_node_if_no_epoch_follows(cluster, programs, guard_
     wait_for(lambda: a.errno("os.write(lock.fileno(), b'x')"), LONG, "the loss of the lock")
 
 
-@pytest.mark.slow
 def test_a_lock_is_not_trusted_for_long_without_a_quorum(cluster, programs, guard_on):
     """Rules 37 and 84."""
     a, b, c = programs
