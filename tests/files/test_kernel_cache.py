@@ -17,6 +17,12 @@ KEEP_LISTING = """
     threading.Thread(target=keep_listing, daemon=True).start()"""
 
 
+@pytest.fixture(scope="module")
+def settings(settings):
+    """The scrub would read blocks while a test counts the bytes that the daemon reads."""
+    return settings | {"scrub_interval: 24h": "scrub_interval: 0s"}
+
+
 def bytes_read(node):
     """What the daemon has read from any file, pipe or socket."""
     with open(f"/proc/{node.pid}/io") as counters:
@@ -39,8 +45,7 @@ def test_content_is_read_once_for_each_version(programs, settle):
         assert b("sorted(set(read('f')))") == [letter]
         before = bytes_read(b.node)
         assert b("sorted(set(read('f')))") == [letter]
-        # The scrub may read one block of 4 MiB meanwhile.
-        assert bytes_read(b.node) - before < 6 << 20
+        assert bytes_read(b.node) - before < 2 << 20
 
 
 @pytest.mark.parametrize("by", ["barrier", "lock"])
