@@ -20,6 +20,12 @@ const KEPT: [u64; 14] =
 /// The real time that one seed may take. In `make verify` it gets only the processor time that other tests leave.
 const LONGEST: Duration = Duration::from_mins(15);
 
+/// One thread runs at a time, so one arena is enough. It never returns memory, because page faults would take a third of
+/// a seed's time (the glibc manual, "Memory Allocation Tunables").
+const MALLOC_TUNABLES: &str = "glibc.malloc.arena_max=1:glibc.malloc.mmap_threshold=0x2000000:\
+    glibc.malloc.trim_threshold=0x40000000:glibc.malloc.top_pad=0x1000000:glibc.malloc.hugetlb=1:\
+    glibc.malloc.tcache_count=100";
+
 struct Asked {
     first: u64,
     end: u64,
@@ -122,7 +128,8 @@ fn child(seed: u64, verbose: bool) -> (bool, String) {
     if verbose {
         command.arg("--verbose");
     }
-    command.env("SIMULATION_BASE", &base).stdin(Stdio::null()).stdout(Stdio::piped());
+    command.env("SIMULATION_BASE", &base).env("GLIBC_TUNABLES", MALLOC_TUNABLES);
+    command.stdin(Stdio::null());
     let output = base.with_extension("out");
     let Ok(file) = std::fs::File::create(&output) else { return (false, String::new()) };
     let Ok(errors) = file.try_clone() else { return (false, String::new()) };
@@ -134,7 +141,7 @@ fn child(seed: u64, verbose: bool) -> (bool, String) {
         match child.try_wait() {
             Ok(Some(status)) => break Some(status),
             Ok(None) if Instant::now() < deadline => {
-                std::thread::sleep(Duration::from_millis(2));
+                std::thread::sleep(Duration::from_millis(20));
             }
             _ => {
                 let _ = child.kill();

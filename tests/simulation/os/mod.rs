@@ -4,13 +4,14 @@
 //! operating system ([`symbols`]): `syscall` for futexes, `pthread_create`, `clock_gettime`, `nanosleep`, `getrandom`,
 //! `pwrite64`, `fsync`, `rename` and others. madsim does the same for the clock and random numbers. Exactly one thread
 //! runs at a time, and the seed determines which one, for how long, and what the clock shows ([`threads`]). So the
-//! product's real threads run with their real locks, and in the same way each time.
+//! product's threads run with their real locks, and in the same way each time.
 //!
 //! Each thread belongs to a node, or to the *world* (0), which is the harness. Killing a node means that its threads
 //! are never scheduled again. Pausing it means the same for a while.
 //!
 //! `unsafe` is needed to define C functions, and for the state that the one running thread owns.
 
+mod context;
 pub mod disk;
 pub mod symbols;
 pub mod threads;

@@ -5,13 +5,12 @@
 //! run. When none can, the clock moves to the first deadline.
 #![allow(unsafe_code)]
 
-use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::Chance;
+use super::context::{self, Context};
 use super::disk::Disk;
-use super::symbols::{raw, raw_futex_wait, raw_futex_wake};
 
 /// Nodes are numbered from 1; 0 is the world: the network, the faults, the checks.
 pub const NODES: usize = 16;
@@ -39,8 +38,9 @@ enum State {
 struct Thread {
     node: usize,
     state: State,
-    /// Set when it is this thread's turn.
-    turn: &'static AtomicU32,
+    context: Context,
+    /// What a new thread has to run.
+    work: Option<Box<dyn FnOnce()>>,
     address: usize,
     deadline: Option<(u64, u64)>,
     woken: bool,
@@ -62,8 +62,7 @@ pub struct Machine {
     deadlines: BTreeMap<(u64, u64), usize>,
     waiting: BTreeMap<usize, VecDeque<usize>>,
     joins: BTreeMap<usize, usize>,
-    /// The kernel's numbers of threads that have left, and may not have ended.
-    leaving: Vec<usize>,
+    running: usize,
     sequence: u64,
     pub now: u64,
     pub chance: Chance,
@@ -79,20 +78,15 @@ pub struct Machine {
 static ON: AtomicBool = AtomicBool::new(false);
 static mut MACHINE: Option<Machine> = None;
 
-thread_local! {
-    static ME: Cell<usize> = const { Cell::new(usize::MAX) };
-}
-
-/// Whether this thread is one of the simulated machine's.
+/// Whether this process runs a simulation.
 pub fn is_on() -> bool {
-    ON.load(Ordering::Relaxed) && ME.with(Cell::get) != usize::MAX
+    ON.load(Ordering::Relaxed)
 }
 
 /// Only the thread whose turn it is may call this.
 #[allow(static_mut_refs)]
 pub fn machine() -> &'static mut Machine {
-    // SAFETY: one thread runs at a time, hands over by futexes (which order memory), and none keeps
-    // this reference while it hands over.
+    // SAFETY: one thread runs at a time, and none keeps this reference while it hands over.
     unsafe {
         match MACHINE.as_mut() {
             Some(machine) => machine,
@@ -101,16 +95,13 @@ pub fn machine() -> &'static mut Machine {
     }
 }
 
-fn turn() -> &'static AtomicU32 {
-    Box::leak(Box::new(AtomicU32::new(0)))
-}
-
 /// Begins the simulation; the caller is the world's thread.
 pub fn begin(seed: u64) {
     let world = Thread {
         node: WORLD,
         state: State::Runs,
-        turn: turn(),
+        context: Context::current(),
+        work: None,
         address: 0,
         deadline: None,
         woken: false,
@@ -121,7 +112,7 @@ pub fn begin(seed: u64) {
         deadlines: BTreeMap::new(),
         waiting: BTreeMap::new(),
         joins: BTreeMap::new(),
-        leaving: Vec::new(),
+        running: 0,
         sequence: 0,
         now: 0,
         chance: Chance::new(seed),
@@ -133,12 +124,11 @@ pub fn begin(seed: u64) {
     };
     // SAFETY: nothing of the simulation runs yet.
     unsafe { MACHINE = Some(machine) };
-    ME.with(|me| me.set(0));
     ON.store(true, Ordering::SeqCst);
 }
 
 fn me() -> usize {
-    ME.with(Cell::get)
+    machine().running
 }
 
 /// The node that the running thread belongs to.
@@ -242,35 +232,10 @@ fn hand_over() {
     if next == mine {
         return;
     }
-    let turn = machine().threads[mine].turn;
-    give_turn(next);
-    wait_for_turn(turn);
-}
-
-fn give_turn(next: usize) {
-    let turn = machine().threads[next].turn;
-    turn.store(1, Ordering::Release);
-    raw_futex_wake(turn);
-}
-
-fn wait_for_turn(turn: &AtomicU32) {
-    while turn.swap(0, Ordering::Acquire) == 0 {
-        raw_futex_wait(turn, 0);
-    }
-    wait_for_ends();
-}
-
-/// Waits until exiting threads have freed their memory and stacks. That must not depend on real time, because locks are
-/// queued by their addresses.
-fn wait_for_ends() {
-    let process = std::process::id() as usize;
-    while let Some(thread) = machine().leaving.pop() {
-        // SAFETY: signal 0 only asks whether the thread is there.
-        while unsafe { raw(libc::SYS_tgkill, [process, thread, 0, 0, 0, 0]) } == 0 {
-            // SAFETY: takes nothing.
-            unsafe { raw(libc::SYS_sched_yield, [0; 6]) };
-        }
-    }
+    machine().running = next;
+    let to = machine().threads[next].context;
+    // SAFETY: only this thread runs, and its context is written before another one can move the list of threads.
+    unsafe { context::switch(&raw mut machine().threads[mine].context, to) };
 }
 
 /// Waits until `address` is woken (unless it is 0), or until a time. Returns whether it was woken.
@@ -326,59 +291,36 @@ pub fn maybe_give_way(one_in: u64) {
     }
 }
 
-/// Registers a new thread of the current node, and returns its number.
-pub fn made() -> usize {
+/// Adds a thread to the current node. Its context must begin with [`run_thread`]. `handle` is its `pthread_t`.
+pub fn spawn(handle: usize, context: Context, work: Box<dyn FnOnce()>) {
     let machine = machine();
-    let node = machine.threads[me()].node;
+    let number = machine.threads.len();
     machine.threads.push(Thread {
-        node,
+        node: node(),
         state: State::Runs,
-        turn: turn(),
+        context,
+        work: Some(work),
         address: 0,
         deadline: None,
         woken: false,
     });
-    let number = machine.threads.len() - 1;
+    machine.joins.insert(handle, number);
     machine.ready(number);
-    number
 }
 
-/// Unregisters a thread that could not be created.
-pub fn unmade(thread: usize) {
-    let machine = machine();
-    machine.runnable.retain(|other| *other != thread);
-    machine.threads[thread].state = State::Done;
-}
-
-/// Records the operating system's handle of a thread.
-pub fn is_known_as(thread: usize, handle: usize) {
-    machine().joins.insert(handle, thread);
-}
-
-/// A new thread calls this first, to wait for its turn.
-pub fn arrive(thread: usize, turn: &'static AtomicU32) {
-    ME.with(|me| me.set(thread));
-    wait_for_turn(turn);
-}
-
-pub fn turn_of(thread: usize) -> &'static AtomicU32 {
-    machine().threads[thread].turn
-}
-
-/// A thread calls this last, to let the others run. `number` is the kernel's id of the thread.
-pub fn leave(number: usize) {
+/// The life of a new thread.
+pub extern "C" fn run_thread() -> ! {
     let mine = me();
-    machine().leaving.push(number);
+    machine().threads[mine].work.take().unwrap()();
     machine().threads[mine].state = State::Done;
     wake(join_address(mine), usize::MAX);
-    let next = machine().next();
-    ME.with(|me| me.set(usize::MAX));
-    give_turn(next);
+    hand_over();
+    unreachable!("a thread that has ended has got a turn");
 }
 
-/// Waits for the end of a thread, if it is one of ours.
+/// Waits for the end of a thread.
 pub fn join(handle: usize) {
-    let Some(&thread) = machine().joins.get(&handle) else { return };
+    let thread = machine().joins[&handle];
     while machine().threads[thread].state != State::Done {
         wait(join_address(thread), None);
     }

@@ -1,7 +1,7 @@
 //! Simulates a power loss. It undoes what was not synced, except for what the seed keeps.
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use super::{Change, Disk, DiskCounts, Name, What};
@@ -95,25 +95,14 @@ fn forget_some(
     chance: &mut Chance,
     counts: &mut DiskCounts,
 ) {
-    let Ok(mut bytes) = std::fs::read(path) else { return };
+    let Ok(file) = std::fs::File::options().write(true).open(path) else { return };
     for change in changes.iter().rev() {
-        match change {
-            Change::Write { offset, old, old_len, .. } => {
-                let at = *offset as usize;
-                let end = (at + old.len()).min(bytes.len());
-                if at < end {
-                    bytes[at..end].copy_from_slice(&old[..end - at]);
-                }
-                bytes.resize(*old_len as usize, 0);
-            }
-            Change::Length { old_len, tail, new_len } => {
-                bytes.resize(*old_len as usize, 0);
-                if new_len < old_len {
-                    let at = *new_len as usize;
-                    bytes[at..at + tail.len()].copy_from_slice(tail);
-                }
-            }
-        }
+        let (offset, old, old_len) = match change {
+            Change::Write { offset, old, old_len, .. } => (offset, old, old_len),
+            Change::Length { old_len, tail, new_len } => (new_len, tail, old_len),
+        };
+        file.write_all_at(old, *offset).unwrap();
+        file.set_len(*old_len).unwrap();
     }
     for change in changes {
         // All, none, or some.
@@ -130,20 +119,20 @@ fn forget_some(
                 }
                 let torn = mood == 3 && chance.one_in(3) && new.len() > SECTOR;
                 counts.torn_writes += u64::from(torn);
-                let at = *offset as usize;
-                if bytes.len() < at + new.len() {
-                    bytes.resize(at + new.len(), 0);
+                if !torn {
+                    file.write_all_at(new, *offset).unwrap();
+                    continue;
                 }
+                let end = offset + new.len() as u64;
+                file.set_len(end.max(file.metadata().unwrap().len())).unwrap();
                 for (number, part) in new.chunks(SECTOR).enumerate() {
-                    if !torn || chance.one_in(2) {
-                        let at = at + number * SECTOR;
-                        bytes[at..at + part.len()].copy_from_slice(part);
+                    if chance.one_in(2) {
+                        file.write_all_at(part, offset + (number * SECTOR) as u64).unwrap();
                     }
                 }
             }
-            Change::Length { new_len, .. } if kept => bytes.resize(*new_len as usize, 0),
+            Change::Length { new_len, .. } if kept => file.set_len(*new_len).unwrap(),
             Change::Length { .. } => counts.lost_writes += 1,
         }
     }
-    let _written = std::fs::write(path, bytes);
 }

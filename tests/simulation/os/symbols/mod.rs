@@ -9,6 +9,7 @@ use std::arch::asm;
 use std::ffi::{CStr, c_int, c_long, c_void};
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
+use super::context::Loan;
 use super::threads;
 
 mod files;
@@ -42,24 +43,6 @@ pub fn fail(errno: i32) -> isize {
     // SAFETY: the C library's own place for it, of this thread.
     unsafe { *libc::__errno_location() = errno };
     -1
-}
-
-pub fn raw_futex_wait(word: &AtomicU32, value: u32) {
-    let address = std::ptr::from_ref(word) as usize;
-    // SAFETY: the word lives for ever.
-    unsafe {
-        let operation = (libc::FUTEX_WAIT | PRIVATE) as usize;
-        raw(libc::SYS_futex, [address, operation, value as usize, 0, 0, 0]);
-    }
-}
-
-pub fn raw_futex_wake(word: &AtomicU32) {
-    let address = std::ptr::from_ref(word) as usize;
-    // SAFETY: the word lives for ever.
-    unsafe {
-        let operation = (libc::FUTEX_WAKE | PRIVATE) as usize;
-        raw(libc::SYS_futex, [address, operation, 1, 0, 0, 0]);
-    }
 }
 
 /// Ends the process at once.
@@ -285,46 +268,19 @@ pub unsafe extern "C" fn getrandom(buffer: *mut c_void, len: usize, flags: u32) 
 
 type Start = extern "C" fn(*mut c_void) -> *mut c_void;
 
-struct Begin {
-    start: Start,
-    argument: *mut c_void,
-    number: usize,
-    turn: &'static AtomicU32,
+extern "C" fn lend(loan: *mut c_void) -> *mut c_void {
+    // SAFETY: `pthread_create` below has leaked it.
+    unsafe { &*loan.cast::<Loan>() }.lend()
 }
 
-extern "C" fn begin(argument: *mut c_void) -> *mut c_void {
-    // SAFETY: made by `pthread_create` below, for this thread alone.
-    let begin = unsafe { Box::from_raw(argument.cast::<Begin>()) };
-    threads::arrive(begin.number, begin.turn);
-    let Begin { start, argument, .. } = *begin;
-    // SAFETY: a key of our own; its value says how often `end` has still to be put off.
-    unsafe { libc::pthread_setspecific(end_key(), 3 as *const c_void) };
-    start(argument)
-}
-
-/// Runs after the thread's own variables were dropped, which may still wake others.
-unsafe extern "C" fn end(rounds: *mut c_void) {
-    let rounds = rounds as usize;
-    if rounds > 1 {
-        // SAFETY: as above.
-        unsafe { libc::pthread_setspecific(end_key(), (rounds - 1) as *const c_void) };
-    } else {
-        // SAFETY: takes nothing.
-        threads::leave(unsafe { raw(libc::SYS_gettid, [0; 6]) } as usize);
+/// Drops the thread-local variables, as glibc's `start_thread` does when a thread returns (`nptl/pthread_create.c`).
+unsafe fn drop_thread_locals() {
+    static REAL: AtomicUsize = AtomicUsize::new(0);
+    // SAFETY: the C library's own function, which takes nothing.
+    unsafe {
+        let real: unsafe extern "C" fn() = std::mem::transmute(next(c"__call_tls_dtors", &REAL));
+        real();
     }
-}
-
-fn end_key() -> libc::pthread_key_t {
-    static KEY: AtomicU32 = AtomicU32::new(u32::MAX);
-    let known = KEY.load(Ordering::Relaxed);
-    if known != u32::MAX {
-        return known;
-    }
-    let mut key = 0;
-    // SAFETY: a place of our own.
-    unsafe { libc::pthread_key_create(&raw mut key, Some(end)) };
-    KEY.store(key, Ordering::Relaxed);
-    key
 }
 
 #[unsafe(no_mangle)]
@@ -347,16 +303,14 @@ pub unsafe extern "C" fn pthread_create(
         if !threads::is_on() {
             return real(handle, attributes, start, argument);
         }
-        end_key();
-        let number = threads::made();
-        let turn = threads::turn_of(number);
-        let begun = Box::into_raw(Box::new(Begin { start, argument, number, turn }));
-        let result = real(handle, attributes, begin, begun.cast());
+        let loan = Loan::new(threads::run_thread);
+        let result = real(handle, attributes, lend, std::ptr::from_ref(loan).cast_mut().cast());
         if result == 0 {
-            threads::is_known_as(number, *handle as usize);
-        } else {
-            drop(Box::from_raw(begun));
-            threads::unmade(number);
+            let work = move || {
+                start(argument);
+                drop_thread_locals();
+            };
+            threads::spawn(*handle as usize, loan.take(), Box::new(work));
         }
         result
     }
@@ -366,12 +320,14 @@ pub unsafe extern "C" fn pthread_create(
 pub unsafe extern "C" fn pthread_join(handle: libc::pthread_t, value: *mut *mut c_void) -> c_int {
     type Join = unsafe extern "C" fn(libc::pthread_t, *mut *mut c_void) -> c_int;
     static REAL: AtomicUsize = AtomicUsize::new(0);
+    if threads::is_on() {
+        // Rust asks for no value.
+        threads::join(handle as usize);
+        return 0;
+    }
     // SAFETY: the C library's own function, with the caller's arguments.
     unsafe {
         let real: Join = std::mem::transmute(next(c"pthread_join", &REAL));
-        if threads::is_on() {
-            threads::join(handle as usize);
-        }
         real(handle, value)
     }
 }
