@@ -41,19 +41,8 @@ def started(cluster, db):
 
 
 def run_all(client, *statements):
-    """No busy timeout covers a change of the journal mode, and the daemon may checkpoint at that moment."""
-
-    def runs(statement):
-        try:
-            client.run(statement)
-        except SqlError as error:
-            if error.busy:
-                return False
-            raise
-        return True
-
     for statement in statements:
-        wait_for(lambda statement=statement: runs(statement), what=statement)
+        client.run(statement)
 
 
 def test_many_transactions_and_checkpoints_under_one_lock(cluster, db, begin):
@@ -207,6 +196,22 @@ def test_each_node_has_its_own_journal_mode(cluster, db):
             assert node.sql(db, "PRAGMA journal_mode") == [[expected]]
     cluster.same(db)
     assert node.sql(db, "SELECT sum(x) FROM t") == [[24]]
+
+
+def test_a_change_of_the_journal_mode_is_busy_while_another_node_writes(cluster, db):
+    """The busy timeout is longer than the test's deadline, so the error shows that SQLite has not used it."""
+    started(cluster, db)
+    node, other = cluster.followers()
+    with node.client(db, timeout=3600) as client, other.client(db) as writer:
+        writer.run("BEGIN IMMEDIATE")
+        with pytest.raises(SqlError, match="locked"):
+            client.run_once("PRAGMA journal_mode = delete")
+        with ThreadPoolExecutor() as threads:
+            mode = threads.submit(client.one, "PRAGMA journal_mode = delete")
+            run_all(writer, "INSERT INTO t VALUES (2)", "COMMIT")
+            assert mode.result() == "delete"
+        assert client.one("SELECT sum(x) FROM t") == 2
+    cluster.same(db)
 
 
 def test_nodes_in_different_journal_modes_see_each_other(cluster, db):

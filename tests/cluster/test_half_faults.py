@@ -137,7 +137,7 @@ def test_a_program_leaves_wal_mode_during_a_slow_checkpoint_of_the_daemon(site):
             assert client.run("PRAGMA journal_mode = wal") == [["wal"]]
             # So many frames make the daemon start a checkpoint.
             client.run("INSERT INTO t VALUES (zeroblob(5000000))")
-            assert client.run("PRAGMA journal_mode = delete") == [["delete"]]
+            assert client.run_once("PRAGMA journal_mode = delete") == [["delete"]]
     site.same("modes.db")
 
 

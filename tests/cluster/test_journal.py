@@ -147,11 +147,11 @@ def test_from_journal_to_wal_and_back(cluster, db):
     """All nodes switch to WAL mode together, but each one leaves it separately."""
     cluster.create(db, "PRAGMA journal_mode = delete", "CREATE TABLE t(x)")
     with cluster.nodes[1].client(db) as client:
-        assert wait_for(lambda: try_mode(client, "wal") == "wal", what="mode wal")
+        assert client.one("PRAGMA journal_mode = wal") == "wal"
         client.run("INSERT INTO t VALUES (1)")
     cluster.same(db)
     with cluster.nodes[2].client(db) as client:
-        assert wait_for(lambda: try_mode(client, "delete") == "delete", what="mode delete")
+        assert client.one("PRAGMA journal_mode = delete") == "delete"
         client.run("INSERT INTO t VALUES (2)")
     assert cluster.nodes[1].sql(db, "PRAGMA journal_mode") == [["wal"]]
     cluster.same(db)
@@ -171,15 +171,6 @@ def test_a_restored_copy_has_the_journal_mode_of_a_new_database(cluster, db, tmp
         assert reader.sql(new, "SELECT count(*) FROM t") == [[60]]
     cluster.nodes[2].sql(new, "INSERT INTO t VALUES (1)")
     cluster.same(new)
-
-
-def try_mode(client, mode):
-    """The change needs exclusive access, and others may hold the database for a moment."""
-    try:
-        return client.one(f"PRAGMA journal_mode = {mode}")
-    except SqlError as error:
-        assert error.busy
-        return None
 
 
 def test_two_databases_in_one_transaction_are_refused(cluster, db):
@@ -246,8 +237,8 @@ def test_the_page_size_changes_with_open_connections(cluster, db, way, tmp_path)
         for size in (8192, 512, 65536):
             node.barrier()
             assert reader.one("SELECT count(*) FROM t") == rows
+            assert node.sql(db, "PRAGMA journal_mode = delete") == [["delete"]]
             with closing(sqlite3.connect(node.db(db), busy, isolation_level=None)) as client:
-                assert client.execute("PRAGMA journal_mode = delete").fetchone() == ("delete",)
                 if way == "VACUUM":
                     client.execute(f"PRAGMA page_size = {size}")
                     client.execute("VACUUM")

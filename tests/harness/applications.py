@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import select
 import subprocess
 import sys
@@ -37,6 +38,7 @@ LOG_SCHEMA = (
 )
 # The default statement of a Writer. It inserts a row that nobody else writes.
 INSERT = "INSERT INTO log(who, k) VALUES (:who, :k)"
+MODE_CHANGE = re.compile(r"PRAGMA journal_mode *=")
 
 
 class SqlError(Exception):
@@ -93,9 +95,21 @@ class Client:
             raise SqlError(answer)
         return answer["rows"]
 
-    def run(self, sql, *args, deadline=LONG):
+    def run_once(self, sql, *args, deadline=LONG):
         self.start(sql=sql, args=args)
         return self.finish(deadline)
+
+    def run(self, sql, *args, deadline=LONG):
+        """Repeats a change of the journal mode that is busy, as the manual asks. SQLite takes the write lock for it
+        during a read transaction, so no busy timeout applies (`sqlite3BtreeSetVersion`, btree.c)."""
+        end = time.monotonic() + BUSY_DEADLINE
+        while True:
+            try:
+                return self.run_once(sql, *args, deadline=deadline)
+            except SqlError as error:
+                if not (error.busy and MODE_CHANGE.match(sql) and time.monotonic() < end):
+                    raise
+            time.sleep(0.01)
 
     def one(self, sql, *args, deadline=LONG):
         """The first column of the first row."""
