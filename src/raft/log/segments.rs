@@ -1,5 +1,6 @@
 //! The files of the log: their names, spare files prepared in advance, and the removal of old ones.
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -63,6 +64,9 @@ pub struct Janitor {
     spares: Mutex<Vec<Spare>>,
     /// The number of the last spare.
     last_spare: Mutex<u64>,
+    /// The segments to remove, the oldest first. After an error they wait here, because removing a later one would leave
+    /// a gap.
+    retired: Mutex<VecDeque<Retired>>,
 }
 
 /// Gives the janitor its jobs.
@@ -84,8 +88,8 @@ impl JanitorJobs {
         spares.retain(|spare| spare.len == segment_bytes);
         let numbers = spares.iter().filter_map(|s| s.name.strip_prefix("spare-")?.parse().ok());
         let last_spare = Mutex::new(numbers.max().unwrap_or(0));
-        let janitor =
-            Arc::new(Janitor { disk, segment_bytes, spares: Mutex::new(spares), last_spare });
+        let (spares, retired) = (Mutex::new(spares), Mutex::default());
+        let janitor = Arc::new(Janitor { disk, segment_bytes, spares, last_spare, retired });
         let jobs = if background {
             let (sender, receiver) = channel();
             let worker = Arc::clone(&janitor);
@@ -147,7 +151,7 @@ impl Janitor {
                 Job::MakeSpare => Ok(()),
                 Job::Retire(retired) => self.retire(retired),
             };
-            // No acknowledged entry depends on this, and the writer will run into the same error.
+            // No acknowledged entry depends on this, and the next job tries again.
             if let Err(error) = done {
                 tracing::warn!(%error, "could not prepare or remove files of the Raft log");
             }
@@ -169,23 +173,28 @@ impl Janitor {
     }
 
     fn retire(&self, retired: Vec<Retired>) -> io::Result<()> {
-        for Retired { number, segment } in retired {
-            let name = file_name(number);
+        let mut queue = self.retired.lock();
+        queue.extend(retired);
+        while let Some(Retired { number, segment }) = queue.front() {
+            let name = file_name(*number);
             let len = segment.len;
             // A reader may still hold the file, and must not see it overwritten.
             let unused = Arc::strong_count(&segment.file) == 1;
             let few = self.spares.lock().len() < SPARES_MAX;
             let reuse = unused && few && len == self.segment_bytes;
             let spare = Spare { name: self.spare_name(), len };
-            if reuse {
-                self.disk.rename(&name, &spare.name)?;
-            } else {
-                self.disk.remove(&name)?;
-            }
+            let removed =
+                if reuse { self.disk.rename(&name, &spare.name) } else { self.disk.remove(&name) };
+            let is_spare = match removed {
+                // An earlier attempt has removed it, and its sync has failed.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => false,
+                removed => removed.map(|()| reuse)?,
+            };
             // After each file, because a gap between segments counts as damage; and before the file
             // is reused, because its new header must not appear under the old name.
             self.disk.sync_folder()?;
-            if reuse {
+            queue.pop_front();
+            if is_spare {
                 self.spares.lock().push(spare);
             }
         }

@@ -11,7 +11,7 @@ use rand::{Rng, SeedableRng};
 use super::disk::{Disk as _, Folder};
 use super::memory::Found;
 use super::recover::{Recovered, recover};
-use super::segments::parse_name;
+use super::segments::{JanitorJobs, Retired, Segment, file_name, parse_name};
 use super::sim::{SimDisk, Tear};
 use super::staged::{NoStagedFiles, StagedFolder, stage};
 use super::*;
@@ -485,5 +485,29 @@ fn reads_are_bounded_and_reach_the_disk() {
         assert!((2..6).contains(&some.len()), "{}", some.len());
         assert_eq!(log.read(7..9, 1).unwrap().len(), 1, "one at least");
         assert!(log.read(2_000..2_001, u64::MAX).unwrap().is_empty());
+    }
+}
+
+/// A gap between segments would keep the node from starting.
+#[test]
+fn a_failed_removal_of_a_segment_leaves_no_gap() {
+    for failing in 0..4 {
+        let disk = SimDisk::new();
+        let mut retired: Vec<Retired> = (1..=3)
+            .map(|number| {
+                disk.create(&file_name(number), 64).unwrap();
+                let file = disk.open(&file_name(number)).unwrap();
+                Retired { number, segment: Segment { file, last_index: None, len: 64 } }
+            })
+            .collect();
+        let janitor = JanitorJobs::start(Arc::new(disk.clone()), 64, Vec::new(), false).unwrap();
+        let later = retired.split_off(2);
+        disk.crash_at(disk.operations() + failing);
+        assert!(janitor.retire(retired).is_err());
+        disk.crash_at(u64::MAX);
+        janitor.retire(later).unwrap();
+        let files = disk.list().unwrap();
+        let left: Vec<u64> = files.iter().filter_map(|(name, _)| parse_name(name)).collect();
+        assert_eq!(left, [0; 0], "operation {failing} failed");
     }
 }
