@@ -20,6 +20,7 @@
 //! | [`lease`] | decides which node is primary |
 //! | [`consul`] | answers LiteFS's requests for the lease |
 //! | [`attachment`] | compares databases before LiteFS attaches to a new primary |
+//! | [`wal_indexes`] | keeps the wal-indexes of a replica in place |
 //! | [`switchover`], [`import`], [`copies`] | the operations that users request |
 //! | [`messages`], [`answers`] | requests between the nodes |
 //! | [`data`] | LiteFS's data directory |
@@ -61,6 +62,7 @@ mod settings;
 mod switchover;
 mod timing;
 mod tunnel;
+mod wal_indexes;
 mod yml;
 
 pub use data::{LitefsDatabase, LitefsShape, litefs_shape, make_for_litefs};

@@ -20,6 +20,7 @@ use super::sessions::confirmation::Confirmation;
 use super::sessions::renewals::Renewals;
 use super::settings::Settings;
 use super::tunnel::Tunnels;
+use super::wal_indexes::WalIndexes;
 use litefs_py_base::NodeId;
 use litefs_py_logic::cluster::Lease;
 use litefs_py_mesh::Mesh;
@@ -60,6 +61,7 @@ pub struct Litefs {
     pub(super) process: ProcessState,
     pub(super) lease: LeaseState,
     pub(super) attachment: AttachmentState,
+    pub(super) wal_indexes: Arc<tokio::sync::Mutex<WalIndexes>>,
     /// Held during a switchover.
     pub(super) switchover: tokio::sync::Mutex<()>,
 
@@ -144,6 +146,7 @@ impl Litefs {
             process,
             lease: LeaseState::default(),
             attachment: AttachmentState::default(),
+            wal_indexes: Arc::default(),
             switchover: tokio::sync::Mutex::default(),
             tasks: Tasks::default(),
         })

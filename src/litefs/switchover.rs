@@ -76,6 +76,7 @@ impl Litefs {
         // From now on only the target can acquire the lease, once it is handed over.
         let choose = LeaseChange::Choose { node: target, asked: asked.clone() };
         self.propose(choose, REQUEST_TIMEOUT).await??;
+        self.update_wal_indexes().await;
         let lock = i64::from(rand::random::<u32>());
         let mut halted = Vec::new();
         let within = within.min(WRITES_BLOCKED_MAX);
@@ -98,7 +99,7 @@ impl Litefs {
         handed.map(|()| target)
     }
 
-    fn holds_lease(&self) -> bool {
+    pub(super) fn holds_lease(&self) -> bool {
         let state = self.raft.state();
         state.lease().holder().is_some_and(|holder| holder.node == self.me)
     }

@@ -157,6 +157,7 @@ impl Litefs {
             let positions = std::mem::take(&mut status.positions);
             *status = LitefsStatus { positions, ..LitefsStatus::default() };
         }
+        self.update_wal_indexes().await;
         // The outputs are closed only when both the guard and LiteFS are gone.
         let code = match (status, outputs_closed) {
             (Ok(Ok(status)), Ok(_)) => code_of(status),
@@ -311,9 +312,13 @@ impl Litefs {
         mount_point: PreparedMountPoint,
     ) -> End {
         let mut beat = interval(BEAT);
-        let stopping = &self.tasks.stopping;
         let health = watch_health(Arc::clone(self), mount_point);
         tokio::pin!(health);
+        let may_stop = async {
+            self.tasks.stopping.cancelled().await;
+            self.update_wal_indexes().await;
+        };
+        tokio::pin!(may_stop);
         let mut stop_sent: Option<Instant> = None;
         loop {
             tokio::select! {
@@ -328,7 +333,7 @@ impl Litefs {
                         return End::Died;
                     }
                 }
-                () = stopping.cancelled(), if stop_sent.is_none() => {
+                () = &mut may_stop, if stop_sent.is_none() => {
                     stop_sent = Some(Instant::now());
                     drop(guarded.orders.write_all(&[TERMINATE]).await);
                 }
@@ -369,6 +374,7 @@ async fn watch_health(litefs: Arc<Litefs>, mount_point: PreparedMountPoint) -> S
                 if !mounted && first_answer.elapsed() > MOUNT_TIMEOUT {
                     return "something has removed its mount".to_owned();
                 }
+                litefs.update_wal_indexes().await;
                 if lag_read.is_none_or(|at| at.elapsed() > STATUS_TIMEOUT) {
                     lag_read = Some(Instant::now());
                     if let Ok(lag) = litefs.client.lag(STATUS_TIMEOUT).await {

@@ -151,7 +151,7 @@ impl Janitor {
                 Job::MakeSpare => Ok(()),
                 Job::Retire(retired) => self.retire(retired),
             };
-            // No acknowledged entry depends on this, and the next job tries again.
+            // No acknowledged entry depends on this, and the next job of this kind tries again.
             if let Err(error) = done {
                 tracing::warn!(%error, "could not prepare or remove files of the Raft log");
             }
