@@ -60,11 +60,11 @@ lint: ## formatting, clippy, dependencies, Python, shell and Nix; changes nothin
 	@tests/scripts/setup.sh system rust lints packages
 	@python3 tests/scripts/steps.py lint $(STEPS)
 
-test: ## the tests that need only Rust, a C compiler and Python; about 8 minutes
+test: ## the tests that need only Rust, a C compiler and Python; 6 to 14 minutes
 	@tests/scripts/setup.sh test
 	@python3 tests/scripts/steps.py test $(STEPS)
 
-verify: ## the other tests and lints that CI runs; needs root, /dev/fuse and apt; about 45 minutes
+verify: ## the other tests and lints that CI runs; needs root, /dev/fuse and apt; 40 to 70 minutes
 	@tests/scripts/setup.sh verify system rust lints web go litefs s3 packages
 	@python3 tests/scripts/steps.py verify $(STEPS)
 

@@ -62,7 +62,8 @@ FILL = (
 @pytest.fixture(scope="module")
 def unread(make_cluster):
     """The settings disable the scrub, and allow any journal mode."""
-    return make_cluster(settings={"journal: wal": "journal: any"})
+    changes = {"scrub_interval: 24h": "scrub_interval: 0s", "journal: wal": "journal: any"}
+    return make_cluster(settings=changes)
 
 
 @pytest.mark.parametrize("journal", ["wal", "delete"])

@@ -20,7 +20,7 @@ const KEPT: [u64; 15] =
 /// The real time that one seed may take. In `make verify` it gets only the processor time that other tests leave.
 const LONGEST: Duration = Duration::from_mins(15);
 
-/// One thread runs at a time, so one arena is enough. It never returns memory, because page faults would take a third of
+/// One thread runs at a time, so one arena is enough. It never returns memory, because page faults would take much of
 /// a seed's time (the glibc manual, "Memory Allocation Tunables").
 const MALLOC_TUNABLES: &str = "glibc.malloc.arena_max=1:glibc.malloc.mmap_threshold=0x2000000:\
     glibc.malloc.trim_threshold=0x40000000:glibc.malloc.top_pad=0x1000000:glibc.malloc.hugetlb=1:\

@@ -1,6 +1,6 @@
 //! Switches between the simulated threads without the kernel.
 //!
-//! A seed has tens of thousands of switches, and a pair of futex calls for each would take a third of its time. So one
+//! A seed has tens of thousands of switches, and a pair of futex calls for each would take much of its time. So one
 //! kernel thread runs them all. Each simulated thread borrows the stack and the thread-local storage of a real thread,
 //! which sleeps for ever.
 #![allow(unsafe_code)]
