@@ -46,9 +46,10 @@ const UNSEEN: u32 = 0;
 
 static RUNNING: [AtomicBool; NODES] = [const { AtomicBool::new(false) }; NODES];
 
-/// The last number that was acknowledged for each node's slot, and the last value of the counter.
+/// The last number that was acknowledged for each node's slot, and the highest value of the counter.
 static SLOTS: [AtomicU64; NODES] = [const { AtomicU64::new(0) }; NODES];
 static COUNTED: AtomicU64 = AtomicU64::new(0);
+static COUNTED_VALUES: Mutex<BTreeSet<u64>> = Mutex::new(BTreeSet::new());
 static ROUNDS: AtomicUsize = AtomicUsize::new(0);
 
 /// The names that some node was told it has created.
@@ -199,16 +200,18 @@ fn count(files: &Files, sim: &Sim) -> Result<()> {
         block_on(files.refresh(instance))?;
         let value = number_in(&block_on(files.read(instance, 0, 8))?, 0) + 1;
         threads::sleep(app::chance().below(SECOND / 2));
+        // Compare with the time before the write. A node that is paused after its commit answers after later holders.
+        let highest = COUNTED.load(Ordering::Relaxed);
         put(files, instance, 0, value)?;
         block_on(files.sync(instance, UNSEEN))?;
-        Ok(value)
+        if value <= highest || !COUNTED_VALUES.lock().unwrap().insert(value) {
+            let why = format!("lock-protects: the counter gave {value} again");
+            sim.ledger.lock().unwrap().wrong(&why);
+        }
+        COUNTED.fetch_max(value, Ordering::Relaxed);
+        Ok(())
     });
-    if let Ok(value) = counted
-        && COUNTED.swap(value, Ordering::Relaxed) >= value
-    {
-        sim.ledger.lock().unwrap().wrong(&format!("lock-protects: the counter gave {value} again"));
-    }
-    block_on(files.unlock(|other, _| *other == locker, UNSEEN)).and(counted.map(drop))
+    block_on(files.unlock(|other, _| *other == locker, UNSEEN)).and(counted)
 }
 
 /// Creates the file, or finds it if it exists.
