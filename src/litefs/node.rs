@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::client::Client;
-use super::data::litefs_positions;
+use super::data::{litefs_cluster_id, litefs_positions};
 use super::positions::LitefsStatus;
 use super::sessions::confirmation::Confirmation;
 use super::sessions::renewals::Renewals;
@@ -191,8 +191,7 @@ impl Litefs {
         let folder = self.settings.folder.clone();
         let read = tokio::task::spawn_blocking(move || {
             let positions = litefs_positions(&folder).unwrap_or_default();
-            let cluster_id = std::fs::read_to_string(folder.join("clusterid")).unwrap_or_default();
-            LitefsStatus { positions, cluster_id: cluster_id.trim().to_owned(), ..known }
+            LitefsStatus { positions, cluster_id: litefs_cluster_id(&folder), ..known }
         });
         read.await.unwrap_or_default()
     }

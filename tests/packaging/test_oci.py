@@ -126,6 +126,9 @@ class Ran:
         return self.process.wait(60)
 
     def clear(self):
+        if self.process is not None:
+            # pytest shows this if the test has failed.
+            print(self.log())
         if self.process is not None and self.process.poll() is None:
             if pid := self.first():
                 os.kill(pid, signal.SIGKILL)

@@ -10,6 +10,7 @@
 //!
 //! Everything here blocks while it reads or writes files.
 
+mod cluster_id;
 mod database;
 mod inspect;
 mod ltx_files;
@@ -17,6 +18,7 @@ mod set_aside;
 mod unfinished_commits;
 mod writer;
 
+pub use cluster_id::{litefs_cluster_id, write_litefs_cluster_id};
 pub use database::LitefsDatabase;
 pub use inspect::{LitefsShape, litefs_checksum_at, litefs_positions, litefs_shape};
 pub use set_aside::set_litefs_aside;

@@ -4,6 +4,7 @@
 //! and chooses the next primary ([`leader`], [`election`]).
 
 mod changes;
+mod cluster_id;
 pub mod election;
 pub mod holding;
 pub mod leader;

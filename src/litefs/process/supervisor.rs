@@ -374,6 +374,13 @@ async fn watch_health(litefs: Arc<Litefs>, mount_point: PreparedMountPoint) -> S
                 if !mounted && first_answer.elapsed() > MOUNT_TIMEOUT {
                     return "something has removed its mount".to_owned();
                 }
+                match litefs.restore_cluster_id().await {
+                    Ok(false) => {}
+                    Ok(true) => {
+                        return "no node had the cluster id, so it starts again with it".to_owned();
+                    }
+                    Err(error) => return format!("cannot store the cluster id for it: {error}"),
+                }
                 litefs.update_wal_indexes().await;
                 if lag_read.is_none_or(|at| at.elapsed() > STATUS_TIMEOUT) {
                     lag_read = Some(Instant::now());
