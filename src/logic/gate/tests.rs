@@ -186,6 +186,24 @@ fn a_request_is_answered_when_its_time_is_up() {
     assert_eq!(answers(&gate.step(&late, Event::TimeIsUp { id: ID })), [Answer::NotInTime]);
 }
 
+/// bounded-answer: a program retries while another node has the lock. The lock arrives between two of its requests.
+#[test]
+fn a_program_that_waits_for_another_node_keeps_its_turn() {
+    let mut gate = Gate::new(Some(LIFE), 1);
+    gate.serve(Mode::Wal);
+    let at_ms = |ms| Conditions { now: Duration::from_millis(ms), ..at(Mode::Wal) };
+    let lock =
+        |owner| Event::Lock { id: ID, request: write_lock(owner, Mode::Wal, LockKind::Exclusive) };
+    for ms in (0..=600).step_by(100) {
+        gate.step(&at_ms(ms), lock(1));
+        let refused = gate.step(&at_ms(ms + 50), Event::TimeIsUp { id: ID });
+        assert_eq!(answers(&refused), [Answer::NotInTime]);
+    }
+    gate.step(&at_ms(660), Event::Granted { ticket: TICKET, term: 1, index: 1 });
+    assert_eq!(answers(&gate.step(&at_ms(670), lock(2))), [Answer::Taken]);
+    assert_eq!(gate.step(&at_ms(700), lock(1)), [Effect::BeginWrite { id: ID }]);
+}
+
 #[test]
 fn a_deleted_database_refuses_writers() {
     let mut gate = written(Mode::Wal);
