@@ -1,6 +1,6 @@
 //! One seed: a cluster, its applications, its faults, and the end.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -112,6 +112,8 @@ struct World {
     given_up: BTreeMap<(usize, usize), bool>,
     /// The one node of the run whose disk may lie.
     liar: Option<usize>,
+    /// The nodes that may not vote yet. No disk lies until they may, because the loss of its node would leave no quorum.
+    joining: BTreeSet<usize>,
     /// Whether a node's disk had a fault since its start, so that its daemon may exit by itself.
     excused: Vec<bool>,
     ended: u64,
@@ -166,6 +168,7 @@ pub fn run(seed: u64, base: &Path, verbose: bool) -> ! {
         out_of_reach: BTreeMap::new(),
         given_up: BTreeMap::new(),
         liar: chance.one_in(3).then(|| 1 + chance.below(nodes as u64) as usize),
+        joining: (1..=nodes).collect(),
         excused: vec![false; nodes + 1],
         ended: 0,
         verbose,
@@ -393,6 +396,9 @@ impl World {
                 }
             }
             if let Some(up) = self.up(a) {
+                if up.raft.may_vote() {
+                    self.joining.remove(&a);
+                }
                 let (sim, databases) = (Arc::clone(&self.sim), Arc::clone(&up.databases));
                 up.runtime.spawn(async move {
                     for database in databases.all() {
@@ -474,7 +480,7 @@ impl World {
                 self.after(chance.between(200, 2_000) * MILLI, Do::DiskWell(one));
             }
             Fault::Lies => {
-                if let Some(liar) = self.liar {
+                if let Some(liar) = self.liar.filter(|_| self.joining.is_empty()) {
                     let health = &mut machine().disk.health[liar];
                     health.lies = !health.lies;
                     self.after(chance.between(100, 3_000) * MILLI, Do::Tell(liar));
