@@ -101,7 +101,11 @@ def test_a_read_snapshot_survives_commits_and_checkpoints(cluster, node, db, rea
 
 def test_cached_locks_match_the_daemon_after_a_local_checkpoint(cluster, node, db, reader):
     """Rule 39."""
-    with cluster.leader().client(db) as writer:
+    reader("import time; second = lambda: int(time.monotonic())")
+
+    def reads_twice_in_one_second():
+        """In a new second, the library would ask the daemon in any case (Rule 41)."""
+        began = reader("db.commit(); second()")
         # Both times it reads under the first mark.
         for code in (
             "count(3); _ = db.execute('PRAGMA wal_checkpoint(TRUNCATE)').fetchall()",
@@ -110,6 +114,10 @@ def test_cached_locks_match_the_daemon_after_a_local_checkpoint(cluster, node, d
             writer.run(INSERT)
             node.barrier()
             reader(code)
+        return reader("second()") == began
+
+    with cluster.leader().client(db) as writer:
+        wait_for(reads_twice_in_one_second, 30)
     assert is_read(node, db)
 
 
