@@ -129,10 +129,10 @@ class Ran:
         if self.process is not None:
             # pytest shows this if the test has failed.
             print(self.log())
-        if self.process is not None and self.process.poll() is None:
-            if pid := self.first():
-                os.kill(pid, signal.SIGKILL)
-            self.process.wait(30)
+            if self.process.poll() is None:
+                if pid := self.first():
+                    os.kill(pid, signal.SIGKILL)
+                self.process.wait(30)
         for point in (self.shared, self.root):
             run("umount", "--recursive", "--lazy", point, check=False)
         run("chattr", "-i", self.mount, check=False)
