@@ -47,7 +47,8 @@ COMPLETIONS = {
     "zsh": "usr/share/zsh/vendor-completions/_litefs-py",
     "fish": "usr/share/fish/vendor_completions.d/litefs-py.fish",
 }
-# The administrator may edit these files, and an upgrade keeps the edits.
+# The administrator may edit these files, and an upgrade keeps the edits. Never change them, not even a comment: dpkg
+# would stop the upgrade to ask whose version to keep.
 CONFFILES = {"etc/default/litefs-py": HERE / "deb" / "default"}
 # The lowest level is for tests, and gzip is several times as fast as xz there.
 COMPRESSION = ["-Zxz" if LEVEL > 1 else "-Zgzip", f"-z{LEVEL}"]

@@ -1,6 +1,7 @@
 """The Debian package has the right content, and is reproducible. vm-tests/debian/package_life.py tests it on a
 machine."""
 
+import hashlib
 import os
 import subprocess
 import sys
@@ -11,6 +12,7 @@ from conftest import ROOT, need
 from harness import run
 
 MAKE = [sys.executable, ROOT / "images" / "packaging" / "deb.py"]
+CONFFILE_MD5_OF_0_2_0 = "2ccb098d20c817c908819c2f30d2bfed"
 # All installed files, except the man pages and the documentation.
 FILES = {
     "/etc/default/litefs-py": "-rw-r--r--",
@@ -87,6 +89,13 @@ def test_the_package_has_the_expected_control_fields(package):
     assert "fuse3" in run("dpkg-deb", "--field", package, "Recommends").stdout
     told = run("dpkg-deb", "--info", package, "conffiles")
     assert told.stdout == "/etc/default/litefs-py\n"
+
+
+def test_the_conffile_is_that_of_the_last_release(package, tmp_path):
+    """If both the package and the administrator have changed it, dpkg asks, and an unattended upgrade fails."""
+    run("dpkg-deb", "--extract", package, tmp_path)
+    content = (tmp_path / "etc/default/litefs-py").read_bytes()
+    assert hashlib.md5(content).hexdigest() == CONFFILE_MD5_OF_0_2_0
 
 
 def test_the_package_has_the_units_from_the_repository(package, tmp_path):

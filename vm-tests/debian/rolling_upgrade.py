@@ -8,11 +8,17 @@ def version_of(package):
     return n1.succeed(f"dpkg-deb --field {package} Version").strip()
 
 
+def ends_the_mount(package):
+    """The first build of 0.1.0 cannot take a mount over, so its unit keeps none."""
+    unit = f"dpkg-deb --fsys-tarfile {package} | tar -xO --wildcards '*/litefs-py.service'"
+    return "FileDescriptorStoreMax" not in n1.succeed(unit)
+
+
 def install(node, package):
-    """As docs/install.md has it: apt, which asks for no mirror here; downgrades are said so."""
+    """Installs the package with the options that docs/install.md gives for a script."""
     node.succeed(
         "DEBIAN_FRONTEND=noninteractive apt-get install --yes --quiet --allow-downgrades "
-        f"-o Dpkg::Use-Pty=0 {package} >&2",
+        f"-o Dpkg::Options::=--force-confold -o Dpkg::Use-Pty=0 {package} >&2",
         timeout=90,
     )
     installed = node.succeed("dpkg-query --show --showformat '${Version}' litefs-py")
@@ -30,7 +36,12 @@ before = n1.succeed("cat /etc/litefs-py/config.yml")
 acked = {}
 for to in ("newer", "earlier"):
     with subtest(f"to the {to} version, one after the other"):
-        one_after_the_other(lambda node: install(node, PACKAGES[to]), acked, n1, n2, n3)
+        one_after_the_other(
+            lambda node: install(node, PACKAGES[to]),
+            acked,
+            *machines,
+            ends_the_mount=ends_the_mount(PACKAGES[to]),
+        )
 
 with subtest("what the administrator wrote stays"):
     n1.succeed("grep -q '#mine' /etc/default/litefs-py")
