@@ -70,6 +70,17 @@ def test_many_transactions_and_checkpoints_under_one_lock(cluster, db, begin):
     assert node.sql(db, "SELECT count(*), sum(x) FROM t") == [[32, 496]]
 
 
+def test_a_checkpoint_of_the_daemon_does_not_fail_that_of_the_program(cluster, db, begin):
+    """Each commit has enough frames to start a checkpoint of the daemon."""
+    cluster.create(db, "PRAGMA page_size = 512", "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
+    with cluster.leader().client(db) as client:
+        run_all(client, *begin, "PRAGMA wal_autocheckpoint = 0")
+        for _ in range(5):
+            client.run("REPLACE INTO t(rowid, x) VALUES (1, randomblob(600000))")
+            client.run("PRAGMA wal_checkpoint")
+    cluster.same(db)
+
+
 def test_the_daemon_reads_while_a_program_holds_the_lock(cluster, db, begin, tmp_path):
     """The daemon has to read for an export or a joining node, and a program may hold its lock for months."""
     started(cluster, db)

@@ -11,7 +11,7 @@ use super::cluster_lock::{ClusterLock, Held};
 use super::event::{Answer, Conditions, Effect, Mode};
 use super::file_locks::FileLocks;
 use super::hold::Hold;
-use super::request::LockOwner;
+use super::request::{CHECKPOINTER, LockOwner};
 use super::state::{Applying, Gate, Life, Queued, SnapshotLock};
 use super::step::Step;
 use crate::locks::Lock;
@@ -249,7 +249,9 @@ impl Gate {
         kind: LockKind,
     ) -> bool {
         let lock = Lock { owner: LockOwner::Daemon(slot), pid: 0, range, kind };
-        if self.hold.is_some() && self.locks.exclusive_user().is_some() {
+        let is_used_alone = self.hold.is_some() && self.locks.exclusive_user().is_some();
+        // A checkpoint could copy nothing, and its first read would make the application's own checkpoint fail.
+        if is_used_alone && lock.owner != CHECKPOINTER {
             self.locks.lock_beside(file, lock)
         } else {
             self.locks.try_lock_for_daemon(file, lock)

@@ -326,6 +326,17 @@ fn written_alone() -> Gate {
     gate
 }
 
+/// SQLite runs a checkpoint under that lock to leave WAL mode. It gets an I/O error while the daemon reads.
+#[test]
+fn a_checkpoint_of_the_daemon_does_not_read_beside_exclusive_use() {
+    let mut gate = written_alone();
+    let LockRequest { file, range, .. } = whole(1, LockKind::Shared);
+    assert!(!gate.lock_for_daemon(CHECKPOINT_SLOT, file, range, LockKind::Shared));
+    assert!(!gate.locks().is_read_beside());
+    assert!(gate.lock_for_daemon(9, file, range, LockKind::Shared), "an export does");
+    assert!(gate.locks().is_read_beside());
+}
+
 /// Rule 20: the holder empties or ends its WAL meanwhile.
 #[test]
 fn no_transaction_follows_one_whose_outcome_is_open() {
