@@ -13,7 +13,7 @@ use super::block::{Block, Content};
 use super::error::BlockError;
 use super::shared::Blocks;
 use super::wire::{Answer, Request};
-use litefs_py_base::NodeId;
+use litefs_py_base::{NodeId, QuorumSet};
 
 /// The time between two attempts to send a node a block, and between two checks whether to give up.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -23,15 +23,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub struct Quorums {
     /// All members but this node.
     pub others: Vec<NodeId>,
-    /// The sets of voters. There are two while the voters are being changed.
-    pub voters: Vec<BTreeSet<NodeId>>,
-}
-
-impl Quorums {
-    /// Whether the nodes that count are a majority of every set of voters.
-    pub fn is_met(&self, counts: impl Fn(&NodeId) -> bool) -> bool {
-        self.voters.iter().all(|set| set.iter().filter(|node| counts(node)).count() * 2 > set.len())
-    }
+    pub voters: QuorumSet,
 }
 
 /// A block on its way to all nodes.
@@ -64,7 +56,7 @@ impl Blocks {
             }
             drop(tell);
             let (mut stored, mut full) = (BTreeSet::new(), BTreeSet::new());
-            while !quorums.is_met(|node| stored.contains(node)) {
+            while !quorums.voters.is_met(|node| stored.contains(&node)) {
                 match timeout(RETRY_DELAY, answers.recv()).await {
                     Ok(Some((node, true))) => stored.insert(node),
                     Ok(Some((node, false))) => full.insert(node),
@@ -72,7 +64,7 @@ impl Blocks {
                     Ok(None) if !full.is_empty() => return Err(BlockError::NoRoomOnQuorum),
                     Ok(None) | Err(_) => return Err(BlockError::NoQuorum),
                 };
-                if !quorums.is_met(|node| !full.contains(node)) {
+                if !quorums.voters.is_met(|node| !full.contains(&node)) {
                     return Err(BlockError::NoRoomOnQuorum);
                 }
             }
@@ -193,7 +185,9 @@ impl Blocks {
         match self.on_disk(from_backup).await? {
             Some(content) => Ok(content),
             // A quorum had the block when it was published, and any two quorums have a node in common.
-            None if quorums.is_met(|node| lacking.contains(node)) => Err(BlockError::Lost(block)),
+            None if quorums.voters.is_met(|node| lacking.contains(&node)) => {
+                Err(BlockError::Lost(block))
+            }
             None => Err(BlockError::Unreachable(block)),
         }
     }

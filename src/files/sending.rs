@@ -65,7 +65,9 @@ impl Files {
         };
         let ((block, is_new), next) = self.queue.submit(Kind::Content(0), register).await?;
         let (mut quorums, databases) = (self.quorums(), Arc::clone(&self.tree.databases));
-        quorums.voters.extend(Some(next.nodes).filter(|nodes| !nodes.is_empty()));
+        if !next.nodes.is_empty() {
+            quorums.voters.join(next.nodes);
+        }
         let retry_time = databases.shared().settings.now().commit_timeout;
         let is_hopeless = move || !databases.hears_majority();
         self.tree

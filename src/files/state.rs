@@ -258,7 +258,7 @@ impl Files {
 
     pub fn quorums(&self) -> Quorums {
         let group = &self.tree.databases.shared().group;
-        Quorums { others: group.others(), voters: vec![group.voters()] }
+        Quorums { others: group.others(), voters: group.quorum_set() }
     }
 
     pub(super) fn shared(&self) -> Result<Arc<Self>> {

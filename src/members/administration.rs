@@ -12,7 +12,6 @@ use super::address;
 use super::endpoints::AdministerCall;
 use super::membership::{Membership, unavailable};
 use super::roster::Known;
-use super::steps;
 use litefs_py_base::NodeId;
 use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::members::{MemberRefusal, MemberRequest, TokenStatus, TokenUse, Told};
@@ -248,7 +247,7 @@ impl Membership {
     ) -> Result<(), MemberRefusal> {
         let mut voters = known.voters.clone();
         voters.insert(id);
-        if steps::has_quorum(&voters, |node| self.mesh.is_up(node)) {
+        if self.mesh.reaches_majority(&voters) {
             return Ok(());
         }
         Err(MemberRefusal::Refused(format!(
@@ -270,7 +269,7 @@ impl Membership {
                 "{name} is the last voter: without it there is no cluster"
             )));
         }
-        if !steps::has_quorum(&rest, |node| self.mesh.is_up(node)) {
+        if !self.mesh.reaches_majority(&rest) {
             return Err(MemberRefusal::Refused(format!(
                 "without {name}, only a minority of the {} voters left would answer now: the cluster \
                  would lose its quorum",

@@ -7,9 +7,9 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::membership::{Membership, unavailable};
-use super::steps::{Voters, has_quorum};
+use super::steps::Voters;
 use litefs_py_base::members::{MemberRefusal, Told};
-use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_base::{DatabaseName, NodeId, QuorumSet};
 use litefs_py_files::FileError;
 
 /// A change of the voters waits this long for nodes that lack only the last few blocks. Later it is tried each second.
@@ -64,7 +64,7 @@ impl Membership {
             let is_ready = |voters: &Voters| {
                 // A version without blocks never answers, and must not begin to vote.
                 voters.difference(&present).all(|id| lacking.get(id) != Some(&None))
-                    && has_quorum(voters, |id| !lacking.contains_key(&id))
+                    && QuorumSet::of(voters.iter().copied()).is_met(|id| !lacking.contains_key(&id))
             };
             if let Some(index) = choices.iter().position(is_ready) {
                 return Ok(index);

@@ -15,9 +15,9 @@ use super::endpoints::{HereCall, LeaveCall, RenewCall};
 use super::founding;
 use super::membership::{Membership, unavailable};
 use super::rotation::RotationDelay;
-use litefs_py_base::NodeId;
 use litefs_py_base::durable;
 use litefs_py_base::members::{MemberRefusal, MemberRequest};
+use litefs_py_base::{NodeId, QuorumSet};
 use litefs_py_commit::Arbiter;
 use litefs_py_logic::cluster::Part;
 use litefs_py_mesh::{Identity, LogMembers, Rejection, request_certificate};
@@ -180,7 +180,7 @@ fn notice_removal(membership: &Membership, since: &mut Option<Instant>) {
     }
     // A new node, which has applied nothing yet, is not known everywhere either.
     let is_old = membership.raft.applied().borrow().is_some();
-    if !is_old || refusing == 0 || refusing * 2 <= all {
+    if !is_old || refusing < QuorumSet::size(all) {
         *since = None;
         return;
     }

@@ -1,7 +1,7 @@
 //! Implements the write path's [`Group`] with `raft` and `mesh`. It tracks who leads, whether a quorum is reachable,
 //! and how far this node lags behind its leader.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use super::commit_pause::CommitPause;
 use super::raft_port::{RaftPort, leadership_of};
 use super::roster::Roster;
 use super::tasks::Tasks;
-use litefs_py_base::{DatabaseName, Incarnation, NodeId};
+use litefs_py_base::{DatabaseName, Incarnation, NodeId, QuorumSet};
 use litefs_py_commit::WriteCall;
 use litefs_py_commit::peers::{Group, GroupError, Leadership};
 use litefs_py_logic::cluster::Command;
@@ -211,8 +211,8 @@ impl Group for NodeGroup {
         self.roster.others(self.me)
     }
 
-    fn voters(&self) -> BTreeSet<NodeId> {
-        self.roster.now().voters.clone()
+    fn quorum_set(&self) -> QuorumSet {
+        self.roster.now().quorum_set()
     }
 
     fn reaches(&self, node: NodeId) -> bool {

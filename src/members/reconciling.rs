@@ -130,7 +130,7 @@ impl Membership {
         }
         changing.retain(|id| !reasons.contains_key(id));
         let mut choices = steps::choices(&present.voters, &changing);
-        choices.retain(|voters| steps::has_quorum(voters, |id| self.mesh.is_up(id)));
+        choices.retain(|voters| self.mesh.reaches_majority(voters));
         let possible: BTreeSet<_> =
             choices.iter().flat_map(|next| next ^ &present.voters).collect();
         for id in changing.into_iter().filter(|id| !possible.contains(id)) {

@@ -15,9 +15,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use litefs_py_base::NodeId;
 use litefs_py_base::config::Config;
 use litefs_py_base::durable;
+use litefs_py_base::{NodeId, QuorumSet};
 use litefs_py_mesh::Peer;
 use litefs_py_raft::{Member, Members, Membership};
 use litefs_py_store::off_worker;
@@ -51,6 +51,10 @@ impl Known {
 
     pub fn name_of(&self, id: NodeId) -> String {
         self.members.get(&id).map_or_else(|| id.to_string(), |member| member.name.clone())
+    }
+
+    pub fn quorum_set(&self) -> QuorumSet {
+        QuorumSet::of(self.voters.iter().copied())
     }
 
     pub fn peers(&self) -> Vec<Peer> {

@@ -87,12 +87,6 @@ pub fn choices(voters: &Voters, changing: &[NodeId]) -> Vec<Voters> {
     changes.iter().map(|change| voters ^ change).filter(|next| !next.is_disjoint(voters)).collect()
 }
 
-/// Whether these voters keep their majority, when only some of them answer.
-pub fn has_quorum(voters: &BTreeSet<NodeId>, answers: impl Fn(NodeId) -> bool) -> bool {
-    let answering = voters.iter().filter(|id| answers(**id)).count();
-    answering > voters.len() / 2
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -187,14 +181,6 @@ mod tests {
         let members = Membership { joint: true, ..present(&[1, 2, 3, 4], &[]) };
         let step = Step::Voters { voters: ids(&[1, 2, 3, 4]), keep: true };
         assert_eq!(next(&wanted, &members), Some(step));
-    }
-
-    #[test]
-    fn a_majority_is_more_than_half() {
-        assert!(has_quorum(&ids(&[1]), |_| true));
-        assert!(!has_quorum(&ids(&[1, 2]), |id| id == NodeId(1)));
-        assert!(has_quorum(&ids(&[1, 2, 3]), |id| id != NodeId(1)));
-        assert!(!has_quorum(&ids(&[]), |_| true));
     }
 
     proptest! {

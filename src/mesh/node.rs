@@ -24,7 +24,7 @@ use super::{
 use crate::framing::log_throttle::LogThrottle;
 use crate::greeting::{LogMembers, Stranger};
 use crate::tls::Tls;
-use litefs_py_base::NodeId;
+use litefs_py_base::{NodeId, QuorumSet};
 
 /// How many events are buffered for a slow receiver.
 const EVENTS_MAX: usize = 256;
@@ -280,10 +280,10 @@ impl Mesh {
         self.link(node)?.state.borrow().kind()
     }
 
-    /// Whether more than half of these nodes can be reached, including this one.
+    /// Whether a quorum of these voters can be reached, including this node.
     #[must_use]
     pub fn reaches_majority(&self, of: &BTreeSet<NodeId>) -> bool {
-        of.iter().filter(|node| self.is_up(**node)).count() * 2 > of.len()
+        QuorumSet::of(of.iter().copied()).is_met(|node| self.is_up(node))
     }
 
     /// Whether the node is this one, or is connected to it.

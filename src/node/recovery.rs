@@ -120,10 +120,10 @@ pub async fn who_answers(
     {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let up = others.iter().filter(|id| mesh.peer_state(**id) == Some(PeerEventKind::Up));
-    let up: Vec<String> = up.map(|id| known.name_of(*id)).collect();
-    let is_majority = up.len() * 2 > known.voters.len();
-    Ok((up, is_majority))
+    let is_up = |id: &NodeId| mesh.peer_state(*id) == Some(PeerEventKind::Up);
+    let up: Vec<NodeId> = others.into_iter().filter(is_up).collect();
+    let is_majority = known.quorum_set().is_met(|id| up.contains(&id));
+    Ok((up.into_iter().map(|id| known.name_of(id)).collect(), is_majority))
 }
 
 fn record(folder: &DataFolder, recovered: &Recovered, known: &Known) -> std::io::Result<()> {

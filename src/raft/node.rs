@@ -217,10 +217,10 @@ impl RaftNode {
     /// # Errors
     /// Raft has stopped.
     pub async fn is_alone(&self) -> Result<bool, RaftError> {
-        let voters = View::of(&self.inner.raft).await?.voters.all();
+        let voters = View::of(&self.inner.raft).await?.quorum.voters();
         let first = self.inner.first_members.lock();
         let founds_alone = first.as_ref().is_some_and(|members| members.len() == 1);
-        Ok(voters == [self.inner.id.0].into() || (voters.is_empty() && founds_alone))
+        Ok(voters == [self.inner.id].into() || (voters.is_empty() && founds_alone))
     }
 
     /// Lets a node continue that was started with [`RaftConfig::waits`]: it may found its group,

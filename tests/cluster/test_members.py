@@ -4,8 +4,10 @@ operators."""
 import json
 import shutil
 import signal
+import sqlite3
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 
@@ -143,6 +145,18 @@ def test_a_token_cannot_be_used_twice_at_once(three, machines):
     finally:
         for node in both:
             first.ask_cli("member", "remove", node.name, check=False)
+
+
+def test_a_learner_that_is_down_does_not_stop_an_import(machines, tmp_path):
+    voter, learner = machines("voter").init().start(), machines("learner")
+    assert learner.join(token(voter, "--learner"), voter).returncode == 0
+    wait_for(lambda: voter.members().get("learner") == "learner", 20, "the learner")
+    with closing(sqlite3.connect(tmp_path / "old.db")) as old:
+        # A file of this size is sent to the members beside the Raft log.
+        old.executescript("CREATE TABLE t(x); INSERT INTO t VALUES (randomblob(8000000))")
+    voter.ask_cli("import", tmp_path / "old.db", "old.db")
+    assert voter.sql("old.db", "SELECT length(x) FROM t") == [[8000000]]
+    voter.stop()
 
 
 def test_a_learner_only_reads_until_it_is_promoted(three, machines):

@@ -16,6 +16,7 @@ use super::{mounts, ready};
 use crate::client::{Address, Client};
 use crate::supervision::{End, FdStore, Process};
 use crate::{Exit, Failure, file_failure};
+use litefs_py_base::QuorumSet;
 use litefs_py_node::{DataFolder, Hangup};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -223,7 +224,7 @@ impl Cluster<'_> {
 
     fn has_majority(&mut self) -> bool {
         let running = self.processes().filter(|process| process.ended().is_none()).count();
-        running * 2 > self.slots.len()
+        running >= QuorumSet::size(self.slots.len())
     }
 
     /// Waits until these nodes are ready. Fails when one of them exits, or on timeout. Without a quorum a node is never

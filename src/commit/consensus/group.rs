@@ -3,7 +3,6 @@
 //! [`litefs_py_members::NodeGroup`] implements it with `raft` and `mesh`. Tests and the simulation have their own
 //! implementations.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use tokio::sync::watch;
 
 use super::rpc::{Answer, Request, RpcError};
 use crate::settings::CALL_TIMEOUT;
-use litefs_py_base::{DatabaseName, Incarnation, NodeId};
+use litefs_py_base::{DatabaseName, Incarnation, NodeId, QuorumSet};
 use litefs_py_logic::cluster::Command;
 use litefs_py_raft::{IncomingDatabase, ProposeError, RaftError};
 
@@ -68,8 +67,8 @@ pub trait Group: Send + Sync + 'static {
     fn others(&self) -> Vec<NodeId>;
 
     /// The members that vote, as far as this node knows.
-    fn voters(&self) -> BTreeSet<NodeId> {
-        self.others().into_iter().chain([self.me()]).collect()
+    fn quorum_set(&self) -> QuorumSet {
+        QuorumSet::of(self.others().into_iter().chain([self.me()]))
     }
 
     /// Whether this node can call `node`, as far as it knows. That says nothing about the other direction.

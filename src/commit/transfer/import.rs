@@ -174,14 +174,14 @@ impl AllDatabases {
             let begun = Instant::now();
             let given = others.iter().map(|node| staged.to_node(group, *node));
             let given = futures::future::join_all(given).await;
-            let mut without = Vec::new();
+            let (mut holders, mut without) = (vec![group.me()], Vec::new());
             for (node, given) in others.iter().zip(&given) {
-                if let Err(why) = given {
-                    without.push(format!("{}: {why}", self.name_of(*node)));
+                match given {
+                    Ok(()) => holders.push(*node),
+                    Err(why) => without.push(format!("{}: {why}", self.name_of(*node))),
                 }
             }
-            let have = 1 + others.len() - without.len();
-            if have * 2 <= 1 + others.len() {
+            if !group.quorum_set().is_met(|node| holders.contains(&node)) {
                 let why =
                     format!("no quorum received the file ({}); try again", without.join("; "));
                 return Err(unavailable(name, &why));

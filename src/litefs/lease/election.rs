@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::positions::{LitefsStatus, holds_all_of, total};
-use litefs_py_base::NodeId;
+use litefs_py_base::{NodeId, QuorumSet};
 
 /// What the leader knows when it chooses.
 pub struct Election<'a> {
@@ -38,8 +38,7 @@ pub enum Choice {
 
 /// Chooses a node. `preferred` is preferred if it can be chosen.
 pub fn choose(asked: &Election<'_>, preferred: Option<NodeId>) -> Choice {
-    let answered = asked.voters.iter().filter(|voter| asked.answers.contains_key(voter)).count();
-    if answered * 2 <= asked.voters.len() {
+    if !QuorumSet::of(asked.voters.iter().copied()).is_met(|id| asked.answers.contains_key(&id)) {
         return Choice::NoMajority;
     }
     let fits = |id: &&NodeId| {

@@ -56,21 +56,21 @@ impl Machines {
     /// this has returned twice survives the loss of a machine, and is never missed by a later call.
     pub async fn exchange_approvals(&self) -> Result<Approvals> {
         let (me, mut all) = (self.peers.me(), self.merge_approvals(Approvals::new()).await?);
-        let (known, voters) = (self.peers.known(), self.peers.voters_except(me));
+        let known = self.peers.known();
         let others = known.members.keys().filter(|id| **id != me && self.peers.is_up(**id));
         let ask = async |id: NodeId| {
             (id, ApprovalsCall::call(&self.peers, id, &all, ANSWER_TIMEOUT).await)
         };
-        let mut votes = 1;
+        let mut answered = vec![me];
         for (id, answer) in join_all(others.copied().map(ask)).await {
             if let Ok(Ok(theirs)) = answer {
-                votes += usize::from(voters.contains(&id));
+                answered.push(id);
                 if theirs != all {
                     all = self.merge_approvals(theirs).await?;
                 }
             }
         }
-        if votes * 2 > voters.len() + 1 {
+        if known.quorum_set().is_met(|id| answered.contains(&id)) {
             return Ok(all);
         }
         Err(unavailable("no quorum has answered; are the nodes up, and do they run this version?"))

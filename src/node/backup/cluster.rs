@@ -20,8 +20,8 @@ use litefs_py_backup::{
     BackupError, BlockList, Claim, Claims, Cluster, Committed, Pause, Version, Watch,
     agreed_offset_ms,
 };
-use litefs_py_base::DatabaseName;
 use litefs_py_base::clock::{signed_unix_ms, since_boot};
+use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_blocks::{Block, BlockError, Blocks, Content};
 use litefs_py_commit::AllDatabases;
 use litefs_py_commit::peers::Group;
@@ -255,22 +255,24 @@ async fn ask_majority<T: Serialize + DeserializeOwned>(
     request: &Request,
     mut take: impl FnMut(T) -> bool,
 ) -> Result<(), PeerError> {
-    let others = peers.voters_except(peers.me());
-    let asked = others.iter().filter(|node| peers.is_up(**node));
-    let mut answers: FuturesUnordered<_> =
-        asked.map(|node| ask(peers, *node, request, ANSWER_TIMEOUT)).collect();
-    let (mut missing, mut why) = (others.len().div_ceil(2), PeerError::NoQuorum);
+    let (me, quorum) = (peers.me(), peers.known().quorum_set());
+    let asked = quorum.voters().into_iter().filter(|node| *node != me && peers.is_up(*node));
+    let mut answers: FuturesUnordered<_> = asked
+        .map(|node| async move { (node, ask(peers, node, request, ANSWER_TIMEOUT).await) })
+        .collect();
+    let is_quorum = |nodes: &[NodeId]| quorum.is_met(|node| nodes.contains(&node));
+    let (mut answered, mut why) = (vec![me], PeerError::NoQuorum);
     loop {
-        let limit = if missing == 0 { MINORITY_TIMEOUT } else { ANSWER_TIMEOUT };
+        let limit = if is_quorum(&answered) { MINORITY_TIMEOUT } else { ANSWER_TIMEOUT };
         match timeout(limit, answers.next()).await {
-            Ok(Some(Ok(answer))) => {
-                missing = missing.saturating_sub(1);
-                if take(answer) && missing == 0 {
+            Ok(Some((node, Ok(answer)))) => {
+                answered.push(node);
+                if take(answer) && is_quorum(&answered) {
                     return Ok(());
                 }
             }
-            Ok(Some(Err(error))) => why = error,
-            Ok(None) | Err(_) => return if missing == 0 { Ok(()) } else { Err(why) },
+            Ok(Some((_, Err(error)))) => why = error,
+            Ok(None) | Err(_) => return if is_quorum(&answered) { Ok(()) } else { Err(why) },
         }
     }
 }

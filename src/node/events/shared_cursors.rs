@@ -1,5 +1,6 @@
 //! Stores the webhooks' cursors, and shares them with the other nodes.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,14 +74,18 @@ impl SharedCursors {
     /// Gives the other voters this node's cursors, and learns theirs. Fails without a majority.
     async fn exchange(self: &Arc<Self>) -> Result<(), CursorError> {
         let ours = self.store().await?;
-        let others = self.peers.voters_except(self.peers.me());
-        let asked = others.iter().filter(|node| self.peers.is_up(**node));
-        let calls = asked.map(|node| CursorsCall::call(&self.peers, *node, &ours, ANSWER_TIMEOUT));
-        let answers: Vec<_> = join_all(calls).await.into_iter().flatten().collect();
-        for theirs in &answers {
+        let (me, quorum) = (self.peers.me(), self.peers.known().quorum_set());
+        let asked =
+            quorum.voters().into_iter().filter(|node| *node != me && self.peers.is_up(*node));
+        let ask = async |node| {
+            Some((node, CursorsCall::call(&self.peers, node, &ours, ANSWER_TIMEOUT).await.ok()?))
+        };
+        let answers: BTreeMap<_, _> =
+            join_all(asked.map(ask)).await.into_iter().flatten().collect();
+        for theirs in answers.values() {
             self.now.lock().merge(theirs);
         }
-        if answers.len() < others.len().div_ceil(2) {
+        if !quorum.is_met(|node| node == me || answers.contains_key(&node)) {
             return Err(CursorError::NoQuorum);
         }
         Ok(())

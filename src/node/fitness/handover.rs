@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use super::reports::Fitness;
 use crate::parts::Parts;
-use litefs_py_base::NodeId;
 use litefs_py_base::history::Cause;
+use litefs_py_base::{NodeId, QuorumSet};
 use litefs_py_members::{Leaders, Membership, Peers};
 use litefs_py_raft::RaftNode;
 
@@ -82,10 +82,10 @@ impl Handover {
         let fitness = &self.fitness;
         let (raft, state) = (self.raft.status(), self.raft.state());
         // An election waits for the disks of a quorum, while this leader renews grants without any disk.
-        let syncs_promptly = |node: &&NodeId| {
-            self.peers.is_up(**node) && fitness.disk_of(**node).is_none_or(|disk| !disk.is_slow())
+        let syncs_promptly = |node: NodeId| {
+            self.peers.is_up(node) && fitness.disk_of(node).is_none_or(|disk| !disk.is_slow())
         };
-        if raft.voters.iter().filter(syncs_promptly).count() * 2 <= raft.voters.len() {
+        if !QuorumSet::of(raft.voters.iter().copied()).is_met(syncs_promptly) {
             return None;
         }
         let is_fit = |node: NodeId| fitness.disk_of(node).is_some_and(|disk| disk.fault.is_none());

@@ -1,6 +1,7 @@
 //! Decides whether the cluster can do without a member.
 
 use super::condition::{Condition, Conditions};
+use litefs_py_base::QuorumSet;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::engine::{MemberRole, Status, StopCheck};
 use litefs_py_base::report::size;
@@ -9,7 +10,7 @@ use litefs_py_base::report::size;
 pub fn check_stop(status: &Status, conditions: &Conditions, name: &str, wipe: bool) -> StopCheck {
     let voters = status.members.iter().filter(|member| member.role != MemberRole::Learner);
     let voters: Vec<_> = voters.map(|member| member.name.as_str()).collect();
-    let quorum = voters.len() / 2 + 1;
+    let quorum = QuorumSet::size(voters.len());
     let (mut ready, mut not_ready) = (Vec::new(), Vec::new());
     for other in voters.iter().copied().filter(|voter| *voter != name) {
         match conditions.ready(other) {

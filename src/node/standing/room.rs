@@ -1,6 +1,7 @@
 //! How large the tree may grow, so that files never fill the disks of the cluster (Rule 52).
 
 use super::message::Room;
+use litefs_py_base::QuorumSet;
 use litefs_py_base::engine::Disk;
 use litefs_py_files::{SizeLimit, content_reserve_bytes};
 
@@ -45,7 +46,8 @@ pub fn size_limit(members: &[MemberRoom]) -> Option<SizeLimit> {
     let voters = members.iter().filter(|member| member.is_voter);
     let mut limits: Vec<_> = voters.clone().filter_map(limit).collect();
     limits.sort();
-    let may_lack_room = voters.count().saturating_sub(1) / 2;
+    let voter_count = voters.count();
+    let may_lack_room = voter_count.saturating_sub(QuorumSet::size(voter_count));
     let works =
         |member: &&MemberRoom| member.is_up && member.room.is_some_and(|room| !room.is_exhausted);
     members

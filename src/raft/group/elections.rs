@@ -108,8 +108,8 @@ impl Elections {
             } else if silence < lease {
                 lease.saturating_sub(silence)
             } else {
-                let others = view.voters.all().into_iter().filter(|voter| *voter != self.id);
-                for voter in others.filter(|voter| *voter != view.vote.node) {
+                let voters = view.quorum.voters().into_iter().map(|voter| voter.0);
+                for voter in voters.filter(|voter| ![self.id, view.vote.node].contains(voter)) {
                     self.spare_streams.prepare(voter);
                 }
                 (lease + election_timeout).saturating_sub(silence)
@@ -137,9 +137,9 @@ impl Elections {
 
     /// openraft elects a single voter without a timer.
     fn may_campaign(&self, view: &View) -> bool {
-        let voters = view.voters.all();
+        let voters = view.quorum.voters();
         !view.is_leader
-            && voters.contains(&self.id)
+            && voters.contains(&NodeId(self.id))
             && voters.len() > 1
             && self.joining.is_member()
             && !self.is_held.load(Ordering::Relaxed)
@@ -151,15 +151,15 @@ impl Elections {
         let concessions = self.concessions.load(Ordering::Relaxed);
         let vote = WireVote { term: view.vote.term + 1, node: self.id, committed: false };
         let request = WireVoteRequest { vote, last: self.log.last(), transfer: false };
-        let ask = async |voter: u64| {
-            let call = PreVoteCall::call(&*self.links, NodeId(voter), &request, ANSWER_TIMEOUT);
+        let ask = async |voter: NodeId| {
+            let call = PreVoteCall::call(&*self.links, voter, &request, ANSWER_TIMEOUT);
             Some((voter, call.await.ok()?.granted))
         };
-        let mut agreed = BTreeSet::from([self.id]);
+        let mut agreed = BTreeSet::from([NodeId(self.id)]);
         let mut answers: FuturesUnordered<_> =
-            view.voters.all().difference(&agreed).copied().map(ask).collect();
+            view.quorum.voters().difference(&agreed).copied().map(ask).collect();
         let mut deadline = Instant::now() + ANSWER_TIMEOUT;
-        while !view.voters.is_quorum(&agreed) {
+        while !view.quorum.is_met(|node| agreed.contains(&node)) {
             match timeout_at(deadline, answers.next()).await {
                 Ok(Some(Some((voter, true)))) => _ = agreed.insert(voter),
                 // That voter may agree in a moment, so the attempt does not wait long for a leader that never answers.

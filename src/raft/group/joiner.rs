@@ -33,7 +33,7 @@ use crate::links::Links;
 use crate::log::Log;
 use crate::state::machine::Raft;
 use crate::types::Members;
-use litefs_py_base::{EntryId, NodeId, panics};
+use litefs_py_base::{EntryId, NodeId, QuorumSet, panics};
 
 /// The delay before the other nodes are asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -169,7 +169,7 @@ fn next(
     waited: bool,
     founded: bool,
 ) -> Next {
-    let majority = members / 2 + 1;
+    let majority = QuorumSet::size(members);
     let all = others.len() + 1 == members;
     let enough = all || (waited && others.len() + 1 >= majority);
     if enough && me.is_new() && others.values().all(Standing::is_new) {

@@ -19,14 +19,14 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::raft::linearizable_read::LinearizerOption;
 use parking_lot::Mutex;
 
-use super::view::{View, Voters};
+use super::view::View;
 use crate::RaftError;
 use crate::endpoints::AppendCall;
 use crate::links::Links;
 use crate::state::machine::Raft;
 use crate::types::entry_id;
 use crate::wire::{WireAppend, WireAppended, WireVote};
-use litefs_py_base::{EntryId, NodeId};
+use litefs_py_base::{EntryId, NodeId, QuorumSet};
 
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -58,21 +58,24 @@ impl ReadIndex {
         let index = unconfirmed_index(raft).await?;
         let vote = WireVote { term: index.term, node: self.me.0, committed: true };
         let mut server = raft.server_metrics();
-        let voters = View::of(raft).await?.voters;
+        let quorum = View::of(raft).await?.quorum;
         tokio::select! {
             biased;
-            confirmed = self.confirm(vote, &voters) => confirmed.map(|()| index),
+            confirmed = self.confirm(vote, &quorum) => confirmed.map(|()| index),
             _ = server.wait_until(|now| now.vote.leader_id.term > vote.term) => Err(RaftError::NotLeader),
         }
     }
 
-    async fn confirm(&self, vote: WireVote, voters: &Voters) -> Result<(), RaftError> {
+    async fn confirm(&self, vote: WireVote, quorum: &QuorumSet) -> Result<(), RaftError> {
         let read = self.reads.fetch_add(1, Ordering::SeqCst) + 1;
-        let mut agreed = BTreeSet::from([self.me.0]);
-        let mut answers: FuturesUnordered<_> =
-            voters.all().difference(&agreed).map(|voter| self.ask(*voter, vote, read)).collect();
-        while !voters.is_quorum(&agreed) {
-            agreed.extend(answers.next().await.ok_or(RaftError::NoQuorum)?);
+        let mut agreed = BTreeSet::from([self.me]);
+        let mut answers: FuturesUnordered<_> = quorum
+            .voters()
+            .difference(&agreed)
+            .map(|voter| self.ask(voter.0, vote, read))
+            .collect();
+        while !quorum.is_met(|node| agreed.contains(&node)) {
+            agreed.extend(answers.next().await.ok_or(RaftError::NoQuorum)?.map(NodeId));
         }
         Ok(())
     }
@@ -166,9 +169,9 @@ mod tests {
     }
 
     fn read(leader: &Arc<ReadIndex>, sets: &[&[u64]]) -> JoinHandle<bool> {
-        let voters = Voters(sets.iter().map(|set| set.iter().copied().collect()).collect());
+        let quorum = QuorumSet::joint(sets.iter().map(|set| set.iter().copied().map(NodeId)));
         let leader = Arc::clone(leader);
-        tokio::spawn(async move { leader.confirm(VOTE, &voters).await.is_ok() })
+        tokio::spawn(async move { leader.confirm(VOTE, &quorum).await.is_ok() })
     }
 
     /// Rule 72.

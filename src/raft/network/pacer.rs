@@ -18,7 +18,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::membership::Membership;
-use litefs_py_base::NodeId;
+use litefs_py_base::{NodeId, QuorumSet};
 
 /// During a burst, entries and the commit index are held back for at most this long. A longer gap between two entries ends
 /// the burst.
@@ -119,7 +119,7 @@ impl Pacer {
                 counts && other.acknowledged >= Some(index)
             });
             // The leader is the remaining member of the quorum.
-            !joint && ahead.count() >= voters.len() / 2
+            !joint && ahead.count() + 1 >= QuorumSet::size(voters.len())
         });
         if let Some(follower) = state.followers.get_mut(&node) {
             (follower.acknowledged, follower.is_spare) = (Some(index), is_spare);
