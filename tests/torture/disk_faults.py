@@ -129,7 +129,7 @@ def rot_while_stopped(world, rng):
     world.note(database=rot.name, pages=rot.pages(), how=how.name)
     world.daemons.release(node)
     wait_mended(world, rot)
-    for aside in sorted((node.data / "aside").glob(f"{rot.name}-*")):
+    for aside in sorted((node.data / "aside").glob(f"{rot.name.rpartition('/')[2]}-*")):
         if str(aside) not in node.log():
             raise Failed(f"{aside} was set aside, and the log does not say so")
         world.note(aside=aside.name)
